@@ -213,16 +213,18 @@ impl Runtime {
         self.call("ReopenContainerLog", ASK, self.runtime.clone().reopen_container_log(request)).await.map(|_| ())
     }
 
-    /// CPU, memory and disk of a container.
-    pub async fn stats(&self, id: &str) -> Result<cri::ContainerStats, CriError> {
-        let request = cri::ContainerStatsRequest { container_id: id.into() };
-        let reply = self.call("ContainerStats", ASK, self.runtime.clone().container_stats(request)).await?;
-        reply.stats.ok_or(CriError::Hollow { call: "ContainerStats", missing: "stats" })
+    /// CPU, memory and disk of a container; `None` for one that does not run.
+    pub async fn stats(&self, id: &str) -> Result<Option<cri::ContainerStats>, CriError> {
+        let filter = cri::ContainerStatsFilter { id: id.into(), ..Default::default() };
+        Ok(self.list_stats(filter).await?.pop())
     }
 
-    /// CPU and memory of the containers that carry all these labels. Those that do not run have none.
+    /// The same of the containers that carry all these labels. Those that do not run have none.
     pub async fn stats_of(&self, labels: &[(&str, &str)]) -> Result<Vec<cri::ContainerStats>, CriError> {
-        let filter = cri::ContainerStatsFilter { label_selector: selector(labels), ..Default::default() };
+        self.list_stats(cri::ContainerStatsFilter { label_selector: selector(labels), ..Default::default() }).await
+    }
+
+    async fn list_stats(&self, filter: cri::ContainerStatsFilter) -> Result<Vec<cri::ContainerStats>, CriError> {
         let request = cri::ListContainerStatsRequest { filter: Some(filter) };
         Ok(self.call("ListContainerStats", ASK, self.runtime.clone().list_container_stats(request)).await?.stats)
     }

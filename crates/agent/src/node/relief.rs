@@ -86,7 +86,7 @@ impl Relief {
         let ids: Vec<&str> = ids.map(|(_, id)| id).collect();
         for id in ids {
             // One that has just ended uses nothing.
-            let Ok(stats) = self.context.runtime.stats(id).await else { continue };
+            let Ok(Some(stats)) = self.context.runtime.stats(id).await else { continue };
             let bytes = match supply {
                 Supply::Memory => stats.memory.and_then(|memory| memory.working_set_bytes),
                 Supply::Disk => stats.writable_layer.and_then(|layer| layer.used_bytes),

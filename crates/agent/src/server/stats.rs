@@ -154,6 +154,7 @@ mod tests {
                 working_set_bytes: Some(cri::UInt64Value { value: 4096 }),
                 ..Default::default()
             }),
+            writable_layer: None,
         }
     }
 
