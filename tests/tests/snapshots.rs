@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use cairn_tests::{Cluster, UpOptions, capture, nbd, nbdcopy, noise, run, until};
+use cairn_tests::{Cluster, UpOptions, capture, nbd, nbdcopy, noise, run, tool, until};
 use rustix::fs::FallocateFlags;
 
 /// Bytes of an object in the default pool.
@@ -173,5 +173,32 @@ fn a_snapshot_is_one_moment_across_objects() -> Result<()> {
         run(&mut cluster.cairn(&["volume", "detach", &clone]))?;
     }
     ensure!(before > 0, "something was counted meanwhile");
+    cluster.reset()
+}
+
+/// Where an NBD client is told that data lie: first byte, and length.
+fn mapped(uri: &str) -> Result<Vec<(u64, u64)>> {
+    let map: Vec<serde_json::Value> = serde_json::from_str(&capture(tool("nbdinfo")?.args(["--map", "--json", uri]))?)?;
+    let data = map.iter().filter(|range| range["type"] == 0);
+    Ok(data.filter_map(|range| range["offset"].as_u64().zip(range["length"].as_u64())).collect())
+}
+
+#[test]
+fn nbd_clients_are_told_the_holes_of_a_clone_that_grows() -> Result<()> {
+    let mut cluster = storage()?;
+    let qemu_io = |uri: &str, command: &str| capture(tool("qemu-io")?.args(["-f", "raw", "-c", command, uri]));
+    run(&mut cluster.cairn(&["volume", "create", "v", "--size", "128Mi"]))?;
+    let source = nbd(&cluster, "v")?;
+    assert_eq!(mapped(&source)?, []);
+    qemu_io(&source, "write 3M 2M")?;
+    run(&mut cluster.cairn(&["snapshot", "create", "s", "--volume", "v"]))?;
+    run(&mut cluster.cairn(&["volume", "create", "c", "--from", "s"]))?;
+    let clone = nbd(&cluster, "c")?;
+    run(tool("qemu-img")?.args(["compare", "-s", "-f", "raw", "-F", "raw", &source, &clone]))?;
+    run(&mut cluster.cairn(&["volume", "resize", "c", "--size", "256Mi"]))?;
+    qemu_io(&clone, "discard 3M 1M")?;
+    qemu_io(&clone, "write 200M 4k")?;
+    assert_eq!(mapped(&source)?, [(3 << 20, 2 << 20)]);
+    assert_eq!(mapped(&clone)?, [(4 << 20, 1 << 20), (200 << 20, 4096)]);
     cluster.reset()
 }

@@ -11,7 +11,7 @@ use cairn_client::{AttachError, Claim, Holding, Options, Volume, VolumeError};
 use cairn_meta_client::{MapWatch, MetaClient, MetaError};
 use cairn_proto::meta;
 use cairn_types::map::Location;
-use cairn_types::{Generation, NodeName, VolumeId};
+use cairn_types::{BLOCK_SIZE, Generation, NodeName, SnapId, VolumeId};
 use tokio::sync::{Mutex, RwLock};
 use tonic::Code;
 
@@ -155,6 +155,13 @@ impl BlockDevice for ClusterDevice {
     async fn zero(&self, offset: u64, len: u64, unmap: bool) -> Result<(), IoError> {
         let session = self.session.read().await;
         session.volume.zero_at(offset, len, unmap).await.map_err(io_error)
+    }
+
+    async fn allocated(&self, first: u64, count: u32) -> Result<Vec<bool>, IoError> {
+        let [offset, len] = [first, u64::from(count)].map(|blocks| blocks * u64::from(BLOCK_SIZE));
+        let session = self.session.read().await;
+        let states = session.volume.status_at(offset, len, SnapId(0), true).await.map_err(io_error)?;
+        Ok(states.iter().map(|state| *state == cairn_client::DATA).collect())
     }
 
     async fn flush(&self) -> Result<(), IoError> {

@@ -33,6 +33,15 @@ pub trait BlockDevice: Send + Sync + 'static {
     /// [`IoError`]; any part of the range may or may not have been zeroed.
     async fn zero(&self, offset: u64, len: u64, unmap: bool) -> Result<(), IoError>;
 
+    /// Of each of `count` blocks of 4 KiB from block `first` on: whether it may be other than zeros. A device that does
+    /// not know says that all may.
+    ///
+    /// # Errors
+    /// [`IoError`].
+    async fn allocated(&self, _first: u64, count: u32) -> Result<Vec<bool>, IoError> {
+        Ok(vec![true; count as usize])
+    }
+
     /// Everything acknowledged before is durable.
     ///
     /// # Errors

@@ -1,5 +1,5 @@
 //! The NBD protocol, server side, without I/O: fixed newstyle negotiation and transmission with simple and
-//! structured replies, as the protocol's document describes them
+//! structured replies and block status, as the protocol's document describes them
 //! (<https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>).
 //!
 //! A [`Session`] is one connection. Bytes that were received are put before it, and it says what they mean: something
@@ -18,7 +18,7 @@ mod transmission;
 
 pub use errno::Errno;
 pub use session::{Event, Export, Session, Violation};
-pub use transmission::{Command, MAX_DATA, Reply, Request, Ticket};
+pub use transmission::{Command, MAX_DATA, Reply, Request, Ticket, descriptors};
 
 /// What clients should align to, bytes: what the storage underneath is made of.
 pub const PREFERRED_BLOCK: u32 = 4096;

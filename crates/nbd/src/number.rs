@@ -13,6 +13,17 @@ pub(crate) const SIMPLE_REPLY: u32 = 0x6744_6698;
 /// Before every chunk of a structured reply.
 pub(crate) const CHUNK: u32 = 0x668e_33ef;
 
+/// The one metadata context: which ranges are holes.
+pub(crate) mod allocation {
+    pub(crate) const NAME: &[u8] = b"base:allocation";
+    /// In a list it stands for every context of the namespace.
+    pub(crate) const NAMESPACE: &[u8] = b"base:";
+    /// The server's to choose.
+    pub(crate) const ID: u32 = 1;
+    pub(crate) const HOLE: u32 = 1;
+    pub(crate) const ZERO: u32 = 1 << 1;
+}
+
 /// Flags of the greeting, and the client's answer to it.
 pub(crate) mod greeting {
     pub(crate) const FIXED_NEWSTYLE: u16 = 1;
@@ -37,6 +48,7 @@ pub(crate) mod answer {
     pub(crate) const ACK: u32 = 1;
     pub(crate) const SERVER: u32 = 2;
     pub(crate) const INFO: u32 = 3;
+    pub(crate) const META_CONTEXT: u32 = 4;
     pub(crate) const UNSUPPORTED: u32 = ERROR + 1;
     pub(crate) const INVALID: u32 = ERROR + 3;
     pub(crate) const UNKNOWN: u32 = ERROR + 6;
@@ -73,6 +85,7 @@ pub(crate) mod command {
     pub(crate) const TRIM: u16 = 4;
     pub(crate) const CACHE: u16 = 5;
     pub(crate) const WRITE_ZEROES: u16 = 6;
+    pub(crate) const BLOCK_STATUS: u16 = 7;
 }
 
 /// Flags of requests.
@@ -80,6 +93,7 @@ pub(crate) mod flag {
     pub(crate) const FUA: u16 = 1;
     pub(crate) const NO_HOLE: u16 = 1 << 1;
     pub(crate) const DONT_FRAGMENT: u16 = 1 << 2;
+    pub(crate) const ONLY_ONE: u16 = 1 << 3;
     pub(crate) const FAST_ZERO: u16 = 1 << 4;
 }
 
@@ -88,5 +102,6 @@ pub(crate) mod chunk {
     pub(crate) const DONE: u16 = 1;
     pub(crate) const NONE: u16 = 0;
     pub(crate) const OFFSET_DATA: u16 = 1;
+    pub(crate) const BLOCK_STATUS: u16 = 5;
     pub(crate) const ERROR: u16 = (1 << 15) + 1;
 }

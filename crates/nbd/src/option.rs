@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::number::{self, answer, info, option};
+use crate::number::{self, allocation, answer, info, option};
 use crate::session::{Export, Violation, take};
 use crate::{MAX_DATA, PREFERRED_BLOCK};
 
@@ -22,6 +22,14 @@ pub(crate) enum Haggled {
     Begin(Bytes),
     /// Send this and hang up.
     Abort(Bytes),
+}
+
+/// What the client has asked for, and gets during transmission.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Agreed {
+    pub(crate) structured: bool,
+    /// It may ask for block status.
+    pub(crate) allocation: bool,
 }
 
 /// The state between options.
@@ -47,7 +55,7 @@ impl Haggling {
         &mut self,
         input: &mut BytesMut,
         export: &Export,
-        structured: &mut bool,
+        agreed: &mut Agreed,
     ) -> Result<Haggled, Violation> {
         let header = match self.header {
             Some(header) => header,
@@ -62,7 +70,7 @@ impl Haggling {
         }
         let Some(data) = take(input, header.len) else { return Ok(Haggled::Hungry) };
         self.header = None;
-        self.answer(header.option, &data, export, structured)
+        self.answer(header.option, &data, export, agreed)
     }
 
     fn skip(&mut self, mut header: Header, input: &mut BytesMut) -> Haggled {
@@ -78,7 +86,7 @@ impl Haggling {
         Haggled::Answer(refusal(header.option, answer::TOO_BIG, "the option is too long"))
     }
 
-    fn answer(&self, option: u32, data: &Bytes, export: &Export, structured: &mut bool) -> Result<Haggled, Violation> {
+    fn answer(&self, option: u32, data: &Bytes, export: &Export, agreed: &mut Agreed) -> Result<Haggled, Violation> {
         let refuse = |kind, why| Ok(Haggled::Answer(refusal(option, kind, why)));
         match option {
             option::EXPORT_NAME => {
@@ -86,7 +94,7 @@ impl Haggling {
                 if !export.answers_to(data) {
                     return Err(Violation::NoSuchExport { name });
                 }
-                Ok(Haggled::Begin(self.old_fashioned(export, *structured)))
+                Ok(Haggled::Begin(self.old_fashioned(export, agreed.structured)))
             }
             option::ABORT => Ok(Haggled::Abort(ack(option))),
             option::LIST if !data.is_empty() => refuse(answer::INVALID, "a list takes no arguments"),
@@ -95,7 +103,7 @@ impl Haggling {
                 None => refuse(answer::INVALID, "the query is malformed"),
                 Some(query) if !export.answers_to(&query.name) => refuse(answer::UNKNOWN, "no such export"),
                 Some(query) => {
-                    let bytes = describe(option, &query, export, *structured);
+                    let bytes = describe(option, &query, export, agreed.structured);
                     Ok(if option == option::GO { Haggled::Begin(bytes) } else { Haggled::Answer(bytes) })
                 }
             },
@@ -103,18 +111,15 @@ impl Haggling {
                 refuse(answer::INVALID, "structured replies take no arguments")
             }
             option::STRUCTURED_REPLY => {
-                *structured = true;
+                agreed.structured = true;
                 Ok(Haggled::Answer(ack(option)))
             }
-            option::LIST_META_CONTEXT | option::SET_META_CONTEXT if !*structured => {
+            option::LIST_META_CONTEXT | option::SET_META_CONTEXT if !agreed.structured => {
                 refuse(answer::INVALID, "negotiate structured replies first")
             }
-            // There are no contexts here: of none that are asked for, none is selected.
-            option::LIST_META_CONTEXT | option::SET_META_CONTEXT => match context_export(data) {
-                None => refuse(answer::INVALID, "the query is malformed"),
-                Some(name) if !export.answers_to(&name) => refuse(answer::UNKNOWN, "no such export"),
-                Some(_) => Ok(Haggled::Answer(ack(option))),
-            },
+            option::LIST_META_CONTEXT | option::SET_META_CONTEXT => {
+                Ok(Haggled::Answer(contexts(option, data, export, agreed)))
+            }
             _ => refuse(answer::UNSUPPORTED, "this option is not supported"),
         }
     }
@@ -176,14 +181,32 @@ fn take_string(rest: &mut Bytes) -> Option<Bytes> {
     (len <= rest.len()).then(|| rest.split_to(len))
 }
 
-/// The export that a query for contexts is about, if the query is well-formed.
-fn context_export(data: &Bytes) -> Option<Bytes> {
+/// The export and the contexts that a query is about, if it is well-formed.
+fn context_query(data: &Bytes) -> Option<(Bytes, Vec<Bytes>)> {
     let mut rest = data.clone();
     let name = take_string(&mut rest)?;
-    for _ in 0..rest.try_get_u32().ok()? {
-        take_string(&mut rest)?;
+    let asked = (0..rest.try_get_u32().ok()?).map(|_| take_string(&mut rest)).collect::<Option<_>>()?;
+    rest.is_empty().then_some((name, asked))
+}
+
+/// Lists or selects metadata contexts. A selection ends the one before it, even if it is refused.
+fn contexts(option: u32, data: &Bytes, export: &Export, agreed: &mut Agreed) -> Bytes {
+    let selects = option == option::SET_META_CONTEXT;
+    agreed.allocation &= !selects;
+    let asked = match context_query(data) {
+        None => return refusal(option, answer::INVALID, "the query is malformed"),
+        Some((name, _)) if !export.answers_to(&name) => return refusal(option, answer::UNKNOWN, "no such export"),
+        Some((_, asked)) => asked,
+    };
+    let names = |name: &[u8]| asked.iter().any(|one| one == name);
+    let mut out = BytesMut::with_capacity(64);
+    if names(allocation::NAME) || (!selects && (asked.is_empty() || names(allocation::NAMESPACE))) {
+        agreed.allocation |= selects;
+        let id = if selects { allocation::ID } else { 0 };
+        put_answer(&mut out, option, answer::META_CONTEXT, &[&id.to_be_bytes(), allocation::NAME].concat());
     }
-    rest.is_empty().then_some(name)
+    put_answer(&mut out, option, answer::ACK, &[]);
+    out.freeze()
 }
 
 fn put_answer(out: &mut BytesMut, option: u32, kind: u32, data: &[u8]) {

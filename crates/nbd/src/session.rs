@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::option::{Haggled, Haggling};
+use crate::option::{Agreed, Haggled, Haggling};
 use crate::transmission::{Reply, Request, Ticket, Transmission, Transmitted};
 use crate::{PREFERRED_BLOCK, number};
 
@@ -84,7 +84,7 @@ pub enum Violation {
 #[derive(Debug)]
 pub struct Session {
     export: Export,
-    structured: bool,
+    agreed: Agreed,
     phase: Phase,
 }
 
@@ -101,13 +101,13 @@ impl Session {
     /// A connection that was just accepted.
     #[must_use]
     pub fn new(export: Export) -> Self {
-        Self { export, structured: false, phase: Phase::Greeting }
+        Self { export, agreed: Agreed::default(), phase: Phase::Greeting }
     }
 
     /// A connection without negotiation, with simple replies: what the kernel's driver speaks once it has its socket.
     #[must_use]
     pub fn transmitting(export: Export) -> Self {
-        Self { export, structured: false, phase: Phase::Transmission(Transmission::new()) }
+        Self { export, agreed: Agreed::default(), phase: Phase::Transmission(Transmission::new()) }
     }
 
     /// The export has this many bytes from here on.
@@ -138,7 +138,7 @@ impl Session {
                     self.phase = Phase::Haggling(Haggling::new(client_flags(flags)?));
                 }
                 Phase::Haggling(haggling) => {
-                    let haggled = haggling.handle_input(input, &self.export, &mut self.structured)?;
+                    let haggled = haggling.handle_input(input, &self.export, &mut self.agreed)?;
                     match haggled {
                         Haggled::Hungry => return Ok(None),
                         Haggled::Answer(bytes) => return Ok(Some(Event::Send(bytes))),
@@ -152,15 +152,17 @@ impl Session {
                         }
                     }
                 }
-                Phase::Transmission(transmission) => match transmission.handle_input(input, &self.export)? {
-                    Transmitted::Hungry => return Ok(None),
-                    Transmitted::Request(request) => return Ok(Some(Event::Request(request))),
-                    Transmitted::Refuse(ticket, errno) => {
-                        let reply = self.reply(ticket, Err(errno));
-                        return Ok(Some(Event::Send(reply.head)));
+                Phase::Transmission(transmission) => {
+                    match transmission.handle_input(input, &self.export, self.agreed)? {
+                        Transmitted::Hungry => return Ok(None),
+                        Transmitted::Request(request) => return Ok(Some(Event::Request(request))),
+                        Transmitted::Refuse(ticket, errno) => {
+                            let reply = self.reply(ticket, Err(errno));
+                            return Ok(Some(Event::Send(reply.head)));
+                        }
+                        Transmitted::Disconnect => self.phase = Phase::Ended,
                     }
-                    Transmitted::Disconnect => self.phase = Phase::Ended,
-                },
+                }
                 Phase::Ended => {
                     input.clear();
                     return Ok(Some(Event::End));
@@ -169,13 +171,14 @@ impl Session {
         }
     }
 
-    /// The bytes that answer a request: with data if it was a read that succeeded.
+    /// The bytes that answer a request: with data if it was a read that succeeded, with [`crate::descriptors`] for
+    /// block status.
     ///
     /// # Panics
     /// When the data is not as long as what was to be read.
     #[must_use]
     pub fn reply(&self, ticket: Ticket, result: Result<Bytes, crate::Errno>) -> Reply {
-        Reply::new(ticket, result, self.structured)
+        Reply::new(ticket, result, self.agreed.structured)
     }
 }
 

@@ -2,7 +2,8 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::number::{self, chunk, command, flag};
+use crate::number::{self, allocation, chunk, command, flag};
+use crate::option::Agreed;
 use crate::session::{Export, Violation, take};
 use crate::{Errno, PREFERRED_BLOCK};
 
@@ -11,13 +12,22 @@ pub const MAX_DATA: u32 = 32 << 20;
 
 /// Bytes of a request's header.
 const HEADER: usize = 28;
+/// Bytes of one range in an answer about block status.
+const DESCRIPTOR: usize = 8;
 
 /// What is needed to answer a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
     cookie: u64,
-    /// Offset and length of a read.
-    read: Option<(u64, u32)>,
+    awaits: Awaits,
+}
+
+/// What a good answer carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Awaits {
+    Nothing,
+    Data { offset: u64, len: u32 },
+    Descriptors { only_one: bool },
 }
 
 /// A request whose form and range are good.
@@ -72,6 +82,13 @@ pub enum Command {
         /// See above.
         durable: bool,
     },
+    /// Answer with the [`descriptors`] of the range, or of a beginning of it.
+    BlockStatus {
+        /// First byte.
+        offset: u64,
+        /// Bytes, never 0.
+        len: u32,
+    },
     /// The range will be read soon.
     Cache {
         /// First byte.
@@ -79,6 +96,17 @@ pub enum Command {
         /// Bytes.
         len: u32,
     },
+}
+
+/// The answer to [`Command::BlockStatus`], of ranges that follow each other: the bytes of each, and whether it has data.
+/// One without is a hole, and reads as zeros.
+pub fn descriptors(ranges: impl IntoIterator<Item = (u32, bool)>) -> Bytes {
+    let mut out = BytesMut::new();
+    for (len, data) in ranges {
+        out.put_u32(len);
+        out.put_u32(if data { 0 } else { allocation::HOLE | allocation::ZERO });
+    }
+    out.freeze()
 }
 
 /// What came of the bytes at hand.
@@ -122,7 +150,12 @@ impl Transmission {
         Self::Idle
     }
 
-    pub(crate) fn handle_input(&mut self, input: &mut BytesMut, export: &Export) -> Result<Transmitted, Violation> {
+    pub(crate) fn handle_input(
+        &mut self,
+        input: &mut BytesMut,
+        export: &Export,
+        agreed: Agreed,
+    ) -> Result<Transmitted, Violation> {
         loop {
             match self {
                 Self::Idle => {
@@ -131,7 +164,7 @@ impl Transmission {
                     if header.kind == command::DISCONNECT {
                         return Ok(Transmitted::Disconnect);
                     }
-                    match header.check(export) {
+                    match header.check(export, agreed) {
                         Ok(()) if header.kind == command::WRITE => *self = Self::AwaitData(header),
                         Ok(()) => return Ok(Transmitted::Request(header.request(Bytes::new()))),
                         Err(errno) if header.kind == command::WRITE => {
@@ -183,17 +216,22 @@ impl Header {
     }
 
     fn ticket(&self) -> Ticket {
-        let read = (self.kind == command::READ).then_some((self.offset, self.len));
-        Ticket { cookie: self.cookie, read }
+        let awaits = match self.kind {
+            command::READ => Awaits::Data { offset: self.offset, len: self.len },
+            command::BLOCK_STATUS => Awaits::Descriptors { only_one: self.has(flag::ONLY_ONE) },
+            _ => Awaits::Nothing,
+        };
+        Ticket { cookie: self.cookie, awaits }
     }
 
     /// Whether it may be executed at all.
-    fn check(&self, export: &Export) -> Result<(), Errno> {
+    fn check(&self, export: &Export, agreed: Agreed) -> Result<(), Errno> {
         let allowed = match self.kind {
             command::READ => flag::DONT_FRAGMENT | flag::FUA,
             command::WRITE | command::TRIM => flag::FUA,
             command::WRITE_ZEROES => flag::FUA | flag::NO_HOLE | flag::FAST_ZERO,
             command::FLUSH | command::CACHE => 0,
+            command::BLOCK_STATUS if agreed.allocation && self.len > 0 => flag::ONLY_ONE,
             _ => return Err(Errno::Invalid),
         };
         let changes = matches!(self.kind, command::WRITE | command::TRIM | command::WRITE_ZEROES);
@@ -225,6 +263,7 @@ impl Header {
             command::WRITE => Command::Write { offset, data, durable },
             command::TRIM => Command::Trim { offset, len, durable },
             command::CACHE => Command::Cache { offset, len },
+            command::BLOCK_STATUS => Command::BlockStatus { offset, len },
             command::WRITE_ZEROES => Command::WriteZeroes {
                 offset,
                 len,
@@ -250,12 +289,13 @@ pub struct Reply {
 
 impl Reply {
     pub(crate) fn new(ticket: Ticket, result: Result<Bytes, Errno>, structured: bool) -> Self {
-        if let (Ok(data), Some((_, len))) = (&result, ticket.read) {
+        if let (Ok(data), Awaits::Data { len, .. }) = (&result, ticket.awaits) {
             assert_eq!(data.len(), len as usize, "a read is answered with as much as was asked for");
         }
-        match (ticket.read, structured) {
-            (Some((offset, _)), true) => Self::chunk(ticket.cookie, offset, result),
-            (Some(_), false) | (None, _) => Self::simple(ticket.cookie, result),
+        if structured && ticket.awaits != Awaits::Nothing {
+            Self::chunk(ticket, result)
+        } else {
+            Self::simple(ticket.cookie, result)
         }
     }
 
@@ -267,8 +307,8 @@ impl Reply {
         Self { head: head.freeze(), data: result.unwrap_or_default() }
     }
 
-    /// A read has one chunk, whole or failed: there is nothing in between.
-    fn chunk(cookie: u64, offset: u64, result: Result<Bytes, Errno>) -> Self {
+    /// An answer has one chunk, whole or failed: there is nothing in between.
+    fn chunk(Ticket { cookie, awaits }: Ticket, result: Result<Bytes, Errno>) -> Self {
         let mut head = BytesMut::with_capacity(64);
         let mut put_header = |kind, len: usize| {
             head.put_u32(number::CHUNK);
@@ -277,17 +317,23 @@ impl Reply {
             head.put_u64(cookie);
             head.put_u32(len as u32);
         };
-        match result {
-            Ok(data) if data.is_empty() => {
-                put_header(chunk::NONE, 0);
-                Self { head: head.freeze(), data }
-            }
-            Ok(data) => {
+        match (result, awaits) {
+            (Ok(data), Awaits::Data { offset, len: 1.. }) => {
                 put_header(chunk::OFFSET_DATA, 8 + data.len());
                 head.put_u64(offset);
                 Self { head: head.freeze(), data }
             }
-            Err(errno) => {
+            (Ok(all), Awaits::Descriptors { only_one }) => {
+                let data = if only_one { all.slice(..DESCRIPTOR) } else { all };
+                put_header(chunk::BLOCK_STATUS, 4 + data.len());
+                head.put_u32(allocation::ID);
+                Self { head: head.freeze(), data }
+            }
+            (Ok(data), _) => {
+                put_header(chunk::NONE, 0);
+                Self { head: head.freeze(), data }
+            }
+            (Err(errno), _) => {
                 let text = errno.to_string();
                 put_header(chunk::ERROR, 6 + text.len());
                 head.put_u32(errno.number());

@@ -166,13 +166,39 @@ fn list_and_abort() {
 }
 
 #[test]
-fn contexts_are_declined_and_unknown_options_refused() {
+fn block_status_is_for_who_has_selected_its_context() {
+    let asked = b"\0\0\0\0\0\0\0\x01\0\0\0\x0fbase:allocation";
+    let after = |options: &[(u32, &[u8], usize)]| {
+        let mut client = Client::greeted(export());
+        client.option(8, &[]);
+        for (option, data, answers) in options {
+            assert_eq!(client.option(*option, data).len(), *answers);
+        }
+        client.option(7, &query("", &[]));
+        client
+    };
+    for mut client in [after(&[(9, &[0; 8], 2)]), after(&[(10, asked, 2), (10, &[0; 8], 1)])] {
+        client.put_request(0, 7, 0, 4096);
+        assert_eq!(client.sent()[20..24], 22u32.to_be_bytes(), "only listed, or given up again");
+    }
+    let mut client = after(&[(10, asked, 2)]);
+    for (flags, words) in [(0, &[20u32, 1, 4096, 3, 512, 0][..]), (8, &[12, 1, 4096, 3])] {
+        let request = client.request(flags, 7, 8192, 4608);
+        assert_eq!(request.command, Command::BlockStatus { offset: 8192, len: 4608 });
+        let reply = client.session.reply(request.ticket, Ok(cairn_nbd::descriptors([(4096, false), (512, true)])));
+        let expected: Vec<u8> = words.iter().flat_map(|word| word.to_be_bytes()).collect();
+        assert_eq!([&reply.head[16..], &reply.data[..]].concat(), expected);
+    }
+}
+
+#[test]
+fn bad_queries_and_unknown_options_are_refused() {
     let mut client = Client::greeted(export());
     let mut contexts = BytesMut::new();
     contexts.put_slice(b"\0\0\0\0\0\0\0\x01\0\0\0\x0fbase:allocation");
     assert_eq!(client.refused(10, &contexts), INVALID, "structured replies come first");
     client.option(8, &[]);
-    assert_eq!(client.option(10, &contexts), [(1, Bytes::new())], "none of them is there");
+    assert_eq!(client.option(10, &contexts)[0], (4, Bytes::from_static(b"\0\0\0\x01base:allocation")));
     assert_eq!(client.refused(10, b"\0\0\0\x01x\0\0\0\0"), UNKNOWN);
     assert_eq!(client.refused(10, b"\0\0\0\0\xff\xff\xff\xff"), INVALID);
     assert_eq!(client.refused(5, &[]), UNSUPPORTED, "TLS");

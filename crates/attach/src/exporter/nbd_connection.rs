@@ -16,12 +16,14 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio_util::sync::CancellationToken;
 
-use crate::device::{IoError, SharedDevice};
+use crate::device::{BlockDevice, IoError, SharedDevice};
 
 /// Requests of one client in flight.
 const MAX_REQUESTS: usize = 128;
 /// Bytes that requests and unsent answers of one client hold; one more whole request is taken below it.
 const MAX_BYTES: usize = 64 << 20;
+/// Blocks that one answer about block status covers; the client asks again for the rest.
+const MAX_STATUS_BLOCKS: u32 = 16 << 10;
 /// The most pieces handed to one system call.
 const MAX_SLICES: usize = 64;
 
@@ -170,6 +172,7 @@ fn cost(command: &Command) -> usize {
     match command {
         Command::Read { len, .. } => *len as usize,
         Command::Write { data, .. } => data.len(),
+        Command::BlockStatus { .. } => MAX_STATUS_BLOCKS as usize * size_of::<[u32; 2]>(),
         Command::Flush | Command::Trim { .. } | Command::WriteZeroes { .. } | Command::Cache { .. } => 0,
     }
 }
@@ -201,12 +204,13 @@ impl From<IoError> for Failure {
 }
 
 /// Every change is durable when its call returns, so that what asks for that especially gets what all get.
-async fn execute(command: Command, device: &dyn crate::device::BlockDevice) -> Result<Bytes, Failure> {
+async fn execute(command: Command, device: &dyn BlockDevice) -> Result<Bytes, Failure> {
     match command {
         Command::Read { len: 0, .. } | Command::Cache { .. } => {}
         Command::Read { offset, len } => return Ok(device.read(offset, len).await?),
         Command::Write { offset, data, .. } if !data.is_empty() => device.write(offset, data).await?,
         Command::Write { .. } => {}
+        Command::BlockStatus { offset, len } => return Ok(block_status(device, offset, len).await?),
         Command::Flush => device.flush().await?,
         Command::Trim { offset, len, .. } => {
             let (offset, len) = whole_blocks(offset, u64::from(len));
@@ -225,6 +229,22 @@ async fn execute(command: Command, device: &dyn crate::device::BlockDevice) -> R
         }
     }
     Ok(Bytes::new())
+}
+
+async fn block_status(device: &dyn BlockDevice, offset: u64, len: u32) -> Result<Bytes, IoError> {
+    let block = u64::from(PREFERRED_BLOCK);
+    let (first, skipped) = (offset / block, offset % block);
+    let count = ((skipped + u64::from(len)).div_ceil(block) as u32).min(MAX_STATUS_BLOCKS);
+    Ok(cairn_nbd::descriptors(runs(&device.allocated(first, count).await?, skipped as u32, len)))
+}
+
+/// Blocks of one state, joined: their bytes, without the first `skipped` and at most `len` together.
+fn runs(blocks: &[bool], mut skipped: u32, mut len: u32) -> impl Iterator<Item = (u32, bool)> {
+    blocks.chunk_by(PartialEq::eq).map(move |run| {
+        let bytes = (run.len() as u32 * PREFERRED_BLOCK - std::mem::take(&mut skipped)).min(len);
+        len -= bytes;
+        (bytes, run[0])
+    })
 }
 
 /// The whole blocks within a range: what a discard may give back without reading first.
@@ -261,6 +281,12 @@ mod tests {
         assert!(connection.full, "nearly all of it is still held");
         connection.sent(2, 0).unwrap();
         assert!(!connection.full);
+    }
+
+    #[test]
+    fn block_status_begins_and_ends_where_it_was_asked() {
+        let told: Vec<_> = runs(&[true, false, false, true], 96, 12_200).collect();
+        assert_eq!(told, [(4000, true), (8192, false), (8, true)]);
     }
 
     #[test]
