@@ -6,23 +6,51 @@ use std::collections::{BTreeMap, HashMap};
 use cairn_types::map::{FailureDomain, UnknownFailureDomain};
 
 /// What may be written in a StorageClass.
-const KNOWN: &str = "pool, replicas, failureDomain, deleteRetention";
+const KNOWN: &str = "pool, replicas, failureDomain, deviceClass, deleteRetention";
 /// What may be written in a VolumeAttributesClass.
-const MUTABLE: &str = "iops, bandwidth, burst, pool";
+const MUTABLE: &str = "iops, bandwidth, burst, pool, replicas, failureDomain, deviceClass";
 /// What lifts a limit.
 const NONE: &str = "none";
 /// Kubernetes puts these in itself.
 const KUBERNETES: &str = "csi.storage.k8s.io/";
 
-/// What a StorageClass asks for.
+/// Where a volume is to lie: demands on its pool. Both kinds of class may make them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Parameters {
+pub(crate) struct Placement {
     /// The pool's name.
     pub(crate) pool: Option<String>,
     /// The pool must keep this many copies.
     pub(crate) replicas: Option<u32>,
     /// The pool must keep its copies apart like this.
     pub(crate) failure_domain: Option<FailureDomain>,
+    /// The pool must keep to OSDs of this class.
+    pub(crate) device_class: Option<String>,
+}
+
+impl Placement {
+    /// Whether nothing is demanded.
+    pub(crate) fn is_silent(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Takes a parameter in; `false` where it is about something else.
+    fn take(&mut self, name: &str, value: &str) -> Result<bool, ParameterError> {
+        match name {
+            "pool" | "deviceClass" if value.is_empty() => return Err(ParameterError::Empty(name.to_owned())),
+            "pool" => self.pool = Some(value.to_owned()),
+            "replicas" => self.replicas = Some(replicas(value)?),
+            "failureDomain" => self.failure_domain = Some(value.parse()?),
+            "deviceClass" => self.device_class = Some(value.to_owned()),
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+}
+
+/// What a StorageClass asks for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Parameters {
+    pub(crate) placement: Placement,
     /// How long the volume is kept once it is deleted, in seconds; the pool's word where none is given.
     pub(crate) retention_s: Option<u64>,
     /// For the volume's own notes: which claim it is for.
@@ -34,12 +62,12 @@ pub(crate) struct Parameters {
 pub(crate) enum ParameterError {
     #[error("the StorageClass parameter `{}` is unknown; known are: {KNOWN}", .0.escape_debug())]
     Unknown(String),
-    #[error("the StorageClass parameter `replicas` is `{}`; write a number from 1 to 16", .0.escape_debug())]
+    #[error("the parameter `replicas` is `{}`; write a number from 1 to 16", .0.escape_debug())]
     Replicas(String),
-    #[error("the StorageClass parameter `failureDomain`: {0}")]
+    #[error("the parameter `failureDomain`: {0}")]
     FailureDomain(#[from] UnknownFailureDomain),
-    #[error("the StorageClass parameter `pool` is empty; name a pool, or leave it out")]
-    EmptyPool,
+    #[error("the parameter `{0}` is empty; give a name, or leave it out")]
+    Empty(String),
     #[error("the VolumeSnapshotClass parameter `{}` is unknown; there are none", .0.escape_debug())]
     Snapshot(String),
     #[error("the {class} parameter `{}` is unknown; there are none", name.escape_debug())]
@@ -52,8 +80,6 @@ pub(crate) enum ParameterError {
     UnknownMutable(String),
     #[error("the mutable parameter `{name}` is `{}`; write {should}, or none", value.escape_debug())]
     Mutable { name: String, value: String, should: &'static str },
-    #[error("the mutable parameter `pool` is empty; name a pool, or leave it out")]
-    EmptyMutablePool,
 }
 
 /// What a VolumeAttributesClass asks for. What it leaves out stays as it is.
@@ -65,8 +91,7 @@ pub(crate) struct Changes {
     pub(crate) bandwidth: Option<u64>,
     /// What an idle holder saves up, in seconds.
     pub(crate) burst_s: Option<u32>,
-    /// The pool that the volume is to lie in.
-    pub(crate) pool: Option<String>,
+    pub(crate) placement: Placement,
 }
 
 impl Changes {
@@ -86,8 +111,7 @@ impl Changes {
                     parsed.bandwidth = Some(bytes(value).ok_or_else(|| wrong("bytes a second (50Mi)"))?);
                 }
                 "burst" => parsed.burst_s = Some(value.parse().map_err(|_| wrong("a number of seconds"))?),
-                "pool" if value.is_empty() => return Err(ParameterError::EmptyMutablePool),
-                "pool" => parsed.pool = Some(value.clone()),
+                name if parsed.placement.take(name, value)? => {}
                 // For whom the change is, which external-resizer may say.
                 name if name.starts_with(KUBERNETES) => {}
                 name => return Err(ParameterError::UnknownMutable(name.to_owned())),
@@ -121,10 +145,7 @@ impl Parameters {
         let mut parsed = Self::default();
         for (name, value) in given.iter().collect::<BTreeMap<_, _>>() {
             match name.as_str() {
-                "pool" if value.is_empty() => return Err(ParameterError::EmptyPool),
-                "pool" => parsed.pool = Some(value.clone()),
-                "replicas" => parsed.replicas = Some(replicas(value)?),
-                "failureDomain" => parsed.failure_domain = Some(value.parse()?),
+                name if parsed.placement.take(name, value)? => {}
                 "deleteRetention" => parsed.retention_s = Some(period(value)?),
                 name => match name.strip_prefix(KUBERNETES) {
                     Some("pvc/name" | "pvc/namespace" | "pv/name") => {
@@ -136,11 +157,6 @@ impl Parameters {
             }
         }
         Ok(parsed)
-    }
-
-    /// Whether nothing is said about where the volume is to lie.
-    pub(crate) fn is_silent(&self) -> bool {
-        self.pool.is_none() && self.replicas.is_none() && self.failure_domain.is_none()
     }
 
     /// A VolumeSnapshotClass has no parameters of ours.
@@ -195,14 +211,18 @@ mod tests {
             ("pool", "fast"),
             ("replicas", "3"),
             ("failureDomain", "rack"),
+            ("deviceClass", "nvme"),
             ("deleteRetention", "24h"),
             ("csi.storage.k8s.io/fstype", "ext4"),
             ("csi.storage.k8s.io/pvc/name", "data"),
         ]);
         let expected = Parameters {
-            pool: Some("fast".into()),
-            replicas: Some(3),
-            failure_domain: Some(FailureDomain::Rack),
+            placement: Placement {
+                pool: Some("fast".into()),
+                replicas: Some(3),
+                failure_domain: Some(FailureDomain::Rack),
+                device_class: Some("nvme".into()),
+            },
             labels: BTreeMap::from([("csi.storage.k8s.io/pvc/name".into(), "data".into())]),
             retention_s: Some(86_400),
         };
@@ -215,19 +235,19 @@ mod tests {
         let refused = |pairs: &[(&str, &str)], words: &str| assert_eq!(parse(pairs).unwrap_err(), words);
         refused(
             &[("replica", "3"), ("pool", "a")],
-            "the StorageClass parameter `replica` is unknown; known are: pool, replicas, failureDomain, deleteRetention",
+            "the StorageClass parameter `replica` is unknown; known are: pool, replicas, failureDomain, deviceClass, deleteRetention",
         );
         for number in ["0", "17", "-1", "three", "3 ", ""] {
             refused(
                 &[("replicas", number)],
-                &format!("the StorageClass parameter `replicas` is `{number}`; write a number from 1 to 16"),
+                &format!("the parameter `replicas` is `{number}`; write a number from 1 to 16"),
             );
         }
         refused(
             &[("failureDomain", "node")],
-            "the StorageClass parameter `failureDomain`: `node` is not a failure domain; use one of osd, host, rack, zone",
+            "the parameter `failureDomain`: `node` is not a failure domain; use one of osd, host, rack, zone",
         );
-        assert_eq!(parse(&[("pool", "")]).unwrap_err(), ParameterError::EmptyPool.to_string());
+        assert_eq!(parse(&[("pool", "")]).unwrap_err(), ParameterError::Empty("pool".into()).to_string());
     }
 
     #[test]
@@ -248,21 +268,21 @@ mod tests {
             Changes::parse(&given).map_err(|error| error.to_string())
         };
         assert_eq!(parse(&[]), Ok(Changes::default()));
-        let pool = Some("fast".to_owned());
-        let all = Changes { iops: Some(100), bandwidth: Some(50 << 20), burst_s: Some(5), pool };
+        let placement = Placement { pool: Some("fast".to_owned()), ..Placement::default() };
+        let all = Changes { iops: Some(100), bandwidth: Some(50 << 20), burst_s: Some(5), placement };
         assert_eq!(parse(&[("iops", "100"), ("bandwidth", "50Mi"), ("burst", "5"), ("pool", "fast")]), Ok(all));
         let lifted = Changes { iops: Some(0), bandwidth: Some(0), ..Changes::default() };
         assert_eq!(parse(&[("iops", "none"), ("bandwidth", "0")]), Ok(lifted));
         let refused = |name: &str, value: &str, words: &str| assert_eq!(parse(&[(name, value)]).unwrap_err(), words);
-        refused("size", "1", "the mutable parameter `size` is unknown; known are: iops, bandwidth, burst, pool");
-        refused("size", "none", "the mutable parameter `size` is unknown; known are: iops, bandwidth, burst, pool");
+        refused("size", "1", &format!("the mutable parameter `size` is unknown; known are: {MUTABLE}"));
+        refused("size", "none", &format!("the mutable parameter `size` is unknown; known are: {MUTABLE}"));
         refused("iops", "1k", "the mutable parameter `iops` is `1k`; write a number of operations a second, or none");
         refused(
             "bandwidth",
             "fast",
             "the mutable parameter `bandwidth` is `fast`; write bytes a second (50Mi), or none",
         );
-        refused("pool", "", "the mutable parameter `pool` is empty; name a pool, or leave it out");
+        refused("pool", "", "the parameter `pool` is empty; give a name, or leave it out");
         refused("burst", "-1", "the mutable parameter `burst` is `-1`; write a number of seconds, or none");
     }
 }

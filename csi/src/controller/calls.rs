@@ -31,11 +31,8 @@ impl Calls {
     pub(super) async fn create_volume(&self, request: csi::CreateVolumeRequest) -> Outcome<csi::CreateVolumeResponse> {
         let name = checked_name(&request.name)?;
         let capabilities = Capability::parse_all(&request.volume_capabilities)?;
-        let mut wanted = Parameters::parse(&request.parameters)?;
+        let wanted = Parameters::parse(&request.parameters)?;
         let changes = Changes::parse(&request.mutable_parameters)?;
-        let limits = limits(&changes);
-        // To this pool the volume would be moved if it were in another.
-        wanted.pool = changes.pool.or(wanted.pool);
         let bounds = Bounds::of(request.capacity_range.as_ref())?;
         let least = capabilities.iter().map(Capability::least).max().unwrap_or_default();
         self.check_reach(request.accessibility_requirements.as_ref()).await?;
@@ -48,7 +45,7 @@ impl Calls {
             return Ok(csi::CreateVolumeResponse { volume: Some(shown_with(&existing, source)) });
         }
         let content = self.content(name, source.as_ref()).await?;
-        let made = self.make(name, wanted, limits, (bounds, least), content.as_ref()).await;
+        let made = self.make(name, wanted, changes, (bounds, least), content.as_ref()).await;
         // What was taken for a clone that cannot be made is not wanted either.
         let released = self.release(name, source.as_ref()).await;
         let volume = made?;
@@ -68,17 +65,22 @@ impl Calls {
         &self,
         name: &str,
         wanted: Parameters,
-        limits: Option<meta::VolumeLimits>,
+        changes: Changes,
         (bounds, least): (Bounds, u64),
         content: Option<&meta::Snapshot>,
     ) -> Outcome<meta::Volume> {
         let least = content.map_or(least, |snapshot| least.max(snapshot.size));
         let size = bounds.size(least)?;
-        let pool = match content {
+        let limits = limits(&changes);
+        let (pools, nodes) = self.pools_and_nodes().await?;
+        let of_class = match content {
             // Where nothing else is said, a clone lies beside its source.
-            Some(snapshot) if wanted.is_silent() => snapshot.pool_name.clone(),
-            _ => self.pool(&wanted).await?,
+            Some(snapshot) if wanted.placement.is_silent() => snapshot.pool_name.as_str(),
+            _ if changes.placement.pool.is_some() => "",
+            _ => pools::name_of(pools::choose(&pools, &nodes, &wanted.placement)?),
         };
+        // It begins where it would be moved to.
+        let pool = pools::name_of(pools::change(&pools, &nodes, of_class, changes.placement)?).to_owned();
         let create = meta::CreateVolumeRequest {
             name: name.to_owned(),
             pool,
@@ -123,13 +125,6 @@ impl Calls {
             Err(error) if error.is_not_found() => Ok(id.0 == data),
             Err(error) => Err(error.into()),
         }
-    }
-
-    /// The name of the pool that is meant.
-    async fn pool(&self, wanted: &Parameters) -> Outcome<String> {
-        let (pools, nodes) = self.pools_and_nodes().await?;
-        let chosen = pools::choose(&pools, &nodes, wanted)?;
-        Ok(chosen.pool.as_ref().ok_or(CsiError::Unreadable("pool"))?.name.clone())
     }
 
     async fn pools_and_nodes(&self) -> Outcome<(Vec<meta::PoolStatus>, Vec<meta::Node>)> {
@@ -290,7 +285,7 @@ impl Calls {
             Err(TopologyError::Nowhere { .. }) => return Ok(csi::GetCapacityResponse::default()),
             checked => checked?,
         }
-        let available = pools::choose(&pools, &nodes, &wanted)?.available;
+        let available = pools::choose(&pools, &nodes, &wanted.placement)?.available;
         let available = i64::try_from(available).unwrap_or(i64::MAX);
         Ok(csi::GetCapacityResponse {
             available_capacity: available,
@@ -327,9 +322,16 @@ impl Calls {
         request: csi::ControllerModifyVolumeRequest,
     ) -> Outcome<csi::ControllerModifyVolumeResponse> {
         let text = present("volume_id", &request.volume_id)?;
-        let Changes { iops, bandwidth, burst_s, pool } = Changes::parse(&request.mutable_parameters)?;
+        let Changes { iops, bandwidth, burst_s, placement } = Changes::parse(&request.mutable_parameters)?;
         let id = known(text)?;
         let turn = self.turns.take(text).await;
+        // Chosen first: a class that no pool fits changes no limit either.
+        let mut pool = None;
+        if !placement.is_silent() {
+            let present = self.volume(id).await?.pool_name;
+            let (pools, nodes) = self.pools_and_nodes().await?;
+            pool = Some(pools::name_of(pools::change(&pools, &nodes, &present, placement)?).to_owned());
+        }
         let volume = Some(by_id(id));
         let change = meta::ChangeVolumeRequest { volume, iops, bandwidth, burst_s, ..Default::default() };
         match self.meta.change_volume(change).await {

@@ -1,11 +1,11 @@
-//! Which pool a StorageClass means, and what the state of a pool means for its volumes.
+//! Which pool a class means, and what the state of a pool means for its volumes.
 
 use std::collections::BTreeSet;
 
 use cairn_proto::csi::VolumeCondition;
 use cairn_proto::meta::{Node, Pool, PoolStatus};
 
-use crate::parameters::Parameters;
+use crate::parameters::Placement;
 
 /// No pool fits.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -14,9 +14,7 @@ pub(crate) enum PoolError {
     NoPools,
     #[error("there is no pool `{}`; the pools are: {have}", name.escape_debug())]
     Unknown { name: String, have: String },
-    #[error(
-        "there are several pools and none is called `default` ({have}); name one in the StorageClass parameter `pool`"
-    )]
+    #[error("there are several pools and none is called `default` ({have}); name one in the parameter `pool`")]
     Ambiguous { have: String },
     #[error("{wanted}, but the pool `{name}` keeps {has}; {remedy}")]
     Mismatch { wanted: String, name: String, has: String, remedy: String },
@@ -28,7 +26,7 @@ pub(crate) enum PoolError {
 pub(crate) fn choose<'a>(
     pools: &'a [PoolStatus],
     nodes: &[Node],
-    wanted: &Parameters,
+    wanted: &Placement,
 ) -> Result<&'a PoolStatus, PoolError> {
     let have = || pools.iter().filter_map(|status| status.pool.as_ref()).map(described).collect::<Vec<_>>().join(", ");
     let named = |name: &str| pools.iter().find(|status| name_of(status) == name);
@@ -55,6 +53,28 @@ pub(crate) fn choose<'a>(
     }
 }
 
+/// The pool for a volume that lies in the `present` one. What the demands leave out stays: who asks for faster disks does not
+/// get fewer copies with them, nor copies that lie closer together. A pool that is named is taken as it is.
+pub(crate) fn change<'a>(
+    pools: &'a [PoolStatus],
+    nodes: &[Node],
+    present: &str,
+    mut wanted: Placement,
+) -> Result<&'a PoolStatus, PoolError> {
+    if wanted.pool.is_none()
+        && let Some(status) = pools.iter().find(|status| name_of(status) == present)
+        && let Some(pool) = &status.pool
+    {
+        if fits(status, &wanted) {
+            return Ok(status);
+        }
+        wanted.replicas = wanted.replicas.or(Some(pool.size));
+        wanted.failure_domain = wanted.failure_domain.or(pool.failure_domain.parse().ok());
+        wanted.device_class = wanted.device_class.or(Some(pool.device_class.clone()));
+    }
+    choose(pools, nodes, &wanted)
+}
+
 /// How a volume of this pool fares. A volume's objects are spread over all placement groups of its pool, so that one
 /// without I/O concerns them all. Fewer copies than wanted are the administrator's business: the volume serves.
 pub(crate) fn condition(pools: &[PoolStatus], pool: u32) -> VolumeCondition {
@@ -79,14 +99,15 @@ pub(crate) fn condition(pools: &[PoolStatus], pool: u32) -> VolumeCondition {
     VolumeCondition { abnormal: silent > 0, message }
 }
 
-fn name_of(status: &PoolStatus) -> &str {
+pub(crate) fn name_of(status: &PoolStatus) -> &str {
     status.pool.as_ref().map_or("", |pool| &pool.name)
 }
 
-fn fits(status: &PoolStatus, wanted: &Parameters) -> bool {
+fn fits(status: &PoolStatus, wanted: &Placement) -> bool {
     let Some(pool) = &status.pool else { return false };
     wanted.replicas.is_none_or(|replicas| replicas == pool.size)
         && wanted.failure_domain.is_none_or(|domain| domain.as_str() == pool.failure_domain)
+        && wanted.device_class.as_ref().is_none_or(|class| *class == pool.device_class)
 }
 
 fn described(pool: &Pool) -> String {
@@ -94,28 +115,30 @@ fn described(pool: &Pool) -> String {
 }
 
 fn kept(pool: &Pool) -> String {
-    copies(Some(pool.size), Some(&pool.failure_domain))
+    copies(Some(pool.size), Some(&pool.failure_domain), &pool.device_class)
 }
 
-fn copies(replicas: Option<u32>, domain: Option<&str>) -> String {
+fn copies(replicas: Option<u32>, domain: Option<&str>, class: &str) -> String {
     let count = match replicas {
         None => "its replicas".to_owned(),
         Some(1) => "1 replica".to_owned(),
         Some(count) => format!("{count} replicas"),
     };
-    match domain {
-        Some(domain) => format!("{count} on different {domain}s"),
-        None => count,
-    }
+    let apart = domain.map_or_else(String::new, |domain| format!(" on different {domain}s"));
+    let disks = if class.is_empty() { String::new() } else { format!(" with disks of class {class}") };
+    format!("{count}{apart}{disks}")
 }
 
-fn demand(wanted: &Parameters) -> String {
+fn demand(wanted: &Placement) -> String {
     let domain = wanted.failure_domain.map(|domain| domain.as_str());
-    format!("the StorageClass asks for {}", copies(wanted.replicas, domain))
+    format!(
+        "the class asks for {}",
+        copies(wanted.replicas, domain, wanted.device_class.as_deref().unwrap_or_default())
+    )
 }
 
 /// What to do, by what the cluster has.
-fn remedy(nodes: &[Node], wanted: &Parameters) -> String {
+fn remedy(nodes: &[Node], wanted: &Placement) -> String {
     let hosts: BTreeSet<_> = nodes
         .iter()
         .filter(|node| !node.osds.is_empty())
@@ -130,8 +153,10 @@ fn remedy(nodes: &[Node], wanted: &Parameters) -> String {
              disk, not a machine)"
         );
     }
+    let class = wanted.device_class.as_ref().filter(|class| !class.is_empty());
+    let class = class.map_or_else(String::new, |class| format!(" --device-class {class}"));
     format!(
-        "make such a pool (cairn pool create NAME --size {replicas} --failure-domain {domain}), or change the StorageClass"
+        "make such a pool (cairn pool create NAME --size {replicas} --failure-domain {domain}{class}), or change the class"
     )
 }
 
@@ -152,14 +177,14 @@ mod tests {
         vec![Node { name: "a".into(), location: Some(location), osds: vec![0, 1, 2], ..Node::default() }]
     }
 
-    fn wanted(pool: Option<&str>, replicas: Option<u32>, failure_domain: Option<FailureDomain>) -> Parameters {
-        Parameters { pool: pool.map(str::to_owned), replicas, failure_domain, ..Parameters::default() }
+    fn wanted(pool: Option<&str>, replicas: Option<u32>, failure_domain: Option<FailureDomain>) -> Placement {
+        Placement { pool: pool.map(str::to_owned), replicas, failure_domain, ..Placement::default() }
     }
 
     #[test]
     fn the_named_the_fitting_or_the_default_pool_is_taken() {
         let pools = [pool("default", 3, "osd"), pool("wide", 3, "host"), pool("thin", 1, "osd")];
-        let chosen = |wanted: Parameters| name_of(choose(&pools, &[], &wanted).unwrap()).to_owned();
+        let chosen = |wanted: Placement| name_of(choose(&pools, &[], &wanted).unwrap()).to_owned();
         assert_eq!(chosen(wanted(None, None, None)), "default");
         assert_eq!(chosen(wanted(None, Some(1), None)), "thin");
         assert_eq!(chosen(wanted(None, Some(3), Some(FailureDomain::Host))), "wide");
@@ -167,11 +192,29 @@ mod tests {
     }
 
     #[test]
+    fn a_change_keeps_what_it_does_not_name() {
+        let nvme = |name, size| {
+            let mut status = pool(name, size, "osd");
+            status.pool.as_mut().unwrap().device_class = "nvme".into();
+            status
+        };
+        let pools = [pool("default", 3, "osd"), pool("also", 3, "osd"), pool("two", 2, "osd"), nvme("fast-two", 2)];
+        let changed = |present, wanted| change(&pools, &[], present, wanted).map(name_of);
+        let fast = || Placement { device_class: Some("nvme".into()), ..Placement::default() };
+        assert_eq!(changed("also", wanted(None, Some(3), None)), Ok("also"), "nothing is moved without need");
+        assert_eq!(changed("default", wanted(None, Some(2), None)), Ok("two"));
+        assert_eq!(changed("two", fast()), Ok("fast-two"));
+        assert_eq!(changed("default", wanted(Some("fast-two"), None, None)), Ok("fast-two"));
+        let error = changed("default", fast()).unwrap_err().to_string();
+        assert!(error.contains("--size 3 --failure-domain osd --device-class nvme"), "{error}");
+    }
+
+    #[test]
     fn three_replicas_where_there_is_one_host_is_refused_with_what_to_do() {
         let error = choose(&[pool("default", 1, "osd")], &one_host(), &wanted(None, Some(3), None)).unwrap_err();
         assert_eq!(
             error.to_string(),
-            "the StorageClass asks for 3 replicas, but no pool does; the pools are: `default` (1 replica on different \
+            "the class asks for 3 replicas, but no pool does; the pools are: `default` (1 replica on different \
              osds); there are OSDs on 1 host: add hosts, or ask for fewer replicas or for `failureDomain: osd` \
              (survives a disk, not a machine)"
         );
@@ -200,9 +243,9 @@ mod tests {
     #[test]
     fn unclear_wishes_are_refused_with_the_choices() {
         let pools = [pool("a", 2, "osd"), pool("b", 2, "osd")];
-        let error = |wanted: Parameters| choose(&pools, &[], &wanted).unwrap_err().to_string();
+        let error = |wanted: Placement| choose(&pools, &[], &wanted).unwrap_err().to_string();
         assert!(error(wanted(None, None, None)).contains("`a` (2 replicas on different osds), `b`"));
         assert!(error(wanted(Some("c"), None, None)).starts_with("there is no pool `c`; the pools are: `a`"));
-        assert_eq!(choose(&[], &[], &Parameters::default()), Err(PoolError::NoPools));
+        assert_eq!(choose(&[], &[], &Placement::default()), Err(PoolError::NoPools));
     }
 }

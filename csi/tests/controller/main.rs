@@ -277,7 +277,14 @@ async fn limits_are_set_at_the_beginning_and_changed_later() {
     let (name, failure_domain) = ("fast".to_owned(), "osd".to_owned());
     let pool = Some(meta::Pool { name, size: 3, min_size: 2, failure_domain, ..Default::default() });
     cluster.client.create_pool(meta::CreatePoolRequest { pool, ..Default::default() }).await.unwrap();
-    refused(modify(id, &[("pool", "none")]).await, Code::NotFound, &["there is no pool `none`"]);
+    refused(
+        modify(id, &[("replicas", "2"), ("iops", "9")]).await,
+        Code::InvalidArgument,
+        &["2 replicas", "pool create"],
+    );
+    refused(modify(id, &[("deviceClass", "nvme")]).await, Code::InvalidArgument, &["--device-class nvme"]);
+    assert_eq!(limits().await, (0, 0, 0), "what is refused changes nothing");
+    refused(modify(id, &[("pool", "none")]).await, Code::InvalidArgument, &["there is no pool `none`"]);
     for _ in 0..2 {
         modify(id, &[("pool", "fast")]).await.unwrap();
         let found = cluster.one(id).await.unwrap().volume.unwrap();
