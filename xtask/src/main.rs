@@ -51,7 +51,7 @@ enum Task {
     Image(image::Options),
     /// Lint the Helm chart, and hold the plain manifests against what it renders.
     Chart(chart::Options),
-    /// See volumes as devices of the kernel's nbd driver, in an emulated machine under Debian's own kernel.
+    /// See volumes as devices of the kernel's nbd and ublk drivers, in an emulated machine under Debian's own kernel.
     Vm(vm::Options),
 }
 

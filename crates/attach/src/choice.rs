@@ -140,6 +140,6 @@ mod tests {
         let why = refused("").await;
         assert!(why.contains("too old") && why.contains("not loaded"), "{why}");
         assert!(refused("kernel-nbd").await.contains("not loaded"));
-        assert!(refused("ublk").await.contains("fuse-loop, kernel-nbd, nbd-socket"));
+        assert!(refused("iscsi").await.contains("fuse-loop, kernel-nbd, nbd-socket"));
     }
 }

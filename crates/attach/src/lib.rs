@@ -1,8 +1,8 @@
-//! The node's data daemon: shows volumes as block devices (FUSE + loop, or the kernel's nbd driver) or as NBD
+//! The node's data daemon: shows volumes as block devices (FUSE + loop, or the kernel's nbd or ublk driver) or as NBD
 //! sockets, and survives restarts of everything around it, itself included.
 //!
 //! `csi/` asks it over a unix socket. It never decides who may hold a volume (the metadata service does), never
-//! formats and never mounts anything for a user. `unsafe` is confined to the loop device's ioctls
+//! formats and never mounts anything for a user. `unsafe` is confined to the loop device's ioctls, to the rings of ublk,
 //! and to registering the FUSE descriptor with the runtime.
 
 mod addresses;
@@ -27,6 +27,7 @@ mod service;
 mod socket;
 pub mod source;
 mod status;
+mod ublk;
 
 pub use keeper::{KeeperConfig, run_keeper};
 pub use record::put_in_place;

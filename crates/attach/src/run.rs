@@ -20,6 +20,7 @@ use crate::daemon::{Daemon, DaemonError};
 use crate::exporter::fuse_loop::FuseLoop;
 use crate::exporter::kernel_nbd::KernelNbd;
 use crate::exporter::nbd_socket::NbdSocket;
+use crate::exporter::ublk::Ublk;
 use crate::keeper::KeeperClient;
 use crate::service::Service;
 use crate::source::VolumeSource;
@@ -186,6 +187,7 @@ fn exporters(dir: &Path, keeper: &Path) -> Result<Exporters, Error> {
     Ok(Exporters(vec![
         Arc::new(FuseLoop::new(&instance, KeeperClient::new(keeper))),
         Arc::new(KernelNbd::new(&instance)),
+        Arc::new(Ublk::new(&instance)),
         Arc::new(NbdSocket::new(dir.join("nbd"))),
     ]))
 }

@@ -19,7 +19,7 @@ impl From<DaemonError> for Status {
             DaemonError::Source(SourceError::Ended { .. }) => Code::FailedPrecondition,
             DaemonError::Source(SourceError::Unreachable(_)) => Code::Unavailable,
             DaemonError::Source(SourceError::Refused { code, .. }) => *code,
-            DaemonError::Export(ExportError::InUse { .. }) => Code::FailedPrecondition,
+            DaemonError::Export(ExportError::InUse { .. } | ExportError::FixedSize(_)) => Code::FailedPrecondition,
             DaemonError::Export(ExportError::Keeper(_)) => Code::Unavailable,
             DaemonError::Export(ExportError::Unavailable { .. }) => Code::FailedPrecondition,
             DaemonError::Export(_) | DaemonError::Record(_) => Code::Internal,

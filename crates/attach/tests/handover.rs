@@ -221,7 +221,7 @@ async fn what_cannot_be_done_is_said() {
     let mut client = place.client().await;
     let missing = client.export(export(8)).await.unwrap_err();
     assert_eq!((missing.code(), missing.message()), (tonic::Code::NotFound, "there is no volume with id 8"));
-    let unknown = ExportRequest { exporter: "ublk".into(), ..export(7) };
+    let unknown = ExportRequest { exporter: "iscsi".into(), ..export(7) };
     let unknown = client.export(unknown).await.unwrap_err();
     assert_eq!(unknown.code(), tonic::Code::InvalidArgument);
     assert!(unknown.message().contains("fuse-loop"), "{unknown}");

@@ -19,8 +19,9 @@ pub(super) const HELD: &str = "== every step held in the guest";
 const KILLS: u32 = 3;
 const MIB: u64 = 1 << 20;
 const MOUNT_POINT: &str = "/tmp/volume";
-/// What `cairn` and `/sys` call the exporter under test.
-const EXPORTER: &str = "kernel-nbd";
+/// The exporters under test with their modules, the one that is preferred last.
+const EXPORTERS: [(&str, &str); 2] = [(UBLK, "/modules/ublk_drv.ko"), ("kernel-nbd", "/modules/nbd.ko")];
+const UBLK: &str = "ublk";
 
 /// Tells it; where a step does not hold, the logs are shown too.
 pub(super) fn run() -> Result<()> {
@@ -41,10 +42,52 @@ fn tell(report: &mut Report) -> Result<()> {
         let options = UpOptions { storage_only: true, members: Some(1), osds: Some(1), ..UpOptions::default() };
         Ok((Cluster::up(options)?, fs::read_to_string("/proc/sys/kernel/osrelease")?.trim().to_owned()))
     })?;
-    cairn(&cluster, &["volume", "create", "v", "--size", "128Mi"])?;
-    let device = choose(&cluster, report)?;
+    without_modules(&cluster, report)?;
+    let exporters: Vec<_> = EXPORTERS.iter().filter(|(_, module)| Path::new(module).exists()).collect();
+    report.fact("exporters that this kernel has modules for", exporters.len());
+    ensure!(!exporters.is_empty(), "this kernel has neither nbd nor ublk as a module");
+    for (exporter, module) in &exporters {
+        capture(Command::new("insmod").arg(module))?;
+        exercise(&cluster, exporter, report)?;
+    }
+    report.step("everything taken away under mounted filesystems", None, || {
+        for (exporter, _) in &exporters {
+            let device = path(&cluster.cairn_json(&["volume", "attach", exporter, "--exporter", exporter])?)?;
+            let point = Path::new("/tmp").join(exporter);
+            fs::create_dir(&point)?;
+            capture(Command::new("mount").args(["-t", "ext4"]).arg(device).arg(point))?;
+        }
+        cluster.cut_power()?;
+        cluster.reset()?;
+        ensure!(!Path::new("/dev/ublkc0").exists(), "a ublk device is left");
+        Ok(((), String::new()))
+    })
+}
+
+/// What the kernel can do by itself. Afterwards it has no loop devices, so that nothing but the modules is left to choose.
+fn without_modules(cluster: &Cluster, report: &mut Report) -> Result<()> {
+    cairn(cluster, &["volume", "create", "v", "--size", "8Mi"])?;
+    report.step("attach without the modules", None, || {
+        if kernel()? >= (6, 9) {
+            let exported = cluster.cairn_json(&["volume", "attach", "v"])?;
+            ensure!(exported["exporter"] == "fuse-loop", "{exported}");
+            cairn(cluster, &["volume", "detach", "v"])?;
+            capture(Command::new("rmmod").arg("loop"))?;
+        }
+        Ok(((), refused(cluster, &["volume", "attach", "v"], "modprobe nbd")?))
+    })
+}
+
+/// One exporter, whose module was loaded just now with nothing started again, on a volume of its name.
+fn exercise(cluster: &Cluster, exporter: &str, report: &mut Report) -> Result<()> {
+    cairn(cluster, &["volume", "create", exporter, "--size", "128Mi"])?;
+    let device = report.step(&format!("{exporter} is chosen"), None, || {
+        let exported = cluster.cairn_json(&["volume", "attach", exporter])?;
+        ensure!(exported["exporter"] == exporter, "{exported}");
+        Ok((path(&exported)?, exported["device"].to_string()))
+    })?;
     report.step("blocks of 4096 bytes, discards", None, || blocks_and_discards(&device))?;
-    let written = write_through_kills(&cluster, &device, report)?;
+    let written = write_through_kills(cluster, exporter, &device, report)?;
     report.step("mounted again, every block is there", None, || {
         mount(&device)?;
         written.verify()?;
@@ -52,38 +95,24 @@ fn tell(report: &mut Report) -> Result<()> {
         capture(Command::new("e2fsck").arg("-fn").arg(&device))?;
         Ok(((), format!("{} blocks written", written.blocks)))
     })?;
-    report.step("detached, attached for reading only, detached", None, || read_only(&cluster, &device))?;
-    report.step("everything taken away", None, || {
-        cluster.reset()?;
-        Ok(((), String::new()))
-    })
+    report.step("not detached while it is open", None, || {
+        let _open = File::open(&device)?;
+        Ok(((), refused(cluster, &["volume", "detach", exporter], "still in use")?))
+    })?;
+    report.step("detached, attached for reading only, detached", None, || read_only(cluster, exporter, &device))
 }
 
-/// What the kernel can do by itself, and what once the module is loaded, with nothing started again.
-fn choose(cluster: &Cluster, report: &mut Report) -> Result<PathBuf> {
-    let fuse_resends = kernel()? >= (6, 9);
-    report.step("attach without the module nbd", None, || {
-        if fuse_resends {
-            let exported = cluster.cairn_json(&["volume", "attach", "v"])?;
-            ensure!(exported["exporter"] == "fuse-loop", "{exported}");
-            cairn(cluster, &["volume", "detach", "v"])?;
-            return Ok(((), "fuse-loop is chosen".into()));
-        }
-        let refused = output(&mut cluster.cairn(&["volume", "attach", "v"]))?;
-        let words = String::from_utf8_lossy(&refused.stderr).trim().to_owned();
-        ensure!(!refused.status.success(), "it was attached");
-        ensure!(words.contains("Linux 6.9") && words.contains("modprobe nbd"), "{words}");
-        Ok(((), words))
-    })?;
-    report.step("attach with it", None, || {
-        capture(Command::new("insmod").arg("/modules/nbd.ko"))?;
-        let named: &[&str] = if fuse_resends { &["--exporter", EXPORTER] } else { &[] };
-        let exported = cluster.cairn_json(&[&["volume", "attach", "v"], named].concat())?;
-        ensure!(exported["exporter"] == EXPORTER, "{exported}");
-        let device = path(&exported)?;
-        let how = if fuse_resends { "named" } else { "chosen" };
-        Ok((device.clone(), format!("{EXPORTER} is {how}: {}", device.display())))
-    })
+/// What a command says that fails with these words.
+fn refused(cluster: &Cluster, args: &[&str], words: &str) -> Result<String> {
+    let ended = output(&mut cluster.cairn(args))?;
+    let said = String::from_utf8_lossy(&ended.stderr).trim().to_owned();
+    ensure!(
+        !ended.status.success() && said.contains(words),
+        "`{}` ended with {}: {said}",
+        args.join(" "),
+        ended.status
+    );
+    Ok(said)
 }
 
 /// Its version, as far as features go by it.
@@ -113,7 +142,7 @@ fn blocks_and_discards(device: &Path) -> Result<((), String)> {
 }
 
 /// A filesystem with a writer on it, through kills and a stop of the daemon, and growth.
-fn write_through_kills(cluster: &Cluster, device: &Path, report: &mut Report) -> Result<Written> {
+fn write_through_kills(cluster: &Cluster, volume: &str, device: &Path, report: &mut Report) -> Result<Written> {
     let writer = report.step("ext4, and a writer on it", None, || {
         capture(Command::new("mkfs.ext4").arg("-q").arg(device))?;
         mount(device)?;
@@ -135,7 +164,11 @@ fn write_through_kills(cluster: &Cluster, device: &Path, report: &mut Report) ->
         Ok(((), format!("longest pause {} ms", pause.as_millis())))
     })?;
     report.step("the volume grows under the mounted filesystem", None, || {
-        cairn(cluster, &["volume", "resize", "v", "--size", "192Mi"])?;
+        let resize = ["volume", "resize", volume, "--size", "192Mi"];
+        if volume == UBLK {
+            return Ok(((), refused(cluster, &resize, "attach it again")?));
+        }
+        cairn(cluster, &resize)?;
         let size = device_len(&File::open(device)?)?;
         ensure!(size == 192 * MIB, "the device has {size} bytes");
         capture(Command::new("resize2fs").arg(device))?;
@@ -153,14 +186,15 @@ fn write_through_kills(cluster: &Cluster, device: &Path, report: &mut Report) ->
     })
 }
 
-fn read_only(cluster: &Cluster, device: &Path) -> Result<((), String)> {
-    cairn(cluster, &["volume", "detach", "v"])?;
-    ensure!(device_len(&File::open(device)?)? == 0, "{} is still there", device.display());
-    let exported = cluster.cairn_json(&["volume", "attach", "v", "--read-only", "--exporter", EXPORTER])?;
+fn read_only(cluster: &Cluster, volume: &str, device: &Path) -> Result<((), String)> {
+    cairn(cluster, &["volume", "detach", volume])?;
+    ensure!(!device.exists() || device_len(&File::open(device)?)? == 0, "{} is still there", device.display());
+    let exported = cluster.cairn_json(&["volume", "attach", volume, "--read-only"])?;
     let device = path(&exported)?;
     let written = File::options().write(true).open(&device).and_then(|file| file.write_all_at(&[1; 4096], 0));
     ensure!(written.is_err(), "it can be written");
-    cairn(cluster, &["volume", "detach", "v"])?;
+    ensure!(device_len(&File::open(&device)?)? == 192 * MIB, "it has not its new size");
+    cairn(cluster, &["volume", "detach", volume])?;
     Ok(((), device.display().to_string()))
 }
 

@@ -10,10 +10,12 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use cairn_tests::{capture, find_program};
 
-/// Names the newest kernel of this Debian.
-const KERNEL: &str = "linux-image-amd64";
+/// The first of these that there is names the newest kernel of this Debian. The default one of Debian 12 has no ublk.
+const KERNELS: [&str; 2] = ["linux-image-6.12-amd64", "linux-image-amd64"];
 /// In this order, each after what it depends on. ext4 asks for crc32c by another name than its module's.
 const MODULES: &[&str] = &["crc32c_generic", "virtio_pci", "virtio_blk", "ext4", "fuse", "loop"];
+/// Those that the story loads itself.
+const DRIVERS: [&str; 2] = ["nbd", "ublk_drv"];
 /// Beside those of busybox.
 const PROGRAMS: &[&str] = &["mkfs.ext4", "e2fsck", "resize2fs", "blkdiscard"];
 
@@ -41,7 +43,7 @@ pub(super) fn make(folder: &Path, cairn: &Path, package: Option<&Path>) -> Resul
     // Where the harness believes the checkout to be.
     let checkout = cairn_tests::root();
     fs::create_dir_all(root.join(checkout.strip_prefix("/").unwrap_or(&checkout)))?;
-    modules(&unpacked.join("lib/modules").join(&release), &root)?;
+    modules(&unpacked, &root)?;
     programs(cairn, &root)?;
     let init = root.join("init");
     fs::write(&init, include_str!("init.sh")).context("cannot write the guest's first program")?;
@@ -54,9 +56,10 @@ pub(super) fn make(folder: &Path, cairn: &Path, package: Option<&Path>) -> Resul
 
 /// The newest kernel's package, which is never installed.
 fn fetch_kernel(folder: &Path) -> Result<PathBuf> {
-    let depends = capture(Command::new("apt-cache").args(["depends", KERNEL]))?;
+    let depends =
+        KERNELS.map(|name| capture(Command::new("apt-cache").args(["depends", name])).unwrap_or_default()).concat();
     let name = depends.lines().find_map(|line| line.trim().strip_prefix("Depends: ")?.strip_prefix("linux-image-"));
-    let name = format!("linux-image-{}", name.with_context(|| format!("{KERNEL} depends on no kernel"))?);
+    let name = format!("linux-image-{}", name.context("apt knows no kernel; `apt-get update` may help")?);
     println!("fetching {name}, which is unpacked and not installed");
     capture(Command::new("apt-get").args(["download", "-q", &name]).current_dir(folder))
         .context("apt-get cannot fetch the kernel's package; `apt-get update` may help")?;
@@ -65,7 +68,7 @@ fn fetch_kernel(folder: &Path) -> Result<PathBuf> {
     fetched.context("apt-get fetched nothing")
 }
 
-/// Copies the modules, and writes down in which order they are loaded; nbd's is left to the story.
+/// Copies the modules, and writes down in which order they are loaded.
 fn modules(tree: &Path, root: &Path) -> Result<()> {
     let listed = capture(Command::new("find").arg(tree).args(["-name", "*.ko*"]))?;
     let files: Vec<&Path> = listed.lines().map(Path::new).collect();
@@ -74,7 +77,7 @@ fn modules(tree: &Path, root: &Path) -> Result<()> {
         load_after_needs(name, &files, root, &mut order)?;
     }
     fs::write(root.join("modules/order"), order.join("\n") + "\n")?;
-    load_after_needs("nbd", &files, root, &mut order)
+    DRIVERS.iter().try_for_each(|name| load_after_needs(name, &files, root, &mut order))
 }
 
 /// Copies a module and what it needs, unless they are there.
@@ -82,7 +85,7 @@ fn load_after_needs(name: &str, files: &[&Path], root: &Path, order: &mut Vec<St
     if order.iter().any(|there| there == name) {
         return Ok(());
     }
-    let module = module(name, files)?;
+    let Some(module) = module(name, files)? else { return Ok(()) };
     for need in needs(&module) {
         load_after_needs(&need, files, root, order)?;
     }
@@ -91,17 +94,17 @@ fn load_after_needs(name: &str, files: &[&Path], root: &Path, order: &mut Vec<St
     Ok(())
 }
 
-/// Its bytes. Debian 13 compresses modules.
-fn module(name: &str, files: &[&Path]) -> Result<Vec<u8>> {
+/// Its bytes, which newer packages compress; none where it is built in, or not built.
+fn module(name: &str, files: &[&Path]) -> Result<Option<Vec<u8>>> {
     let named = |file: &&&Path| {
         let file = file.file_name().unwrap_or_default().to_string_lossy().replace('-', "_");
         file.split('.').next() == Some(name)
     };
-    let file = files.iter().find(named).with_context(|| format!("the kernel's package has no module {name}"))?;
+    let Some(file) = files.iter().find(named) else { return Ok(None) };
     if file.extension().is_some_and(|extension| extension == "xz") {
-        return Ok(cairn_tests::output(Command::new("xz").arg("-dc").arg(file))?.stdout);
+        return Ok(Some(cairn_tests::output(Command::new("xz").arg("-dc").arg(file))?.stdout));
     }
-    fs::read(file).with_context(|| format!("cannot read {}", file.display()))
+    fs::read(file).map(Some).with_context(|| format!("cannot read {}", file.display()))
 }
 
 /// A module carries the names of those that it depends on: `depends=jbd2,mbcache`, between two zeros.

@@ -1,4 +1,4 @@
-//! `cargo xtask vm`: volumes as devices of the kernel's nbd driver, seen working under Debian's own kernel.
+//! `cargo xtask vm`: volumes as devices of the kernel's nbd and ublk drivers, seen working under Debian's own kernel.
 //!
 //! The machine that tests run on may have another kernel, and no modules. So a guest is booted in QEMU: Debian's kernel
 //! package, unpacked and never installed, and an initramfs with the finished binaries, which is made on the spot. The

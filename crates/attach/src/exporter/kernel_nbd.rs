@@ -244,11 +244,7 @@ impl Server {
     }
 
     fn state(&self) -> ExportState {
-        match (self.health.is_fenced(), self.task.is_empty()) {
-            (true, _) => ExportState::Fenced,
-            (false, true) => ExportState::Failed,
-            (false, false) => ExportState::Serving,
-        }
+        ExportState::of(self.health.is_fenced(), self.task.is_empty())
     }
 
     async fn hang_up(&self) {

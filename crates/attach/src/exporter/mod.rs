@@ -8,6 +8,7 @@ pub mod kernel_nbd;
 mod mark;
 mod nbd_connection;
 pub mod nbd_socket;
+pub mod ublk;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -48,7 +49,7 @@ impl ExportSpec {
 /// Where the volume shows itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Endpoint {
-    /// A block device, `/dev/loopN` or `/dev/nbdN`.
+    /// A block device, `/dev/loopN`, `/dev/nbdN` or `/dev/ublkbN`.
     Device(PathBuf),
     /// A unix socket.
     Socket(PathBuf),
@@ -66,6 +67,14 @@ pub enum ExportState {
 }
 
 impl ExportState {
+    fn of(fenced: bool, ended: bool) -> Self {
+        match (fenced, ended) {
+            (true, _) => Self::Fenced,
+            (false, true) => Self::Failed,
+            (false, false) => Self::Serving,
+        }
+    }
+
     /// The word in `Exported.state`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -201,6 +210,9 @@ pub enum ExportError {
         /// The first few, each in words; none where they cannot be seen.
         users: Vec<String>,
     },
+    /// The volume has grown, and this device cannot.
+    #[error("{} cannot grow while it exists; detach the volume and attach it again", .0.display())]
+    FixedSize(PathBuf),
     /// The predecessor's connection is gone.
     #[error("nothing is left to take over of {volume}: {reason}")]
     NothingToResume {

@@ -85,7 +85,7 @@ pub(crate) enum VolumeVerb {
         /// A unix socket that speaks NBD instead of a block device.
         #[arg(long)]
         nbd: bool,
-        /// In this way, and not in the best that this host's kernel can do: fuse-loop, kernel-nbd or nbd-socket.
+        /// In this way, and not in the best that this host's kernel can do: fuse-loop, kernel-nbd, ublk or nbd-socket.
         #[arg(long, value_name = "NAME", conflicts_with = "nbd")]
         exporter: Option<String>,
         /// Only for reading.

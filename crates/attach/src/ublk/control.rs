@@ -1,0 +1,249 @@
+//! Devices of the ublk driver: added, started, recovered, deleted, found again. All of it blocks: called from blocking
+//! threads only.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use cairn_types::BLOCK_SIZE;
+use io_uring::{IoUring, opcode, squeue, types};
+use rustix::ioctl::opcode::{read, read_write};
+
+use super::{DEPTH, SECTOR};
+use crate::numbered;
+
+const CONTROL: &str = "/dev/ublk-control";
+/// The oldest Linux that this was seen working with. Before 6.11 a device that is open cannot be deleted without waiting.
+const OLDEST: [u32; 2] = [6, 12];
+
+/// `struct ublksrv_ctrl_cmd`, of which a command's number has the size.
+type Header = [u8; 32];
+const GET_INFO: u32 = read::<Header>(b'u', 0x02);
+const ADD: u32 = read_write::<Header>(b'u', 0x04);
+const START: u32 = read_write::<Header>(b'u', 0x06);
+const SET_PARAMETERS: u32 = read_write::<Header>(b'u', 0x08);
+const BEGIN_RECOVERY: u32 = read_write::<Header>(b'u', 0x10);
+const END_RECOVERY: u32 = read_write::<Header>(b'u', 0x11);
+const GET_FEATURES: u32 = read::<Header>(b'u', 0x13);
+const DELETE_WITHOUT_WAITING: u32 = read::<Header>(b'u', 0x14);
+
+const RECOVERY: u64 = 1 << 3;
+const REISSUE: u64 = 1 << 4;
+const USER_COPY: u64 = 1 << 7;
+
+/// Bytes of one read or write, and of one discard, at most.
+const MAX_DATA: u32 = 1 << 20;
+const MAX_ZERO: u32 = 1 << 30;
+/// A server that dies with all [`DEPTH`] requests in its hands is missed only by the clock of a request.
+const LOOKS_EVERY: Duration = Duration::from_secs(5);
+
+/// `struct ublksrv_ctrl_dev_info`: its bytes, and where its fields begin.
+mod info {
+    pub(super) const LEN: usize = 64;
+    pub(super) const QUEUES: usize = 0;
+    pub(super) const DEPTH: usize = 2;
+    pub(super) const MAX_DATA: usize = 8;
+    pub(super) const NUMBER: usize = 12;
+    pub(super) const FLAGS: usize = 24;
+    pub(super) const LABEL: usize = 32;
+}
+
+/// `struct ublk_params`, as far as its basic part and that for discards.
+mod parameters {
+    pub(super) const LEN: usize = 64;
+    pub(super) const OWN_LEN: usize = 0;
+    pub(super) const PARTS: usize = 4;
+    pub(super) const READ_ONLY: usize = 8;
+    pub(super) const BLOCK_SHIFTS: usize = 12;
+    pub(super) const MAX_SECTORS: usize = 16;
+    pub(super) const SECTORS: usize = 24;
+    pub(super) const DISCARD_BLOCK: usize = 44;
+    pub(super) const MAX_DISCARD_SECTORS: usize = 48;
+    pub(super) const MAX_ZERO_SECTORS: usize = 52;
+    pub(super) const MAX_DISCARD_RANGES: usize = 56;
+}
+
+/// One device, by number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct UblkDevice {
+    /// The N of `/dev/ublkbN`.
+    number: u32,
+}
+
+/// What a device is to be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Shape {
+    /// Bytes.
+    pub(crate) size: u64,
+    pub(crate) read_only: bool,
+}
+
+/// Whether the driver answers.
+///
+/// # Errors
+/// What is missing, and how to get it.
+pub(crate) fn probe() -> Result<(), String> {
+    let release = rustix::system::uname().release().to_string_lossy().into_owned();
+    if release.split(['.', '-']).map_while(|part| part.parse::<u32>().ok()).lt(OLDEST) {
+        return Err(format!("Linux {}.{} or later is needed", OLDEST[0], OLDEST[1]));
+    }
+    UblkDevice::ANY.command(GET_FEATURES, &mut [0; 8]).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => "the kernel's ublk driver is not there; load it with `modprobe ublk_drv`".to_owned(),
+        _ => format!("the kernel's ublk driver cannot be asked ({error}); run as root, and allow io_uring"),
+    })
+}
+
+/// Every device with its label, also those that were never started. Without the driver there is none.
+pub(crate) fn devices() -> io::Result<Vec<(UblkDevice, u64)>> {
+    let entries = match std::fs::read_dir("/sys/class/ublk-char") {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
+    let mut found = Vec::new();
+    for entry in entries {
+        let name = entry?.file_name();
+        let Some(number) = name.to_str().and_then(|name| name.strip_prefix("ublkc")?.parse().ok()) else { continue };
+        let device = UblkDevice { number };
+        found.extend(device.label()?.map(|label| (device, label)));
+    }
+    Ok(found)
+}
+
+impl UblkDevice {
+    /// The driver chooses.
+    const ANY: Self = Self { number: u32::MAX };
+
+    /// A new device, which is no block device before it is started. The driver keeps the label and does not look at it.
+    pub(crate) fn add(label: u64) -> io::Result<Self> {
+        let mut wanted = laid_out::<{ info::LEN }>(&[
+            (info::QUEUES, &1_u16.to_ne_bytes()),
+            (info::DEPTH, &DEPTH.to_ne_bytes()),
+            (info::MAX_DATA, &MAX_DATA.to_ne_bytes()),
+            (info::NUMBER, &Self::ANY.number.to_ne_bytes()),
+            (info::FLAGS, &(RECOVERY | REISSUE | USER_COPY).to_ne_bytes()),
+            (info::LABEL, &label.to_ne_bytes()),
+        ]);
+        Self::ANY.command(ADD, &mut wanted)?;
+        Ok(Self { number: u32::from_ne_bytes(field(&wanted, info::NUMBER)) })
+    }
+
+    /// Makes the block device appear. Its queue must be served already. It has no cache, so that it is sent no flushes.
+    pub(crate) fn start(self, shape: Shape) -> io::Result<()> {
+        let sectors = |bytes: u32| (bytes / SECTOR as u32).to_ne_bytes();
+        let mut wanted = laid_out::<{ parameters::LEN }>(&[
+            (parameters::OWN_LEN, &(parameters::LEN as u32).to_ne_bytes()),
+            (parameters::PARTS, &0b11_u32.to_ne_bytes()),
+            (parameters::READ_ONLY, &u32::from(shape.read_only).to_ne_bytes()),
+            (parameters::BLOCK_SHIFTS, &[BLOCK_SIZE.ilog2() as u8; 4]),
+            (parameters::MAX_SECTORS, &sectors(MAX_DATA)),
+            (parameters::SECTORS, &(shape.size / SECTOR).to_ne_bytes()),
+            (parameters::DISCARD_BLOCK, &BLOCK_SIZE.to_ne_bytes()),
+            (parameters::MAX_DISCARD_SECTORS, &sectors(MAX_ZERO)),
+            (parameters::MAX_ZERO_SECTORS, &sectors(MAX_ZERO)),
+            (parameters::MAX_DISCARD_RANGES, &1_u16.to_ne_bytes()),
+        ]);
+        self.command(SET_PARAMETERS, &mut wanted)?;
+        self.command(START, &mut [])?;
+        std::fs::write(format!("/sys/block/{}/queue/io_timeout", self.node()), LOOKS_EVERY.as_millis().to_string())
+    }
+
+    /// Makes room for another server, once the driver has noticed that the last one is gone.
+    pub(crate) fn begin_recovery(self) -> io::Result<()> {
+        let busy = || match self.command(BEGIN_RECOVERY, &mut []) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(true),
+            // A predecessor has come so far.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
+            begun => begun.map(|()| false),
+        };
+        if numbered::ends_within(LOOKS_EVERY * 3, busy)? { Ok(()) } else { Err(io::ErrorKind::ResourceBusy.into()) }
+    }
+
+    /// Lets requests come again. The queue must be served already.
+    pub(crate) fn end_recovery(self) -> io::Result<()> {
+        self.command(END_RECOVERY, &mut [])
+    }
+
+    /// Takes it away if it still has this label; who has it open gets errors. Waits for requests that a server has.
+    pub(crate) fn delete(self, label: u64) -> io::Result<()> {
+        if self.label()? == Some(label) { self.command(DELETE_WITHOUT_WAITING, &mut []) } else { Ok(()) }
+    }
+
+    /// What it was added with; none once it is gone.
+    pub(crate) fn label(self) -> io::Result<Option<u64>> {
+        let mut told = [0; info::LEN];
+        match self.command(GET_INFO, &mut told) {
+            // The second is what devices of users without privileges answer.
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENODEV | libc::EINVAL)) => Ok(None),
+            asked => asked.map(|()| Some(u64::from_ne_bytes(field(&told, info::LABEL)))),
+        }
+    }
+
+    /// As whoever has it open sees it; none where it was not started.
+    pub(crate) fn shape(self) -> io::Result<Option<Shape>> {
+        let Some(read_only) = numbered::attribute(&self.node(), "ro")? else { return Ok(None) };
+        Ok(Some(Shape { size: numbered::size(&self.node())?, read_only: read_only == "1" }))
+    }
+
+    /// The block device's node.
+    pub(crate) fn path(self) -> PathBuf {
+        PathBuf::from(format!("/dev/{}", self.node()))
+    }
+
+    /// The server's end, which one process at a time can have open.
+    pub(super) fn open(self) -> io::Result<File> {
+        File::options().read(true).write(true).open(format!("/dev/ublkc{}", self.number))
+    }
+
+    fn node(self) -> String {
+        format!("ublkb{}", self.number)
+    }
+
+    /// One command on a ring of its own. The driver reads or fills `argument`.
+    fn command(self, command: u32, argument: &mut [u8]) -> io::Result<()> {
+        let control = File::options().read(true).write(true).open(CONTROL)?;
+        let mut ring = IoUring::<squeue::Entry128>::builder().build(1)?;
+        let mut lent = argument.to_vec();
+        let address = if lent.is_empty() { 0 } else { lent.as_mut_ptr() as u64 };
+        // Device, no queue in particular, the argument, and who serves.
+        let header = laid_out(&[
+            (0, &self.number.to_ne_bytes()),
+            (4, &u16::MAX.to_ne_bytes()),
+            (6, &(lent.len() as u16).to_ne_bytes()),
+            (8, &address.to_ne_bytes()),
+            (16, &u64::from(std::process::id()).to_ne_bytes()),
+        ]);
+        let entry = opcode::UringCmd80::new(types::Fd(control.as_raw_fd()), command).cmd(header).build();
+        // SAFETY: the entry points at `lent` alone, which is neither touched nor freed before the command has completed.
+        unsafe { ring.submission().push(&entry) }.expect("a new ring has room");
+        let result = loop {
+            if let Some(completed) = ring.completion().next() {
+                break completed.result();
+            }
+            match ring.submit_and_wait(1) {
+                Err(error) if error.kind() != io::ErrorKind::Interrupted => {
+                    // The driver may still write there.
+                    std::mem::forget(lent);
+                    return Err(error);
+                }
+                _ => {}
+            }
+        };
+        argument.copy_from_slice(&lent);
+        if result < 0 { Err(io::Error::from_raw_os_error(-result)) } else { Ok(()) }
+    }
+}
+
+/// A structure of the kernel's: these fields at these offsets, and zeros.
+pub(super) fn laid_out<const LEN: usize>(fields: &[(usize, &[u8])]) -> [u8; LEN] {
+    let mut bytes = [0; LEN];
+    for (at, value) in fields {
+        bytes[*at..][..value.len()].copy_from_slice(value);
+    }
+    bytes
+}
+
+fn field<const LEN: usize>(bytes: &[u8], at: usize) -> [u8; LEN] {
+    *bytes[at..].first_chunk().expect("a field lies within its structure")
+}

@@ -1,0 +1,16 @@
+//! The kernel's ublk driver, which hands a block device's requests to a process through io_uring.
+//!
+//! Devices are made with user recovery: when their server ends, requests wait, and the next server gets again what was not
+//! answered. Data are copied by reading and writing the device's character node, so that the kernel never holds a
+//! pointer into this process while a request is served. Source: `include/uapi/linux/ublk_cmd.h`.
+
+mod control;
+mod queue;
+
+pub(crate) use control::{Shape, UblkDevice, devices, probe};
+pub(crate) use queue::Queue;
+
+/// Requests of one device under way at once.
+const DEPTH: u16 = 128;
+/// Offsets and lengths are counted in these.
+const SECTOR: u64 = 512;
