@@ -87,14 +87,7 @@ impl VolumeSource for Cluster {
             "attached"
         );
         let generation = holding.generation;
-        let device = ClusterDevice {
-            id: want.volume,
-            size: AtomicU64::new(holding.size),
-            session: Arc::new(RwLock::new(Session::open(holding, &self.maps, &self.meta))),
-            copying: Mutex::new(()),
-            maps: self.maps.clone(),
-            meta: self.meta.clone(),
-        };
+        let device = ClusterDevice::open(want.volume, holding, self.maps.clone(), self.meta.clone());
         Ok(Held { name: volume.name, generation, device: Arc::new(device) })
     }
 
@@ -219,6 +212,12 @@ fn is_moving(maps: &MapWatch, volume: VolumeId) -> bool {
 }
 
 impl ClusterDevice {
+    fn open(id: VolumeId, holding: Holding, maps: MapWatch, meta: MetaClient) -> Self {
+        let size = AtomicU64::new(holding.size);
+        let session = Arc::new(RwLock::new(Session::open(holding, &maps, &meta)));
+        Self { id, size, session, copying: Mutex::new(()), maps, meta }
+    }
+
     /// Makes everything its own that is read from parents, and releases them.
     async fn copy_up(&self, request_id: &str, progress: &mut (dyn FnMut(u64) + Send)) -> Result<(), SourceError> {
         let stopped = |error: String| SourceError::Refused { code: Code::Aborted, message: error };
@@ -254,11 +253,13 @@ impl ClusterDevice {
         let asking = self.meta.with_request_id(request_id);
         // In a task of its own: whoever wanted this may go, and the session that ends here needs one that follows.
         let entering = tokio::spawn(async move {
-            session.volume.close().await;
-            let entered = session.holding.enter_pool(&asking, id).await;
-            let next = entered.as_ref().map_or_else(|_| session.holding.renewed(), Clone::clone);
-            *session = Session::open(next, &maps, &meta);
-            entered.map(|_| ())
+            // Where this is refused the session goes on: it alone knows what became of size, snapshots and parents since
+            // the volume was attached.
+            let entered = session.holding.enter_pool(&asking, id).await?;
+            let left = std::mem::replace(&mut *session, Session::open(entered, &maps, &meta));
+            drop(session);
+            left.volume.close().await;
+            Ok::<_, AttachError>(())
         });
         match entering.await {
             Ok(entered) => Ok(entered?),
@@ -295,5 +296,30 @@ impl From<AttachError> for SourceError {
             AttachError::Meta(error) => error.into(),
             unusable => Self::Refused { code: Code::Internal, message: unusable.to_string() },
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_session_that_may_not_enter_another_pool_forgets_nothing() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let meta = MetaClient::new(&[listener.local_addr().unwrap().to_string()]).unwrap();
+        let refuse = |_| async {
+            Ok::<_, tonic::Status>(tonic::Status::failed_precondition("no").into_http::<tonic::body::Body>())
+        };
+        let callers = tokio_stream::wrappers::TcpListenerStream::new(listener);
+        tokio::spawn(tonic::transport::Server::builder().serve_with_incoming(tower::service_fn(refuse), callers));
+
+        let volume = Some(meta::Volume { id: 4, size: 4096, object_size: 4096, ..meta::Volume::default() });
+        let attached = meta::AttachReply { volume, generation: 1, epoch: 9 };
+        let holding = Holding::from_reply(&attached, cairn_types::SessionId(1), false).unwrap();
+        let device = ClusterDevice::open(VolumeId(4), holding, meta.watch_map(), meta);
+        device.session.read().await.volume.grow_to(8192).await.unwrap();
+        let refused = device.enter_pool("test").await.unwrap_err();
+        assert!(matches!(refused, SourceError::Refused { code: Code::FailedPrecondition, .. }), "{refused}");
+        assert_eq!(device.session.read().await.volume.size(), 8192);
     }
 }

@@ -96,13 +96,13 @@ impl Holding {
     }
 
     /// To go on in the pool that the volume is to lie in, with this generation and a new session. Only for who has the volume
-    /// alone and has closed its session: what is still under way would be lost. `volume` is what it was attached by.
+    /// alone and has nothing under way, which would be lost. `volume` is what it was attached by.
     ///
     /// It takes until the metadata service has said where the volume is, however long: what is written before may go to the
     /// wrong place. Dropped half way, nothing may be done under this generation any more but to ask again.
     ///
     /// # Errors
-    /// [`AttachError`]: the volume is where it was, and this holding is good for a new session there.
+    /// [`AttachError`]: the volume is where it was, and its session goes on there.
     pub async fn enter_pool(&self, meta: &MetaClient, volume: VolumeId) -> Result<Self, AttachError> {
         let meta = meta.with_own_session();
         let by = Some(meta::volume_ref::By::Id(volume.0));
@@ -118,12 +118,6 @@ impl Holding {
             }
         };
         Self::from_reply(&meta::AttachReply { volume, generation, epoch }, new_session(), self.read_only)
-    }
-
-    /// The same holding under a new session, where an earlier one was closed and the volume is where it was.
-    #[must_use]
-    pub fn renewed(&self) -> Self {
-        Self { session: new_session(), ..self.clone() }
     }
 
     /// To look at what of a volume has content, and at nothing else. It may be attached anywhere, and must have been once:
