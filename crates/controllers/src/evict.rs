@@ -22,6 +22,9 @@ use crate::world::has_ended;
 /// While no node at all is ready, it is looked again after this.
 const NOBODY_READY: Duration = Duration::from_secs(30);
 
+/// How long after the first node the others may take to come back from an outage of all.
+const STRAGGLERS: SignedDuration = SignedDuration::from_secs(30);
+
 /// What becomes of a pod where it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
@@ -47,7 +50,7 @@ pub(crate) async fn look(context: &Context, pod: &Pod, node: &Node) -> Look {
         pods.patch_status(&name, &PatchParams::default(), &Patch::Strategic(change)).await?;
     }
     // Where no node is ready, the fault is more likely between them and us, and there is nowhere to go.
-    let elsewhere = context.world.nodes.state().iter().any(|node| readiness(node).0 == "True");
+    let elsewhere = context.world.nodes.state().iter().any(|other| is_refuge(other, node, Timestamp::now()));
     let seen = fate(pod, node, elsewhere, Timestamp::now());
     let grace = match seen {
         Fate::Stays => return Ok(Verdict::Settled),
@@ -72,6 +75,16 @@ pub(crate) async fn look(context: &Context, pod: &Pod, node: &Node) -> Look {
 /// Whether a node's pods must be looked at when it changes.
 pub(crate) fn drives_out(node: &Node) -> bool {
     readiness(node).0 == "Unknown" || expelling(node).next().is_some()
+}
+
+/// Whether `other` shows that the fault is with `node`. One that has only just come back from the same outage does not.
+fn is_refuge(other: &Node, node: &Node, now: Timestamp) -> bool {
+    let (status, since) = readiness(other);
+    let outage = expelling(node).filter(|taint| taint.key.starts_with("node.kubernetes.io/"));
+    let began = outage.filter_map(|taint| Some(taint.time_added.as_ref()?.0)).min();
+    let just_back =
+        since.zip(began).is_some_and(|(since, began)| since > began && now.duration_since(since) < STRAGGLERS);
+    status == "True" && !just_back
 }
 
 /// The taints that drive out pods.
@@ -185,6 +198,14 @@ mod tests {
         assert_eq!(fate(&usual, &node("Unknown"), false, after(301)), Fate::Waits(NOBODY_READY));
         assert_eq!(fate(&pod(for_long(json!(null)), json!({})), &node("Unknown"), true, after(9999)), Fate::Stays);
         assert_eq!(fate(&pod(json!([]), json!({})), &node("Unknown"), true, after(1)), Fate::Leaves);
+    }
+
+    #[test]
+    fn the_first_node_that_is_back_drives_nobody_from_the_second() {
+        let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": after(600)});
+        let first: Arc<Node> = object(json!({"metadata": {"name": "m"}, "status": {"conditions": [ready]}}));
+        assert!(!is_refuge(&first, &node("Unknown"), after(601)));
+        assert!(is_refuge(&first, &node("Unknown"), after(631)));
     }
 
     #[test]

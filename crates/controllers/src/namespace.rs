@@ -38,7 +38,7 @@ pub(crate) async fn look(context: &Context, name: &str) -> Look {
 async fn empty(context: &Context, namespace: &str) -> Result<Vec<(String, usize)>, Obstacle> {
     let discovery = Discovery::new(context.client.clone()).run().await?;
     let mut left = Vec::new();
-    for (kind, capabilities) in discovery.groups().flat_map(|group| group.recommended_resources()) {
+    for (kind, capabilities) in discovery.groups().flat_map(|group| group.resources_by_stability()) {
         let able = |verb| capabilities.supports_operation(verb);
         if capabilities.scope != Scope::Namespaced || !able(verbs::LIST) || !able(verbs::DELETE) {
             continue;

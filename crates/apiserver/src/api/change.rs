@@ -309,6 +309,10 @@ fn settle(resource: &Resource, part: Part, old: &Value, wanted: Value) -> Value 
             let mut new = old.clone();
             object::copy_member(&mut new, &wanted, "status");
             object::copy_member(&mut new, &wanted, "metadata");
+            // By these, who may only report on an object could have it deleted.
+            for field in ["ownerReferences", "finalizers"] {
+                object::copy_member(&mut new["metadata"], &old["metadata"], field);
+            }
             new
         }
         Part::Decided => return wanted,

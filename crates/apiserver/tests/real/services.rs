@@ -37,3 +37,14 @@ async fn kubectl_makes_and_shows_them() {
     assert!(shown.contains(&address) && shown.contains("NodePort:") && shown.contains("8080/TCP"), "{shown}");
     stand.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_writes_a_status_gives_no_owner() {
+    let stand = Stand::start().await;
+    stand.kubectl("create service clusterip web --tcp=80").await;
+    let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "name": "gone", "uid": "1"});
+    let change = json!({"metadata": {"ownerReferences": [owner]}});
+    stand.kubectl(&format!("patch service web --subresource=status --type=merge -p {change}")).await;
+    assert_eq!(stand.kubectl("get service web -o jsonpath={.metadata.ownerReferences}").await, "");
+    stand.stop().await;
+}

@@ -112,7 +112,7 @@ async fn kinds(client: &Client) -> Vec<Kind> {
 
 async fn discover(client: &Client) -> Result<Vec<Kind>, kube::Error> {
     let discovery = Discovery::new(client.clone()).run().await?;
-    let all = discovery.groups().flat_map(|group| group.recommended_resources());
+    let all = discovery.groups().flat_map(|group| group.resources_by_stability());
     let ours = all.filter(|(resource, capabilities)| {
         let able = |verb| capabilities.supports_operation(verb);
         able(verbs::LIST) && able(verbs::WATCH) && able(verbs::DELETE) && resource.kind != "Event"
@@ -155,7 +155,7 @@ async fn work(collector: Arc<Collector>, queue: Arc<Queue<String>>) {
         let uid = queue.next().await;
         let verdict = match collector.look(&uid).await {
             Ok(verdict) => verdict,
-            Err(kube::Error::Api(status)) if status.code == 404 => Verdict::Settled,
+            Err(kube::Error::Api(status)) if is_gone(&status) => Verdict::Settled,
             Err(kube::Error::Api(status)) if status.code == 409 => Verdict::After(Duration::from_millis(20)),
             Err(error) => {
                 tracing::info!(%error, uid, "the garbage collector tries it again");
@@ -164,6 +164,11 @@ async fn work(collector: Arc<Collector>, queue: Arc<Queue<String>>) {
         };
         queue.done(&uid, verdict);
     }
+}
+
+/// A server that does not serve a kind just now answers 404 too, but names no object.
+fn is_gone(status: &kube::core::Status) -> bool {
+    status.code == 404 && status.details.as_ref().is_some_and(|details| !details.name.is_empty())
 }
 
 impl Collector {
@@ -241,7 +246,10 @@ impl Collector {
         if self.kinds[kind].namespaced && dependent.namespace.is_none() {
             return Ok(Owner::There);
         }
-        let live = self.api(kind, dependent.namespace.as_deref()).get_metadata_opt(&owner.name).await?;
+        let live = match self.api(kind, dependent.namespace.as_deref()).get_metadata(&owner.name).await {
+            Err(kube::Error::Api(status)) if is_gone(&status) => None,
+            found => Some(found?),
+        };
         let same = live.filter(|live| live.metadata.uid.as_ref() == Some(&owner.uid));
         Ok(match same.map(|live| deletion(&live.metadata)) {
             None => Owner::Gone,
@@ -310,5 +318,17 @@ impl Collector {
             api.patch(&entry.name, &PatchParams::default(), &Patch::Merge(change)).await?;
         }
         Ok(Verdict::Settled)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    #[test]
+    fn a_kind_that_is_not_served_is_no_word_that_an_owner_is_gone() {
+        let gone = |details| super::is_gone(&serde_json::from_value(json!({"code": 404, "details": details})).unwrap());
+        assert!(gone(json!({"name": "a", "kind": "widgets"})));
+        assert!(!gone(json!({})));
     }
 }
