@@ -337,9 +337,18 @@ async fn xfs_is_made_once_grows_under_its_users_and_is_taken_for_nothing_else() 
 /// mounted.
 async fn opens_beside_its_source(machine: &Machine, target: &Path, capability: csi::VolumeCapability) {
     let image = |volume| machine.files.image(volume).display().to_string();
-    sh(&format!("sync -f {}; cp --sparse=always {} {}", target.display(), image(7), image(8))).unwrap();
+    let synced = format!("cd {}; sync -f .; echo last > last; sync last", target.display());
+    sh(&format!("{synced}; cp --sparse=always {} {}", image(7), image(8))).unwrap();
+    let reader = filesystem("", Access::MultiNodeReaderOnly);
+    refused(
+        machine.stage_at(8, "other", reader, "read-only").await,
+        Code::FailedPrecondition,
+        &["journal", "norecovery"],
+    );
+    machine.unstage_from(8, "other").await.unwrap();
     machine.stage_at(8, "other", capability, "exclusive").await.unwrap();
     assert_eq!(std::fs::read_to_string(machine.path("other/file")).unwrap(), "kept");
+    assert_eq!(std::fs::read_to_string(machine.path("other/last")).unwrap(), "last\n");
     machine.unstage_from(8, "other").await.unwrap();
 }
 

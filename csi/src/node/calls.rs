@@ -188,7 +188,7 @@ fn stage_filesystem(device: &Path, size: u64, point: &Path, wish: &Wish) -> Resu
     let in_use = mounts::table().map_err(table(point))?.iter().any(|mount| mount.source == device);
     let (kind, bytes) = prepare(device, size, wish, in_use)?;
     mounts::mount(device, point, kind, &wish.flags, wish.read_only)
-        .map_err(|error| not_mounted(kind, device, error))?;
+        .map_err(|error| not_mounted(kind, device, wish, error))?;
     if kind.grows_only_mounted() && bytes < size && !wish.read_only && !in_use {
         tracing::info!(device = %device.display(), bytes, size, "growing the filesystem");
         return format::grow_mounted(kind, point).inspect_err(|_| {
@@ -228,7 +228,12 @@ fn prepare(device: &Path, size: u64, wish: &Wish, in_use: bool) -> Result<(Files
 
 /// xfs and btrfs replay their logs and check themselves when they are mounted; they have no check before that would be
 /// quick, or could do more.
-fn not_mounted(kind: Filesystem, device: &Path, error: std::io::Error) -> NodeError {
+fn not_mounted(kind: Filesystem, device: &Path, wish: &Wish, error: std::io::Error) -> NodeError {
+    // How each refuses a journal that it cannot replay. Mounted without it, it would silently lack what was synced last.
+    let unreplayed = if kind == Filesystem::Btrfs { rustix::io::Errno::IO } else { rustix::io::Errno::ROFS };
+    if wish.read_only && error.raw_os_error() == Some(unreplayed.raw_os_error()) {
+        return NodeError::Unreplayed(error);
+    }
     let damage = [rustix::io::Errno::UCLEAN, rustix::io::Errno::BADMSG].map(|damage| Some(damage.raw_os_error()));
     let damaged = |tool| NodeError::Damaged { device: device.to_owned(), tool, report: error.to_string() };
     match kind {

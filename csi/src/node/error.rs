@@ -31,6 +31,11 @@ pub(crate) enum NodeError {
     TooSmall { kind: Filesystem, size: u64 },
     #[error("the volume is to be used read-only and holds no filesystem yet; write to it first")]
     NothingToRead,
+    #[error(
+        "the filesystem cannot be mounted from a read-only volume ({0}): one that was copied while in use has a journal to \
+         replay; use the claim once as ReadWriteOnce, or do without what is in the journal by the mount option `norecovery`"
+    )]
+    Unreplayed(io::Error),
     #[error("the filesystem on {} is damaged and needs a decision; run {tool} on it by hand ({report})", device.display())]
     Damaged { device: PathBuf, tool: &'static str, report: String },
     #[error(
@@ -84,6 +89,7 @@ impl NodeError {
             Self::NothingToReclaim(_) => Code::Unimplemented,
             Self::Foreign { .. }
             | Self::NothingToRead
+            | Self::Unreplayed(_)
             | Self::Damaged { .. }
             | Self::OtherFilesystem { .. }
             | Self::TooSmall { .. }

@@ -77,12 +77,6 @@ pub(super) fn mount(
     let (mut flags, mut own) = split(options);
     if read_only {
         flags |= MountFlags::RDONLY;
-        // A journal cannot be replayed onto a device that takes no writes.
-        own.push(match kind {
-            Filesystem::Ext4 => "noload",
-            Filesystem::Xfs => "norecovery",
-            Filesystem::Btrfs => "rescue=nologreplay",
-        });
     }
     if kind == Filesystem::Xfs {
         // A dead mount of the same volume, which somebody holds open, has the same UUID.
