@@ -11,10 +11,7 @@ use tonic::{Request, Response, Status};
 use crate::DRIVER;
 
 /// Serves `csi.v1.Identity`.
-pub(crate) struct IdentityService {
-    /// A mounted filesystem can grow; otherwise it grows when it is staged next.
-    pub(crate) grows_mounted: bool,
-}
+pub(crate) struct IdentityService;
 
 #[tonic::async_trait]
 impl Identity for IdentityService {
@@ -34,8 +31,7 @@ impl Identity for IdentityService {
         _: Request<GetPluginCapabilitiesRequest>,
     ) -> Result<Response<GetPluginCapabilitiesResponse>, Status> {
         let service = |service: service::Type| Type::Service(Service { r#type: service.into() });
-        let growth = if self.grows_mounted { volume_expansion::Type::Online } else { volume_expansion::Type::Offline };
-        let growth = VolumeExpansion { r#type: growth.into() };
+        let growth = VolumeExpansion { r#type: volume_expansion::Type::Online.into() };
         let kinds = [
             service(service::Type::ControllerService),
             // Only who sees this asks nodes where they stand, and lets `allowedTopologies` name it.

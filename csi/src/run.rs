@@ -106,7 +106,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
 }
 
 fn services(config: &Config) -> Result<Router, Error> {
-    let identity = IdentityService { grows_mounted: config.mode == Mode::Controller || node::grows_mounted() };
+    let identity = IdentityService;
     let mut router = Server::builder()
         .concurrency_limit_per_connection(CALLS)
         .add_service(IdentityServer::new(identity))

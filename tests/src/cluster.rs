@@ -116,6 +116,14 @@ impl Cluster {
         command
     }
 
+    /// What a line of shell prints in a pod.
+    ///
+    /// # Errors
+    /// When the pod does not run, or the line fails.
+    pub fn in_pod(&self, pod: &str, line: &str) -> Result<String> {
+        shell::capture(&mut self.kube(&["exec", pod, "--", "sh", "-c", line]))
+    }
+
     /// Gives an image to the cluster's containerd, whose pods then need no registry for it.
     ///
     /// # Errors

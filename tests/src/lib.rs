@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+mod bar;
 mod cluster;
 mod fio;
 mod fsx;
@@ -18,6 +19,7 @@ mod netns;
 mod rng;
 mod shell;
 
+pub use bar::{against_bar, beside_a_client};
 pub use cluster::{Cluster, UpOptions, binary};
 pub use fio::Verifier;
 pub use fsx::Fsx;

@@ -14,10 +14,6 @@ fn pod_on(cluster: &Cluster, claim: &str) -> Result<String> {
     Ok(file.to_string_lossy().into_owned())
 }
 
-fn in_pod(cluster: &Cluster, pod: &str, command: &str) -> Result<String> {
-    capture(&mut cluster.kube(&["exec", pod, "--", "sh", "-c", command]))
-}
-
 fn is_empty(cluster: &Cluster, of: &str) -> Result<Option<()>> {
     Ok(cluster.cairn_json(&[of, "ls"])?.as_array().is_some_and(Vec::is_empty).then_some(()))
 }
@@ -32,8 +28,8 @@ fn a_snapshot_keeps_its_moment_and_a_clone_begins_with_everything() -> Result<()
     let cut = cut.to_string_lossy().into_owned();
 
     run(&mut cluster.kube(&["apply", "-f", "examples/claim.yaml", "-f", "examples/pod.yaml"]))?;
-    until("the pod", 60, || Ok(in_pod(&cluster, "shell", "true").ok()))?;
-    in_pod(&cluster, "shell", "echo first > /data/file; sync")?;
+    until("the pod", 60, || Ok(cluster.in_pod("shell", "true").ok()))?;
+    cluster.in_pod("shell", "echo first > /data/file; sync")?;
     run(&mut cluster.kube(&["apply", "-f", &cut]))?;
     run(&mut cluster.kube(&[
         "wait",
@@ -41,7 +37,7 @@ fn a_snapshot_keeps_its_moment_and_a_clone_begins_with_everything() -> Result<()
         "volumesnapshot/data",
         "--timeout=30s",
     ]))?;
-    in_pod(&cluster, "shell", "echo second > /data/file; sync")?;
+    cluster.in_pod("shell", "echo second > /data/file; sync")?;
 
     // The whole example as printed: the snapshot is there already and stays as it is.
     let applied = capture(&mut cluster.kube(&["apply", "-f", "examples/snapshot.yaml"]))?;
@@ -50,7 +46,7 @@ fn a_snapshot_keeps_its_moment_and_a_clone_begins_with_everything() -> Result<()
         let pod = pod_on(&cluster, claim)?;
         run(&mut cluster.kube(&["apply", "-f", &pod]))?;
         let name = format!("on-{claim}");
-        let found = until(&format!("the pod on {claim}"), 60, || Ok(in_pod(&cluster, &name, "cat /data/file").ok()))?;
+        let found = until(&format!("the pod on {claim}"), 60, || Ok(cluster.in_pod(&name, "cat /data/file").ok()))?;
         ensure!(found == expected, "{claim} has {found:?} and not {expected:?}");
         run(&mut cluster.kube(&["delete", "-f", &pod]))?;
     }

@@ -1,18 +1,10 @@
 //! Moving data with the commands an administrator types, on real processes, while a client writes: nothing is lost, no
 //! group loses a copy, and what must not be done is refused in words.
 
-use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
-use cairn_tests::history::History;
-use cairn_tests::{Cluster, Copying, UpOptions, capture, nbd, nbdcopy, noise, output, run, until};
-
-/// What 99 of 100 requests of a client may take while data moves. Machines are noisy: it fails beyond ten times that.
-const BAR: Duration = Duration::from_millis(20);
-/// What is unanswered for so long is lost.
-const ANSWERS: Duration = Duration::from_secs(120);
+use anyhow::{Context, Result};
+use cairn_tests::{Cluster, Copying, UpOptions, beside_a_client, capture, nbd, nbdcopy, noise, output, run, until};
 
 /// Its exit code, and what it says went wrong.
 fn refused(cluster: &Cluster, args: &[&str]) -> Result<(Option<i32>, String)> {
@@ -30,21 +22,6 @@ fn degraded(cluster: &Cluster) -> Result<u64> {
 fn moves_under_way(cluster: &Cluster) -> Result<usize> {
     let moves = cluster.cairn_json(&["osd", "moves"])?;
     moves["moves"].as_array().map(Vec::len).context("no moves")
-}
-
-/// Moves data while a client reads and writes a volume of its own, and holds how long its requests take against the bar.
-fn beside_a_client(cluster: &Cluster, moves: impl FnOnce() -> Result<()>) -> Result<()> {
-    run(&mut cluster.cairn(&["volume", "create", "client", "--size", "64Mi"]))?;
-    let device = capture(&mut cluster.cairn(&["volume", "attach", "client"]))?;
-    let mut client = History::start(Path::new(device.trim()), 1)?;
-    let began = client.now();
-    moves()?;
-    let latency = client.latency(began, client.now());
-    println!("{} requests while data moved: p99 {:.1?}, bar {BAR:?}", latency.requests, latency.p99);
-    client.stop(ANSWERS)?;
-    ensure!(client.wrong().is_empty(), "{:?}", client.wrong().first());
-    ensure!(latency.requests > 0 && latency.p99 <= BAR * 10, "clients wait for data that moves: {latency:?}");
-    run(&mut cluster.cairn(&["volume", "detach", "client"]))
 }
 
 #[test]
@@ -81,7 +58,7 @@ fn osds_are_drained_removed_and_replaced_while_a_client_writes() -> Result<()> {
     run(&mut cluster.cairn(&["osd", "remove", "0"]))?;
 
     // The fifth takes the place of the second; then three are left for three copies, and none may go.
-    beside_a_client(&cluster, || {
+    beside_a_client(&cluster, "data moves", || {
         run(&mut cluster.cairn(&["osd", "drain", "4", "--wait", "--timeout", "240"]))?;
         run(&mut cluster.cairn(&["osd", "replace", "1", "--with", "4", "--wait", "--timeout", "240"]))
     })?;

@@ -37,6 +37,7 @@ pub(crate) struct DriverInfo {
     pub(crate) max_volumes: i64,
     pub(crate) topology: HashMap<String, String>,
     pub(crate) stages: bool,
+    pub(crate) expands: bool,
     pub(crate) single_node_multi_writer: bool,
 }
 
@@ -86,6 +87,7 @@ impl CsiNode {
             max_volumes: info.max_volumes_per_node,
             topology: info.accessible_topology.unwrap_or_default().segments,
             stages: able(Ability::StageUnstageVolume),
+            expands: able(Ability::ExpandVolume),
             single_node_multi_writer: able(Ability::SingleNodeMultiWriter),
         })
     }
@@ -122,6 +124,19 @@ impl CsiNode {
         };
         let mut client = self.client.clone();
         finish("NodePublishVolume", WORK, client.node_publish_volume(request(message, request_id))).await.map(drop)
+    }
+
+    pub(crate) async fn expand(&self, volume: VolumeArgs, target: &Path, bytes: i64) -> Result<(), CsiError> {
+        let message = csi::NodeExpandVolumeRequest {
+            volume_id: volume.volume_id,
+            volume_path: target.display().to_string(),
+            capacity_range: Some(csi::CapacityRange { required_bytes: bytes, limit_bytes: 0 }),
+            staging_target_path: volume.staging_path,
+            volume_capability: Some(volume.capability),
+            secrets: volume.secrets,
+        };
+        let mut client = self.client.clone();
+        finish("NodeExpandVolume", WORK, client.node_expand_volume(request(message, &new_request_id()))).await.map(drop)
     }
 
     pub(crate) async fn unpublish(&self, volume_id: &str, target: &Path, request_id: &str) -> Result<(), CsiError> {

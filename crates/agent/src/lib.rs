@@ -129,6 +129,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         node_uid: node_uid.clone(),
     };
     let endpoint = server::Endpoint { node: config.node_name.clone(), runtime, pods: directory.clone() };
+    let growth = shutdown.run_until_cancelled(volumes.grow_claims(context.events.clone()));
     let pods = pods::Pods::new(context, directory);
     tokio::join!(
         server::serve(listener, tls, endpoint, shutdown.clone()),
@@ -138,6 +139,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         kept.tidy(shutdown.clone()),
         pods.run(node_uid, shutdown.clone()),
         services,
+        growth,
     );
     Ok(())
 }

@@ -183,6 +183,11 @@ impl Csi {
         finish("ControllerExpandVolume", controller.controller_expand_volume(request(wanted))).await
     }
 
+    pub(crate) async fn modify(&self, wanted: csi::ControllerModifyVolumeRequest) -> Result<(), CsiError> {
+        let mut controller = self.controller();
+        finish("ControllerModifyVolume", controller.controller_modify_volume(request(wanted))).await.map(drop)
+    }
+
     /// Takes a snapshot, or finds the one that an earlier call took under the same name.
     pub(crate) async fn take_snapshot(&self, wanted: csi::CreateSnapshotRequest) -> Result<csi::Snapshot, CsiError> {
         let mut controller = self.controller();

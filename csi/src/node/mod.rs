@@ -73,7 +73,7 @@ impl NodeService {
 }
 
 /// Whether this process may grow a mounted ext4: the kernel wants CAP_SYS_RESOURCE for that.
-pub(crate) fn grows_mounted() -> bool {
+fn grows_mounted() -> bool {
     rustix::thread::capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_RESOURCE))
 }
 
@@ -139,9 +139,9 @@ impl Node for NodeService {
             rpc::Type::StageUnstageVolume,
             rpc::Type::SingleNodeMultiWriter,
             rpc::Type::GetVolumeStats,
+            rpc::Type::ExpandVolume,
             rpc::Type::VolumeCondition,
         ];
-        able.extend(grows_mounted().then_some(rpc::Type::ExpandVolume));
         able.extend(ownership::is_possible().then_some(rpc::Type::VolumeMountGroup));
         let capability =
             |able: rpc::Type| NodeServiceCapability { r#type: Some(Type::Rpc(Rpc { r#type: able.into() })) };

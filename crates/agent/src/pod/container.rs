@@ -18,6 +18,7 @@ pub(crate) struct Ingredients {
     pub(crate) image: String,
     pub(crate) environment: Vec<(String, String)>,
     pub(crate) mounts: Vec<cri::Mount>,
+    pub(crate) devices: Vec<cri::Device>,
     pub(crate) attempt: u32,
     /// Bytes of memory of the node, for the kernel's choice of victims.
     pub(crate) node_memory: i64,
@@ -81,7 +82,7 @@ pub(crate) fn container_config(
         working_dir: container.working_dir.clone().unwrap_or_default(),
         envs: with.environment.iter().map(|(key, value)| entry(key, value)).collect(),
         mounts: with.mounts.clone(),
-        devices: Vec::new(),
+        devices: with.devices.clone(),
         labels,
         annotations,
         log_path: log_path(&container.name, with.attempt),

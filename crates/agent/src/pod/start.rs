@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cairn_proto::cri;
-use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret, VolumeMount};
+use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret, VolumeDevice, VolumeMount};
 use kube::Api;
 
 use super::container::{self, Ingredients};
@@ -63,6 +63,7 @@ impl Context {
             image,
             environment: self.environment(start).await?,
             mounts: self.mounts(start).await?,
+            devices: devices(start)?,
             attempt,
             node_memory: self.memory_bytes,
         };
@@ -163,6 +164,12 @@ impl Context {
     ) -> Result<cri::Mount, StartProblem> {
         let missing = || config_error(format!("volumeMount \"{}\" names no volume of the pod", mount.name));
         let place = start.mounted.get(&mount.name).ok_or_else(missing)?;
+        if place.block {
+            return Err(config_error(format!(
+                "volume \"{}\" has volumeMode Block; name it in volumeDevices",
+                mount.name
+            )));
+        }
         let subpath = match (&mount.sub_path, &mount.sub_path_expr) {
             (Some(path), _) => path.clone(),
             (None, Some(text)) => env::expand(text, &self.environment(start).await?),
@@ -194,6 +201,19 @@ impl Context {
             selinux_relabel: false,
         })
     }
+}
+
+fn devices(start: &Start<'_>) -> Result<Vec<cri::Device>, StartProblem> {
+    let device = |wanted: &VolumeDevice| {
+        let unfit = || format!("volume \"{}\" is no claim with volumeMode Block; name it in volumeMounts", wanted.name);
+        let place = start.mounted.get(&wanted.name).filter(|place| place.block).ok_or_else(|| config_error(unfit()))?;
+        Ok(cri::Device {
+            container_path: wanted.device_path.clone(),
+            host_path: place.path.display().to_string(),
+            permissions: if place.read_only { "r" } else { "rw" }.to_owned(),
+        })
+    };
+    start.container.volume_devices.iter().flatten().map(device).collect()
 }
 
 fn plain(inside: &str, outside: &Path, readonly: bool) -> cri::Mount {

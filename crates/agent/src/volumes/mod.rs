@@ -6,6 +6,7 @@
 mod claim;
 mod error;
 mod files;
+mod growth;
 mod in_use;
 mod kept;
 mod local;
@@ -41,6 +42,8 @@ pub(crate) type Mounted = BTreeMap<String, Place>;
 pub(crate) struct Place {
     pub(crate) path: PathBuf,
     pub(crate) read_only: bool,
+    /// It is a raw block device.
+    pub(crate) block: bool,
 }
 
 /// All volumes of a node's pods.
@@ -92,7 +95,8 @@ impl Volumes {
             volume.empty_dir.as_ref().is_some_and(|source| source.medium.as_deref() != Some("Memory"))
         });
         let trees: Vec<PathBuf> = on_disk.map(|volume| self.layout.volume(uid, "empty-dir", &volume.name)).collect();
-        let measured = tokio::task::spawn_blocking(move || trees.iter().map(|tree| local::disk_bytes(tree)).sum::<u64>());
+        let measured =
+            tokio::task::spawn_blocking(move || trees.iter().map(|tree| local::disk_bytes(tree)).sum::<u64>());
         measured.await.unwrap_or(0)
     }
 
@@ -127,10 +131,10 @@ impl Volumes {
         if let Some(source) = &volume.empty_dir {
             let path = self.layout.volume(&key.uid, "empty-dir", name);
             local::empty_dir(&path, name, source, fs_group(pod))?;
-            return Ok(Place { path, read_only: false });
+            return Ok(Place { path, read_only: false, block: false });
         }
         if let Some(source) = &volume.host_path {
-            return host_path(name, source).map(|path| Place { path, read_only: false });
+            return host_path(name, source).map(|path| Place { path, read_only: false, block: false });
         }
         if let Some(kind) = files::kind(volume) {
             return self.files(pod, key, volume, kind, around).await;
@@ -146,11 +150,7 @@ impl Volumes {
             return Err(VolumeError::Unsupported { volume: name.clone(), what, remedy });
         };
         match self.claims.behind(&key.namespace, &claim).await? {
-            Behind::HostPath(path) => Ok(Place { path: path.into(), read_only }),
-            Behind::Csi(source) if source.block => {
-                let what = "a claim with volumeMode Block";
-                Err(VolumeError::Unsupported { volume: name.clone(), what, remedy: "; use volumeMode Filesystem" })
-            }
+            Behind::HostPath(path) => Ok(Place { path: path.into(), read_only, block: false }),
             Behind::Csi(source) => {
                 let for_pod = ForPod {
                     uid: key.uid.clone(),
@@ -160,14 +160,14 @@ impl Volumes {
                     read_only,
                 };
                 let path = self.kept.csi.mount(&self.claims, &source, &for_pod, stop).await?;
-                let group = fs_group(pod).filter(|_| !read_only && owns(&source));
+                let group = fs_group(pod).filter(|_| !read_only && !source.block && owns(&source));
                 if let Some(group) = group {
                     let tree = path.clone();
                     let given = tokio::task::spawn_blocking(move || give_to(&tree, group)).await;
                     let doing = format!("giving volume \"{name}\" to group {group}");
                     given.map_err(std::io::Error::other).flatten().map_err(VolumeError::io(doing))?;
                 }
-                Ok(Place { path, read_only: read_only || source.read_only })
+                Ok(Place { path, read_only: read_only || source.read_only, block: source.block })
             }
         }
     }
@@ -199,7 +199,7 @@ impl Volumes {
             mounts::mount_tmpfs(&path, None, 0o755).map_err(doing())?;
         }
         files::write(&path, &payload, fs_group(pod)).map_err(doing())?;
-        Ok(Place { path, read_only: true })
+        Ok(Place { path, read_only: true, block: false })
     }
 
     async fn referents(&self, namespace: &str, volume: &Volume) -> Result<Referents, VolumeError> {

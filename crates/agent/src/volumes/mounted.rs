@@ -140,6 +140,26 @@ impl CsiVolumes {
         Ok(target)
     }
 
+    /// Has the device of a volume, and its filesystem, take on this size. `false` where no pod here has it.
+    pub(crate) async fn expand(&self, source: &CsiSource, bytes: i64) -> Result<bool, VolumeError> {
+        let _lock = self.locks.lock(&source.volume).await;
+        let Some((dir, record)) = self.published(&source.name) else { return Ok(false) };
+        let driver = self.driver_of(&record)?;
+        if driver.info.expands {
+            let staging = record.stages.then(|| self.layout.stage(&source.volume).join("globalmount"));
+            let args = arguments(source, &driver, &BTreeMap::new(), staging.as_deref());
+            let failed = |error| VolumeError::Driver { volume: source.name.clone(), error };
+            driver.node.expand(args, &dir.join("mount"), bytes).await.map_err(failed)?;
+        }
+        Ok(true)
+    }
+
+    /// Directory and record of a PersistentVolume in any pod that has it.
+    pub(crate) fn published(&self, name: &str) -> Option<(PathBuf, Record)> {
+        let mut dirs = self.layout.pod_uids().into_iter().map(|uid| self.layout.volume(&uid, "csi", name));
+        dirs.find_map(|dir| Record::read(&dir).ok()?.filter(|record| record.done).map(|record| (dir, record)))
+    }
+
     /// Takes a pod's volumes away, and unstages what no other pod has.
     pub(crate) async fn unmount_all(&self, uid: &str) -> Result<(), VolumeError> {
         let records = self.layout.csi_volumes(uid).map_err(VolumeError::io("reading a pod's volume records"))?;

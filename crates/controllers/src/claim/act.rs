@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::decide::Step;
 use super::{BIND_COMPLETED, BOUND_BY_CONTROLLER, PROTECTION, PROVISIONER, PROVISIONER_BETA, SELECTED_NODE};
-use super::{expand, provision};
+use super::{attributes, expand, provision};
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look, Obstacle, patch, patch_status, with_finalizer, without_finalizers};
 
@@ -54,6 +54,7 @@ pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, 
             bind(context, claim, &volume).await?;
         }
         Step::Expand(volume, to) => expand::expand(context, claim, volume, to).await?,
+        Step::Modify(volume) => attributes::modify(context, claim, volume).await?,
         Step::Wait { severity, reason, message } => {
             context.say(claim.as_ref(), severity, reason, &message).await;
             return Ok(Verdict::After(SECOND_LOOK));

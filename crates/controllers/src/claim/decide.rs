@@ -9,7 +9,7 @@ use kube::ResourceExt;
 
 use super::class::{self, Class};
 use super::source::{self, Origin};
-use super::{BIND_COMPLETED, PROVISIONER};
+use super::{BIND_COMPLETED, PROVISIONER, attributes};
 use crate::matching::{best, capacity, is_for, misfit, requested};
 use crate::quantity;
 
@@ -57,6 +57,8 @@ pub(crate) enum Step<'a> {
     Provision(&'a Arc<StorageClass>),
     /// Make its volume larger.
     Expand(&'a Arc<PersistentVolume>, u64),
+    /// Give its volume what its VolumeAttributesClass says.
+    Modify(&'a Arc<PersistentVolume>),
     /// Something must happen first, and this is what.
     Wait {
         /// Whether somebody should look.
@@ -148,7 +150,12 @@ fn with_volume<'a>(facts: &Facts<'a>, name: &str) -> Step<'a> {
     if !completed || !agreed || phase(claim) != "Bound" || volume_phase != Some("Bound") {
         return Step::Bind(volume);
     }
-    grown(facts, volume)
+    let driver = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map(|csi| csi.driver.as_str());
+    match (grown(facts, volume), driver.filter(|_| attributes::is_due(claim)), facts.driver) {
+        (Step::Rest, Some(_), None) => Step::MeetDriver,
+        (Step::Rest, Some(theirs), Some(ours)) if theirs == ours => Step::Modify(volume),
+        (step, ..) => step,
+    }
 }
 
 /// Both are bound; does the claim ask for more than it has?

@@ -92,6 +92,7 @@ impl Case {
         match decide(&facts) {
             Step::Bind(volume) => format!("bind {}", volume.name_any()),
             Step::Provision(class) => format!("provision {}", class.name_any()),
+            Step::Modify(volume) => format!("modify {}", volume.name_any()),
             Step::Expand(volume, to) => format!("expand {} to {to}", volume.name_any()),
             Step::Wait { severity, reason, message } => format!("{severity} {reason}: {message}"),
             other => format!("{other:?}"),

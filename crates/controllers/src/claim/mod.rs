@@ -1,6 +1,7 @@
 //! PersistentVolumeClaims: protected, given a class, bound to a volume that exists or is made for them, grown, let go.
 
 mod act;
+mod attributes;
 mod class;
 mod decide;
 mod expand;

@@ -16,7 +16,7 @@ use kube::runtime::reflector::ObjectRef;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{PROVISIONED_BY, SELECTED_NODE, source};
+use super::{PROVISIONED_BY, SELECTED_NODE, attributes, source};
 use crate::access::{Shape, is_block};
 use crate::csi::{CsiError, Driver};
 use crate::matching::requested;
@@ -41,7 +41,7 @@ pub(crate) async fn provision(
     let result = match filled {
         Ok(mut wanted) => {
             wanted.accessibility_requirements = reach(context, claim, class, driver);
-            create(context, wanted).await
+            create(context, claim, wanted).await
         }
         Err(message) => Err(CsiError { call: "CreateVolume", code: Code::InvalidArgument, message }),
     };
@@ -65,7 +65,12 @@ pub(crate) async fn provision(
 }
 
 /// A driver that does not know of sources would hand out an empty volume for a full one.
-async fn create(context: &Context, wanted: csi::CreateVolumeRequest) -> Result<csi::Volume, CsiError> {
+async fn create(
+    context: &Context,
+    claim: &PersistentVolumeClaim,
+    mut wanted: csi::CreateVolumeRequest,
+) -> Result<csi::Volume, CsiError> {
+    wanted.mutable_parameters = attributes::parameters(context, claim).await?;
     let filled = wanted.volume_content_source.is_some();
     let made = context.csi.create(wanted).await?;
     if filled && made.content_source.is_none() {
