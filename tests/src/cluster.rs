@@ -21,6 +21,7 @@ pub struct Cluster {
     keep: bool,
     members: Option<u32>,
     osds: Option<u32>,
+    osd_size: &'static str,
     gone: bool,
 }
 
@@ -37,6 +38,8 @@ pub struct UpOptions {
     pub members: Option<u32>,
     /// How many OSDs, where not as many as by default.
     pub osds: Option<u32>,
+    /// The size of each, where it is not `4Gi`.
+    pub osd_size: Option<&'static str>,
 }
 
 /// Numbers the clusters of one process.
@@ -54,7 +57,8 @@ impl Cluster {
         let kubectl = std::env::var_os("KUBECTL").map(PathBuf::from).or_else(|| shell::find_program("kubectl"));
         let kubectl = kubectl.filter(|_| !options.without_kubectl);
         let UpOptions { keep, members, osds, .. } = options;
-        let cluster = Self { binary: binary()?, dir, kubectl, keep, members, osds, gone: false };
+        let osd_size = options.osd_size.unwrap_or("4Gi");
+        let cluster = Self { binary: binary()?, dir, kubectl, keep, members, osds, osd_size, gone: false };
         cluster.start(options.storage_only)?;
         Ok(cluster)
     }
@@ -64,8 +68,16 @@ impl Cluster {
     /// # Errors
     /// When it does not become healthy.
     pub fn start(&self, storage_only: bool) -> Result<()> {
-        let mut command =
-            self.cairn(&["up", "--base-port", "0", "--osd-size", "4Gi", "--restart-delay-ms", "4000", "--quiet"]);
+        let mut command = self.cairn(&[
+            "up",
+            "--base-port",
+            "0",
+            "--osd-size",
+            self.osd_size,
+            "--restart-delay-ms",
+            "4000",
+            "--quiet",
+        ]);
         if storage_only {
             command.arg("--storage-only");
         }
@@ -147,6 +159,17 @@ impl Cluster {
         stream.read_to_string(&mut text)?;
         ensure!(text.starts_with("HTTP/1.1 200"), "{role}: {text}");
         Ok(text)
+    }
+
+    /// The sum over all OSDs of the lines of their metrics that have all these words.
+    ///
+    /// # Errors
+    /// When one has no page.
+    pub fn counted<const N: usize>(&self, words: [&str; N]) -> Result<f64> {
+        let pages =
+            (0..self.osds.unwrap_or(3)).map(|osd| self.metrics(&format!("osd-{osd}"))).collect::<Result<String>>()?;
+        let lines = pages.lines().filter(|line| words.iter().all(|word| line.contains(word)));
+        Ok(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum())
     }
 
     /// The example's StorageClass under another name and with parameters of its own, and the example's claim of it, in

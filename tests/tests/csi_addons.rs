@@ -1,6 +1,8 @@
 //! What CSI-Addons asks of the driver, with data on OSDs: space that is given back online and offline, and a node that is
 //! fenced off by its address.
 
+mod driver;
+
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -22,19 +24,9 @@ use csi::volume_capability::access_mode::Mode;
 use csi::volume_capability::{AccessMode, AccessType, MountVolume};
 use tokio::runtime::Runtime;
 use tonic::Code;
-use tonic::transport::{Channel, Endpoint, Uri};
+use tonic::transport::Channel;
 
 const MIB: u64 = 1 << 20;
-
-fn dial(runtime: &Runtime, cluster: &Cluster) -> Result<Channel> {
-    let socket = cluster.dir().join("run/csi.sock");
-    until("the CSI driver's socket", 30, || Ok(socket.exists().then_some(())))?;
-    let connect = tower::service_fn(move |_: Uri| {
-        let socket = socket.clone();
-        async move { tokio::net::UnixStream::connect(socket).await.map(hyper_util::rt::TokioIo::new) }
-    });
-    Ok(runtime.block_on(Endpoint::from_static("http://csi.invalid").connect_with_connector(connect))?)
-}
 
 /// Bytes before and after.
 fn usage(before: Option<StorageConsumption>, after: Option<StorageConsumption>) -> Result<(u64, u64)> {
@@ -55,7 +47,7 @@ fn id_of(cluster: &Cluster, volume: &str) -> Result<String> {
 fn space_is_given_back_and_a_fenced_node_writes_no_more() -> Result<()> {
     let mut cluster = Cluster::up(UpOptions { storage_only: true, ..UpOptions::default() })?;
     let runtime = Runtime::new()?;
-    let channel = dial(&runtime, &cluster)?;
+    let channel = driver::dial(&runtime, &cluster)?;
     for volume in ["files", "raw"] {
         run(&mut cluster.cairn(&["volume", "create", volume, "--size", "128Mi"]))?;
     }

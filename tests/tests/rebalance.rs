@@ -128,3 +128,45 @@ fn placement_groups_split_while_a_client_writes() -> Result<()> {
     assert!(scrub["blocks"].as_u64() > Some(0) && scrub["bad_copies"] == 0 && scrub["damaged_blocks"] == 0, "{scrub}");
     cluster.reset()
 }
+
+#[test]
+fn dry_runs_change_nothing_and_health_is_explained_and_muted() -> Result<()> {
+    let mut cluster = Cluster::up(UpOptions { storage_only: true, osds: Some(4), ..UpOptions::default() })?;
+    let command = |line: &str| cluster.cairn(&line.split(' ').collect::<Vec<_>>());
+    let json = |line: &str| cluster.cairn_json(&line.split(' ').collect::<Vec<_>>());
+    run(&mut command("osd set nobalance"))?;
+    let (written, disk) = (cluster.dir().join("written"), cluster.dir().join("disk"));
+    noise(&written, 32, 1)?;
+    run(command("volume import").arg(&written).arg("v"))?;
+    until("nothing to move", 60, || Ok((moves_under_way(&cluster)? == 0).then_some(())))?;
+    until("a plan with bytes and a time", 60, || {
+        let plan = json("osd drain 0 --dry-run")?;
+        Ok((plan["bytes"].as_u64() > Some(8 << 20) && plan["eta_s"].as_u64() > Some(0)).then_some(()))
+    })?;
+    assert_ne!(json("osd reweight 0 0.002 --dry-run")?["moves"], serde_json::json!([]));
+    run(command("osd create --size 2Gi --dry-run").arg(&disk))?;
+    assert!(!disk.exists() && moves_under_way(&cluster)? == 0, "a dry run changed something");
+    run(&mut command("osd reweight 0 0.002 --wait --timeout 120"))?;
+    run(&mut command("osd balance --wait --timeout 120"))?;
+    let plan = json("osd balance --dry-run")?;
+    assert!(plan["spread_percent_before"].as_f64().is_some_and(|spread| spread <= 5.0), "{plan}");
+    run(&mut command("osd drain 0 --wait --timeout 120"))?;
+    assert_ne!(json("osd replace 1 --with 0 --dry-run")?["moves"], serde_json::json!([]));
+    run(&mut command("osd remove 0 --dry-run"))?;
+    run(&mut command("osd remove 0"))?;
+
+    run(&mut command("osd unset nobalance"))?;
+    let healthy = || Ok(output(&mut command("health"))?.status.success());
+    until("health", 60, || healthy().map(|healthy| healthy.then_some(())))?;
+    run(&mut command("pool set default --max-volumes 1"))?;
+    let detail = String::from_utf8(output(&mut command("health detail"))?.stdout)?;
+    assert!(["POOL_NEAR_FULL", "meaning: ", "remedy: "].iter().all(|words| detail.contains(words)), "{detail}");
+    for (line, expected) in
+        [("mute POOL_NEAR_FULL", true), ("unmute POOL_NEAR_FULL", false), ("mute POOL_NEAR_FULL --for 4s", true)]
+    {
+        run(&mut command(&format!("health {line}")))?;
+        assert_eq!(healthy()?, expected, "after {line}");
+    }
+    until("the mute's end", 30, || healthy().map(|healthy| (!healthy).then_some(())))?;
+    cluster.reset()
+}

@@ -177,7 +177,20 @@ fn a_volume_goes_back_to_a_snapshot_and_a_clone_becomes_independent() -> Result<
     ensure!(dry.contains("as it was in snapshot one"), "{dry}");
     bench.same(&["v"], &[&second[..], &first[second.len()..]].concat())?;
 
-    // An OSD dies on the way.
+    // A rollback that is killed half way, which a limit makes slow enough for that, leaves the volume closed.
+    bench.run(&["volume", "set", "v", "--bandwidth", "2Mi"])?;
+    let requests = || bench.cluster.counted(["cairn_osd_requests_total{", "write"]);
+    let before = requests()?;
+    let mut rollback = bench.cairn(&["volume", "rollback", "v", "--to", "one"]).spawn()?;
+    let begun = cairn_tests::until("the rollback's first writes", 30, || Ok((requests()? > before).then_some(())));
+    rollback.kill()?;
+    ensure!(!rollback.wait()?.success(), "it was not interrupted");
+    begun?;
+    let words = bench.refused(&["volume", "attach", "v", "--nbd"])?;
+    ensure!(words.contains("cairn volume rollback"), "{words}");
+    bench.run(&["volume", "set", "v", "--bandwidth", "none"])?;
+
+    // The same command finishes it, though an OSD is dead.
     bench.run(&["volume", "create", "c", "--from", "one"])?;
     bench.cluster.kill("osd-1")?;
     bench.run(&["volume", "rollback", "v", "--to", "one"])?;

@@ -31,14 +31,8 @@ fn rate(command: &mut Command, direction: &str) -> Result<(f64, f64)> {
 }
 
 /// Requests of clients that the OSDs have answered.
-fn served(cluster: &Cluster) -> Result<u64> {
-    let mut sum = 0;
-    for osd in 0..3 {
-        let page = cluster.metrics(&format!("osd-{osd}"))?;
-        let counts = page.lines().filter(|line| line.starts_with("cairn_osd_requests_total{"));
-        sum += counts.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum::<u64>();
-    }
-    Ok(sum)
+fn served(cluster: &Cluster) -> Result<f64> {
+    cluster.counted(["cairn_osd_requests_total{"])
 }
 
 #[test]
@@ -67,7 +61,7 @@ fn limits_hold_within_five_percent_and_change_under_fio() -> Result<()> {
     let mut limited = fio(&folder, &socket, &["--number_ios=1000"])?;
     let mut limited = limited.stdout(Stdio::null()).spawn().context("cannot start fio")?;
     let before = served(&cluster)?;
-    until("the first of them", 30, || Ok((served(&cluster)? >= before + 20).then_some(())))?;
+    until("the first of them", 30, || Ok((served(&cluster)? >= before + 20.0).then_some(())))?;
     assert!(limited.try_wait()?.is_none(), "1000 writes at 10 a second are under way");
     run(&mut cluster.cairn(&["volume", "set", "v", "--iops", "none"]))?;
     assert!(limited.wait()?.success());
@@ -151,6 +145,8 @@ fn a_claim_deleted_by_mistake_comes_back() -> Result<()> {
     run(&mut cluster.kube(&["apply", "-f", &back]))?;
     pod()?;
     assert_eq!(in_pod("cat /data/file")?, "kept\n");
+    let orphans = capture(&mut cluster.cairn(&["gc", "--dry-run"]))?;
+    println!("figure: a deleted claim came back with its bytes; gc --dry-run: {}", orphans.trim());
     run(&mut cluster.kube(&["delete", "-f", "examples/pod.yaml", "-f", &back]))?;
     cluster.reset()
 }

@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 
 use cairn_proto::meta::{
-    GetSnapshotReply, ListSnapshotGroupsReply, ListSnapshotGroupsRequest, ListSnapshotsReply, ListSnapshotsRequest,
-    ListVolumeGroupsReply, ListVolumeGroupsRequest, ListVolumesReply, ListVolumesRequest, Location, NetworkFence, Node,
-    PoolStatus, Snapshot, SnapshotGroup, SnapshotGroupRef, SnapshotPhase, SnapshotRecord, SnapshotRef, Usage, Volume,
-    VolumeGroup, VolumeGroupRef, VolumeRecord, VolumeRef, volume_ref,
+    Deletion, GetSnapshotReply, ListSnapshotGroupsReply, ListSnapshotGroupsRequest, ListSnapshotsReply,
+    ListSnapshotsRequest, ListVolumeGroupsReply, ListVolumeGroupsRequest, ListVolumesReply, ListVolumesRequest,
+    Location, NetworkFence, Node, PoolStatus, Snapshot, SnapshotGroup, SnapshotGroupRef, SnapshotPhase, SnapshotRecord,
+    SnapshotRef, Usage, Volume, VolumeGroup, VolumeGroupRef, VolumeRecord, VolumeRef, volume_ref,
 };
-use cairn_types::map::{ClusterMap, PgConfig, Pool};
+use cairn_types::map::{ClusterMap, PgConfig, Pool, SnapPhase};
 use cairn_types::{Epoch, OsdId, PgId, PoolId, SnapId};
 
 use crate::capacity::available;
@@ -226,6 +226,32 @@ pub fn usage(machine: &Machine) -> Usage {
         provisioned: machine.tallies.values().map(|tally| tally.provisioned).sum(),
         volumes: machine.tallies.values().map(|tally| tally.volumes).sum(),
     }
+}
+
+/// How many deleted volumes and snapshots are still giving their space back, and how far the first `most` are.
+///
+/// # Errors
+/// When a record cannot be read.
+pub fn deletions(machine: &Machine, state: &dyn StateRead, most: usize) -> Result<(u64, Vec<Deletion>), Corrupt> {
+    let all = machine.map.volumes.iter().flat_map(|(volume, fence)| {
+        // Snapshots of a volume that goes go with it.
+        let going = fence.snapshots.iter().filter(|(_, phase)| **phase == SnapPhase::Going && !fence.purging);
+        let parts = going.map(|(snapshot, _)| Some(*snapshot)).chain(fence.purging.then_some(None));
+        parts.map(move |snapshot| (*volume, fence.pool, snapshot))
+    });
+    let mut first = Vec::new();
+    for (id, pool, snapshot) in all.clone().take(most) {
+        let of = record::volume(state, id)?.unwrap_or_default();
+        let (what, done) = match snapshot {
+            None => (volume::called(&of), of.purged.len()),
+            Some(id) => {
+                let joined = record::snapshot(state, id)?.unwrap_or_default().joined;
+                (format!("snapshot {} of {}", id.0, volume::called(&of)), joined.len())
+            }
+        };
+        first.push(Deletion { what, done_pgs: done as u32, pgs: pgs_of(&machine.map, pool).count() as u32 });
+    }
+    Ok((all.count() as u64, first))
 }
 
 /// Addresses from which nobody may hold a volume, with the nodes that have them.

@@ -30,6 +30,12 @@ pub(crate) async fn status(target: &Target, wait: bool) -> Outcome {
         usage.volumes,
         size::show(usage.provisioned)
     );
+    for deletion in &status.deletions {
+        println!("deleting  {}: {} of {} placement groups done", deletion.what, deletion.done_pgs, deletion.pgs);
+    }
+    if let more @ 1.. = status.deleting.saturating_sub(status.deletions.len() as u64) {
+        println!("deleting  {more} more");
+    }
     for check in &health.checks {
         println!("          {} {}: {}", check.severity, check.code, check.summary);
     }
@@ -59,6 +65,7 @@ fn status_json(status: &meta::StatusReply, health: &str) -> Value {
         .iter()
         .map(|member| json!({"id": member.id, "address": member.address, "healthy": member.healthy}))
         .collect();
+    let deletion = |one: &meta::Deletion| json!({"what": one.what, "done_pgs": one.done_pgs, "pgs": one.pgs});
     json!({
         "cluster_id": status.cluster_id,
         "health": health,
@@ -69,6 +76,8 @@ fn status_json(status: &meta::StatusReply, health: &str) -> Value {
         "epoch": status.epoch,
         "cluster_version": status.cluster_version,
         "members": members,
+        "deleting": status.deleting,
+        "deletions": status.deletions.iter().map(deletion).collect::<Vec<_>>(),
         "usage": {
             "capacity": usage.capacity, "used": usage.used,
             "provisioned": usage.provisioned, "volumes": usage.volumes,

@@ -223,11 +223,15 @@ impl Meta for MetaDoor {
             self.gateway.read(|_, _| ()).await.map_err(status)?;
         }
         // Otherwise from here, without a quorum: it is what is asked when nothing else answers.
-        let seen = self.gateway.local(|machine, _| {
+        let seen = self.gateway.local(|machine, state| {
+            /// As many as a person reads.
+            const DELETIONS: usize = 10;
+            // Who leads is told also where a record cannot be read.
+            let deletions = query::deletions(machine, state, DELETIONS).unwrap_or_default();
             let cluster = machine.cluster().map(|id| id.to_string()).unwrap_or_default();
-            (cluster, machine.map().epoch.0, machine.cluster_version(), query::usage(machine))
+            (cluster, machine.map().epoch.0, machine.cluster_version(), query::usage(machine), deletions)
         });
-        let (cluster_id, epoch, cluster_version, usage) = seen.await.map_err(status)?;
+        let (cluster_id, epoch, cluster_version, usage, (deleting, deletions)) = seen.await.map_err(status)?;
         let (role, progress) = (self.gateway.leadership().role, self.gateway.progress());
         let following = self.gateway.look(cairn_meta_raft::Node::following).await.map_err(status)?;
         let settled = self.leader.has_settled().await.map_err(status)?;
@@ -247,6 +251,8 @@ impl Meta for MetaDoor {
             cluster_version,
             usage: Some(usage),
             settled,
+            deleting,
+            deletions,
         }))
     }
 
