@@ -79,3 +79,18 @@ fn a_class_of_xfs_gives_pods_xfs() -> Result<()> {
     run(&mut cluster.kube(&["delete", "-f", &file]))?;
     cluster.reset()
 }
+
+#[test]
+fn a_nodes_labels_say_where_it_stands() -> Result<()> {
+    let mut cluster = Cluster::up(UpOptions { members: Some(1), osds: Some(1), ..UpOptions::default() })?;
+    let node = until("the node", 60, || {
+        capture(&mut cluster.kube(&["get", "nodes", "-o", "jsonpath={.items[0].metadata.name}"])).map(Some)
+    })?;
+    run(&mut cluster.kube(&["label", "node", &node, "--overwrite", "topology.kubernetes.io/zone=west"]))?;
+    let mut locate = std::process::Command::new(cairn_tests::binary()?);
+    locate.env_clear().env("KUBECONFIG", cluster.dir().join("kubeconfig"));
+    run(locate.args(["locate", &node, "--into"]).arg(cluster.dir()))?;
+    let written = |name| std::fs::read_to_string(cluster.dir().join(name));
+    assert_eq!([written("zone")?, written("rack")?], ["west", "default"]);
+    cluster.reset()
+}

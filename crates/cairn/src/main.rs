@@ -7,6 +7,7 @@ mod explain;
 mod failure;
 mod form;
 mod kube;
+mod locate;
 mod output;
 mod ready;
 mod roles;
@@ -151,6 +152,8 @@ enum Verb {
         #[command(subcommand)]
         daemon: ready::Ready,
     },
+    /// Write down the zone and the rack of a Kubernetes node, from its labels.
+    Locate(locate::Locate),
     /// Why a claim, a pod, a volume or a node does not work: the first broken link of what it depends on, and the remedy.
     Explain(explain::Explain),
     #[command(flatten)]
@@ -211,6 +214,7 @@ async fn command(verb: Verb) -> Outcome {
         Verb::Node { verb, target } => admin::node(verb, &target).await,
         Verb::Osd { verb: Some(verb), .. } => admin::osd(verb).await,
         Verb::Meta { verb: Some(verb), .. } => admin::meta(verb).await,
+        Verb::Locate(flags) => locate::run(flags).await,
         Verb::Ready { daemon } => ready::run(daemon).await,
         Verb::Explain(asked) => explain::run(asked).await,
         Verb::Kube(verb) => kube::run(verb).await,

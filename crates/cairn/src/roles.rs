@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
 use crate::failure::{Code, Failure, Outcome};
+use crate::locate::place;
 use crate::size;
 
 /// Long-running roles. `up` starts them; an operator who wants each under systemd starts them one by one.
@@ -66,10 +67,10 @@ pub(crate) struct OsdDaemon {
     /// The machine it stands on, for placement.
     #[arg(long)]
     host: String,
-    /// Its rack.
+    /// Its rack, or @FILE that names it.
     #[arg(long, default_value = "default", value_parser = place)]
     rack: String,
-    /// Its zone.
+    /// Its zone, or @FILE that names it.
     #[arg(long, default_value = "default", value_parser = place)]
     zone: String,
     /// ssd, hdd, nvme, ...
@@ -154,10 +155,10 @@ pub(crate) struct Attach {
     /// from which it talks to the metadata members, which in a pod is the pod's.
     #[arg(long, value_delimiter = ',')]
     address: Vec<IpAddr>,
-    /// Its rack.
+    /// Its rack, or @FILE that names it.
     #[arg(long, default_value = "default", value_parser = place)]
     rack: String,
-    /// Its zone.
+    /// Its zone, or @FILE that names it.
     #[arg(long, default_value = "default", value_parser = place)]
     zone: String,
 }
@@ -575,11 +576,6 @@ fn service_network(flags: &Agent) -> Option<cairn_agent::ServiceNetwork> {
         bridge: flags.pod_bridge.clone()?,
         gateway: flags.pod_gateway?,
     })
-}
-
-/// Where nothing is known of a machine, its place is the default one: a label that it lacks arrives as nothing.
-fn place(text: &str) -> Result<String, std::convert::Infallible> {
-    Ok(if text.is_empty() { "default" } else { text }.to_owned())
 }
 
 /// `key=value`.

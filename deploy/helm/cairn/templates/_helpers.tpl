@@ -39,6 +39,22 @@ imagePullSecrets:
   value: {{ include "cairn.members" . | quote }}
 {{- end }}
 
+{{/* For a pod whose daemons must know where its node stands: they find it in /place. */}}
+{{- define "cairn.located" -}}
+serviceAccountName: cairn-locate
+initContainers:
+  - name: locate
+    {{- include "cairn.image" . | nindent 4 }}
+    args: [locate, "$(NODE_NAME)", --into=/place]
+    env:
+      - name: NODE_NAME
+        valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+    securityContext:
+      {{- include "cairn.unprivileged" . | nindent 6 }}
+    volumeMounts:
+      - {name: place, mountPath: /place}
+{{- end }}
+
 {{/* For a process that needs nothing of the machine. */}}
 {{- define "cairn.unprivileged" -}}
 allowPrivilegeEscalation: false

@@ -57,7 +57,7 @@ spec:
         app.kubernetes.io/component: attach
     spec:
       {{- include "cairn.pod" . | nindent 6 }}
-      automountServiceAccountToken: false
+      {{- include "cairn.located" $ | nindent 6 }}
       priorityClassName: {{ .Values.priorityClasses.node }}
       tolerations:
         - operator: Exists
@@ -71,15 +71,13 @@ spec:
             - --keeper-socket=/run/cairn/keeper.sock
             - --dir={{ .Values.dataDir }}/attach
             - --meta=$(CAIRN_META)
-            - --zone=$(ZONE)
+            - --zone=@/place/zone
+            - --rack=@/place/rack
             - --address=$(HOST_IPS)
             - --metrics=127.0.0.1:7490
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            # As the node's OSDs have it.
-            - name: ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             # A network fence means the node, and not this pod, whose address is another one after each restart.
             - name: HOST_IPS
               valueFrom: {fieldRef: {fieldPath: status.hostIPs}}
@@ -94,11 +92,13 @@ spec:
           resources:
             requests: {cpu: 100m, memory: 128Mi}
           volumeMounts:
+            - {name: place, mountPath: /place, readOnly: true}
             # The machine's own: loop devices that are made later appear in no other.
             - {name: dev, mountPath: /dev}
             - {name: run, mountPath: /run/cairn}
             - {name: attach, mountPath: {{ .Values.dataDir }}/attach}
       volumes:
+        - {name: place, emptyDir: {}}
         - name: dev
           hostPath: {path: /dev, type: Directory}
         - name: run

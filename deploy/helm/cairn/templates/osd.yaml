@@ -23,7 +23,7 @@ spec:
         app.kubernetes.io/component: {{ $part }}
     spec:
       {{- include "cairn.pod" $ | nindent 6 }}
-      automountServiceAccountToken: false
+      {{- include "cairn.located" $ | nindent 6 }}
       priorityClassName: {{ $.Values.priorityClasses.node }}
       {{- with $set.nodeSelector }}
       nodeSelector:
@@ -49,15 +49,13 @@ spec:
             - --meta=$(CAIRN_META)
             - --listen=$(CAIRN_OSD_ADDRESS)
             - --host=$(NODE_NAME)
-            - --zone=$(ZONE)
+            - --zone=@/place/zone
+            - --rack=@/place/rack
             - --insecure-listen
             - --metrics=127.0.0.1:{{ add 7490 $i }}
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            # Kubernetes 1.35 copies the node's zone here; without it there is one zone.
-            - name: ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             # Also for the startup probe.
@@ -88,6 +86,7 @@ spec:
             {{- toYaml . | nindent 12 }}
           {{- end }}
           volumeMounts:
+            - {name: place, mountPath: /place, readOnly: true}
             {{- if $disk.device }}
             - {name: dev, mountPath: /dev}
             {{- else }}
@@ -95,6 +94,7 @@ spec:
             {{- end }}
         {{- end }}
       volumes:
+        - {name: place, emptyDir: {}}
         - name: data
           hostPath: {path: {{ $.Values.dataDir }}/osd, type: DirectoryOrCreate}
         - name: dev

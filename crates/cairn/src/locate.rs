@@ -1,0 +1,51 @@
+//! `cairn locate`: where a Kubernetes node stands, from its labels, for the daemons of a pod on it.
+//!
+//! It runs before them as an init container, so that a daemon that is started again needs no API server.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use k8s_openapi::api::core::v1::Node;
+use kube::{Api, Client, ResourceExt};
+
+use crate::failure::{Failure, Outcome};
+
+/// Each file, and the label that it is made of.
+const LABELS: [(&str, &str); 2] = [("zone", "topology.kubernetes.io/zone"), ("rack", "topology.cairn.dev/rack")];
+
+/// Flags of `cairn locate`.
+#[derive(Args)]
+pub(crate) struct Locate {
+    /// The node's name. The cluster is that of KUBECONFIG, or the one that this pod runs in.
+    node: String,
+    /// Where the files `zone` and `rack` are written, for --zone=@FILE and --rack=@FILE.
+    #[arg(long)]
+    into: PathBuf,
+}
+
+pub(crate) async fn run(flags: Locate) -> Outcome {
+    let node = Api::<Node>::all(Client::try_default().await?).get(&flags.node).await?;
+    for (name, label) in LABELS {
+        let (file, place) = (flags.into.join(name), node.labels().get(label).map_or("default", String::as_str));
+        std::fs::write(&file, place).map_err(Failure::while_(format!("writing {}", file.display())))?;
+        println!("{name} {place}");
+    }
+    Ok(())
+}
+
+/// A zone or a rack as a flag has it: its name, `@` and a file with its name, or nothing where it is not known.
+pub(crate) fn place(text: &str) -> std::io::Result<String> {
+    let text = text.strip_prefix('@').map_or(Ok(text.to_owned()), std::fs::read_to_string)?;
+    Ok(Some(text.trim()).filter(|name| !name.is_empty()).unwrap_or("default").to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::place;
+
+    #[test]
+    fn a_place_is_named_or_read() {
+        assert_eq!(["west", "@/proc/sys/kernel/ostype"].map(|text| place(text).unwrap()), ["west", "Linux"]);
+        assert!(place("@/no/such/file").is_err());
+    }
+}
