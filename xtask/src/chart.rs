@@ -62,17 +62,6 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     with(&helm, options.write)
 }
 
-/// The same in the gate, where a machine without helm and npm is no fault of the chart: said, not failed.
-pub(crate) fn run_where_possible() -> Result<()> {
-    match installed() {
-        Ok(helm) => with(&helm, false),
-        Err(why) => {
-            println!("helm is not to be had here, so the chart was NOT rendered: {why:#}");
-            Ok(())
-        }
-    }
-}
-
 fn with(helm: &Path, write: bool) -> Result<()> {
     show(Command::new(helm).args(["lint", "--strict", "--quiet", CHART]).current_dir(root()))?;
     for (name, about, flags) in RENDERED {

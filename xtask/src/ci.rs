@@ -44,12 +44,12 @@ pub(crate) fn run() -> Result<()> {
     stage(&mut times, "fmt", || cairn_tests::run(&mut cargo(&["fmt", "--all", "--check"])))?;
     stage(&mut times, "tidy", tidy::run)?;
     stage(&mut times, "deny", deny)?;
-    stage(&mut times, "chart", chart::run_where_possible)?;
+    stage(&mut times, "chart", || chart::run(&chart::Options::default()))?;
     stage(&mut times, "clippy", || {
         cairn_tests::run(&mut cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"]))
     })?;
     stage(&mut times, "test", || test(&TestOptions::default()))?;
-    stage(&mut times, "conformance", conformance::run_where_possible)?;
+    stage(&mut times, "conformance", || conformance::run(&conformance::Options::default()))?;
     println!("\nstage            s");
     for (name, seconds) in &times {
         println!("{name:<12} {seconds:>6}");
@@ -79,12 +79,12 @@ pub(crate) fn test(options: &TestOptions) -> Result<()> {
 const SHORT_SIM_SEEDS: u64 = 1000;
 const SHORT_SIM_BAR: Duration = Duration::from_secs(5 * 60);
 
-/// The simulation in its short form, held against its bar. Its program was built beside this one.
+/// The simulation in its short form, held against its bar.
 fn short_sim() -> Result<()> {
-    let program = std::env::current_exe().context("cannot find this program")?.with_file_name("cairn-sim");
+    let mut program = binary::sim(false)?;
     let mut report = Report::default();
     let ran = report.step(&format!("{SHORT_SIM_SEEDS} seeds of the simulation"), Some(SHORT_SIM_BAR), || {
-        cairn_tests::run(Command::new(program).arg("--seeds").arg(SHORT_SIM_SEEDS.to_string()))?;
+        cairn_tests::run(program.arg("--seeds").arg(SHORT_SIM_SEEDS.to_string()))?;
         Ok(((), String::new()))
     });
     report.print();
@@ -106,14 +106,14 @@ fn end_to_end() -> Result<()> {
     let tests = messages.lines().filter_map(test).collect::<Vec<_>>();
     ensure!(!tests.is_empty(), "cargo names no end-to-end test: {}", manifest.display());
     for test in tests {
-        cairn_tests::run(Command::new(test).arg("--test-threads=1").current_dir(&folder))?;
+        cairn_tests::run(Command::new(test).args(["--test-threads=1", "--nocapture"]).current_dir(&folder))?;
     }
     Ok(())
 }
 
-/// Runs the simulation's own program, which links no RocksDB.
+/// Runs the simulation's own program.
 pub(crate) fn sim(options: &SimOptions) -> Result<()> {
-    let mut args = vec!["run", "--quiet", "--package", "cairn-sim", "--bin", "cairn-sim", "--"];
+    let mut args = Vec::new();
     let seeds = options.seeds.map(|seeds| seeds.to_string());
     if let Some(seeds) = &seeds {
         args.extend(["--seeds", seeds]);
@@ -125,7 +125,7 @@ pub(crate) fn sim(options: &SimOptions) -> Result<()> {
     if options.json {
         args.push("--json");
     }
-    cairn_tests::run(&mut cargo(&args))
+    cairn_tests::run(binary::sim(false)?.args(args))
 }
 
 /// Licences, sources and banned crates. Advisories only where their database can be reached.

@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use cairn_tests::{Cluster, UpOptions, find_program, until};
 use clap::Args;
+use rustix::thread::{CapabilitySet, capabilities};
 use serde_json::Value;
 
 use crate::binary;
@@ -31,9 +32,12 @@ const TIMEOUT: &str = "180s";
 /// What volumes are created with, and changed to.
 const MUTABLE: &str = "iops: \"500\"\nbandwidth: 50Mi\nburst: \"5\"\n";
 
+/// The spec in which a mounted ext4 grows, which the kernel allows only with CAP_SYS_RESOURCE.
+const GROWTH: &str = "should work if node-expand is called after node-publish";
+
 /// Why a spec may be skipped: what the suite says, and what is behind it.
 const MAY_SKIP: &[(&str, &str)] = &[
-    ("NodeExpandVolume not supported", "this process lacks CAP_SYS_RESOURCE, without which mounted ext4 cannot grow"),
+    (GROWTH, "on ext4 only, for want of CAP_SYS_RESOURCE; `cargo xtask vm` runs it"),
     ("ControllerGetVolumeHealth not supported", "a call of CSI 1.13; the driver speaks 1.12"),
     ("ControllerListVolumeHealth not supported", "a call of CSI 1.13; the driver speaks 1.12"),
     ("NodeGetVolumeHealth not supported", "a call of CSI 1.13; the driver speaks 1.12"),
@@ -63,15 +67,11 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     with(&suite)
 }
 
-/// The same in the gate, where a machine without a new Go or a Go module proxy is no fault of the driver: said, not failed.
-pub(crate) fn run_where_possible() -> Result<()> {
-    match installed() {
-        Ok(suite) => with(&suite),
-        Err(why) => {
-            println!("csi-sanity is not to be had here, so the driver was NOT held against it: {why:#}");
-            Ok(())
-        }
-    }
+/// The spec [`GROWTH`] alone, for a machine that can run it.
+pub(crate) fn growth(cluster: &Cluster, suite: &Path) -> Result<()> {
+    let outcome = against(cluster, suite, "mount", Some(format!("-ginkgo.focus={GROWTH}")))?;
+    ensure!(outcome.passed == 1 && outcome.failed.is_empty(), "{} passed; {:?}", outcome.passed, outcome.failed);
+    Ok(())
 }
 
 fn with(suite: &Path) -> Result<()> {
@@ -79,9 +79,11 @@ fn with(suite: &Path) -> Result<()> {
     machine::check_host()?;
     binary::cairn()?;
     let mut cluster = Cluster::up(UpOptions { storage_only: true, ..UpOptions::default() })?;
+    let grows = capabilities(None)?.effective.contains(CapabilitySet::SYS_RESOURCE);
     let mut results = Vec::new();
     for (kind, shown) in KINDS {
-        results.push((shown, against(&cluster, suite, kind)?));
+        let filter = (kind == "mount" && !grows).then(|| format!("-ginkgo.skip={GROWTH}"));
+        results.push((shown, against(&cluster, suite, kind, filter)?));
     }
     print(&results);
     cluster.reset()?;
@@ -89,7 +91,7 @@ fn with(suite: &Path) -> Result<()> {
 }
 
 /// The suite in the user's cache, built there once.
-fn installed() -> Result<PathBuf> {
+pub(crate) fn installed() -> Result<PathBuf> {
     let folder = machine::cache()?.join(format!("cairn/csi-sanity-{VERSION}"));
     let suite = folder.join("csi-sanity");
     if suite.exists() {
@@ -119,7 +121,7 @@ fn go() -> Option<PathBuf> {
 }
 
 /// One run of the suite. Whatever it left on the machine or in the cluster is an error.
-fn against(cluster: &Cluster, suite: &Path, kind: &str) -> Result<Outcome> {
+fn against(cluster: &Cluster, suite: &Path, kind: &str, filter: Option<String>) -> Result<Outcome> {
     let socket = cluster.dir().join("run/csi.sock");
     until("the CSI driver's socket", 30, || Ok(socket.exists().then_some(())))?;
     let folder = cluster.dir().join(format!("sanity-{kind}"));
@@ -148,6 +150,7 @@ fn against(cluster: &Cluster, suite: &Path, kind: &str) -> Result<Outcome> {
             .arg(format!("-csi.testvolumeexpandsize={GROWN_BYTES}"))
             .arg(format!("-ginkgo.timeout={TIMEOUT}"))
             .args(["-ginkgo.seed=1", "-ginkgo.no-color"])
+            .args(filter)
             .current_dir(&folder),
     );
     let seconds = start.elapsed().as_secs_f64();
@@ -206,7 +209,12 @@ impl Outcome {
                 // What surrounds the specs.
                 (Some(_), Some("passed")) => {}
                 (_, Some(state @ ("skipped" | "pending"))) => {
-                    let reason = if state == "pending" { state.to_owned() } else { message };
+                    let reason = match state {
+                        "pending" => state.to_owned(),
+                        // What a filter leaves out has no reason but its name.
+                        _ if message.is_empty() => name_of(spec),
+                        _ => message,
+                    };
                     outcome.skipped.entry(reason).or_default().insert(name_of(spec));
                 }
                 (_, state) => outcome.failed.push((name_of(spec), format!("{}: {message}", state.unwrap_or("?")))),

@@ -8,6 +8,8 @@ use anyhow::{Context, Result};
 use cairn_tests::cargo;
 use clap::Args;
 
+use crate::binary;
+
 #[derive(Args, Default)]
 pub(crate) struct Options {
     /// Give up on a bug after this many seeds.
@@ -37,11 +39,10 @@ impl Options {
 /// Builds once and runs the table, or the pinned seeds.
 pub(crate) fn run(options: &Options) -> Result<()> {
     let seeds = options.seeds.to_string();
-    let mut args =
-        vec!["run", "--quiet", "--package", "cairn-sim", "--features", "planted", "--bin", "cairn-sim", "--"];
+    let (mut program, mut args) = (binary::sim(true)?, Vec::new());
     if options.repin {
         args.extend(["--repin", "--seeds", &seeds]);
-        let table = cairn_tests::capture(&mut cargo(&args))?;
+        let table = cairn_tests::capture(program.args(args))?;
         return std::fs::write(cairn_tests::root().join(PINNED), table).context("cannot write the pinned seeds");
     }
     if options.pinned {
@@ -52,7 +53,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     if options.json {
         args.push("--json");
     }
-    cairn_tests::run(&mut cargo(&args))?;
+    cairn_tests::run(program.args(args))?;
     engine(options.json)
 }
 

@@ -42,6 +42,11 @@ fn tell(report: &mut Report) -> Result<()> {
         let options = UpOptions { storage_only: true, members: Some(1), osds: Some(1), ..UpOptions::default() };
         Ok((Cluster::up(options)?, fs::read_to_string("/proc/sys/kernel/osrelease")?.trim().to_owned()))
     })?;
+    if kernel()? >= (6, 9) {
+        report.step("csi-sanity: a mounted ext4 grows", None, || {
+            crate::conformance::growth(&cluster, Path::new("/bin/csi-sanity")).map(|()| ((), String::new()))
+        })?;
+    }
     without_modules(&cluster, report)?;
     let exporters: Vec<_> = EXPORTERS.iter().filter(|(_, module)| Path::new(module).exists()).collect();
     report.fact("exporters that this kernel has modules for", exporters.len());

@@ -114,11 +114,12 @@ fn needs(module: &[u8]) -> Vec<String> {
     names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
-/// The cluster's binary and this one, without their symbols, a few tools, and the libraries of all of them.
+/// The cluster's binary, this one and csi-sanity, without their symbols, a few tools, and the libraries of all of them.
 fn programs(cairn: &Path, root: &Path) -> Result<()> {
     let own = std::env::current_exe().context("cannot find this binary")?;
     let mut linked = BTreeSet::new();
-    for (program, name) in [(cairn, "cairn"), (&own, "xtask")] {
+    let suite = crate::conformance::installed()?;
+    for (program, name) in [(cairn, "cairn"), (&own, "xtask"), (&suite, "csi-sanity")] {
         capture(Command::new("strip").arg("-o").arg(root.join("bin").join(name)).arg(program))?;
         linked.extend(libraries(program)?);
     }
