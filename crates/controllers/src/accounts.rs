@@ -111,10 +111,16 @@ impl Keeper {
 
     /// Makes what is missing, and puts right what others changed.
     async fn complete(&self) -> Result<(), kube::Error> {
-        let accounts: BTreeSet<String> = self.accounts.state().iter().filter_map(|one| one.metadata.namespace.clone()).collect();
+        let accounts: BTreeSet<String> =
+            self.accounts.state().iter().filter_map(|one| one.metadata.namespace.clone()).collect();
         let right = |map: &ConfigMap| map.data.as_ref().and_then(|data| data.get("ca.crt")) == Some(&self.authority);
-        let maps: BTreeSet<String> =
-            self.maps.state().iter().filter(|map| right(map)).filter_map(|map| map.metadata.namespace.clone()).collect();
+        let maps: BTreeSet<String> = self
+            .maps
+            .state()
+            .iter()
+            .filter(|map| right(map))
+            .filter_map(|map| map.metadata.namespace.clone())
+            .collect();
         let mut failed = Ok(());
         for namespace in living(&self.namespaces.state()) {
             if !accounts.contains(&namespace) {
