@@ -301,11 +301,11 @@ mod tests {
             spec("BeforeSuite", "passed", ""),
             spec("It", "passed", ""),
             spec("It", "pending", ""),
-            spec("It", "skipped", "NodeExpandVolume not supported"),
+            spec("It", "skipped", "NodeGetVolumeHealth not supported"),
         ]);
         assert_eq!((read.passed, read.count_skipped()), (1, 2));
         let name = "Node Service NodeGetInfo should work";
-        assert!(read.skipped["NodeExpandVolume not supported"].contains(name), "{read:?}");
+        assert!(read.skipped["NodeGetVolumeHealth not supported"].contains(name), "{read:?}");
         read.judge().unwrap();
     }
 
