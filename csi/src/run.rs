@@ -22,7 +22,7 @@ use tonic::transport::server::Router;
 use crate::addons::AddonsService;
 use crate::controller::{ControllerService, FenceService, GroupService};
 use crate::identity::IdentityService;
-use crate::node::{self, NodeService};
+use crate::node::NodeService;
 use crate::registration::{self, RegistrationService};
 use crate::snapshot_metadata::SnapshotMetadataService;
 use crate::socket::listen_private;

@@ -18,7 +18,7 @@ use cairn_proto::csi_addons::reclaimspace::reclaim_space_node_client::ReclaimSpa
 use cairn_proto::csi_addons::reclaimspace::{
     ControllerReclaimSpaceRequest, NodeReclaimSpaceRequest, StorageConsumption,
 };
-use cairn_tests::{Cluster, UpOptions, capture, run, until};
+use cairn_tests::{Cluster, UpOptions, capture, run};
 use csi::node_client::NodeClient;
 use csi::volume_capability::access_mode::Mode;
 use csi::volume_capability::{AccessMode, AccessType, MountVolume};

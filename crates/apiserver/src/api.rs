@@ -77,6 +77,9 @@ impl Served {
     }
 }
 
+/// Where the caches of the four kinds of roles and bindings stood.
+type PolicyRevisions = [(u64, u64); 4];
+
 /// The server behind the door.
 pub(crate) struct Api {
     etcd: Arc<Etcd>,
@@ -88,7 +91,7 @@ pub(crate) struct Api {
     services: Subnet,
     tokens: TokenKey,
     /// What the roles and bindings say, with the marks of the caches that it was made from.
-    policy: std::sync::Mutex<Option<([(u64, u64); 4], Arc<Policy>)>>,
+    policy: std::sync::Mutex<Option<(PolicyRevisions, Arc<Policy>)>>,
     bootstrapped: tokio::sync::watch::Sender<bool>,
     in_flight: Semaphore,
     leases: Mutex<BTreeMap<i64, (tokio::time::Instant, i64)>>,

@@ -102,7 +102,7 @@ mod tests {
     fn who_has_a_volume_or_will_have_it_moves_it() {
         let attachment = |node: &str| meta::Attachment { node: node.into(), ..meta::Attachment::default() };
         let volume = |attached: &[&str], published: &[&str]| meta::Volume {
-            attachments: attached.iter().map(|node| attachment(*node)).collect(),
+            attachments: attached.iter().map(|node| attachment(node)).collect(),
             published_nodes: published.iter().map(|node| (*node).to_owned()).collect(),
             ..meta::Volume::default()
         };
