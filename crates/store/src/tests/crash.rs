@@ -2,9 +2,12 @@
 //! them.
 
 use cairn_disk::{CrashPolicy, Injection, SimDisk};
+use cairn_types::{ObjectId, PgId};
 
-use super::harness::{DISK_LEN, Rng, formatted};
+use super::harness::{DISK_LEN, Rng, appended, bytes, formatted, pg, write, zero};
+use super::random::{join_slice, joins, objects};
 use super::world::{POLICIES, World};
+use crate::Transaction;
 
 const PGS: u32 = 3;
 
@@ -100,6 +103,57 @@ fn later_lives_survive_a_cut_at_every_io() {
 fn random_histories_survive_a_cut_at_every_io() {
     let images: u64 = (0..seeds(60) / 10).map(every_io).sum();
     assert!(images > 300 * (seeds(60) / 10), "{images} images");
+}
+
+/// Each layer of a PG gets a long write, zeros and a short write, which cover those of the layer below in part.
+fn fill_layers(world: &mut World, id: PgId) {
+    for (object, n) in objects(id).into_iter().zip(0..) {
+        let end = world.pgs[&id].now.end;
+        let long = write(end + 1, object, 3 * n, bytes(world.rng.next(), 18));
+        let short = write(end + 3, object, 61 + n, bytes(world.rng.next(), 3));
+        world.submit(appended(id, end, vec![long, zero(end + 2, object, 59 + n, 2, false), short]));
+    }
+    world.settle();
+}
+
+/// Entry by entry, and a slice only when the one before it is committed.
+fn join(world: &mut World, id: PgId, layer: ObjectId, below: ObjectId) {
+    while world.pgs[&id].now.tip().contains_key(&layer) {
+        let commit = world.pgs[&id].now.end;
+        for logged in join_slice(&world.pgs[&id].now, layer, below) {
+            world.submit(appended(id, commit, vec![logged]));
+            if world.rng.chance(20) {
+                world.bench.store.request_checkpoint();
+            }
+            world.step();
+        }
+        world.settle();
+    }
+    world.submit(Transaction::new(id, world.pgs[&id].now.end));
+    world.settle();
+}
+
+/// Snapshots are deleted one after the other. Each layer ends up over the one below, and is not named any more.
+#[test]
+fn joins_of_layers_survive_a_cut_at_every_io() {
+    for seed in 0..seeds(60) / 30 {
+        let (mut world, id) = (new_world(seed), pg(0));
+        fill_layers(&mut world, id);
+        world.images = POLICIES.len();
+        for (layer, below) in joins(id) {
+            let mut wanted = world.pgs[&id].now.tip();
+            let above = wanted.remove(&layer).unwrap();
+            wanted.get_mut(&below).unwrap().extend(above);
+            join(&mut world, id, layer, below);
+            world.bench.store.request_checkpoint();
+            world.settle();
+            let context = format!("seed {seed}, {layer} joined");
+            world = world.recover(CrashPolicy::LOSE_ALL, &context);
+            assert!(world.pgs[&id].now.tip() == wanted, "{context}");
+            assert!(!world.bench.layers.contains(&(layer.volume, layer.snapshot)), "{context}");
+        }
+        assert!(world.looked_at > 200, "{} images", world.looked_at);
+    }
 }
 
 /// Every sync of a history fails in its turn: the store stops at once and for good, acknowledges nothing more, and

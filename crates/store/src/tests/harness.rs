@@ -1,7 +1,7 @@
 //! A driver for the store in tests: performs its I/O in a seeded random order, so that no order is relied upon that
 //! the store does not wait for itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use cairn_disk::{BufferPool, Disk, SimDisk};
@@ -57,6 +57,7 @@ pub(super) struct Bench {
     pub(super) store: Store,
     pub(super) loaded: BTreeMap<PgId, LoadedPg>,
     pub(super) lost: Vec<(ObjectId, u32)>,
+    pub(super) layers: BTreeSet<(VolumeId, SnapId)>,
     pub(super) outputs: Vec<Output>,
     /// Where a write and its flush are handed over together: keep what is on the disk between them.
     pub(super) keep_midway: bool,
@@ -81,10 +82,10 @@ impl Bench {
     }
 
     pub(super) fn over(disk: SimDisk, opened: Opened, seed: u64) -> Self {
-        let Opened { store, pgs, lost, .. } = opened;
+        let Opened { store, pgs, lost, layers, .. } = opened;
         let (outputs, waiting) = (Vec::new(), Vec::new());
         let (pool, rng) = (BufferPool::new(1 << 20), Rng(seed));
-        Self { disk, store, loaded: pgs, lost, outputs, keep_midway: false, midway: None, waiting, pool, rng }
+        Self { disk, store, loaded: pgs, lost, layers, outputs, keep_midway: false, midway: None, waiting, pool, rng }
     }
 
     /// Performs one I/O, any; false when there is none.
@@ -190,8 +191,12 @@ pub(super) fn pg(index: u32) -> PgId {
 
 /// The nth object of a PG.
 pub(super) fn object(pg: PgId, n: u64) -> ObjectId {
-    let mut candidates =
-        (0..).map(|index| ObjectId { pool: pg.pool, volume: VolumeId(1), index, snapshot: SnapId::HEAD });
+    object_of(VolumeId(1), pg, n)
+}
+
+/// The nth object of a volume in a PG.
+pub(super) fn object_of(volume: VolumeId, pg: PgId, n: u64) -> ObjectId {
+    let mut candidates = (0..).map(|index| ObjectId { pool: pg.pool, volume, index, snapshot: SnapId::HEAD });
     let inside = |object: &ObjectId| cairn_types::map::pg_index(object.hash(), PG_COUNT) == pg.index;
     candidates.by_ref().filter(inside).nth(n as usize).unwrap()
 }

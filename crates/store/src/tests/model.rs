@@ -1,6 +1,6 @@
 //! The model: what a PG must be after its first k transactions. A page of maps, nothing about disks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use cairn_types::io::BlockState;
@@ -15,6 +15,15 @@ pub(super) enum Cell {
     Data(u32, Bytes),
 }
 
+impl Cell {
+    pub(super) fn data(&self) -> Option<&[u8]> {
+        match self {
+            Self::Zero => None,
+            Self::Data(_, bytes) => Some(bytes),
+        }
+    }
+}
+
 type Object = BTreeMap<u32, Cell>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,10 +34,14 @@ pub(super) struct PgModel {
     pub(super) pending: BTreeMap<u64, Logged>,
     attributes: BTreeMap<Vec<u8>, Bytes>,
     objects: BTreeMap<ObjectId, Object>,
+    /// Every object that a transaction spoke of, whatever became of it.
+    pub(super) named: BTreeSet<ObjectId>,
 }
 
 impl PgModel {
     pub(super) fn apply(&mut self, t: &Transaction) {
+        self.named.extend(t.append.iter().map(|logged| logged.entry.op.object()));
+        self.named.extend(t.content.iter().map(|(object, _)| *object));
         if let Some(to) = t.rewind {
             let to = to.max(self.commit);
             self.pending.split_off(&(to + 1));
@@ -83,6 +96,13 @@ impl PgModel {
         self.pending.values().for_each(|logged| perform(&mut objects, logged));
         objects.retain(|_, blocks| !blocks.is_empty());
         objects
+    }
+
+    /// The objects that hold something, or will if the pending entries are committed up to some point.
+    pub(super) fn held(&self) -> impl Iterator<Item = ObjectId> {
+        let committed = self.objects.iter().filter(|(_, blocks)| !blocks.is_empty()).map(|(object, _)| *object);
+        let fills = |op: &&EntryOp| matches!(op, EntryOp::Write { .. } | EntryOp::Zero { unmap: false, .. });
+        committed.chain(self.pending.values().map(|logged| &logged.entry.op).filter(fills).map(EntryOp::object))
     }
 
     pub(super) fn loaded(&self) -> LoadedPg {

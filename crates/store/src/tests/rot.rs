@@ -10,9 +10,10 @@ use cairn_disk::{CrashPolicy, Disk, Injection, SimDisk};
 use cairn_types::{Incarnation, ObjectId, PgId};
 
 use super::crash::{new_world, seeds};
-use super::harness::{Bench, Rng, data_run, object, pg};
+use super::harness::{Bench, Rng, data_run, pg};
 use super::model::{Cell, PgModel, expected};
-use super::random::transaction;
+use super::random::{objects, transaction};
+use super::world::check_layers;
 use crate::superblock::{COPIES, REGIONS_START};
 use crate::{
     Config, Error, FormatOptions, Identity, Output, Transaction, format, open, read_superblock, verify, write_identity,
@@ -102,7 +103,7 @@ impl Rotten {
     fn check(&mut self, opening: bool, context: &str) {
         for (id, model) in &self.models {
             let tip = model.tip();
-            for object in (0..4).map(|n| object(*id, n)) {
+            for object in objects(*id) {
                 let failed = match self.bench.read(*id, object, 0, 200 * 4096) {
                     Ok(_) => BTreeSet::new(),
                     Err(failure) => failure.offsets.iter().map(|at| at / 4096).collect::<BTreeSet<_>>(),
@@ -141,6 +142,7 @@ impl Rotten {
     }
 
     fn check_loaded(&self, context: &str) {
+        check_layers(&self.bench, &self.models, context);
         for (id, model) in &self.models {
             let found = self.bench.loaded.get(id).cloned().unwrap_or_default();
             let mut wanted = model.loaded();

@@ -100,7 +100,7 @@ impl Crowd {
     fn empty(&mut self) {
         for round in 0..2 {
             for (id, model) in &mut self.models {
-                let remove: Vec<_> = (0..4).map(|n| object(*id, n)).collect();
+                let remove = model.named.iter().copied().collect();
                 let t = Transaction { remove, trim: Some(model.end), ..Transaction::new(*id, model.end) };
                 self.bench.persist(t.clone());
                 model.apply(&t);
@@ -118,7 +118,7 @@ impl Crowd {
 
     fn check(&mut self, when: &str) {
         for (id, model) in &self.models {
-            let (found, tip) = (contents(&mut self.bench, *id), model.tip());
+            let (found, tip) = (contents(&mut self.bench, *id, model), model.tip());
             let objects: BTreeSet<_> = found.keys().chain(tip.keys()).collect();
             for object in objects {
                 let (found, tip) = (found.get(object), tip.get(object));

@@ -1,15 +1,15 @@
 //! Histories of some groups on one disk, and what a disk may hold after the power went: every PG must be exactly what
 //! its first k transactions make it, with no acknowledged one missing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_disk::{CrashPolicy, Injection, SimDisk};
 use cairn_types::io::BlockState;
-use cairn_types::{ObjectId, PgId};
+use cairn_types::{ObjectId, PgId, SnapId};
 
-use super::harness::{Bench, Rng, object, pg};
+use super::harness::{Bench, Rng, pg};
 use super::model::{Cell, PgModel, expected};
-use super::random::transaction;
+use super::random::{any_object, objects, transaction};
 use crate::{Output, Token, Transaction, verify};
 
 /// Each write kept or lost, in any order.
@@ -114,7 +114,7 @@ impl World {
 
     /// A read answers with what was submitted, durable or not.
     fn check_a_read(&mut self, id: PgId) {
-        let object = object(id, self.rng.below(4));
+        let object = any_object(&mut self.rng, id);
         let (block, blocks) = (self.rng.below(150) as u32, 1 + self.rng.below(60) as u32);
         let tip = self.pgs[&id].now.tip();
         let token = self.bench.store.read(id, object, block * 4096, blocks * 4096);
@@ -187,7 +187,7 @@ fn examine(disk: SimDisk, pgs: &BTreeMap<PgId, History>, seed: u64, context: &st
     let mut states = BTreeMap::new();
     for (id, history) in pgs {
         let loaded = bench.loaded.get(id).cloned().unwrap_or_default();
-        let found = contents(&mut bench, *id);
+        let found = contents(&mut bench, *id, &history.now);
         let mut state = history.base.clone();
         let mut matching = None;
         for k in 0..=history.submitted.len() {
@@ -221,15 +221,27 @@ fn examine(disk: SimDisk, pgs: &BTreeMap<PgId, History>, seed: u64, context: &st
         }
         states.insert(*id, state);
     }
+    check_layers(&bench, &states, context);
     let report = verify(&bench.disk).unwrap();
     assert!(report.is_clean(), "{context}: {:?}", report.problems);
     (bench, states)
 }
 
-/// Everything in a PG, read back block by block.
-pub(super) fn contents(bench: &mut Bench, id: PgId) -> BTreeMap<ObjectId, BTreeMap<u32, Cell>> {
+/// Opening names every layer that holds something. It may name one that is empty by now, but invents none.
+pub(super) fn check_layers(bench: &Bench, states: &BTreeMap<PgId, PgModel>, context: &str) {
+    let layer = |object: ObjectId| (object.snapshot != SnapId(0)).then_some((object.volume, object.snapshot));
+    let held: BTreeSet<_> = states.values().flat_map(PgModel::held).filter_map(layer).collect();
+    let possible: BTreeSet<_> = states.keys().flat_map(|id| objects(*id)).filter_map(layer).collect();
+    let named = &bench.layers;
+    assert!(held.is_subset(named) && named.is_subset(&possible), "{context}: layers {named:?}, held are {held:?}");
+}
+
+/// Everything in a PG that the store lists or the model ever knew, read back block by block.
+pub(super) fn contents(bench: &mut Bench, id: PgId, model: &PgModel) -> BTreeMap<ObjectId, BTreeMap<u32, Cell>> {
     let mut out = BTreeMap::new();
-    for object in (0..4).map(|n| object(id, n)) {
+    let mut all = model.named.clone();
+    all.extend(bench.list(id, 4));
+    for object in all {
         let reply = match bench.read(id, object, 0, 200 * 4096) {
             Ok(reply) => reply,
             Err(failure) => panic!("{failure}"),
