@@ -13,7 +13,7 @@ use super::crash::{new_world, seeds};
 use super::harness::{Bench, Rng, data_run, pg};
 use super::model::{Cell, PgModel, expected};
 use super::random::{objects, transaction};
-use super::world::check_layers;
+use super::world::{World, check_layers};
 use crate::superblock::{COPIES, REGIONS_START};
 use crate::{
     Config, Error, FormatOptions, Identity, Output, Transaction, format, open, read_superblock, verify, write_identity,
@@ -23,7 +23,7 @@ const PGS: u32 = 3;
 
 /// Where it rots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Spot {
+pub(super) enum Spot {
     /// Anywhere in the log.
     Log,
     /// In what records carry after their first block: data, mostly.
@@ -36,7 +36,8 @@ enum Spot {
     Superblock(usize),
 }
 
-const SPOTS: [Spot; 6] = [Spot::LogData, Spot::Log, Spot::Index, Spot::Area, Spot::Superblock(0), Spot::Superblock(1)];
+pub(super) const SPOTS: [Spot; 6] =
+    [Spot::LogData, Spot::Log, Spot::Index, Spot::Area, Spot::Superblock(0), Spot::Superblock(1)];
 
 /// A disk whose blocks may be bad, and what is on it.
 struct Rotten {
@@ -54,6 +55,11 @@ fn history(seed: u64) -> (SimDisk, BTreeMap<PgId, PgModel>) {
     for _ in 0..20 + world.rng.below(120) {
         world.operate();
     }
+    witnessed(world)
+}
+
+/// Ends a history with records which say that all of it was durable.
+pub(super) fn witnessed(mut world: World) -> (SimDisk, BTreeMap<PgId, PgModel>) {
     world.settle();
     // So many that not all of them rot: without any, the log may have ended there.
     for n in 0..12u8 {
@@ -66,7 +72,7 @@ fn history(seed: u64) -> (SimDisk, BTreeMap<PgId, PgModel>) {
 }
 
 /// The blocks that may rot.
-fn places(disk: &SimDisk, spot: Spot) -> Vec<u64> {
+pub(super) fn places(disk: &SimDisk, spot: Spot) -> Vec<u64> {
     let shard = read_superblock(disk).unwrap().unwrap().shard();
     let range = match spot {
         Spot::Superblock(copy) => return vec![COPIES[copy]],
@@ -199,13 +205,22 @@ impl Rotten {
     }
 }
 
-/// Whether the store opened, and how many blocks were bad.
 fn rot(seed: u64) -> Option<u64> {
     let spot = SPOTS[seed as usize % SPOTS.len()];
-    let context = format!("seed {seed}, {spot:?}");
     let (disk, models) = history(seed);
-    let mut rng = Rng(seed << 24);
-    harm(&disk, spot, &mut rng);
+    harm(&disk, spot, &mut Rng(seed << 24));
+    outcome(disk, models, spot, seed, 3)
+}
+
+/// Opens a harmed disk, uses it for so many lives, and repairs it. Whether it opened, and how many blocks were bad.
+pub(super) fn outcome(
+    disk: SimDisk,
+    models: BTreeMap<PgId, PgModel>,
+    spot: Spot,
+    seed: u64,
+    lives: u32,
+) -> Option<u64> {
+    let context = format!("seed {seed}, {spot:?}");
     let opened = match open(&disk, super::harness::small()) {
         Ok(opened) => opened,
         Err(Error::CorruptLog { .. }) if matches!(spot, Spot::Log | Spot::LogData | Spot::Superblock(_)) => {
@@ -217,12 +232,12 @@ fn rot(seed: u64) -> Option<u64> {
         Err(error) => panic!("{context}: {error}"),
     };
     let bench = Bench::over(disk, opened, seed);
-    let mut rotten = Rotten { bench, models, bad: BTreeSet::new(), rng };
+    let mut rotten = Rotten { bench, models, bad: BTreeSet::new(), rng: Rng(!seed << 24) };
     rotten.check_loaded(&context);
     rotten.note_hidden();
     rotten.check(true, &context);
     let bad = verify(&rotten.bench.disk).unwrap().bad_blocks;
-    for round in 0..3 {
+    for round in 0..lives {
         let context = format!("{context}, round {round}");
         rotten.live_on(&context);
         rotten = rotten.reopen(&context);
