@@ -95,6 +95,30 @@ fn a_replacement_takes_its_place_in_one_step() {
 }
 
 #[test]
+fn health_notes_a_learner_an_even_number_and_a_single_member_while_they_last() {
+    let noted = |cluster: &Cluster| -> Vec<String> {
+        let checks = health::health(&cluster.machine).checks.into_iter();
+        checks.filter(|check| check.severity == "NOTE").map(|check| check.code).collect()
+    };
+    let promote = |id| Change::Promote(PromoteMember { id, instead_of: 0 });
+    let mut cluster = begun();
+    cluster.add_disk("a", place("h1"), 1 << 40);
+    cluster.register("a").unwrap();
+    assert!(noted(&cluster).is_empty());
+    for (step, codes) in [
+        (Change::Remove(3), vec!["META_EVEN"]),
+        (Change::Remove(2), vec!["META_SINGLE"]),
+        (add(4, "h4:1", 0, 4), vec!["META_LEARNER", "META_SINGLE"]),
+        (promote(4), vec!["META_EVEN"]),
+        (add(5, "h5:1", 0, 5), vec!["META_EVEN", "META_LEARNER"]),
+        (promote(5), vec![]),
+    ] {
+        change(&mut cluster, step.clone()).unwrap();
+        assert_eq!(noted(&cluster), codes, "after {step:?}");
+    }
+}
+
+#[test]
 fn a_rehearsal_changes_nothing() {
     let cluster = begun();
     let request = ChangeMemberRequest { dry_run: true, change: Some(add(4, "h4:1", 0, 0)), mutation: None };
