@@ -1,4 +1,4 @@
-//! How fast this OSD copies for recovery and movement, so that clients do not pay for it.
+//! How fast this OSD copies for recovery and movement, and deletes, so that clients do not pay for it.
 //!
 //! While clients work, copying has a rate, and the rate follows what clients feel. It is judged every tenth of a second, by
 //! the slowest of their requests: above the bound it is halved; above half the bound it stays; below that it grows,
@@ -62,15 +62,27 @@ impl Pace {
 
     /// Takes room for a piece. Otherwise: when to ask again.
     pub(crate) fn take(&mut self, now: Time, bytes: u32, bound_ms: u32) -> Result<(), Time> {
+        self.take_above(now, bytes, bound_ms, 0)
+    }
+
+    /// The same of room that nobody else has wanted for a while: a large deletion must not keep a group short of a copy.
+    pub(crate) fn take_spare(&mut self, now: Time, bytes: u32, bound_ms: u32) -> Result<(), Time> {
+        self.take_above(now, bytes, bound_ms, SAVED_MS / 2)
+    }
+
+    fn take_above(&mut self, now: Time, bytes: u32, bound_ms: u32, saved_ms: u64) -> Result<(), Time> {
         self.turn(now, u64::from(bound_ms));
         if self.heard.is_none_or(|at| now.ms_since(at) >= IDLE_MS) {
+            // What nobody felt is not paid off when clients are back.
+            self.room = self.room.max(0);
             return Ok(());
         }
-        if self.room > 0 {
+        let least = (self.rate * saved_ms / 1000) as i64;
+        if self.room > least {
             self.room -= i64::from(bytes);
             return Ok(());
         }
-        let missing = (1 - self.room) as u64;
+        let missing = (least + 1 - self.room) as u64;
         let until = now.plus_ms((missing * 1000).div_ceil(self.rate).max(1));
         self.waits = Some(self.waits.map_or(until, |at| at.min(until)));
         Err(until)
@@ -145,6 +157,29 @@ mod tests {
     fn without_clients_nothing_is_held_back() {
         let mut pace = Pace::default();
         assert!((0..10_000).all(|_| pace.take(ms(0), PIECE, 20).is_ok()));
+    }
+
+    #[test]
+    fn what_was_done_without_clients_is_not_owed_later() {
+        let mut pace = Pace::default();
+        for _ in 0..10_000 {
+            assert!(pace.take(ms(0), PIECE, 20).is_ok());
+            pace.charge(PIECE);
+        }
+        pace.client(ms(1), ms(1));
+        assert!(pace.take(ms(100), PIECE, 20).is_ok());
+    }
+
+    #[test]
+    fn copying_comes_before_what_takes_spare_room() {
+        let mut pace = Pace::default();
+        copied(&mut pace, 0, 10, |_| 15);
+        for at in 10..1000 {
+            assert!(pace.take_spare(ms(at), PIECE, 20).is_err());
+            copied(&mut pace, at, 1, |_| 15);
+        }
+        let Err(until) = pace.take_spare(ms(1000), PIECE, 20) else { panic!("there is no room") };
+        assert!(pace.take_spare(until, PIECE, 20).is_ok());
     }
 
     #[test]

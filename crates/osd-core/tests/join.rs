@@ -1,6 +1,6 @@
 //! A primary that joins the layers of a snapshot that goes, by hand: what it takes for the answer it asked for, and what it
 //! remembers of a walk, and what it does when more goes meanwhile. These windows are too short for chance to meet them often.
-//! And which writes it lets in above a snapshot.
+//! And which writes it lets in above a snapshot, and at what pace it deletes.
 
 mod maps;
 
@@ -413,4 +413,53 @@ fn a_write_that_knows_nothing_of_a_complete_snapshot_is_refused() {
         assert_eq!(primary.written.is_empty(), answer.is_err(), "{phase:?}");
         assert_eq!(primary.replies, [answer], "{phase:?}");
     }
+}
+
+/// Deletes the volume, which has ten pages of objects; gives the milliseconds from the first page to the last.
+fn purge_ms(primary: &mut Primary) -> u64 {
+    let mut map = ClusterMap { epoch: Epoch(2), ..ClusterMap::clone(&primary.map) };
+    map.volumes.insert(VOLUME, VolumeFence { pool: PG.pool, purging: true, ..VolumeFence::default() });
+    primary.lists.clear();
+    primary.hear_map(Arc::new(map));
+    let began = primary.now;
+    for page in 0..10 {
+        primary.until(|primary| !primary.lists.is_empty());
+        let token = primary.lists.pop_front().expect("a walk asks");
+        let objects = (page * 64..(page + 1) * 64).map(|index| ObjectId { index, ..first_object(VOLUME) });
+        primary.core.handle_list(primary.now, token, objects.collect());
+        primary.settle();
+    }
+    assert!(primary.written.len() >= 640, "all are removed");
+    primary.now.ms_since(began)
+}
+
+#[test]
+fn a_volume_is_purged_at_a_pace_only_while_clients_work() {
+    assert_eq!(purge_ms(&mut Primary::new(&[ME])), 0);
+    let mut primary = Primary::new(&[ME]);
+    primary.write(FENCED);
+    let took = purge_ms(&mut primary);
+    assert!((200..400).contains(&took), "{took} ms");
+}
+
+#[test]
+fn a_write_that_waited_behind_a_join_slows_deletion_down() {
+    let after_a_wait_of = |ms| {
+        let mut primary = Primary::new(&[ME]);
+        primary.layers.insert(GOING, [(0, 5)].into());
+        let token = primary.lists.pop_front().expect("a walk asks");
+        primary.core.handle_list(primary.now, token, vec![first_object(VOLUME).at(GOING)]);
+        primary.settle();
+        primary.until(|primary| !primary.reads.is_empty());
+        primary.write(VOLUME);
+        assert!(primary.replies.is_empty(), "its object is being joined");
+        primary.now = primary.now.plus_ms(ms);
+        while primary.replies.is_empty() {
+            primary.until(|primary| !primary.reads.is_empty());
+            primary.read();
+        }
+        purge_ms(&mut primary)
+    };
+    let (unfelt, felt) = (after_a_wait_of(0), after_a_wait_of(90));
+    assert!(felt > unfelt * 3 / 2, "{felt} ms against {unfelt} ms");
 }

@@ -114,7 +114,9 @@ impl Pg {
         for kept in cut {
             for (conn, id) in waiting.remove(&kept.entry.version.seq).unwrap_or_default() {
                 match as_request(&kept, self.id, self.config.c, ctx.map.epoch) {
-                    Some(request) if !is_fenced(ctx.map, &kept.entry) => primary.queue.push_back((conn, request)),
+                    Some(request) if !is_fenced(ctx.map, &kept.entry) => {
+                        primary.queue.push_back((conn, request, ctx.now));
+                    }
                     _ => ctx.out.reply(conn, id, Err(Refusal::Fenced)),
                 }
             }

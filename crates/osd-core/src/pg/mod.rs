@@ -235,7 +235,7 @@ impl Pg {
     /// A client's request that carries no newer configuration or epoch than this OSD knows.
     pub(crate) fn handle_client(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, request: ClientRequest) {
         self.touched = true;
-        self.take_request(ctx, conn, request);
+        self.take_request(ctx, conn, request, ctx.now);
     }
 
     /// What another OSD says about this PG.

@@ -48,7 +48,8 @@ pub(super) struct Primary {
     pub(super) cut_above: Option<u64>,
     /// This OSD was the active primary until this activation began: it knows the commit point for certain.
     pub(super) knows_commit: bool,
-    pub(super) queue: VecDeque<(ConnId, ClientRequest)>,
+    /// Requests whose turn has not come, and when each came.
+    pub(super) queue: VecDeque<(ConnId, ClientRequest, Time)>,
     /// Who is answered when a position is committed.
     pub(super) waiting: BTreeMap<u64, Vec<(ConnId, RequestId)>>,
     /// Payload bytes per uncommitted position, and when its request came.
@@ -103,7 +104,7 @@ impl Primary {
     /// Gives up everything; gives who waits for an answer.
     pub(super) fn disband(mut self: Box<Self>, out: &mut Outbox) -> Vec<(ConnId, RequestId)> {
         self.release_bytes(out, u64::MAX);
-        let queued = self.queue.into_iter().map(|(conn, request)| (conn, request.id));
+        let queued = self.queue.into_iter().map(|(conn, request, _)| (conn, request.id));
         let ready = self.ready.into_iter().map(|read| (read.conn, read.id));
         queued.chain(self.waiting.into_values().flatten()).chain(ready).collect()
     }
@@ -122,7 +123,7 @@ impl Primary {
 
     /// A request that waits already is answered on its newest connection only.
     fn moves_waiter(&mut self, conn: ConnId, id: RequestId) -> bool {
-        let queued = self.queue.iter_mut().find(|(_, request)| request.id == id).map(|(conn, _)| conn);
+        let queued = self.queue.iter_mut().find(|(_, request, _)| request.id == id).map(|(conn, ..)| conn);
         let waiting = self.waiting.values_mut().flatten().find(|(_, other)| *other == id).map(|(conn, _)| conn);
         match queued.or(waiting) {
             Some(place) => {
@@ -144,15 +145,21 @@ impl Primary {
 }
 
 impl Pg {
-    /// Executes a request, or lets it wait, or refuses it.
-    pub(super) fn take_request(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, request: ClientRequest) {
+    /// Executes a request, or lets it wait, or refuses it. Its client has waited since it `came`.
+    pub(super) fn take_request(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, request: ClientRequest, came: Time) {
         let id = request.id;
-        if let Err(refusal) = self.try_request(ctx, conn, request) {
+        if let Err(refusal) = self.try_request(ctx, conn, request, came) {
             ctx.out.reply(conn, id, Err(refusal));
         }
     }
 
-    fn try_request(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, request: ClientRequest) -> Result<(), Refusal> {
+    fn try_request(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        conn: ConnId,
+        request: ClientRequest,
+        came: Time,
+    ) -> Result<(), Refusal> {
         if !self.is_well_formed(&request) {
             return Err(Refusal::Malformed);
         }
@@ -170,7 +177,7 @@ impl Pg {
             return Err(Refusal::Busy);
         }
         if !primary.is_active() || primary.cut_above.is_some() || held {
-            primary.queue.push_back((conn, request));
+            primary.queue.push_back((conn, request, came));
             return Ok(());
         }
         if !request.op.is_write() {
@@ -178,11 +185,11 @@ impl Pg {
             return Ok(());
         }
         if primary.is_hushed() || primary.join.holds(request.op.object()) {
-            primary.queue.push_back((conn, request));
+            primary.queue.push_back((conn, request, came));
             return Ok(());
         }
         match self.dups.seen(request.id) {
-            Seen::Forgotten | Seen::Executed(_) if planted(Bug::ExecuteTwice) => self.execute(ctx, conn, request),
+            Seen::Forgotten | Seen::Executed(_) if planted(Bug::ExecuteTwice) => self.execute(ctx, conn, request, came),
             Seen::Forgotten => Err(Refusal::AlreadyAcked),
             Seen::Executed(at) if at <= self.log.commit() => {
                 ctx.out.reply(conn, request.id, Ok(ReplyBody::Done));
@@ -192,12 +199,12 @@ impl Pg {
                 primary.waiting.entry(at).or_default().push((conn, request.id));
                 Ok(())
             }
-            Seen::New => self.execute(ctx, conn, request),
+            Seen::New => self.execute(ctx, conn, request, came),
         }
     }
 
     /// Orders a write.
-    fn execute(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, request: ClientRequest) -> Result<(), Refusal> {
+    fn execute(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, request: ClientRequest, came: Time) -> Result<(), Refusal> {
         let join = &self.primary.as_ref().expect("only a primary executes").join;
         let layer = request.op.object().at(join.layer_of(ctx.map, request.op.object(), request.snap_context));
         let (op, data) = match request.op {
@@ -238,7 +245,7 @@ impl Pg {
         let primary = self.primary.as_mut().expect("only a primary executes");
         primary.join.note_written(layer);
         primary.waiting.entry(seq).or_default().push((conn, request.id));
-        primary.bytes.insert(seq, (bytes, ctx.now));
+        primary.bytes.insert(seq, (bytes, came));
         ctx.out.bytes_in_flight += bytes;
         Ok(())
     }
@@ -307,8 +314,9 @@ impl Pg {
         // On too few disks nothing is acknowledged. Whoever asks again is told when there are enough.
         let few = self.is_held() && !planted(Bug::AckOnTooFew);
         let primary = self.primary.as_mut().expect("only a primary commits");
-        if let Some((_, (_, began))) = primary.bytes.first_key_value().filter(|(seq, _)| **seq <= through) {
-            ctx.out.pace.client(ctx.now, *began);
+        // One that waited behind a join is ordered after others that came later.
+        if let Some(came) = primary.bytes.range(..=through).map(|(_, (_, came))| *came).min() {
+            ctx.out.pace.client(ctx.now, came);
         }
         primary.release_bytes(ctx.out, through);
         let later = primary.waiting.split_off(&(through + 1));
@@ -350,8 +358,8 @@ impl Pg {
             return;
         }
         let queue = self.primary.as_mut().map(|primary| std::mem::take(&mut primary.queue)).unwrap_or_default();
-        for (conn, request) in queue {
-            self.take_request(ctx, conn, request);
+        for (conn, request, came) in queue {
+            self.take_request(ctx, conn, request, came);
         }
     }
 

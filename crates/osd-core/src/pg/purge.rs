@@ -1,10 +1,11 @@
 //! Deleted volumes: the primary walks the PG in key order and removes their objects as log entries, in order with
-//! everything else, and reports the PG purged once all removals are committed.
+//! everything else, and reports the PG purged once all removals are committed. While clients work each page waits for
+//! the pace, and what it removes delays the next.
 
 use std::collections::BTreeMap;
 
 use cairn_types::peer::{EntryOp, Logged, ObjectKey};
-use cairn_types::{ObjectId, VolumeId};
+use cairn_types::{BLOCK_SIZE, ObjectId, VolumeId};
 
 use super::order::Primary;
 use super::{Ctx, ListFor, Pg};
@@ -13,6 +14,8 @@ use crate::output::Output;
 
 /// A report is made again when the map does not show it after this long.
 const REPORT_MS: u64 = 5000;
+/// A removal moves no data, only rows of the index: so many of them count as much as the copy of one object.
+const REMOVALS_PER_COPY: u32 = 64;
 
 #[derive(Debug)]
 enum Walk {
@@ -35,6 +38,7 @@ impl Pg {
     /// Removes a little more of what is deleted.
     pub(super) fn advance_purge(&mut self, ctx: &mut Ctx<'_>) {
         let (pool, commit, held) = (self.id.pool, self.log.commit(), self.is_held());
+        let (cost, bound_ms) = (self.removal_bytes(), ctx.map.settings.client_latency_ms);
         let Some(primary) = &mut self.primary else { return };
         if !primary.is_active() || primary.cut_above.is_some() || held || primary.is_hushed() {
             return;
@@ -50,7 +54,7 @@ impl Pg {
         match &mut purge.walk {
             Some((_, walk @ Walk::After { .. })) => {
                 let Walk::After { key, committed } = *walk else { return };
-                if committed <= commit {
+                if committed <= commit && ctx.out.pace.take_spare(ctx.now, cost, bound_ms).is_ok() {
                     let number = ctx.next_attempt();
                     *walk = Walk::Listing { number };
                     ctx.out.list(self.id, key, ctx.own.page, ListFor::Purge { number });
@@ -65,6 +69,11 @@ impl Pg {
             }
             Some((_, Walk::Listing { .. } | Walk::End { .. })) | None => {}
         }
+    }
+
+    /// What a removal, or the listing of a page, counts for the pace.
+    fn removal_bytes(&self) -> u32 {
+        (self.object_size / REMOVALS_PER_COPY).max(BLOCK_SIZE)
     }
 
     /// Some of the PG's objects, in key order.
@@ -84,6 +93,7 @@ impl Pg {
         let last = objects.last().copied().map(ObjectKey::new);
         let at_end = objects.len() < ctx.own.page;
         for object in objects.into_iter().filter(|object| object.volume == volume) {
+            ctx.out.pace.charge(self.removal_bytes());
             let entry = self.next_entry(ctx, EntryOp::Remove { object });
             self.append(ctx, vec![Logged { entry, data: bytes::Bytes::new() }]);
         }
