@@ -2,6 +2,7 @@
 //! what it saw.
 
 mod snapshots;
+mod tenancy;
 mod work;
 
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use crate::caller::Caller;
 use crate::history::{Block, History};
 use crate::osd::Directory;
 use crate::profile::Profile;
+use crate::tenant::{Got, Tenant};
 
 /// Operations under way at once.
 const WINDOW: usize = 4;
@@ -65,6 +67,7 @@ enum Flattens {
 enum Asked {
     Attach,
     Snapshot,
+    Tenant,
     Other,
 }
 
@@ -145,6 +148,8 @@ pub(crate) struct ClientHost {
     pub(crate) taken: Vec<Taken>,
     taking: bool,
     snapshots: u64,
+    /// It does what this one wants and nothing else, until that has ended.
+    pub(crate) tenant: Option<Tenant>,
 }
 
 impl ClientHost {
@@ -185,6 +190,7 @@ impl ClientHost {
             taken: Vec::new(),
             taking: false,
             snapshots: 0,
+            tenant: None,
         }
     }
 
@@ -326,6 +332,7 @@ impl ClientHost {
     pub(crate) fn handle_timer(&mut self, bus: &mut Bus, history: &mut History, directory: &Directory, serial: u64) {
         if serial == u64::MAX {
             self.caller.tick(bus);
+            self.tenant.iter_mut().for_each(Tenant::handle_pulse);
             if let Holding::Fencing { reply } = &self.holding {
                 let (pool, epoch) = (reply.volume.as_ref().map_or(0, |volume| volume.pool), Epoch(reply.epoch));
                 self.ask += 1;
@@ -407,6 +414,9 @@ impl ClientHost {
 
     fn answered(&mut self, bus: &mut Bus, session: u128, seq: u64, reply: &CommandReply) {
         let asked = self.caller.answered(session, seq);
+        if let (Some(Asked::Tenant), Some(tenant)) = (asked, &self.tenant) {
+            tenant.give(Got::Answer(reply.result.clone().map(Box::new)));
+        }
         if asked == Some(Asked::Snapshot) {
             self.taking = false;
         }
@@ -428,14 +438,14 @@ impl ClientHost {
         let Some(volume) = reply.volume.as_ref() else { return };
         let config = Config {
             session: SessionId(self.session),
-            volume: VolumeId(volume.id),
+            volume: volume.data_id(),
             pool: PoolId(volume.pool),
             generation: Generation(reply.generation),
             min_epoch: Epoch(reply.epoch),
             size: volume.size,
             object_size: volume.object_size,
             snap_context: SnapId(volume.snap_context),
-            view: SnapId::HEAD,
+            view: self.view,
             parents: volume.parents.iter().map(parent_of).collect(),
             read_only: false,
             max_ops: 64,
@@ -451,6 +461,9 @@ impl ClientHost {
         self.links.clear();
         self.ops.clear();
         self.holding = Holding::Working { core };
+        if let Some(tenant) = &self.tenant {
+            return tenant.give(Got::Nothing);
+        }
         self.took_over = true;
         for _ in 0..WINDOW {
             let pause = bus.rng.below(20 * MS);

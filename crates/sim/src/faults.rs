@@ -20,12 +20,14 @@ pub(crate) const KINDS: &[&str] = &[
     "loss of a disk",
     "misdirected write",
     "one-way partition",
+    "order to scrub",
     "partition",
     "partition of metadata members",
     "partition with a client",
     "pause of a client",
     "pause of a metadata member",
     "pause of an OSD",
+    "planned move",
     "power cut of an OSD",
     "power cut of everything",
     "restart of a holder",
@@ -40,6 +42,9 @@ pub(crate) const KINDS: &[&str] = &[
     "unreadable blocks",
     "write error",
 ];
+
+/// Of these, what an administrator does on purpose.
+pub(crate) const PLANNED: [&str; 3] = ["order to scrub", "planned move", "split of groups"];
 
 /// One fault. Those that last end by themselves.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,8 +80,9 @@ pub(crate) enum Fault {
     /// Everything loses its power at once.
     Blackout { back: Nanos },
     /// Nothing goes wrong: an administrator moves data.
-    #[cfg_attr(not(test), expect(dead_code, reason = "no drawn plan moves data, only named scenarios do"))]
     Move(Move),
+    /// Nothing goes wrong: an administrator has every group scrubbed.
+    Scrub { deep: bool },
     /// A disk breaks its promises.
     Disk { osd: Pick, what: Ill },
     /// Two OSDs are stopped, and each starts again on the other's disk.
@@ -223,6 +229,7 @@ impl Fault {
             Self::Lose { .. } => "loss of a disk",
             Self::Blackout { .. } => "power cut of everything",
             Self::Move(_) => "planned move",
+            Self::Scrub { .. } => "order to scrub",
             Self::Split => "split of groups",
             Self::Swap { .. } => "swapped disks",
             Self::Refuse { .. } => "forged refusal",

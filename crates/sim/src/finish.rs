@@ -29,6 +29,7 @@ impl World {
             && divided
             && purged
             && joined
+            && self.clients.iter().all(|client| client.tenant.is_none())
             && self.primaries_serve()
             && self.sessions_settle()
     }
@@ -107,12 +108,13 @@ impl World {
         for client in self.clients.iter().filter(|client| !client.is_working() && !client.holds_nothing()) {
             lines.push(format!("client {} neither works nor rests: {}", client.index, client.holding()));
         }
+        lines.extend(self.clients.iter().filter_map(|client| Some(format!("{:?}", client.tenant.as_ref()?))));
         lines.join("\n  ")
     }
 
     /// Nothing is left of a deleted volume, nor of groups that live elsewhere now.
     fn check_cleared(&mut self, map: &ClusterMap) -> Result<(), Violation> {
-        let doomed = self.volumes.get(&DOOMED).copied();
+        let is_deleted = |object: &ObjectId| !map.volumes.contains_key(&object.volume);
         for host in self.osds.iter_mut().filter(|osd| osd.core.is_some()) {
             let Some(id) = host.id() else { continue };
             for (pg, config) in &map.pgs {
@@ -128,7 +130,7 @@ impl World {
                         format!("{id} has {left:?} of {pg}, a layer of nothing"),
                     ));
                 }
-                if let Some(left) = content.blocks.keys().find(|(object, _)| !member || Some(object.volume) == doomed) {
+                if let Some(left) = content.blocks.keys().find(|(object, _)| !member || is_deleted(object)) {
                     return Err(Violation::new(Check::Cleared, format!("{id} still has {left:?} of {pg}")));
                 }
             }

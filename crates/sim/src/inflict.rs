@@ -153,6 +153,7 @@ impl World {
                 let index = self.choose(osd);
                 self.osds[index].jump(seconds);
             }
+            Fault::Scrub { deep } => self.scrub_early(deep),
             Fault::Move(change) => self.move_data(&change),
             Fault::Blackout { back } => {
                 for index in 0..self.osds.len() {

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod besides;
 mod bus;
 mod caller;
 mod check;
@@ -25,6 +26,8 @@ mod plan;
 pub mod planted;
 mod profile;
 mod rebalance;
+#[cfg(test)]
+mod rejoin;
 mod report;
 mod rng;
 #[cfg(test)]
@@ -32,6 +35,7 @@ mod rot;
 mod scrub;
 #[cfg(test)]
 mod stories;
+mod tenant;
 mod world;
 
 pub use check::{Check, Violation};

@@ -124,7 +124,10 @@ fn main() -> ExitCode {
     println!("{text}");
     let never = if summary.seeds < MANY || arguments.model { Vec::new() } else { summary.never() };
     never.iter().for_each(|what| eprintln!("in {} seeds there was never: {what}", summary.seeds));
-    verdict(summary.failures.is_empty() && never.is_empty())
+    if !summary.is_enough() {
+        eprintln!("some seed had fewer operations, faults or failovers than each must have");
+    }
+    verdict(summary.failures.is_empty() && never.is_empty() && summary.is_enough())
 }
 
 /// A long run says how far it is, and of a failure at once.

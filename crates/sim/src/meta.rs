@@ -13,6 +13,7 @@ use prost::Message as _;
 
 use crate::bus::{Body, Bus, Event, MS, Nanos, Node, SECOND};
 use crate::faults::Step;
+use crate::tenant;
 
 const TICK: Nanos = 100 * MS;
 /// The leader calls an OSD silent that made no report for this long.
@@ -86,7 +87,8 @@ impl MetaHost {
         let of = |id: SnapId| {
             let by = SnapshotRef { by: Some(snapshot_ref::By::Id(id.0)) };
             let reply = query::snapshot(machine, state, &by).expect("the state can be read")?;
-            Some((id, reply.parents))
+            // The tenant reads its own: no history knows what is in them.
+            (!reply.snapshot?.name.starts_with(tenant::PREFIX)).then_some((id, reply.parents))
         };
         Some(ids.filter_map(of).collect())
     }

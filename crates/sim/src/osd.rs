@@ -813,10 +813,7 @@ fn note_peer(bus: &mut Bus, message: &PeerMessage) {
         PgMessage::Align { .. } => 8,
         PgMessage::StartRecovery(start) => {
             match &start.missing {
-                cairn_types::peer::Missing::Blocks(blocks) => {
-                    bus.stats.dirty_blocks += blocks.iter().map(|(_, set)| u64::from(set.count())).sum::<u64>();
-                    bus.stats.sometimes("a delta recovery");
-                }
+                cairn_types::peer::Missing::Blocks(_) => bus.stats.sometimes("a delta recovery"),
                 cairn_types::peer::Missing::Everything => bus.stats.sometimes("a fill from nothing"),
                 cairn_types::peer::Missing::Rest(_) => {
                     bus.stats.sometimes("a fill goes on where it was interrupted");

@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use crate::check::Violation;
-use crate::faults::KINDS;
+use crate::faults::{KINDS, PLANNED};
 
 /// What should happen in some run of many: where one of these never does, the faults that are drawn do not lead there.
 const SOMETIMES: &[&str] = &[
+    "a clone grows",
     "a clone in use lets go of its parents",
+    "a clone is deleted",
     "a clone is held",
     "a clone lets go of its parents",
     "a damaged group is filled anew",
@@ -25,16 +27,27 @@ const SOMETIMES: &[&str] = &[
     "a group of snapshots is begun",
     "a member installs a snapshot",
     "a metadata member stops because its disk failed",
+    "a move is finished by the next holder",
     "a primary fetches a longer log",
     "a proposal's outcome is unknown",
+    "a quota refuses a volume",
+    "a read-only holder is refused a write",
     "a replica refuses a fenced entry",
+    "a retired parent is cleared",
+    "a rollback is interrupted",
     "a scrub repairs",
+    "a scrub that began amid faults ends",
     "a session is fenced",
     "a session is followed by another on its node",
     "a snapshot goes while it is read",
     "a snapshot is taken between writes",
     "a snapshot of several holders is given up",
     "a store fails",
+    "a volume comes back from the trash",
+    "a volume in use is limited",
+    "a volume in use is renamed and labelled",
+    "a volume in use moves to another pool",
+    "a volume is rolled back",
     "an OSD is told that it is dead",
     "an OSD says that it is full",
     "an OSD stops because its disk failed",
@@ -64,13 +77,11 @@ pub struct Stats {
     pub faults: BTreeMap<&'static str, u64>,
     /// Things that should happen sometimes, in some run.
     pub sometimes: BTreeMap<&'static str, u64>,
-    /// Changes of a primary.
+    /// Changes of a primary that is down or out of sync by then.
     pub failovers: u64,
     /// Flushes that completed.
     pub flushes: u64,
-    /// Blocks that members on their way back were told to be dirty.
-    pub dirty_blocks: u64,
-    /// Blocks that were sent to them, or to others that were filled.
+    /// Blocks that were sent to members that came back or were filled.
     pub pushed_blocks: u64,
     /// Nanoseconds simulated.
     pub simulated: u64,
@@ -78,7 +89,34 @@ pub struct Stats {
     pub slowest: u64,
 }
 
+/// How much happened in a run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Effort {
+    pub(crate) operations: u64,
+    /// Without what an administrator did on purpose.
+    pub(crate) faults: u64,
+    pub(crate) failovers: u64,
+}
+
+impl Effort {
+    /// No drawn run has less.
+    pub(crate) const LEAST: Self = Self { operations: 500, faults: 5, failovers: 1 };
+
+    fn least(self, other: Self) -> Self {
+        Self {
+            operations: self.operations.min(other.operations),
+            faults: self.faults.min(other.faults),
+            failovers: self.failovers.min(other.failovers),
+        }
+    }
+}
+
 impl Stats {
+    pub(crate) fn effort(&self) -> Effort {
+        let faults = self.faults.iter().filter(|(kind, _)| !PLANNED.contains(kind)).map(|(_, count)| count).sum();
+        Effort { operations: self.ops, faults, failovers: self.failovers }
+    }
+
     /// Something that should happen in some run happened in this one.
     pub(crate) fn sometimes(&mut self, what: &'static str) {
         debug_assert!(SOMETIMES.contains(&what), "{what} is not among what should happen");
@@ -93,7 +131,6 @@ impl Stats {
         self.dropped += other.dropped;
         self.failovers += other.failovers;
         self.flushes += other.flushes;
-        self.dirty_blocks += other.dirty_blocks;
         self.pushed_blocks += other.pushed_blocks;
         self.simulated += other.simulated;
         self.slowest = self.slowest.max(other.slowest);
@@ -138,6 +175,8 @@ pub struct Summary {
     pub seen_in: BTreeMap<&'static str, u64>,
     /// Those that failed.
     pub failures: Vec<Report>,
+    /// The least of each in any run that came to its end.
+    least: Option<Effort>,
 }
 
 impl Summary {
@@ -150,7 +189,16 @@ impl Summary {
         self.stats.add(&report.stats);
         if report.failure.is_some() {
             self.failures.push(report);
+        } else {
+            let effort = report.stats.effort();
+            self.least = Some(self.least.map_or(effort, |least| least.least(effort)));
         }
+    }
+
+    /// Whether each run had the operations, faults and failovers that a seed must have.
+    #[must_use]
+    pub fn is_enough(&self) -> bool {
+        self.least.is_none_or(|least| least.least(Effort::LEAST) == Effort::LEAST)
     }
 
     /// How often each thing happened that should happen sometimes: 0 says more than silence.
@@ -185,6 +233,7 @@ impl Summary {
                 "replay": report.command(),
             })
         };
+        let Effort { operations, faults, failovers } = self.least.unwrap_or_default();
         let mean = |count: u64| count as f64 / self.seeds.max(1) as f64;
         let row = |(what, count): (&&'static str, &u64)| {
             let seeds = self.seen_in.get(what).copied().unwrap_or_default();
@@ -199,9 +248,10 @@ impl Summary {
             "slowest_operation_s": self.stats.slowest as f64 / 1e9,
             "mean": {
                 "operations": mean(self.stats.ops),
-                "faults": mean(self.stats.faults.values().sum()),
+                "faults": mean(self.stats.effort().faults),
                 "failovers": mean(self.stats.failovers),
             },
+            "least": { "operations": operations, "faults": faults, "failovers": failovers },
             "faults": table(&self.faults()),
             "sometimes": table(&self.sometimes()),
             "failures": self.failures.iter().map(failure).collect::<Vec<_>>(),
@@ -211,6 +261,7 @@ impl Summary {
     /// For people.
     #[must_use]
     pub fn to_text(&self) -> String {
+        let Effort { operations, faults, failovers } = self.least.unwrap_or_default();
         let mean = |count: u64| count as f64 / self.seeds.max(1) as f64;
         let mut lines = vec![
             format!(
@@ -222,9 +273,10 @@ impl Summary {
             format!(
                 "a seed has {:.0} operations, {:.1} faults and {:.1} failovers in the mean",
                 mean(self.stats.ops),
-                mean(self.stats.faults.values().sum()),
+                mean(self.stats.effort().faults),
                 mean(self.stats.failovers)
             ),
+            format!("the least in any seed: operations {operations}, faults {faults}, failovers {failovers}"),
         ];
         let row = |(kind, count): (&&'static str, &u64)| {
             let seeds = self.seen_in.get(kind).copied().unwrap_or_default();

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 
 use cairn_osd_core::Transaction;
 use cairn_types::scrub::ScrubOutcome;
-use cairn_types::{BLOCK_SIZE, ObjectId, PgId};
+use cairn_types::{BLOCK_SIZE, ObjectId, OsdId, PgId};
 
-use crate::bus::{Nanos, SECOND};
+use crate::bus::{Nanos, Node, SECOND};
 use crate::check::Check;
 use crate::world::World;
 
@@ -36,9 +36,29 @@ impl World {
         outcomes
     }
 
+    /// Amid the faults: nobody waits for it, and it need not end.
+    pub(crate) fn scrub_early(&mut self, deep: bool) {
+        for pg in self.newest_map().pgs.keys().copied().collect::<Vec<_>>() {
+            self.order_scrub(pg, deep, self.bus.now);
+        }
+    }
+
+    /// Those that ended have taken no write, recovery or deletion that was under way for damage.
+    pub(crate) fn check_early_scrubs(&mut self) {
+        let outcomes = self.osds.iter_mut().flat_map(|osd| std::mem::take(&mut osd.scrubbed)).collect::<Vec<_>>();
+        for outcome in outcomes {
+            self.bus.stats.sometimes("a scrub that began amid faults ends");
+            let is_well = |id: &OsdId| self.osds.iter().any(|osd| osd.id() == Some(*id) && !osd.ill);
+            let damaged = outcome.damaged_count > 0 && self.rotten.is_none();
+            if outcome.found.keys().any(is_well) || damaged || outcome.orphan_count > 0 {
+                self.fail(Check::Replicas, |_| format!("a scrub amid faults finds what it must not: {outcome:?}"));
+            }
+        }
+    }
+
     /// Whoever leads the group takes it.
     fn order_scrub(&mut self, pg: PgId, deep: bool, order: Nanos) {
-        for osd in &mut self.osds {
+        for osd in self.osds.iter_mut().filter(|osd| !self.paused.contains_key(&Node::Osd(osd.index))) {
             osd.order_scrub(&mut self.bus, &self.directory, pg, deep, order);
         }
     }

@@ -26,7 +26,7 @@ use crate::check::states::States;
 use crate::check::{Check, Violation};
 use crate::client::{BLOCKS, ClientHost};
 use crate::clones::Clones;
-use crate::faults::{Fault, Moment, Pick, Ways, Whom};
+use crate::faults::{Fault, Moment};
 use crate::groups::Groups;
 use crate::history::History;
 use crate::meta::MetaHost;
@@ -40,7 +40,7 @@ use crate::{Options, Report};
 const PULSE: Nanos = 200 * MS;
 /// Between looks of the checkers at what an OSD says of its groups.
 const LOOK: Nanos = 2 * MS;
-const OBJECT_SIZE: u32 = 64 << 10;
+pub(crate) const OBJECT_SIZE: u32 = 64 << 10;
 pub(crate) const BLOCKS_PER_OBJECT: u64 = OBJECT_SIZE as u64 / BLOCK_SIZE as u64;
 pub(crate) const PGS: u32 = 8;
 /// The last one is deleted on the way.
@@ -165,25 +165,21 @@ impl World {
         for (at, fault) in plan {
             self.bus.at(at, Event::Fault(fault));
         }
-        let mut dice = Rng::new(seed).fork(5);
-        if drawn && dice.below(3) == 0 {
-            let at = dice.between(start, end);
-            self.bus.at(at, Event::Fault(Fault::Split));
-            if dice.chance(500) {
-                // Somebody misses it, and has by then less, or more, than the others.
-                let (before, lasts) = (dice.between(20 * MS, 3 * SECOND), dice.between(3 * SECOND, 9 * SECOND));
-                let osd = if dice.chance(500) { Pick::HotReplica(0) } else { Pick::HotPrimary(0) };
-                let ways = *dice.pick(&[Ways::Both, Ways::Outbound]);
-                let cut = Fault::Isolate { osd, with: None, from: Whom::Everybody, ways, lasts };
-                self.bus.at(at.saturating_sub(before).max(start), Event::Fault(cut));
-            }
+        if drawn {
+            self.draw_besides(seed, start, end);
         }
         self.until(start, |_| false);
         // How long the first operations wait for the first leases is not what is measured.
         self.bus.stats.slowest = 0;
         self.until(end, |_| false);
+        if drawn {
+            self.make_up_faults();
+        }
         self.heal();
         self.demand_whole();
+        if drawn {
+            self.make_up_operations();
+        }
         self.sweep();
         let limit = self.bus.now + 20 * SECOND;
         if !self.until(limit, Self::is_swept) {
@@ -194,6 +190,7 @@ impl World {
         self.until(rest, |_| false);
         // What was on its way when all was healed may have been taken for a failure since.
         self.demand_whole();
+        self.check_early_scrubs();
         self.demand_clean();
         self.check_end();
         self.bus.stats.simulated = self.bus.now;
@@ -428,6 +425,9 @@ impl World {
     }
 
     fn look_at_client(&mut self, index: usize) {
+        if self.volumes.len() == VOLUMES {
+            self.clients[index].serve_tenant(&mut self.bus, &mut self.history, &self.directory, self.healed);
+        }
         if let Some(failure) = self.clients[index].failure.take() {
             self.fail(Check::Client, |_| format!("client {index}: {failure}"));
         }
@@ -460,11 +460,13 @@ impl World {
     fn follow_failovers(&mut self, member: usize) {
         let map = Arc::clone(self.metas[member].map());
         self.demand(rebalance::check(&map, &self.options));
+        // Not of a member that lags, and not where the lead was handed over by one that stays.
+        let map = Arc::clone(self.newest_map());
         for (pg, config) in &map.pgs {
             let Some(primary) = config.primary else { continue };
             if let Some(before) = self.primaries.insert(*pg, primary)
                 && before != primary
-                && self.metas[member].leads()
+                && !(config.isr.contains(&before) && map.osds.get(&before).is_some_and(|osd| osd.up))
             {
                 self.bus.stats.failovers += 1;
             }
@@ -525,7 +527,7 @@ impl World {
                     let blocks = if index == ALONE.0 { self.profile.blocks } else { BLOCKS };
                     let request = CreateVolumeRequest {
                         name: format!("volume{index}"),
-                        pool: String::new(),
+                        pool: "pool".into(),
                         size: blocks * u64::from(BLOCK_SIZE),
                         ..Default::default()
                     };

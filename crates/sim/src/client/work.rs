@@ -118,6 +118,10 @@ impl ClientHost {
 
     /// It has ended: what was seen is noted, and the next one comes.
     pub(super) fn done(&mut self, bus: &mut Bus, history: &mut History, op: OpId, result: Result<Bytes, IoError>) {
+        if let Some(tenant) = &mut self.tenant {
+            bus.stats.ops += 1;
+            return tenant.handle_done(op, result);
+        }
         let Some(running) = self.ops.remove(&op) else { return };
         bus.stats.ops += 1;
         if bus.now - running.begun > SECOND {

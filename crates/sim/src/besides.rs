@@ -1,0 +1,90 @@
+//! What a drawn run has besides its plan: an administrator who splits groups, moves data and orders scrubs amid the faults,
+//! and a tenant. Each is in a share of the runs and has a stream of its own, so that the others stay as they are without it.
+//! A run in which too little has happened goes on until it is enough.
+
+use crate::bus::{Event, MS, Nanos, SECOND};
+use crate::client::ClientHost;
+use crate::faults::{Fault, Pick, Ways, Whom};
+use crate::rebalance::Move;
+use crate::report::Effort;
+use crate::rng::Rng;
+use crate::tenant::Tenant;
+use crate::world::{PGS, World};
+
+impl World {
+    /// All of it, between two moments.
+    pub(crate) fn draw_besides(&mut self, seed: u64, start: Nanos, end: Nanos) {
+        self.draw_split(seed, start, end);
+        self.draw_moves(seed, start, end);
+        let mut dice = Rng::new(seed).fork(7);
+        for _ in 0..if dice.chance(120) { 3 } else { 0 } {
+            self.bus.at(dice.between(start, end), Event::Fault(Fault::Scrub { deep: dice.chance(600) }));
+        }
+        let mut dice = Rng::new(seed).fork(8);
+        if dice.chance(150) {
+            let mut client = ClientHost::new(self.clients.len(), self.options.members, self.profile.clone());
+            client.tenant = Some(Tenant::new(dice, client.index, &self.options));
+            client.start(&mut self.bus);
+            self.clients.push(client);
+        }
+    }
+
+    fn draw_split(&mut self, seed: u64, start: Nanos, end: Nanos) {
+        let mut dice = Rng::new(seed).fork(5);
+        if dice.below(3) == 0 {
+            let at = dice.between(start, end);
+            self.bus.at(at, Event::Fault(Fault::Split));
+            if dice.chance(500) {
+                // Somebody misses it, and has by then less, or more, than the others.
+                let (before, lasts) = (dice.between(20 * MS, 3 * SECOND), dice.between(3 * SECOND, 9 * SECOND));
+                let osd = if dice.chance(500) { Pick::HotReplica(0) } else { Pick::HotPrimary(0) };
+                let ways = *dice.pick(&[Ways::Both, Ways::Outbound]);
+                let cut = Fault::Isolate { osd, with: None, from: Whom::Everybody, ways, lasts };
+                self.bus.at(at.saturating_sub(before).max(start), Event::Fault(cut));
+            }
+        }
+    }
+
+    /// Of one OSD only: enough others stay for every copy.
+    fn draw_moves(&mut self, seed: u64, start: Nanos, end: Nanos) {
+        let mut dice = Rng::new(seed).fork(6);
+        if !dice.chance(120) {
+            return;
+        }
+        let osd = Pick::Index(dice.below(self.options.osds as u64) as usize);
+        let weigh = Move::Weigh(osd, 1 << dice.between(13, 18));
+        let moves = if dice.chance(600) { [Move::Out(osd), Move::In(osd)] } else { [weigh, Move::Balance] };
+        let mut at = dice.between(start, end);
+        for change in moves {
+            self.bus.at(at, Event::Fault(Fault::Move(change)));
+            at += dice.between(50 * MS, 6 * SECOND);
+        }
+    }
+
+    /// The atlas may have held faults back, and a script may have cost no primary its place.
+    pub(crate) fn make_up_faults(&mut self) {
+        let enough = |world: &Self| {
+            let effort = world.bus.stats.effort();
+            effort.faults >= Effort::LEAST.faults && effort.failovers >= Effort::LEAST.failovers
+        };
+        for round in 0..4 * PGS {
+            if enough(self) || self.failure.is_some() {
+                return;
+            }
+            let osd = Pick::PrimaryOf(round % PGS);
+            self.inflict(Fault::Kill { osd, power: true, back: SECOND, exited: Some(5 * MS) });
+            self.until(self.bus.now + 2 * SECOND, enough);
+        }
+    }
+
+    /// Clients may have waited for most of the run. What the holders are about to read at the end counts.
+    pub(crate) fn make_up_operations(&mut self) {
+        let enough = |world: &Self| {
+            let last = world.clients.iter().filter(|client| !client.views).map(ClientHost::blocks).sum::<u64>();
+            world.bus.stats.ops + last >= Effort::LEAST.operations
+        };
+        if !enough(self) {
+            self.until(self.bus.now + self.options.liveness, enough);
+        }
+    }
+}

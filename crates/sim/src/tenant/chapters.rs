@@ -1,0 +1,342 @@
+//! What the tenant does to its volume, in an order that is drawn, with the commands that the daemons and the command line use.
+//! Each chapter begins and ends with the volume held alone and without a snapshot; after each, all of it is read.
+
+use std::collections::BTreeMap;
+
+use cairn_client_core::{ABSENT, IoError, Op, Throttle};
+use cairn_proto::meta::command::Payload;
+use cairn_proto::meta::command_reply::Result as Answer;
+use cairn_proto::meta::{
+    AttachMode, ChangePoolRequest, ChangeVolumeRequest, Completed, CreatePoolRequest, CreateSnapshotRequest,
+    CreateVolumeRequest, DeleteSnapshotRequest, DeleteVolumeRequest, EnterPoolRequest, ErrorCode, MoveVolumeRequest,
+    Pool, ReleaseParentsRequest, ResizeVolumeRequest, SnapshotRef, UndeleteVolumeRequest, VolumeRef, snapshot_ref,
+    volume_ref,
+};
+use cairn_types::SnapId;
+use cairn_types::map::SnapPhase;
+
+use super::owner::{BLOCK, Owner, put};
+use super::{Got, Outcome, Want};
+use crate::world::OBJECT_SIZE;
+
+/// The pool of everybody, and one that only the tenant uses.
+const COMMON: &str = "pool";
+const OWN: &str = "own";
+/// Fewer than a chain of clones may be long.
+const MOST: usize = 12;
+
+#[derive(Clone, Copy, Debug)]
+enum Chapter {
+    Clone,
+    Grow,
+    RollBack,
+    Move,
+    ReadOnly,
+    Trash,
+    Rename,
+    Limit,
+    Quota,
+}
+
+/// What touches data comes more often.
+const CHAPTERS: &[Chapter] = &[
+    Chapter::Clone,
+    Chapter::Clone,
+    Chapter::Grow,
+    Chapter::Grow,
+    Chapter::RollBack,
+    Chapter::RollBack,
+    Chapter::Move,
+    Chapter::Move,
+    Chapter::ReadOnly,
+    Chapter::Trash,
+    Chapter::Rename,
+    Chapter::Limit,
+    Chapter::Quota,
+];
+
+impl Owner {
+    /// From its first volume until nothing is left of any.
+    pub(super) async fn live(mut self, size: u32, min_size: u32) -> Outcome {
+        let (name, failure_domain) = (OWN.into(), "osd".into());
+        let pool = Some(Pool {
+            name,
+            size,
+            min_size,
+            failure_domain,
+            object_size: OBJECT_SIZE,
+            pg_count: 2,
+            ..Pool::default()
+        });
+        self.call(Payload::CreatePool(CreatePoolRequest { pool, allow_degraded: true, ..Default::default() })).await?;
+        self.blocks = (0..20).map(|block| block % 3 * block).collect();
+        self.create(None).await?;
+        self.io(self.blocks.iter().enumerate().map(|(block, value)| put(block, *value)).collect()).await?;
+        for _ in 0..MOST {
+            for _ in 0..self.rng.below(8) {
+                self.want(Want::Pulse).await;
+            }
+            if self.sight().healed {
+                break;
+            }
+            self.work(None).await?;
+            self.chapter().await?;
+            self.verify().await?;
+        }
+        self.leave().await
+    }
+
+    async fn chapter(&mut self) -> Outcome {
+        let chapter = *self.rng.pick(CHAPTERS);
+        self.desk.borrow_mut().doing += &format!(" {chapter:?}");
+        match chapter {
+            Chapter::Clone => self.go_on_in_a_clone().await,
+            Chapter::Grow => self.grow().await,
+            Chapter::RollBack => self.roll_back().await,
+            Chapter::Move => self.change_pools().await,
+            Chapter::ReadOnly => self.only_read().await,
+            Chapter::Trash => self.trash().await,
+            Chapter::Rename => self.rename().await,
+            Chapter::Limit => self.limit().await,
+            Chapter::Quota => self.meet_quota().await,
+        }
+    }
+
+    /// With the last volume all go that were kept for it. That no disk has anything of them is checked at the end of the run.
+    async fn leave(&self) -> Outcome {
+        self.desk.borrow_mut().doing += " its end";
+        self.delete(true).await?;
+        self.until(|map| !map.volumes.contains_key(&self.volume.data_id())).await;
+        for parent in &self.retired {
+            self.until(|map| !map.volumes.contains_key(parent)).await;
+            self.count("a retired parent is cleared").await;
+        }
+        Ok(())
+    }
+
+    async fn create(&mut self, source: Option<SnapshotRef>) -> Outcome {
+        let (name, size) = (self.fresh_name(), self.blocks.len() as u64 * BLOCK);
+        let pool = if self.rng.chance(700) { COMMON } else { OWN }.into();
+        let request = CreateVolumeRequest { name, pool, size, source, retention_s: Some(3600), ..Default::default() };
+        if let Answer::CreateVolume(reply) = self.call(Payload::CreateVolume(request)).await? {
+            self.volume = reply.volume.unwrap_or_default();
+        }
+        self.attach(AttachMode::Exclusive, 0).await
+    }
+
+    async fn delete(&self, now: bool) -> Outcome {
+        self.detach(Completed::Nothing).await?;
+        self.call(Payload::DeleteVolume(DeleteVolumeRequest { mutation: None, volume: self.by_id(), now })).await?;
+        if now && !self.volume.parents.is_empty() {
+            self.count("a clone is deleted").await;
+        }
+        Ok(())
+    }
+
+    /// Takes one and writes on; what the blocks must be is what is in it.
+    async fn snapshot_and_stray(&mut self) -> Outcome<SnapId> {
+        let request = CreateSnapshotRequest { name: self.fresh_name(), volume: self.by_id(), ..Default::default() };
+        let Answer::CreateSnapshot(reply) = self.call(Payload::CreateSnapshot(request)).await? else {
+            unreachable!("an answer is of its command")
+        };
+        let (id, data) = (SnapId(reply.snapshot.unwrap_or_default().id), self.volume.data_id());
+        self.until(|map| map.volumes.get(&data).and_then(|fence| fence.snapshots.get(&id)) == Some(&SnapPhase::Ready))
+            .await;
+        let mut kept = self.blocks.clone();
+        if self.rng.chance(300) {
+            self.grow().await?;
+            kept.resize(self.blocks.len(), 0);
+        }
+        self.work(None).await?;
+        self.blocks = kept;
+        Ok(id)
+    }
+
+    /// The parent and its snapshot are deleted, and live on for the clone.
+    async fn go_on_in_a_clone(&mut self) -> Outcome {
+        let snapshot = self.snapshot_and_stray().await?;
+        self.delete(true).await?;
+        self.retired.push(self.volume.data_id());
+        self.create(Some(named(snapshot))).await?;
+        self.call(deletion(snapshot)).await.map(drop)
+    }
+
+    async fn grow(&mut self) -> Outcome {
+        self.volume.size += self.rng.between(1, 9) * BLOCK;
+        let request = ResizeVolumeRequest { mutation: None, volume: self.by_id(), size: self.volume.size };
+        self.call(Payload::ResizeVolume(request)).await?;
+        self.blocks.resize((self.volume.size / BLOCK) as usize, 0);
+        if !self.volume.parents.is_empty() {
+            self.count("a clone grows").await;
+        }
+        Ok(())
+    }
+
+    /// Only what the OSDs say has changed is written back.
+    async fn roll_back(&mut self) -> Outcome {
+        let snapshot = self.snapshot_and_stray().await?;
+        self.detach(Completed::Nothing).await?;
+        self.open(0, self.sight().map.epoch.0, snapshot).await;
+        self.verify().await?;
+        if self.rng.chance(400) {
+            self.restore(snapshot, 1).await?;
+            self.detach(Completed::Nothing).await?;
+            let (attach, _) = self.attachment(AttachMode::Exclusive, 0);
+            self.refused(attach, ErrorCode::FailedPrecondition).await?;
+            self.refused(deletion(snapshot), ErrorCode::FailedPrecondition).await?;
+            self.count("a rollback is interrupted").await;
+        }
+        self.restore(snapshot, usize::MAX).await?;
+        self.detach(Completed::Restore).await?;
+        self.call(deletion(snapshot)).await?;
+        self.count("a volume is rolled back").await;
+        self.attach(AttachMode::Exclusive, 0).await
+    }
+
+    async fn restore(&mut self, since: SnapId, most: usize) -> Outcome {
+        self.attach(AttachMode::Exclusive, since.0).await?;
+        let states =
+            self.io(vec![Op::Status { offset: 0, len: self.volume.size, since, parents: false }]).await?.remove(0);
+        for (block, _) in states.iter().enumerate().filter(|(_, state)| **state != ABSENT).take(most) {
+            self.io(vec![put(block, self.blocks[block])]).await?;
+        }
+        Ok(())
+    }
+
+    /// Under the same generation, written to while it is copied.
+    async fn change_pools(&mut self) -> Outcome {
+        let (pool, old) = (if self.volume.pool_name == OWN { COMMON } else { OWN }, self.volume.data_id());
+        let request = MoveVolumeRequest { volume: self.by_id(), pool: pool.into(), ..Default::default() };
+        self.call(Payload::MoveVolume(request)).await?;
+        self.until(|map| map.volumes.get(&old).is_some_and(|fence| fence.moving)).await;
+        self.work(None).await?;
+        self.want(Want::Close).await;
+        let request = EnterPoolRequest { mutation: None, volume: self.by_id(), generation: self.generation };
+        if let Answer::EnterPool(reply) = self.call(Payload::EnterPool(request)).await? {
+            self.volume = reply.volume.unwrap_or_default();
+            self.open(self.generation, reply.epoch, SnapId::HEAD).await;
+        }
+        self.retired.push(old);
+        self.work(Some(Op::CopyUp { offset: 0, len: 10 * BLOCK })).await?;
+        self.verify().await?;
+        if self.rng.chance(300) {
+            self.attach(AttachMode::Exclusive, 0).await?;
+            self.count("a move is finished by the next holder").await;
+        }
+        self.work(Some(Op::CopyUp { offset: 0, len: self.volume.size })).await?;
+        self.work(Some(Op::LetGo)).await?;
+        let nearest = std::mem::take(&mut self.volume.parents).first().map_or(0, |parent| parent.snapshot);
+        let request =
+            ReleaseParentsRequest { mutation: None, volume: self.by_id(), generation: self.generation, nearest };
+        self.call(Payload::ReleaseParents(request)).await?;
+        let new = self.volume.data_id();
+        self.until(|map| {
+            map.volumes.get(&new).is_some_and(|fence| !fence.moving && map.pools[&fence.pool].name == pool)
+        })
+        .await;
+        self.count("a volume in use moves to another pool").await;
+        Ok(())
+    }
+
+    /// Its client is not told, so that it is for the OSDs to refuse.
+    async fn only_read(&mut self) -> Outcome {
+        self.attach(AttachMode::ReadOnly, 0).await?;
+        match self.want(Want::Io { size: self.volume.size, ops: vec![put(1, 0), put(17, u64::MAX)] }).await {
+            Got::Done(results) if results.iter().all(|result| *result == Err(IoError::ReadOnly)) => {}
+            got => return Err(format!("writes of a read-only holder came to {got:?}")),
+        }
+        self.count("a read-only holder is refused a write").await;
+        self.verify().await?;
+        self.attach(AttachMode::Exclusive, 0).await
+    }
+
+    async fn trash(&mut self) -> Outcome {
+        self.delete(false).await?;
+        let (attach, _) = self.attachment(AttachMode::Exclusive, 0);
+        self.refused(attach, ErrorCode::NotFound).await?;
+        // Time for whoever would purge it.
+        self.want(Want::Pulse).await;
+        self.call(Payload::UndeleteVolume(UndeleteVolumeRequest { volume: self.by_id(), ..Default::default() }))
+            .await?;
+        self.count("a volume comes back from the trash").await;
+        self.attach(AttachMode::Exclusive, 0).await
+    }
+
+    async fn rename(&mut self) -> Outcome {
+        let name = self.fresh_name();
+        let old = std::mem::replace(&mut self.volume.name, name.clone());
+        let labels = BTreeMap::from([("was".to_owned(), old.clone())]);
+        let request = ChangeVolumeRequest { volume: self.by_id(), name, labels: labels.clone(), ..Default::default() };
+        self.call(Payload::ChangeVolume(request)).await?;
+        let look = |name: &str| {
+            Payload::ChangeVolume(ChangeVolumeRequest { volume: Some(by_name(name)), ..Default::default() })
+        };
+        self.refused(look(&old), ErrorCode::NotFound).await?;
+        match self.call(look(&self.volume.name)).await? {
+            Answer::ChangeVolume(reply) if reply.volume.as_ref().is_some_and(|found| found.labels == labels) => {}
+            answer => return Err(format!("under its new name there is {answer:?}")),
+        }
+        self.count("a volume in use is renamed and labelled").await;
+        Ok(())
+    }
+
+    /// The limit comes to the holder with the map, and is kept.
+    async fn limit(&mut self) -> Outcome {
+        let (iops, data) = (self.rng.between(10, 20), self.volume.data_id());
+        let request = ChangeVolumeRequest { volume: self.by_id(), iops: Some(iops), ..Default::default() };
+        self.call(Payload::ChangeVolume(request)).await?;
+        self.until(|map| map.volumes.get(&data).is_some_and(|fence| fence.limits.iops == iops)).await;
+        let (mut throttle, began) = (Throttle::new(), self.sight());
+        throttle.set_limits(began.now, began.map.volumes[&data].limits);
+        for block in 0..=iops / 2 {
+            while !throttle.is_open(self.sight().now) {
+                self.want(Want::Pulse).await;
+            }
+            let op = Op::Read { offset: block * BLOCK, len: BLOCK };
+            throttle.count(self.sight().now, &op);
+            self.io(vec![op]).await?;
+        }
+        let took_ms = self.sight().now.saturating_sub(began.now).as_millis();
+        if took_ms < 400 {
+            return Err(format!("what {iops} IOPS allow in half a second was done in {took_ms} ms"));
+        }
+        self.count("a volume in use is limited").await;
+        Ok(())
+    }
+
+    /// Whatever has come and gone, the pool counts what lies there now, to the block.
+    async fn meet_quota(&mut self) -> Outcome {
+        let name = self.fresh_name();
+        let taken = if self.volume.pool_name == OWN { self.volume.size } else { 0 };
+        let quota = |bytes| {
+            Payload::ChangePool(ChangePoolRequest { pool: OWN.into(), quota: Some(bytes), ..Default::default() })
+        };
+        let create = |size| {
+            Payload::CreateVolume(CreateVolumeRequest {
+                name: name.clone(),
+                pool: OWN.into(),
+                size,
+                ..Default::default()
+            })
+        };
+        self.call(quota(taken + BLOCK)).await?;
+        self.refused(create(2 * BLOCK), ErrorCode::QuotaExceeded).await?;
+        self.call(create(BLOCK)).await?;
+        self.call(Payload::DeleteVolume(DeleteVolumeRequest { volume: Some(by_name(&name)), ..Default::default() }))
+            .await?;
+        self.count("a quota refuses a volume").await;
+        self.call(quota(0)).await.map(drop)
+    }
+}
+
+fn by_name(name: &str) -> VolumeRef {
+    VolumeRef { by: Some(volume_ref::By::Name(name.to_owned())) }
+}
+
+fn named(snapshot: SnapId) -> SnapshotRef {
+    SnapshotRef { by: Some(snapshot_ref::By::Id(snapshot.0)) }
+}
+
+fn deletion(snapshot: SnapId) -> Payload {
+    Payload::DeleteSnapshot(DeleteSnapshotRequest { mutation: None, snapshot: Some(named(snapshot)) })
+}

@@ -1,0 +1,172 @@
+//! The tenant's single steps: commands, sessions, and operations that are held against what each block must be.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::task::Poll;
+
+use bytes::Bytes;
+use cairn_client_core::Op;
+use cairn_proto::meta::command::Payload;
+use cairn_proto::meta::command_reply::Result as Answer;
+use cairn_proto::meta::{
+    AttachMode, AttachReply, AttachRequest, Completed, DetachRequest, ErrorCode, Volume, VolumeRef, volume_ref,
+};
+use cairn_types::map::ClusterMap;
+use cairn_types::{BLOCK_SIZE, SnapId, VolumeId};
+
+use super::{Desk, Got, Outcome, PREFIX, Sight, Want};
+use crate::history::{block_of, value_of};
+use crate::rng::Rng;
+
+pub(super) const BLOCK: u64 = BLOCK_SIZE as u64;
+
+/// See the file's head.
+pub(super) struct Owner {
+    pub(super) desk: Rc<RefCell<Desk>>,
+    pub(super) rng: Rng,
+    node: String,
+    /// As the metadata service showed it last.
+    pub(super) volume: Volume,
+    pub(super) generation: u64,
+    /// What each block of it must be.
+    pub(super) blocks: Vec<u64>,
+    /// Parents that were deleted, and places that it has moved from: they go with the last that reads them.
+    pub(super) retired: Vec<VolumeId>,
+}
+
+impl Owner {
+    pub(super) fn new(desk: Rc<RefCell<Desk>>, rng: Rng, client: usize) -> Self {
+        let node = format!("node{client}");
+        Self { desk, rng, node, volume: Volume::default(), generation: 0, blocks: Vec::new(), retired: Vec::new() }
+    }
+
+    pub(super) async fn want(&self, want: Want) -> Got {
+        self.desk.borrow_mut().want = Some(want);
+        std::future::poll_fn(|_| self.desk.borrow_mut().got.take().map_or(Poll::Pending, Poll::Ready)).await
+    }
+
+    pub(super) async fn count(&self, what: &'static str) {
+        self.want(Want::Count(what)).await;
+    }
+
+    pub(super) fn sight(&self) -> Sight {
+        self.desk.borrow().sight.clone()
+    }
+
+    /// Where that never comes, the run is not whole in time.
+    pub(super) async fn until(&self, holds: impl Fn(&ClusterMap) -> bool) {
+        while !holds(&self.sight().map) {
+            self.want(Want::Pulse).await;
+        }
+    }
+
+    pub(super) fn fresh_name(&mut self) -> String {
+        format!("{PREFIX}-{:x}", self.rng.next())
+    }
+
+    pub(super) fn by_id(&self) -> Option<VolumeRef> {
+        Some(VolumeRef { by: Some(volume_ref::By::Id(self.volume.id)) })
+    }
+
+    async fn ask(&self, payload: Payload) -> Answer {
+        let Got::Answer(Some(answer)) = self.want(Want::Call(Box::new(payload))).await else {
+            unreachable!("a command has an answer")
+        };
+        *answer
+    }
+
+    /// A command that must be carried out.
+    pub(super) async fn call(&self, payload: Payload) -> Outcome<Answer> {
+        match self.ask(payload).await {
+            Answer::Error(error) => Err(format!("refused: {}", error.message)),
+            answer => Ok(answer),
+        }
+    }
+
+    /// One that must not.
+    pub(super) async fn refused(&self, payload: Payload, code: ErrorCode) -> Outcome {
+        match self.ask(payload).await {
+            Answer::Error(error) if error.code() == code => Ok(()),
+            answer => Err(format!("not refused as {code:?}: {answer:?}")),
+        }
+    }
+
+    /// The command, and the session that it names.
+    pub(super) fn attachment(&mut self, mode: AttachMode, restores: u64) -> (Payload, u128) {
+        let session = u128::from(self.rng.next());
+        let request = AttachRequest {
+            volume: self.by_id(),
+            node: self.node.clone(),
+            mode: mode.into(),
+            data_session: session.to_be_bytes().to_vec().into(),
+            restores,
+            ..Default::default()
+        };
+        (Payload::Attach(request), session)
+    }
+
+    /// In the place of the session that it had, if it had one.
+    pub(super) async fn attach(&mut self, mode: AttachMode, restores: u64) -> Outcome {
+        self.want(Want::Close).await;
+        let (payload, session) = self.attachment(mode, restores);
+        let Answer::Attach(reply) = self.call(payload).await? else { unreachable!("an answer is of its command") };
+        (self.volume, self.generation) = (reply.volume.clone().unwrap_or_default(), reply.generation);
+        self.want(Want::Open { reply: Box::new(reply), session, view: SnapId::HEAD, fence: true }).await;
+        Ok(())
+    }
+
+    /// A session that replaces nobody.
+    pub(super) async fn open(&mut self, generation: u64, epoch: u64, view: SnapId) {
+        let reply = Box::new(AttachReply { volume: Some(self.volume.clone()), generation, epoch });
+        let session = u128::from(self.rng.next());
+        self.want(Want::Open { reply, session, view, fence: false }).await;
+    }
+
+    pub(super) async fn detach(&self, completed: Completed) -> Outcome {
+        self.want(Want::Close).await;
+        let (volume, generation, completed) = (self.by_id(), self.generation, completed.into());
+        self.call(Payload::Detach(DetachRequest { volume, generation, completed, ..Default::default() }))
+            .await
+            .map(drop)
+    }
+
+    /// Operations that must succeed. Where they overlap they take effect in this order.
+    pub(super) async fn io(&self, ops: Vec<Op>) -> Outcome<Vec<Bytes>> {
+        let Got::Done(results) = self.want(Want::Io { size: self.volume.size, ops }).await else {
+            unreachable!("operations have results")
+        };
+        results.into_iter().map(|result| result.map_err(|error| format!("an operation failed: {error}"))).collect()
+    }
+
+    /// Some writes and discards, and this amid them.
+    pub(super) async fn work(&mut self, amid: Option<Op>) -> Outcome {
+        let mut ops = Vec::new();
+        for _ in 0..4 {
+            let block = self.rng.below(self.blocks.len() as u64) as usize;
+            self.blocks[block] = if self.rng.chance(250) { 0 } else { self.rng.next() };
+            ops.push(put(block, self.blocks[block]));
+        }
+        if let Some(op) = amid {
+            ops.insert(2, op);
+        }
+        self.io(ops).await.map(drop)
+    }
+
+    /// Everything is read, and is what it must be.
+    pub(super) async fn verify(&self) -> Outcome {
+        let data = self.io(vec![Op::Read { offset: 0, len: self.blocks.len() as u64 * BLOCK }]).await?.remove(0);
+        for (block, wanted) in self.blocks.iter().enumerate() {
+            let found = value_of(&data[block * BLOCK as usize..][..BLOCK as usize]);
+            if found != Some(*wanted) {
+                return Err(format!("block {block} of {} is {found:?} and not {wanted}", self.volume.data_id()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Gives a block a value; zeros by a discard.
+pub(super) fn put(block: usize, value: u64) -> Op {
+    let offset = block as u64 * BLOCK;
+    if value == 0 { Op::Zero { offset, len: BLOCK, unmap: true } } else { Op::Write { offset, data: block_of(value) } }
+}
