@@ -19,6 +19,7 @@ use cairn_proto::meta::{
 use cairn_types::map::ClusterMap;
 use cairn_types::{BLOCK_SIZE, Epoch, Generation, OsdId, PoolId, SessionId, SnapId, VolumeId};
 
+use crate::Options;
 use crate::bus::{Body, Bus, Event, MS, Nanos, Node, SECOND};
 use crate::caller::Caller;
 use crate::history::{Block, History};
@@ -543,4 +544,13 @@ impl ClientHost {
             }
         }
     }
+}
+
+/// The clients of the plan, one that reads snapshots, and one for clones where there are any.
+pub(crate) fn clients_of(options: &Options, profile: &Profile) -> Vec<ClientHost> {
+    let last = options.clients + usize::from(profile.clones);
+    let all = (0..=last).map(|index| ClientHost::new(index, options.members, profile.clone()));
+    let mut clients = all.collect::<Vec<_>>();
+    clients[options.clients].views = true;
+    clients
 }

@@ -24,7 +24,7 @@ use crate::check::once::Once;
 use crate::check::prefix::Prefix;
 use crate::check::states::States;
 use crate::check::{Check, Violation};
-use crate::client::{BLOCKS, ClientHost};
+use crate::client::{BLOCKS, ClientHost, clients_of};
 use crate::clones::Clones;
 use crate::faults::{Fault, Moment};
 use crate::groups::Groups;
@@ -593,13 +593,4 @@ impl World {
         let request = DeleteVolumeRequest { volume, ..Default::default() };
         self.keeper.call(&mut self.bus, Payload::DeleteVolume(request), Setup::Delete);
     }
-}
-
-/// The clients of the plan, one that reads snapshots, and one for clones where there are any.
-fn clients_of(options: &Options, profile: &Profile) -> Vec<ClientHost> {
-    let last = options.clients + usize::from(profile.clones);
-    let all = (0..=last).map(|index| ClientHost::new(index, options.members, profile.clone()));
-    let mut clients = all.collect::<Vec<_>>();
-    clients[options.clients].views = true;
-    clients
 }
