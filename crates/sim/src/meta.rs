@@ -124,7 +124,8 @@ impl MetaHost {
         self.waiting.clear();
         self.watchers.clear();
         self.heard.clear();
-        (self.doom, self.failing) = (None, None);
+        // A sync that is yet to fail does so in the next life: that is the disk's.
+        self.doom = None;
         bus.set_life(self.node(), self.life, false);
         bus.reset_connections(self.node());
     }
@@ -158,6 +159,7 @@ impl MetaHost {
             (Ok(value), _) => Some(value),
             (Err(NodeError::Store(_)), Some(back)) => {
                 bus.stats.sometimes("a metadata member stops because its disk failed");
+                self.failing = None;
                 self.die(bus, back);
                 None
             }

@@ -307,3 +307,11 @@ fn some_seeds_on_the_store_and_on_its_model() {
     let summary = run_many(1, 20, &Options { model: true, ..Options::default() }, |_, _| ());
     assert!(summary.failures.is_empty(), "{}", summary.to_text());
 }
+
+#[test]
+fn a_sync_error_waits_for_a_member_that_dies_before_it() {
+    let kill = |at| (SECOND, Fault::KillMember { leader: false, member: 0, at, back: SECOND });
+    let report = run_plan(1, Options::default(), Some(vec![kill(Step::Sync), kill(Step::Now)]));
+    assert_eq!(report.failure, None);
+    assert!(report.stats.sometimes.contains_key("a metadata member stops because its disk failed"));
+}
