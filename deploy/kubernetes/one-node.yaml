@@ -67,6 +67,18 @@ spec:
       app.kubernetes.io/part-of: cairn
       app.kubernetes.io/component: meta
 ---
+# OSDs and attach daemons read their node's zone and rack from its labels, once, before they start.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: cairn-locate
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -148,6 +160,18 @@ parameters:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
+  name: cairn-locate
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - {apiGroups: [""], resources: [nodes], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
   name: cairn-csi-provisioner
   labels:
     app.kubernetes.io/part-of: cairn
@@ -211,6 +235,19 @@ metadata:
 rules:
   - {apiGroups: [""], resources: [persistentvolumes, persistentvolumeclaims], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [events], verbs: [get, list, watch, create, patch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: cairn-locate
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cairn-locate}
+subjects:
+  - {kind: ServiceAccount, name: cairn-locate, namespace: cairn}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -415,7 +452,22 @@ spec:
         app.kubernetes.io/component: attach
     spec:
       enableServiceLinks: false
-      automountServiceAccountToken: false
+      serviceAccountName: cairn-locate
+      initContainers:
+        - name: locate
+          image: cairn.local/cairn:0.1.0
+          imagePullPolicy: IfNotPresent
+          args: [locate, "$(NODE_NAME)", --into=/place]
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          volumeMounts:
+            - {name: place, mountPath: /place}
       priorityClassName: system-node-critical
       tolerations:
         - operator: Exists
@@ -430,15 +482,13 @@ spec:
             - --keeper-socket=/run/cairn/keeper.sock
             - --dir=/var/lib/cairn/attach
             - --meta=$(CAIRN_META)
-            - --zone=$(ZONE)
+            - --zone=@/place/zone
+            - --rack=@/place/rack
             - --address=$(HOST_IPS)
             - --metrics=127.0.0.1:7490
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            # As the node's OSDs have it.
-            - name: ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             # A network fence means the node, and not this pod, whose address is another one after each restart.
             - name: HOST_IPS
               valueFrom: {fieldRef: {fieldPath: status.hostIPs}}
@@ -454,11 +504,13 @@ spec:
           resources:
             requests: {cpu: 100m, memory: 128Mi}
           volumeMounts:
+            - {name: place, mountPath: /place, readOnly: true}
             # The machine's own: loop devices that are made later appear in no other.
             - {name: dev, mountPath: /dev}
             - {name: run, mountPath: /run/cairn}
             - {name: attach, mountPath: /var/lib/cairn/attach}
       volumes:
+        - {name: place, emptyDir: {}}
         - name: dev
           hostPath: {path: /dev, type: Directory}
         - name: run
@@ -589,7 +641,22 @@ spec:
         app.kubernetes.io/component: osd-default
     spec:
       enableServiceLinks: false
-      automountServiceAccountToken: false
+      serviceAccountName: cairn-locate
+      initContainers:
+        - name: locate
+          image: cairn.local/cairn:0.1.0
+          imagePullPolicy: IfNotPresent
+          args: [locate, "$(NODE_NAME)", --into=/place]
+          env:
+            - name: NODE_NAME
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          volumeMounts:
+            - {name: place, mountPath: /place}
       priorityClassName: system-node-critical
       containers:
         - name: osd-0
@@ -603,15 +670,13 @@ spec:
             - --meta=$(CAIRN_META)
             - --listen=$(CAIRN_OSD_ADDRESS)
             - --host=$(NODE_NAME)
-            - --zone=$(ZONE)
+            - --zone=@/place/zone
+            - --rack=@/place/rack
             - --insecure-listen
             - --metrics=127.0.0.1:7490
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            # Kubernetes 1.35 copies the node's zone here; without it there is one zone.
-            - name: ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             # Also for the startup probe.
@@ -637,6 +702,7 @@ spec:
             capabilities: {drop: [ALL]}
             seccompProfile: {type: RuntimeDefault}
           volumeMounts:
+            - {name: place, mountPath: /place, readOnly: true}
             - {name: data, mountPath: /data}
         - name: osd-1
           image: cairn.local/cairn:0.1.0
@@ -649,15 +715,13 @@ spec:
             - --meta=$(CAIRN_META)
             - --listen=$(CAIRN_OSD_ADDRESS)
             - --host=$(NODE_NAME)
-            - --zone=$(ZONE)
+            - --zone=@/place/zone
+            - --rack=@/place/rack
             - --insecure-listen
             - --metrics=127.0.0.1:7491
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            # Kubernetes 1.35 copies the node's zone here; without it there is one zone.
-            - name: ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             # Also for the startup probe.
@@ -683,6 +747,7 @@ spec:
             capabilities: {drop: [ALL]}
             seccompProfile: {type: RuntimeDefault}
           volumeMounts:
+            - {name: place, mountPath: /place, readOnly: true}
             - {name: data, mountPath: /data}
         - name: osd-2
           image: cairn.local/cairn:0.1.0
@@ -695,15 +760,13 @@ spec:
             - --meta=$(CAIRN_META)
             - --listen=$(CAIRN_OSD_ADDRESS)
             - --host=$(NODE_NAME)
-            - --zone=$(ZONE)
+            - --zone=@/place/zone
+            - --rack=@/place/rack
             - --insecure-listen
             - --metrics=127.0.0.1:7492
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            # Kubernetes 1.35 copies the node's zone here; without it there is one zone.
-            - name: ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             # Also for the startup probe.
@@ -729,8 +792,10 @@ spec:
             capabilities: {drop: [ALL]}
             seccompProfile: {type: RuntimeDefault}
           volumeMounts:
+            - {name: place, mountPath: /place, readOnly: true}
             - {name: data, mountPath: /data}
       volumes:
+        - {name: place, emptyDir: {}}
         - name: data
           hostPath: {path: /var/lib/cairn/osd, type: DirectoryOrCreate}
         - name: dev

@@ -10,7 +10,8 @@
 //! any free one,
 //! written into the kubeconfig). The directory gets `ca.crt`, `server.{crt,key}` (SANs localhost, 127.0.0.1),
 //! `admin.{crt,key}` (CN admin, O system:masters), `agent.{crt,key}` (CN system:node:agent, for an agent's HTTPS door;
-//! SANs localhost, 127.0.0.1), `tokens.key` (for service accounts) and `kubeconfig`; the server shows `admin.crt` to agents, which should ask for
+//! SANs localhost, 127.0.0.1), `tokens.key` (for service accounts) and `kubeconfig`;
+//! the server shows `admin.crt` to agents, which should ask for
 //! `ca.crt`. Existing files are kept, so that a restart changes nothing. `kubeconfig` is written last and only when
 //! the port is open. Ends at ctrl-c or SIGTERM.
 
