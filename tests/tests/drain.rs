@@ -87,7 +87,11 @@ fn a_drained_nodes_pods_go_as_allowed_and_come_back() -> Result<()> {
         let path = "{.items[*].status.conditions[?(@.type==\"PodScheduled\")].message}";
         until(&format!("{pods} to say why they wait"), 20, || {
             let why = capture(&mut cluster.kube(&["get", "pods", "-l", pods, "-o", &format!("jsonpath={path}")]))?;
-            Ok(why.contains("0/1 nodes are available: 1 node(s) were unschedulable.").then_some(()))
+            ensure!(
+                why.contains("0/1 nodes are available: 1 node(s) were unschedulable; kubectl uncordon"),
+                "they say: {why}"
+            );
+            Ok(Some(()))
         })?;
     }
     ensure!(kubectl(&cluster, "get pods -l app=beacon --no-headers")?.contains("Running"), "daemons stay");

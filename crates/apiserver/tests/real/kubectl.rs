@@ -31,8 +31,12 @@ async fn apply_read_change_delete() {
         stand.kubectl_in("apply -f -", CLAIM).await,
         "storageclass.storage.k8s.io/fast created\npersistentvolumeclaim/data created\npod/web created\n"
     );
+    // Of the pod kubectl says "configured": it sends the order of its volumes, because the token's has come to them.
+    let versions = "get sc,pvc,pods -o jsonpath={.items[*].metadata.resourceVersion}";
+    let before = stand.kubectl(versions).await;
     let again = stand.kubectl_in("apply -f -", CLAIM).await;
-    assert!(again.lines().all(|line| line.ends_with("unchanged")), "{again}");
+    assert!(again.lines().take(2).all(|line| line.ends_with("unchanged")), "{again}");
+    assert_eq!(stand.kubectl(versions).await, before, "nothing was written");
 
     let table = stand.kubectl("get pvc,pods,sc -l app=web").await;
     assert!(table.contains("Pending") && table.contains("0/1") && table.contains("fast"), "{table}");
