@@ -11,7 +11,10 @@ use crate::{Cluster, create, until};
 #[tokio::test(flavor = "multi_thread")]
 async fn as_many_go_as_the_budget_allows() {
     let cluster = Cluster::start().await;
-    let pods = cluster.within::<Pod>("default");
+    // By itself the library asks again for a long time when it is answered 429.
+    let mut config = cluster.stand.config().await;
+    config.default_retry = false;
+    let pods = kube::Api::<Pod>::namespaced(kube::Client::try_from(config).expect("a client"), "default");
     let names = ["a", "b", "c", "d", "e"];
     for name in names {
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": "web"}},

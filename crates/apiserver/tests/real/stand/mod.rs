@@ -148,9 +148,13 @@ impl Stand {
 
     /// A client of the library that the controllers use.
     pub(crate) async fn client(&self) -> kube::Client {
+        kube::Client::try_from(self.config().await).expect("a client")
+    }
+
+    /// What such a client is made of.
+    pub(crate) async fn config(&self) -> kube::Config {
         let kubeconfig = kube::config::Kubeconfig::read_from(self.kubeconfig()).expect("a kubeconfig");
-        let config = kube::Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await.expect("a config");
-        kube::Client::try_from(config).expect("a client")
+        kube::Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await.expect("a config")
     }
 
     pub(crate) fn command(&self, arguments: &[&str]) -> tokio::process::Command {
