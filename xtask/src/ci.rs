@@ -62,7 +62,7 @@ pub(crate) fn run() -> Result<()> {
 pub(crate) fn test(options: &TestOptions) -> Result<()> {
     machine::prepare(Need::Test)?;
     binary::build_all()?;
-    cairn_tests::run(&mut cargo(&["test", "--workspace", "--exclude", "cairn-tests", "--locked"]))?;
+    cairn_tests::run(&mut cargo(&["test", "--workspace", "--exclude", "cairn-tests", "--locked", "--no-fail-fast"]))?;
     short_sim()?;
     mutants::run(&mutants::Options::for_ci())?;
     if options.no_e2e {
