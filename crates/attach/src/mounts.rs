@@ -46,8 +46,12 @@ pub(crate) fn users(device: &Path) -> Vec<String> {
         let program = std::fs::read_to_string(process.join("comm")).unwrap_or_default();
         let who = format!("process {id} ({})", program.trim_end());
         // Processes share namespaces, and namespaces have copies of each other's mounts.
-        if std::fs::read_link(process.join("ns/mnt")).is_ok_and(|namespace| namespaces.insert(namespace)) {
+        if let Ok(namespace) = std::fs::read_link(process.join("ns/mnt"))
+            && !namespaces.contains(&namespace)
+        {
             let table = std::fs::read(process.join("mountinfo")).unwrap_or_default();
+            // Threads of newer kernels are in the first namespace, and see nothing of it.
+            namespaces.extend((!table.is_empty()).then_some(namespace));
             let points = points(&String::from_utf8_lossy(&table), device);
             let fresh = points.into_iter().filter(|point| shown.insert(point.clone()));
             users.extend(fresh.map(|point| format!("mounted at {} for {who}", point.display())));
