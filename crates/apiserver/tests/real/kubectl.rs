@@ -48,7 +48,8 @@ async fn apply_read_change_delete() {
     assert_eq!(claim, "fast,Filesystem,kubernetes.io/pvc-protection,Pending");
     assert!(stand.kubectl("get pod web -o yaml").await.contains("imagePullPolicy: IfNotPresent"));
     assert!(stand.kubectl("describe pvc data").await.contains("Used By:       web"));
-    assert!(stand.kubectl("describe pod web").await.contains("ClaimName:   data"));
+    let described = stand.kubectl("describe pod web").await;
+    assert!(described.lines().any(|line| line.split_whitespace().eq(["ClaimName:", "data"])), "{described}");
     assert_eq!(stand.kubectl("get pods --field-selector=status.phase!=Pending -o name").await, "");
 
     stand.kubectl("label pod web tier=front").await;
