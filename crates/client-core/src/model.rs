@@ -11,7 +11,7 @@ use cairn_types::io::{BlockState, ClientOp, ClientReply, ClientRequest, ReadData
 use cairn_types::map::{ClusterMap, FailureDomain, Location, Osd, PgConfig, Pool, VolumeFence};
 use cairn_types::{
     BLOCK_SIZE, ConfVersion, Epoch, Generation, Incarnation, ObjectId, OsdId, PgId, PoolId, SessionId, SnapId, TraceId,
-    VolumeId,
+    VolumeId, block_checksum,
 };
 use proptest::prelude::{ProptestConfig, any, proptest};
 use uuid::Uuid;
@@ -120,11 +120,11 @@ impl Store {
         let source = match &request.op {
             ClientOp::Read { .. } => {
                 let data = Bytes::copy_from_slice(&content[range]);
-                let blocks = data.chunks(BLOCK).map(|b| BlockState::Data { crc: crc32c::crc32c(b) }).collect();
+                let blocks = data.chunks(BLOCK).map(|b| BlockState::Data { checksum: block_checksum(b) }).collect();
                 return Ok(ReplyBody::Data(ReadData { data, blocks }));
             }
-            ClientOp::Write { data, crcs, .. } => {
-                assert!(data.chunks(BLOCK).map(crc32c::crc32c).eq(crcs.iter().copied()));
+            ClientOp::Write { data, checksums, .. } => {
+                assert!(data.chunks(BLOCK).map(block_checksum).eq(checksums.iter().copied()));
                 data.clone()
             }
             ClientOp::Zero { .. } => Bytes::from(vec![0; len as usize]),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cairn_types::io::{BlockState, ClientOp, ReadData};
-use cairn_types::{BLOCK_SIZE, ConfVersion, Epoch, OsdId, TraceId};
+use cairn_types::{BLOCK_SIZE, ConfVersion, Epoch, OsdId, TraceId, block_checksum};
 
 use crate::OpId;
 
@@ -196,7 +196,7 @@ pub(crate) fn verify(read: &ReadData, len: u32) -> Result<(), Unusable> {
     }
     for (block, state) in read.data.chunks(BLOCK_SIZE as usize).zip(&read.blocks) {
         let matches = match state {
-            BlockState::Data { crc } => crc32c::crc32c(block) == *crc,
+            BlockState::Data { checksum } => block_checksum(block) == *checksum,
             BlockState::Absent | BlockState::Zero => block.iter().all(|byte| *byte == 0),
         };
         if !matches {

@@ -6,7 +6,7 @@
 
 use bytes::{Bytes, BytesMut};
 use cairn_types::io::ClientOp;
-use cairn_types::{BLOCK_SIZE, Bytes4k, ObjectId, SnapId, TraceId};
+use cairn_types::{BLOCK_SIZE, Bytes4k, ObjectId, SnapId, TraceId, block_checksum};
 
 use crate::op::{ABSENT, Config, IoError, Op};
 use crate::stripe::{Piece, cover, cut, edges};
@@ -174,9 +174,9 @@ fn copies(range: Bytes4k, own: &[Bytes], read: &[Bytes], config: &Config) -> Vec
             let end = (at..own.len()).find(|at| !wanted(*at)).unwrap_or(own.len());
             if end > at {
                 let data = read.slice(at * block..end * block);
-                let crcs = data.chunks(block).map(crc32c::crc32c).collect();
+                let checksums = data.chunks(block).map(block_checksum).collect();
                 let offset = piece.offset + at as u32 * BLOCK_SIZE;
-                pieces.push(ClientOp::Write { object: object(&piece, config), offset, data, crcs });
+                pieces.push(ClientOp::Write { object: object(&piece, config), offset, data, checksums });
             }
             at = end + 1;
         }
@@ -187,8 +187,8 @@ fn copies(range: Bytes4k, own: &[Bytes], read: &[Bytes], config: &Config) -> Vec
 fn writes(range: Bytes4k, data: Bytes, config: &Config) -> Vec<ClientOp> {
     let write = |p: Piece| {
         let data = data.slice(p.at as usize..p.at as usize + p.len as usize);
-        let crcs = data.chunks(BLOCK_SIZE as usize).map(crc32c::crc32c).collect();
-        ClientOp::Write { object: object(&p, config), offset: p.offset, data, crcs }
+        let checksums = data.chunks(BLOCK_SIZE as usize).map(block_checksum).collect();
+        ClientOp::Write { object: object(&p, config), offset: p.offset, data, checksums }
     };
     cut(range, config.object_size).map(write).collect()
 }

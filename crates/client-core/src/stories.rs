@@ -9,7 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_types::io::{BlockState, ClientOp, ClientReply, ClientRequest, ReadData, Refusal, ReplyBody};
 use cairn_types::map::{ClusterMap, SnapPhase};
-use cairn_types::{ConfVersion, Epoch, Generation, Incarnation, OsdId, PoolId, SessionId, SnapId, TraceId, VolumeId};
+use cairn_types::{
+    ConfVersion, Epoch, Generation, Incarnation, OsdId, PoolId, SessionId, SnapId, TraceId, VolumeId, block_checksum,
+};
 
 use crate::model::{OBJECT, SIZE, config, map};
 use crate::{BadAnswer, Config, Core, IoError, MAX_DATA, Op, OpId, Output, Parent};
@@ -93,9 +95,9 @@ impl Story {
 }
 
 fn data(fill: u8, blocks: usize) -> Result<ReplyBody, Refusal> {
-    let crc = crc32c::crc32c(&[fill; 4096]);
+    let checksum = block_checksum(&[fill; 4096]);
     let data = vec![fill; blocks * 4096].into();
-    Ok(ReplyBody::Data(ReadData { data, blocks: vec![BlockState::Data { crc }; blocks] }))
+    Ok(ReplyBody::Data(ReadData { data, blocks: vec![BlockState::Data { checksum }; blocks] }))
 }
 
 const DONE: Result<ReplyBody, Refusal> = Ok(ReplyBody::Done);
@@ -122,8 +124,8 @@ fn a_write_finds_its_primary_and_carries_all_it_must() {
     let object = request.op.object();
     let (pg, pg_config) = map.pg_of(object.pool, object.hash()).unwrap();
     assert_eq!((request.pg, request.c, Some(to)), (pg, pg_config.c, pg_config.primary));
-    let ClientOp::Write { offset, data, crcs, .. } = &request.op else { panic!("a write") };
-    assert_eq!((*offset, data.len(), crcs[..].to_vec()), (4096, 4096, vec![crc32c::crc32c(&[5; 4096])]));
+    let ClientOp::Write { offset, data, checksums, .. } = &request.op else { panic!("a write") };
+    assert_eq!((*offset, data.len(), checksums[..].to_vec()), (4096, 4096, vec![block_checksum(&[5; 4096])]));
     story.reply(to, &request, DONE);
     assert_eq!(story.done(), [(op, Ok(Bytes::new()))]);
     assert!(story.core.is_idle() && story.core.poll_timeout().is_none());

@@ -13,6 +13,7 @@ use cairn_types::map::{ClusterMap, FailureDomain, Location, Osd, PgConfig, Pool,
 use cairn_types::volume::VolumeLimits;
 use cairn_types::{
     ConfVersion, Epoch, Generation, Incarnation, ObjectId, OsdId, PgId, PoolId, SessionId, SnapId, TraceId, VolumeId,
+    block_checksum,
 };
 use cairn_wire::Message;
 use tokio::sync::watch;
@@ -53,7 +54,7 @@ impl Store {
         let content = self.objects.entry(request.op.object()).or_insert_with(|| vec![0; OBJECT as usize]);
         if let ClientOp::Read { .. } = request.op {
             let data = Bytes::copy_from_slice(&content[range]);
-            let blocks = data.chunks(4096).map(|block| BlockState::Data { crc: crc32c::crc32c(block) }).collect();
+            let blocks = data.chunks(4096).map(|block| BlockState::Data { checksum: block_checksum(block) }).collect();
             return Ok(ReplyBody::Data(ReadData { data, blocks }));
         }
         if !self.executed.insert(request.id.seq) {

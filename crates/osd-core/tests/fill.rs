@@ -13,7 +13,7 @@ use cairn_types::map::{ClusterMap, PgConfig, VolumeFence};
 use cairn_types::peer::{EntryOp, LogEntry, LogPoint, Missing, ObjectKey, PeerMessage, PgMessage, RunContent};
 use cairn_types::{
     BLOCK_SIZE, ConfVersion, Epoch, Generation, Incarnation, ObjectId, OsdId, PgId, PoolId, RequestId, SessionId,
-    SnapId, TraceId, Version, VolumeId,
+    SnapId, TraceId, Version, VolumeId, block_checksum,
 };
 
 const PG: PgId = PgId { pool: PoolId(1), index: 0 };
@@ -137,7 +137,7 @@ impl Disk {
         let (mut data, mut states) = (Vec::new(), Vec::new());
         for block in blocks(offset, len) {
             let bytes = vec![content.get(&block).copied().unwrap_or_default(); BLOCK_SIZE as usize];
-            let state = BlockState::Data { crc: crc32c::crc32c(&bytes) };
+            let state = BlockState::Data { checksum: block_checksum(&bytes) };
             states.push(if content.contains_key(&block) { state } else { BlockState::Absent });
             data.extend(bytes);
         }
@@ -301,9 +301,9 @@ impl World {
 
     fn write(&mut self, index: u64, block: u32, count: u32, byte: u8) {
         let data = Bytes::from(vec![byte; (count * BLOCK_SIZE) as usize]);
-        let crcs = data.chunks(BLOCK_SIZE as usize).map(crc32c::crc32c).collect();
+        let checksums = data.chunks(BLOCK_SIZE as usize).map(block_checksum).collect();
         let object = object(index).at(SnapId::HEAD);
-        self.ask(ClientOp::Write { object, offset: block * BLOCK_SIZE, data, crcs });
+        self.ask(ClientOp::Write { object, offset: block * BLOCK_SIZE, data, checksums });
     }
 
     fn discard(&mut self, index: u64) {

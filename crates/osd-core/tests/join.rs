@@ -14,7 +14,7 @@ use cairn_types::map::{ClusterMap, PgConfig, SnapPhase, VolumeFence};
 use cairn_types::peer::{EntryOp, HeartbeatReply, LogPoint, LogReport, Logged, PeerMessage, PgMessage, Room};
 use cairn_types::{
     BLOCK_SIZE, ConfVersion, Epoch, Generation, Incarnation, ObjectId, OsdId, PgId, PoolId, RequestId, SessionId,
-    SnapId, TraceId, VolumeId,
+    SnapId, TraceId, VolumeId, block_checksum,
 };
 
 const PG: PgId = PgId { pool: PoolId(1), index: 0 };
@@ -183,7 +183,11 @@ impl Primary {
         for block in offset / BLOCK_SIZE..(offset + len) / BLOCK_SIZE {
             let content = vec![layer.get(&block).copied().unwrap_or(0); BLOCK_SIZE as usize];
             let known = layer.contains_key(&block);
-            blocks.push(if known { BlockState::Data { crc: crc32c::crc32c(&content) } } else { BlockState::Absent });
+            blocks.push(if known {
+                BlockState::Data { checksum: block_checksum(&content) }
+            } else {
+                BlockState::Absent
+            });
             data.extend(content);
         }
         self.core.handle_read(self.now, token, Ok(ReadData { data: data.into(), blocks }));
@@ -236,7 +240,7 @@ impl Primary {
     fn write(&mut self, volume: VolumeId) {
         let data = Bytes::from(vec![7; BLOCK_SIZE as usize]);
         let object = ObjectId { snapshot: SnapId::HEAD, ..first_object(volume) };
-        self.ask(ClientOp::Write { object, offset: 0, crcs: vec![crc32c::crc32c(&data)], data });
+        self.ask(ClientOp::Write { object, offset: 0, checksums: vec![block_checksum(&data)], data });
     }
 
     /// The same block is made zero, or discarded.

@@ -14,7 +14,7 @@ use cairn_types::peer::{
 };
 use cairn_types::{
     BLOCK_SIZE, ConfVersion, Epoch, Generation, Incarnation, ObjectId, OsdId, PgId, PoolId, RequestId, SnapId, Version,
-    VolumeId,
+    VolumeId, block_checksum,
 };
 
 const WHOLE: PgId = PgId { pool: PoolId(1), index: 0 };
@@ -158,7 +158,7 @@ fn write() -> Logged {
         acked_through: 0,
         generation: Generation(0),
         snap_context: SnapId(0),
-        op: EntryOp::Write { object, offset: 0, crcs: vec![crc32c::crc32c(&data)] },
+        op: EntryOp::Write { object, offset: 0, checksums: vec![block_checksum(&data)] },
     };
     Logged { entry, data }
 }

@@ -13,7 +13,7 @@ use cairn_types::peer::{EntryOp, PeerMessage, PgMessage, PgState, Run, RunConten
 use cairn_types::scrub::{BlockCopy, Damage, DamagedBlock, MAX_ORPHANED, ScrubOutcome};
 use cairn_types::{
     BLOCK_SIZE, ConfVersion, Epoch, Generation, Incarnation, ObjectId, OsdId, PgId, PoolId, RequestId, SessionId,
-    SnapId, TraceId, VolumeId,
+    SnapId, TraceId, VolumeId, block_checksum,
 };
 
 const PG: PgId = PgId { pool: PoolId(1), index: 0 };
@@ -37,8 +37,8 @@ struct Store {
 
 impl Store {
     fn put(&mut self, object: ObjectId, at: u32, data: Bytes) {
-        let crc = crc32c::crc32c(&data);
-        self.blocks.insert((object, at), (BlockState::Data { crc }, data));
+        let checksum = block_checksum(&data);
+        self.blocks.insert((object, at), (BlockState::Data { checksum }, data));
         self.rotten.remove(&(object, at));
     }
 
@@ -48,8 +48,8 @@ impl Store {
                 self.blocks.retain(|(known, _), _| known != object);
                 continue;
             }
-            let EntryOp::Write { object, offset, crcs } = &logged.entry.op else { panic!("no zeros here") };
-            for i in 0..crcs.len() as u32 {
+            let EntryOp::Write { object, offset, checksums } = &logged.entry.op else { panic!("no zeros here") };
+            for i in 0..checksums.len() as u32 {
                 let at = (i * BLOCK_SIZE) as usize;
                 self.put(*object, offset + i * BLOCK_SIZE, logged.data.slice(at..at + BLOCK_SIZE as usize));
             }
@@ -91,8 +91,10 @@ impl Store {
         let copy = |at| match self.state(object, at) {
             BlockState::Absent => BlockCopy::Absent,
             BlockState::Zero => BlockCopy::Zero,
-            BlockState::Data { crc } if deep && self.rotten.contains(&(object, at)) => BlockCopy::Rotten { crc },
-            BlockState::Data { crc } => BlockCopy::Data { crc },
+            BlockState::Data { checksum } if deep && self.rotten.contains(&(object, at)) => {
+                BlockCopy::Rotten { checksum }
+            }
+            BlockState::Data { checksum } => BlockCopy::Data { checksum },
         };
         (offset..offset + len).step_by(BLOCK_SIZE as usize).map(copy).collect()
     }
@@ -260,8 +262,8 @@ impl Cluster {
     }
 
     fn write(&mut self, index: u64, offset: u32, data: Bytes) {
-        let crcs = data.chunks(BLOCK_SIZE as usize).map(crc32c::crc32c).collect();
-        let written = self.answer(ClientOp::Write { object: object(index).at(SnapId::HEAD), offset, data, crcs });
+        let checksums = data.chunks(BLOCK_SIZE as usize).map(block_checksum).collect();
+        let written = self.answer(ClientOp::Write { object: object(index).at(SnapId::HEAD), offset, data, checksums });
         assert_eq!(written, Ok(ReplyBody::Done));
     }
 
@@ -433,9 +435,9 @@ fn writes_go_on_and_are_not_taken_for_damage() {
             // Ordered, and for a moment on some of the members only.
             fill = fill.wrapping_add(1);
             let data = block(fill);
-            let crcs = vec![crc32c::crc32c(&data)];
+            let checksums = vec![block_checksum(&data)];
             let index = u64::from(fill % 20);
-            cluster.ask(ClientOp::Write { object: object(index).at(SnapId::HEAD), offset: 4096, data, crcs });
+            cluster.ask(ClientOp::Write { object: object(index).at(SnapId::HEAD), offset: 4096, data, checksums });
             cluster.step(5);
         }
         let outcome = cluster.outcomes.pop().unwrap();

@@ -16,7 +16,7 @@ use cairn_rpc::{
 use cairn_types::io::{BlockState, ClientOp, ClientReply, ClientRequest, ReadData, ReplyBody};
 use cairn_types::{
     ConfVersion, Epoch, Generation, Incarnation, ObjectId, OsdId, PgId, PoolId, RequestId, SessionId, SnapId, TraceId,
-    VolumeId,
+    VolumeId, block_checksum,
 };
 use cairn_wire::{CloseReason, Hello, Identity, Message, PROTOCOL, VersionRange};
 use uuid::Uuid;
@@ -46,7 +46,7 @@ fn hello() -> Hello {
 
 fn write(seq: u64, blocks: usize) -> Message {
     let data = Bytes::from(vec![seq as u8; blocks * 4096]);
-    let crcs = data.chunks(4096).map(crc32c::crc32c).collect();
+    let checksums = data.chunks(4096).map(block_checksum).collect();
     Message::Request(ClientRequest {
         id: RequestId { session: SessionId(1), seq },
         acked_through: 0,
@@ -61,7 +61,7 @@ fn write(seq: u64, blocks: usize) -> Message {
             object: ObjectId { pool: PoolId(1), volume: VolumeId(1), index: 0, snapshot: SnapId::HEAD },
             offset: 0,
             data,
-            crcs,
+            checksums,
         },
     })
 }
@@ -69,8 +69,8 @@ fn write(seq: u64, blocks: usize) -> Message {
 /// Echoes what was written.
 fn answer(message: &Message) -> Message {
     let Message::Request(request) = message else { panic!("only requests are sent") };
-    let ClientOp::Write { data, crcs, .. } = &request.op else { panic!("only writes are sent") };
-    let blocks = crcs.iter().map(|&crc| BlockState::Data { crc }).collect();
+    let ClientOp::Write { data, checksums, .. } = &request.op else { panic!("only writes are sent") };
+    let blocks = checksums.iter().map(|&checksum| BlockState::Data { checksum }).collect();
     let read = ReadData { data: data.clone(), blocks };
     Message::Reply(ClientReply { id: request.id, result: Ok(ReplyBody::Data(read)) })
 }

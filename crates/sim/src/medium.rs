@@ -39,7 +39,7 @@ impl Content {
         match state {
             BlockState::Absent => None,
             BlockState::Zero => self.blocks.insert((object, at), 0),
-            BlockState::Data { crc } => self.blocks.insert((object, at), crc),
+            BlockState::Data { checksum } => self.blocks.insert((object, at), checksum),
         };
     }
 }

@@ -9,7 +9,7 @@ use cairn_types::io::{BlockState, ReadData};
 use cairn_types::map::pg_index;
 use cairn_types::peer::{EntryOp, LogEntry, LogPoint, ObjectKey, RunContent};
 use cairn_types::scrub::BlockCopy;
-use cairn_types::{BLOCK_SIZE, Epoch, ObjectId, PgId};
+use cairn_types::{BLOCK_SIZE, Epoch, ObjectId, PgId, block_checksum};
 
 use crate::medium::Done;
 use crate::rng::Rng;
@@ -71,7 +71,7 @@ impl PgImage {
                         match &run.content {
                             RunContent::Absent => None,
                             RunContent::Zero => Some(Block::Zero),
-                            RunContent::Data { data, crcs } => Some(data_block(data, crcs, index)),
+                            RunContent::Data { data, checksums } => Some(data_block(data, checksums, index)),
                         },
                     );
                 }
@@ -113,9 +113,9 @@ impl PgImage {
     }
 }
 
-fn data_block(data: &Bytes, crcs: &[u32], index: u32) -> Block {
+fn data_block(data: &Bytes, checksums: &[u32], index: u32) -> Block {
     let at = (index * BLOCK_SIZE) as usize;
-    Block::Data(data.slice(at..at + BLOCK_SIZE as usize), crcs[index as usize])
+    Block::Data(data.slice(at..at + BLOCK_SIZE as usize), checksums[index as usize])
 }
 
 fn put(blocks: &mut Object, at: u32, block: Option<Block>) {
@@ -128,10 +128,10 @@ fn put(blocks: &mut Object, at: u32, block: Option<Block>) {
 fn apply(objects: &mut Objects, op: &EntryOp, data: &Bytes) {
     let key = ObjectKey::new(op.object());
     match op {
-        EntryOp::Write { offset, crcs, .. } => {
+        EntryOp::Write { offset, checksums, .. } => {
             let blocks = objects.entry(key).or_default();
-            for index in 0..crcs.len() as u32 {
-                put(blocks, offset + index * BLOCK_SIZE, Some(data_block(data, crcs, index)));
+            for index in 0..checksums.len() as u32 {
+                put(blocks, offset + index * BLOCK_SIZE, Some(data_block(data, checksums, index)));
             }
         }
         EntryOp::Zero { offset, len, unmap, .. } => {
@@ -203,9 +203,9 @@ impl Image {
         let mut states = Vec::new();
         for at in (offset..offset + len).step_by(BLOCK_SIZE as usize) {
             match blocks.get(&at) {
-                Some(Block::Data(bytes, crc)) => {
+                Some(Block::Data(bytes, checksum)) => {
                     data.extend_from_slice(bytes);
-                    states.push(BlockState::Data { crc: *crc });
+                    states.push(BlockState::Data { checksum: *checksum });
                 }
                 state => {
                     data.resize(data.len() + BLOCK_SIZE as usize, 0);
@@ -308,7 +308,7 @@ impl Model {
                 let copies = read.blocks.into_iter().map(|state| match state {
                     BlockState::Absent => BlockCopy::Absent,
                     BlockState::Zero => BlockCopy::Zero,
-                    BlockState::Data { crc } => BlockCopy::Data { crc },
+                    BlockState::Data { checksum } => BlockCopy::Data { checksum },
                 });
                 self.done.push_back(Done::Inspected(tag, copies.collect()));
             }
@@ -380,9 +380,9 @@ impl Model {
             for (at, block) in blocks {
                 let value = match block {
                     Block::Zero => 0,
-                    Block::Data(data, crc) => {
-                        assert_eq!(crc32c::crc32c(data), *crc, "a stored block matches its checksum");
-                        *crc
+                    Block::Data(data, checksum) => {
+                        assert_eq!(block_checksum(data), *checksum, "a stored block matches its checksum");
+                        *checksum
                     }
                 };
                 content.insert((key.object(), *at), value);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_disk::Disk;
 use cairn_types::scrub::{BlockCopy, Damage, DamagedBlock, ScrubOutcome};
-use cairn_types::{BLOCK_SIZE, ObjectId, OsdId, PgId};
+use cairn_types::{BLOCK_SIZE, ObjectId, OsdId, PgId, block_checksum};
 
 use crate::Options;
 use crate::bus::{Event, MS, SECOND};
@@ -86,7 +86,7 @@ fn places(engine: &Engine) -> BTreeMap<u32, Vec<u64>> {
     let mut page = [0; BLOCK_SIZE as usize];
     for at in (AREA..engine.disk.len()).step_by(BLOCK_SIZE as usize) {
         engine.disk.read_at(at, &mut page).expect("the disk is on");
-        places.entry(crc32c::crc32c(&page)).or_default().push(at);
+        places.entry(block_checksum(&page)).or_default().push(at);
     }
     places
 }
@@ -99,24 +99,24 @@ fn flip(world: &World, rng: &mut Rng, most: usize, per_mille: u64) {
     for (pg, config) in &map.pgs {
         let blocks = config.isr.iter().filter_map(|osd| copies.get(&(*osd, *pg))).flat_map(BTreeMap::iter);
         for (_, copy) in blocks.collect::<BTreeMap<_, _>>() {
-            let BlockCopy::Data { crc } = copy else { continue };
+            let BlockCopy::Data { checksum } = copy else { continue };
             if !rng.chance(per_mille) {
                 continue;
             }
             let mut osds = config.isr.clone();
             for _ in 0..most.min(osds.len()) {
                 let osd = osds.swap_remove(rng.below(osds.len() as u64) as usize);
-                chosen.entry(osd).or_default().insert(*crc);
+                chosen.entry(osd).or_default().insert(*checksum);
                 if most < config.isr.len() && rng.chance(400) {
                     break;
                 }
             }
         }
     }
-    for (osd, crcs) in chosen {
+    for (osd, checksums) in chosen {
         let engine = engine(world, osd);
         let places = places(engine);
-        for at in crcs.iter().filter_map(|crc| places.get(crc)).flatten() {
+        for at in checksums.iter().filter_map(|checksum| places.get(checksum)).flatten() {
             engine.disk.flip_bit(at + rng.below(u64::from(BLOCK_SIZE)), rng.below(8) as u8);
         }
     }
@@ -195,21 +195,25 @@ fn a_misdirected_write_spoils_two_blocks_and_both_are_found() {
         let mut rng = Rng::new(seed);
         let mut world = rested(seed);
         let before = survey(&world);
-        let crcs = |copies: &BTreeMap<Block, BlockCopy>| {
-            let crc = |copy: &BlockCopy| if let BlockCopy::Data { crc } = copy { Some(*crc) } else { None };
-            copies.values().filter_map(crc).collect::<Vec<_>>()
+        let checksums = |copies: &BTreeMap<Block, BlockCopy>| {
+            let checksum =
+                |copy: &BlockCopy| if let BlockCopy::Data { checksum } = copy { Some(*checksum) } else { None };
+            copies.values().filter_map(checksum).collect::<Vec<_>>()
         };
-        let rich = before.iter().map(|((osd, _), copies)| (*osd, crcs(copies))).filter(|(_, crcs)| crcs.len() > 1);
+        let rich = before
+            .iter()
+            .map(|((osd, _), copies)| (*osd, checksums(copies)))
+            .filter(|(_, checksums)| checksums.len() > 1);
         let rich = rich.collect::<Vec<_>>();
-        let (osd, crcs) = rng.pick(&rich).clone();
-        let (wanted, hit) = (crcs[0], crcs[crcs.len() - 1]);
+        let (osd, checksums) = rng.pick(&rich).clone();
+        let (wanted, hit) = (checksums[0], checksums[checksums.len() - 1]);
         let engine = engine(&world, osd);
         let places = places(engine);
         let mut page = vec![0; BLOCK_SIZE as usize];
         engine.disk.read_at(places[&wanted][0], &mut page).expect("the disk is on");
         // What should have replaced the one block replaced the other; where it should be, there is what was there before.
-        for (crc, content) in [(hit, page.clone()), (wanted, vec![0; BLOCK_SIZE as usize])] {
-            for at in &places[&crc] {
+        for (checksum, content) in [(hit, page.clone()), (wanted, vec![0; BLOCK_SIZE as usize])] {
+            for at in &places[&checksum] {
                 engine.disk.write_at(*at, &[content.clone().into()]).expect("the disk is on");
             }
         }

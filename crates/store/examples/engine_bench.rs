@@ -13,6 +13,7 @@ use cairn_store::{Config, FormatOptions, IoOp, Opened, Output, Store, Transactio
 use cairn_types::peer::{EntryOp, LogEntry, Logged};
 use cairn_types::{
     ConfVersion, Epoch, Generation, ObjectId, PgId, PoolId, RequestId, SessionId, SnapId, Version, VolumeId,
+    block_checksum,
 };
 
 const PG: PgId = PgId { pool: PoolId(1), index: 0 };
@@ -73,7 +74,7 @@ impl Bench {
                 let (object, offset) = self.place();
                 let data = Bytes::from(vec![self.random as u8; 4096]);
                 self.seq += 1;
-                let op = EntryOp::Write { object, offset, crcs: vec![crc32c::crc32c(&data)] };
+                let op = EntryOp::Write { object, offset, checksums: vec![block_checksum(&data)] };
                 let entry = LogEntry {
                     version: Version { c: ConfVersion(1), seq: self.seq },
                     prev: 0,

@@ -1,7 +1,7 @@
 //! One record of the WAL: the bytes of a header, of transactions, and of the data they carry.
 //!
 //! A record starts on a 4 KiB block: header and transactions, padded to whole blocks, then the data blocks. The
-//! header's checksum covers header and transactions; each data block has the crc32c that its transaction names.
+//! header's checksum covers header and transactions; each data block has the checksum that its transaction names.
 //! `docs/design/disk-format.md` has the offsets.
 
 use std::sync::Arc;
@@ -150,7 +150,7 @@ pub(crate) struct Image {
     pub(crate) remove: bool,
     pub(crate) pieces: Vec<Piece>,
     /// One per block with bytes, in the order of the pieces. Empty in an appended entry, which has its own.
-    pub(crate) crcs: Vec<u32>,
+    pub(crate) checksums: Vec<u32>,
 }
 
 /// One transaction as the log has it.
@@ -219,9 +219,9 @@ impl TxnImage {
             encode_object(image.object, w);
             w.u8(u8::from(image.remove));
             encode_pieces(&image.pieces, w);
-            w.u32(image.crcs.len() as u32);
-            image.crcs.iter().for_each(|crc| {
-                w.u32(*crc);
+            w.u32(image.checksums.len() as u32);
+            image.checksums.iter().for_each(|checksum| {
+                w.u32(*checksum);
             });
         }
         w.u32(self.attributes.len() as u32);
@@ -262,15 +262,15 @@ impl TxnImage {
             let entry = decode_entry(r)?;
             let pieces = decode_pieces(r)?;
             let remove = matches!(entry.op, EntryOp::Remove { .. });
-            let image = Image { object: entry.op.object(), remove, pieces, crcs: Vec::new() };
+            let image = Image { object: entry.op.object(), remove, pieces, checksums: Vec::new() };
             txn.append.push((Arc::new(entry), image));
         }
         for _ in 0..r.count(37, "direct changes")? {
             let object = decode_object(r)?;
             let remove = r.u8("remove")? != 0;
             let pieces = decode_pieces(r)?;
-            let crcs = (0..r.count(4, "checksums")?).map(|_| r.u32("checksum")).collect::<Result<_, _>>()?;
-            txn.direct.push(Image { object, remove, pieces, crcs });
+            let checksums = (0..r.count(4, "checksums")?).map(|_| r.u32("checksum")).collect::<Result<_, _>>()?;
+            txn.direct.push(Image { object, remove, pieces, checksums });
         }
         for _ in 0..r.count(5, "attributes")? {
             let name = r.blob_bytes("attribute name")?;
@@ -316,12 +316,12 @@ pub(crate) fn encode_entry(entry: &LogEntry, w: &mut Writer) {
     w.u128(entry.request.session.0).u64(entry.request.seq).u64(entry.acked_through);
     w.u64(entry.generation.0).u64(entry.snap_context.0);
     match &entry.op {
-        EntryOp::Write { object, offset, crcs } => {
+        EntryOp::Write { object, offset, checksums } => {
             w.u8(1);
             encode_object(*object, w);
-            w.u32(*offset).u32(crcs.len() as u32);
-            crcs.iter().for_each(|crc| {
-                w.u32(*crc);
+            w.u32(*offset).u32(checksums.len() as u32);
+            checksums.iter().for_each(|checksum| {
+                w.u32(*checksum);
             });
         }
         EntryOp::Zero { object, offset, len, unmap } => {
@@ -347,8 +347,8 @@ pub(crate) fn decode_entry(r: &mut Reader<'_>) -> Result<LogEntry, Malformed> {
     let op = match kind {
         1 => {
             let offset = r.u32("offset")?;
-            let crcs = (0..r.count(4, "checksums")?).map(|_| r.u32("checksum")).collect::<Result<_, _>>()?;
-            EntryOp::Write { object, offset, crcs }
+            let checksums = (0..r.count(4, "checksums")?).map(|_| r.u32("checksum")).collect::<Result<_, _>>()?;
+            EntryOp::Write { object, offset, checksums }
         }
         2 | 3 => EntryOp::Zero { object, offset: r.u32("offset")?, len: r.u32("length")?, unmap: kind == 3 },
         4 => EntryOp::Remove { object },
@@ -442,11 +442,11 @@ mod tests {
             acked_through: 5,
             generation: Generation(7),
             snap_context: SnapId(8),
-            op: EntryOp::Write { object: object(), offset: 8192, crcs: vec![1, 2] },
+            op: EntryOp::Write { object: object(), offset: 8192, checksums: vec![1, 2] },
         };
         let zero =
             LogEntry { op: EntryOp::Zero { object: object(), offset: 0, len: 4096, unmap: true }, ..entry.clone() };
-        let image = |pieces: Vec<Piece>, remove| Image { object: object(), remove, pieces, crcs: Vec::new() };
+        let image = |pieces: Vec<Piece>, remove| Image { object: object(), remove, pieces, checksums: Vec::new() };
         let inline = Piece { block: 2, count: 2, to: PieceTo::Inline { at: 900, record_block: 1 } };
         let placed = Piece { block: 4, count: 1, to: PieceTo::Placed { at: 905 } };
         let lost = Piece { block: 5, count: 2, to: PieceTo::Lost { at: 906 } };
@@ -460,7 +460,7 @@ mod tests {
                 (Arc::new(entry), image(vec![inline], false)),
                 (Arc::new(zero), image(vec![Piece { block: 0, count: 1, to: PieceTo::Absent }], false)),
             ],
-            direct: vec![Image { crcs: vec![77], ..image(vec![placed, lost], false) }, image(Vec::new(), true)],
+            direct: vec![Image { checksums: vec![77], ..image(vec![placed, lost], false) }, image(Vec::new(), true)],
             trim: Some(0),
             attributes: vec![(Bytes::from_static(b"k"), None), (Bytes::from_static(b"l"), Some(Bytes::new()))],
             dropped: Some((Origin { lsn: 1, index: 0 }, 2)),

@@ -31,8 +31,8 @@ pub enum Block {
     Data {
         /// Block number on the device.
         at: u64,
-        /// crc32c of the 4 KiB.
-        crc: u32,
+        /// The checksum of the 4 KiB.
+        checksum: u32,
     },
 }
 
@@ -99,8 +99,8 @@ impl Segment {
             w.u8(first).u8(len).u8(0).u8(0).u16(u16::from(len)).raw(&at.to_le_bytes()[..6]);
         }
         for block in &self.blocks {
-            if let Block::Data { crc, .. } = block {
-                w.u32(*crc);
+            if let Block::Data { checksum, .. } = block {
+                w.u32(*checksum);
             }
         }
         w.bytes
@@ -155,7 +155,7 @@ impl Segment {
                 0 => Block::Absent,
                 1 => Block::Zero,
                 2 => Block::Lost { at: place()? },
-                _ => Block::Data { at: place()?, crc: r.u32("block checksum")? },
+                _ => Block::Data { at: place()?, checksum: r.u32("block checksum")? },
             };
         }
         if let Some((block, _)) = places.first_key_value() {
@@ -223,9 +223,9 @@ mod tests {
         segment.blocks[0] = Block::Zero;
         segment.blocks[1] = Block::Lost { at: 77 };
         for i in 5..20u64 {
-            segment.blocks[i as usize] = Block::Data { at: 0x0102_0304_0500 + i, crc: i as u32 };
+            segment.blocks[i as usize] = Block::Data { at: 0x0102_0304_0500 + i, checksum: i as u32 };
         }
-        segment.blocks[63] = Block::Data { at: 9, crc: 1 };
+        segment.blocks[63] = Block::Data { at: 9, checksum: 1 };
         assert_eq!(segment.extents().len(), 3);
         let bytes = segment.encode();
         assert_eq!(Segment::decode(&bytes).unwrap(), segment);
@@ -236,7 +236,7 @@ mod tests {
     fn the_largest_row_is_bounded() {
         let mut segment = Segment::default();
         for (i, block) in segment.blocks.iter_mut().enumerate() {
-            *block = Block::Data { at: i as u64 * 2, crc: 1 };
+            *block = Block::Data { at: i as u64 * 2, checksum: 1 };
         }
         assert_eq!(segment.encode().len(), 1 + 16 + 1 + 64 * 12 + 64 * 4);
         assert!(segment.encode().len() <= crate::tree::MAX_VALUE);
@@ -245,7 +245,7 @@ mod tests {
     #[test]
     fn an_unknown_codec_is_refused() {
         let mut segment = Segment::default();
-        segment.blocks[0] = Block::Data { at: 1, crc: 1 };
+        segment.blocks[0] = Block::Data { at: 1, checksum: 1 };
         let mut bytes = segment.encode();
         bytes[20] = 3;
         assert!(Segment::decode(&bytes).is_err());

@@ -13,7 +13,7 @@ use crate::tree::NodeRef;
 /// "CAIRNOSD".
 pub const MAGIC: u64 = u64::from_le_bytes(*b"CAIRNOSD");
 /// The format this program reads and writes.
-pub const VERSION: u16 = 1;
+pub const VERSION: u16 = 2;
 /// Byte offsets of the copies.
 pub const COPIES: [u64; 2] = [0, 64 << 10];
 /// Where the regions begin.
@@ -261,6 +261,6 @@ mod tests {
         let crc = checksum(&block);
         block[12..16].copy_from_slice(&crc.to_le_bytes());
         let refused = Superblock::decode(&block).unwrap_err();
-        assert_eq!(refused.to_string(), "superblock has format version 9; this program reads 1");
+        assert_eq!(refused.to_string(), "superblock has format version 9; this program reads 2");
     }
 }

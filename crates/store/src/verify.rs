@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use cairn_disk::{AlignedBuf, Disk};
-use cairn_types::ObjectId;
+use cairn_types::{ObjectId, block_checksum};
 
 use crate::alloc::UsedMap;
 use crate::engine::Store;
@@ -230,7 +230,7 @@ impl<'a> Check<'a> {
             } else if pending.placed && !store.waits_for_copy(pending.at) {
                 // A later pending entry may be copied over it only after both are committed.
                 self.report.blocks += 1;
-                self.compare(&[(pending.at, pending.crc, offset)], pending.object);
+                self.compare(&[(pending.at, pending.checksum, offset)], pending.object);
             }
         }
         self.report.pending = entries.len() as u64;
@@ -241,7 +241,7 @@ impl<'a> Check<'a> {
         let mut run: Vec<(u64, u32, u64)> = Vec::new();
         for (slot, block) in segment.blocks.iter().enumerate() {
             let offset = offset_of(number, slot);
-            let (at, crc) = match *block {
+            let (at, checksum) = match *block {
                 Block::Absent | Block::Zero => continue,
                 Block::Lost { at } => {
                     self.report.bad_blocks += 1;
@@ -250,7 +250,7 @@ impl<'a> Check<'a> {
                     self.report.problem(Some(object.object()), Some(offset), what);
                     continue;
                 }
-                Block::Data { at, crc } => (at, crc),
+                Block::Data { at, checksum } => (at, checksum),
             };
             self.report.blocks += 1;
             if !self.live.mark(at) {
@@ -266,7 +266,7 @@ impl<'a> Check<'a> {
                 self.compare(&run, object.object());
                 run.clear();
             }
-            run.push((at, crc, offset));
+            run.push((at, checksum, offset));
         }
         self.compare(&run, object.object());
     }
@@ -283,13 +283,13 @@ impl<'a> Check<'a> {
                 return self.report.problem(Some(object), Some(run[0].2), error.to_string());
             }
         }
-        for (i, (at, crc, offset)) in run.iter().enumerate() {
+        for (i, (at, checksum, offset)) in run.iter().enumerate() {
             let bytes = &self.buffer[i * 4096..(i + 1) * 4096];
-            let found = crc32c::crc32c(bytes);
+            let found = block_checksum(bytes);
             self.report.verified += 1;
-            if found != *crc {
+            if found != *checksum {
                 self.report.bad_blocks += 1;
-                let what = format!("block {at} of the device has checksum {found:08x}, it must be {crc:08x}");
+                let what = format!("block {at} of the device has checksum {found:08x}, it must be {checksum:08x}");
                 self.report.problem(Some(object), Some(*offset), what);
             }
         }
@@ -318,17 +318,17 @@ mod tests {
         let options = FormatOptions { osd_uuid: uuid::Uuid::from_u128(7), ring_len: Some(1 << 20), force: false };
         format(&disk, &options).unwrap();
         let superblock = read_superblock(&disk).unwrap().unwrap();
-        let crc = crc32c::crc32c(&[0; 4096]);
+        let checksum = block_checksum(&[0; 4096]);
         let object = |index| ObjectId { pool: PoolId(1), volume: VolumeId(1), index, snapshot: SnapId::HEAD };
         let mut segment = Segment::default();
         let mut check = Check::new(&disk, &superblock);
-        segment.blocks[3] = Block::Data { at: 1000, crc };
+        segment.blocks[3] = Block::Data { at: 1000, checksum };
         check.segment(Key::new(object(1)), 0, &segment, None);
         assert!(check.report.is_clean());
         check.segment(Key::new(object(2)), 1, &segment, None);
-        segment.blocks[3] = Block::Data { at: 1 << 40, crc };
+        segment.blocks[3] = Block::Data { at: 1 << 40, checksum };
         check.segment(Key::new(object(3)), 0, &segment, None);
-        segment.blocks[3] = Block::Data { at: 1001, crc: crc ^ 1 };
+        segment.blocks[3] = Block::Data { at: 1001, checksum: checksum ^ 1 };
         check.segment(Key::new(object(4)), 0, &segment, None);
         let named: Vec<_> = check.report.problems.iter().map(|problem| (problem.object, problem.offset)).collect();
         let expected = [(object(2), 67 * 4096), (object(3), 3 * 4096), (object(4), 3 * 4096)];

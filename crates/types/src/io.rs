@@ -50,8 +50,8 @@ pub enum ClientOp {
         offset: u32,
         /// Whole blocks.
         data: Bytes,
-        /// crc32c of each block of `data`, made by the client.
-        crcs: Vec<u32>,
+        /// The checksum of each block of `data`, made by the client.
+        checksums: Vec<u32>,
     },
     /// Makes the range read as zeros; `unmap` also gives the space back and forgets that it was ever written.
     Zero {
@@ -163,10 +163,10 @@ pub enum BlockState {
     Absent,
     /// Written as zeros; or discarded where an older layer may know the block.
     Zero,
-    /// Data with this crc32c.
+    /// Data with this checksum.
     Data {
         /// Of the stored bytes.
-        crc: u32,
+        checksum: u32,
     },
 }
 

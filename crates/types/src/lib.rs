@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod checksum;
 pub mod id;
 pub mod io;
 pub mod map;
@@ -15,6 +16,7 @@ pub mod scrub;
 pub mod size;
 pub mod volume;
 
+pub use checksum::block_checksum;
 pub use id::{
     ConfVersion, Epoch, Generation, Incarnation, NodeName, ObjectId, OsdId, PgId, PoolId, RequestId, SessionId, SnapId,
     TraceId, Version, VolumeId,

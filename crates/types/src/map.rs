@@ -364,7 +364,7 @@ impl ClusterMap {
 /// The PG of a hash: its low bits, so that doubling `pg_count` splits each PG in two.
 #[must_use]
 pub fn pg_index(hash: u64, pg_count: u32) -> u32 {
-    debug_assert!(pg_count.is_power_of_two());
+    assert!(pg_count.is_power_of_two());
     (hash & u64::from(pg_count - 1)) as u32
 }
 

@@ -63,14 +63,14 @@ pub struct LogEntry {
 /// What one log entry does. Offsets and lengths are bytes within the object, in whole blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EntryOp {
-    /// Replaces whole blocks; the length is that of `crcs`.
+    /// Replaces whole blocks; the length is that of `checksums`.
     Write {
         /// Which object.
         object: ObjectId,
         /// Bytes from its start.
         offset: u32,
-        /// crc32c of each block, as the client made it.
-        crcs: Vec<u32>,
+        /// The checksum of each block, as the client made it.
+        checksums: Vec<u32>,
     },
     /// Makes blocks explicit zeros, or absent.
     Zero {
@@ -103,7 +103,7 @@ impl EntryOp {
     #[must_use]
     pub fn range(&self) -> (u32, u32) {
         match self {
-            Self::Write { offset, crcs, .. } => (*offset, crcs.len() as u32 * BLOCK_SIZE),
+            Self::Write { offset, checksums, .. } => (*offset, checksums.len() as u32 * BLOCK_SIZE),
             Self::Zero { offset, len, .. } => (*offset, *len),
             Self::Remove { .. } => (0, u32::MAX - (u32::MAX % BLOCK_SIZE)),
         }
@@ -176,8 +176,8 @@ impl LogEntry {
             u64::from(len),
         ];
         let mut hash = fields.iter().fold(mix(self.prev), |hash, field| mix(hash ^ field));
-        if let EntryOp::Write { crcs, .. } = &self.op {
-            hash = crcs.iter().fold(hash, |hash, crc| mix(hash ^ u64::from(*crc)));
+        if let EntryOp::Write { checksums, .. } = &self.op {
+            hash = checksums.iter().fold(hash, |hash, checksum| mix(hash ^ u64::from(*checksum)));
         }
         hash
     }
@@ -212,12 +212,12 @@ pub enum RunContent {
     Absent,
     /// Explicit zeros.
     Zero,
-    /// Data, with one crc32c per block.
+    /// Data, with one checksum per block.
     Data {
         /// `len` bytes.
         data: Bytes,
         /// One per block.
-        crcs: Vec<u32>,
+        checksums: Vec<u32>,
     },
 }
 
@@ -696,7 +696,7 @@ mod tests {
             acked_through: 1,
             generation: Generation(7),
             snap_context: SnapId(0),
-            op: EntryOp::Write { object: object(9), offset: 4096, crcs: vec![1, 2] },
+            op: EntryOp::Write { object: object(9), offset: 4096, checksums: vec![1, 2] },
         }
     }
 
@@ -707,7 +707,7 @@ mod tests {
         assert_ne!(entry.hash(), write(2, 0).hash());
         assert_ne!(entry.hash(), write(1, 1).hash());
         let mut other = write(1, 0);
-        other.op = EntryOp::Write { object: object(9), offset: 4096, crcs: vec![1, 3] };
+        other.op = EntryOp::Write { object: object(9), offset: 4096, checksums: vec![1, 3] };
         assert_ne!(entry.hash(), other.hash());
     }
 

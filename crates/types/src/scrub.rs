@@ -27,12 +27,12 @@ pub enum BlockCopy {
     /// Data with this checksum in the index; of a deep scrub: and in the bytes.
     Data {
         /// As logged when the block was written.
-        crc: u32,
+        checksum: u32,
     },
     /// The bytes do not match this checksum, or the medium does not give them.
     Rotten {
         /// As logged when the block was written.
-        crc: u32,
+        checksum: u32,
     },
     /// The bytes were lost, and the index has no checksum of them either.
     Lost,
@@ -45,7 +45,7 @@ impl BlockCopy {
         match self {
             Self::Absent => Some(BlockState::Absent),
             Self::Zero => Some(BlockState::Zero),
-            Self::Data { crc } | Self::Rotten { crc } => Some(BlockState::Data { crc }),
+            Self::Data { checksum } | Self::Rotten { checksum } => Some(BlockState::Data { checksum }),
             Self::Lost => None,
         }
     }

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use cairn_types::peer::Room;
-use cairn_types::{BLOCK_SIZE, ObjectId, PgId, PoolId, SnapId, VolumeId};
+use cairn_types::{BLOCK_SIZE, ObjectId, PgId, PoolId, SnapId, VolumeId, block_checksum};
 use uuid::Uuid;
 
 use crate::WireError;
@@ -147,8 +147,8 @@ pub(crate) fn whole_blocks(len: usize, what: &'static str) -> Result<usize, Wire
 }
 
 /// Compares each block of `data` with its checksum.
-pub(crate) fn check_blocks(data: &Bytes, crcs: &[u32]) -> Result<(), WireError> {
-    for (block, &expected) in data.chunks(BLOCK_SIZE as usize).zip(crcs) {
+pub(crate) fn check_blocks(data: &Bytes, checksums: &[u32]) -> Result<(), WireError> {
+    for (block, &expected) in data.chunks(BLOCK_SIZE as usize).zip(checksums) {
         check_block(block, expected)?;
     }
     Ok(())
@@ -156,6 +156,6 @@ pub(crate) fn check_blocks(data: &Bytes, crcs: &[u32]) -> Result<(), WireError> 
 
 /// Compares one block with its checksum.
 pub(crate) fn check_block(block: &[u8], expected: u32) -> Result<(), WireError> {
-    let found = crc32c::crc32c(block);
+    let found = block_checksum(block);
     if found == expected { Ok(()) } else { Err(WireError::Corrupt { what: "payload block", expected, found }) }
 }

@@ -36,10 +36,10 @@ pub(crate) fn put_request(request: &ClientRequest, out: &mut BytesMut, payload: 
             out.put_u32_le(*len);
             READ
         }
-        ClientOp::Write { offset, data, crcs, .. } => {
-            assert_eq!(crcs.len() * BLOCK_SIZE as usize, data.len(), "a write has one checksum for each block");
+        ClientOp::Write { offset, data, checksums, .. } => {
+            assert_eq!(checksums.len() * BLOCK_SIZE as usize, data.len(), "a write has one checksum for each block");
             out.put_u32_le(*offset);
-            out.put_u32s(crcs);
+            out.put_u32s(checksums);
             payload.push(data.clone());
             WRITE
         }
@@ -79,11 +79,11 @@ pub(crate) fn take_request(
     let op = match head.kind {
         READ => ClientOp::Read { object, offset, len: fields.u32()? },
         WRITE => {
-            let crcs = fields.u32s(whole_blocks(payload.len(), "write")?)?;
+            let checksums = fields.u32s(whole_blocks(payload.len(), "write")?)?;
             if check == PayloadCheck::AtDecode {
-                check_blocks(&payload, &crcs)?;
+                check_blocks(&payload, &checksums)?;
             }
-            ClientOp::Write { object, offset, data: payload, crcs }
+            ClientOp::Write { object, offset, data: payload, checksums }
         }
         ZERO => ClientOp::Zero { object, offset, len: fields.u32()?, unmap: fields.bool()? },
         STATUS => ClientOp::Status { object, offset, len: fields.u32()?, since: SnapId(fields.u64()?) },
@@ -147,8 +147,8 @@ fn put_states(blocks: &[BlockState], out: &mut BytesMut) {
         });
     }
     for block in blocks {
-        if let BlockState::Data { crc } = block {
-            out.put_u32_le(*crc);
+        if let BlockState::Data { checksum } = block {
+            out.put_u32_le(*checksum);
         }
     }
 }
@@ -166,7 +166,7 @@ fn take_states(fields: &mut Fields<'_>) -> Result<Vec<BlockState>, WireError> {
         blocks.push(match *tag {
             BLOCK_ABSENT => BlockState::Absent,
             BLOCK_ZERO => BlockState::Zero,
-            BLOCK_DATA => BlockState::Data { crc: fields.u32()? },
+            BLOCK_DATA => BlockState::Data { checksum: fields.u32()? },
             _ => return Err(fields.malformed()),
         });
     }
@@ -202,7 +202,7 @@ fn take_read_data(fields: &mut Fields<'_>, payload: Bytes, check: PayloadCheck) 
 fn check_read(data: &Bytes, blocks: &[BlockState]) -> Result<(), WireError> {
     for (bytes, state) in data.chunks(BLOCK_SIZE as usize).zip(blocks) {
         match state {
-            BlockState::Data { crc } => check_block(bytes, *crc)?,
+            BlockState::Data { checksum } => check_block(bytes, *checksum)?,
             BlockState::Absent | BlockState::Zero if bytes.iter().all(|byte| *byte == 0) => {}
             BlockState::Absent | BlockState::Zero => return Err(WireError::Malformed { what: "zero block" }),
         }

@@ -16,7 +16,7 @@
 //! payload: the operations' data, one after the other
 //! ```
 //!
-//! The two crcs cover everything but the payload; the payload is covered by the crc32c of each of its 4 KiB
+//! The two checksums cover everything but the payload; the payload is covered by the checksum of each of its 4 KiB
 //! blocks, which stand in the fields. Frames of the handshake are at most 4 KiB and carry version 0, which never
 //! changes; every other frame carries the version that the handshake chose.
 //!
@@ -48,7 +48,7 @@ use cairn_types::peer::PeerMessage;
 /// First bytes of every frame: "CRNF".
 pub const MAGIC: u32 = u32::from_le_bytes(*b"CRNF");
 /// The protocol versions this build speaks.
-pub const PROTOCOL: VersionRange = VersionRange { min: 1, max: 1 };
+pub const PROTOCOL: VersionRange = VersionRange { min: 2, max: 2 };
 /// What frames of the handshake carry as their version, for ever.
 pub const HANDSHAKE_VERSION: u16 = 0;
 /// Bytes of the fixed header.

@@ -174,7 +174,7 @@ fn put_entries(entries: &[Logged], out: &mut BytesMut, payload: &mut Vec<Bytes>)
     out.put_u32_le(entries.len() as u32);
     for Logged { entry, data } in entries {
         put_entry(entry, out);
-        let blocks = if let EntryOp::Write { crcs, .. } = &entry.op { crcs.len() } else { 0 };
+        let blocks = if let EntryOp::Write { checksums, .. } = &entry.op { checksums.len() } else { 0 };
         assert_eq!(data.len(), blocks * BLOCK_SIZE as usize, "an entry has one checksum for each block");
         payload.push(data.clone());
     }
@@ -191,12 +191,12 @@ fn put_entry(entry: &LogEntry, out: &mut BytesMut) {
     out.put_u64_le(entry.generation.0);
     out.put_u64_le(entry.snap_context.0);
     match &entry.op {
-        EntryOp::Write { object, offset, crcs } => {
+        EntryOp::Write { object, offset, checksums } => {
             out.put_u8(1);
             out.put_object(*object);
             out.put_u32_le(*offset);
-            out.put_u32_le(crcs.len() as u32);
-            out.put_u32s(crcs);
+            out.put_u32_le(checksums.len() as u32);
+            out.put_u32s(checksums);
         }
         EntryOp::Zero { object, offset, len, unmap } => {
             out.put_u8(if *unmap { 3 } else { 2 });
@@ -219,11 +219,11 @@ fn put_runs(runs: &[Run], out: &mut BytesMut, payload: &mut Vec<Bytes>) {
         match &run.content {
             RunContent::Absent => out.put_u8(0),
             RunContent::Zero => out.put_u8(1),
-            RunContent::Data { data, crcs } => {
+            RunContent::Data { data, checksums } => {
                 assert_eq!(data.len(), run.len as usize, "a run has as much data as it is long");
-                assert_eq!(crcs.len() * BLOCK_SIZE as usize, data.len(), "a run has one checksum for each block");
+                assert_eq!(checksums.len() * BLOCK_SIZE as usize, data.len(), "a run has one checksum for each block");
                 out.put_u8(2);
-                out.put_u32s(crcs);
+                out.put_u32s(checksums);
                 payload.push(data.clone());
             }
         }

@@ -165,7 +165,7 @@ impl Take<'_> {
             op: self.entry_op()?,
         };
         let data = match &entry.op {
-            EntryOp::Write { crcs, .. } => self.data(crcs)?,
+            EntryOp::Write { checksums, .. } => self.data(checksums)?,
             EntryOp::Zero { .. } | EntryOp::Remove { .. } => Bytes::new(),
         };
         Ok(Logged { entry, data })
@@ -179,7 +179,7 @@ impl Take<'_> {
             1 => {
                 let offset = fields.u32()?;
                 let blocks = fields.count(4)?;
-                EntryOp::Write { object, offset, crcs: fields.u32s(blocks)? }
+                EntryOp::Write { object, offset, checksums: fields.u32s(blocks)? }
             }
             2 | 3 => EntryOp::Zero { object, offset: fields.u32()?, len: fields.u32()?, unmap: tag == 3 },
             4 => EntryOp::Remove { object },
@@ -188,14 +188,14 @@ impl Take<'_> {
     }
 
     /// The next piece of payload, one block for each checksum.
-    fn data(&mut self, crcs: &[u32]) -> Result<Bytes, WireError> {
-        let len = crcs.len() * BLOCK_SIZE as usize;
+    fn data(&mut self, checksums: &[u32]) -> Result<Bytes, WireError> {
+        let len = checksums.len() * BLOCK_SIZE as usize;
         if len > self.payload.len() {
             return Err(self.fields.malformed());
         }
         let data = self.payload.split_to(len);
         if self.check == PayloadCheck::AtDecode {
-            check_blocks(&data, crcs)?;
+            check_blocks(&data, checksums)?;
         }
         Ok(data)
     }
@@ -206,8 +206,8 @@ impl Take<'_> {
             0 => RunContent::Absent,
             1 => RunContent::Zero,
             2 if len.is_multiple_of(BLOCK_SIZE) => {
-                let crcs = self.fields.u32s((len / BLOCK_SIZE) as usize)?;
-                RunContent::Data { data: self.data(&crcs)?, crcs }
+                let checksums = self.fields.u32s((len / BLOCK_SIZE) as usize)?;
+                RunContent::Data { data: self.data(&checksums)?, checksums }
             }
             _ => return Err(self.fields.malformed()),
         };

@@ -44,7 +44,7 @@ pub(crate) fn put_found(found: &ScrubFound, out: &mut BytesMut) {
         for run in runs {
             out.put_u8(tag(run[0]));
             out.put_u32_le(run.len() as u32);
-            run.iter().filter_map(|block| crc(*block)).for_each(|crc| out.put_u32_le(crc));
+            run.iter().filter_map(|block| checksum(*block)).for_each(|checksum| out.put_u32_le(checksum));
         }
     }
 }
@@ -59,9 +59,9 @@ fn tag(block: BlockCopy) -> u8 {
     }
 }
 
-fn crc(block: BlockCopy) -> Option<u32> {
+fn checksum(block: BlockCopy) -> Option<u32> {
     match block {
-        BlockCopy::Data { crc } | BlockCopy::Rotten { crc } => Some(crc),
+        BlockCopy::Data { checksum } | BlockCopy::Rotten { checksum } => Some(checksum),
         BlockCopy::Absent | BlockCopy::Zero | BlockCopy::Lost => None,
     }
 }
@@ -93,8 +93,8 @@ fn take_run(fields: &mut Fields<'_>, blocks: &mut Vec<BlockCopy>) -> Result<(), 
     match tag {
         0 => blocks.extend(same(BlockCopy::Absent)),
         1 => blocks.extend(same(BlockCopy::Zero)),
-        2 => blocks.extend(fields.u32s(len)?.into_iter().map(|crc| BlockCopy::Data { crc })),
-        3 => blocks.extend(fields.u32s(len)?.into_iter().map(|crc| BlockCopy::Rotten { crc })),
+        2 => blocks.extend(fields.u32s(len)?.into_iter().map(|checksum| BlockCopy::Data { checksum })),
+        3 => blocks.extend(fields.u32s(len)?.into_iter().map(|checksum| BlockCopy::Rotten { checksum })),
         4 => blocks.extend(same(BlockCopy::Lost)),
         _ => return Err(fields.malformed()),
     }
@@ -109,9 +109,9 @@ pub(crate) fn put_mend(mend: &Mend, out: &mut BytesMut) {
         match state {
             BlockState::Absent => out.put_u8(0),
             BlockState::Zero => out.put_u8(1),
-            BlockState::Data { crc } => {
+            BlockState::Data { checksum } => {
                 out.put_u8(2);
-                out.put_u32_le(*crc);
+                out.put_u32_le(*checksum);
             }
         }
     }
@@ -129,7 +129,7 @@ pub(crate) fn take_mend(fields: &mut Fields<'_>) -> Result<Mend, WireError> {
         let state = match fields.u8()? {
             0 => BlockState::Absent,
             1 => BlockState::Zero,
-            2 => BlockState::Data { crc: fields.u32()? },
+            2 => BlockState::Data { checksum: fields.u32()? },
             _ => return Err(fields.malformed()),
         };
         blocks.push((offset, state));

@@ -10,7 +10,7 @@ use cairn_types::peer::{
 use cairn_types::scrub::{BlockCopy, Mend, ScrubAsk, ScrubFound};
 use cairn_types::{
     ConfVersion, Epoch, Generation, Incarnation, ObjectId, OsdId, PgId, PoolId, RequestId, SessionId, SnapId, TraceId,
-    Version, VolumeId,
+    Version, VolumeId, block_checksum,
 };
 use cairn_wire::{
     CloseReason, Decoder, EncodedFrame, Frame, FrameBuilder, Hello, Identity, Message, PROTOCOL, PayloadCheck,
@@ -21,8 +21,8 @@ use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop_oneof, proptes
 
 fn data(blocks: Vec<u8>) -> (Bytes, Vec<u32>) {
     let data: Vec<u8> = blocks.iter().flat_map(|fill| vec![*fill; 4096]).collect();
-    let crcs = data.chunks(4096).map(crc32c::crc32c).collect();
-    (Bytes::from(data), crcs)
+    let checksums = data.chunks(4096).map(block_checksum).collect();
+    (Bytes::from(data), checksums)
 }
 
 fn object() -> impl Strategy<Value = ObjectId> {
@@ -42,8 +42,8 @@ fn client_op() -> impl Strategy<Value = ClientOp> {
     prop_oneof![
         (object(), any::<u32>(), any::<u32>()).prop_map(|(object, offset, len)| ClientOp::Read { object, offset, len }),
         (object(), any::<u32>(), vec(any::<u8>(), 0..4)).prop_map(|(object, offset, blocks)| {
-            let (data, crcs) = data(blocks);
-            ClientOp::Write { object, offset, data, crcs }
+            let (data, checksums) = data(blocks);
+            ClientOp::Write { object, offset, data, checksums }
         }),
         (object(), any::<u32>(), any::<u32>(), any::<bool>()).prop_map(|(object, offset, len, unmap)| ClientOp::Zero {
             object,
@@ -75,11 +75,11 @@ fn request() -> impl Strategy<Value = ClientRequest> {
 fn read_data() -> impl Strategy<Value = ReadData> {
     vec((0..3u8, any::<u8>()), 0..4).prop_map(|blocks| {
         let fills = blocks.iter().map(|(tag, fill)| if *tag == 2 { *fill } else { 0 }).collect();
-        let (data, crcs) = data(fills);
-        let blocks = blocks.iter().zip(crcs).map(|((tag, _), crc)| match tag {
+        let (data, checksums) = data(fills);
+        let blocks = blocks.iter().zip(checksums).map(|((tag, _), checksum)| match tag {
             0 => BlockState::Absent,
             1 => BlockState::Zero,
-            _ => BlockState::Data { crc },
+            _ => BlockState::Data { checksum },
         });
         ReadData { data, blocks: blocks.collect() }
     })
@@ -122,8 +122,8 @@ fn point() -> impl Strategy<Value = LogPoint> {
 fn logged() -> impl Strategy<Value = Logged> {
     let op = prop_oneof![
         (object(), any::<u32>(), vec(any::<u8>(), 0..3)).prop_map(|(object, offset, blocks)| {
-            let (data, crcs) = data(blocks);
-            (EntryOp::Write { object, offset, crcs }, data)
+            let (data, checksums) = data(blocks);
+            (EntryOp::Write { object, offset, checksums }, data)
         }),
         (object(), any::<u32>(), any::<u32>(), any::<bool>())
             .prop_map(|(object, offset, len, unmap)| (EntryOp::Zero { object, offset, len, unmap }, Bytes::new())),
@@ -149,8 +149,8 @@ fn run() -> impl Strategy<Value = Run> {
         any::<(u32, u32)>().prop_map(|(offset, len)| Run { offset, len, content: RunContent::Absent }),
         any::<(u32, u32)>().prop_map(|(offset, len)| Run { offset, len, content: RunContent::Zero }),
         (any::<u32>(), vec(any::<u8>(), 0..3)).prop_map(|(offset, blocks)| {
-            let (data, crcs) = data(blocks);
-            Run { offset, len: data.len() as u32, content: RunContent::Data { data, crcs } }
+            let (data, checksums) = data(blocks);
+            Run { offset, len: data.len() as u32, content: RunContent::Data { data, checksums } }
         }),
     ]
 }
@@ -187,14 +187,18 @@ fn copy() -> impl Strategy<Value = BlockCopy> {
     prop_oneof![
         Just(BlockCopy::Absent),
         Just(BlockCopy::Zero),
-        any::<u32>().prop_map(|crc| BlockCopy::Data { crc }),
-        any::<u32>().prop_map(|crc| BlockCopy::Rotten { crc }),
+        any::<u32>().prop_map(|checksum| BlockCopy::Data { checksum }),
+        any::<u32>().prop_map(|checksum| BlockCopy::Rotten { checksum }),
         Just(BlockCopy::Lost),
     ]
 }
 
 fn state() -> impl Strategy<Value = BlockState> {
-    prop_oneof![Just(BlockState::Absent), Just(BlockState::Zero), any::<u32>().prop_map(|crc| BlockState::Data { crc })]
+    prop_oneof![
+        Just(BlockState::Absent),
+        Just(BlockState::Zero),
+        any::<u32>().prop_map(|checksum| BlockState::Data { checksum })
+    ]
 }
 
 fn pg_message() -> impl Strategy<Value = PgMessage> {
@@ -389,7 +393,7 @@ proptest! {
         fields.extend([0; 32]);
         fields.extend(noise);
         let mut decoder = established();
-        let _ = decoder.decode(&mut &forged(1, 4, count, &fields, 0)[..]);
+        let _ = decoder.decode(&mut &forged(PROTOCOL.max, 4, count, &fields, 0)[..]);
         for frame_kind in 1..4 {
             let _ = Decoder::new(PayloadCheck::AtDecode).decode(&mut &forged(0, frame_kind, 0, &fields, 0)[..]);
         }
@@ -474,7 +478,7 @@ fn the_format_is_fixed() {
     };
     let bytes = encode(&[Message::Request(zero)]);
     assert_eq!(bytes.len(), 32 + 40 + 101);
-    assert_eq!(&bytes[..12], b"CRNF\x01\x00\x04\x00\x03\x00\x01\x00", "magic, version, kind, shard, count");
+    assert_eq!(&bytes[..12], b"CRNF\x02\x00\x04\x00\x03\x00\x01\x00", "magic, version, kind, shard, count");
     assert_eq!(bytes[12..16], 141u32.to_le_bytes(), "bytes of fields");
     assert_eq!(bytes[32..34], 3u16.to_le_bytes(), "operation");
     assert_eq!(bytes[48..72], [7u64.to_le_bytes(), 10u64.to_le_bytes(), 2u64.to_le_bytes()].concat()[..], "c, g, v");
@@ -483,7 +487,7 @@ fn the_format_is_fixed() {
 
 #[test]
 fn nothing_but_the_handshake_comes_before_it() {
-    let operations = forged(1, 4, 1, &[], 0);
+    let operations = forged(PROTOCOL.max, 4, 1, &[], 0);
     let mut decoder = Decoder::new(PayloadCheck::AtDecode);
     let early = WireError::OutOfPlace { what: "an operation before the handshake" };
     assert_eq!(decoder.decode(&mut &operations[..]), Err(early));
@@ -513,11 +517,11 @@ fn declared_lengths_are_checked_before_they_are_believed() {
 fn what_is_unknown_is_refused_by_name() {
     let version = established().decode(&mut &forged(2, 4, 1, &[0; 40], 0)[..]).unwrap_err();
     assert_eq!(version.to_string(), "frame version 2 is unknown here; version 1 was agreed on");
-    let kind = established().decode(&mut &forged(1, 9, 1, &[0; 40], 0)[..]).unwrap_err();
+    let kind = established().decode(&mut &forged(PROTOCOL.max, 9, 1, &[0; 40], 0)[..]).unwrap_err();
     assert_eq!(kind, WireError::UnknownFrame { kind: 9 });
     let mut fields = [0; 40];
     fields[..2].copy_from_slice(&4242u16.to_le_bytes());
-    let operation = established().decode(&mut &forged(1, 4, 1, &fields, 0)[..]).unwrap_err();
+    let operation = established().decode(&mut &forged(PROTOCOL.max, 4, 1, &fields, 0)[..]).unwrap_err();
     assert_eq!(operation.to_string(), "operation 4242 is unknown here");
     assert_eq!(CloseReason::from(operation), CloseReason::UnknownOperation { kind: 4242 });
     let http = established().decode(&mut &b"GET / HTTP/1.1\r\nHost: example\r\n\r\n"[..]).unwrap_err();
@@ -530,12 +534,12 @@ fn a_later_hello_may_say_more() {
     longer.extend([1, 2, 3]);
     let decoded = Decoder::new(PayloadCheck::AtDecode).decode(&mut &forged(0, 1, 0, &longer, 0)[..]);
     assert_eq!(decoded, Ok(Some(Frame::Hello(hello()))));
-    assert_eq!(PROTOCOL.newest_common(VersionRange { min: 1, max: 9 }), Some(1));
+    assert_eq!(PROTOCOL.newest_common(VersionRange { min: 1, max: 9 }), Some(2));
 }
 
 #[test]
 fn a_full_frame_says_so_and_keeps_what_it_has() {
-    let (bytes, crcs) = data(vec![1; 700]);
+    let (bytes, checksums) = data(vec![1; 700]);
     let request = |object| ClientRequest {
         id: RequestId::default(),
         acked_through: 0,
@@ -546,11 +550,11 @@ fn a_full_frame_says_so_and_keeps_what_it_has() {
         volume: VolumeId(1),
         generation: Generation(1),
         snap_context: SnapId(0),
-        op: ClientOp::Write { object, offset: 0, data: bytes.clone(), crcs: crcs.clone() },
+        op: ClientOp::Write { object, offset: 0, data: bytes.clone(), checksums: checksums.clone() },
     };
     let object = ObjectId { pool: PoolId(1), volume: VolumeId(1), index: 0, snapshot: SnapId::HEAD };
     let message = Message::Request(request(object));
-    let mut builder = FrameBuilder::new(1, 0);
+    let mut builder = FrameBuilder::new(PROTOCOL.max, 0);
     builder.push(&message).expect("the first fits");
     builder.push(&message).expect_err("4 MiB + 64 KiB is the limit");
     let bytes = flat(&builder.finish());
@@ -564,7 +568,7 @@ fn a_full_frame_says_so_and_keeps_what_it_has() {
 #[test]
 fn the_largest_message_of_a_primary_fits() {
     let entry = |blocks: usize| {
-        let (data, crcs) = data(vec![5; blocks]);
+        let (data, checksums) = data(vec![5; blocks]);
         let object = ObjectId { pool: PoolId(1), volume: VolumeId(1), index: 0, snapshot: SnapId::HEAD };
         let entry = LogEntry {
             version: Version { c: ConfVersion(1), seq: 1 },
@@ -574,7 +578,7 @@ fn the_largest_message_of_a_primary_fits() {
             acked_through: 0,
             generation: Generation(1),
             snap_context: SnapId(0),
-            op: EntryOp::Write { object, offset: 0, crcs },
+            op: EntryOp::Write { object, offset: 0, checksums },
         };
         Logged { entry, data }
     };

@@ -39,10 +39,10 @@ fn what_a_clone_does_not_know_its_parents_do() {
         (VolumeId(7), SnapId(3), VolumeId(7), (0, 8192))
     );
     // The second block is there; the first is asked of the parent's parent, which ends before the second.
-    let crc = crc32c::crc32c(&[4; 4096]);
+    let checksum = cairn_types::block_checksum(&[4; 4096]);
     let mut bytes = vec![0; 8192];
     bytes[4096..].fill(4);
-    let blocks = vec![BlockState::Absent, BlockState::Data { crc }];
+    let blocks = vec![BlockState::Absent, BlockState::Data { checksum }];
     story.reply(osd, &first, Ok(ReplyBody::Data(ReadData { data: bytes.into(), blocks })));
     let (osd, second) = story.one_sent();
     assert_eq!((second.op.object().volume, second.op.range()), (VolumeId(8), (0, 4096)));
@@ -57,7 +57,7 @@ fn what_a_clone_does_not_know_its_parents_do() {
 
 #[test]
 fn states_are_the_clones_own_or_with_those_of_its_parents() {
-    let (absent, zero, there) = (BlockState::Absent, BlockState::Zero, BlockState::Data { crc: 1 });
+    let (absent, zero, there) = (BlockState::Absent, BlockState::Zero, BlockState::Data { checksum: 1 });
     let status = |parents| Op::Status { offset: 100, len: 4096, since: SnapId(0), parents };
     let mut story = of_two_parents();
     let own = story.op(status(false));
@@ -88,13 +88,13 @@ fn a_copy_up_writes_what_only_the_parents_have_and_nobody_comes_between() {
     let late = story.write(0, 9, 4096);
     let (osd, own) = story.one_sent();
     assert!(matches!(own.op, ClientOp::Status { offset: 0, len: 8192, .. }), "{own:?}");
-    story.reply(osd, &own, states(&[BlockState::Absent, BlockState::Data { crc: 1 }]));
+    story.reply(osd, &own, states(&[BlockState::Absent, BlockState::Data { checksum: 1 }]));
     let (osd, read) = story.one_sent();
     assert!(matches!(read.op, ClientOp::Read { offset: 0, len: 8192, .. }), "{read:?}");
-    let crc = crc32c::crc32c(&[2; 4096]);
+    let checksum = cairn_types::block_checksum(&[2; 4096]);
     let mut bytes = vec![0; 8192];
     bytes[4096..].fill(2);
-    let blocks = vec![BlockState::Absent, BlockState::Data { crc }];
+    let blocks = vec![BlockState::Absent, BlockState::Data { checksum }];
     story.reply(osd, &read, Ok(ReplyBody::Data(ReadData { data: bytes.into(), blocks })));
     let (osd, above) = story.one_sent();
     assert_eq!((above.op.object().volume, above.op.range()), (VolumeId(7), (0, 4096)));

@@ -131,8 +131,8 @@ fn as_request(kept: &Kept, pg: cairn_types::PgId, c: cairn_types::ConfVersion, e
     let op = match entry.op {
         // What the primary did of its own accord nobody asked for.
         _ if entry.generation.0 == 0 => return None,
-        EntryOp::Write { object, offset, crcs } => {
-            ClientOp::Write { object: object.at(SnapId::HEAD), offset, data, crcs }
+        EntryOp::Write { object, offset, checksums } => {
+            ClientOp::Write { object: object.at(SnapId::HEAD), offset, data, checksums }
         }
         EntryOp::Zero { object, offset, len, unmap } => {
             ClientOp::Zero { object: object.at(SnapId::HEAD), offset, len, unmap }

@@ -205,8 +205,8 @@ impl Pg {
         let kept = self.log.through(through).rev().map(|kept| &kept.entry);
         let entry = kept.into_iter().find(|entry| entry.op.touches(object, at, BLOCK_SIZE))?;
         Some(match &entry.op {
-            EntryOp::Write { offset, crcs, .. } => {
-                BlockState::Data { crc: crcs[((at - offset) / BLOCK_SIZE) as usize] }
+            EntryOp::Write { offset, checksums, .. } => {
+                BlockState::Data { checksum: checksums[((at - offset) / BLOCK_SIZE) as usize] }
             }
             EntryOp::Zero { unmap: false, .. } => BlockState::Zero,
             EntryOp::Zero { unmap: true, .. } | EntryOp::Remove { .. } => BlockState::Absent,

@@ -413,8 +413,8 @@ impl Pg {
                     let op = EntryOp::Zero { object: target, offset: run.offset, len: run.len, unmap: false };
                     ops.push((op, bytes::Bytes::new()));
                 }
-                RunContent::Data { data, crcs } => {
-                    ops.push((EntryOp::Write { object: target, offset: run.offset, crcs }, data));
+                RunContent::Data { data, checksums } => {
+                    ops.push((EntryOp::Write { object: target, offset: run.offset, checksums }, data));
                 }
             }
         }

@@ -258,12 +258,12 @@ pub(crate) fn cut(run: &Run, offset: u32, len: u32) -> Run {
     let content = match &run.content {
         RunContent::Absent => RunContent::Absent,
         RunContent::Zero => RunContent::Zero,
-        RunContent::Data { data, crcs } => {
+        RunContent::Data { data, checksums } => {
             let start = (offset - run.offset) as usize;
             let block = start / BLOCK_SIZE as usize;
             RunContent::Data {
                 data: data.slice(start..start + len as usize),
-                crcs: crcs[block..block + (len / BLOCK_SIZE) as usize].to_vec(),
+                checksums: checksums[block..block + (len / BLOCK_SIZE) as usize].to_vec(),
             }
         }
     };
@@ -283,7 +283,7 @@ mod tests {
 
     fn run(offset: u32, blocks: u32) -> Run {
         let len = blocks * BLOCK_SIZE;
-        let content = RunContent::Data { data: Bytes::from(vec![1; len as usize]), crcs: (0..blocks).collect() };
+        let content = RunContent::Data { data: Bytes::from(vec![1; len as usize]), checksums: (0..blocks).collect() };
         Run { offset, len, content }
     }
 
@@ -297,13 +297,13 @@ mod tests {
         let mut set = BlockSet::default();
         set.insert(0, 6 * BLOCK_SIZE);
         missing.begin_blocks(vec![(object(1), set)]);
-        missing.written(&EntryOp::Write { object: object(1), offset: BLOCK_SIZE, crcs: vec![0] }, 4 << 20);
+        missing.written(&EntryOp::Write { object: object(1), offset: BLOCK_SIZE, checksums: vec![0] }, 4 << 20);
         let landing = missing.landing(object(1), &[run(0, 8)], |at| at == 3 * BLOCK_SIZE);
         assert_eq!(spots(&landing), vec![(0, 1), (2, 1), (4, 2)]);
-        assert!(matches!(&landing[2].content, RunContent::Data { crcs, .. } if *crcs == vec![4, 5]));
+        assert!(matches!(&landing[2].content, RunContent::Data { checksums, .. } if *checksums == vec![4, 5]));
         missing.landed(object(1), &landing);
         assert_eq!(missing.count(), 1, "the covered block stays missing until its write is committed");
-        missing.written(&EntryOp::Write { object: object(1), offset: 3 * BLOCK_SIZE, crcs: vec![0] }, 4 << 20);
+        missing.written(&EntryOp::Write { object: object(1), offset: 3 * BLOCK_SIZE, checksums: vec![0] }, 4 << 20);
         assert!(missing.is_empty());
     }
 
@@ -312,7 +312,7 @@ mod tests {
         let mut missing = Missing::default();
         missing.begin_fill();
         assert!(missing.lacks(object(1), 0, BLOCK_SIZE));
-        missing.written(&EntryOp::Write { object: object(1), offset: BLOCK_SIZE, crcs: vec![0] }, 4 << 20);
+        missing.written(&EntryOp::Write { object: object(1), offset: BLOCK_SIZE, checksums: vec![0] }, 4 << 20);
         let landing = missing.landing(object(1), &[run(0, 3)], |_| false);
         assert_eq!(spots(&landing), vec![(0, 1), (2, 1)]);
         missing.landed(object(1), &landing);

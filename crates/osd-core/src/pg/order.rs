@@ -17,7 +17,7 @@ use super::propose::Proposal;
 use super::purge::Purge;
 use super::read::ReadyRead;
 use super::split::Hush;
-use super::store::crcs_match;
+use super::store::checksums_match;
 use super::{Ctx, Pg};
 use crate::Time;
 use crate::outbox::Outbox;
@@ -208,14 +208,14 @@ impl Pg {
         let join = &self.primary.as_ref().expect("only a primary executes").join;
         let layer = request.op.object().at(join.layer_of(ctx.map, request.op.object(), request.snap_context));
         let (op, data) = match request.op {
-            ClientOp::Write { offset, data, crcs, .. } => {
+            ClientOp::Write { offset, data, checksums, .. } => {
                 if self.room(ctx) < Room::ForData {
                     return Err(Refusal::NoSpace);
                 }
-                if !crcs_match(&data, &crcs) {
+                if !checksums_match(&data, &checksums) {
                     return Err(Refusal::Malformed);
                 }
-                (EntryOp::Write { object: layer, offset, crcs }, data)
+                (EntryOp::Write { object: layer, offset, checksums }, data)
             }
             ClientOp::Zero { offset, len, unmap, .. } => {
                 // A lower layer must not be seen through what was discarded above it.

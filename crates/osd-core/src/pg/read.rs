@@ -128,7 +128,7 @@ impl Pg {
         let lacking = self.missing.lacking(object, offset, len);
         let state = |at: u32| {
             let copy = copies.get(((at - offset) / BLOCK_SIZE) as usize).copied().unwrap_or_default();
-            copy.state().filter(|_| !lacking.contains(at)).unwrap_or(BlockState::Data { crc: 0 })
+            copy.state().filter(|_| !lacking.contains(at)).unwrap_or(BlockState::Data { checksum: 0 })
         };
         let blocks = (offset..offset + len).step_by(BLOCK_SIZE as usize).map(state).collect();
         self.client_read_done(ctx, serial, read, Ok(ReadData { data: bytes::Bytes::new(), blocks }));
@@ -200,17 +200,20 @@ pub(super) fn as_runs(read: &ReadData, offset: u32) -> Vec<Run> {
         match (runs.last_mut(), state) {
             (Some(Run { len, content: RunContent::Absent, .. }), BlockState::Absent)
             | (Some(Run { len, content: RunContent::Zero, .. }), BlockState::Zero) => *len += BLOCK_SIZE,
-            (Some(Run { len, offset: from, content: RunContent::Data { data, crcs } }), BlockState::Data { crc }) => {
+            (
+                Some(Run { len, offset: from, content: RunContent::Data { data, checksums } }),
+                BlockState::Data { checksum },
+            ) => {
                 let start = (*from - offset) as usize;
                 *len += BLOCK_SIZE;
                 *data = read.data.slice(start..start + *len as usize);
-                crcs.push(*crc);
+                checksums.push(*checksum);
             }
             _ => {
                 let content = match state {
                     BlockState::Absent => RunContent::Absent,
                     BlockState::Zero => RunContent::Zero,
-                    BlockState::Data { crc } => RunContent::Data { data: block(), crcs: vec![*crc] },
+                    BlockState::Data { checksum } => RunContent::Data { data: block(), checksums: vec![*checksum] },
                 };
                 runs.push(Run { offset: offset + at as u32, len: BLOCK_SIZE, content });
             }
@@ -229,8 +232,8 @@ mod tests {
     fn runs_join_equal_neighbours_and_share_the_data() {
         let blocks = vec![
             BlockState::Absent,
-            BlockState::Data { crc: 1 },
-            BlockState::Data { crc: 2 },
+            BlockState::Data { checksum: 1 },
+            BlockState::Data { checksum: 2 },
             BlockState::Zero,
             BlockState::Zero,
         ];
@@ -238,7 +241,7 @@ mod tests {
         let runs = as_runs(&ReadData { data: Bytes::from(data), blocks }, 8192);
         let shape = runs.iter().map(|run| (run.offset / 4096, run.len / 4096)).collect::<Vec<_>>();
         assert_eq!(shape, vec![(2, 1), (3, 2), (5, 2)]);
-        let RunContent::Data { data, crcs } = &runs[1].content else { panic!("data") };
-        assert_eq!((data[0], data[4096], crcs.as_slice()), (1, 2, &[1, 2][..]));
+        let RunContent::Data { data, checksums } = &runs[1].content else { panic!("data") };
+        assert_eq!((data[0], data[4096], checksums.as_slice()), (1, 2, &[1, 2][..]));
     }
 }

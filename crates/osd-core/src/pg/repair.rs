@@ -363,6 +363,6 @@ fn state_of(run: &Run, at: u32) -> BlockState {
     match missing::cut(run, at, BLOCK_SIZE).content {
         RunContent::Absent => BlockState::Absent,
         RunContent::Zero => BlockState::Zero,
-        RunContent::Data { crcs, .. } => BlockState::Data { crc: crcs[0] },
+        RunContent::Data { checksums, .. } => BlockState::Data { checksum: checksums[0] },
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use cairn_types::peer::{EntryOp, LogPoint, Logged, Run, RunContent};
-use cairn_types::{BLOCK_SIZE, Epoch};
+use cairn_types::{BLOCK_SIZE, Epoch, block_checksum};
 
 use super::changed::Changed;
 use super::log::Kept;
@@ -160,7 +160,7 @@ impl Pg {
             }
         };
         let data = match &logged.entry.op {
-            EntryOp::Write { crcs, .. } => crcs_match(&logged.data, crcs),
+            EntryOp::Write { checksums, .. } => checksums_match(&logged.data, checksums),
             EntryOp::Zero { .. } | EntryOp::Remove { .. } => logged.data.is_empty(),
         };
         inside && data && logged.entry.op.object().pool == self.id.pool
@@ -174,7 +174,9 @@ impl Pg {
             && run.offset.checked_add(run.len).is_some_and(|end| end <= self.object_size);
         inside
             && match &run.content {
-                RunContent::Data { data, crcs } => data.len() == run.len as usize && crcs_match(data, crcs),
+                RunContent::Data { data, checksums } => {
+                    data.len() == run.len as usize && checksums_match(data, checksums)
+                }
                 RunContent::Absent | RunContent::Zero => true,
             }
     }
@@ -190,7 +192,7 @@ impl Pg {
 }
 
 /// Whether each block of the data has its checksum.
-pub(super) fn crcs_match(data: &[u8], crcs: &[u32]) -> bool {
-    data.len() == crcs.len() * BLOCK_SIZE as usize
-        && data.chunks(BLOCK_SIZE as usize).zip(crcs).all(|(block, crc)| crc32c::crc32c(block) == *crc)
+pub(super) fn checksums_match(data: &[u8], checksums: &[u32]) -> bool {
+    data.len() == checksums.len() * BLOCK_SIZE as usize
+        && data.chunks(BLOCK_SIZE as usize).zip(checksums).all(|(block, checksum)| block_checksum(block) == *checksum)
 }

@@ -22,7 +22,7 @@ pub(crate) struct PendingBlock {
     /// Within the object.
     pub(crate) block: u32,
     pub(crate) at: u64,
-    pub(crate) crc: u32,
+    pub(crate) checksum: u32,
     /// The place has these bytes; otherwise they are in the log.
     pub(crate) placed: bool,
 }
@@ -68,9 +68,9 @@ impl Store {
         for (pg, state) in &self.pgs {
             for (seq, pending) in &state.pending {
                 for change in &pending.delta.changes {
-                    let Block::Data { at, crc } = change.to else { continue };
+                    let Block::Data { at, checksum } = change.to else { continue };
                     let (object, block, placed) = (pending.delta.key.object(), change.block, !change.inline);
-                    out.push(PendingBlock { pg: *pg, seq: *seq, object, block, at, crc, placed });
+                    out.push(PendingBlock { pg: *pg, seq: *seq, object, block, at, checksum, placed });
                 }
             }
         }

@@ -30,7 +30,7 @@ pub(super) fn chunks_of(bytes: usize) -> u64 {
 /// Rows of the index that a log entry takes.
 pub(super) fn log_rows(entry: &LogEntry) -> u64 {
     match &entry.op {
-        EntryOp::Write { crcs, .. } => chunks_of(256 + crcs.len() * 4),
+        EntryOp::Write { checksums, .. } => chunks_of(256 + checksums.len() * 4),
         EntryOp::Zero { .. } | EntryOp::Remove { .. } => 1,
     }
 }

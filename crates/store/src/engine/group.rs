@@ -216,7 +216,7 @@ fn image_of(planned: &Planned, data: &mut Vec<Bytes>) -> TxnImage {
     let mut append = Vec::with_capacity(planned.append.len());
     for (entry, delta) in &planned.append {
         let mut image = delta_image(delta, data);
-        image.crcs.clear();
+        image.checksums.clear();
         append.push((Arc::clone(entry), image));
     }
     TxnImage {
@@ -234,15 +234,16 @@ fn image_of(planned: &Planned, data: &mut Vec<Bytes>) -> TxnImage {
 }
 
 fn delta_image(delta: &Delta, data: &mut Vec<Bytes>) -> Image {
-    let mut image = Image { object: delta.key.object(), remove: delta.remove, pieces: Vec::new(), crcs: Vec::new() };
+    let mut image =
+        Image { object: delta.key.object(), remove: delta.remove, pieces: Vec::new(), checksums: Vec::new() };
     for change in &delta.changes {
         let record_block = data.len() as u32;
         let to = match (change.to, change.inline, &change.data) {
             (Block::Absent, ..) => PieceTo::Absent,
             (Block::Zero, ..) => PieceTo::Zero,
             (Block::Lost { at }, ..) => PieceTo::Lost { at },
-            (Block::Data { at, crc }, inline, bytes) => {
-                image.crcs.push(crc);
+            (Block::Data { at, checksum }, inline, bytes) => {
+                image.checksums.push(checksum);
                 match bytes {
                     Some(bytes) if inline => {
                         data.push(bytes.clone());

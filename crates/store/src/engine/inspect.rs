@@ -42,10 +42,10 @@ impl Store {
             Block::Absent => BlockCopy::Absent,
             Block::Zero => BlockCopy::Zero,
             Block::Lost { .. } => BlockCopy::Lost,
-            Block::Data { crc, .. } if bad.binary_search(&((first + i as u32) * BLOCK_SIZE)).is_ok() => {
-                BlockCopy::Rotten { crc }
+            Block::Data { checksum, .. } if bad.binary_search(&((first + i as u32) * BLOCK_SIZE)).is_ok() => {
+                BlockCopy::Rotten { checksum }
             }
-            Block::Data { crc, .. } => BlockCopy::Data { crc },
+            Block::Data { checksum, .. } => BlockCopy::Data { checksum },
         };
         let blocks = blocks.iter().enumerate().map(copy).collect();
         self.outputs.push_back(Output::Inspected { token, blocks });

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::{Bytes, BytesMut};
 use cairn_disk::{BufferPool, Disk};
 use cairn_types::peer::LogEntry;
-use cairn_types::{ObjectId, PgId, SnapId, VolumeId};
+use cairn_types::{ObjectId, PgId, SnapId, VolumeId, block_checksum};
 
 use super::checkpoint::{decode_pg_row, without_length};
 use super::{Config, LogPosition, Pending, Pg, PgRow, RingState, Store};
@@ -191,10 +191,10 @@ fn pending_data(disk: &dyn Disk, pending: &Pending) -> Result<Option<Bytes>, Err
             (Block::Lost { .. }, _) => return Ok(None),
             (Block::Absent | Block::Zero, _) => {}
             (Block::Data { .. }, Some(bytes)) => data.extend_from_slice(bytes),
-            (Block::Data { at, crc }, None) => {
+            (Block::Data { at, checksum }, None) => {
                 let mut block = [0; 4096];
                 match disk.read_at(at * 4096, &mut block) {
-                    Ok(()) if crc32c::crc32c(&block) == crc => data.extend_from_slice(&block),
+                    Ok(()) if block_checksum(&block) == checksum => data.extend_from_slice(&block),
                     Ok(()) | Err(cairn_disk::Error::Io { .. }) => return Ok(None),
                     Err(error) => return Err(Error::Disk(error)),
                 }

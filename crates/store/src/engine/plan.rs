@@ -156,9 +156,9 @@ impl Store {
                 let small = self.fits_inline(run.len as usize, inline);
                 inline += if small { u64::from(run.len) } else { 0 };
                 match &run.content {
-                    RunContent::Data { data, crcs } => {
+                    RunContent::Data { data, checksums } => {
                         let (view, fresh) = (&mut scratch.bottom, &mut scratch.fresh);
-                        draft_data(&mut draft, run.offset, &self.aligned(data), crcs, small, view, fresh);
+                        draft_data(&mut draft, run.offset, &self.aligned(data), checksums, small, view, fresh);
                     }
                     RunContent::Absent => {
                         draft_state(&mut draft, run, Block::Absent, &mut scratch.bottom, &mut scratch.grown);
@@ -461,7 +461,7 @@ fn check_content(t: &Transaction) -> Result<(), Stop> {
         if !remove && !range_fits(offset, len) {
             return bad("an entry's range is not made of whole blocks of an object");
         }
-        let bytes = if let EntryOp::Write { crcs, .. } = &logged.entry.op { crcs.len() } else { 0 };
+        let bytes = if let EntryOp::Write { checksums, .. } = &logged.entry.op { checksums.len() } else { 0 };
         if logged.data.len() != bytes * BLOCK_SIZE as usize {
             return bad("an entry has not as much data as it has checksums");
         }
@@ -473,8 +473,8 @@ fn check_content(t: &Transaction) -> Result<(), Stop> {
                 return bad("content is not made of rising runs of whole blocks of an object");
             }
             end = run.offset + run.len;
-            if let RunContent::Data { data, crcs } = &run.content
-                && (data.len() != run.len as usize || crcs.len() != (run.len / BLOCK_SIZE) as usize)
+            if let RunContent::Data { data, checksums } = &run.content
+                && (data.len() != run.len as usize || checksums.len() != (run.len / BLOCK_SIZE) as usize)
             {
                 return bad("a run has not as much data or checksums as its length says");
             }
@@ -506,8 +506,8 @@ fn draft_entry(entry: &LogEntry, data: &Bytes, small: bool, scratch: &mut Scratc
     let mut draft = Draft { object, remove: false, changes: Vec::new() };
     let Scratch { tip, fresh, grown, .. } = scratch;
     match &entry.op {
-        EntryOp::Write { offset, crcs, .. } => {
-            draft_data(&mut draft, *offset, data, crcs, small, tip, fresh);
+        EntryOp::Write { offset, checksums, .. } => {
+            draft_data(&mut draft, *offset, data, checksums, small, tip, fresh);
         }
         EntryOp::Zero { offset, len, unmap, .. } => {
             let (to, content) = (if *unmap { Block::Absent } else { Block::Zero }, RunContent::Zero);
@@ -522,13 +522,13 @@ fn draft_data(
     draft: &mut Draft,
     offset: u32,
     data: &Bytes,
-    crcs: &[u32],
+    checksums: &[u32],
     small: bool,
     view: &mut BTreeMap<(Key, u16), Segment>,
     fresh: &mut u64,
 ) {
     let key = Key::new(draft.object);
-    for (i, crc) in crcs.iter().enumerate() {
+    for (i, checksum) in checksums.iter().enumerate() {
         let block = offset / BLOCK_SIZE + i as u32;
         let (segment, slot) = split(block);
         let now = &mut view.get_mut(&(key, segment)).expect("every touched segment was gathered").blocks[slot];
@@ -539,7 +539,7 @@ fn draft_data(
                 PROVISIONAL + *fresh - 1
             }
         };
-        let to = Block::Data { at, crc: *crc };
+        let to = Block::Data { at, checksum: *checksum };
         *now = to;
         let bytes = data.slice(i * BLOCK_SIZE as usize..(i + 1) * BLOCK_SIZE as usize);
         draft.changes.push(BlockChange { block, to, data: Some(bytes), inline: small });
@@ -578,6 +578,6 @@ pub(super) fn state_of(block: Block) -> BlockState {
     match block {
         Block::Absent | Block::Lost { .. } => BlockState::Absent,
         Block::Zero => BlockState::Zero,
-        Block::Data { crc, .. } => BlockState::Data { crc },
+        Block::Data { checksum, .. } => BlockState::Data { checksum },
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use cairn_types::{BLOCK_SIZE, ObjectId, PgId};
+use cairn_types::{BLOCK_SIZE, ObjectId, PgId, block_checksum};
 
 use super::plan::state_of;
 use super::view::{Wait, split};
@@ -175,7 +175,7 @@ impl Store {
         for (i, block) in run.blocks.iter().enumerate() {
             let good = match (block, &run.data[i]) {
                 (Block::Absent | Block::Zero, _) => true,
-                (Block::Data { crc, .. }, Some(bytes)) => crc32c::crc32c(bytes) == *crc,
+                (Block::Data { checksum, .. }, Some(bytes)) => block_checksum(bytes) == *checksum,
                 (Block::Lost { .. }, _) | (Block::Data { .. }, None) => false,
             };
             if !good {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cairn_disk::Disk;
 use cairn_types::peer::{EntryOp, LogEntry};
-use cairn_types::{BLOCK_SIZE, ObjectId, PgId};
+use cairn_types::{BLOCK_SIZE, ObjectId, PgId, block_checksum};
 
 use super::view::Wait;
 use super::{BlockChange, Delta, LogPosition, Planned, Store};
@@ -270,7 +270,7 @@ impl Course<'_> {
             Error::Malformed { place: format!("record {lsn}"), malformed }
         };
         let mut changes = Vec::new();
-        let mut crcs = image.crcs.iter().copied();
+        let mut checksums = image.checksums.iter().copied();
         for piece in &image.pieces {
             if piece.block.saturating_add(piece.count) > MAX_SEGMENTS * SEGMENT_BLOCKS as u32 {
                 return Err(malformed("block range"));
@@ -295,23 +295,23 @@ impl Course<'_> {
                         continue;
                     }
                 };
-                let crc = match entry {
-                    Some(entry) => crc_in(entry, block),
-                    None => crcs.next(),
+                let checksum = match entry {
+                    Some(entry) => checksum_in(entry, block),
+                    None => checksums.next(),
                 };
-                let crc = crc.ok_or_else(|| malformed("checksums"))?;
+                let checksum = checksum.ok_or_else(|| malformed("checksums"))?;
                 let bytes = data.as_ref().map(|data| data.slice(i as usize * 4096..(i as usize + 1) * 4096));
                 let newer = !planted(Bug::DropOverlaid)
                     && self.whole
                     && self.overlaid.get(&at).is_some_and(|order| *order > step.order);
                 let checked = inline || (lsn > self.durable_lsn && !newer && !planted(Bug::TrustUnflushed));
-                let good = bytes.as_ref().is_some_and(|bytes| crc32c::crc32c(bytes) == crc);
+                let good = bytes.as_ref().is_some_and(|bytes| block_checksum(bytes) == checksum);
                 if checked && !good {
                     lost.push((image.object, block * BLOCK_SIZE));
                     changes.push(BlockChange { block, to: Block::Lost { at }, data: None, inline: false });
                 } else {
                     let data = bytes.filter(|_| good);
-                    changes.push(BlockChange { block, to: Block::Data { at, crc }, data, inline });
+                    changes.push(BlockChange { block, to: Block::Data { at, checksum }, data, inline });
                 }
             }
         }
@@ -344,11 +344,11 @@ impl Course<'_> {
     }
 }
 
-fn crc_in(entry: &LogEntry, block: u32) -> Option<u32> {
+fn checksum_in(entry: &LogEntry, block: u32) -> Option<u32> {
     match &entry.op {
-        EntryOp::Write { offset, crcs, .. } => {
+        EntryOp::Write { offset, checksums, .. } => {
             let i = block.checked_sub(*offset / BLOCK_SIZE)?;
-            crcs.get(i as usize).copied()
+            checksums.get(i as usize).copied()
         }
         EntryOp::Zero { .. } | EntryOp::Remove { .. } => None,
     }

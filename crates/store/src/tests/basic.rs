@@ -6,7 +6,9 @@ use cairn_types::io::BlockState;
 use cairn_types::peer::{LogPoint, Run, RunContent};
 use cairn_types::{ConfVersion, SnapId, Version};
 
-use super::harness::{Bench, DISK_LEN, appended, bytes, crcs, data_run, formatted, io_count, object, pg, write, zero};
+use super::harness::{
+    Bench, DISK_LEN, appended, bytes, checksums, data_run, formatted, io_count, object, pg, write, zero,
+};
 use crate::{Config, Error, FormatOptions, MIN_RING, Output, Rejection, Transaction, format, open, verify};
 
 #[test]
@@ -16,8 +18,8 @@ fn what_is_written_is_read_before_and_after_commit_and_restart() {
     bench.persist(appended(p, 0, vec![write(1, o, 3, bytes(1, 2))]));
     let reply = bench.read(p, o, 2 * 4096, 4 * 4096).unwrap();
     assert_eq!(&reply.data[4096..3 * 4096], &bytes(1, 2)[..]);
-    let [a, b] = crcs(&bytes(1, 2))[..] else { panic!() };
-    let data = |crc| BlockState::Data { crc };
+    let [a, b] = checksums(&bytes(1, 2))[..] else { panic!() };
+    let data = |checksum| BlockState::Data { checksum };
     assert_eq!(reply.blocks, [BlockState::Absent, data(a), data(b), BlockState::Absent]);
     bench.persist(appended(p, 1, vec![zero(2, o, 4, 1, false)]));
     for policy in [CrashPolicy::KEEP_ALL, CrashPolicy::LOSE_ALL, CrashPolicy::HARSH] {

@@ -60,7 +60,7 @@ fn the_superblock_is_as_described() {
     let (root, shard) = (s.checkpoint.root.unwrap(), s.shard());
     let fields: [(&str, &[u8]); 25] = [
         ("magic", b"CAIRNOSD"),
-        ("version", &[1, 0]),
+        ("version", &[2, 0]),
         ("checksum", &bytes[12..16]),
         ("compat", &le(s.compat)),
         ("ro_compat", &le(0)),
@@ -178,7 +178,7 @@ fn entries_and_pieces_are_as_described() {
     let codes = listed("operation u8: ", ";");
     let o = object(pg(0), 0);
     let ops = [
-        ("write", EntryOp::Write { object: o, offset: 0, crcs: vec![1, 2] }, 28 + 4 + 4 + 8),
+        ("write", EntryOp::Write { object: o, offset: 0, checksums: vec![1, 2] }, 28 + 4 + 4 + 8),
         ("zero", EntryOp::Zero { object: o, offset: 0, len: 4096, unmap: false }, 28 + 8),
         ("unmap", EntryOp::Zero { object: o, offset: 0, len: 4096, unmap: true }, 28 + 8),
         ("remove", EntryOp::Remove { object: o }, 28),
@@ -211,8 +211,8 @@ fn segments_and_keys_are_as_described() {
     let mut segment = Segment::default();
     segment.blocks[1] = Block::Zero;
     segment.blocks[2] = Block::Lost { at: 4000 };
-    segment.blocks[4] = Block::Data { at: 0x0102_0304, crc: 7 };
-    segment.blocks[5] = Block::Data { at: 0x0102_0305, crc: 8 };
+    segment.blocks[4] = Block::Data { at: 0x0102_0304, checksum: 7 };
+    segment.blocks[5] = Block::Data { at: 0x0102_0305, checksum: 8 };
     let mut expected = vec![1, 0b10_01_00, 0b1111];
     expected.resize(17, 0);
     expected.extend([2, 2, 1, 0, 0, 1, 0, 0xa0, 0x0f, 0, 0, 0, 0]);

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use cairn_disk::{BufferPool, Disk, SimDisk};
 use cairn_types::peer::{EntryOp, LogEntry, Logged, Run, RunContent};
 use cairn_types::{
-    BLOCK_SIZE, ConfVersion, Epoch, Generation, ObjectId, PgId, PoolId, RequestId, SessionId, SnapId, Version, VolumeId,
+    BLOCK_SIZE, ConfVersion, Epoch, Generation, ObjectId, PgId, PoolId, RequestId, SessionId, SnapId, Version,
+    VolumeId, block_checksum,
 };
 use uuid::Uuid;
 
@@ -210,8 +211,8 @@ pub(super) fn bytes(fill: u64, blocks: u32) -> Bytes {
     Bytes::from(data)
 }
 
-pub(super) fn crcs(data: &[u8]) -> Vec<u32> {
-    data.chunks(4096).map(crc32c::crc32c).collect()
+pub(super) fn checksums(data: &[u8]) -> Vec<u32> {
+    data.chunks(4096).map(block_checksum).collect()
 }
 
 pub(super) fn entry(seq: u64, op: EntryOp) -> LogEntry {
@@ -228,7 +229,7 @@ pub(super) fn entry(seq: u64, op: EntryOp) -> LogEntry {
 }
 
 pub(super) fn write(seq: u64, object: ObjectId, block: u32, data: Bytes) -> Logged {
-    let op = EntryOp::Write { object, offset: block * BLOCK_SIZE, crcs: crcs(&data) };
+    let op = EntryOp::Write { object, offset: block * BLOCK_SIZE, checksums: checksums(&data) };
     Logged { entry: entry(seq, op), data }
 }
 
@@ -238,8 +239,8 @@ pub(super) fn zero(seq: u64, object: ObjectId, block: u32, blocks: u32, unmap: b
 }
 
 pub(super) fn data_run(block: u32, data: Bytes) -> Run {
-    let crcs = crcs(&data);
-    Run { offset: block * BLOCK_SIZE, len: data.len() as u32, content: RunContent::Data { data, crcs } }
+    let checksums = checksums(&data);
+    Run { offset: block * BLOCK_SIZE, len: data.len() as u32, content: RunContent::Data { data, checksums } }
 }
 
 pub(super) fn appended(pg: PgId, commit: u64, append: Vec<Logged>) -> Transaction {

@@ -4,7 +4,7 @@ use cairn_disk::{CrashPolicy, Injection};
 use cairn_types::scrub::BlockCopy;
 
 use super::basic::find;
-use super::harness::{Bench, appended, bytes, crcs, object, pg, write, zero};
+use super::harness::{Bench, appended, bytes, checksums, object, pg, write, zero};
 use crate::{Output, Transaction};
 
 fn inspect(bench: &mut Bench, blocks: u32, deep: bool) -> Vec<BlockCopy> {
@@ -20,7 +20,7 @@ fn the_index_is_told_and_the_bytes_are_held_against_it() {
     let mut bench = Bench::new(1);
     let (p, o) = (pg(0), object(pg(0), 0));
     bench.persist(appended(p, 0, vec![write(1, o, 1, bytes(5, 3)), zero(2, o, 4, 1, false)]));
-    let data = crcs(&bytes(5, 3)).into_iter().map(|crc| BlockCopy::Data { crc }).collect::<Vec<_>>();
+    let data = checksums(&bytes(5, 3)).into_iter().map(|checksum| BlockCopy::Data { checksum }).collect::<Vec<_>>();
     let whole = [BlockCopy::Absent, data[0], data[1], data[2], BlockCopy::Zero, BlockCopy::Absent];
     assert_eq!(inspect(&mut bench, 6, true), whole, "pending entries count");
     bench.persist(Transaction::new(p, 2));
@@ -33,8 +33,8 @@ fn the_index_is_told_and_the_bytes_are_held_against_it() {
     assert_eq!(inspect(&mut bench, 6, false), whole, "a light one reads no data");
     let mut seen = inspect(&mut bench, 6, true);
     for at in [2, 3] {
-        let BlockCopy::Data { crc } = whole[at] else { panic!("data") };
-        assert_eq!(std::mem::replace(&mut seen[at], whole[at]), BlockCopy::Rotten { crc });
+        let BlockCopy::Data { checksum } = whole[at] else { panic!("data") };
+        assert_eq!(std::mem::replace(&mut seen[at], whole[at]), BlockCopy::Rotten { checksum });
     }
     assert_eq!(seen, whole);
 }

@@ -117,7 +117,7 @@ fn a_lost_record_is_a_torn_tail_until_another_follows_it() {
 
 /// All blocks that end in the crc32c of their other bytes have one and the same crc32c.
 #[test]
-fn a_lost_write_in_place_is_found_unless_the_old_bytes_have_the_same_checksum() {
+fn a_lost_write_in_place_is_found_also_between_blocks_that_end_in_their_own_crc() {
     let after_loss = |old: Bytes, new: Bytes| {
         let mut bench = Bench::new(1);
         put(&mut bench, 1, old);
@@ -132,5 +132,5 @@ fn a_lost_write_in_place_is_found_unless_the_old_bytes_have_the_same_checksum() 
         Bytes::from(data)
     };
     assert_eq!(after_loss(bytes(1, 1), bytes(2, 1)), None);
-    assert_eq!(after_loss(sealed(1), sealed(2)), Some(sealed(1)));
+    assert_eq!(after_loss(sealed(1), sealed(2)), None);
 }

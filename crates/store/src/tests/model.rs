@@ -71,7 +71,7 @@ impl PgModel {
                     match &run.content {
                         RunContent::Absent => blocks.remove(&block),
                         RunContent::Zero => blocks.insert(block, Cell::Zero),
-                        RunContent::Data { data, crcs } => blocks.insert(block, cell(data, crcs, i)),
+                        RunContent::Data { data, checksums } => blocks.insert(block, cell(data, checksums, i)),
                     };
                 }
             }
@@ -117,16 +117,16 @@ impl PgModel {
     }
 }
 
-fn cell(data: &Bytes, crcs: &[u32], i: u32) -> Cell {
-    Cell::Data(crcs[i as usize], data.slice(i as usize * 4096..(i as usize + 1) * 4096))
+fn cell(data: &Bytes, checksums: &[u32], i: u32) -> Cell {
+    Cell::Data(checksums[i as usize], data.slice(i as usize * 4096..(i as usize + 1) * 4096))
 }
 
 fn perform(objects: &mut BTreeMap<ObjectId, Object>, logged: &Logged) {
     let blocks = objects.entry(logged.entry.op.object()).or_default();
     match &logged.entry.op {
-        EntryOp::Write { offset, crcs, .. } => {
-            for i in 0..crcs.len() as u32 {
-                blocks.insert(offset / BLOCK_SIZE + i, cell(&logged.data, crcs, i));
+        EntryOp::Write { offset, checksums, .. } => {
+            for i in 0..checksums.len() as u32 {
+                blocks.insert(offset / BLOCK_SIZE + i, cell(&logged.data, checksums, i));
             }
         }
         EntryOp::Zero { offset, len, unmap, .. } => {
@@ -155,9 +155,9 @@ pub(super) fn expected(object: Option<&Object>, offset: u32, len: u32) -> (Vec<u
                 data.extend([0; 4096]);
                 states.push(BlockState::Zero);
             }
-            Some(Cell::Data(crc, bytes)) => {
+            Some(Cell::Data(checksum, bytes)) => {
                 data.extend_from_slice(bytes);
-                states.push(BlockState::Data { crc: *crc });
+                states.push(BlockState::Data { checksum: *checksum });
             }
         }
     }

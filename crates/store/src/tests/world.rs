@@ -253,8 +253,8 @@ pub(super) fn contents(bench: &mut Bench, id: PgId, model: &PgModel) -> BTreeMap
                 BlockState::Zero => {
                     blocks.insert(i as u32, Cell::Zero);
                 }
-                BlockState::Data { crc } => {
-                    blocks.insert(i as u32, Cell::Data(*crc, reply.data.slice(i * 4096..(i + 1) * 4096)));
+                BlockState::Data { checksum } => {
+                    blocks.insert(i as u32, Cell::Data(*checksum, reply.data.slice(i * 4096..(i + 1) * 4096)));
                 }
             }
         }
