@@ -16,17 +16,11 @@ spec:
         app: counter
     spec:
       terminationGracePeriodSeconds: 1
-      tolerations:
-        # Moves a minute after its node fell silent, and not after the usual five.
-        - key: node.kubernetes.io/unreachable
-          operator: Exists
-          effect: NoExecute
-          tolerationSeconds: 60
       containers:
         - name: counter
           image: busybox
           imagePullPolicy: IfNotPresent
-          command: ["sh", "-c", "hostname >> /data/starts && sync && exec sleep infinity"]
+          command: ["sh", "-c", "hostname >> /data/starts && sync -f /data && exec sleep infinity"]
           volumeMounts:
             - name: data
               mountPath: /data

@@ -61,8 +61,16 @@ impl Hosts {
     /// # Errors
     /// When a command fails or the cluster does not become healthy.
     pub fn form(count: usize, members: usize) -> Result<Self> {
+        Self::form_with(count, members, &[])
+    }
+
+    /// The same, with more flags for `cairn init`.
+    ///
+    /// # Errors
+    /// As [`Self::form`].
+    pub fn form_with(count: usize, members: usize, flags: &[&str]) -> Result<Self> {
         let mut hosts = Self::bare(count)?;
-        hosts.init(members)?;
+        hosts.init_with(members, flags)?;
         let token = hosts.token()?;
         for host in 1..count {
             hosts.join(host, &token)?;
@@ -80,10 +88,14 @@ impl Hosts {
     /// # Errors
     /// When it fails.
     pub fn init(&self, members: usize) -> Result<()> {
+        self.init_with(members, &[])
+    }
+
+    fn init_with(&self, members: usize, flags: &[&str]) -> Result<()> {
         let all: Vec<String> = (0..members).map(|host| address(host).to_string()).collect();
         let (own, all) = (address(0).to_string(), all.join(","));
         let args = ["init", "--node", "a", "--address", &own, "--members", &all, "--insecure-listen"];
-        quietly(&mut self.cairn(0, &args))
+        quietly(self.cairn(0, &args).args(flags))
     }
 
     /// `cairn token create` on the first host.
@@ -167,6 +179,15 @@ impl Hosts {
         command
     }
 
+    /// A `kubectl` command on a host of the control plane.
+    #[must_use]
+    pub fn kubectl(&self, host: usize, args: &[&str]) -> Command {
+        let mut command = self.network.enter(host, std::env::var_os("KUBECTL").unwrap_or_else(|| "kubectl".into()));
+        command.args(args).env("KUBECONFIG", self.dir(host).join("kubeconfig")).env("HOME", self.dir(host));
+        command.env_remove("HTTPS_PROXY").env_remove("https_proxy").current_dir(shell::root());
+        command
+    }
+
     /// `cairn <args> -o json` on a host, parsed, whatever its exit code.
     ///
     /// # Errors
@@ -246,6 +267,14 @@ impl Hosts {
         })
     }
 
+    /// Sends a signal to every process of a host at once, those of its pods too.
+    pub fn signal_all(&self, host: usize, signal: Signal) {
+        // Some end by themselves meanwhile, and others begin.
+        for _ in 0..2 {
+            let _ = kill(signal, &self.network.processes(host));
+        }
+    }
+
     /// `cairn up` on a host, after a crash or a stop.
     ///
     /// # Errors
@@ -278,10 +307,7 @@ impl Hosts {
             let _ = self.network.heal(host);
             let _ = std::fs::remove_file(self.disk_faults(host));
             let _ = std::fs::remove_file(self.ballast(host));
-            let roles = self.state(host).ok().and_then(|state| state["processes"].as_object().cloned());
-            for role in roles.into_iter().flatten() {
-                let _ = self.signal(host, &role.0, Signal::Continue);
-            }
+            self.signal_all(host, Signal::Continue);
         }
     }
 

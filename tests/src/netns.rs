@@ -2,6 +2,7 @@
 //! that the machine's own network sees nothing of it. A namespace lives as long as a process in it; ours is a `sleep`
 //! that dies with us, so that nothing can be left behind.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -19,7 +20,7 @@ const SUBNET: [u8; 3] = [10, 98, 0];
 #[derive(Debug)]
 pub struct Network {
     hosts: Vec<Namespace>,
-    _switch: Namespace,
+    switch: Namespace,
 }
 
 /// One network namespace.
@@ -47,7 +48,8 @@ impl Network {
     pub fn of(hosts: usize) -> Result<Self> {
         let switch = Namespace::new()?;
         switch.ip("link add br0 type bridge")?;
-        switch.ip("link set br0 up")?;
+        switch.ip("link set br0 address 02:00:00:00:00:01 up")?;
+        switch.ip(&format!("addr add {}/24 dev br0", address(253)))?;
         let hosts: Vec<Namespace> = (0..hosts).map(|_| Namespace::new()).collect::<Result<_>>()?;
         for (number, host) in hosts.iter().enumerate() {
             let (port, at) = (format!("port{number}"), switch.pid());
@@ -58,13 +60,46 @@ impl Network {
             host.ip(&format!("addr add {}/24 dev eth0", address(number)))?;
             host.ip("link set eth0 up")?;
         }
-        Ok(Self { hosts, _switch: switch })
+        Ok(Self { hosts, switch })
     }
 
     /// A program on a host.
     #[must_use]
     pub fn enter(&self, host: usize, program: impl Into<PathBuf>) -> Command {
         self.hosts[host].enter(program)
+    }
+
+    /// A program on a machine of the same network that is none of the hosts.
+    #[must_use]
+    pub fn outside(&self, program: impl Into<PathBuf>) -> Command {
+        self.switch.enter(program)
+    }
+
+    /// Plugs a host's cable into the switch, or pulls it out.
+    ///
+    /// # Errors
+    /// When ip fails.
+    pub fn plug(&self, host: usize, plugged: bool) -> Result<()> {
+        self.switch.ip(&format!("link set port{host} {}", if plugged { "up" } else { "down" }))
+    }
+
+    /// What runs on a host, and what that has started in namespaces of its own.
+    pub(crate) fn processes(&self, host: usize) -> Vec<u64> {
+        let namespace = |pid: u64| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok();
+        let holder = u64::from(self.hosts[host].pid());
+        let Some(ours) = namespace(holder) else { return Vec::new() };
+        let with_parent = |entry: std::fs::DirEntry| {
+            let stat = std::fs::read_to_string(entry.path().join("stat")).ok()?;
+            Some((
+                entry.file_name().to_str()?.parse().ok()?,
+                stat.rsplit(") ").next()?.split(' ').nth(1)?.parse().ok()?,
+            ))
+        };
+        let parents: BTreeMap<u64, u64> =
+            std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(with_parent).collect();
+        let lineage = |pid: u64| std::iter::successors(Some(pid), |pid| parents.get(pid).copied());
+        let is_there = |pid: &u64| *pid != holder && lineage(*pid).any(|pid| namespace(pid).as_ref() == Some(&ours));
+        parents.keys().copied().filter(is_there).collect()
     }
 
     /// Loses packets of a host: all of them, or those from and to another.
@@ -121,6 +156,7 @@ impl Network {
     /// # Errors
     /// When nft fails.
     pub fn heal(&self, host: usize) -> Result<()> {
+        self.plug(host, true)?;
         self.nft(host, "add table ip cut\ndelete table ip cut")
     }
 

@@ -1,7 +1,7 @@
 //! What the agent is told when it starts, and why it may refuse to.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 
@@ -104,12 +104,19 @@ impl Config {
         std::fs::canonicalize(&self.root).map_err(failed)
     }
 
-    pub(crate) async fn client(&self) -> Result<Client, Error> {
+    /// A client of the API server, and where it finds it.
+    pub(crate) async fn client(&self) -> Result<(Client, Option<SocketAddrV4>), Error> {
         let failed = |reason: String| Error::Kubeconfig { path: self.kubeconfig.clone(), reason };
         let file = Kubeconfig::read_from(&self.kubeconfig).map_err(|error| failed(error.to_string()))?;
         let config = kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default())
             .await
             .map_err(|error| failed(error.to_string()))?;
-        Client::try_from(config).map_err(|error| failed(error.to_string()))
+        let url = &config.cluster_url;
+        let found = tokio::net::lookup_host((url.host().unwrap_or_default(), url.port_u16().unwrap_or(443))).await;
+        let address = found.into_iter().flatten().find_map(|address| match address {
+            SocketAddr::V4(address) => Some(address),
+            SocketAddr::V6(_) => None,
+        });
+        Ok((Client::try_from(config).map_err(|error| failed(error.to_string()))?, address))
     }
 }

@@ -35,7 +35,7 @@ use cairn_events::Recorder;
 pub use clear::Clear;
 pub use config::{Config, Error};
 pub use server::TlsError;
-pub use services::ServiceNetwork;
+pub use services::{Ports, ServiceNetwork};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -59,7 +59,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let listener =
         TcpListener::bind(config.listen).await.map_err(|source| Error::Listen { address: config.listen, source })?;
     let port = listener.local_addr().map_or(config.listen.port(), |address| address.port());
-    let client = config.client().await?;
+    let (client, api_server) = config.client().await?;
     let runtime = Runtime::new(&config.cri_socket);
     let Some(version) = first_version(&runtime, &shutdown).await else { return Ok(()) };
     tracing::info!(runtime = version.runtime_name, version = version.runtime_version, "the container runtime answers");
@@ -78,6 +78,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         address: host_address.clone(),
         port,
         labels: config.labels.clone(),
+        annotations: config.services.iter().filter_map(ServiceNetwork::annotation).collect(),
         pod_cidr: config.pod_cidr.clone(),
         runtime: format!("{}://{}", version.runtime_name, version.runtime_version.trim_start_matches('v')),
     };
@@ -99,6 +100,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         images: Images::new(runtime.clone(), client.clone(), events.clone()),
         events,
         host_address,
+        api_service: config.services.as_ref().and_then(|network| Some(network.services.hosts().next()?.to_string())),
         cpu_milli: i64::try_from(machine.cpus).unwrap_or(i64::MAX).saturating_mul(1000),
         memory_bytes: machine.memory_bytes,
         volumes: volumes.clone(),
@@ -118,6 +120,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         config.services.clone(),
         config.node_name.clone(),
         config.cluster_domain.clone(),
+        api_server,
         client.clone(),
         shutdown.clone(),
     );

@@ -16,6 +16,8 @@ pub(crate) mod annotation {
     pub(crate) const TERMINATION_LOG: &str = "io.kubernetes.container.terminationMessagePath";
     /// On a Node: attachments are made by the attach/detach controller, not by this agent.
     pub(crate) const CONTROLLER_ATTACH: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+    /// On a Node: its TCP ports that no pod may call.
+    pub(crate) const CLOSED_PORTS: &str = "cairn.dev/closed-ports";
     /// On a Service: the node that answers for its load balancer's address.
     pub(crate) const ANSWERED_BY: &str = "cairn.dev/answered-by";
 }

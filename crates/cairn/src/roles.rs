@@ -1,5 +1,7 @@
 //! The roles as command lines: from flags to each library's configuration, and a runtime to run it on.
 
+mod candidate;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
@@ -7,6 +9,7 @@ use cairn_apiserver::TlsFiles;
 use cairn_types::NodeName;
 use cairn_types::map::Location;
 use clap::{Args, Subcommand, ValueEnum};
+use ipnet::Ipv4Net;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
@@ -14,6 +17,7 @@ use tracing_subscriber::EnvFilter;
 use crate::failure::{Code, Failure, Outcome};
 use crate::locate::place;
 use crate::size;
+use candidate::Candidate;
 
 /// Long-running roles. `up` starts them; an operator who wants each under systemd starts them one by one.
 #[derive(Subcommand)]
@@ -32,6 +36,8 @@ pub(crate) enum Role {
     Scheduler(Scheduler),
     /// Run the node agent.
     Agent(Agent),
+    /// Run the relay: leads everybody on this host to an API server that answers.
+    Relay(Relay),
 }
 
 /// The page of a long-running role.
@@ -259,6 +265,8 @@ pub(crate) struct Apiserver {
 #[derive(Args)]
 pub(crate) struct Controllers {
     #[command(flatten)]
+    candidate: Candidate,
+    #[command(flatten)]
     page: Page,
     /// Credentials.
     #[arg(long)]
@@ -276,10 +284,22 @@ pub(crate) struct Controllers {
 #[derive(Args)]
 pub(crate) struct Scheduler {
     #[command(flatten)]
+    candidate: Candidate,
+    #[command(flatten)]
     page: Page,
     /// Credentials.
     #[arg(long)]
     kubeconfig: PathBuf,
+}
+
+/// Flags of the relay.
+#[derive(Args)]
+pub(crate) struct Relay {
+    #[command(flatten)]
+    page: Page,
+    /// The host's directory.
+    #[arg(long)]
+    dir: PathBuf,
 }
 
 /// Flags of the agent.
@@ -313,10 +333,16 @@ pub(crate) struct Agent {
     node_address: Option<IpAddr>,
     /// The pods' network, as the Node shows it.
     #[arg(long)]
-    pod_cidr: Option<cairn_apiserver::Subnet>,
+    pod_cidr: Option<Ipv4Net>,
+    /// The network of all nodes' pods: those of other nodes are reached through a tunnel (VXLAN, UDP port 4789).
+    #[arg(long, requires = "service_cidr")]
+    cluster_cidr: Option<Ipv4Net>,
+    /// TCP ports of this node that no pod may call: 7400,7410-7473.
+    #[arg(long, requires = "cluster_cidr")]
+    closed_ports: Option<cairn_agent::Ports>,
     /// The API server's --service-cidr: the node leads callers of Services to pods, and answers for the cluster's names.
     #[arg(long, requires_all = ["pod_cidr", "pod_bridge", "pod_gateway"])]
-    service_cidr: Option<cairn_apiserver::Subnet>,
+    service_cidr: Option<Ipv4Net>,
     /// The pods' bridge; for --service-cidr.
     #[arg(long)]
     pod_bridge: Option<String>,
@@ -373,6 +399,7 @@ pub(crate) fn run(role: Role) -> Outcome {
             serve(1, "controllers", flags.page.metrics.clone(), |stop| controllers(flags, stop))
         }
         Role::Scheduler(flags) => serve(1, "scheduler", flags.page.metrics.clone(), |stop| scheduler(flags, stop)),
+        Role::Relay(flags) => serve(1, "relay", flags.page.metrics.clone(), |stop| relay(flags, stop)),
         Role::Agent(flags) => serve(2, "agent", flags.page.metrics.clone(), |stop| agent(flags, stop)),
     }
 }
@@ -530,17 +557,25 @@ async fn apiserver(flags: Apiserver, stop: CancellationToken) -> Result<(), cair
     cairn_apiserver::run(config, stop).await
 }
 
-async fn controllers(flags: Controllers, stop: CancellationToken) -> Result<(), cairn_controllers::Error> {
+async fn controllers(flags: Controllers, stop: CancellationToken) -> Outcome {
     let config = cairn_controllers::Config {
-        kubeconfig: flags.kubeconfig,
+        kubeconfig: flags.kubeconfig.clone(),
         csi_socket: flags.csi,
         load_balancer_pool: flags.load_balancer_pool,
     };
-    cairn_controllers::run(config, stop).await
+    let work = cairn_controllers::run(config, stop.clone());
+    flags.candidate.run("cairn-controllers", flags.kubeconfig, &stop, work).await
 }
 
-async fn scheduler(flags: Scheduler, stop: CancellationToken) -> Result<(), cairn_scheduler::Error> {
-    cairn_scheduler::run(cairn_scheduler::Config { kubeconfig: flags.kubeconfig }, stop).await
+async fn scheduler(flags: Scheduler, stop: CancellationToken) -> Outcome {
+    let work = cairn_scheduler::run(cairn_scheduler::Config { kubeconfig: flags.kubeconfig.clone() }, stop.clone());
+    flags.candidate.run("cairn-scheduler", flags.kubeconfig, &stop, work).await
+}
+
+async fn relay(flags: Relay, stop: CancellationToken) -> Outcome {
+    let layout = crate::up::existing(&flags.dir)?;
+    let cluster = crate::up::described(&layout)?;
+    cairn_host::relay::run(layout, cluster, stop).await.map_err(Failure::while_("the relay cannot start"))
 }
 
 async fn agent(flags: Agent, stop: CancellationToken) -> Result<(), cairn_agent::Error> {
@@ -571,8 +606,10 @@ async fn agent(flags: Agent, stop: CancellationToken) -> Result<(), cairn_agent:
 /// Clap has seen to it that all of the flags are there, or the first is not.
 fn service_network(flags: &Agent) -> Option<cairn_agent::ServiceNetwork> {
     Some(cairn_agent::ServiceNetwork {
-        services: flags.service_cidr?.to_string(),
-        pods: flags.pod_cidr?.to_string(),
+        services: flags.service_cidr?,
+        cluster: flags.cluster_cidr,
+        closed: flags.closed_ports.clone(),
+        pods: flags.pod_cidr?,
         bridge: flags.pod_bridge.clone()?,
         gateway: flags.pod_gateway?,
     })

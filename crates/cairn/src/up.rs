@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use cairn_host::cluster::Orchestrator;
+use cairn_host::orchestrator::Orchestrator;
 use cairn_host::supervisor::State;
 use cairn_host::{Cluster, ClusterOptions, Layout, pki, reset};
 use clap::Args;
@@ -134,8 +134,8 @@ fn decide(layout: &Layout, options: &Up) -> Result<Cluster, Failure> {
     };
     let cluster =
         Cluster::load_or_create(layout, &wanted).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
-    if let Some(orchestrator) = &cluster.orchestrator {
-        pki::ensure(layout, &cluster.node, &orchestrator.api_address())
+    if let Some(orchestrator) = cluster.orchestrator.as_ref().filter(|_| cluster.network.is_none()) {
+        pki::ensure(layout, &cluster.node, orchestrator)
             .map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
     }
     Ok(cluster)
@@ -194,13 +194,22 @@ async fn storage(layout: &Layout, metadata: &Metadata, cluster: &Cluster, say: &
     Ok(())
 }
 
-async fn orchestrator(layout: &Layout, cluster: &Cluster, part: &Orchestrator, say: &impl Fn(&str)) -> Outcome {
-    let scope = Scope { namespace: None, kubeconfig: Some(layout.kubeconfig()), dir: layout.root().into() };
+/// Waits until this host is a node that takes pods with volumes.
+pub(crate) async fn orchestrator(
+    layout: &Layout,
+    cluster: &Cluster,
+    part: &Orchestrator,
+    say: &impl Fn(&str),
+) -> Outcome {
+    let kubeconfig = if part.control_plane { layout.kubeconfig() } else { layout.pki().join("node.kubeconfig") };
+    let scope = Scope { namespace: None, kubeconfig: Some(kubeconfig), dir: layout.root().into() };
     let (client, namespace) = verbs::client(&scope).await?;
     wait("the API server to answer", async || client.apiserver_version().await.ok().map(|_| ())).await?;
-    say(&format!("orchestrator: the API server answers on {}", part.api_address()));
+    say(&format!("orchestrator: the API server answers on {}", part.entrance()));
     let mut lines = Vec::new();
-    verbs::apply_text(&client, &namespace, MANIFESTS, false, &mut |line| lines.push(line)).await?;
+    if part.control_plane {
+        verbs::apply_text(&client, &namespace, MANIFESTS, false, &mut |line| lines.push(line)).await?;
+    }
     lines.iter().for_each(|line| say(&format!("orchestrator: {line}")));
     // What the API says of the node may be from the cluster's last run; the agent itself is not.
     wait("the agent to serve", async || tokio::net::TcpStream::connect(part.agent_address()).await.ok()).await?;

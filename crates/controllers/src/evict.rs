@@ -1,7 +1,7 @@
 //! Pods that must leave their node, because it fell silent or is not ready, or because of another taint that drives them
 //! out: when the time is over that they tolerate this, they are deleted, and whoever made them makes others elsewhere.
 //!
-//! A silent node cannot say that a pod has ended. When the pod's own grace is over, it is removed without that word: the
+//! A silent node neither hears that a pod shall end nor can say that it has, so the pod's grace is not waited for: the
 //! volumes it had are detached from the node, and detaching fences them there, even if it is alive behind a cut cable. What
 //! still runs there is taken down by its agent when it is back.
 
@@ -112,7 +112,7 @@ fn fate(pod: &Pod, node: &Node, elsewhere: bool, now: Timestamp) -> Fate {
     let silent = readiness(node).0 == "Unknown";
     let (at, then) = match &pod.metadata.deletion_timestamp {
         Some(_) if !silent => return Fate::Stays,
-        Some(end) => (end.0, Fate::IsLost),
+        Some(end) => (deadline(pod, node).map_or(end.0, |at| at.min(end.0)), Fate::IsLost),
         None if has_ended(pod) => return Fate::Stays,
         None => match deadline(pod, node) {
             None => return Fate::Stays,
@@ -211,8 +211,10 @@ mod tests {
     #[test]
     fn nobody_waits_for_the_word_of_a_silent_node() {
         let deleted = pod(json!([]), json!({"deletionTimestamp": "2026-01-01T00:05:30Z"}));
-        assert_eq!(fate(&deleted, &node("Unknown"), true, after(300)), Fate::Waits(Duration::from_secs(30)));
-        assert_eq!(fate(&deleted, &node("Unknown"), true, after(331)), Fate::IsLost);
+        assert_eq!(fate(&deleted, &node("Unknown"), true, after(300)), Fate::IsLost);
+        let patient = pod(json!([{"operator": "Exists"}]), json!({"deletionTimestamp": "2026-01-01T00:05:30Z"}));
+        assert_eq!(fate(&patient, &node("Unknown"), true, after(300)), Fate::Waits(Duration::from_secs(30)));
+        assert_eq!(fate(&patient, &node("Unknown"), true, after(331)), Fate::IsLost);
         assert_eq!(fate(&deleted, &node("False"), true, after(331)), Fate::Stays, "its agent lives and ends it");
         let mut failed = Pod::clone(&deleted);
         failed.status = Some(PodStatus { phase: Some("Failed".to_owned()), ..PodStatus::default() });

@@ -2,24 +2,21 @@
 //! drive out those that are there when their patience ends (`evict`). One that is short of memory or disk only keeps new
 //! pods away.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cairn_events::Severity;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
+use kube::Api;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::reflector::ObjectRef;
-use kube::{Api, ResourceExt};
 use serde_json::{Value, json};
 
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look, patch};
 use crate::world::NODE_LEASES;
-
-/// A node that did not renew its lease for this long is silent.
-const GRACE: Duration = Duration::from_secs(40);
 
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -34,15 +31,16 @@ struct Step {
     silence: bool,
     /// Its taints become these.
     taints: Option<Vec<Taint>>,
-    /// When it must be looked at again, if nothing is heard of it.
-    again: Duration,
 }
 
 /// Looks at a node.
 pub(crate) async fn look(context: &Context, name: &str) -> Look {
-    let Some(node) = context.world.node(name) else { return Ok(Verdict::Settled) };
-    let lease = context.world.leases.get(&ObjectRef::new(name).within(NODE_LEASES));
-    let step = decide(&node, lease.as_deref(), Timestamp::now());
+    let Some(node) = context.world.node(name) else {
+        context.heartbeats.lock().expect("no holder panics").remove(name);
+        return Ok(Verdict::Settled);
+    };
+    let left = term_left(context, name).await?;
+    let step = decide(&node, left.is_zero(), Timestamp::now());
     let nodes: Api<Node> = context.cluster();
     if step.silence {
         let change = Patch::Strategic(json!({"status": {"conditions": [condition()]}}));
@@ -53,7 +51,26 @@ pub(crate) async fn look(context: &Context, name: &str) -> Look {
     } else if let Some(taints) = step.taints {
         patch(&nodes, node.as_ref(), json!({"spec": {"taints": taints}})).await?;
     }
-    Ok(Verdict::After(step.again))
+    Ok(if left.is_zero() { Verdict::Settled } else { Verdict::After(left) })
+}
+
+/// What is left of a node's lease.
+async fn term_left(context: &Context, name: &str) -> Result<Duration, kube::Error> {
+    let left = |lease: Option<&Lease>| {
+        let mut heartbeats = context.heartbeats.lock().expect("no holder panics");
+        heartbeats.entry(name.to_owned()).or_default().left(lease, Instant::now())
+    };
+    match left(context.world.leases.get(&ObjectRef::new(name).within(NODE_LEASES)).as_deref()) {
+        // It may be our watch that is silent, or the API server: then the node could not renew, and gets a new term.
+        Duration::ZERO => match context.within::<Lease>(NODE_LEASES).get_opt(name).await {
+            Ok(lease) => Ok(left(lease.as_ref())),
+            Err(error) => {
+                context.heartbeats.lock().expect("no holder panics").remove(name);
+                Err(error)
+            }
+        },
+        some => Ok(some),
+    }
 }
 
 fn condition() -> Value {
@@ -63,15 +80,10 @@ fn condition() -> Value {
         "lastTransitionTime": now, "lastHeartbeatTime": now})
 }
 
-fn decide(node: &Node, lease: Option<&Lease>, now: Timestamp) -> Step {
-    let renewed = lease.and_then(|lease| lease.spec.as_ref()?.renew_time.as_ref()).map(|time| time.0);
-    let heard = renewed.or_else(|| node.creation_timestamp().map(|time| time.0)).unwrap_or(now);
-    let age = Duration::try_from(now.duration_since(heard)).unwrap_or_default();
+fn decide(node: &Node, silent: bool, now: Timestamp) -> Step {
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
     let state = |kind: &str| conditions.iter().find(|one| one.type_ == kind).map_or("", |one| one.status.as_str());
     let ready = state("Ready");
-    let silent = age >= GRACE;
-    let again = if silent { GRACE } else { GRACE - age + Duration::from_millis(100) };
     let mut wanted = match ready {
         "Unknown" => vec![(UNREACHABLE, "NoSchedule"), (UNREACHABLE, "NoExecute")],
         "False" => vec![(NOT_READY, "NoSchedule"), (NOT_READY, "NoExecute")],
@@ -79,7 +91,7 @@ fn decide(node: &Node, lease: Option<&Lease>, now: Timestamp) -> Step {
     };
     let pressures = PRESSURES.into_iter().filter(|(condition, _)| state(condition) == "True");
     wanted.extend(pressures.map(|(_, key)| (key, "NoSchedule")));
-    Step { silence: silent && ready != "Unknown", taints: taints(node, &wanted, now), again }
+    Step { silence: silent && ready != "Unknown", taints: taints(node, &wanted, now) }
 }
 
 /// The node's taints with those that fit its conditions, as key and effect, if they differ from what it has. What drives pods
@@ -117,31 +129,22 @@ mod tests {
         )
     }
 
-    fn lease(at: &str) -> Arc<Lease> {
-        object(json!({"metadata": {"name": "n"}, "spec": {"renewTime": at}}))
-    }
-
     fn now() -> Timestamp {
         "2026-01-01T00:10:00Z".parse().unwrap()
     }
 
     #[test]
     fn a_stale_lease_silences_a_node_once() {
-        let fresh = lease("2026-01-01T00:09:50.000000Z");
-        let stale = lease("2026-01-01T00:09:00.000000Z");
-        let step = decide(&node("True", json!([])), Some(&fresh), now());
-        assert!(!step.silence && step.again > Duration::from_secs(29) && step.again < Duration::from_secs(31));
-        assert!(decide(&node("True", json!([])), Some(&stale), now()).silence);
-        assert!(decide(&node("True", json!([])), None, now()).silence, "it never renewed one");
-        assert!(!decide(&node("Unknown", json!([])), Some(&stale), now()).silence);
+        assert!(!decide(&node("True", json!([])), false, now()).silence);
+        assert!(decide(&node("True", json!([])), true, now()).silence);
+        assert!(!decide(&node("Unknown", json!([])), true, now()).silence);
     }
 
     #[test]
     fn taints_follow_the_condition_and_leave_others_alone() {
-        let fresh = lease("2026-01-01T00:09:50.000000Z");
         let other = json!({"key": "gpu", "effect": "NoSchedule"});
         let taints = |ready: &str, has: Value| {
-            let step = decide(&node(ready, has), Some(&fresh), now());
+            let step = decide(&node(ready, has), false, now());
             step.taints.map(|all| all.into_iter().map(|taint| taint.key).collect::<Vec<_>>())
         };
         assert_eq!(taints("True", json!([other])), None);
@@ -155,25 +158,23 @@ mod tests {
 
     #[test]
     fn a_node_that_is_short_of_something_keeps_new_pods_away() {
-        let fresh = lease("2026-01-01T00:09:50.000000Z");
         let mut short = Node::clone(&node("True", json!([])));
         let full = json!([{"type": "Ready", "status": "True"}, {"type": "DiskPressure", "status": "True"},
             {"type": "MemoryPressure", "status": "False"}]);
         short.status.as_mut().unwrap().conditions = serde_json::from_value(full).unwrap();
-        let taints = decide(&short, Some(&fresh), now()).taints.unwrap();
+        let taints = decide(&short, false, now()).taints.unwrap();
         let told: Vec<(&str, &str)> = taints.iter().map(|one| (one.key.as_str(), one.effect.as_str())).collect();
         assert_eq!(told, [("node.kubernetes.io/disk-pressure", "NoSchedule")]);
         short.spec.as_mut().unwrap().taints = Some(taints);
-        assert_eq!(decide(&short, Some(&fresh), now()).taints, None);
+        assert_eq!(decide(&short, false, now()).taints, None);
         short.status = None;
-        assert_eq!(decide(&short, Some(&fresh), now()).taints, Some(vec![]), "there is room again");
+        assert_eq!(decide(&short, false, now()).taints, Some(vec![]), "there is room again");
     }
 
     #[test]
     fn what_drives_pods_out_says_since_when() {
-        let fresh = lease("2026-01-01T00:09:50.000000Z");
         let by_hand = json!([{"key": "broken", "effect": "NoExecute"}]);
-        let taints = decide(&node("True", by_hand), Some(&fresh), now()).taints.unwrap();
+        let taints = decide(&node("True", by_hand), false, now()).taints.unwrap();
         assert_eq!(taints[0].time_added, Some(Time(now())));
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
-use cairn_events::{Recorder, Severity, reference};
+use cairn_events::{Heartbeat, Recorder, Severity, reference};
 use cairn_metrics::Outcomes;
 use k8s_openapi::NamespaceResourceScope;
 use kube::api::{Patch, PatchParams};
@@ -29,6 +29,8 @@ pub(crate) struct Context {
     pub(crate) csi: Csi,
     /// Addresses for load balancers.
     pub(crate) pool: Option<Pool>,
+    /// Of each node, by its name.
+    pub(crate) heartbeats: Mutex<BTreeMap<String, Heartbeat>>,
     recorder: Recorder,
     said: Mutex<BTreeMap<String, (String, Instant)>>,
 }
@@ -62,7 +64,7 @@ pub(crate) type Look = Result<Verdict, Obstacle>;
 impl Context {
     pub(crate) fn new(client: Client, world: World, csi: Csi, pool: Option<Pool>) -> Self {
         let recorder = Recorder::new(client.clone(), "cairn-controllers", None);
-        Self { client, world, csi, pool, recorder, said: Mutex::new(BTreeMap::new()) }
+        Self { client, world, csi, pool, heartbeats: Mutex::default(), recorder, said: Mutex::new(BTreeMap::new()) }
     }
 
     /// Looks at one object.

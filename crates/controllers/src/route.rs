@@ -300,7 +300,7 @@ impl Routed for CSINode {
 }
 
 impl Routed for Lease {
-    /// A renewed lease matters only while its node is thought to be silent; silence itself is noticed by time.
+    /// Each renewal is noted; silence itself is noticed by time.
     fn concerns(&self, _: &World) -> Vec<Key> {
         vec![Key::Node(self.name_any())]
     }

@@ -1,4 +1,5 @@
-//! What every client of the API does alike: it records events, and it comes back after a broken watch.
+//! What every client of the API does alike: it records events, it comes back after a broken watch, and of several
+//! of its kind one leads.
 //!
 //! There is one event for each cause, counted when it repeats, instead of thousands that say "waiting".
 //! An event's name is made of its object, its reason and its message, so that the same cause finds the same event
@@ -7,6 +8,8 @@
 
 #![forbid(unsafe_code)]
 
+mod election;
+mod heartbeat;
 mod watch_backoff;
 
 use std::fmt;
@@ -18,6 +21,8 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use kube::{Client, Resource, ResourceExt};
 
+pub use election::{Deposed, Election};
+pub use heartbeat::Heartbeat;
 pub use watch_backoff::WatchBackoff;
 
 /// Whether something went as it should.

@@ -10,10 +10,11 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::orchestrator::Orchestrator;
 use crate::{Layout, roles};
 
 /// The format of `cluster.json`.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 
 /// What the administrator asks for when a whole cluster shall stand on this host.
 #[derive(Clone, Debug)]
@@ -104,26 +105,12 @@ pub struct OsdDisk {
 pub struct Network {
     /// This host's address.
     pub address: IpAddr,
-    /// First of its ports: the metadata member, the join door, then the OSDs.
+    /// First of its ports: the metadata member, the join door, the orchestrator's three, then the OSDs.
     pub base_port: u16,
     /// Daemons may listen on an address that is not loopback.
     pub insecure_listen: bool,
     /// Whether this host lets others join: it keeps the authority's key.
     pub door: bool,
-}
-
-/// The orchestrator's part.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Orchestrator {
-    /// The API server's port.
-    pub api_port: u16,
-    /// The agent's port.
-    pub agent_port: u16,
-    /// The second octet of the pods' network 10.N.0.0/16; part of the bridge's name too.
-    pub pod_network: u8,
-    /// See [`ClusterOptions`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub load_balancer_pool: Option<String>,
 }
 
 /// Why there is no cluster to start.
@@ -161,6 +148,12 @@ impl Network {
     #[must_use]
     pub fn door_address(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.base_port + 1)
+    }
+
+    /// The ports of the storage daemons, which ask nobody who he is: `7400,7410-7473`.
+    pub(crate) fn storage_ports(&self) -> String {
+        let first = u32::from(self.base_port + OSD_PORTS);
+        format!("{},{first}-{}", self.base_port, first + MOST_OSDS - 1)
     }
 
     fn osd_address(&self, slot: u32) -> String {
@@ -276,8 +269,6 @@ impl Cluster {
             members.push(Member { id, address: format!("127.0.0.1:{}", ports.take()?) });
         }
         let (api_port, agent_port) = (ports.take()?, ports.take()?);
-        // Clusters side by side on one machine differ in their ports, and so in their pod networks.
-        let pod_network = 64 + (api_port % 128) as u8;
         let disks = (0..options.osds).map(|slot| OsdDisk {
             slot,
             device: layout.osd_device(slot),
@@ -298,12 +289,7 @@ impl Cluster {
             members,
             disks: disks.collect(),
             network: None,
-            orchestrator: options.orchestrator.then(|| Orchestrator {
-                api_port,
-                agent_port,
-                pod_network,
-                load_balancer_pool: options.load_balancer_pool.clone(),
-            }),
+            orchestrator: options.orchestrator.then(|| Orchestrator::alone(api_port, agent_port, options)),
             restart_delay_ms: options.restart_delay_ms,
         })
     }
@@ -351,26 +337,6 @@ impl OsdDisk {
     #[must_use]
     pub fn role_name(&self) -> String {
         format!("osd-{}", self.slot)
-    }
-}
-
-impl Orchestrator {
-    /// The API server's address.
-    #[must_use]
-    pub fn api_address(&self) -> String {
-        format!("127.0.0.1:{}", self.api_port)
-    }
-
-    /// The network of the Services' addresses. Like the pods' it depends on the port, and no pods' network is in it.
-    #[must_use]
-    pub fn service_network(&self) -> String {
-        format!("10.{}.{}.0/24", 192 + (self.api_port & 63), (self.api_port >> 6) & 255)
-    }
-
-    /// The agent's address.
-    #[must_use]
-    pub fn agent_address(&self) -> String {
-        format!("127.0.0.1:{}", self.agent_port)
     }
 }
 
@@ -476,19 +442,6 @@ mod tests {
     }
 
     #[test]
-    fn clusters_side_by_side_give_services_other_addresses() {
-        let network = |api_port: u16| {
-            let (agent_port, pod_network, load_balancer_pool) = (1, 64, None);
-            Orchestrator { api_port, agent_port, pod_network, load_balancer_pool }.service_network()
-        };
-        let mut all: Vec<String> = (7400..8400).map(network).collect();
-        assert_eq!(all[3], "10.235.115.0/24");
-        all.sort();
-        all.dedup();
-        assert_eq!(all.len(), 1000);
-    }
-
-    #[test]
     fn a_taken_port_is_named() {
         let folder = tempfile::tempdir().unwrap();
         let taken = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
@@ -518,7 +471,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let layout = layout(&folder);
         std::fs::write(layout.cluster_file(), r#"{"format": 1, "meta_ports": [1]}"#).unwrap();
-        assert!(Cluster::load(&layout).unwrap_err().to_string().contains("format 1, known is 2"));
+        assert!(Cluster::load(&layout).unwrap_err().to_string().contains("format 1, known is 3"));
         std::fs::write(layout.cluster_file(), "").unwrap();
         let error = Cluster::load(&layout).unwrap_err().to_string();
         assert!(

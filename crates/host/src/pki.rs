@@ -2,21 +2,28 @@
 //! certificate for each role that calls the API server, and the administrator's, which lies in the kubeconfig. Beside them
 //! the key that signs the tokens of service accounts.
 //!
-//! Made once, when the cluster is made. Keys are files of mode 0600 in a folder of mode 0700.
+//! Agents open every pod to whoever they believe, so they believe another authority, which signs for API servers only.
+//!
+//! The authorities' keys stay on the host where the cluster was made, which issues each node's credentials when it joins.
+//! Keys are files of mode 0600 in a folder of mode 0700.
 
+use std::collections::BTreeMap;
 use std::io::Write;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::Layout;
+use crate::orchestrator::{Networks, Orchestrator};
 
 /// Why the certificates could not be made.
 #[derive(Debug, thiserror::Error)]
@@ -29,71 +36,127 @@ pub enum PkiError {
     Write(PathBuf, std::io::Error),
 }
 
-/// Who a client certificate speaks for: the user (CN) and the groups (O) that the API server sees.
-struct Client {
-    file: &'static str,
-    user: String,
-    groups: &'static [&'static str],
-}
-
 /// The key of service accounts' tokens.
 pub(crate) const TOKEN_KEY: &str = "tokens.key";
 
-/// Makes the authority, every certificate, the tokens' key, and the kubeconfigs, unless they are there already.
+/// The two authorities, as their files are named.
+const CLUSTER: &str = "ca";
+const AGENT_CLIENTS: &str = "agent-clients-ca";
+
+/// The control plane's clients of the API: their files, and the users that the API server sees.
+const MASTERS: [(&str, &str); 3] =
+    [("admin", "cairn-admin"), ("controllers", "system:cairn-controllers"), ("scheduler", "system:cairn-scheduler")];
+
+/// Certificates and keys (PEM) for one host, by the names of their files.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Credentials(BTreeMap<String, String>);
+
+impl std::fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
+    }
+}
+
+/// Makes the authorities, the tokens' key and this host's own credentials, unless they are there already.
 ///
 /// # Errors
 /// When a key cannot be generated or a file not written.
-pub fn ensure(layout: &Layout, node: &str, api_address: &str) -> Result<(), PkiError> {
+pub fn ensure(layout: &Layout, node: &str, orchestrator: &Orchestrator) -> Result<(), PkiError> {
     let token_key = layout.pki().join(TOKEN_KEY);
-    // Clusters that are older than service accounts have all but this.
     if !layout.kubeconfig().exists() || !token_key.exists() {
         write_private(&token_key, &KeyPair::generate_for(&rcgen::PKCS_ED25519)?.serialize_pem())?;
     }
     if layout.kubeconfig().exists() {
         return Ok(());
     }
-    let authority = authority()?;
-    let pki = layout.pki();
-    write_private(&pki.join("ca.crt"), &authority.pem())?;
-    serve(&authority, &pki.join("apiserver"), "cairn-apiserver", node)?;
-    serve(&authority, &pki.join("agent"), &format!("system:node:{node}"), node)?;
-    let clients = [
-        Client { file: "admin", user: "cairn-admin".into(), groups: &["system:masters"] },
-        Client { file: "controllers", user: "system:cairn-controllers".into(), groups: &["system:masters"] },
-        Client { file: "scheduler", user: "system:cairn-scheduler".into(), groups: &["system:masters"] },
-        Client { file: "node", user: format!("system:node:{node}"), groups: &["system:nodes"] },
-        Client { file: "apiserver-agent", user: "system:cairn-apiserver".into(), groups: &["system:masters"] },
-    ];
-    for client in clients {
-        let (certificate, key) = client_certificate(&authority, &client)?;
-        write_private(&pki.join(format!("{}.crt", client.file)), &certificate)?;
-        write_private(&pki.join(format!("{}.key", client.file)), &key)?;
-        let text = kubeconfig(api_address, &authority.pem(), &client.user, &certificate, &key);
-        write_private(&pki.join(format!("{}.kubeconfig", client.file)), &text)?;
+    // Among several hosts `found` has made it.
+    if orchestrator.relay_port.is_none() {
+        make_authority(layout, CLUSTER)?;
     }
-    // Last, so that its presence means that everything else is there.
-    let admin = std::fs::read_to_string(pki.join("admin.kubeconfig"))
-        .map_err(|error| PkiError::Write(pki.join("admin.kubeconfig"), error))?;
-    write_private(&layout.kubeconfig(), &admin)
+    make_authority(layout, AGENT_CLIENTS)?;
+    Credentials::issue(layout, node, orchestrator.address, &orchestrator.networks, true)?.install(layout, orchestrator)
 }
 
-/// Makes the authority of a cluster of several hosts, whose key stays on this one, and the certificate of the door at
-/// which the others knock. The hash of the authority's certificate, which tokens carry.
+/// Makes the authority of a cluster of several hosts, and the certificate of the door at which the others knock. The hash of
+/// the authority's certificate, which tokens carry.
 ///
 /// # Errors
 /// When a key cannot be generated or a file not written.
 pub fn found(layout: &Layout) -> Result<[u8; 32], PkiError> {
-    let authority = authority()?;
-    let pki = layout.pki();
-    write_private(&pki.join("ca.key"), &authority.key().serialize_pem())?;
-    write_private(&pki.join("ca.crt"), &authority.pem())?;
-    let mut params = params(vec!["cairn-join".to_owned()], "cairn-join", &[])?;
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let key = KeyPair::generate()?;
-    let certificate = params.signed_by(&key, &authority)?;
-    write_private(&pki.join("door.crt"), &certificate.pem())?;
-    write_private(&pki.join("door.key"), &key.serialize_pem())?;
-    Ok(Sha256::digest(authority.der()).into())
+    // Of an attempt that did not come to its end: `ensure` would take it for a sign that all is made.
+    let _ = std::fs::remove_file(layout.kubeconfig());
+    make_authority(layout, CLUSTER)?;
+    let mut door = Credentials::default();
+    door.sign("door", server("cairn-join", vec!["cairn-join".to_owned()])?, &authority(layout, CLUSTER)?)?;
+    door.write(layout)?;
+    authority_hash(layout)
+}
+
+impl Credentials {
+    /// For a node, by the host that has the authorities' keys.
+    pub(crate) fn issue(
+        layout: &Layout,
+        node: &str,
+        address: IpAddr,
+        networks: &Networks,
+        control_plane: bool,
+    ) -> Result<Self, PkiError> {
+        let (mut files, cluster, user) = (Self::default(), authority(layout, CLUSTER)?, format!("system:node:{node}"));
+        for file in [CLUSTER, AGENT_CLIENTS].map(|name| format!("{name}.crt")) {
+            files.0.insert(file.clone(), read(layout, &file)?);
+        }
+        files.sign("agent", server(&user, vec![address.to_string()])?, &cluster)?;
+        files.sign("node", client(&user, &["system:nodes"])?, &cluster)?;
+        if !control_plane {
+            return Ok(files);
+        }
+        let mut names = vec![node.to_owned(), address.to_string()];
+        names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
+        names.extend(
+            ["", ".default", ".default.svc", ".default.svc.cluster.local"].map(|rest| format!("kubernetes{rest}")),
+        );
+        names.extend(networks.services.hosts().next().map(|service| service.to_string()));
+        files.sign("apiserver", server("cairn-apiserver", names)?, &cluster)?;
+        files.sign("apiserver-agent", client("system:cairn-apiserver", &[])?, &authority(layout, AGENT_CLIENTS)?)?;
+        for (file, user) in MASTERS {
+            files.sign(file, client(user, &["system:masters"])?, &cluster)?;
+        }
+        files.0.insert(TOKEN_KEY.to_owned(), read(layout, TOKEN_KEY)?);
+        Ok(files)
+    }
+
+    /// Writes them, and a kubeconfig for each client. The administrator's comes last: where it is, everything else is.
+    ///
+    /// # Errors
+    /// When a file cannot be written.
+    pub fn install(&self, layout: &Layout, orchestrator: &Orchestrator) -> Result<(), PkiError> {
+        self.write(layout)?;
+        let authority = read(layout, "ca.crt")?;
+        for client in ["node", "controllers", "scheduler", "admin"] {
+            let [Some(certificate), Some(key)] = ["crt", "key"].map(|kind| self.0.get(&format!("{client}.{kind}")))
+            else {
+                continue;
+            };
+            let text = kubeconfig(orchestrator.entrance(), &authority, &format!("cairn-{client}"), certificate, key);
+            let file =
+                if client == "admin" { layout.kubeconfig() } else { layout.pki().join(format!("{client}.kubeconfig")) };
+            write_private(&file, &text)?;
+        }
+        Ok(())
+    }
+
+    fn write(&self, layout: &Layout) -> Result<(), PkiError> {
+        let mut files = self.0.iter().filter(|(name, _)| !name.contains('/'));
+        files.try_for_each(|(name, text)| write_private(&layout.pki().join(name), text))
+    }
+
+    /// Adds `<file>.crt` and `<file>.key`.
+    fn sign(&mut self, file: &str, params: CertificateParams, authority: &Issuer<'_, KeyPair>) -> Result<(), PkiError> {
+        let key = KeyPair::generate()?;
+        self.0.insert(format!("{file}.crt"), params.signed_by(&key, authority)?.pem());
+        self.0.insert(format!("{file}.key"), key.serialize_pem());
+        Ok(())
+    }
 }
 
 /// The hash of the authority's certificate, from its file.
@@ -107,29 +170,40 @@ pub fn authority_hash(layout: &Layout) -> Result<[u8; 32], PkiError> {
     Ok(Sha256::digest(&certificate).into())
 }
 
-fn authority() -> Result<CertifiedIssuer<'static, KeyPair>, PkiError> {
-    let mut params = params(Vec::new(), "cairn-ca", &[])?;
+fn make_authority(layout: &Layout, name: &str) -> Result<(), PkiError> {
+    let authority = CertifiedIssuer::self_signed(authority_params(name)?, KeyPair::generate()?)?;
+    write_private(&layout.pki().join(format!("{name}.key")), &authority.key().serialize_pem())?;
+    write_private(&layout.pki().join(format!("{name}.crt")), &authority.pem())
+}
+
+fn authority(layout: &Layout, name: &str) -> Result<Issuer<'static, KeyPair>, PkiError> {
+    Ok(Issuer::new(authority_params(name)?, KeyPair::from_pem(&read(layout, &format!("{name}.key"))?)?))
+}
+
+fn authority_params(name: &str) -> Result<CertificateParams, PkiError> {
+    let mut params = params(Vec::new(), &format!("cairn-{name}"), &[])?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    Ok(CertifiedIssuer::self_signed(params, KeyPair::generate()?)?)
+    Ok(params)
 }
 
-/// A server certificate for loopback and the node's name, as `<base>.crt` and `<base>.key`.
-fn serve(authority: &CertifiedIssuer<'_, KeyPair>, base: &Path, name: &str, node: &str) -> Result<(), PkiError> {
-    let names = ["localhost", "127.0.0.1", "::1", "kubernetes", "kubernetes.default", "kubernetes.default.svc", node];
-    let mut params = params(names.map(str::to_owned).to_vec(), name, &[])?;
+/// For a server that is called by these names and addresses.
+fn server(common_name: &str, names: Vec<String>) -> Result<CertificateParams, PkiError> {
+    let mut params = params(names, common_name, &[])?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let key = KeyPair::generate()?;
-    let certificate = params.signed_by(&key, authority)?;
-    write_private(&base.with_extension("crt"), &certificate.pem())?;
-    write_private(&base.with_extension("key"), &key.serialize_pem())
+    Ok(params)
 }
 
-fn client_certificate(authority: &CertifiedIssuer<'_, KeyPair>, client: &Client) -> Result<(String, String), PkiError> {
-    let mut params = params(Vec::new(), &client.user, client.groups)?;
+/// For the user (CN) and the groups (O) that the API server sees.
+fn client(user: &str, groups: &[&str]) -> Result<CertificateParams, PkiError> {
+    let mut params = params(Vec::new(), user, groups)?;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let key = KeyPair::generate()?;
-    Ok((params.signed_by(&key, authority)?.pem(), key.serialize_pem()))
+    Ok(params)
+}
+
+fn read(layout: &Layout, name: &str) -> Result<String, PkiError> {
+    let file = layout.pki().join(name);
+    std::fs::read_to_string(&file).map_err(|error| PkiError::Write(file, error))
 }
 
 fn params(names: Vec<String>, common_name: &str, groups: &[&str]) -> Result<CertificateParams, PkiError> {
@@ -144,7 +218,7 @@ fn params(names: Vec<String>, common_name: &str, groups: &[&str]) -> Result<Cert
 }
 
 /// A kubeconfig with everything inside, so that one file is all a client needs.
-fn kubeconfig(api_address: &str, authority: &str, user: &str, certificate: &str, key: &str) -> String {
+fn kubeconfig(api_address: SocketAddr, authority: &str, user: &str, certificate: &str, key: &str) -> String {
     let data = serde_json::json!({
         "apiVersion": "v1",
         "kind": "Config",
@@ -170,27 +244,64 @@ fn base64(text: &str) -> String {
 /// A file that only its owner reads.
 pub(crate) fn write_private(file: &Path, text: &str) -> Result<(), PkiError> {
     let open = std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(file);
-    open.and_then(|mut open| open.write_all(text.as_bytes())).map_err(|error| PkiError::Write(file.into(), error))
+    open.and_then(|mut open| open.write_all(text.as_bytes()).and_then(|()| open.sync_all()))
+        .map_err(|error| PkiError::Write(file.into(), error))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn orchestrator() -> Orchestrator {
+        let network = crate::cluster::Network {
+            address: [192, 0, 2, 1].into(),
+            base_port: 7400,
+            insecure_listen: true,
+            door: true,
+        };
+        let networks = Networks { pods: "10.244.0.0/16".parse().unwrap(), services: "10.96.0.0/16".parse().unwrap() };
+        Orchestrator::first(&network, networks, None)
+    }
+
+    #[test]
+    fn a_worker_gets_its_own_keys_only_and_no_agent_believes_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let layout = Layout::at(&folder.path().join("c")).unwrap();
+        found(&layout).unwrap();
+        ensure(&layout, "a", &orchestrator()).unwrap();
+        let worker = Credentials::issue(&layout, "b", [192, 0, 2, 2].into(), &orchestrator().networks, false).unwrap();
+        assert_eq!(
+            worker.0.keys().filter(|file| file.ends_with(".key")).collect::<Vec<_>>(),
+            ["agent.key", "node.key"]
+        );
+        assert!(!format!("{worker:?}").contains("PRIVATE"));
+
+        let parsed = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(parsed(&worker.0["agent-clients-ca.crt"])).unwrap();
+        let provider = rustls::crypto::ring::default_provider().into();
+        let agent =
+            rustls::server::WebPkiClientVerifier::builder_with_provider(roots.into(), provider).build().unwrap();
+        let believes =
+            |pem: &str| agent.verify_client_cert(&parsed(pem), &[], rustls::pki_types::UnixTime::now()).is_ok();
+        assert!(believes(&read(&layout, "apiserver-agent.crt").unwrap()) && !believes(&worker.0["node.crt"]));
+    }
+
     #[test]
     fn the_kubeconfig_is_private_and_made_once() {
         use std::os::unix::fs::PermissionsExt;
         let folder = tempfile::tempdir().unwrap();
         let layout = Layout::at(&folder.path().join("c")).unwrap();
-        ensure(&layout, "node-1", "127.0.0.1:7443").unwrap();
+        found(&layout).unwrap();
+        ensure(&layout, "node-1", &orchestrator()).unwrap();
         let first = std::fs::read(layout.kubeconfig()).unwrap();
         let mode = std::fs::metadata(layout.kubeconfig()).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
         let tokens = std::fs::read(layout.pki().join(TOKEN_KEY)).unwrap();
-        ensure(&layout, "node-1", "127.0.0.1:7443").unwrap();
+        ensure(&layout, "node-1", &orchestrator()).unwrap();
         assert_eq!(first, std::fs::read(layout.kubeconfig()).unwrap());
         assert_eq!(tokens, std::fs::read(layout.pki().join(TOKEN_KEY)).unwrap(), "tokens outlive a restart");
         let text: serde_json::Value = serde_json::from_slice(&first).unwrap();
-        assert_eq!(text["clusters"][0]["cluster"]["server"], "https://127.0.0.1:7443");
+        assert_eq!(text["clusters"][0]["cluster"]["server"], "https://127.0.0.1:7404");
     }
 }

@@ -3,7 +3,8 @@
 
 use std::path::PathBuf;
 
-use crate::cluster::{Member, Orchestrator, OsdDisk};
+use crate::cluster::{Member, OsdDisk};
+use crate::orchestrator::Orchestrator;
 use crate::{Cluster, Layout, runtime};
 
 /// One process to keep running.
@@ -34,6 +35,8 @@ pub enum RoleKind {
     Csi,
     /// The API server.
     ApiServer,
+    /// Leads this host to an API server that answers.
+    Relay,
     /// The container runtime.
     Containerd,
     /// Controllers and scheduler: clients of the API server.
@@ -53,10 +56,13 @@ pub fn all(layout: &Layout, cluster: &Cluster) -> Vec<Role> {
     roles.push(attach(layout, cluster));
     roles.push(csi(layout, cluster));
     if let Some(orchestrator) = &cluster.orchestrator {
-        roles.push(apiserver(layout, cluster, orchestrator));
+        roles.extend(orchestrator.control_plane.then(|| apiserver(layout, cluster, orchestrator)));
+        roles.extend(orchestrator.relay_port.map(|_| relay(layout)));
         roles.push(containerd(layout, orchestrator));
-        roles.push(controllers(layout, orchestrator));
-        roles.push(scheduler(layout));
+        if orchestrator.control_plane {
+            roles.push(controllers(layout, cluster, orchestrator));
+            roles.push(scheduler(layout, cluster));
+        }
         roles.push(agent(layout, cluster, orchestrator));
     }
     roles
@@ -139,9 +145,13 @@ fn csi(layout: &Layout, cluster: &Cluster) -> Role {
 
 fn apiserver(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Role {
     let pki = layout.pki();
+    // The member of this host first: it does not fall silent unless we do.
+    let mut members: Vec<&Member> = cluster.members.iter().collect();
+    members.sort_by_key(|member| !cluster.own_members.contains(&member.id));
     let args = Args::of("apiserver")
         .with("--listen", orchestrator.api_address())
-        .with("--etcd", cluster.meta_endpoints().join(","))
+        .insecure_where_asked(cluster)
+        .with("--etcd", members.iter().map(|member| member.address.as_str()).collect::<Vec<_>>().join(","))
         .with("--cert", pki.join("apiserver.crt").display())
         .with("--key", pki.join("apiserver.key").display())
         .with("--client-ca", pki.join("ca.crt").display())
@@ -149,8 +159,12 @@ fn apiserver(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) ->
         .with("--agent-ca", pki.join("ca.crt").display())
         .with("--agent-cert", pki.join("apiserver-agent.crt").display())
         .with("--agent-key", pki.join("apiserver-agent.key").display())
-        .with("--service-cidr", orchestrator.service_network());
+        .with("--service-cidr", orchestrator.networks.services);
     args.measured_role(layout, "apiserver".into(), RoleKind::ApiServer)
+}
+
+fn relay(layout: &Layout) -> Role {
+    Args::of("relay").with("--dir", layout.root().display()).measured_role(layout, "relay".into(), RoleKind::Relay)
 }
 
 fn containerd(layout: &Layout, orchestrator: &Orchestrator) -> Role {
@@ -158,8 +172,9 @@ fn containerd(layout: &Layout, orchestrator: &Orchestrator) -> Role {
     Role { name: "containerd".into(), kind: RoleKind::Containerd, program: Some(program.into()), args }
 }
 
-fn controllers(layout: &Layout, orchestrator: &Orchestrator) -> Role {
+fn controllers(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Role {
     let mut args = Args::of("controllers")
+        .elected_among_hosts(cluster)
         .with("--kubeconfig", layout.pki().join("controllers.kubeconfig").display())
         .with("--csi", layout.socket("csi").display());
     if let Some(pool) = &orchestrator.load_balancer_pool {
@@ -168,18 +183,17 @@ fn controllers(layout: &Layout, orchestrator: &Orchestrator) -> Role {
     args.measured_role(layout, "controllers".into(), RoleKind::Client)
 }
 
-fn scheduler(layout: &Layout) -> Role {
-    Args::of("scheduler").with("--kubeconfig", layout.pki().join("scheduler.kubeconfig").display()).measured_role(
-        layout,
-        "scheduler".into(),
-        RoleKind::Client,
-    )
+fn scheduler(layout: &Layout, cluster: &Cluster) -> Role {
+    Args::of("scheduler")
+        .elected_among_hosts(cluster)
+        .with("--kubeconfig", layout.pki().join("scheduler.kubeconfig").display())
+        .measured_role(layout, "scheduler".into(), RoleKind::Client)
 }
 
 fn agent(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Role {
     let pki = layout.pki();
     let settings = runtime::settings(layout, orchestrator);
-    let args = Args::of("agent")
+    let mut args = Args::of("agent")
         .with("--node", &cluster.node)
         .with("--kubeconfig", pki.join("node.kubeconfig").display())
         .with("--cri", settings.socket().display())
@@ -190,10 +204,18 @@ fn agent(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Rol
         .with("--pod-cidr", settings.pods())
         .with("--pod-bridge", &settings.bridge)
         .with("--pod-gateway", settings.gateway())
-        .with("--service-cidr", orchestrator.service_network())
+        .with("--service-cidr", orchestrator.networks.services)
         .with("--cert", pki.join("agent.crt").display())
         .with("--key", pki.join("agent.key").display())
-        .with("--client-ca", pki.join("ca.crt").display());
+        .with("--client-ca", pki.join("agent-clients-ca.crt").display())
+        .insecure_where_asked(cluster);
+    if let Some(network) = &cluster.network {
+        args = args.with("--cluster-cidr", orchestrator.networks.pods).with("--closed-ports", network.storage_ports());
+        args = args.with("--label", format!("topology.kubernetes.io/zone={}", cluster.zone));
+    }
+    if orchestrator.control_plane {
+        args = args.with("--label", "node-role.kubernetes.io/control-plane=");
+    }
     args.measured_role(layout, "agent".into(), RoleKind::Agent)
 }
 
@@ -214,6 +236,10 @@ impl Args {
     fn measured_role(self, layout: &Layout, name: String, kind: RoleKind) -> Role {
         let socket = metrics_socket(layout, &name);
         self.with("--metrics", format!("unix:{}", socket.display())).role(name, kind)
+    }
+
+    fn elected_among_hosts(self, cluster: &Cluster) -> Self {
+        if cluster.network.is_some() { self.with("--leader-elect", &cluster.node) } else { self }
     }
 
     fn insecure_where_asked(mut self, cluster: &Cluster) -> Self {

@@ -1,14 +1,13 @@
 //! The cluster's own containerd: where it lies, what its pods' network is called, and the images that must be there
 //! before the first pod starts.
 
-use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
 use cairn_agent::containerd::{self, Settings};
 
 use crate::Layout;
-use crate::cluster::Orchestrator;
+use crate::orchestrator::Orchestrator;
 
 /// Debian's static busybox, in the places it has been.
 const BUSYBOX: [&str; 2] = ["/bin/busybox", "/usr/bin/busybox"];
@@ -16,16 +15,46 @@ const BUSYBOX: [&str; 2] = ["/bin/busybox", "/usr/bin/busybox"];
 /// What manifests mean by `busybox`.
 const BUSYBOX_REFERENCE: &str = "docker.io/library/busybox:latest";
 
+/// Where Debian has the network plugins.
+const CNI_PLUGINS: &str = "/usr/lib/cni";
+
+/// Whether this host has what pods need.
+///
+/// # Errors
+/// What is missing, and how to get it.
+pub fn check() -> Result<(), String> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let plugin = format!("{CNI_PLUGINS}/bridge");
+    let needed = [
+        ("containerd", "containerd"),
+        ("runc", "runc"),
+        (plugin.as_str(), "containernetworking-plugins"),
+        ("busybox", "busybox-static"),
+        ("nft", "nftables"),
+        ("ip", "iproute2"),
+    ];
+    let lacks = |(program, _): &(&str, &str)| !std::env::split_paths(&path).any(|folder| folder.join(program).exists());
+    let (programs, packages): (Vec<&str>, Vec<&str>) = needed.into_iter().filter(lacks).unzip();
+    if programs.is_empty() {
+        return Ok(());
+    }
+    Err(format!(
+        "pods need what this host lacks: {}; on Debian: apt-get install {}",
+        programs.join(", "),
+        packages.join(" ")
+    ))
+}
+
 /// The settings that belong to this cluster alone: clusters side by side differ in directory, bridge and subnet.
 #[must_use]
 pub fn settings(layout: &Layout, orchestrator: &Orchestrator) -> Settings {
     Settings {
         root: layout.containerd(),
         bridge: format!("cairn{}", orchestrator.api_port),
-        subnet: Ipv4Addr::new(10, orchestrator.pod_network, (orchestrator.api_port / 128) as u8, 0),
-        cni_bin_dir: "/usr/lib/cni".into(),
+        subnet: orchestrator.pods.addr(),
+        cni_bin_dir: CNI_PLUGINS.into(),
         sandbox_image: containerd::PAUSE_REFERENCE.to_owned(),
-        cgroup_parent: format!("/cairn-{}", orchestrator.api_port),
+        cgroup_parent: format!("/cairn-{}-{}", orchestrator.api_port, orchestrator.pods.addr()),
     }
 }
 

@@ -286,10 +286,10 @@ fn stop_on_signals(shutdown: &CancellationToken) -> Result<(), SuperviseError> {
 /// Everything retries by itself; this only spares the log the sight of it.
 async fn wait_for_what_it_needs(kind: RoleKind, cluster: &Cluster, shutdown: &CancellationToken) {
     let addresses = match kind {
-        RoleKind::Meta | RoleKind::Keeper | RoleKind::Containerd => return,
+        RoleKind::Meta | RoleKind::Keeper | RoleKind::Relay | RoleKind::Containerd => return,
         RoleKind::Osd | RoleKind::Attach | RoleKind::Csi | RoleKind::ApiServer => own_members(cluster),
         RoleKind::Client | RoleKind::Agent => {
-            cluster.orchestrator.iter().map(|orchestrator| orchestrator.api_address()).collect()
+            cluster.orchestrator.iter().map(|orchestrator| orchestrator.entrance().to_string()).collect()
         }
     };
     let all_listen = async {

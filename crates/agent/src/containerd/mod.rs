@@ -137,7 +137,8 @@ disabled_plugins = [
         )
     }
 
-    /// The pod network: a bridge of our own, addresses from a /24, masquerading outwards, host ports.
+    /// The pod network: a bridge of our own, addresses from a /24, host ports. What leaves is masqueraded by the agent's
+    /// rules: the plugin would do so between nodes too.
     pub fn render_conflist(&self) -> String {
         let [a, b, c, _] = self.subnet.octets();
         serde_json::json!({
@@ -148,7 +149,6 @@ disabled_plugins = [
                     "type": "bridge",
                     "bridge": self.bridge,
                     "isGateway": true,
-                    "ipMasq": true,
                     "hairpinMode": true,
                     "ipam": {
                         "type": "host-local",

@@ -14,7 +14,7 @@ use super::Settings;
 use crate::cgroups;
 use crate::cri::{CriError, Runtime};
 use crate::mounts;
-use crate::services::answered_label;
+use crate::services::{answered_label, overlay_device};
 
 /// Stops and removes every sandbox of this containerd, which gives back addresses, rules and namespaces.
 pub async fn remove_pods(settings: &Settings) -> Result<(), CriError> {
@@ -44,10 +44,11 @@ pub fn sweep(settings: &Settings) -> Vec<String> {
     }
     drop_rules(settings);
     drop_table(settings);
-    if Path::new("/sys/class/net").join(&settings.bridge).exists() {
-        let removed = run("ip", &["link", "delete", &settings.bridge]);
-        if let Err(message) = removed {
-            left.push(format!("bridge {}: {message}", settings.bridge));
+    for link in [settings.bridge.clone(), overlay_device(&settings.bridge)] {
+        if run("ip", &["link", "show", &link]).is_ok()
+            && let Err(message) = run("ip", &["link", "delete", &link])
+        {
+            left.push(format!("interface {link}: {message}"));
         }
     }
     cgroups::remove(&settings.cgroup_parent);

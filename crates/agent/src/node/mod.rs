@@ -32,9 +32,9 @@ use pressure::Room;
 
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// Of the heartbeat.
-const BEAT: Duration = Duration::from_secs(10);
+const BEAT: Duration = Duration::from_secs(4);
 /// A node is unreachable when its lease is older than this.
-const LEASE_SECONDS: i32 = 40;
+const LEASE_SECONDS: i32 = 20;
 /// The status is written at least this often, as a sign that somebody looks after it.
 const STATUS_LONGEST: Duration = Duration::from_secs(300);
 const RETRY: Duration = Duration::from_secs(1);

@@ -24,6 +24,7 @@ pub(crate) struct Identity {
     pub(crate) address: String,
     pub(crate) port: u16,
     pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) annotations: BTreeMap<String, String>,
     pub(crate) pod_cidr: Option<String>,
     /// `containerd://1.6.20`
     pub(crate) runtime: String,
@@ -52,11 +53,13 @@ pub(crate) fn labels(identity: &Identity, machine: &Machine) -> BTreeMap<String,
 /// The object to register.
 pub(crate) fn node(identity: &Identity, machine: &Machine) -> Node {
     let pod_cidrs = identity.pod_cidr.clone().map(|cidr| vec![cidr]);
+    let mut annotations = identity.annotations.clone();
+    annotations.insert(annotation::CONTROLLER_ATTACH.to_owned(), "true".to_owned());
     Node {
         metadata: ObjectMeta {
             name: Some(identity.name.clone()),
             labels: Some(labels(identity, machine)),
-            annotations: Some(BTreeMap::from([(annotation::CONTROLLER_ATTACH.to_owned(), "true".to_owned())])),
+            annotations: Some(annotations),
             ..Default::default()
         },
         spec: Some(NodeSpec { pod_cidr: identity.pod_cidr.clone(), pod_cidrs, ..Default::default() }),
@@ -163,6 +166,7 @@ mod tests {
 
     fn identity() -> Identity {
         Identity {
+            annotations: BTreeMap::new(),
             name: "k1".into(),
             address: "192.0.2.7".into(),
             port: 10250,

@@ -25,6 +25,7 @@ pub(crate) struct Context {
     pub(crate) images: Images,
     pub(crate) events: Events,
     pub(crate) host_address: String,
+    pub(crate) api_service: Option<String>,
     pub(crate) cpu_milli: i64,
     pub(crate) memory_bytes: i64,
 }
@@ -62,6 +63,7 @@ impl Context {
         Surroundings {
             pod_addresses: if host_network { vec![self.host_address.clone()] } else { own },
             host_address: self.host_address.clone(),
+            api_service: self.api_service.clone(),
             cpu_milli: self.cpu_milli.into(),
             memory_bytes: self.memory_bytes.into(),
         }

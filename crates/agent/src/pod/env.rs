@@ -23,6 +23,8 @@ pub(crate) struct Sources {
 pub(crate) struct Surroundings {
     pub(crate) pod_addresses: Vec<String>,
     pub(crate) host_address: String,
+    /// The address of the Service `kubernetes`, where this node leads callers of Services.
+    pub(crate) api_service: Option<String>,
     /// What "no limit" means on this node.
     pub(crate) cpu_milli: i128,
     pub(crate) memory_bytes: i128,
@@ -65,6 +67,10 @@ pub(crate) fn environment(
     around: &Surroundings,
 ) -> Result<Vec<(String, String)>, ConfigError> {
     let mut variables: Vec<(String, String)> = Vec::new();
+    if let Some(address) = &around.api_service {
+        set(&mut variables, "KUBERNETES_SERVICE_HOST".into(), address.clone());
+        set(&mut variables, "KUBERNETES_SERVICE_PORT".into(), "443".into());
+    }
     for from in container.env_from.iter().flatten() {
         let prefix = from.prefix.as_deref().unwrap_or_default();
         for (key, value) in bulk(pod, from, sources)? {
@@ -286,6 +292,7 @@ mod tests {
         let secret = json!({"data": {"token": "aHVudGVyMg=="}});
         sources.secrets.insert("s".into(), serde_json::from_value(secret).expect("a secret"));
         let around = Surroundings {
+            api_service: None,
             pod_addresses: vec!["10.88.0.9".into()],
             host_address: "192.0.2.1".into(),
             cpu_milli: 2000,

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
-use super::tool;
+use super::{interface_of, tool};
 
 /// A label has at most 15 bytes, with its interface's name in front.
 const NAME: usize = 12;
@@ -16,18 +16,32 @@ pub(crate) fn label(bridge: &str) -> String {
     format!("lo:{}", bridge.get(..NAME).unwrap_or(bridge))
 }
 
-/// Adds what is missing and takes away what is no longer wanted.
-pub(super) async fn keep(bridge: &str, wanted: &BTreeSet<Ipv4Addr>) -> Result<(), String> {
+/// Adds what is missing and takes away what is no longer wanted. `node` is the address of one node among several.
+pub(super) async fn keep(bridge: &str, wanted: &BTreeSet<Ipv4Addr>, node: Option<Ipv4Addr>) -> Result<(), String> {
     let label = label(bridge);
     let shown = tool("ip", &["-o", "-4", "address", "show", "dev", "lo", "label", &label], "").await?;
     let present = present(&shown);
     for address in wanted.difference(&present) {
         tool("ip", &["address", "add", &format!("{address}/32"), "dev", "lo", "label", &label], "").await?;
+        if let Some(node) = node {
+            tokio::spawn(announce(*address, node));
+        }
     }
     for address in present.difference(wanted) {
         tool("ip", &["address", "del", &format!("{address}/32"), "dev", "lo"], "").await?;
     }
     Ok(())
+}
+
+/// Tells the neighbours that an address is here now (gratuitous ARP, RFC 5227): they may remember another node.
+async fn announce(address: Ipv4Addr, node: Ipv4Addr) {
+    let told = async {
+        let interface = interface_of(node).await?;
+        tool("busybox", &["arping", "-U", "-c", "3", "-w", "3", "-I", &interface, &address.to_string()], "").await
+    };
+    if let Err(error) = told.await {
+        tracing::warn!(%address, error, "not announced; neighbours find it when their ARP entries have aged");
+    }
 }
 
 /// From lines such as `1: lo    inet 192.0.2.8/32 scope global lo:cairn7404 ..`.

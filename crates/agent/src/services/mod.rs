@@ -1,23 +1,26 @@
 //! Services on this node: rules of the kernel that lead whoever calls one to a pod of it, the addresses of load balancers
-//! that the node answers for, and the names of Services.
+//! that the node answers for, the names of Services, and the way to the pods of other nodes.
 //!
 //! All follow from one picture of the Services and their EndpointSlices. The rules stand in a table of their own, which is
 //! replaced as a whole and stays when the agent ends: pods go on finding each other while another agent starts.
 
 mod answered;
 mod dns;
+mod overlay;
+mod peers;
 mod picture;
 mod rules;
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_events::WatchBackoff;
 use futures::StreamExt as _;
-use k8s_openapi::api::core::v1::Service;
+use ipnet::Ipv4Net;
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::runtime::reflector::{self, Lookup, Store};
 use kube::runtime::{WatchStreamExt as _, watcher};
@@ -28,9 +31,13 @@ use tokio::process::Command;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::names::annotation::CLOSED_PORTS;
 use crate::pods::is_expired;
 pub(crate) use answered::label as answered_label;
 use dns::{Names, Zone};
+pub(crate) use overlay::device as overlay_device;
+use peers::Peer;
+pub use peers::Ports;
 use picture::Picture;
 
 /// Changes often come in crowds; the rules are written once for those of this time.
@@ -48,9 +55,20 @@ pub struct ServiceNetwork {
     /// The bridge's own address, at which pods ask for names.
     pub gateway: Ipv4Addr,
     /// This node's pods: 10.88.3.0/24.
-    pub pods: String,
+    pub pods: Ipv4Net,
+    /// The pods of all nodes: 10.88.0.0/16. `None`: there is no other node.
+    pub cluster: Option<Ipv4Net>,
     /// The addresses of Services: 10.96.0.0/16.
-    pub services: String,
+    pub services: Ipv4Net,
+    /// Ports of this node that no pod of any node may call.
+    pub closed: Option<Ports>,
+}
+
+impl ServiceNetwork {
+    /// What the other nodes read of this on the Node.
+    pub(crate) fn annotation(&self) -> Option<(String, String)> {
+        Some((CLOSED_PORTS.to_owned(), self.closed.as_ref()?.to_string()))
+    }
 }
 
 /// Leads callers and answers for names until `shutdown`. `domain` is the cluster's.
@@ -58,20 +76,23 @@ pub(crate) async fn run(
     network: Option<ServiceNetwork>,
     node: String,
     domain: String,
+    api_server: Option<SocketAddrV4>,
     client: Client,
     shutdown: CancellationToken,
 ) {
     let Some(network) = network else { return };
     let (services, services_writer) = reflector::store();
     let (slices, slices_writer) = reflector::store();
+    let (nodes, nodes_writer) = reflector::store();
     let changed = Notify::new();
     let (zone, zones) = watch::channel(None);
     let names = Arc::new(Names { domain: domain.clone(), gateway: network.gateway, zone: zones });
-    let keeper = Keeper { network, node, domain, services, slices, zone };
+    let keeper = Keeper { network, node, domain, api_server, services, slices, nodes, zone };
     let work = async {
         tokio::join!(
             follow::<Service>(Api::all(client.clone()), services_writer, &changed),
             follow::<EndpointSlice>(Api::all(client.clone()), slices_writer, &changed),
+            follow::<Node>(Api::all(client.clone()), nodes_writer, &changed),
             keeper.keep(&changed),
             dns::serve(names),
         )
@@ -118,33 +139,40 @@ struct Keeper {
     network: ServiceNetwork,
     node: String,
     domain: String,
+    api_server: Option<SocketAddrV4>,
     services: Store<Service>,
     slices: Store<EndpointSlice>,
+    nodes: Store<Node>,
     zone: watch::Sender<Option<Arc<Zone>>>,
 }
 
 impl Keeper {
     async fn keep(&self, changed: &Notify) {
         // From half of them the rules would forget Services that are there.
-        let _ = tokio::join!(self.services.wait_until_ready(), self.slices.wait_until_ready());
-        let mut loaded = String::new();
+        let _ = tokio::join!(
+            self.services.wait_until_ready(),
+            self.slices.wait_until_ready(),
+            self.nodes.wait_until_ready()
+        );
+        let (mut loaded, mut routed) = (String::new(), Vec::new());
         let mut complained = false;
         loop {
-            let picture = Picture::new(&self.services.state(), &self.slices.state(), &self.node, self.network.gateway);
-            let (rules, answered) = (rules::table(&self.network, &picture), picture.answered());
+            let mut picture =
+                Picture::new(&self.services.state(), &self.slices.state(), &self.node, self.network.gateway);
+            picture.lead_to_api(self.api_server);
+            let peers = self.network.cluster.map(|cluster| peers::of(self.nodes.state(), cluster)).unwrap_or_default();
+            let (rules, answered) = (rules::table(&self.network, &picture, &peers), picture.answered());
             self.zone.send_replace(Some(Arc::new(Zone::new(picture, &self.domain))));
             let mut pause = LOOK;
-            match self.load(rules, &answered, &mut loaded).await {
+            let led = self.load(rules, &answered, &peers, &mut loaded).await;
+            match led.and(overlay::keep(&self.network, &peers, &mut routed).await) {
                 Ok(()) => complained = false,
                 Err(error) => {
                     if !complained {
-                        tracing::error!(error, "callers of Services are not led as they should be");
+                        tracing::error!(error, "callers of Services and pods are not led as they should be");
                     }
                     (complained, pause) = (true, RETRY);
                 }
-            }
-            if !complained {
-                self.open_loopback();
             }
             tokio::select! {
                 () = changed.notified() => tokio::time::sleep(CROWD).await,
@@ -154,29 +182,64 @@ impl Keeper {
     }
 
     /// Makes the kernel lead callers so, and answer for these addresses. `loaded` are the rules that it took last.
-    async fn load(&self, rules: String, answered: &BTreeSet<Ipv4Addr>, loaded: &mut String) -> Result<(), String> {
+    async fn load(
+        &self,
+        rules: String,
+        answered: &BTreeSet<Ipv4Addr>,
+        peers: &[Peer],
+        loaded: &mut String,
+    ) -> Result<(), String> {
         let bridge = &self.network.bridge;
         if rules != *loaded || tool("nft", &["list", "table", "ip", bridge], "").await.is_err() {
             tool("nft", &["-f", "-"], &rules).await?;
             *loaded = rules;
         }
         // After the rules: whoever finds the node by a new address is led on.
-        answered::keep(bridge, answered).await
+        let own = peers.iter().find(|peer| peer.pods == self.network.pods).map(|own| own.address);
+        answered::keep(bridge, answered, own).await?;
+        self.open_loopback().await
     }
 
-    /// Lets node ports answer on 127.0.0.1 too. The table keeps pods away from what listens there.
-    fn open_loopback(&self) {
-        let setting = format!("/proc/sys/net/ipv4/conf/{}/route_localnet", self.network.bridge);
-        // The bridge comes with the first pod.
-        if std::fs::read_to_string(&setting).is_ok_and(|value| value.trim() != "1")
-            && let Err(error) = std::fs::write(&setting, "1")
-        {
-            tracing::debug!(%error, setting, "node ports do not answer on 127.0.0.1");
+    /// Lets node ports answer on 127.0.0.1, and pods be led to the API there. The table keeps them from what else listens.
+    async fn open_loopback(&self) -> Result<(), String> {
+        let bridge = &self.network.bridge;
+        let setting = format!("conf/{bridge}/route_localnet");
+        if set(&setting).is_err() {
+            // The network plugin would make it with the first pod, which may call at once. Without a hardware address of
+            // its own it would change that as pods come and go.
+            let hardware = hardware_address(self.network.gateway);
+            tool("ip", &["link", "add", bridge, "address", &hardware, "type", "bridge"], "").await?;
         }
+        set(&setting)
     }
 }
 
-/// Runs `nft` or `ip`; what it printed.
+/// One that is ours to give, and follows from the interface's address.
+fn hardware_address(of: Ipv4Addr) -> String {
+    let [a, b, c, d] = of.octets();
+    format!("02:ca:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
+}
+
+/// Turns on a setting of the kernel's IPv4.
+fn set(setting: &str) -> Result<(), String> {
+    let file = format!("/proc/sys/net/ipv4/{setting}");
+    if std::fs::read_to_string(&file).is_ok_and(|value| value.trim() == "1") {
+        return Ok(());
+    }
+    std::fs::write(&file, "1").map_err(|error| format!("{file}: {error}"))
+}
+
+/// The interface that has this address.
+async fn interface_of(address: Ipv4Addr) -> Result<String, String> {
+    let shown = tool("ip", &["-o", "-4", "address", "show", "to", &address.to_string()], "").await?;
+    shown
+        .split_whitespace()
+        .nth(1)
+        .map(str::to_owned)
+        .ok_or_else(|| format!("no interface has the node's address {address}"))
+}
+
+/// Runs a program; what it printed.
 async fn tool(program: &str, args: &[&str], input: &str) -> Result<String, String> {
     let failed = |error: std::io::Error| {
         format!("{program}: {error}; Debian's packages nftables and iproute2 have what is needed here")

@@ -86,6 +86,15 @@ impl Picture {
         Picture { services }
     }
 
+    /// Callers of the Service `kubernetes` take this node's own way to the API, unless somebody gave it endpoints.
+    pub(super) fn lead_to_api(&mut self, server: Option<SocketAddrV4>) {
+        let api =
+            self.services.iter_mut().filter(|service| service.namespace == "default" && service.name == "kubernetes");
+        for port in api.flat_map(|service| &mut service.ports).filter(|port| port.inside.is_empty()) {
+            port.inside.extend(server);
+        }
+    }
+
     /// The addresses that this node answers for.
     pub(super) fn answered(&self) -> BTreeSet<Ipv4Addr> {
         let ours = self.services.iter().filter(|service| service.answers);

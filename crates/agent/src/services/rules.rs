@@ -9,6 +9,7 @@ use std::fmt::Write as _;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::ServiceNetwork;
+use super::peers::Peer;
 use super::picture::{Picture, Port, Reach, Served};
 
 /// Makes a client's share of a hash the same after each change of the table.
@@ -92,7 +93,7 @@ fn elements(of: impl Iterator<Item = String>) -> String {
 }
 
 /// The whole table.
-pub(super) fn table(network: &ServiceNetwork, picture: &Picture) -> String {
+pub(super) fn table(network: &ServiceNetwork, picture: &Picture, peers: &[Peer]) -> String {
     let ServiceNetwork { bridge, pods, services, .. } = network;
     let mut table = Table::default();
     picture.services.iter().for_each(|service| table.add(service));
@@ -101,6 +102,11 @@ pub(super) fn table(network: &ServiceNetwork, picture: &Picture) -> String {
     let (addresses, ports) = (verdicts(&table.addresses), verdicts(&table.ports));
     let targets = elements(table.targets.iter().map(ToString::to_string));
     let answered = elements(picture.answered().iter().map(ToString::to_string));
+    let (cluster, overlay) = (network.cluster.unwrap_or(*pods), super::overlay_device(bridge));
+    let close = |peer: &Peer| {
+        Some(format!("\t\tip daddr {} tcp dport {{ {} }} reject with tcp reset\n", peer.address, peer.closed.as_ref()?))
+    };
+    let closed: String = peers.iter().filter_map(close).collect();
     let chains = &table.chains;
     format!(
         r#"table ip {bridge}
@@ -137,10 +143,19 @@ table ip {bridge} {{
 		ct status dnat ip saddr {{ {pods}, 127.0.0.0/8 }} ip daddr {pods} masquerade
 		# A pod of another node would answer the caller itself.
 		ct status dnat ip saddr != {pods} ip daddr != {pods} ip daddr @targets masquerade
+		# Beyond the pod network nobody knows the way back to a pod.
+		ip saddr {pods} ip daddr != {cluster} ip daddr != 224.0.0.0/4 masquerade
 	}}
 	chain loopback {{
 		type filter hook prerouting priority raw; policy accept;
-		iifname "{bridge}" ip daddr 127.0.0.0/8 drop
+		iifname {{ "{bridge}", "{overlay}" }} ip daddr 127.0.0.0/8 drop
+	}}
+	chain closed {{
+{closed}	}}
+	chain guarding {{
+		type filter hook prerouting priority filter; policy accept;
+		iifname {{ "{bridge}", "{overlay}" }} jump closed
+		ct status dnat jump closed
 	}}
 	chain refused {{
 		ip daddr {services} meta l4proto tcp reject with tcp reset
@@ -148,6 +163,8 @@ table ip {bridge} {{
 	}}
 	chain passing {{
 		type filter hook forward priority filter; policy accept;
+		# The tunnel to another node takes smaller packets than either end of a call knows.
+		tcp flags syn tcp option maxseg size set rt mtu
 		jump refused
 	}}
 	chain calling {{
@@ -177,8 +194,10 @@ mod tests {
         ServiceNetwork {
             bridge: "cairn7404".into(),
             gateway: [10, 88, 3, 1].into(),
-            pods: "10.88.3.0/24".into(),
-            services: "10.96.0.0/16".into(),
+            pods: "10.88.3.0/24".parse().unwrap(),
+            cluster: None,
+            services: "10.96.0.0/16".parse().unwrap(),
+            closed: None,
         }
     }
 
@@ -186,7 +205,7 @@ mod tests {
     fn callers_are_spread_over_the_pods() {
         let endpoints = [("10.88.3.2", "", "k", true), ("10.88.4.2", "", "other", true)];
         let spec = json!({"clusterIP": "10.96.0.7", "ports": [{"port": 80, "nodePort": 30080}]});
-        let rules = table(&network(), &picture(&[("hello", spec, &endpoints)]));
+        let rules = table(&network(), &picture(&[("hello", spec, &endpoints)]), &[]);
         for line in [
             "elements = { 10.88.3.2, 10.88.4.2 }",
             "elements = { 10.96.0.7 . tcp . 80 : goto to-0 }",
@@ -202,7 +221,7 @@ mod tests {
     #[test]
     fn a_sticky_service_leads_by_the_callers_address() {
         let spec = json!({"clusterIP": "10.96.0.7", "sessionAffinity": "ClientIP", "ports": [{"port": 80}]});
-        let rules = table(&network(), &picture(&[("hello", spec, &[("10.88.3.2", "", "k", true)])]));
+        let rules = table(&network(), &picture(&[("hello", spec, &[("10.88.3.2", "", "k", true)])]), &[]);
         assert!(
             rules.contains("dnat ip to jhash ip saddr mod 1 seed 0xca12700 map { 0 : 10.88.3.2 . 8080 }"),
             "{rules}"
@@ -214,7 +233,7 @@ mod tests {
         let ranges = json!(["192.0.2.0/24", "nonsense"]);
         let spec = json!({"clusterIP": "10.96.0.7", "loadBalancerIP": "192.0.2.8", "loadBalancerSourceRanges": ranges,
             "ports": [{"port": 80}]});
-        let rules = table(&network(), &picture(&[("hello", spec, &[("10.88.3.2", "", "k", true)])]));
+        let rules = table(&network(), &picture(&[("hello", spec, &[("10.88.3.2", "", "k", true)])]), &[]);
         for line in [
             "set answered {\n\t\ttype ipv4_addr\n\t\telements = { 192.0.2.8 }",
             "elements = { 10.96.0.7 . tcp . 80 : goto to-0, 192.0.2.8 . tcp . 80 : goto to-1 }",
@@ -228,7 +247,7 @@ mod tests {
     #[test]
     fn nobody_is_led_to_a_service_without_pods() {
         let spec = json!({"clusterIP": "10.96.0.7", "ports": [{"port": 80, "nodePort": 30080}]});
-        let rules = table(&network(), &picture(&[("hello", spec, &[("10.88.3.2", "", "k", false)])]));
+        let rules = table(&network(), &picture(&[("hello", spec, &[("10.88.3.2", "", "k", false)])]), &[]);
         assert!(!rules.contains("elements") && !rules.contains("dnat ip to"), "{rules}");
         assert!(rules.contains("ip daddr 10.96.0.0/16 meta l4proto tcp reject with tcp reset"), "{rules}");
     }

@@ -25,7 +25,10 @@ impl Api {
         }
         self.run(tasks, self.clone().follow_definitions(tasks.clone()));
         let api = self.clone();
-        self.run(tasks, async move { api.make_first_objects().await });
+        self.run(tasks, async move {
+            api.make_first_objects().await;
+            api.keep_own_service().await;
+        });
         let api = self.clone();
         self.run(tasks, async move { api.compact().await });
     }
@@ -70,7 +73,32 @@ impl Api {
                 }
             }
         }
+        self.make_own_service().await;
         self.bootstrapped.send_replace(true);
+    }
+
+    /// The Service by which pods call the API. It has no endpoints: each node leads them to the server that it uses itself.
+    /// Whether it is there.
+    async fn make_own_service(&self) -> bool {
+        let address = self.services.hosts(0).next().map(|address| address.to_string());
+        let service = json!({"apiVersion": "v1", "kind": "Service",
+            "metadata": {"name": "kubernetes", "namespace": "default", "labels": {"component": "apiserver"}},
+            "spec": {"clusterIP": address, "ports": [{"name": "https", "port": 443}]}});
+        let made = self.ensure(self.core("services"), &service).await;
+        made.inspect_err(|error| tracing::warn!(%error, "pods cannot call the API: no Service `kubernetes`")).is_ok()
+    }
+
+    /// `kubectl delete services --all` does not mean it.
+    async fn keep_own_service(&self) {
+        let cache = &self.core("services").cache;
+        let mut moved = cache.subscribe();
+        loop {
+            if cache.peek("default/kubernetes").is_none() && !self.make_own_service().await {
+                tokio::time::sleep(RETRY * 10).await;
+            } else if moved.changed().await.is_err() {
+                return;
+            }
+        }
     }
 
     /// A role or binding that every cluster has: there, whole, and seen by the cache that rights are read from.
@@ -98,7 +126,7 @@ impl Api {
     }
 
     async fn ensure(&self, served: &Served, object: &Value) -> Result<(), ApiError> {
-        match self.load(served, object::name(object)).await {
+        match self.load(served, &served.resource.key(object::namespace(object), object::name(object))).await {
             Err(ApiError::NotFound { .. }) => {}
             found => return found.map(drop),
         }

@@ -70,18 +70,19 @@ pub(super) fn default_template(template: &mut Value) {
     }
 }
 
-/// A pod stays five minutes on a node that is not ready or not reachable, unless it says otherwise.
+/// Unless it says otherwise, a pod stays five minutes on a node that is not ready, and ten seconds on one that has fallen
+/// silent (decision 0106).
 fn tolerate(spec: &mut Map<String, Value>) {
     let tolerations = spec.entry("tolerations").or_insert_with(|| json!([]));
     let Some(tolerations) = tolerations.as_array_mut() else { return };
-    for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
+    for (key, seconds) in [("node.kubernetes.io/not-ready", 300), ("node.kubernetes.io/unreachable", 10)] {
         let covered = tolerations.iter().any(|toleration| {
             let matches_key = matches!(text(toleration, "/key"), own if own == key || own.is_empty());
             matches_key && matches!(text(toleration, "/effect"), "NoExecute" | "")
         });
         if !covered {
             tolerations
-                .push(json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300}));
+                .push(json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds}));
         }
     }
 }

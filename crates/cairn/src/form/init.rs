@@ -6,10 +6,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use cairn_host::cluster::{Member, Network};
 use cairn_host::join::{Invitations, Newcomer, Token};
+use cairn_host::orchestrator::{Networks, Orchestrator};
 use cairn_host::{Cluster, Layout, pki};
 use clap::{Args, Subcommand};
+use ipnet::Ipv4Net;
 
-use super::{HostArgs, address_towards, check_ports, roles_line, settle};
+use super::{HostArgs, address_towards, check_node, check_ports, roles_line, settle};
 use crate::admin::Metadata;
 use crate::failure::{Code, Failure, Outcome};
 use crate::up;
@@ -29,6 +31,19 @@ pub(crate) struct Init {
     /// host alone.
     #[arg(long, value_delimiter = ',')]
     members: Vec<String>,
+    /// Run pods too: every host is a node, and the metadata members' hosts are the control plane.
+    #[arg(long)]
+    orchestrator: bool,
+    /// The pods' network; each node gets a /24 of it.
+    #[arg(long, requires = "orchestrator", default_value = "10.244.0.0/16")]
+    pod_cidr: Ipv4Net,
+    /// The network from which Services get their addresses.
+    #[arg(long, requires = "orchestrator", default_value = "10.96.0.0/16")]
+    service_cidr: Ipv4Net,
+    /// Addresses for Services of type LoadBalancer: FIRST-LAST or ADDRESS/BITS, or several with commas between, of the
+    /// hosts' own network and nobody else's.
+    #[arg(long, requires = "orchestrator")]
+    load_balancer_pool: Option<cairn_controllers::Pool>,
 }
 
 /// What can be asked of join tokens.
@@ -65,14 +80,19 @@ pub(crate) async fn init(options: Init) -> Outcome {
     host.check_exposure(address)?;
     let network = Network { address, base_port: host.base_port, insecure_listen: host.insecure_listen, door: true };
     let members = members(&options.members, &network)?;
-    Newcomer { node: host.node(), address }.check().map_err(|error| failed(&error))?;
+    Newcomer { node: host.node(), address, control_plane: true }.check().map_err(|error| failed(&error))?;
     check_ports(&network, &members)?;
+    let node = options.orchestrator.then(|| first_node(&options, &network)).transpose()?;
     let layout = host.layout()?;
     host.warn(address);
     pki::found(&layout).map_err(|error| failed(&error))?;
     let place = (host.zone.clone(), host.rack.clone());
     let mut cluster = Cluster::of_host(host.node(), place, members, network);
     cluster.restart_delay_ms = host.restart_delay_ms;
+    if let Some(node) = &node {
+        pki::ensure(&layout, &cluster.node, node).map_err(|error| failed(&error))?;
+    }
+    cluster.orchestrator = node;
     let mut list = Invitations::default();
     list.founded_by(&cluster.node, address);
     list.save(&layout).map_err(|error| failed(&error))?;
@@ -85,7 +105,18 @@ pub(crate) async fn init(options: Init) -> Outcome {
     println!(
         "\n`cairn token create` makes another token; `cairn osd create PATH|DEVICE` makes a disk of a host an OSD."
     );
+    if options.orchestrator {
+        println!("For kubectl, on any host of the control plane: export KUBECONFIG={}", layout.kubeconfig().display());
+    }
     Ok(())
+}
+
+fn first_node(options: &Init, network: &Network) -> Result<Orchestrator, Failure> {
+    let networks = Networks { pods: options.pod_cidr, services: options.service_cidr };
+    networks.check(&options.host.node(), network.address).map_err(|why| failed(&why))?;
+    let node = Orchestrator::first(network, networks, options.load_balancer_pool.as_ref().map(ToString::to_string));
+    check_node(&node)?;
+    Ok(node)
 }
 
 /// `cairn token ...`.

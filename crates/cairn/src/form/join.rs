@@ -1,12 +1,12 @@
 //! `cairn join TOKEN`: this host becomes part of a cluster, as a metadata member where the cluster has a place for it,
-//! and as a node that carries OSDs and attaches volumes.
+//! and as a node that carries OSDs, attaches volumes and, where the cluster has the orchestrator, runs pods.
 
 use cairn_host::Cluster;
 use cairn_host::cluster::Network;
 use cairn_host::join::{Newcomer, Token, knock};
 use clap::Args;
 
-use super::{HostArgs, address_towards, check_ports, roles_line, settle};
+use super::{HostArgs, address_towards, check_node, check_ports, roles_line, settle};
 use crate::failure::{Code, Failure, Outcome};
 use crate::up;
 
@@ -18,6 +18,9 @@ pub(crate) struct Join {
     token: String,
     #[command(flatten)]
     host: HostArgs,
+    /// Run the control plane although this host is no metadata member: for one that is to become a member.
+    #[arg(long)]
+    control_plane: bool,
 }
 
 /// Joins.
@@ -35,12 +38,14 @@ pub(crate) async fn join(options: Join) -> Outcome {
         let message = format!("the other hosts cannot reach {address}; name an address that they reach with --address");
         return Err(Failure::new(Code::Failed, message));
     }
-    let newcomer = Newcomer { node: host.node(), address };
+    let newcomer = Newcomer { node: host.node(), address, control_plane: options.control_plane };
     newcomer.check().map_err(|error| failed(&error))?;
     let welcome = knock(&token, &newcomer).await.map_err(|error| failed(&error))?;
     let base_port = own_port(&welcome.members, &newcomer).unwrap_or(host.base_port);
     let network = Network { address, base_port, insecure_listen: host.insecure_listen, door: false };
     check_ports(&network, &welcome.members)?;
+    let node = welcome.seat.as_ref().map(|seat| seat.orchestrator(&network));
+    node.iter().try_for_each(check_node)?;
     host.warn(address);
     let layout = host.layout()?;
     let authority = layout.pki().join("ca.crt");
@@ -49,6 +54,10 @@ pub(crate) async fn join(options: Join) -> Outcome {
     let place = (host.zone.clone(), host.rack.clone());
     let mut cluster = Cluster::of_host(newcomer.node, place, welcome.members, network);
     cluster.restart_delay_ms = host.restart_delay_ms;
+    if let (Some(seat), Some(node)) = (&welcome.seat, &node) {
+        seat.credentials.install(&layout, node).map_err(|error| failed(&error))?;
+    }
+    cluster.orchestrator = node;
     cluster.save(&layout).map_err(|error| failed(&error))?;
     settle(&layout, &cluster).await.map_err(|failure| up::with_log(failure, &layout))?;
     println!("host `{}` has joined: {}", cluster.node, roles_line(&cluster));

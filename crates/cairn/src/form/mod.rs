@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use cairn_host::cluster::Network;
+use cairn_host::orchestrator::Orchestrator;
 use cairn_host::supervisor::State;
 use cairn_host::{Cluster, Layout};
 use clap::Args;
@@ -37,7 +38,7 @@ pub(crate) struct HostArgs {
     /// This host's address, as the others reach it; by default the one that it leaves by.
     #[arg(long)]
     address: Option<IpAddr>,
-    /// First of the ports to use: the metadata member, the join door, then the OSDs from ten above.
+    /// First of the ports to use: the metadata member, the join door, the orchestrator's three, then the OSDs from ten above.
     #[arg(long, default_value_t = 7400, value_parser = clap::value_parser!(u16).range(1024..=65000))]
     base_port: u16,
     /// Its rack, for placement.
@@ -143,6 +144,12 @@ fn check_ports(network: &Network, members: &[cairn_host::cluster::Member]) -> Ou
     Ok(())
 }
 
+/// Whether this host can run pods, asked before anything is made.
+fn check_node(node: &Orchestrator) -> Outcome {
+    cairn_host::runtime::check().map_err(|why| Failure::new(Code::Failed, why))?;
+    [node.api_address(), node.agent_address(), node.entrance()].into_iter().try_for_each(check_port)
+}
+
 /// What a host says of itself once its processes run.
 async fn settle(layout: &Layout, cluster: &Cluster) -> Outcome {
     up::start_supervisor(layout)?;
@@ -181,7 +188,10 @@ async fn settle(layout: &Layout, cluster: &Cluster) -> Outcome {
     for disk in &cluster.disks {
         up::wait(&format!("{} to come up", disk.role_name()), async || map_shows(&disk.listen).await).await?;
     }
-    Ok(())
+    match &cluster.orchestrator {
+        Some(node) => up::orchestrator(layout, cluster, node, &|line| println!("{line}")).await,
+        None => Ok(()),
+    }
 }
 
 /// Whether the member itself knows a leader, or comes to within a moment.
@@ -221,5 +231,9 @@ fn roles_line(cluster: &Cluster) -> String {
         n => format!("{n} OSDs"),
     });
     parts.push("attach".to_owned());
+    if let Some(node) = &cluster.orchestrator {
+        parts.extend(node.control_plane.then(|| "control plane".to_owned()));
+        parts.push(format!("pods in {}", node.pods));
+    }
     parts.join(", ")
 }

@@ -120,7 +120,7 @@ async fn a_node_that_fell_silent_is_told_of() {
     node(&cluster, "n1").await;
     let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
         "metadata": {"name": "n1", "namespace": "kube-node-lease"},
-        "spec": {"holderIdentity": "n1", "renewTime": "2026-01-01T00:00:00.000000Z"}});
+        "spec": {"holderIdentity": "n1", "leaseDurationSeconds": 1, "renewTime": "2026-01-01T00:00:00.000000Z"}});
     create(&cluster.within::<Lease>("kube-node-lease"), lease).await;
     let nodes = cluster.all::<Node>();
     let silent = until("the node to be unreachable", async || {

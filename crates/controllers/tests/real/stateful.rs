@@ -47,7 +47,7 @@ async fn a_pod_and_its_volume_leave_a_node_without_power() {
     node(&cluster, "n2").await;
     let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
         "metadata": {"name": "n1", "namespace": "kube-node-lease"},
-        "spec": {"holderIdentity": "n1", "renewTime": "2026-01-01T00:00:00.000000Z"}});
+        "spec": {"holderIdentity": "n1", "leaseDurationSeconds": 1, "renewTime": "2026-01-01T00:00:00.000000Z"}});
     create(&cluster.within::<Lease>("kube-node-lease"), lease).await;
     let next = until("the next web-0 on the other node", async || {
         let pod = pods.get("web-0").await.ok()?;

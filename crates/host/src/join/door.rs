@@ -13,8 +13,10 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::invitations::{InvitationError, Invitations};
-use super::protocol::{self, Answer, FORMAT, Question, Welcome};
+use super::protocol::{self, Answer, FORMAT, Newcomer, Question, Seat, Welcome};
 use crate::cluster::Network;
+use crate::orchestrator::Orchestrator;
+use crate::pki::Credentials;
 use crate::{Cluster, Layout};
 
 /// What one visitor gets.
@@ -100,11 +102,37 @@ fn answer(layout: &Layout, question: &Question) -> Result<Welcome, String> {
         return Err(format!("this cluster runs cairn {ours}, which speaks join format {FORMAT}; use the same version"));
     }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let admit = |list: &mut Invitations| list.admit(&question.secret, &question.newcomer, now);
-    Invitations::change(layout, admit).map_err(words)?;
     let cluster = Cluster::load(layout).map_err(|error| error.to_string())?.ok_or("the cluster is being reset")?;
+    let admit = |list: &mut Invitations| {
+        list.admit(&question.secret, &question.newcomer, now)?;
+        seat(layout, &cluster, list, &question.newcomer).map_err(InvitationError::NoSeat)
+    };
+    let seat = Invitations::change(layout, admit).map_err(words)?;
     let authority = std::fs::read_to_string(layout.pki().join("ca.crt")).map_err(|error| error.to_string())?;
-    Ok(Welcome { members: cluster.members, authority })
+    Ok(Welcome { members: cluster.members, authority, seat })
+}
+
+/// The control plane runs beside the metadata members.
+fn seat(
+    layout: &Layout,
+    cluster: &Cluster,
+    list: &mut Invitations,
+    newcomer: &Newcomer,
+) -> Result<Option<Seat>, String> {
+    let Newcomer { node, address, control_plane } = newcomer;
+    let Some(Orchestrator { networks, load_balancer_pool, .. }) = cluster.orchestrator.clone() else {
+        let refusal = "it was made without --orchestrator and has no control plane; join without --control-plane";
+        return if *control_plane { Err(refusal.to_owned()) } else { Ok(None) };
+    };
+    networks.check(node, *address)?;
+    let pods = list.share(node, &networks).ok_or_else(|| {
+        format!("every /24 of the pod network {} has its node; `cairn token forget` one that is gone", networks.pods)
+    })?;
+    let mut members = cluster.members.iter().filter_map(|member| member.address.parse::<std::net::SocketAddr>().ok());
+    let control_plane = *control_plane || members.any(|member| member.ip() == *address);
+    let credentials =
+        Credentials::issue(layout, node, *address, &networks, control_plane).map_err(|error| error.to_string())?;
+    Ok(Some(Seat { control_plane, pods, networks, load_balancer_pool, credentials }))
 }
 
 fn words(error: InvitationError) -> String {

@@ -5,10 +5,12 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use base64::Engine;
+use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::protocol::Newcomer;
+use crate::orchestrator::Networks;
 use crate::{Layout, pki};
 
 /// The list.
@@ -18,6 +20,9 @@ pub struct Invitations {
     open: BTreeMap<String, u64>,
     /// Hosts by name, with the address they came from.
     hosts: BTreeMap<String, IpAddr>,
+    /// The pod network of each host that joined.
+    #[serde(default)]
+    pods: BTreeMap<String, Ipv4Net>,
 }
 
 /// Why somebody is not let in, or the list not kept.
@@ -59,6 +64,9 @@ pub enum InvitationError {
         .0.escape_debug()
     )]
     BadName(String),
+    /// It cannot be a node.
+    #[error("{0}")]
+    NoSeat(String),
     /// The file.
     #[error("cannot use {0}: {1}; moved away, it is made anew by `cairn token create`, which then knows no host")]
     File(PathBuf, String),
@@ -141,8 +149,17 @@ impl Invitations {
         Ok(())
     }
 
+    /// A host's pod network: the one that it had, or the next that is free. The very first is the first host's.
+    pub(super) fn share(&mut self, node: &str, networks: &Networks) -> Option<Ipv4Net> {
+        let free = || networks.shares().skip(1).find(|share| self.pods.values().all(|taken| taken != share));
+        let share = self.pods.get(node).copied().or_else(free)?;
+        self.pods.insert(node.to_owned(), share);
+        Some(share)
+    }
+
     /// Forgets a host that is gone for good: its name and address may come again. Whether it was known.
     pub fn forget(&mut self, node: &str) -> bool {
+        self.pods.remove(node);
         self.hosts.remove(node).is_some()
     }
 
@@ -175,7 +192,7 @@ mod tests {
     use super::*;
 
     fn newcomer(node: &str, last: u8) -> Newcomer {
-        Newcomer { node: node.into(), address: [10, 0, 0, last].into() }
+        Newcomer { node: node.into(), address: [10, 0, 0, last].into(), control_plane: false }
     }
 
     #[test]
@@ -196,6 +213,15 @@ mod tests {
         assert!(refused(&mut list, b"secret", newcomer("", 4), 50).contains("--node"));
         assert!(list.forget("b") && !list.forget("b"));
         list.admit(b"secret", &newcomer("b", 3), 50).unwrap();
+    }
+
+    #[test]
+    fn a_pod_network_is_one_hosts_until_that_is_forgotten() {
+        let networks = Networks { pods: "10.244.0.0/23".parse().unwrap(), services: "10.96.0.0/16".parse().unwrap() };
+        let (mut list, second) = (Invitations::default(), "10.244.1.0/24".parse().ok());
+        assert_eq!(["b", "b", "c"].map(|node| list.share(node, &networks)), [second, second, None]);
+        list.forget("b");
+        assert_eq!(list.share("c", &networks), second);
     }
 
     #[test]

@@ -173,7 +173,7 @@ mod tests {
     }
 
     fn newcomer() -> Newcomer {
-        Newcomer { node: "b".into(), address: Ipv4Addr::new(127, 0, 0, 2).into() }
+        Newcomer { node: "b".into(), address: Ipv4Addr::new(127, 0, 0, 2).into(), control_plane: false }
     }
 
     #[tokio::test]

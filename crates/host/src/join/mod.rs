@@ -2,7 +2,8 @@
 //! the newcomer knocks. The token carries the hash of the authority's certificate, so the newcomer knows that it talks
 //! to the right cluster before it says its secret; and the secret, so that the cluster knows who was invited.
 //!
-//! What passes through the door is small: who the metadata members are, and which of them the newcomer shall be.
+//! What passes through the door is small: who the metadata members are, which of them the newcomer shall be, and, where the
+//! cluster runs pods, the newcomer's share of their network and its credentials.
 
 mod door;
 mod invitations;
@@ -13,5 +14,5 @@ mod token;
 pub use door::{DoorError, serve};
 pub use invitations::{InvitationError, Invitations};
 pub use knock::{KnockError, knock};
-pub use protocol::{Newcomer, Welcome};
+pub use protocol::{Newcomer, Seat, Welcome};
 pub use token::{Token, TokenError};

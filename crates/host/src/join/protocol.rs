@@ -2,14 +2,17 @@
 
 use std::net::IpAddr;
 
+use ipnet::Ipv4Net;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::cluster::Member;
+use crate::cluster::{Member, Network};
+use crate::orchestrator::{Networks, Orchestrator};
+use crate::pki::Credentials;
 
 /// Of both messages.
-pub(super) const FORMAT: u32 = 1;
+pub(super) const FORMAT: u32 = 2;
 
 /// The name in the door's certificate: the same for every cluster, whatever its address.
 pub(super) const DOOR_NAME: &str = "cairn-join";
@@ -24,6 +27,9 @@ pub struct Newcomer {
     pub node: String,
     /// Its address, as the others reach it.
     pub address: IpAddr,
+    /// It wants to be of the control plane, also if it is no metadata member yet.
+    #[serde(default)]
+    pub control_plane: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -40,6 +46,28 @@ pub struct Welcome {
     pub members: Vec<Member>,
     /// The authority's certificate (PEM).
     pub authority: String,
+    /// Where the cluster runs pods.
+    pub seat: Option<Seat>,
+}
+
+/// A newcomer's place in the orchestrator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seat {
+    pub(super) control_plane: bool,
+    pub(super) pods: Ipv4Net,
+    pub(super) networks: Networks,
+    pub(super) load_balancer_pool: Option<String>,
+    /// What it shows to the others.
+    pub credentials: Credentials,
+}
+
+impl Seat {
+    /// The orchestrator's part of the newcomer's description.
+    #[must_use]
+    pub fn orchestrator(&self, network: &Network) -> Orchestrator {
+        let like_the_first = Orchestrator::first(network, self.networks, self.load_balancer_pool.clone());
+        Orchestrator { control_plane: self.control_plane, pods: self.pods, ..like_the_first }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
