@@ -40,6 +40,8 @@ fn pods_span_hosts_and_outlive_them() -> Result<()> {
         })?;
         println!("{name}: {:.1?}", began.elapsed());
     }
+    // Or its host would wait for OSDs that were reset before it.
+    site.kubectl("delete -f examples/failover.yaml --cascade=foreground")?;
     site.hosts.reset()
 }
 
@@ -190,11 +192,7 @@ impl Site {
     fn whole(&self) -> Result<()> {
         patiently("every node and pod to be ready", || {
             let ready = self.field("nodes,pods", r#".items[*].status.conditions[?(@.type=="Ready")].status"#)?;
-            ensure!(
-                ready == ["True"; 2 * NAMES.len() + 1].join(" "),
-                "{}",
-                self.kubectl("get nodes,pods,events -o wide")?
-            );
+            ensure!(ready == ["True"; 2 * NAMES.len() + 1].join(" "), "{ready}");
             Ok(self.field("nodes", ".items[*].spec.taints[*].key")?.is_empty().then_some(()))
         })?;
         self.hosts.healthy(self.desk, 120).map(drop)
