@@ -40,6 +40,8 @@ pub struct UpOptions {
     pub osds: Option<u32>,
     /// The size of each, where it is not `4Gi`.
     pub osd_size: Option<&'static str>,
+    /// The folder in which its directory is made, where that is not `/var/tmp`.
+    pub place: Option<&'static str>,
 }
 
 /// Numbers the clusters of one process.
@@ -53,7 +55,8 @@ impl Cluster {
     pub fn up(options: UpOptions) -> Result<Self> {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         // Outside the checkout and short: unix sockets below it have at most 107 bytes.
-        let dir = PathBuf::from(format!("/var/tmp/cairn-{}-{number}", std::process::id()));
+        let dir =
+            PathBuf::from(format!("{}/cairn-{}-{number}", options.place.unwrap_or("/var/tmp"), std::process::id()));
         let kubectl = std::env::var_os("KUBECTL").map(PathBuf::from).or_else(|| shell::find_program("kubectl"));
         let kubectl = kubectl.filter(|_| !options.without_kubectl);
         let UpOptions { keep, members, osds, .. } = options;
@@ -223,6 +226,18 @@ impl Cluster {
         Ok(self.state()?["processes"][role]["process"]["pid"].as_u64().map(|pid| pid as u32))
     }
 
+    /// Every process that runs, by its role; the supervisor too.
+    ///
+    /// # Errors
+    /// When there is no state file.
+    pub fn processes(&self) -> Result<Vec<(String, u64)>> {
+        let state = self.state()?;
+        let roles =
+            state["processes"].as_object().into_iter().flatten().map(|(name, role)| (name.as_str(), &role["process"]));
+        let all = [("supervisor", &state["supervisor"])].into_iter().chain(roles);
+        Ok(all.filter_map(|(name, process)| Some((name.to_owned(), process["pid"].as_u64()?))).collect())
+    }
+
     fn state(&self) -> Result<Value> {
         let file = self.dir.join("run/state.json");
         let text = std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
@@ -235,12 +250,7 @@ impl Cluster {
     /// # Errors
     /// When there is no state file.
     pub fn cut_power(&self) -> Result<()> {
-        let state = self.state()?;
-        let mut pids: Vec<u64> = state["supervisor"]["pid"].as_u64().into_iter().collect();
-        for role in state["processes"].as_object().into_iter().flatten() {
-            pids.extend(role.1["process"]["pid"].as_u64());
-        }
-        let pids: Vec<String> = pids.iter().map(u64::to_string).collect();
+        let pids: Vec<String> = self.processes()?.iter().map(|(_, pid)| pid.to_string()).collect();
         shell::capture(Command::new("kill").arg("-9").args(&pids))?;
         shell::wait_for("every process is gone", Duration::from_secs(30), || {
             Ok((!pids.iter().any(|pid| Path::new("/proc").join(pid).exists())).then_some(()))

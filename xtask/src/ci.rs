@@ -11,7 +11,7 @@ use crate::machine::{self, Need};
 use cairn_tests::cargo;
 
 use crate::report::Report;
-use crate::{binary, chart, conformance, demo, faults, mutants, tidy};
+use crate::{bench, binary, chart, conformance, demo, faults, mutants, tidy};
 
 /// The version of cargo-deny that the gate is written for.
 const CARGO_DENY: &str = "0.20.2";
@@ -72,6 +72,7 @@ pub(crate) fn test(options: &TestOptions) -> Result<()> {
     machine::check_host()?;
     end_to_end()?;
     demo::run(&demo::Options::for_ci())?;
+    bench::short()?;
     faults::run(&faults::Options::for_ci())
 }
 

@@ -1,4 +1,4 @@
-//! Project automation: `cargo xtask demo | test | ci | tidy | sim | mutants | faults | conformance | image | chart | vm`.
+//! Project automation: `cargo xtask demo | test | ci | tidy | sim | mutants | faults | bench | conformance | image | chart | vm`.
 //!
 //! This program decides nothing about the product. It prepares the machine (saying so), calls cargo, and tells the
 //! demonstration's story by driving the `cairn` binary and `kubectl` the way a person would. It links none of the
@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod bench;
 mod binary;
 mod chart;
 mod ci;
@@ -45,6 +46,8 @@ enum Task {
     Mutants(mutants::Options),
     /// Let hosts, processes, links and disks fail under clients that check every byte.
     Faults(faults::Options),
+    /// Measure the data path, beside a real Ceph if asked.
+    Bench(bench::Options),
     /// Hold the CSI driver against csi-sanity, the suite of the Kubernetes CSI project.
     Conformance(conformance::Options),
     /// Make the image that Kubernetes runs, and run it.
@@ -74,6 +77,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Sim(options) => ci::sim(&options),
         Task::Mutants(options) => mutants::run(&options),
         Task::Faults(options) => faults::run(&options),
+        Task::Bench(options) => bench::run(&options),
         Task::Conformance(options) => conformance::run(&options),
         Task::Image(options) => image::run(&options),
         Task::Chart(options) => chart::run(&options),

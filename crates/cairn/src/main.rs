@@ -124,6 +124,8 @@ enum Verb {
     },
     /// Look for objects in the OSDs that belong to no volume any more, and remove them.
     Gc(Gc),
+    /// Measure the cluster through the client library, on a volume that is made for it.
+    Bench(admin::Bench),
     /// Nodes: ls, fence, unfence, fences.
     Node {
         #[command(subcommand)]
@@ -210,6 +212,7 @@ async fn command(verb: Verb) -> Outcome {
         Verb::Trash { verb, target } => admin::trash(verb, &target).await,
         Verb::Pool { verb, target } => admin::pool(verb, &target).await,
         Verb::Pg { verb, target } => admin::pg(verb, &target).await,
+        Verb::Bench(options) => admin::bench(options).await,
         Verb::Gc(options) => admin::gc(options).await,
         Verb::Node { verb, target } => admin::node(verb, &target).await,
         Verb::Osd { verb: Some(verb), .. } => admin::osd(verb).await,

@@ -42,6 +42,7 @@ pub(crate) use pg::{PgVerb, run as pg};
 pub(crate) use pool::{PoolVerb, run as pool};
 pub(crate) use snapshot::{SnapshotVerb, run as snapshot};
 pub(crate) use status::{HealthVerb, health, status};
+pub(crate) use transfer::bench::{Bench, run as bench};
 pub(crate) use trash::{TrashVerb, run as trash};
 pub(crate) use volume::{VolumeVerb, all as all_volumes, attach_daemon, find as find_volume, run as volume};
 pub(crate) use volume_group::{VolumeGroupVerb, run as volume_group};

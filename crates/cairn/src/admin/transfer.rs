@@ -3,6 +3,7 @@
 //! What writes attaches the volume to this program, alone, and detaches it when it is done; a volume that is in use is
 //! refused, unless it is only flattened or moved: that its holder does. What only reads does so from a snapshot.
 
+pub(super) mod bench;
 mod files;
 mod hold;
 mod import;

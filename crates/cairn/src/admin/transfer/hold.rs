@@ -133,6 +133,12 @@ impl Held {
     /// Lets it go, and says what was completed.
     pub(super) async fn end(self, completed: meta::Completed) -> Result<(), Failure> {
         self.volume.close().await;
+        self.release(completed).await
+    }
+
+    /// The same without waiting for what is under way: that is fenced off.
+    pub(super) async fn release(self, completed: meta::Completed) -> Result<(), Failure> {
+        drop(self.volume);
         let by = Some(meta::volume_ref::By::Id(self.id.0));
         let request = meta::DetachRequest {
             mutation: None,

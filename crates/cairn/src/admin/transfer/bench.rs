@@ -1,0 +1,135 @@
+//! `cairn bench`: one job on a volume in the hands of this program, and its figures. It writes to nobody's volume unasked.
+
+use std::time::Duration;
+
+use cairn_bench::{Figures, Job};
+use cairn_client::MAX_DATA;
+use cairn_proto::meta;
+use clap::{Args, ValueEnum, value_parser};
+
+use super::hold::{Cluster, unless_interrupted};
+use crate::admin::{Target, find_volume};
+use crate::failure::{Code, Failure, Outcome};
+use crate::output::{self, Format};
+use crate::size;
+
+/// Writes all of a new volume: what was never written is read without the disks.
+const FILL: Job = Job { block: 1 << 20, depth: 8, read_percent: 0, random: false, time: None, seed: 0 };
+
+/// A cluster that leaves a request unanswered for so long is not measured.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The flags, in fio's words.
+#[derive(Args)]
+pub(crate) struct Bench {
+    /// What is asked.
+    #[arg(long, value_enum, default_value = "randwrite")]
+    rw: Pattern,
+    /// Bytes of each request.
+    #[arg(long, default_value = "4Ki", value_parser = size::parse)]
+    bs: u64,
+    /// Requests at once.
+    #[arg(long, default_value_t = 16, value_parser = value_parser!(u16).range(1..=256))]
+    iodepth: u16,
+    /// For how many seconds.
+    #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
+    runtime: u64,
+    /// Of the volume that is made, filled, and deleted afterwards.
+    #[arg(long, default_value = "1Gi", value_parser = size::parse)]
+    size: u64,
+    /// Its pool.
+    #[arg(long)]
+    pool: Option<String>,
+    /// Use this volume as it is, instead of making one.
+    #[arg(long, conflicts_with_all = ["size", "pool"])]
+    volume: Option<String>,
+    /// Allow writes to --volume: what it holds is lost.
+    #[arg(long, requires = "volume")]
+    overwrite: bool,
+    #[command(flatten)]
+    target: Target,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Pattern {
+    Read,
+    Write,
+    Randread,
+    Randwrite,
+    /// 70 % reads.
+    Randrw,
+}
+
+/// Runs the job and prints its figures.
+pub(crate) async fn run(options: Bench) -> Outcome {
+    let cluster = Cluster::new(options.target.connect()?.0);
+    let figures = match &options.volume {
+        Some(name) => {
+            let volume = find_volume(&cluster.client, name).await?;
+            measure(&cluster, &volume, None, options.job(volume.size)?).await?
+        }
+        None => on_a_new_volume(&cluster, &options).await?,
+    };
+    let Figures { iops, mb_s, mean_us, p50_us, p99_us, p999_us, max_us, .. } = figures;
+    let rates = [format!("{iops:.0}"), format!("{mb_s:.1}"), format!("{mean_us:.0}")];
+    let row = rates.into_iter().chain([p50_us, p99_us, p999_us, max_us].map(|us| us.to_string()));
+    match options.target.output {
+        Format::Json => output::json(&figures),
+        Format::Table => {
+            output::table(&["IOPS", "MB/S", "MEAN us", "P50 us", "P99 us", "P99.9 us", "MAX us"], [row.collect()])
+        }
+    }
+    Ok(())
+}
+
+impl Bench {
+    fn job(&self, volume_size: u64) -> Result<Job, Failure> {
+        let (random, read_percent) = match self.rw {
+            Pattern::Read => (false, 100),
+            Pattern::Write => (false, 0),
+            Pattern::Randread => (true, 100),
+            Pattern::Randwrite => (true, 0),
+            Pattern::Randrw => (true, 70),
+        };
+        let largest = volume_size.min(MAX_DATA);
+        if !(1..=largest).contains(&self.bs) {
+            return Err(Failure::new(Code::Failed, format!("--bs is between 1 byte and {} here", size::show(largest))));
+        }
+        if let Some(name) = self.volume.as_ref().filter(|_| read_percent < 100 && !self.overwrite) {
+            let message =
+                format!("this would destroy what volume {name} holds; say --overwrite, or leave out --volume");
+            return Err(Failure::new(Code::Failed, message));
+        }
+        let (time, seed) = (Some(Duration::from_secs(self.runtime)), std::process::id().into());
+        Ok(Job { block: self.bs, depth: self.iodepth.into(), read_percent, random, time, seed })
+    }
+}
+
+async fn on_a_new_volume(cluster: &Cluster, options: &Bench) -> Result<Figures, Failure> {
+    let size = options.size.div_ceil(FILL.block).saturating_mul(FILL.block);
+    let (job, pool) = (options.job(size)?, options.pool.clone().unwrap_or_default());
+    let name = format!("bench-{}", uuid::Uuid::new_v4().simple());
+    let made =
+        cluster.client.create_volume(meta::CreateVolumeRequest { name, pool, size, ..Default::default() }).await?;
+    let volume = made.volume.unwrap_or_default();
+    eprintln!("filling volume {} with {}, then measuring for {} s", volume.name, size::show(size), options.runtime);
+    let figures = measure(cluster, &volume, Some(FILL), job).await;
+    let volume = Some(meta::VolumeRef { by: Some(meta::volume_ref::By::Id(volume.id)) });
+    let deleted = cluster.client.delete_volume(meta::DeleteVolumeRequest { mutation: None, volume, now: true }).await;
+    figures.and_then(|figures| Ok(deleted.map(|_| figures)?))
+}
+
+async fn measure(cluster: &Cluster, volume: &meta::Volume, fill: Option<Job>, job: Job) -> Result<Figures, Failure> {
+    let held = cluster.hold(volume, None).await?;
+    let volume = held.volume.with_deadline(PATIENCE);
+    let work = async {
+        if let Some(fill) = fill {
+            fill.run(&volume).await?;
+        }
+        job.run(&volume).await
+    };
+    let figures = unless_interrupted(work).await;
+    drop(volume);
+    held.release(meta::Completed::Nothing).await?;
+    figures?.map_err(|error| Failure::new(Code::Failed, format!("{error}; `cairn health` may say why")))
+}

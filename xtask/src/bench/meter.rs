@@ -1,0 +1,87 @@
+//! What processes have used, as the kernel counts it (proc(5)).
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use crate::machine::{self, Package};
+
+const PERF: Package = Package { name: "linux-perf", shown_by: &["/usr/bin/perf"], purpose: "counts system calls" };
+/// Where it writes what it counted: of the daemons, and of the client.
+const COUNTS: [&str; 2] = ["daemons.perf", "client.perf"];
+
+/// A daemon's role and its number.
+pub(super) type Process = (String, u64);
+
+/// Counters since each process began.
+#[derive(Clone, Copy)]
+pub(super) struct Used {
+    /// Processor seconds of the daemons, and of our children that have ended: the clients.
+    pub(super) cpu_s: f64,
+    /// Bytes that OSDs sent to a block device; none where their files are in memory.
+    pub(super) written: f64,
+    /// Of the largest OSD, now.
+    pub(super) resident_mb: f64,
+}
+
+pub(super) fn used(daemons: &[Process]) -> Used {
+    const OWN: usize = 14;
+    const OF_CHILDREN: usize = 16;
+    let osds = || daemons.iter().filter(|(role, _)| role.starts_with("osd")).map(|(_, pid)| *pid);
+    Used {
+        cpu_s: daemons.iter().map(|(_, pid)| cpu_s(*pid, OWN)).sum::<f64>()
+            + cpu_s(std::process::id().into(), OF_CHILDREN),
+        written: osds().map(|pid| field(pid, "io", "write_bytes:")).sum(),
+        resident_mb: osds().map(|pid| field(pid, "status", "VmRSS:") * 1024.0 / 1e6).fold(0.0, f64::max),
+    }
+}
+
+/// The client under one perf, under another that watches the daemons for as long.
+pub(super) fn counting_syscalls(client: &Command, daemons: &[Process], folder: &Path) -> anyhow::Result<Command> {
+    machine::install(&[&PERF])?;
+    let pids: Vec<String> = daemons.iter().map(|(_, pid)| pid.to_string()).collect();
+    let (mut perf, count) = (Command::new("perf"), ["stat", "-x,", "-e", "raw_syscalls:sys_enter", "-o"]);
+    perf.args(count).arg(folder.join(COUNTS[0])).args(["-p", &pids.join(","), "--", "perf"]);
+    perf.args(count).arg(folder.join(COUNTS[1])).arg("--").arg(client.get_program()).args(client.get_args());
+    perf.envs(client.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    Ok(perf)
+}
+
+/// Of the last such run.
+pub(super) fn syscalls(folder: &Path) -> Option<f64> {
+    let counted = |file| {
+        let text = std::fs::read_to_string(folder.join(file)).ok()?;
+        text.lines().find_map(|line| line.split(',').next()?.parse::<f64>().ok())
+    };
+    COUNTS.into_iter().map(counted).sum()
+}
+
+/// Of one core, for `time` after as long a rest. By the scheduler's nanoseconds: ticks are too coarse for it.
+pub(super) fn idle_percent(daemons: &[Process], time: Duration) -> f64 {
+    let after_a_while = || {
+        std::thread::sleep(time);
+        let threads =
+            daemons.iter().flat_map(|(_, pid)| std::fs::read_dir(format!("/proc/{pid}/task"))).flatten().flatten();
+        let ran = threads.filter_map(|thread| {
+            let text = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
+            Some((thread.path(), text.split(' ').next()?.parse::<f64>().ok()?))
+        });
+        ran.collect::<std::collections::BTreeMap<_, _>>()
+    };
+    let (before, after) = (after_a_while(), after_a_while());
+    let ran: f64 = after.iter().map(|(thread, ns)| ns - before.get(thread).unwrap_or(&0.0)).sum();
+    100.0 * ran / time.as_nanos() as f64
+}
+
+/// User and system time, which are this field of `stat` and the next.
+fn cpu_s(pid: u64, field: usize) -> f64 {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let from_the_third = stat.rsplit(") ").next().unwrap_or_default().split(' ');
+    let ticks: f64 = from_the_third.skip(field - 3).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum();
+    ticks / rustix::param::clock_ticks_per_second() as f64
+}
+
+fn field(pid: u64, file: &str, name: &str) -> f64 {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok()).unwrap_or(0.0)
+}

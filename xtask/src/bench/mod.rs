@@ -1,0 +1,141 @@
+//! `cargo xtask bench`: the same jobs by each way into a cluster, and into its peer, in turns, so that a noisy minute
+//! falls on all alike. `docs/design/performance.md` says what each figure means.
+
+mod meter;
+mod results;
+mod stand;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use clap::{Args, ValueEnum, value_parser};
+
+use crate::binary;
+use crate::machine::{self, Need};
+use results::Results;
+use stand::Stand;
+
+#[derive(Args)]
+pub(crate) struct Options {
+    /// What the OSDs' files lie on.
+    #[arg(long, value_enum, default_value = "disk")]
+    medium: Medium,
+    /// Measure this one too, and print the ratios.
+    #[arg(long, value_parser = ["ceph"])]
+    peer: Option<String>,
+    /// The ways into Cairn.
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "library,nbd,device")]
+    ways: Vec<Way>,
+    /// Only these jobs: randwrite-4k-q1,read-1024k-q8.
+    #[arg(long, value_delimiter = ',')]
+    jobs: Vec<String>,
+    /// Runs of each.
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
+    runs: u32,
+    /// Seconds of each run.
+    #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
+    seconds: u64,
+    /// MiB of the volume, all of which is written beforehand.
+    #[arg(long, default_value_t = 2048, value_parser = value_parser!(u64).range(16..=4096))]
+    mib: u64,
+    /// Count system calls too, with perf; that slows them a little.
+    #[arg(long)]
+    syscalls: bool,
+    /// Write every run to bench.tsv and bench.json in this folder.
+    #[arg(long)]
+    out: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Medium {
+    /// The filesystem of /var/tmp.
+    Disk,
+    /// That of /dev/shm.
+    Memory,
+}
+
+/// How requests come to a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Way {
+    /// `cairn bench`: straight into the client library.
+    Library,
+    /// fio over the attach daemon's NBD socket.
+    Nbd,
+    /// fio on the block device.
+    Device,
+    /// fio straight into Ceph's client library.
+    #[value(skip)]
+    Ceph,
+}
+
+/// fio's pattern, KiB of a request, and requests at once.
+#[derive(Clone, Copy)]
+struct Job(&'static str, u64, u32);
+
+const JOBS: [Job; 10] = [
+    Job("write", 1024, 8),
+    Job("read", 1024, 8),
+    Job("randread", 4, 1),
+    Job("randread", 4, 16),
+    Job("randread", 4, 64),
+    Job("randwrite", 4, 1),
+    Job("randwrite", 4, 16),
+    Job("randwrite", 4, 64),
+    Job("randwrite", 64, 16),
+    Job("randrw", 4, 32),
+];
+
+impl Job {
+    fn name(self) -> String {
+        format!("{}-{}k-q{}", self.0, self.1, self.2)
+    }
+}
+
+pub(crate) fn run(options: &Options) -> Result<()> {
+    let known = JOBS.map(Job::name);
+    for job in &options.jobs {
+        ensure!(known.contains(job), "there is no job `{job}`; there are: {}", known.join(", "));
+    }
+    machine::prepare(Need::Test)?;
+    machine::check_host()?;
+    binary::optimised_cairn()?;
+    measure(options)
+}
+
+/// For the gate: that it works, with the binary that is there.
+pub(crate) fn short() -> Result<()> {
+    let (ways, jobs) =
+        (vec![Way::Library, Way::Nbd, Way::Device], vec!["randwrite-4k-q1".into(), "randrw-4k-q32".into()]);
+    measure(&Options {
+        medium: Medium::Disk,
+        peer: None,
+        ways,
+        jobs,
+        runs: 1,
+        seconds: 1,
+        mib: 64,
+        syscalls: false,
+        out: None,
+    })
+}
+
+fn measure(options: &Options) -> Result<()> {
+    cairn_tests::interrupt::install()?;
+    let stand = Stand::up(options)?;
+    let ways: Vec<Way> = options.ways.iter().copied().chain(options.peer.as_ref().map(|_| Way::Ceph)).collect();
+    let mut results = Results::begin();
+    for job in JOBS.into_iter().filter(|job| options.jobs.is_empty() || options.jobs.contains(&job.name())) {
+        for way in (0..options.runs).flat_map(|_| &ways) {
+            cairn_tests::interrupt::check()?;
+            results.add(job.name(), *way, stand.run(job, *way, options)?);
+        }
+    }
+    results.summarise();
+    for way in [Way::Library].into_iter().chain(options.peer.as_ref().map(|_| Way::Ceph)) {
+        let percent = meter::idle_percent(&stand.processes(way)?, Duration::from_secs(options.seconds));
+        println!("idle, {}: {percent:.2} % of a core", if way == Way::Ceph { "Ceph" } else { "Cairn" });
+    }
+    options.out.iter().try_for_each(|folder| results.write(folder))?;
+    stand.down()
+}

@@ -1,0 +1,115 @@
+//! The runs as they come, their medians with spread and the ratios to the peer, and the same for programs.
+
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
+
+use super::Way;
+
+const COLUMNS: [&str; 11] =
+    ["iops", "mb_s", "mean_us", "p50_us", "p99_us", "p999_us", "cpu_us", "syscalls", "flushes", "amplified", "osd_mb"];
+
+pub(super) struct Results(Vec<Series>);
+
+/// The runs of one job by one way.
+struct Series {
+    job: String,
+    way: Way,
+    runs: Vec<Value>,
+}
+
+impl Results {
+    pub(super) fn begin() -> Self {
+        println!("\n{}", heading());
+        Self(Vec::new())
+    }
+
+    pub(super) fn add(&mut self, job: String, way: Way, run: Value) {
+        println!("{}", line(&job, &name(way), COLUMNS.map(|column| cell(run[column].as_f64()))));
+        match self.0.iter_mut().find(|series| series.job == job && series.way == way) {
+            Some(series) => series.runs.push(run),
+            None => self.0.push(Series { job, way, runs: vec![run] }),
+        }
+    }
+
+    pub(super) fn summarise(&self) {
+        println!("\nMedians\n{}  least-most iops", heading());
+        for series in &self.0 {
+            let iops = series.sorted("iops");
+            let medians = line(&series.job, &name(series.way), COLUMNS.map(|column| cell(series.median(column))));
+            let spread = format!("{}-{}", cell(iops.first().copied()), cell(iops.last().copied()));
+            println!("{medians}  {spread:<15}{}", self.against_peer(series).unwrap_or_default());
+        }
+    }
+
+    fn against_peer(&self, ours: &Series) -> Option<String> {
+        let peer = self.0.iter().find(|peer| peer.job == ours.job && peer.way == Way::Ceph && ours.way != Way::Ceph)?;
+        let ratio = |column| Some(ours.median(column)? / peer.median(column)?);
+        Some(format!(
+            "of Ceph's: iops {:.2}x, mean {:.2}x, cpu {:.2}x",
+            ratio("iops")?,
+            ratio("mean_us")?,
+            ratio("cpu_us")?
+        ))
+    }
+
+    pub(super) fn write(&self, folder: &Path) -> Result<()> {
+        let mut tsv = format!("job\tway\t{}\n", COLUMNS.join("\t"));
+        for Series { job, way, runs } in &self.0 {
+            let cells = |run: &Value| COLUMNS.map(|column| cell(run[column].as_f64())).join("\t");
+            tsv.extend(runs.iter().map(|run| format!("{job}\t{}\t{}\n", name(*way), cells(run))));
+        }
+        let all: Value =
+            self.0.iter().map(|one| json!({"job": one.job, "way": name(one.way), "runs": one.runs})).collect();
+        std::fs::create_dir_all(folder)
+            .and_then(|()| std::fs::write(folder.join("bench.tsv"), tsv))
+            .and_then(|()| std::fs::write(folder.join("bench.json"), format!("{all:#}\n")))
+            .with_context(|| format!("cannot write into {}", folder.display()))
+    }
+}
+
+impl Series {
+    fn sorted(&self, column: &str) -> Vec<f64> {
+        let mut all: Vec<f64> = self.runs.iter().filter_map(|run| run[column].as_f64()).collect();
+        all.sort_by(f64::total_cmp);
+        all
+    }
+
+    fn median(&self, column: &str) -> Option<f64> {
+        let all = self.sorted(column);
+        Some(all.get(all.len() / 2)?.midpoint(all[(all.len() - 1) / 2]))
+    }
+}
+
+fn name(way: Way) -> String {
+    format!("{way:?}").to_lowercase()
+}
+
+fn heading() -> String {
+    line("job", "way", COLUMNS.map(str::to_owned))
+}
+
+fn line(job: &str, way: &str, cells: [String; COLUMNS.len()]) -> String {
+    format!("{job:<18}{way:<8}{}", cells.map(|cell| format!("{cell:>10}")).concat())
+}
+
+fn cell(value: Option<f64>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| format!("{value:.*}", if value < 10.0 { 2 } else { 0 }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ratios_are_of_medians_and_of_the_same_job() {
+        let mut results = Results::begin();
+        let runs = [("a", Way::Nbd, 90), ("b", Way::Ceph, 1), ("a", Way::Nbd, 10), ("a", Way::Nbd, 20)];
+        for (job, way, iops) in runs.into_iter().chain([("a", Way::Ceph, 4), ("a", Way::Ceph, 6)]) {
+            results.add(job.to_owned(), way, json!({"iops": iops, "mean_us": 1, "cpu_us": 1}));
+        }
+        assert!(results.against_peer(&results.0[0]).unwrap().contains("iops 4.00x"));
+        assert_eq!(results.0[0].median("flushes"), None);
+    }
+}

@@ -1,0 +1,173 @@
+//! The clusters that are measured, each with one volume that is written from end to end, and one run on them.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use cairn_tests::{Cluster, UpOptions, capture, nbd, root, tool};
+use serde_json::{Value, json};
+
+use super::meter::{self, Process};
+use super::{Job, Medium, Options, Way};
+use crate::machine::{self, Package};
+
+const VOLUME: &str = "bench";
+const COPIES: f64 = 3.0;
+
+const CEPH: [Package; 3] = [
+    Package { name: "ceph-mon", shown_by: &["/usr/bin/ceph-mon"], purpose: "the peer's monitor" },
+    Package { name: "ceph-osd", shown_by: &["/usr/bin/ceph-osd"], purpose: "the peer's OSDs" },
+    Package { name: "ceph-common", shown_by: &["/usr/bin/rbd"], purpose: "the peer's commands" },
+];
+
+/// Dropping it takes everything away.
+pub(super) struct Stand {
+    cairn: Cluster,
+    /// Where the peer is, if there is one.
+    ceph: PathBuf,
+}
+
+impl Stand {
+    pub(super) fn up(options: &Options) -> Result<Self> {
+        let place = match options.medium {
+            Medium::Disk => "/var/tmp",
+            Medium::Memory => "/dev/shm",
+        };
+        let up = UpOptions { storage_only: true, place: Some(place), osd_size: Some("6Gi"), ..UpOptions::default() };
+        let stand = Self { cairn: Cluster::up(up)?, ceph: format!("{place}/ceph-peer-{}", std::process::id()).into() };
+        cairn_tests::run(&mut stand.cairn.cairn(&[
+            "volume",
+            "create",
+            VOLUME,
+            "--size",
+            &format!("{}Mi", options.mib),
+        ]))?;
+        stand.fill(Way::Nbd)?;
+        if options.peer.is_some() {
+            machine::install(&CEPH.each_ref())?;
+            cairn_tests::run(stand.peer("up").arg(options.mib.to_string()))?;
+            stand.fill(Way::Ceph)?;
+        }
+        Ok(stand)
+    }
+
+    pub(super) fn down(mut self) -> Result<()> {
+        self.cairn.reset()
+    }
+
+    /// The figures of one run, by the names of `results`.
+    pub(super) fn run(&self, job: Job, way: Way, options: &Options) -> Result<Value> {
+        let mut client = self.client(job, way)?;
+        client.arg(format!("--runtime={}", options.seconds)).args((way != Way::Library).then_some("--time_based"));
+        let daemons = self.processes(way)?;
+        if options.syscalls {
+            client = meter::counting_syscalls(&client, &daemons, self.cairn.dir())?;
+        }
+        let flushes = || self.cairn.counted(["cairn_osd_disk_operations_total{", "flush"]);
+        let (flushed, before) = (flushes()?, meter::used(&daemons));
+        let printed = capture(&mut client)?;
+        let (after, flushed) = (meter::used(&daemons), flushes()? - flushed);
+        self.detach(way)?;
+        self.check_whole()?;
+        let told: Value =
+            serde_json::from_str(&printed[printed.find('{').context("the client printed no figures")?..])?;
+        let mut figures = if way == Way::Library { told } else { of_fio(&told["jobs"][0]["mixed"]) };
+        let requests = figures["requests"].as_f64().filter(|count| *count > 0.0).context("no request was answered")?;
+        figures["cpu_us"] = json!((after.cpu_s - before.cpu_s) * 1e6 / requests);
+        figures["syscalls"] = json!(meter::syscalls(self.cairn.dir()).map(|calls| calls / requests));
+        figures["osd_mb"] = json!(after.resident_mb);
+        if job.0.ends_with("write") {
+            let amplified = (after.written - before.written) / (COPIES * requests * (job.1 << 10) as f64);
+            figures["amplified"] = json!((amplified > 0.0).then_some(amplified));
+            figures["flushes"] = json!((way != Way::Ceph).then_some(flushed / (COPIES * requests)));
+        }
+        Ok(figures)
+    }
+
+    pub(super) fn processes(&self, way: Way) -> Result<Vec<Process>> {
+        if way != Way::Ceph {
+            return self.cairn.processes();
+        }
+        let daemon = |role: &str| {
+            Ok((role.to_owned(), std::fs::read_to_string(self.ceph.join(format!("{role}.pid")))?.trim().parse()?))
+        };
+        ["mon", "osd-0", "osd-1", "osd-2"].into_iter().map(daemon).collect()
+    }
+
+    /// A run on two copies would flatter us.
+    fn check_whole(&self) -> Result<()> {
+        let whole = || anyhow::Ok(self.cairn.counted(["cairn_osd_pgs{", "degraded"])? == 0.0);
+        if !whole()? {
+            println!(
+                "warning: an OSD fell out of sync in the next line's run; its figures are not those of three copies"
+            );
+            cairn_tests::until("three copies", 120, || whole().map(|whole| whole.then_some(())))?;
+        }
+        Ok(())
+    }
+
+    fn fill(&self, way: Way) -> Result<()> {
+        capture(&mut self.client(Job("write", 1024, 8), way)?)?;
+        self.detach(way)
+    }
+
+    /// Attaches the volume, where that way needs it.
+    fn client(&self, Job(pattern, kib, depth): Job, way: Way) -> Result<Command> {
+        let job = [format!("--rw={pattern}"), format!("--bs={}", kib << 10), format!("--iodepth={depth}")];
+        let engine = match way {
+            Way::Library => {
+                let mut bench = self.cairn.cairn(&["bench", "--volume", VOLUME, "--overwrite", "-o", "json"]);
+                bench.args(job);
+                return Ok(bench);
+            }
+            Way::Nbd => format!("nbd --uri={}", nbd(&self.cairn, VOLUME)?),
+            Way::Device => format!(
+                "libaio --direct=1 --filename={}",
+                capture(&mut self.cairn.cairn(&["volume", "attach", VOLUME]))?
+            ),
+            Way::Ceph => format!("rbd --pool=rbd --rbdname={VOLUME}"),
+        };
+        let mut fio = tool("fio")?;
+        fio.args([
+            "--output-format=json",
+            "--name=bench",
+            "--thread",
+            "--norandommap",
+            "--randrepeat=0",
+            "--rwmixread=70",
+        ]);
+        fio.args(["--unified_rw_reporting=1", "--lat_percentiles=1", "--clocksource=clock_gettime"]).args(job);
+        fio.args(format!("--ioengine={engine}").split_whitespace()).env("CEPH_CONF", self.ceph.join("ceph.conf"));
+        Ok(fio)
+    }
+
+    fn detach(&self, way: Way) -> Result<()> {
+        if matches!(way, Way::Nbd | Way::Device) {
+            capture(&mut self.cairn.cairn(&["volume", "detach", VOLUME]))?;
+        }
+        Ok(())
+    }
+
+    fn peer(&self, verb: &str) -> Command {
+        let mut command = Command::new(root().join("tests/peers/ceph"));
+        command.arg(verb).arg(&self.ceph);
+        command
+    }
+}
+
+impl Drop for Stand {
+    fn drop(&mut self) {
+        if let Err(error) = capture(&mut self.peer("down")) {
+            println!("the peer is left in {}: {error:#}", self.ceph.display());
+        }
+    }
+}
+
+/// In the words of `cairn bench`.
+fn of_fio(told: &Value) -> Value {
+    let us = |ns: &Value| ns.as_f64().map(|ns| ns / 1e3);
+    let (latency, at) = (&told["lat_ns"], &told["lat_ns"]["percentile"]);
+    json!({"requests": told["total_ios"], "iops": told["iops"], "mb_s": told["bw_bytes"].as_f64().map(|bytes| bytes / 1e6),
+        "mean_us": us(&latency["mean"]), "p50_us": us(&at["50.000000"]), "p99_us": us(&at["99.000000"]),
+        "p999_us": us(&at["99.900000"]), "max_us": us(&latency["max"])})
+}
