@@ -106,10 +106,12 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         volumes: volumes.clone(),
     });
     let (uid, node_uid) = watch::channel(None);
+    let (network_ready, mut network) = watch::channel(Err("the rules are not written yet".to_owned()));
     let registrar = node::Registrar {
         client: client.clone(),
         runtime: runtime.clone(),
         identity,
+        network: network.clone(),
         machine,
         in_use: volumes.in_use().clone(),
         root: root.clone(),
@@ -121,6 +123,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         config.node_name.clone(),
         config.cluster_domain.clone(),
         api_server,
+        network_ready,
         client.clone(),
         shutdown.clone(),
     );
@@ -140,7 +143,11 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         relief.run(shutdown.clone()),
         registry.run(shutdown.clone()),
         kept.tidy(shutdown.clone()),
-        pods.run(node_uid, shutdown.clone()),
+        async {
+            // Without the rules a pod would have no way out, and an open one to the storage.
+            shutdown.run_until_cancelled(network.wait_for(Result::is_ok)).await;
+            pods.run(node_uid, shutdown.clone()).await;
+        },
         services,
         growth,
     );

@@ -104,6 +104,10 @@ pub(crate) async fn up(options: Up) -> Outcome {
             format!("this cluster is running already (supervisor pid {}); `cairn down` stops it", supervisor.pid);
         return Err(Failure::new(Code::Failed, message));
     }
+    let known = Cluster::load(&layout).ok().flatten();
+    if known.map_or(!options.storage_only, |cluster| cluster.orchestrator.is_some()) {
+        cairn_host::runtime::check().map_err(|why| Failure::new(Code::Failed, why))?;
+    }
     let cluster = decide(&layout, &options)?;
     if cluster.network.is_some() {
         return form::resume(&layout, &cluster).await;

@@ -41,6 +41,13 @@ enum Fate {
 pub(crate) async fn look(context: &Context, pod: &Pod, node: &Node) -> Look {
     let pods = context.within::<Pod>(&pod.namespace().unwrap_or_default());
     let name = pod.name_any();
+    if readiness(node).0 == "Unknown" {
+        // That may be a former leader's word, from before an outage, or the node has just spoken again.
+        let left = crate::node::term_left(context, &node.name_any()).await?;
+        if !left.is_zero() {
+            return Ok(Verdict::After(left));
+        }
+    }
     if says_ready_in_vain(pod, node) {
         let now = Timestamp::now();
         let condition = json!({"type": "Ready", "status": "False", "reason": "NodeStatusUnknown",
@@ -102,10 +109,9 @@ fn readiness(node: &Node) -> (&str, Option<Timestamp>) {
 
 /// Whether a pod's Ready is only what its node said before it fell silent.
 fn says_ready_in_vain(pod: &Pod, node: &Node) -> bool {
-    let (status, since) = readiness(node);
     let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let ready = conditions.into_iter().find(|one| one.type_ == "Ready" && one.status == "True");
-    status == "Unknown" && ready.is_some_and(|one| one.last_transition_time.as_ref().map(|time| time.0) <= since)
+    readiness(node).0 == "Unknown" && ready.is_some()
 }
 
 fn fate(pod: &Pod, node: &Node, elsewhere: bool, now: Timestamp) -> Fate {
@@ -250,8 +256,8 @@ mod tests {
         assert!(!says_ready_in_vain(&before, &node("True")));
         assert!(!says_ready_in_vain(&with("False", SILENT), &node("Unknown")));
         assert!(
-            !says_ready_in_vain(&with("True", "2026-01-01T00:00:09Z"), &node("Unknown")),
-            "its agent speaks after all"
+            says_ready_in_vain(&with("True", "2026-01-01T00:00:09Z"), &node("Unknown")),
+            "its node's clock was ahead"
         );
     }
 }

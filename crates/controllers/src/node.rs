@@ -55,7 +55,7 @@ pub(crate) async fn look(context: &Context, name: &str) -> Look {
 }
 
 /// What is left of a node's lease.
-async fn term_left(context: &Context, name: &str) -> Result<Duration, kube::Error> {
+pub(crate) async fn term_left(context: &Context, name: &str) -> Result<Duration, kube::Error> {
     let left = |lease: Option<&Lease>| {
         let mut heartbeats = context.heartbeats.lock().expect("no holder panics");
         heartbeats.entry(name.to_owned()).or_default().left(lease, Instant::now())

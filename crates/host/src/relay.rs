@@ -1,14 +1,15 @@
 //! The relay: one address on loopback at which everybody on this host finds an API server that answers.
 //!
 //! It copies bytes and reads none; TLS goes from end to end. It stays with one server for as long as that one can read its
-//! store. When it goes to another it hangs up on all callers, since a host that lost power closes no connection, and a watch
-//! would wait for it for ever.
+//! store. When it goes to another, or the same is back, it hangs up on all callers: a host that lost power closes no
+//! connection, and a watch would wait for it for ever.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kube::config::{KubeConfigOptions, Kubeconfig};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, timeout};
@@ -22,8 +23,8 @@ const LOOK: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(200);
 /// How long a caller waits for any server.
 const PATIENCE: Duration = Duration::from_secs(8);
-/// Connections at once; more wait in the listener's queue.
-const CALLERS: usize = 8192;
+/// Connections at once from the host itself, and as many from its pods, which cannot take the host's away. More are closed.
+const CALLERS: usize = 4096;
 
 /// Why the relay cannot run.
 #[derive(Debug, thiserror::Error)]
@@ -100,14 +101,17 @@ async fn relay(
     servers: impl Fn() -> Vec<SocketAddr>,
     answers: impl AsyncFnMut(SocketAddr) -> bool,
 ) {
-    let (way, seats) = (Arc::new(Way::default()), Arc::new(Semaphore::new(CALLERS)));
+    let (way, seats) = (Arc::new(Way::default()), [CALLERS; 2].map(|most| Arc::new(Semaphore::new(most))));
     let accept = async {
         loop {
-            let (seat, way) = (Arc::clone(&seats).acquire_owned().await, Arc::clone(&way));
-            match listener.accept().await {
-                Ok((caller, _)) => drop(tokio::spawn(async move { (way.lead(caller).await, seat) })),
+            let Ok((caller, from)) = listener.accept().await else {
                 // Out of descriptors, most likely: that passes.
-                Err(_) => sleep(RETRY).await,
+                sleep(RETRY).await;
+                continue;
+            };
+            if let Ok(seat) = Arc::clone(&seats[usize::from(from.ip().is_loopback())]).try_acquire_owned() {
+                let way = Arc::clone(&way);
+                tokio::spawn(async move { (way.lead(caller).await, seat) });
             }
         }
     };
@@ -117,17 +121,24 @@ async fn relay(
 impl Way {
     /// Where none answers, it stays with the one it has: that one tells callers what is wrong.
     async fn choose(&self, servers: impl Fn() -> Vec<SocketAddr>, mut answers: impl AsyncFnMut(SocketAddr) -> bool) {
+        let mut missed = 0u32;
         loop {
             let present = *self.server.borrow();
             if let Some(server) = present
                 && answers(server).await
             {
+                // Once is a server that was slow.
+                if std::mem::take(&mut missed) > 1 {
+                    self.server.send_replace(present);
+                }
                 let _ = timeout(LOOK, self.blocked.notified()).await;
             } else {
+                missed = missed.saturating_add(1);
                 for server in servers().into_iter().filter(|server| Some(*server) != present) {
                     if answers(server).await {
                         tracing::info!(%server, "callers are led to this API server");
                         self.server.send_replace(Some(server));
+                        missed = 0;
                         break;
                     }
                 }
@@ -141,8 +152,16 @@ impl Way {
         let mut server = timeout(PATIENCE, self.dial(&mut chosen)).await?;
         caller.set_nodelay(true)?;
         server.set_nodelay(true)?;
+        let ((mut asked, mut to_caller), (mut answered, mut to_server)) = (caller.split(), server.split());
+        let questions = async {
+            let _ = tokio::io::copy(&mut asked, &mut to_server).await;
+            let _ = to_server.shutdown().await;
+            std::future::pending().await
+        };
         tokio::select! {
-            copied = tokio::io::copy_bidirectional(&mut caller, &mut server) => copied.map(drop),
+            never = questions => never,
+            // A caller keeps no seat after the server has hung up.
+            copied = tokio::io::copy(&mut answered, &mut to_caller) => copied.map(drop),
             _ = chosen.changed() => Ok(()),
         }
     }
@@ -168,7 +187,7 @@ impl Way {
 mod tests {
     use std::cell::Cell;
 
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncReadExt as _;
 
     use super::*;
 
@@ -177,7 +196,8 @@ mod tests {
         let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (door, first, second) = (bind().await, bind().await, bind().await);
         let [entrance, one, two] = [&door, &first, &second].map(|listener| listener.local_addr().unwrap());
-        let silent = Cell::new(None);
+        let (silent, away) = (Cell::new(None), Cell::new(0u32));
+        let answers = async |server| silent.get() != Some(server) && away.replace(away.get().saturating_sub(1)) == 0;
         let call = async |server: &TcpListener| {
             let mut caller = TcpStream::connect(entrance).await.unwrap();
             let (mut called, _) = server.accept().await.unwrap();
@@ -189,10 +209,14 @@ mod tests {
             let (mut watcher, _still_open) = call(&first).await;
             silent.set(Some(one));
             assert!(watcher.read_u8().await.is_err());
+            let (mut watcher, _still_open) = call(&second).await;
+            // The only one that is left is away for two looks, and back.
+            away.set(2);
+            assert!(watcher.read_u8().await.is_err());
             call(&second).await;
         };
         tokio::select! {
-            () = relay(door, || vec![one, two], async |server| silent.get() != Some(server)) => unreachable!("it goes on"),
+            () = relay(door, || vec![one, two], answers) => unreachable!("it goes on"),
             told = timeout(Duration::from_secs(30), story) => told.unwrap(),
         }
     }

@@ -158,6 +158,9 @@ fn drop_rules(settings: &Settings) {
 /// The table by which the agent leads callers of Services, which has the bridge's name, and the addresses of load balancers
 /// that it answers for.
 fn drop_table(settings: &Settings) {
+    // First the ways to loopback, which only the table guards.
+    let _ = run("ip", &["link", "delete", &overlay_device(&settings.bridge)]);
+    let _ = std::fs::write(format!("/proc/sys/net/ipv4/conf/{}/route_localnet", settings.bridge), "0");
     let _ = run("ip", &["address", "flush", "dev", "lo", "label", &answered_label(&settings.bridge)]);
     let _ = run("nft", &["delete", "table", "ip", &settings.bridge]);
 }

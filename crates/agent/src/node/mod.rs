@@ -44,6 +44,8 @@ pub(crate) struct Registrar {
     pub(crate) client: Client,
     pub(crate) runtime: Runtime,
     pub(crate) identity: Identity,
+    /// Whether the pod network stands, or why not.
+    pub(crate) network: watch::Receiver<Result<(), String>>,
     pub(crate) machine: Machine,
     pub(crate) in_use: InUse,
     /// Where pods' data is.
@@ -62,7 +64,9 @@ impl Registrar {
     }
 
     async fn keep(&self) {
-        let mut wanted = self.in_use.wanted();
+        let (mut wanted, mut network) = (self.in_use.wanted(), self.network.clone());
+        // An agent that comes back does not call its node unready for the moment that its first rules take.
+        let _ = tokio::time::timeout(BEAT, network.wait_for(Result::is_ok)).await;
         let (mut lease_due, mut status_written) = (Instant::now(), None::<Instant>);
         loop {
             let names = wanted.borrow_and_update().clone();
@@ -77,6 +81,7 @@ impl Registrar {
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 _ = wanted.changed() => {}
+                Ok(()) = network.changed() => {}
             }
         }
     }
@@ -123,17 +128,23 @@ impl Registrar {
 
     /// A Node that is there keeps what others put on it; our labels and annotations are set again.
     async fn adopt(&self, nodes: &Api<Node>, node: Node) -> Result<Node, kube::Error> {
-        let ours = object::node(&self.identity, &self.machine).metadata;
+        let Node { metadata: ours, spec, .. } = object::node(&self.identity, &self.machine);
+        // A host that has joined anew may have another share of the pod network.
+        let known = node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_ref());
+        let moved = self.identity.pod_cidr.as_ref().is_some_and(|pods| Some(pods) != known);
         let missing = |own: &Option<std::collections::BTreeMap<String, String>>, there: &Option<_>| {
             own.iter().flatten().any(|(key, value)| {
                 there.as_ref().and_then(|there: &std::collections::BTreeMap<String, String>| there.get(key))
                     != Some(value)
             })
         };
-        if !missing(&ours.labels, &node.metadata.labels) && !missing(&ours.annotations, &node.metadata.annotations) {
+        if !moved
+            && !missing(&ours.labels, &node.metadata.labels)
+            && !missing(&ours.annotations, &node.metadata.annotations)
+        {
             return Ok(node);
         }
-        let patch = json!({"metadata": {"labels": ours.labels, "annotations": ours.annotations}});
+        let patch = json!({"metadata": {"labels": ours.labels, "annotations": ours.annotations}, "spec": spec});
         nodes.patch(&self.identity.name, &PatchParams::default(), &Patch::Merge(patch)).await
     }
 
@@ -183,6 +194,9 @@ impl Registrar {
     /// The node is ready when the runtime and its network are.
     async fn readiness(&self) -> Readiness {
         let no = |message: String| Readiness { ready: false, reason: "KubeletNotReady".into(), message };
+        if let Err(why) = &*self.network.borrow() {
+            return no(format!("the pod network is not ready: {why}"));
+        }
         match self.runtime.conditions().await {
             Err(error) => no(error.to_string()),
             Ok(conditions) => match conditions.into_iter().find(|condition| !condition.status) {

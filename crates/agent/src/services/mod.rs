@@ -77,17 +77,18 @@ pub(crate) async fn run(
     node: String,
     domain: String,
     api_server: Option<SocketAddrV4>,
+    ready: watch::Sender<Result<(), String>>,
     client: Client,
     shutdown: CancellationToken,
 ) {
-    let Some(network) = network else { return };
+    let Some(network) = network else { return drop(ready.send(Ok(()))) };
     let (services, services_writer) = reflector::store();
     let (slices, slices_writer) = reflector::store();
     let (nodes, nodes_writer) = reflector::store();
     let changed = Notify::new();
     let (zone, zones) = watch::channel(None);
     let names = Arc::new(Names { domain: domain.clone(), gateway: network.gateway, zone: zones });
-    let keeper = Keeper { network, node, domain, api_server, services, slices, nodes, zone };
+    let keeper = Keeper { network, node, domain, api_server, services, slices, nodes, zone, ready };
     let work = async {
         tokio::join!(
             follow::<Service>(Api::all(client.clone()), services_writer, &changed),
@@ -144,6 +145,8 @@ struct Keeper {
     slices: Store<EndpointSlice>,
     nodes: Store<Node>,
     zone: watch::Sender<Option<Arc<Zone>>>,
+    /// Whether pods may start, or why not.
+    ready: watch::Sender<Result<(), String>>,
 }
 
 impl Keeper {
@@ -164,8 +167,12 @@ impl Keeper {
             let (rules, answered) = (rules::table(&self.network, &picture, &peers), picture.answered());
             self.zone.send_replace(Some(Arc::new(Zone::new(picture, &self.domain))));
             let mut pause = LOOK;
-            let led = self.load(rules, &answered, &peers, &mut loaded).await;
-            match led.and(overlay::keep(&self.network, &peers, &mut routed).await) {
+            let mut led = self.load(rules, &answered, &peers, &mut loaded).await;
+            if led.is_ok() {
+                led = overlay::keep(&self.network, &peers, &mut routed).await;
+            }
+            self.tell(&led);
+            match led {
                 Ok(()) => complained = false,
                 Err(error) => {
                     if !complained {
@@ -179,6 +186,11 @@ impl Keeper {
                 () = tokio::time::sleep(pause) => {}
             }
         }
+    }
+
+    /// Once it has worked, the kernel keeps what it took last: a later failure drives no pod away.
+    fn tell(&self, led: &Result<(), String>) {
+        self.ready.send_if_modified(|known| known.is_err() && std::mem::replace(known, led.clone()) != *led);
     }
 
     /// Makes the kernel lead callers so, and answer for these addresses. `loaded` are the rules that it took last.

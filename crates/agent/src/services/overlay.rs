@@ -11,7 +11,7 @@ use super::peers::Peer;
 use super::{ServiceNetwork, hardware_address, interface_of, set, tool};
 
 /// IANA's UDP port, and our network's number on it.
-const PORT: u16 = 4789;
+pub(super) const PORT: u16 = 4789;
 const VNI: u32 = 0xca12;
 
 /// The device that belongs to a bridge. A name has at most 15 bytes.

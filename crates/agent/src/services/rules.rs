@@ -106,7 +106,11 @@ pub(super) fn table(network: &ServiceNetwork, picture: &Picture, peers: &[Peer])
     let close = |peer: &Peer| {
         Some(format!("\t\tip daddr {} tcp dport {{ {} }} reject with tcp reset\n", peer.address, peer.closed.as_ref()?))
     };
-    let closed: String = peers.iter().filter_map(close).collect();
+    // Through a tunnel of its own a pod could be anybody.
+    let tunnel = |peer: &Peer| format!("\t\tip daddr {} udp dport {} drop\n", peer.address, super::overlay::PORT);
+    let closed: String = peers.iter().filter_map(close).chain(peers.iter().map(tunnel)).collect();
+    let local = network.cluster.map(|_| format!("\t\tfib daddr type local udp dport {} drop\n", super::overlay::PORT));
+    let local = local.unwrap_or_default();
     let chains = &table.chains;
     format!(
         r#"table ip {bridge}
@@ -151,7 +155,7 @@ table ip {bridge} {{
 		iifname {{ "{bridge}", "{overlay}" }} ip daddr 127.0.0.0/8 drop
 	}}
 	chain closed {{
-{closed}	}}
+{closed}{local}	}}
 	chain guarding {{
 		type filter hook prerouting priority filter; policy accept;
 		iifname {{ "{bridge}", "{overlay}" }} jump closed

@@ -43,6 +43,15 @@ pub(crate) struct CsiSource {
     pub(crate) fs_group_policy: Option<String>,
 }
 
+/// A VolumeAttachment that may be used.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Attachment {
+    /// Its name is the same each time that the volume comes to this node; this is not.
+    pub(crate) uid: String,
+    /// The driver's publish context.
+    pub(crate) context: BTreeMap<String, String>,
+}
+
 /// Reads the API server's side of volumes.
 #[derive(Clone)]
 pub(crate) struct Claims {
@@ -102,20 +111,20 @@ impl Claims {
         drivers.get_opt(name).await.map_err(|error| api("CSIDriver", name, &error))
     }
 
-    /// Waits until the volume is attached to this node; the attachment's metadata is the driver's publish context.
-    pub(crate) async fn attached(&self, source: &CsiSource) -> Result<BTreeMap<String, String>, VolumeError> {
+    /// Waits until the volume is attached to this node.
+    pub(crate) async fn attached(&self, source: &CsiSource) -> Result<Attachment, VolumeError> {
         let attachments: Api<VolumeAttachment> = Api::all(self.client.clone());
         let name = source.volume.attachment_name(&self.node);
         // The usual case costs one GET and no watch.
         let mut cause = match judge(attachments.get_opt(&name).await.ok().flatten().as_ref()) {
-            Ok(context) => return Ok(context),
+            Ok(found) => return Ok(found),
             Err(cause) => cause,
         };
         let waiting = async {
             let mut stream = std::pin::pin!(watch_object(attachments, &name));
             while let Some(event) = stream.next().await {
                 match event.map(|object| judge(object.as_ref())) {
-                    Ok(Ok(context)) => return Some(context),
+                    Ok(Ok(found)) => return Some(found),
                     Ok(Err(news)) => cause = news,
                     // The stream lists again by itself; not at full speed while the API server is away.
                     Err(watcher::Error::NoResourceVersion) => return None,
@@ -125,7 +134,7 @@ impl Claims {
             None
         };
         match tokio::time::timeout(ATTACH_PATIENCE, waiting).await {
-            Ok(Some(context)) => Ok(context),
+            Ok(Some(found)) => Ok(found),
             _ => Err(VolumeError::NotAttached { volume: source.name.clone(), node: self.node.clone(), cause }),
         }
     }
@@ -152,14 +161,15 @@ pub(crate) fn api(kind: &str, name: &str, error: &kube::Error) -> VolumeError {
 }
 
 /// Whether an attachment may be used, and if not, why.
-fn judge(attachment: Option<&VolumeAttachment>) -> Result<BTreeMap<String, String>, AttachCause> {
+fn judge(attachment: Option<&VolumeAttachment>) -> Result<Attachment, AttachCause> {
     let Some(attachment) = attachment else { return Err(AttachCause::Absent) };
     if attachment.metadata.deletion_timestamp.is_some() {
         return Err(AttachCause::Detaching);
     }
     let status = attachment.status.as_ref();
     if let Some(status) = status.filter(|status| status.attached) {
-        return Ok(status.attachment_metadata.clone().unwrap_or_default());
+        let context = status.attachment_metadata.clone().unwrap_or_default();
+        return Ok(Attachment { uid: attachment.metadata.uid.clone().unwrap_or_default(), context });
     }
     let message = status.and_then(|status| status.attach_error.as_ref()?.message.clone());
     Err(message.map_or(AttachCause::Pending, AttachCause::Failed))
@@ -186,7 +196,7 @@ mod tests {
         let failed = json!({"status": {"attached": false, "attachError": {"message": "no quorum"}}});
         assert_eq!(judged(failed), Err(AttachCause::Failed("no quorum".into())));
         let attached = json!({"status": {"attached": true, "attachmentMetadata": {"generation": "2"}}});
-        assert_eq!(judged(attached.clone()).expect("attached")["generation"], "2");
+        assert_eq!(judged(attached.clone()).expect("attached").context["generation"], "2");
         let mut going = attached;
         going["metadata"] = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
         assert_eq!(judged(going), Err(AttachCause::Detaching));

@@ -52,6 +52,10 @@ pub(crate) enum VolumeError {
     Api(String, String),
     #[error("the pod is being deleted")]
     Stopped,
+    #[error(
+        "volume {0} was detached from under a pod that is still on this node; it is mounted anew when that pod is gone"
+    )]
+    Stale(String),
 }
 
 /// What is known about a missing attachment.

@@ -14,7 +14,7 @@ use csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
 
 use tokio_util::sync::CancellationToken;
 
-use super::claim::{Claims, CsiSource};
+use super::claim::{Attachment, Claims, CsiSource};
 use super::error::VolumeError;
 use super::in_use::{InUse, REPORT_LIMIT};
 use super::record::{Layout, Record, VolumeId};
@@ -84,21 +84,22 @@ impl CsiVolumes {
         if !self.in_use.add(&source.volume.unique_name()).await {
             return Err(VolumeError::NotReported(REPORT_LIMIT));
         }
-        let context = match source.attach_required {
+        let attachment = match source.attach_required {
             true => tokio::select! {
-                context = claims.attached(source) => context?,
+                found = claims.attached(source) => found?,
                 () = stop.cancelled() => return Err(VolumeError::Stopped),
             },
-            false => BTreeMap::new(),
+            false => Attachment::default(),
         };
+        self.unstage_stale(source, &driver, &pod.uid, (&attachment, &request_id)).await?;
         // The pod's record comes before the driver's work: from now on the volume counts as used by it.
         let mut record = Record::new(source.volume.clone(), driver.info.stages, BTreeMap::new());
         record.write(&dir).map_err(VolumeError::io("writing a volume's record"))?;
         let staging = match driver.info.stages {
-            true => Some(self.stage(claims, source, &driver, (&context, &request_id)).await?),
+            true => Some(self.stage(claims, source, &driver, (&attachment, &request_id)).await?),
             false => None,
         };
-        let mut args = arguments(source, &driver, &context, staging.as_deref());
+        let mut args = arguments(source, &driver, &attachment.context, staging.as_deref());
         args.secrets = collected(claims.secret(&source.name, source.publish_secret.as_ref()).await?);
         if source.pod_info {
             args.volume_context.extend(pod_info(pod));
@@ -112,13 +113,32 @@ impl CsiVolumes {
         Ok(target)
     }
 
+    /// What was staged under an earlier attachment was taken from this node while it was silent, and is fenced for good.
+    async fn unstage_stale(
+        &self,
+        source: &CsiSource,
+        driver: &Driver,
+        pod: &str,
+        (attachment, request_id): (&Attachment, &str),
+    ) -> Result<(), VolumeError> {
+        let staged =
+            Record::read(&self.layout.stage(&source.volume)).map_err(VolumeError::io("reading a volume's record"))?;
+        if staged.is_none_or(|record| record.attachment == attachment.uid) {
+            return Ok(());
+        }
+        if self.layout.is_used(&source.volume, Some(pod)).map_err(VolumeError::io("reading the volume records"))? {
+            return Err(VolumeError::Stale(source.name.clone()));
+        }
+        self.unstage(&source.volume, driver, request_id).await
+    }
+
     /// Stages the volume unless it is staged under this attachment already.
     async fn stage(
         &self,
         claims: &Claims,
         source: &CsiSource,
         driver: &Driver,
-        (context, request_id): (&BTreeMap<String, String>, &str),
+        (Attachment { uid, context }, request_id): (&Attachment, &str),
     ) -> Result<PathBuf, VolumeError> {
         let dir = self.layout.stage(&source.volume);
         let target = dir.join("globalmount");
@@ -128,6 +148,7 @@ impl CsiVolumes {
             return Ok(target);
         }
         let mut record = Record::new(source.volume.clone(), true, context.clone());
+        record.attachment.clone_from(uid);
         record.write(&dir).map_err(VolumeError::io("writing a volume's record"))?;
         std::fs::create_dir_all(&target).map_err(VolumeError::io("making the staging directory"))?;
         let mut args = arguments(source, driver, context, Some(&target));

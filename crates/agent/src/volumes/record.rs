@@ -48,6 +48,9 @@ pub(crate) struct Record {
     /// The attachment it was staged under; empty for a pod's record.
     #[serde(default)]
     pub(crate) publish_context: BTreeMap<String, String>,
+    /// That attachment's uid.
+    #[serde(default)]
+    pub(crate) attachment: String,
     /// The driver stages its volumes.
     #[serde(default)]
     pub(crate) stages: bool,
@@ -55,7 +58,7 @@ pub(crate) struct Record {
 
 impl Record {
     pub(crate) fn new(volume: VolumeId, stages: bool, publish_context: BTreeMap<String, String>) -> Record {
-        Record { version: VERSION, volume, done: false, publish_context, stages }
+        Record { version: VERSION, volume, done: false, publish_context, attachment: String::new(), stages }
     }
 
     /// The record in this directory; None when there is none.

@@ -88,6 +88,24 @@ async fn a_volume_is_staged_once_and_outlives_agents() {
     stand.api.wait("/api/v1/nodes/k1", "free of volumes", free).await;
     assert_eq!(driver.take_calls(), ["registered true ", "unpublish vol-1", "unstage vol-1"]);
 
+    // The volume was taken from the node and given back, while a pod had it: the next pod does not get that one's mount.
+    let fenced = stand.pod("fenced", writer("data", endless));
+    stand.api.wait(&fenced, "ready", is_ready).await;
+    let path = format!("/apis/storage.k8s.io/v1/volumeattachments/csi-{hash}");
+    let mut attachment = stand.api.get(&path).expect("there");
+    attachment["metadata"] = json!({"uid": "the-second"});
+    stand.api.delete(&path);
+    stand.api.put(&path, attachment);
+    driver.take_calls();
+    let next = stand.pod("next", writer("data", endless));
+    assert!(stand.event("next", "FailedMount").await["message"].to_string().contains("mounted anew"));
+    stand.api.delete_gracefully(&fenced, 1);
+    stand.api.wait(&next, "ready", is_ready).await;
+    assert_eq!(driver.take_calls()[..2], ["unpublish vol-1", "unstage vol-1"]);
+    stand.api.delete_gracefully(&next, 1);
+    stand.api.wait("/api/v1/nodes/k1", "free of volumes", free).await;
+    driver.take_calls();
+
     // A node is cleared without agent and API server: the pod's process, its volume, every file.
     let third = stand.pod("third", writer("data", endless));
     stand.api.wait(&third, "ready", is_ready).await;

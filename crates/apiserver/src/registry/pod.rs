@@ -32,6 +32,7 @@ fn quality(pod: &Value) -> &'static str {
 /// Every default of the pod's spec.
 pub(super) fn default_pod(pod: &mut Value) {
     default_template(pod);
+    let owned = pod.pointer("/metadata/ownerReferences/0").is_some();
     let spec = child(pod, "spec");
     for (field, value) in [
         ("enableServiceLinks", json!(true)),
@@ -40,7 +41,7 @@ pub(super) fn default_pod(pod: &mut Value) {
     ] {
         default(spec, field, value);
     }
-    tolerate(spec);
+    tolerate(spec, owned);
 }
 
 /// The defaults that a template of pods shows too; the others come when a pod is made of it.
@@ -71,11 +72,13 @@ pub(super) fn default_template(template: &mut Value) {
 }
 
 /// Unless it says otherwise, a pod stays five minutes on a node that is not ready, and ten seconds on one that has fallen
-/// silent (decision 0106).
-fn tolerate(spec: &mut Map<String, Value>) {
+/// silent, if somebody will make another (decision 0106).
+fn tolerate(spec: &mut Map<String, Value>, owned: bool) {
     let tolerations = spec.entry("tolerations").or_insert_with(|| json!([]));
     let Some(tolerations) = tolerations.as_array_mut() else { return };
-    for (key, seconds) in [("node.kubernetes.io/not-ready", 300), ("node.kubernetes.io/unreachable", 10)] {
+    for (key, seconds) in
+        [("node.kubernetes.io/not-ready", 300), ("node.kubernetes.io/unreachable", if owned { 10 } else { 300 })]
+    {
         let covered = tolerations.iter().any(|toleration| {
             let matches_key = matches!(text(toleration, "/key"), own if own == key || own.is_empty());
             matches_key && matches!(text(toleration, "/effect"), "NoExecute" | "")

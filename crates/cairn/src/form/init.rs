@@ -10,10 +10,12 @@ use cairn_host::orchestrator::{Networks, Orchestrator};
 use cairn_host::{Cluster, Layout, pki};
 use clap::{Args, Subcommand};
 use ipnet::Ipv4Net;
+use k8s_openapi::api::core::v1::Node;
 
 use super::{HostArgs, address_towards, check_node, check_ports, roles_line, settle};
 use crate::admin::Metadata;
 use crate::failure::{Code, Failure, Outcome};
+use crate::kube::Scope;
 use crate::up;
 
 /// A documentation address (RFC 5737): any that is not ours shows which way the default route goes.
@@ -142,6 +144,15 @@ async fn forget(layout: &Layout, host: &str) -> Outcome {
         let what = if serving.is_empty() { "this command".to_owned() } else { serving.join(", ") };
         let message = format!("host `{host}` is there: it runs {what}; `cairn reset` on it first");
         return Err(Failure::new(Code::Failed, message));
+    }
+    if cluster.orchestrator.is_some() {
+        let (client, _) =
+            crate::kube::client(&Scope { namespace: None, kubeconfig: None, dir: layout.root().into() }).await?;
+        if kube::Api::<Node>::all(client).get_opt(host).await?.is_some() {
+            let message =
+                format!("its pod network would be given away while it is a node; `kubectl delete node {host}` first");
+            return Err(Failure::new(Code::Failed, message));
+        }
     }
     let known = Invitations::change(layout, |list| Ok(list.forget(host))).map_err(|error| failed(&error))?;
     if !known {
