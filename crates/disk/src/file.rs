@@ -14,10 +14,10 @@ use rustix::fs::{Advice, FallocateFlags, FileType, FlockOperation, Mode, OFlags}
 use rustix::io::Errno;
 
 use crate::buffer::{AlignedBuf, is_aligned};
-use crate::{BLOCK, Disk, Error, check_range};
+use crate::{Access, BLOCK, Disk, Error, Ring, check_range};
 
 /// The kernel takes at most this many pieces in one call.
-const MAX_PIECES: usize = 1024;
+pub(crate) const MAX_PIECES: usize = 1024;
 
 /// How to open a [`FileDisk`].
 #[derive(Clone, Debug)]
@@ -154,6 +154,16 @@ impl Disk for FileDisk {
         }
     }
 
+    fn access(&self) -> Access {
+        // A block device's name lies on a tmpfs too.
+        if !self.block_device && rustix::fs::fstatfs(&self.fd).is_ok_and(|below| below.f_type == libc::TMPFS_MAGIC) {
+            return Access::Inline;
+        }
+        // Container runtimes forbid io_uring unless they are told otherwise.
+        let ring = self.direct.then(|| Ring::new(self.fd.try_clone()?, self.len)).and_then(Result::ok);
+        ring.map_or(Access::Threads, |ring| Access::Ring(Box::new(ring)))
+    }
+
     fn wants_prewrite(&self) -> bool {
         !self.block_device
     }
@@ -228,7 +238,7 @@ fn block_discard(fd: &OwnedFd, offset: u64, len: u64) -> Result<(), Errno> {
     }
 }
 
-fn io_error(op: &'static str, offset: u64, len: u64, errno: Errno) -> Error {
+pub(crate) fn io_error(op: &'static str, offset: u64, len: u64, errno: Errno) -> Error {
     match errno {
         Errno::NOSPC | Errno::DQUOT => Error::NoSpace { offset, len },
         errno => Error::Io { op, offset, len, errno },

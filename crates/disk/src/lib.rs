@@ -11,6 +11,7 @@
 mod buffer;
 mod faulty;
 mod file;
+mod ring;
 mod sim;
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use bytes::Bytes;
 pub use buffer::{AlignedBuf, BufferPool};
 pub use faulty::{Fault, FaultKind, FaultyDisk, UnknownFault, parse_faults};
 pub use file::{FileDisk, OpenOptions};
+pub use ring::Ring;
 pub use sim::{CrashPolicy, Injection, SimDisk};
 
 /// Offsets and lengths of every call are multiples of this.
@@ -85,6 +87,16 @@ impl Error {
     }
 }
 
+/// How a thread that may not wait for a disk reads and writes it.
+pub enum Access {
+    /// It leaves that to other threads.
+    Threads,
+    /// By the calls of [`Disk`]: the medium is memory, and they take less time than waking another thread.
+    Inline,
+    /// Through the kernel's queues.
+    Ring(Box<Ring>),
+}
+
 /// A device, or a file that plays one. All calls may come from several threads at once; calls that overlap in time
 /// have no order.
 #[allow(clippy::len_without_is_empty)] // a device without bytes cannot be opened
@@ -116,6 +128,11 @@ pub trait Disk: Send + Sync + 'static {
     /// # Errors
     /// When the medium refuses; the range is then unspecified.
     fn discard(&self, offset: u64, len: u64) -> Result<(), Error>;
+
+    /// The cheapest way that this medium and this kernel allow.
+    fn access(&self) -> Access {
+        Access::Threads
+    }
 
     /// Whether first writes to a range cost more than later ones (a sparse file), so that it pays to write ahead.
     fn wants_prewrite(&self) -> bool {

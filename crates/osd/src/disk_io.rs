@@ -1,14 +1,17 @@
-//! Disk I/O off the loop's thread: a few threads that perform what the store wants, and hand the results back
+//! Performs what the store wants without letting the loop wait for a disk. Reads and writes go the cheapest way that the disk
+//! has. Syncs, bulk work in the background, and all else where it has none, go to a few threads, which hand the results back
 //! through a queue and the loop's waker. The store keeps every order that matters by itself.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::os::fd::AsRawFd as _;
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use cairn_disk::{BufferPool, Disk};
+use cairn_disk::{Access, BufferPool, Disk};
 use cairn_store::{Io, IoId, IoOp, IoResult};
-use mio::Waker;
+use mio::unix::SourceFd;
+use mio::{Interest, Registry, Token, Waker};
 
 /// Threads: one may be in a flush while others read and write.
 const THREADS: usize = 4;
@@ -16,8 +19,15 @@ const THREADS: usize = 4;
 /// Threads that may be busy with what nobody waits for.
 const BACKGROUND: usize = 2;
 
-/// The threads and their two queues.
+/// Background writes of more bytes are bulk work.
+const BULK: usize = 64 << 10;
+
+/// The ways to the disk, and what is under way.
 pub(crate) struct DiskIo {
+    access: Access,
+    /// To be performed by the loop itself, when it has sent what others can work on meanwhile.
+    inline: Vec<Io>,
+    done: Vec<(IoId, IoResult)>,
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
     started: BTreeMap<IoId, Instant>,
@@ -56,7 +66,23 @@ impl Wanted {
 }
 
 impl DiskIo {
-    pub(crate) fn start(disk: Arc<dyn Disk>, pool: BufferPool, waker: Arc<Waker>) -> std::io::Result<Self> {
+    pub(crate) fn start(
+        disk: Arc<dyn Disk>,
+        pool: BufferPool,
+        waker: Arc<Waker>,
+        registry: &Registry,
+    ) -> std::io::Result<Self> {
+        let access = disk.access();
+        let way = match &access {
+            Access::Threads => "threads",
+            Access::Inline => "plain calls",
+            Access::Ring(ring) => {
+                // The waker's token: it only ends the wait.
+                registry.register(&mut SourceFd(&ring.as_raw_fd()), Token(0), Interest::READABLE)?;
+                "io_uring"
+            }
+        };
+        tracing::info!("the disk is read and written by {way}");
         let shared = Arc::new(Shared {
             disk,
             pool,
@@ -71,11 +97,11 @@ impl DiskIo {
             let thread = std::thread::Builder::new().name(format!("disk-{number}")).stack_size(256 << 10);
             threads.push(thread.spawn(move || shared.work())?);
         }
-        Ok(Self { shared, threads, started: BTreeMap::new() })
+        Ok(Self { access, inline: Vec::new(), done: Vec::new(), shared, threads, started: BTreeMap::new() })
     }
 
     /// Performs these, in any order.
-    pub(crate) fn submit(&mut self, batch: Vec<Io>) {
+    pub(crate) fn submit(&mut self, mut batch: Vec<Io>) {
         if batch.is_empty() {
             return;
         }
@@ -83,6 +109,32 @@ impl DiskIo {
         // A scrub's reads wait behind everything else for as long as it takes: their age says nothing about the disk.
         let counts = |io: &&Io| !(io.background && matches!(io.op, IoOp::Read { .. }));
         self.started.extend(batch.iter().filter(counts).map(|io| (io.id, now)));
+        match &mut self.access {
+            Access::Threads => {}
+            Access::Inline => self.inline.extend(batch.extract_if(.., |io| !is_bulk(io))),
+            Access::Ring(ring) => batch.retain(|io| match &io.op {
+                _ if is_bulk(io) => true,
+                IoOp::Read { offset, len } => !ring.read(io.id.0, *offset, *len, &self.shared.pool),
+                IoOp::Write { offset, pieces, sync: false } => !ring.write(io.id.0, *offset, pieces),
+                _ => true,
+            }),
+        }
+        if !batch.is_empty() {
+            self.hand_over(batch);
+        }
+    }
+
+    /// Ends a turn of the loop. Whether the next has to follow without waiting.
+    pub(crate) fn end_turn(&mut self) -> std::io::Result<bool> {
+        if let Access::Ring(ring) = &mut self.access {
+            return Ok(!ring.submit()?);
+        }
+        let Shared { disk, pool, .. } = &*self.shared;
+        self.done.extend(self.inline.drain(..).map(|io| (io.id, io.op.perform(disk.as_ref(), pool))));
+        Ok(!self.done.is_empty())
+    }
+
+    fn hand_over(&self, batch: Vec<Io>) {
         let many = batch.len() > 1;
         let mut wanted = self.shared.wanted.lock().expect("no holder panics");
         for io in batch {
@@ -94,7 +146,11 @@ impl DiskIo {
 
     /// What is done since the last call.
     pub(crate) fn take_done(&mut self) -> Vec<(IoId, IoResult)> {
-        let done = std::mem::take(&mut *self.shared.done.lock().expect("no holder panics"));
+        let mut done = std::mem::take(&mut self.done);
+        done.append(&mut self.shared.done.lock().expect("no holder panics"));
+        if let Access::Ring(ring) = &mut self.access {
+            done.extend(std::iter::from_fn(|| ring.poll_done()).map(|(id, result)| (IoId(id), result)));
+        }
         for (id, _) in &done {
             self.started.remove(id);
         }
@@ -111,6 +167,13 @@ impl DiskIo {
         let oldest = self.started.values().min();
         oldest.map_or(0, |at| u32::try_from(at.elapsed().as_millis()).unwrap_or(u32::MAX))
     }
+}
+
+/// Whether it would be in the way of what somebody waits for.
+fn is_bulk(io: &Io) -> bool {
+    let small =
+        matches!(&io.op, IoOp::Write { pieces, .. } if pieces.iter().map(|piece| piece.len()).sum::<usize>() <= BULK);
+    io.background && !small
 }
 
 impl Drop for DiskIo {

@@ -121,14 +121,15 @@ impl Shard {
         let mut events = Events::with_capacity(EVENTS);
         let mut more = false;
         loop {
-            let wait = if more { Some(Duration::ZERO) } else { self.wait() };
-            if let Err(error) = self.poll.poll(&mut events, wait) {
-                if error.kind() == std::io::ErrorKind::Interrupted {
-                    continue;
-                }
+            let due = self.core.poll_timeout();
+            let wait = if more { Some(Duration::ZERO) } else { self.wait(due) };
+            // A result in the ring interrupts the wait.
+            if let Err(error) = self.poll.poll(&mut events, wait)
+                && error.kind() != std::io::ErrorKind::Interrupted
+            {
                 return Ended::Failed(format!("the loop cannot wait for events: {error}"));
             }
-            match self.turn(&events) {
+            match self.turn(&events, due) {
                 Ok(unfinished) => more = unfinished,
                 Err(ended) => return ended,
             }
@@ -136,8 +137,8 @@ impl Shard {
     }
 
     /// Until the next deadline of anybody.
-    fn wait(&mut self) -> Option<Duration> {
-        let deadlines = [self.core.poll_timeout(), self.network.poll_timeout()];
+    fn wait(&self, core: Option<Time>) -> Option<Duration> {
+        let deadlines = [core, self.network.poll_timeout()];
         let next = deadlines.into_iter().flatten().min();
         let until = next.map(|at| Duration::from_nanos(at.0.saturating_sub(now().0)));
         // A stop is waited for in small steps, and so is room for what must be said; both are rare.
@@ -145,8 +146,8 @@ impl Shard {
         if stepwise { Some(Duration::from_millis(10)) } else { until }
     }
 
-    /// One turn; whether connections are left that have more to read.
-    fn turn(&mut self, events: &Events) -> Result<bool, Ended> {
+    /// One turn; whether there is more to do at once. `due` is the core's deadline from before it.
+    fn turn(&mut self, events: &Events, due: Option<Time>) -> Result<bool, Ended> {
         let began = now();
         let mut arrivals = Vec::new();
         for event in events {
@@ -166,14 +167,16 @@ impl Shard {
         for (id, result) in done {
             self.store.handle_io(id, result);
         }
-        if self.core.poll_timeout().is_some_and(|due| due <= now) {
+        if due.is_some_and(|due| due <= now) {
             self.core.handle_timeout(now);
         }
         self.settle(now, arrivals)?;
         self.acknowledge();
         self.tell(now);
         self.stopped()?;
-        Ok(unfinished)
+        let more =
+            self.disk_io.end_turn().map_err(|error| Ended::Failed(format!("the disk takes no more I/O: {error}")))?;
+        Ok(unfinished || more)
     }
 
     /// Core and store work until neither has an order left, and everything is submitted and sent.
@@ -455,7 +458,7 @@ mod tests {
         let (osd, incarnation, epoch) = (OsdId(1), Incarnation(1), Epoch(1));
         let local = Local { cluster: Uuid::nil(), osd, incarnation, shards: 1, epoch, features: 0 };
         let network = Network::new(poll.registry().try_clone().unwrap(), Vec::new(), local).unwrap();
-        let disk_io = DiskIo::start(disk, BufferPool::new(0), waker).unwrap();
+        let disk_io = DiskIo::start(disk, BufferPool::new(0), waker, poll.registry()).unwrap();
         let (core, _) = OsdCore::load(Config::new(osd, incarnation, epoch), 1, now(), Epoch(0), Vec::new());
         let (ask, questions) = mpsc::channel(1);
         (Shard::new(osd, poll, network, opened.store, core, disk_io, inbox, ask), questions)

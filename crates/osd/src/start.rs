@@ -258,7 +258,7 @@ async fn serve(
     let local = Local { cluster, osd, incarnation, shards: 1, epoch, features: 0 };
     let registry = poll.registry().try_clone().map_err(Error::Loop)?;
     let network = Network::new(registry, listeners, local).map_err(Error::Loop)?;
-    let disk_io = DiskIo::start(disk, BufferPool::new(BUFFERS), waker).map_err(Error::Loop)?;
+    let disk_io = DiskIo::start(disk, BufferPool::new(BUFFERS), waker, poll.registry()).map_err(Error::Loop)?;
 
     let core_config = cairn_osd_core::Config::new(osd, incarnation, epoch);
     let seen = epoch_note(&opened.store);

@@ -1,0 +1,215 @@
+//! Reads and writes through io_uring: many by one system call, and no other thread between a loop and its device.
+//!
+//! Syncs do not come here. The kernel would hand each to a thread of its own, and [`crate::FileDisk`] must see every one that
+//! fails. Its sync covers the writes whose results were taken from here before: it is the same open file.
+//!
+//! Invariant: memory that the kernel was told of stays in `flights` until its completion was read.
+
+use std::collections::BTreeMap;
+use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+
+use bytes::{Buf as _, Bytes};
+use io_uring::{IoUring, opcode, types};
+use rustix::io::Errno;
+
+use crate::buffer::is_aligned;
+use crate::file::{MAX_PIECES, io_error};
+use crate::{AlignedBuf, BLOCK, BufferPool, Error, check_range};
+
+/// Operations under way at most.
+const DEPTH: u32 = 256;
+
+/// The queues to one disk. Its descriptor is readable while results wait.
+pub struct Ring {
+    queues: IoUring,
+    file: OwnedFd,
+    len: u64,
+    flights: BTreeMap<u64, Flight>,
+}
+
+/// What is left to do of one operation.
+struct Flight {
+    offset: u64,
+    left: usize,
+    memory: Memory,
+    vectors: Vec<libc::iovec>,
+}
+
+enum Memory {
+    Read(AlignedBuf),
+    Write(Vec<Bytes>),
+}
+
+// SAFETY: the pointers in `vectors` lead into `memory`, which the flight owns and which may be sent.
+unsafe impl Send for Flight {}
+
+impl Ring {
+    pub(crate) fn new(file: OwnedFd, len: u64) -> std::io::Result<Self> {
+        Ok(Self { queues: IoUring::new(DEPTH)?, file, len, flights: BTreeMap::new() })
+    }
+
+    /// Queues a read under an `id` that nothing under way has. `false`: not taken, ask [`crate::Disk::read_at`].
+    pub fn read(&mut self, id: u64, offset: u64, len: usize, pool: &BufferPool) -> bool {
+        self.take(id, offset, len, || Memory::Read(pool.take(len)))
+    }
+
+    /// The same for a write, as [`crate::Disk::write_at`] has it.
+    pub fn write(&mut self, id: u64, offset: u64, pieces: &[Bytes]) -> bool {
+        let fits = |piece: &Bytes| is_aligned(piece) && piece.len().is_multiple_of(BLOCK as usize);
+        let len = pieces.iter().map(Bytes::len).sum();
+        pieces.len() <= MAX_PIECES
+            && pieces.iter().all(fits)
+            && self.take(id, offset, len, || Memory::Write(pieces.to_vec()))
+    }
+
+    /// Hands to the kernel what is queued. `false`: it has no room for all of it now, ask again.
+    ///
+    /// # Errors
+    /// When the ring is of no use any more.
+    pub fn submit(&mut self) -> std::io::Result<bool> {
+        if !self.queues.submission().is_empty()
+            && let Err(error) = self.queues.submit()
+            && !matches!(Errno::from_io_error(&error), Some(Errno::INTR | Errno::AGAIN | Errno::BUSY))
+        {
+            return Err(error);
+        }
+        Ok(self.queues.submission().is_empty())
+    }
+
+    /// The next result: the bytes of a read, none of a write. It may queue the rest of an operation that came back short.
+    pub fn poll_done(&mut self) -> Option<(u64, Result<Bytes, Error>)> {
+        loop {
+            let completion = self.queues.completion().next()?;
+            let id = completion.user_data();
+            let mut flight = self.flights.remove(&id).expect("what completes was under way");
+            match flight.advance(completion.result()) {
+                Err(error) => return Some((id, Err(error))),
+                Ok(()) if flight.left > 0 => self.queue(id, flight),
+                Ok(()) => match flight.memory {
+                    Memory::Read(buffer) => return Some((id, Ok(buffer.freeze()))),
+                    Memory::Write(_) => return Some((id, Ok(Bytes::new()))),
+                },
+            }
+        }
+    }
+
+    fn take(&mut self, id: u64, offset: u64, len: usize, memory: impl FnOnce() -> Memory) -> bool {
+        let taken =
+            self.flights.len() < DEPTH as usize && len > 0 && check_range("", offset, len as u64, self.len).is_ok();
+        if taken {
+            self.queue(id, Flight { offset, left: len, memory: memory(), vectors: Vec::new() });
+        }
+        taken
+    }
+
+    fn queue(&mut self, id: u64, flight: Flight) {
+        assert!(!self.flights.contains_key(&id), "operation {id} is under way already");
+        let Flight { offset, left, memory, vectors } = self.flights.entry(id).or_insert(flight);
+        let file = types::Fd(self.file.as_raw_fd());
+        let entry = match memory {
+            Memory::Read(buffer) => {
+                let done = buffer.len() - *left;
+                *vectors = vec![libc::iovec { iov_base: buffer[done..].as_mut_ptr().cast(), iov_len: *left }];
+                opcode::Readv::new(file, vectors.as_ptr(), 1).offset(*offset).build()
+            }
+            Memory::Write(pieces) => {
+                let vector =
+                    |piece: &Bytes| libc::iovec { iov_base: piece.as_ptr().cast_mut().cast(), iov_len: piece.len() };
+                *vectors = pieces.iter().map(vector).collect();
+                opcode::Writev::new(file, vectors.as_ptr(), vectors.len() as u32).offset(*offset).build()
+            }
+        };
+        // SAFETY: the vectors and the memory that they name are on the heap, so they stay in place when the flight moves, and
+        // nobody touches or frees them before the completion was read; see `drop`. The file lives as long as the ring.
+        unsafe { self.queues.submission().push(&entry.user_data(id)) }.expect("the queue has a place for each flight");
+    }
+}
+
+impl Flight {
+    /// Takes what the kernel returned: bytes, or an error's number below zero.
+    fn advance(&mut self, result: i32) -> Result<(), Error> {
+        let op = if matches!(self.memory, Memory::Read(_)) { "read" } else { "write" };
+        let mut moved = match result {
+            1.. => result as usize,
+            0 => return Err(io_error(op, self.offset, self.left as u64, Errno::IO)),
+            _ if matches!(-result, libc::EINTR | libc::EAGAIN) => 0,
+            _ => return Err(io_error(op, self.offset, self.left as u64, Errno::from_raw_os_error(-result))),
+        };
+        (self.offset, self.left) = (self.offset + moved as u64, self.left - moved);
+        if let Memory::Write(pieces) = &mut self.memory {
+            pieces.retain_mut(|piece| {
+                let part = moved.min(piece.len());
+                piece.advance(part);
+                moved -= part;
+                !piece.is_empty()
+            });
+        }
+        Ok(())
+    }
+}
+
+impl AsRawFd for Ring {
+    fn as_raw_fd(&self) -> RawFd {
+        self.queues.as_raw_fd()
+    }
+}
+
+impl Drop for Ring {
+    /// Waits for what is under way. Where that cannot be done, its memory is left to the kernel.
+    fn drop(&mut self) {
+        while !self.flights.is_empty() {
+            match self.queues.submit_and_wait(1) {
+                Err(error) if error.kind() != std::io::ErrorKind::Interrupted => {
+                    std::mem::forget(std::mem::take(&mut self.flights));
+                }
+                _ => self.queues.completion().for_each(|done| drop(self.flights.remove(&done.user_data()))),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn block(fill: u8) -> Bytes {
+        let mut buffer = AlignedBuf::zeroed(4096);
+        buffer.fill(fill);
+        buffer.freeze()
+    }
+
+    fn next(ring: &mut Ring) -> (u64, Result<Bytes, Error>) {
+        loop {
+            let _ = ring.queues.submit_and_wait(1);
+            if let Some(done) = ring.poll_done() {
+                return done;
+            }
+        }
+    }
+
+    #[test]
+    fn what_is_written_is_read_and_half_a_read_is_an_error() {
+        let mut ring = match Ring::new(tempfile::tempfile().unwrap().into(), 1 << 20) {
+            Ok(ring) => ring,
+            Err(error) => return assert!(matches!(error.raw_os_error(), Some(libc::EPERM | libc::ENOSYS)), "{error}"),
+        };
+        let pool = BufferPool::new(0);
+        assert!(ring.write(1, 4096, &[block(1), block(2)]));
+        assert_eq!(next(&mut ring), (1, Ok(Bytes::new())));
+        assert!(ring.read(2, 8192, 4096, &pool));
+        assert_eq!(next(&mut ring), (2, Ok(block(2))));
+        assert!(ring.read(3, 8192, 8192, &pool));
+        assert_eq!(next(&mut ring), (3, Err(io_error("read", 12288, 4096, Errno::IO))));
+        assert!(!ring.write(4, 0, &[block(1).slice(1..)]) && !ring.read(4, 1 << 20, 4096, &pool));
+        assert_eq!((0..1000).filter(|id| ring.read(*id, 0, 4096, &pool)).count(), DEPTH as usize);
+    }
+
+    #[test]
+    fn a_short_write_goes_on_where_it_ended_until_there_is_no_room() {
+        let memory = Memory::Write(vec![block(1), block(2), block(3)]);
+        let mut flight = Flight { offset: 0, left: 12288, memory, vectors: Vec::new() };
+        flight.advance(4608).unwrap();
+        assert!(matches!(&flight.memory, Memory::Write(rest) if *rest == [block(2).slice(512..), block(3)]));
+        assert_eq!(flight.advance(-libc::ENOSPC), Err(Error::NoSpace { offset: 4608, len: 7680 }));
+    }
+}
