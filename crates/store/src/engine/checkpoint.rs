@@ -36,6 +36,9 @@ const NODE_WRITES: u32 = 32;
 const DISCARD_MIN: u64 = 16;
 /// as long as not more than this many blocks wait for it.
 const DISCARD_MAX: u64 = 16 << 10;
+/// So many freed blocks are worth a checkpoint. Large overwrites hardly fill the log, and would go on to blocks that were
+/// never used until the device is full: a thin file would grow to its whole size.
+const QUARANTINE_MAX: usize = 16 << 10;
 /// The format of rows written here.
 const ROW_VERSION: u8 = 1;
 
@@ -90,7 +93,9 @@ impl Store {
     }
 
     pub(super) fn step_checkpoint(&mut self) {
-        if self.checkpoint.is_none() && (self.checkpoint_wanted || self.ring.used > self.ring.len / 2) {
+        let held = self.pins.len() + self.deferred.bytes() / 4096;
+        let worth = self.ring.used > self.ring.len / 2 || self.quarantine.len() >= QUARANTINE_MAX + held;
+        if self.checkpoint.is_none() && (self.checkpoint_wanted || worth) {
             self.freeze();
         }
         let Some(mut run) = self.checkpoint.take() else { return };

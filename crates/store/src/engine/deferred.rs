@@ -10,8 +10,9 @@ use crate::io::IoOp;
 
 /// Blocks in one write at most.
 const RUN: u64 = 256;
-/// Writes in flight at most.
-const IN_FLIGHT: usize = 4;
+/// Writes in flight at most: one for so many bytes that may wait, so that a checkpoint has them copied before the log is
+/// full, but no fewer than four.
+const BYTES_PER_WRITE: usize = 256 << 10;
 
 #[derive(Debug)]
 struct Waiting {
@@ -132,7 +133,8 @@ impl Store {
     /// Copies when much waits, or when a checkpoint waits for it.
     pub(super) fn issue_deferred(&mut self) {
         let due = self.checkpoint.as_ref().is_some_and(|run| self.deferred.has_through(run.epoch()));
-        while self.deferred.in_flight < IN_FLIGHT && (due || self.deferred.bytes() > self.config.deferred_max) {
+        let most = (self.config.deferred_max / BYTES_PER_WRITE).max(4);
+        while self.deferred.in_flight < most && (due || self.deferred.bytes() > self.config.deferred_max) {
             let Some((start, pieces)) = self.deferred.next_run(&self.pins) else { break };
             self.deferred.in_flight += 1;
             let blocks = (start..start + pieces.len() as u64).collect();

@@ -16,6 +16,16 @@ use crate::{Output, Rejection, Transaction, verify};
 
 const PGS: u32 = 4;
 
+#[test]
+fn large_overwrites_get_their_blocks_back_before_the_log_is_full() {
+    let mut bench = Bench::open(formatted(SimDisk::new(256 << 20, 1)), 1);
+    let data = bytes(1, 256);
+    for end in 0..80 {
+        bench.persist(appended(pg(0), end, vec![write(end + 1, object(pg(0), 0), 0, data.clone())]));
+        assert!(bench.store.usage().reclaiming <= 64 << 20, "after {end} MiB");
+    }
+}
+
 /// Long sequential writes to many groups on a file that is written ahead of use, with the process killed in the
 /// middle: what the next life finds free is only what an earlier one wrote ahead, which may be nothing.
 #[test]
