@@ -6,6 +6,7 @@ mod account;
 mod allowance;
 mod authorize;
 mod bootstrap;
+mod catch_up;
 mod change;
 mod create;
 mod definitions;
@@ -20,6 +21,7 @@ mod review;
 mod route;
 mod scale;
 mod special;
+mod swagger;
 mod usage;
 mod view;
 mod watch;
@@ -87,6 +89,8 @@ pub(crate) struct Api {
     served: Vec<Arc<Served>>,
     /// Those of definitions, which come and go; `None` until the definitions have been read.
     defined: RwLock<Option<Vec<Arc<Served>>>>,
+    /// The revision of the definitions that they were made from.
+    defined_at: tokio::sync::watch::Sender<i64>,
     agent: Option<AgentDoor>,
     services: Subnet,
     tokens: TokenKey,
@@ -156,6 +160,7 @@ impl Api {
             etcd: Arc::new(etcd),
             served,
             defined: RwLock::default(),
+            defined_at: tokio::sync::watch::Sender::new(0),
             agent,
             services,
             tokens,
@@ -254,7 +259,7 @@ impl Api {
         let (last, _) = self.etcd.get(ADDRESS_TURN).await?;
         let seen = last.map_or(0, |last| last.mod_revision);
         // Its revision says all.
-        Ok(vec![Along { key: ADDRESS_TURN.to_owned(), seen, value: Bytes::from_static(b"taken") }])
+        Ok(vec![Along { key: ADDRESS_TURN.to_owned(), seen, value: Some(Bytes::from_static(b"taken")) }])
     }
 
     /// The lease under which an object that goes by itself is put; 0 for one that stays.

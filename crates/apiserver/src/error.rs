@@ -280,7 +280,8 @@ impl ApiError {
             "message": self.to_string(), "reason": self.reason(),
         });
         let details = self.details();
-        if details.as_object().is_some_and(|details| !details.is_empty()) {
+        // `kubectl debug` looks into the details of a 404 without asking whether there are any.
+        if self.code() == 404 || details.as_object().is_some_and(|details| !details.is_empty()) {
             status["details"] = details;
         }
         status["code"] = json!(self.code());

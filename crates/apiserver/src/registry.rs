@@ -20,6 +20,7 @@ mod limit_range;
 mod metadata;
 mod placement_rules;
 mod pod;
+mod pod_details;
 mod pod_rules;
 mod priority;
 mod quota;
@@ -66,6 +67,8 @@ pub(crate) enum Sub {
     Scale,
     /// POST an Eviction: the pod is deleted if its disruption budget allows it.
     Eviction,
+    /// GET: of all that a node's agent answers, `stats/summary`.
+    Proxy,
     /// POST of a TokenRequest: a token of a service account.
     Token,
 }
@@ -83,6 +86,7 @@ impl Sub {
             Sub::Scale => "scale",
             Sub::Eviction => "eviction",
             Sub::Token => "token",
+            Sub::Proxy => "proxy",
         }
     }
 
@@ -98,6 +102,7 @@ impl Sub {
             Sub::Scale => "Scale",
             Sub::Eviction => "Eviction",
             Sub::Token => "TokenRequest",
+            Sub::Proxy => "NodeProxyOptions",
         }
     }
 
@@ -116,7 +121,7 @@ impl Sub {
         match self {
             Sub::Binding | Sub::Eviction | Sub::Token => &["create"],
             Sub::Finalize => &["update"],
-            Sub::Log => &["get"],
+            Sub::Log | Sub::Proxy => &["get"],
             Sub::Exec | Sub::Attach | Sub::PortForward => &["create", "get"],
             Sub::Scale => &["get", "patch", "update"],
         }

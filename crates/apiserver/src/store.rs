@@ -5,6 +5,7 @@
 
 pub(crate) mod cache;
 pub(crate) mod etcd;
+mod members;
 
 use crate::error::ApiError;
 use crate::object;

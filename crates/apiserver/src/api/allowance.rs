@@ -50,7 +50,7 @@ impl Api {
                     let along = |(quota, value): (&Stored, Value)| Along {
                         key: format!("{prefix}{}", quota.key),
                         seen: quota.revision,
-                        value: encode(&value),
+                        value: Some(encode(&value)),
                     };
                     return Ok(charged.into_iter().map(along).collect());
                 }

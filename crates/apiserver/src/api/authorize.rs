@@ -21,6 +21,8 @@ use std::time::Duration;
 const AUTHENTICATED: &str = "system:authenticated";
 /// How long a request waits for a new server to know the roles.
 const SETTLING: Duration = Duration::from_secs(10);
+/// The kinds of roles, then those of bindings.
+pub(super) const RIGHTS: [&str; 4] = ["clusterroles", "roles", "clusterrolebindings", "rolebindings"];
 /// Parts of a pod in which commands run: a GET that opens a WebSocket is no mere look.
 const RUNNING: [&str; 3] = ["attach", "exec", "portforward"];
 
@@ -125,7 +127,7 @@ impl Api {
 
     /// Roles and bindings as the caches have them, put together anew only when one of them has changed.
     pub(super) fn policy(&self) -> Arc<Policy> {
-        let kinds = ["clusterroles", "roles", "clusterrolebindings", "rolebindings"].map(|plural| self.rights(plural));
+        let kinds = RIGHTS.map(|plural| self.rights(plural));
         let marks = kinds.map(|served| served.cache.mark());
         let mut kept = self.policy.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((at, policy)) = &*kept

@@ -31,6 +31,8 @@ impl Api {
         });
         let api = self.clone();
         self.run(tasks, async move { api.compact().await });
+        let etcd = self.etcd.clone();
+        self.run(tasks, async move { etcd.listen().await });
     }
 
     /// Keeps the cache of a kind up to date for as long as it is served.

@@ -7,7 +7,7 @@ use crate::http::respond::{self, Body};
 use crate::object;
 use crate::owners;
 use crate::registry::{self, Resource};
-use crate::store::etcd::Written;
+use crate::store::etcd::{Along, Written};
 use crate::store::{Stored, encode};
 use crate::time;
 use http::Response;
@@ -45,7 +45,6 @@ impl Api {
     ) -> Result<Stored, ApiError> {
         let resource = served.resource;
         self.check_definition(resource)?;
-        self.check_namespace(resource, object::namespace(&object)).await?;
         if !object::text(&object, "/metadata/resourceVersion").is_empty() {
             return Err(ApiError::BadRequest("resourceVersion should not be set on objects to be created".to_owned()));
         }
@@ -57,17 +56,21 @@ impl Api {
                 object::metadata(&mut object).insert("name".to_owned(), json!(generate(prefix)));
             }
             let mut along = self.turn(resource.gate).await?;
+            along.extend(self.check_namespace(resource, object::namespace(&object), attempt == 0).await?);
             let ready = self.prepare(served, object.clone(), manager).await?;
             along.extend(self.charge(resource, &ready, None).await?);
             let key = resource.key(object::namespace(&ready), object::name(&ready));
             if dry_run {
+                if self.etcd.get(&format!("{}{key}", resource.prefix())).await?.0.is_some() {
+                    return Err(ApiError::AlreadyExists { subject: resource.subject(object::name(&ready)) });
+                }
                 return Stored::new(resource, key, 0, &encode(&ready)).map(without_revision);
             }
             let value = encode(&ready);
             let lease = self.lease(resource).await?;
             match self.etcd.put_if(&format!("{}{key}", resource.prefix()), 0, value.clone(), lease, &along).await? {
                 Written::Done(revision) => return Stored::new(resource, key, revision, &value),
-                // The name is free: somebody else was given an address, or a place in the quota, meanwhile.
+                // The name is free: somebody else was given an address, or a place in the quota, or changed the namespace.
                 Written::Lost(None) => {}
                 Written::Lost(_) if generated.is_some() && attempt < NAME_TRIES => {}
                 Written::Lost(_) => {
@@ -135,19 +138,25 @@ impl Api {
         Err(ApiError::Forbidden { subject: resource.subject(""), why })
     }
 
-    /// Nothing new in a namespace that is absent or going.
-    async fn check_namespace(&self, resource: &Resource, namespace: &str) -> Result<(), ApiError> {
+    /// Nothing new in a namespace that is absent or going. Memory will do at first, because the write compares what it said.
+    async fn check_namespace(
+        &self,
+        resource: &Resource,
+        namespace: &str,
+        from_memory: bool,
+    ) -> Result<Option<Along>, ApiError> {
         if !resource.namespaced {
-            return Ok(());
+            return Ok(None);
         }
         let namespaces = self.core("namespaces");
-        let known = namespaces.cache.peek(namespace);
-        let found = match known {
+        let is_open = |found: &Stored| found.field(namespaces.resource, "status.phase") != "Terminating";
+        let found = match namespaces.cache.peek(namespace).filter(|known| from_memory && is_open(known)) {
             Some(found) => found,
             None => self.load(namespaces, namespace).await?,
         };
-        if found.field(namespaces.resource, "status.phase") != "Terminating" {
-            return Ok(());
+        if is_open(&found) {
+            let key = format!("{}{namespace}", namespaces.resource.prefix());
+            return Ok(Some(Along { key, seen: found.revision, value: None }));
         }
         let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
         let subject =

@@ -33,8 +33,10 @@ impl Api {
         loop {
             // Marked as seen before reading, so that nothing that comes in between is missed.
             moved.borrow_and_update();
-            let all: Vec<Value> = definitions.cache.snapshot("").0.iter().map(|stored| stored.object()).collect();
+            let (all, revision, _) = definitions.cache.snapshot("");
+            let all: Vec<Value> = all.iter().map(|stored| stored.object()).collect();
             let standings = self.serve_defined(&all, &mut rows, &tasks);
+            self.defined_at.send_replace(revision);
             let mut settled = true;
             for (definition, standing) in all.iter().zip(&standings) {
                 match self.settle_definition(definition, standing, &mut rows).await {
@@ -101,7 +103,7 @@ impl Api {
         let empty = match stored.filter(|_| !matches!(standing, Standing::Taken(_))) {
             None => true,
             Some(version) => match rows.of(definition, version) {
-                Some(row) => self.delete_all(row).await?,
+                Some(row) => self.delete_all(definition, row).await?,
                 None => false,
             },
         };
@@ -128,12 +130,20 @@ impl Api {
     }
 
     /// Deletes every object of a kind. Whether all are gone: some may be held by others.
-    async fn delete_all(&self, row: &'static Resource) -> Result<bool, ApiError> {
+    async fn delete_all(&self, definition: &Value, row: &'static Resource) -> Result<bool, ApiError> {
         let served = Served::new(row, self.shutdown.clone());
+        let listed = self.newest(&served, &Selection::everything()).await?;
+        // Another server may have finished with it, and these be the objects of a new definition of the same name.
+        if uid(&self.load(self.definitions(), name(definition)).await?.object()) != uid(definition) {
+            return Ok(true);
+        }
         let mut empty = true;
-        for stored in self.newest(&served, &Selection::everything()).await?.items {
-            match self.remove(&served, stored.key.clone(), &Options::default()).await {
+        for stored in listed.items {
+            let mut as_listed = Options::default();
+            as_listed.pin(&stored.object());
+            match self.remove(&served, stored.key.clone(), &as_listed).await {
                 Ok((_, gone)) => empty &= gone,
+                Err(ApiError::Conflict { .. }) => empty = false,
                 Err(ApiError::NotFound { .. }) => {}
                 Err(error) => return Err(error),
             }

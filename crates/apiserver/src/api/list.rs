@@ -123,6 +123,7 @@ impl Api {
                 )));
             }
         }
+        self.check_in_touch()?;
         served.ready().await?;
         let (items, seen, _) = served.cache.snapshot(&selection.prefix());
         if seen >= revision {

@@ -37,7 +37,8 @@ pub(super) fn index(rows: &[&'static Resource]) -> Value {
     json!({"paths": paths})
 }
 
-fn base(row: &Resource) -> String {
+/// The path of a kind's group and version.
+pub(super) fn base(row: &Resource) -> String {
     if row.group.is_empty() { format!("api/{}", row.version) } else { format!("apis/{}/{}", row.group, row.version) }
 }
 

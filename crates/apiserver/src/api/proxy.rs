@@ -38,7 +38,7 @@ const ERROR_TEXT: usize = 16 << 10;
 /// What an agent may say at once.
 const TOLD: usize = 8 << 20;
 const WEBSOCKET: &str = "websocket";
-/// What an older kubectl forwards ports over, and a newer one where a WebSocket does not get through.
+/// What an older kubectl streams over, and a newer one where a WebSocket does not get through.
 const SPDY: &str = "SPDY/3.1";
 
 /// A refusal is remembered this long, and so many of them.
@@ -109,18 +109,20 @@ impl Api {
             return self.log(&place, &path).await;
         }
         let asked = request.headers().get(UPGRADE).map_or(&b""[..], HeaderValue::as_bytes);
-        let known: &[&'static str] = if sub == "portforward" { &[WEBSOCKET, SPDY] } else { &[WEBSOCKET] };
-        let protocol = known.iter().copied().find(|known| asked.eq_ignore_ascii_case(known.as_bytes()));
+        let protocol = [WEBSOCKET, SPDY].into_iter().find(|known| asked.eq_ignore_ascii_case(known.as_bytes()));
         let Some(protocol) = protocol.filter(|_| request.version() == Version::HTTP_11) else {
-            if let Some(error) = self.agent.as_ref().and_then(|door| door.remembered(&path)) {
-                return Err(error);
-            }
             return Err(ApiError::BadRequest(
-                "streaming needs a WebSocket upgrade with the subprotocol v5.channel.k8s.io over HTTP/1.1".to_owned(),
+                "streaming needs an upgrade of HTTP/1.1 to a WebSocket or to SPDY/3.1".to_owned(),
             ));
         };
+        if protocol == SPDY
+            && sub == "exec"
+            && let Some(error) = self.agent.as_ref().and_then(|door| door.remembered(&path))
+        {
+            return Err(error);
+        }
         let tunnel = self.tunnel(&place, &path, protocol, request).await;
-        if let (Some(door), Err(error)) = (&self.agent, &tunnel) {
+        if let (Some(door), Err(error), WEBSOCKET) = (&self.agent, &tunnel, protocol) {
             door.remember(&path, error);
         }
         tunnel

@@ -42,6 +42,7 @@ impl Api {
         call: &Call,
     ) -> Result<Response<Body>, ApiError> {
         self.settled().await?;
+        self.catch_up_on_rights().await?;
         let api_version = format!("{group}/v1");
         let mut review = body::parse(call.media_type(), &call.body)?;
         let message = schema::message(kind).expect("the table has the reviews");

@@ -2,7 +2,7 @@
 
 use super::authorize::attributes;
 use super::change::Part;
-use super::{Api, Call, Served, discovery, openapi, usage};
+use super::{Api, Call, Served, discovery, openapi, swagger, usage};
 use crate::error::ApiError;
 use crate::http::body;
 use crate::http::identity::User;
@@ -57,7 +57,15 @@ impl Api {
         }
         let Some(user) = self.user(user, request.headers()).await? else { return Ok(unauthorized()) };
         let query = Query::parse(request.uri().query().unwrap_or_default());
-        self.permit(&user, &attributes(&target, request.uri().path(), request.method(), &query))?;
+        let asked = attributes(&target, request.uri().path(), request.method(), &query);
+        if self.permit(&user, &asked).is_err() {
+            let _place = self.in_flight.try_acquire().map_err(|_| ApiError::TooManyRequests)?;
+            self.catch_up_on_rights().await?;
+            self.permit(&user, &asked)?;
+        }
+        if !matches!(&target, Target::Objects(of) if self.served(&of.group, &of.version, &of.plural).is_some()) {
+            self.catch_up_on_kinds().await?;
+        }
         match target {
             Target::Objects(objects) => self.objects(user, &objects, query, request).await,
             fixed if request.method() == Method::GET => self.fixed(&fixed, request.headers().get(ACCEPT)),
@@ -70,6 +78,9 @@ impl Api {
         match path {
             "/version" | "/version/" => Some(respond::json(200, &discovery::version())),
             "/livez" => Some(respond::text(200, "ok")),
+            "/healthz" | "/readyz" if self.check_in_touch().is_err() => {
+                Some(respond::text(503, "not ready: no member of the object store answers"))
+            }
             "/healthz" | "/readyz" if self.is_ready() => Some(respond::text(200, "ok")),
             "/healthz" | "/readyz" => Some(respond::text(503, "not ready: the object store has not been read yet")),
             _ => None,
@@ -85,6 +96,7 @@ impl Api {
             Target::Group(name) => discovery::group(rows, name),
             Target::Resources { group, version } => discovery::resources(rows, group, version),
             Target::Other(path) => match path.trim_end_matches('/') {
+                "/openapi/v2" => return Ok(swagger::answer(rows, accept)),
                 "/openapi/v3" => Some(openapi::index(rows)),
                 path => path.strip_prefix("/openapi/v3/").and_then(|path| openapi::document(rows, path)),
             },
@@ -188,6 +200,7 @@ impl Api {
             }
             (Sub::Eviction, Method::POST) => self.evict(served, namespace, name, call).await,
             (Sub::Finalize, Method::PUT) => self.finalize(served, name, call).await,
+            (Sub::Proxy, Method::GET) => self.node_summary(served, name).await,
             (Sub::Token, Method::POST) => self.issue(served, namespace, name, call).await,
             _ => Err(ApiError::MethodNotAllowed),
         }

@@ -3,7 +3,7 @@
 //! The agents measure it when they are asked, which takes them a second. Nothing is stored, and nothing can be watched.
 
 use super::list::Selection;
-use super::{Api, Call};
+use super::{Api, Call, Served};
 use crate::error::{ApiError, Subject};
 use crate::http::respond::{self, Body};
 use crate::http::target::Objects;
@@ -65,6 +65,12 @@ impl Api {
         Ok(respond::json(200, &one))
     }
 
+    /// GET of `nodes/NAME/proxy/stats/summary`: all that the node's agent measures, how full claims are too.
+    pub(super) async fn node_summary(&self, nodes: &Served, name: &str) -> Result<Response<Body>, ApiError> {
+        let node = self.load(nodes, name).await?.object();
+        Ok(respond::json(200, &self.told_by(&node, "/stats/summary").await?))
+    }
+
     /// The nodes on which these pods are.
     async fn nodes_of(&self, pods: &[Value]) -> Result<Vec<Value>, ApiError> {
         let names: BTreeSet<&str> = pods.iter().map(|pod| text(pod, "/spec/nodeName")).collect();
@@ -77,7 +83,8 @@ impl Api {
     async fn summaries(&self, nodes: &[Value]) -> Result<Vec<Value>, ApiError> {
         let (mut told, mut silent) = (Vec::new(), None);
         for some in nodes.chunks(AT_ONCE) {
-            let asked: Vec<_> = some.iter().map(|node| self.told_by(node, "/stats/summary")).collect();
+            let asked: Vec<_> =
+                some.iter().map(|node| self.told_by(node, "/stats/summary?only_cpu_and_memory=true")).collect();
             for answer in join_all(asked).await {
                 match answer {
                     Ok(summary) => told.push(summary),
@@ -108,7 +115,9 @@ fn of_nodes(nodes: &[Value], summaries: &[Value]) -> Vec<Value> {
 fn of_pods(pods: &[Value], summaries: &[Value]) -> Vec<Value> {
     let used = |pod: &Value| {
         let mut all = summaries.iter().flat_map(|summary| list(summary, "/pods"));
-        let summary = all.find(|summary| text(summary, "/podRef/uid") == uid(pod))?;
+        // A static pod runs under a uid of its own, which its mirror names.
+        let running = pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].as_str().unwrap_or(uid(pod));
+        let summary = all.find(|summary| text(summary, "/podRef/uid") == running)?;
         let container = |one: &Value| Some(json!({"name": one["name"], "usage": amounts(one)?}));
         let mut item = item(pod);
         item["containers"] = list(summary, "/containers").iter().filter_map(container).collect();

@@ -29,6 +29,8 @@ struct Watcher {
     view: View,
     cursor: Cursor,
     moved: Receiver<(u64, u64)>,
+    /// Ends it, so that the client asks a server that still hears of changes.
+    cut_off: Receiver<bool>,
     /// Changes up to here are already known to the client.
     known: i64,
     initial: std::vec::IntoIter<Arc<Stored>>,
@@ -52,6 +54,7 @@ impl Api {
         let selection = Selection::of(served.resource, namespace, call)?;
         let asked = number(call.query.one("resourceVersion"), "resourceVersion")?;
         let with_initial = initial_wanted(call)?;
+        self.check_in_touch()?;
         served.ready().await?;
         let moved = served.cache.subscribe();
         let bookmarks = call.query.flag("allowWatchBookmarks");
@@ -60,6 +63,7 @@ impl Api {
             view: View::choose(call.header(ACCEPT), &call.query),
             cursor: served.cache.snapshot("\0").2,
             moved,
+            cut_off: self.etcd.cut_off(),
             known: 0,
             initial: Vec::new().into_iter(),
             initial_end: None,
@@ -175,6 +179,7 @@ impl Watcher {
                     () = bookmark, if self.bookmarks => Woken::Bookmark,
                     () = tokio::time::sleep_until(self.deadline) => Woken::End,
                     () = self.served.over.cancelled() => Woken::End,
+                    _ = self.cut_off.wait_for(|cut_off| *cut_off) => Woken::End,
                 }
             };
             match woken {
@@ -182,8 +187,13 @@ impl Watcher {
                 Woken::End => return None,
                 Woken::Bookmark => {
                     self.next_bookmark = Instant::now() + BOOKMARK_EVERY;
+                    // Read before the last changes are: a client that goes on from it elsewhere must have had all up to it.
                     let revision = self.served.cache.revision().max(self.known);
-                    return Some(line("BOOKMARK", &self.view.bookmark(self.served.resource, revision, false)));
+                    self.drain(&mut out);
+                    if out.is_empty() {
+                        return Some(line("BOOKMARK", &self.view.bookmark(self.served.resource, revision, false)));
+                    }
+                    return Some(out.freeze());
                 }
             }
         }

@@ -20,7 +20,8 @@ pub(crate) fn whole(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
 }
 
-fn of(code: u16, content_type: &'static str, body: Body) -> Response<Body> {
+/// A body of any type.
+pub(crate) fn of(code: u16, content_type: &'static str, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = StatusCode::from_u16(code).expect("codes are written in this crate");
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));

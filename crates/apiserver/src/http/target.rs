@@ -66,6 +66,7 @@ impl Target {
             [] => Target::Resources { group: group.to_owned(), version: version.to_owned() },
             [plural] => objects(plural, None, None),
             [plural, name] => objects(plural, Some(name), None),
+            ["nodes", name, "proxy", "stats", "summary"] => objects("nodes", Some(name), Some("proxy")),
             [plural, name, subresource] => objects(plural, Some(name), Some(subresource)),
             _ => Target::Other(rest.join("/")),
         }

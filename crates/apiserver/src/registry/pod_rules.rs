@@ -1,7 +1,7 @@
 //! What a pod must obey, and what of it may change.
 
 use super::metadata::check_labels;
-use super::placement_rules;
+use super::{placement_rules, pod_details};
 use crate::error::Cause;
 use crate::names;
 use crate::object::{list, text};
@@ -57,6 +57,7 @@ pub(super) fn validate(pod: &Value, causes: &mut Vec<Cause>) {
         }
     }
     check_labels(spec, "spec.nodeSelector", "/nodeSelector", causes);
+    pod_details::validate(spec, causes);
     validate_tolerations(spec, causes);
     placement_rules::validate(spec, causes);
 }

@@ -61,6 +61,7 @@ pub(crate) static TABLE: &[Resource] = &[
         short_names: &["no"],
         namespaced: false,
         status: true,
+        subs: &[Sub::Proxy],
         selectable: &[("spec.unschedulable", "/spec/unschedulable")],
         columns: columns::NODE,
         row: columns::node,

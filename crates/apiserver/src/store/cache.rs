@@ -18,6 +18,9 @@ const RING_CHANGES: usize = 2048;
 /// Their text together, in bytes.
 const RING_BYTES: usize = 4 << 20;
 const LOAD_PAGE: i64 = 500;
+/// Before a watch is resumed; doubled while they break at once.
+const PAUSE: Duration = Duration::from_millis(50);
+const PAUSE_LONGEST: Duration = Duration::from_secs(2);
 
 /// One change of one object.
 #[derive(Debug)]
@@ -93,6 +96,12 @@ impl Cache {
         let _ = moved.wait_for(|(epoch, _)| *epoch > 0).await;
     }
 
+    /// Waits until it has the object that was written at `revision`.
+    pub(crate) async fn reach(&self, revision: i64) {
+        let mut moved = self.moved.subscribe();
+        while self.revision() < revision && moved.changed().await.is_ok() {}
+    }
+
     /// Tells of every change from now on.
     pub(crate) fn subscribe(&self) -> watch::Receiver<(u64, u64)> {
         self.moved.subscribe()
@@ -159,14 +168,15 @@ impl Cache {
 
     /// Keeps the cache up to date until it is dropped by its task.
     pub(crate) async fn follow(&self, etcd: &Etcd) {
-        let mut pause = Duration::from_millis(50);
+        let mut pause = PAUSE;
         let mut reload = true;
         loop {
+            let begun = tokio::time::Instant::now();
             let attempt = async {
                 if reload {
                     self.load(etcd).await?;
                     reload = false;
-                    pause = Duration::from_millis(50);
+                    pause = PAUSE;
                 }
                 self.stream(etcd).await
             };
@@ -177,8 +187,11 @@ impl Cache {
                     tracing::warn!(resource = self.resource.plural, %error, "watch of the store broke, resuming")
                 }
             }
+            if begun.elapsed() > PAUSE_LONGEST {
+                pause = PAUSE;
+            }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_secs(2));
+            pause = (pause * 2).min(PAUSE_LONGEST);
         }
     }
 

@@ -3,6 +3,7 @@
 //! A write is one transaction that compares the key's revision. A reply that was lost is resolved by reading: if the
 //! key holds exactly what was to be written, the write was ours.
 
+use super::members::{Member, Members};
 use bytes::Bytes;
 use cairn_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cairn_proto::etcdserverpb::kv_client::KvClient;
@@ -19,7 +20,7 @@ use cairn_proto::mvccpb::KeyValue;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tonic::metadata::MetadataValue;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
 /// One attempt may take this long.
@@ -73,14 +74,18 @@ pub(crate) struct Along {
     pub(crate) key: String,
     /// The revision at which it was seen; 0: absent.
     pub(crate) seen: i64,
-    pub(crate) value: Bytes,
+    /// `None`: it stays as it is.
+    pub(crate) value: Option<Bytes>,
 }
 
-/// A connection to each endpoint, one of them in use.
+/// The store, through whichever member answers.
 #[derive(Debug)]
 pub(crate) struct Etcd {
-    channels: Vec<Channel>,
-    current: AtomicUsize,
+    members: Members,
+}
+
+fn kv(channel: Channel) -> KvClient<Channel> {
+    KvClient::new(channel).max_decoding_message_size(usize::MAX).max_encoding_message_size(usize::MAX)
 }
 
 fn traced<T>(message: T) -> Request<T> {
@@ -95,35 +100,29 @@ fn traced<T>(message: T) -> Request<T> {
 impl Etcd {
     /// Connects on first use. `endpoints` are URLs.
     pub(crate) fn new(endpoints: &[String]) -> Result<Etcd, tonic::transport::Error> {
-        let mut channels = Vec::new();
-        for url in endpoints {
-            let endpoint = Endpoint::from_shared(url.clone())?
-                .connect_timeout(Duration::from_secs(2))
-                .http2_keep_alive_interval(Duration::from_secs(10))
-                .keep_alive_timeout(Duration::from_secs(5))
-                .tcp_nodelay(true);
-            channels.push(endpoint.connect_lazy());
-        }
-        Ok(Etcd { channels, current: AtomicUsize::new(0) })
+        Ok(Etcd { members: Members::new(endpoints)? })
     }
 
-    fn kv(&self) -> KvClient<Channel> {
-        KvClient::new(self.channel()).max_decoding_message_size(usize::MAX).max_encoding_message_size(usize::MAX)
+    /// Leads calls and watches away from members that fall silent. Does not end.
+    pub(crate) async fn listen(&self) {
+        self.members.listen().await;
     }
 
-    fn channel(&self) -> Channel {
-        self.channels[self.current.load(Ordering::Relaxed) % self.channels.len()].clone()
+    /// Whether no member has answered for a while: what is in memory may be far behind.
+    pub(crate) fn cut_off(&self) -> tokio::sync::watch::Receiver<bool> {
+        self.members.cut_off.subscribe()
     }
 
     /// Calls until it succeeds, fails for good, or patience ends; another endpoint each time.
     async fn retry<T, F, R>(&self, mut call: F) -> Result<T, StoreError>
     where
-        F: FnMut() -> R,
+        F: FnMut(Channel) -> R,
         R: Future<Output = Result<T, Status>>,
     {
         let deadline = tokio::time::Instant::now() + PATIENCE;
         loop {
-            let status = match tokio::time::timeout(ATTEMPT, call()).await {
+            let member = self.members.current();
+            let status = match tokio::time::timeout(ATTEMPT, member.unless_silent(call(member.channel.clone()))).await {
                 Ok(Ok(reply)) => return Ok(reply),
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded("no answer in time"),
@@ -145,7 +144,7 @@ impl Etcd {
                 return Err(StoreError::Unavailable(status.message().to_owned()));
             }
             tracing::debug!(code = ?status.code(), message = status.message(), "store call failed, trying again");
-            self.current.fetch_add(1, Ordering::Relaxed);
+            self.members.leave(member);
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -163,8 +162,16 @@ impl Etcd {
         self.page(RangeRequest { key, range_end, limit, revision, ..Default::default() }).await
     }
 
+    /// The revision at which the newest of these keys was written; 0 where there is none.
+    pub(crate) async fn last_written(&self, start: &str, end: &str) -> Result<i64, StoreError> {
+        let (key, range_end) = (Bytes::copy_from_slice(start.as_bytes()), Bytes::copy_from_slice(end.as_bytes()));
+        let page = self.page(RangeRequest { key, range_end, keys_only: true, ..Default::default() }).await?;
+        Ok(page.kvs.iter().map(|kv| kv.mod_revision).max().unwrap_or(0))
+    }
+
     async fn page(&self, request: RangeRequest) -> Result<Page, StoreError> {
-        let reply = self.retry(|| async { self.kv().range(traced(request.clone())).await }).await?.into_inner();
+        let reply =
+            self.retry(|channel| async { kv(channel).range(traced(request.clone())).await }).await?.into_inner();
         let revision = reply.header.map_or(0, |header| header.revision);
         Ok(Page { kvs: reply.kvs, more: reply.more, count: reply.count, revision })
     }
@@ -184,7 +191,7 @@ impl Etcd {
             let key = Bytes::copy_from_slice(key.as_bytes());
             Op::RequestPut(PutRequest { key, value: value.clone(), lease, ..Default::default() })
         };
-        let others = along.iter().map(|other| put(&other.key, &other.value, 0));
+        let others = along.iter().filter_map(|other| Some(put(&other.key, other.value.as_ref()?, 0)));
         let writes = std::iter::once(put(key, &value, lease)).chain(others).collect();
         let seen = along.iter().map(|other| (other.key.as_str(), other.seen));
         let seen: Vec<(&str, i64)> = std::iter::once((key, expected)).chain(seen).collect();
@@ -221,9 +228,9 @@ impl Etcd {
         };
         let attempts = AtomicUsize::new(0);
         let reply = self
-            .retry(|| async {
+            .retry(|channel| async {
                 attempts.fetch_add(1, Ordering::Relaxed);
-                self.kv().txn(traced(request.clone())).await
+                kv(channel).txn(traced(request.clone())).await
             })
             .await?;
         Ok((reply.into_inner(), attempts.into_inner() > 1))
@@ -232,19 +239,19 @@ impl Etcd {
     /// Forgets history before `revision`.
     pub(crate) async fn compact(&self, revision: i64) -> Result<(), StoreError> {
         let request = CompactionRequest { revision, physical: false };
-        self.retry(|| async { self.kv().compact(traced(request)).await }).await.map(drop)
+        self.retry(|channel| async { kv(channel).compact(traced(request)).await }).await.map(drop)
     }
 
     /// A lease of `seconds`, after which the keys put under it are gone.
     pub(crate) async fn grant(&self, seconds: i64) -> Result<i64, StoreError> {
         let request = LeaseGrantRequest { ttl: seconds, id: 0 };
         let reply =
-            self.retry(|| async { LeaseClient::new(self.channel()).lease_grant(traced(request)).await }).await?;
+            self.retry(|channel| async { LeaseClient::new(channel).lease_grant(traced(request)).await }).await?;
         Ok(reply.into_inner().id)
     }
 
     /// Changes of keys from `start` up to and without `end`, from revision `from` on. One attempt: the caller resumes.
-    pub(crate) async fn watch(&self, start: &str, end: &str, from: i64) -> Result<Watching, Status> {
+    pub(crate) async fn watch(&self, start: &str, end: &str, from: i64) -> Result<Watching<'_>, Status> {
         let (requests, receiver) = tokio::sync::mpsc::channel(1);
         let create = WatchCreateRequest {
             key: Bytes::copy_from_slice(start.as_bytes()),
@@ -255,30 +262,27 @@ impl Etcd {
         };
         let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         requests.try_send(request).expect("the channel has room for one and is new");
-        let mut client = WatchClient::new(self.channel()).max_decoding_message_size(usize::MAX);
+        let member = self.members.current();
+        let mut client = WatchClient::new(member.channel.clone()).max_decoding_message_size(usize::MAX);
         let mut request = Request::new(tokio_stream::wrappers::ReceiverStream::new(receiver));
         // A member that has lost its leader ends the watch instead of letting it go stale.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        match client.watch(request).await {
-            Ok(reply) => Ok(Watching { replies: reply.into_inner(), _requests: requests }),
-            Err(status) => {
-                self.current.fetch_add(1, Ordering::Relaxed);
-                Err(status)
-            }
-        }
+        let reply = member.unless_silent(client.watch(request)).await.inspect_err(|_| self.members.leave(member))?;
+        Ok(Watching { member, replies: reply.into_inner(), _requests: requests })
     }
 }
 
 /// An open watch; dropping it ends it.
-pub(crate) struct Watching {
+pub(crate) struct Watching<'a> {
+    member: &'a Member,
     replies: Streaming<WatchResponse>,
     _requests: tokio::sync::mpsc::Sender<WatchRequest>,
 }
 
-impl Watching {
+impl Watching<'_> {
     /// The next batch, or the end.
     pub(crate) async fn next(&mut self) -> Result<Option<WatchResponse>, Status> {
-        self.replies.message().await
+        self.member.unless_silent(self.replies.message()).await
     }
 }
 

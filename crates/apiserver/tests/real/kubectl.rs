@@ -224,3 +224,20 @@ async fn a_watch_shows_changes_as_they_come() {
     child.kill().await.expect("ends");
     stand.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_was_printed_is_applied_again() {
+    let stand = Stand::start().await;
+    stand.kubectl_in("apply -f -", CLAIM).await;
+    stand.kubectl("create deployment web --image=busybox").await;
+    // kubectl checks a List by itself, against OpenAPI v2.
+    let printed = stand.kubectl("get sc,pvc,pods,deploy -o yaml").await;
+    let said = stand.refused("apply -f -", &printed.replace("dnsPolicy:", "dnsPolice:")).await;
+    assert!(said.contains("ValidationError(Pod.spec): unknown field \"dnsPolice\""), "{said}");
+    stand.kubectl_in("apply -f -", &printed.replace("replicas: 1", "replicas: 3")).await;
+    assert_eq!(stand.kubectl("get deploy web -o jsonpath={.spec.replicas}").await, "3");
+    assert!(stand.kubectl("explain pod.spec --output=plaintext-openapiv2").await.contains("The node that runs"));
+    assert!(stand.refused("create ns default --dry-run=server", "").await.contains("already exists"));
+    assert!(stand.refused("debug web --image=busybox", "").await.contains("ephemeral containers are disabled"));
+    stand.stop().await;
+}

@@ -5,6 +5,7 @@ mod chart;
 mod clients;
 mod definitions;
 mod kubectl;
+mod servers;
 mod services;
 mod sidecars;
 mod stand;

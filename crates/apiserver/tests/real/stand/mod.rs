@@ -70,6 +70,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
+    /// `etcd`: URLs, with commas between them.
     pub(crate) async fn start(dir: &Path, etcd: &str) -> Server {
         let files = |name: &str| TlsFiles {
             cert: dir.join(format!("{name}.crt")),
@@ -79,7 +80,7 @@ impl Server {
         let config = Config {
             listen: "127.0.0.1:0".parse().expect("an address"),
             insecure_listen: false,
-            etcd: vec![etcd.to_owned()],
+            etcd: etcd.split(',').map(str::to_owned).collect(),
             tls: files("server"),
             token_key: dir.join("tokens.key"),
             agent: Some(files("admin")),

@@ -1,0 +1,115 @@
+//! The members of the store: which one is asked, and which have fallen silent.
+//!
+//! A member whose machine lost its power refuses nothing: calls to it wait, and its watches look like those of a quiet
+//! cluster. So each is asked for a read all the time. Pings of HTTP/2 would not do: etcd hangs up on frequent ones, and a
+//! member without a quorum answers them.
+
+use bytes::Bytes;
+use cairn_proto::etcdserverpb::RangeRequest;
+use cairn_proto::etcdserverpb::kv_client::KvClient;
+use futures::future::join_all;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::transport::{Channel, Endpoint};
+
+/// Between two rounds of questions.
+const PULSE: Duration = Duration::from_secs(1);
+/// A member that takes longer, while another one does not, is given up.
+const SILENCE: Duration = Duration::from_secs(2);
+/// When none has answered for so long, this server is cut off.
+const CUT_OFF: Duration = Duration::from_secs(10);
+
+/// A connection to each, one of them in use.
+#[derive(Debug)]
+pub(super) struct Members {
+    all: Vec<Member>,
+    current: AtomicUsize,
+    pub(super) cut_off: watch::Sender<bool>,
+}
+
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) channel: Channel,
+    number: usize,
+    silent: Notify,
+}
+
+impl Members {
+    /// Connects on first use.
+    pub(super) fn new(urls: &[String]) -> Result<Members, tonic::transport::Error> {
+        let mut all = Vec::new();
+        for (number, url) in urls.iter().enumerate() {
+            let endpoint = Endpoint::from_shared(url.clone())?
+                .connect_timeout(Duration::from_secs(2))
+                .http2_keep_alive_interval(Duration::from_secs(10))
+                .keep_alive_timeout(Duration::from_secs(5))
+                .tcp_nodelay(true);
+            all.push(Member { channel: endpoint.connect_lazy(), number, silent: Notify::new() });
+        }
+        Ok(Members { all, current: AtomicUsize::new(0), cut_off: watch::Sender::new(false) })
+    }
+
+    pub(super) fn current(&self) -> &Member {
+        &self.all[self.current.load(Ordering::Relaxed)]
+    }
+
+    /// Goes on to the next. Calls that fail together move on once: a step for each might come round to the same member.
+    pub(super) fn leave(&self, failed: &Member) {
+        self.replace(failed, (failed.number + 1) % self.all.len());
+    }
+
+    fn replace(&self, failed: &Member, by: usize) {
+        let _ = self.current.compare_exchange(failed.number, by, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
+    /// Keeps asking all of them. Does not end.
+    pub(super) async fn listen(&self) {
+        let mut heard = Instant::now();
+        loop {
+            let answers = join_all(self.all.iter().map(Member::answers)).await;
+            if let Some(alive) = answers.iter().position(|answered| *answered) {
+                heard = Instant::now();
+                for member in self.all.iter().filter(|member| !answers[member.number]) {
+                    self.replace(member, alive);
+                    member.silent.notify_waiters();
+                }
+            }
+            let cut_off = heard.elapsed() > CUT_OFF;
+            self.cut_off.send_if_modified(|was| std::mem::replace(was, cut_off) != cut_off);
+            tokio::time::sleep(PULSE).await;
+        }
+    }
+}
+
+impl Member {
+    /// Waits for an answer of this member until it is found silent.
+    pub(super) async fn unless_silent<T>(&self, answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        tokio::select! {
+            biased;
+            answer = answer => answer,
+            () = self.silent.notified() => Err(Status::unavailable("the member has fallen silent")),
+        }
+    }
+
+    async fn answers(&self) -> bool {
+        let mut client = KvClient::new(self.channel.clone());
+        let read = client.range(RangeRequest { key: Bytes::from_static(b"/pulse"), ..Default::default() });
+        matches!(tokio::time::timeout(SILENCE, read).await, Ok(Ok(_)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Members;
+
+    #[tokio::test]
+    async fn calls_that_fail_together_move_on_once() {
+        let members = Members::new(&["http://a", "http://b", "http://c"].map(str::to_owned)).expect("URLs");
+        let dead = members.current();
+        (0..3).for_each(|_| members.leave(dead));
+        assert_eq!(members.current().number, 1);
+    }
+}
