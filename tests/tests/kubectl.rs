@@ -107,6 +107,66 @@ fn usage_is_shown(cluster: &Cluster) -> Result<()> {
     run(&mut cluster.kube(&["delete", "pod", "busy", "--grace-period=1"]))
 }
 
+/// A terminal with its size and the command's exit code, by either protocol; `script` gives kubectl one.
+fn a_terminal_reaches_a_pod(cluster: &Cluster) -> Result<()> {
+    let own = cluster.kube(&[]);
+    let shell = "run term --image=busybox --image-pull-policy=IfNotPresent -it --attach=false --restart=Never";
+    run(cluster.kube(&[]).args(shell.split(' ')))?;
+    run(&mut cluster.kube(&["wait", "--for=condition=Ready", "--timeout=60s", "pod/term"]))?;
+    let mut follower = cluster.kube(&["logs", "-f", "term"]);
+    let follower = follower.stdout(Stdio::piped()).spawn()?;
+    for (verb, websocket, code) in
+        [("exec -it term -- sh", true, 4), ("exec -it term -- sh", false, 4), ("attach -it term", false, 0)]
+    {
+        let line = format!("stty rows 31 cols 97; {} {verb}", own.get_program().display());
+        let mut command = Command::new("timeout");
+        command
+            .args(["60", "script", "-qec", &line, "/dev/null"])
+            .envs(own.get_envs().map(|(name, value)| (name, value.unwrap_or_default())));
+        command.env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", websocket.to_string());
+        let mut terminal = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let mut keys = terminal.stdin.take().context("it is piped")?;
+        keys.write_all(b"until stty size | grep '31 97'; do sleep 0.1; done; tty; exit 4\n")?;
+        let output = terminal.wait_with_output()?;
+        let shown = String::from_utf8_lossy(&output.stdout);
+        ensure!(
+            shown.contains("/dev/pts/") && output.status.code() == Some(code),
+            "{verb}, WebSocket: {websocket}: {output:?}"
+        );
+    }
+    let followed = follower.wait_with_output()?;
+    ensure!(
+        String::from_utf8_lossy(&followed.stdout).contains("/dev/pts/"),
+        "logs -f goes on to the end: {followed:?}"
+    );
+    Ok(())
+}
+
+fn the_small_verbs_answer(cluster: &Cluster) -> Result<()> {
+    for (line, words) in [
+        ("apply -f examples/claim.yaml -f examples/pod.yaml", "pod/shell created"),
+        ("expose pod front --name=side --port=81 --target-port=8080", "service/side exposed"),
+        ("get svc -A -o custom-columns=IN:.metadata.namespace,TO:.spec.ports[0].targetPort", "default   8080"),
+        ("api-versions", "apps/v1\n"),
+        ("describe nodes", "Non-terminated Pods"),
+        ("config set-context --current --namespace=kube-node-lease", "modified"),
+        ("get leases -o name", "lease.coordination.k8s.io/"),
+        ("config set-context --current --namespace=default", "modified"),
+        ("wait pod/shell --for=condition=Ready --timeout=90s", "condition met"),
+    ] {
+        let said = capture(cluster.kube(&[]).args(line.split(' ')))?;
+        ensure!(said.contains(words), "{line}: {said}");
+    }
+    until("the exposed pod", 30, || Ok(cluster.in_pod("shell", "wget -qO- side:81")?.contains("front").then_some(())))?;
+    cluster.in_pod("shell", "fallocate -l 100M /data/large")?;
+    let node = capture(&mut cluster.kube(&["get", "pod", "shell", "-o", "jsonpath={.spec.nodeName}"]))?;
+    let summary = capture(&mut cluster.kube(&["get", "--raw", &format!("/api/v1/nodes/{node}/proxy/stats/summary")]))?;
+    let summary: serde_json::Value = serde_json::from_str(&summary)?;
+    let used = summary["pods"].as_array().into_iter().flatten().find_map(|pod| pod["volume"][0]["usedBytes"].as_u64());
+    ensure!(used.is_some_and(|bytes| (100..200).contains(&(bytes >> 20))), "how full the claim is: {summary}");
+    run(&mut cluster.kube(&["delete", "pod/shell", "pvc/data", "--wait=false"]))
+}
+
 fn own_addresses() -> Result<String> {
     capture(Command::new("ip").args(["-4", "address", "show", "dev", "lo"]))
 }
@@ -119,6 +179,8 @@ fn kubectl_does_what_people_ask_of_it() -> Result<()> {
     run(&mut cluster.kube(&["wait", "--for=condition=Ready", "--timeout=60s", "pod/front"]))?;
     ports_are_forwarded(&cluster)?;
     a_pod_is_run_attached_to_and_removed(&cluster)?;
+    the_small_verbs_answer(&cluster)?;
+    a_terminal_reaches_a_pod(&cluster)?;
     usage_is_shown(&cluster)?;
 
     // Without a pool there is no address, and somebody says what to do. It is done.

@@ -1,5 +1,6 @@
 //! The cgroup directories that pods leave behind: empty once their processes are gone, in every hierarchy of version
 //! 1 and in the one of version 2. Only empty directories can be removed, so nothing that runs is touched.
+//! And what a limit on the cgroup of all pods leaves them.
 
 use std::path::Path;
 
@@ -15,6 +16,20 @@ pub(crate) fn remove(name: &str) {
     for hierarchy in std::fs::read_dir(ROOT).into_iter().flatten().flatten() {
         remove_empty(&hierarchy.path().join(name));
     }
+}
+
+/// Bytes between the working set of a cgroup and its limit; None where it has none.
+pub(crate) fn memory_left(name: &str) -> Option<u64> {
+    let name = name.trim_matches('/');
+    let left = |dir: &Path, limit: &str, used: &str, idle: &str| {
+        let text = |file: &str| std::fs::read_to_string(dir.join(name).join(file)).ok();
+        let number = |file: &str| text(file)?.trim().parse::<u64>().ok();
+        let idle = text("memory.stat")?.lines().find_map(|line| line.strip_prefix(idle)?.trim().parse().ok())?;
+        Some(number(limit)?.saturating_sub(number(used)?.saturating_sub(idle)))
+    };
+    left(Path::new(ROOT), "memory.max", "memory.current", "inactive_file").or_else(|| {
+        left(&Path::new(ROOT).join("memory"), "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
+    })
 }
 
 fn remove_empty(dir: &Path) {

@@ -139,6 +139,19 @@ impl CsiNode {
         finish("NodeExpandVolume", WORK, client.node_expand_volume(request(message, &new_request_id()))).await.map(drop)
     }
 
+    /// How full a published volume is.
+    pub(crate) async fn usage(&self, volume_id: String, target: &Path) -> Result<Vec<csi::VolumeUsage>, CsiError> {
+        let message = csi::NodeGetVolumeStatsRequest {
+            volume_id,
+            volume_path: target.display().to_string(),
+            ..Default::default()
+        };
+        let mut client = self.client.clone();
+        Ok(finish("NodeGetVolumeStats", ASK, client.node_get_volume_stats(request(message, &new_request_id())))
+            .await?
+            .usage)
+    }
+
     pub(crate) async fn unpublish(&self, volume_id: &str, target: &Path, request_id: &str) -> Result<(), CsiError> {
         let target_path = target.display().to_string();
         let message = csi::NodeUnpublishVolumeRequest { volume_id: volume_id.to_owned(), target_path };

@@ -1,4 +1,4 @@
-//! The pods that the API server has bound to this node, as last seen. Written by the watch, read by everybody.
+//! The pods that the API server has bound to this node, and its static ones, as last seen. Read by everybody.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,6 +22,20 @@ impl Directory {
     pub(crate) fn put(&self, key: &PodKey, pod: Arc<Pod>) {
         let name = (key.namespace.clone(), key.name.clone());
         self.0.send_modify(|pods| drop(pods.insert(name, pod)));
+    }
+
+    /// A newer picture of this life of the pod, unless it was removed.
+    pub(crate) fn renew(&self, key: &PodKey, pod: Arc<Pod>) {
+        let name = (key.namespace.clone(), key.name.clone());
+        self.0.send_modify(|pods| {
+            if let Some(known) = pods.get_mut(&name).filter(|known| known.metadata.uid == pod.metadata.uid) {
+                *known = pod;
+            }
+        });
+    }
+
+    pub(crate) fn clear(&self) {
+        self.0.send_modify(Pods::clear);
     }
 
     /// Removes this life of the pod; a successor under the same name stays.

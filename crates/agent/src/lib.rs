@@ -15,6 +15,7 @@ pub mod cri;
 mod csi_node;
 mod directory;
 mod drivers;
+mod mirrors;
 mod mounts;
 mod names;
 mod node;
@@ -26,6 +27,7 @@ mod report;
 mod rotate;
 mod server;
 mod services;
+mod statics;
 mod volumes;
 
 use std::sync::Arc;
@@ -97,6 +99,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         client: client.clone(),
         runtime: runtime.clone(),
         runtime_name: version.runtime_name,
+        pods: directory.clone(),
         images: Images::new(runtime.clone(), client.clone(), events.clone()),
         events,
         host_address,
@@ -116,7 +119,11 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         in_use: volumes.in_use().clone(),
         root: root.clone(),
         uid,
+        cgroup: config.cgroup_parent.clone(),
     };
+    let manifests = statics::Manifests::new(root.join("manifests"), config.node_name.clone());
+    let mirrors =
+        mirrors::Mirrors { context: Arc::clone(&context), seen: Directory::default(), node_uid: node_uid.clone() };
     let relief = node::relief::Relief { context: Arc::clone(&context), pods: directory.clone(), root };
     let services = services::run(
         config.services.clone(),
@@ -134,14 +141,16 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         drivers,
         node_uid: node_uid.clone(),
     };
-    let endpoint = server::Endpoint { node: config.node_name.clone(), runtime, pods: directory.clone() };
+    let endpoint =
+        server::Endpoint { node: config.node_name.clone(), runtime, pods: directory, volumes: volumes.clone() };
     let growth = shutdown.run_until_cancelled(volumes.grow_claims(context.events.clone()));
-    let pods = pods::Pods::new(context, directory);
+    let pods = pods::Pods::new(context, manifests, mirrors.seen.clone());
     tokio::join!(
         server::serve(listener, tls, endpoint, shutdown.clone()),
         registrar.run(shutdown.clone()),
         relief.run(shutdown.clone()),
         registry.run(shutdown.clone()),
+        shutdown.run_until_cancelled(mirrors.keep()),
         kept.tidy(shutdown.clone()),
         async {
             // Without the rules a pod would have no way out, and an open one to the storage.

@@ -14,6 +14,12 @@ pub(crate) mod label {
 pub(crate) mod annotation {
     pub(crate) const RESTART_COUNT: &str = "io.kubernetes.container.restartCount";
     pub(crate) const TERMINATION_LOG: &str = "io.kubernetes.container.terminationMessagePath";
+    /// The image as the pod named it; the runtime has other names for it.
+    pub(crate) const IMAGE: &str = "cairn.dev/image";
+    /// Seconds between the stop signal and the end.
+    pub(crate) const GRACE: &str = "io.kubernetes.pod.terminationGracePeriod";
+    /// On a Pod: it only shows the static pod of this uid.
+    pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
     /// On a Node: attachments are made by the attach/detach controller, not by this agent.
     pub(crate) const CONTROLLER_ATTACH: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
     /// On a Node: its TCP ports that no pod may call.

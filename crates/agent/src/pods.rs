@@ -22,6 +22,7 @@ use crate::directory::Directory;
 use crate::names::label;
 use crate::pod::{Desired, PodKey, Shared, Worker, log_owner};
 use crate::rotate;
+use crate::statics::{Manifests, is_static, original};
 
 /// How often the runtime is asked what runs. One list of each kind for the whole node.
 const RELIST: Duration = Duration::from_secs(1);
@@ -41,7 +42,9 @@ struct Handle {
 /// See the module's words.
 pub(crate) struct Pods {
     context: Shared,
-    directory: Directory,
+    manifests: Manifests,
+    /// Pods of the API that only show static ones, and get no worker.
+    mirrors: Directory,
     workers: BTreeMap<String, Handle>,
     /// Ids and states by pod, as last listed.
     shown: BTreeMap<String, Vec<(String, i32)>>,
@@ -57,16 +60,22 @@ pub(crate) fn is_expired(error: &watcher::Error) -> bool {
 }
 
 impl Pods {
-    pub(crate) fn new(context: Shared, directory: Directory) -> Pods {
-        Pods { context, directory, workers: BTreeMap::new(), shown: BTreeMap::new(), listing: None, complete: false }
+    pub(crate) fn new(context: Shared, manifests: Manifests, mirrors: Directory) -> Pods {
+        Pods {
+            context,
+            manifests,
+            mirrors,
+            workers: BTreeMap::new(),
+            shown: BTreeMap::new(),
+            listing: None,
+            complete: false,
+        }
     }
 
-    /// From when the Node is registered until told to stop. The containers keep running.
+    /// Until told to stop; pods of the API from when the Node is registered. The containers keep running.
     pub(crate) async fn run(mut self, mut node_uid: watch::Receiver<Option<String>>, shutdown: CancellationToken) {
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            registered = node_uid.wait_for(Option::is_some) => drop(registered),
-        }
+        self.follow_manifests();
+        let mut registered = false;
         let api: Api<Pod> = Api::all(self.context.client.clone());
         let mine = watcher::Config::default().fields(&format!("spec.nodeName={}", self.context.node.name));
         let watch = || watcher(api.clone(), mine.clone()).boxed();
@@ -78,7 +87,8 @@ impl Pods {
         loop {
             tokio::select! {
                 () = shutdown.cancelled() => break,
-                event = events.next(), if Instant::now() >= again => match event {
+                true = async { node_uid.wait_for(Option::is_some).await.is_ok() }, if !registered => registered = true,
+                event = events.next(), if registered && Instant::now() >= again => match event {
                     Some(Ok(event)) => self.event(event),
                     Some(Err(error)) => {
                         tracing::debug!(%error, "the watch of pods was interrupted");
@@ -103,7 +113,10 @@ impl Pods {
 
     fn event(&mut self, event: Event<Pod>) {
         match event {
-            Event::Init => self.listing = Some(BTreeSet::new()),
+            Event::Init => {
+                self.listing = Some(BTreeSet::new());
+                self.mirrors.clear();
+            }
             Event::InitApply(pod) => {
                 if let (Some(listing), Some(uid)) = (&mut self.listing, &pod.metadata.uid) {
                     listing.insert(uid.clone());
@@ -117,6 +130,7 @@ impl Pods {
                     .iter()
                     .filter(|(uid, _)| !listed.contains(*uid))
                     .map(|(_, handle)| Arc::clone(handle.desired.borrow().pod()))
+                    .filter(|pod| !is_static(pod))
                     .collect();
                 gone.into_iter().for_each(|pod| self.gone(pod));
                 self.complete = true;
@@ -139,15 +153,37 @@ impl Pods {
         }
         let Some(key) = PodKey::of(&pod) else { return };
         let pod = Arc::new(pod);
-        self.directory.put(&key, Arc::clone(&pod));
+        if original(&pod).is_some() && !self.workers.contains_key(&key.uid) {
+            return self.mirrors.put(&key, pod);
+        }
+        self.context.pods.put(&key, Arc::clone(&pod));
         self.steer(key, Desired::Present(pod));
     }
 
     fn gone(&mut self, pod: Arc<Pod>) {
         let Some(key) = PodKey::of(&pod) else { return };
-        self.directory.remove(&key);
+        self.mirrors.remove(&key);
+        self.context.pods.remove(&key);
         if self.workers.contains_key(&key.uid) {
             self.steer(key, Desired::Gone(pod));
+        }
+    }
+
+    /// Static pods come and go with their files. One starts only when its predecessor of the same name has gone.
+    fn follow_manifests(&mut self) {
+        let wanted = self.manifests.read();
+        let running = self.context.pods.all().into_iter().filter(|pod| is_static(pod));
+        for pod in running.filter(|pod| wanted.iter().all(|one| one.metadata.uid != pod.metadata.uid)) {
+            self.gone(pod);
+        }
+        for pod in wanted {
+            let Some(key) = PodKey::of(&pod) else { continue };
+            let in_the_way =
+                |other: &PodKey| other.uid == key.uid || (other.name == key.name && other.namespace == key.namespace);
+            if !self.workers.values().any(|handle| in_the_way(&handle.key)) {
+                self.context.pods.put(&key, Arc::clone(&pod));
+                self.steer(key, Desired::Present(pod));
+            }
         }
     }
 
@@ -197,6 +233,7 @@ impl Pods {
     /// Asks the runtime what there is, and nudges the workers whose pods changed.
     async fn relist(&mut self, with_logs: bool) {
         self.replace_finished();
+        self.follow_manifests();
         let runtime = &self.context.runtime;
         let node = self.context.node.name.clone();
         let labels = own(&node);

@@ -32,6 +32,12 @@ pub(crate) async fn rotate_large(runtime: &Runtime, log_root: &Path, containers:
     }
 }
 
+/// Removes a log with what was moved aside of it.
+pub(crate) fn remove(path: &Path) {
+    let _ = std::fs::remove_file(path.with_extension("log.old"));
+    let _ = std::fs::remove_file(path);
+}
+
 /// Where the runtime was told to write, from what it shows of the container.
 fn log_file(root: &Path, container: &cri::Container) -> Option<std::path::PathBuf> {
     let label = |name| container.labels.get(name);

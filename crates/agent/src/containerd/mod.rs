@@ -6,6 +6,7 @@
 
 mod archive;
 mod daemon;
+mod farewell;
 mod image;
 mod teardown;
 

@@ -18,8 +18,9 @@ use crate::services::{answered_label, overlay_device};
 
 /// Stops and removes every sandbox of this containerd, which gives back addresses, rules and namespaces.
 pub async fn remove_pods(settings: &Settings) -> Result<(), CriError> {
-    drop_table(settings);
     let runtime = Runtime::new(&settings.socket());
+    super::farewell::stop_containers(&runtime).await;
+    drop_table(settings);
     for sandbox in runtime.sandboxes(&[]).await? {
         runtime.stop_sandbox(&sandbox.id).await?;
         runtime.remove_sandbox(&sandbox.id).await?;

@@ -48,10 +48,13 @@ impl Machine {
 
 impl Room {
     /// Looks at what is left now. What cannot be read is taken to be plenty.
-    pub(crate) fn look(root: &Path) -> Room {
+    pub(crate) fn look(root: &Path, cgroup: &str) -> Room {
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let memory_bytes = u64::try_from(memory(&meminfo, "MemAvailable:")).ok().filter(|bytes| *bytes > 0);
-        let (disk_bytes, disk_size) = rustix::fs::statvfs(root)
+        let memory_bytes = memory_bytes.into_iter().chain(crate::cgroups::memory_left(cgroup)).min();
+        // Pods may have a filesystem of their own.
+        let (disk_bytes, disk_size) = rustix::fs::statvfs(root.join("pods"))
+            .or_else(|_| rustix::fs::statvfs(root))
             .map_or((u64::MAX, 0), |stat| (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize));
         Room { memory_bytes: memory_bytes.unwrap_or(u64::MAX), disk_bytes, disk_size }
     }

@@ -50,6 +50,8 @@ pub(crate) struct Registrar {
     pub(crate) in_use: InUse,
     /// Where pods' data is.
     pub(crate) root: PathBuf,
+    /// The cgroup of all pods.
+    pub(crate) cgroup: String,
     /// The Node's uid, once it is registered.
     pub(crate) uid: watch::Sender<Option<String>>,
 }
@@ -107,7 +109,7 @@ impl Registrar {
         }
         let old = node.status.clone().unwrap_or_default();
         let in_use = names.iter().cloned().collect();
-        let (readiness, room) = (self.readiness().await, Room::look(&self.root));
+        let (readiness, room) = (self.readiness().await, Room::look(&self.root, &self.cgroup));
         let new = object::status(&old, &self.identity, &self.machine, &readiness, &room, in_use, Timestamp::now());
         let stale = status_written.is_none_or(|at| at.elapsed() >= STATUS_LONGEST);
         if stale || object::differs(&old, &new) {

@@ -1,13 +1,17 @@
 //! Sends pods away while the node is short of memory or disk: one at a time, and each only after the Node has said so, so
 //! that whoever makes another in its place is led elsewhere.
 //!
+//! A pod that writes more than its own limits allow leaves too, however much room there is.
+//!
 //! A pod leaves by its status alone: once that says that it failed, its worker stops it and takes its volumes away.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ContainerStatus, Node, Pod};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt as _};
 use serde_json::json;
@@ -16,16 +20,17 @@ use tokio_util::sync::CancellationToken;
 use super::object::has_condition;
 use super::pressure::{Room, Supply, Tenant, first_to_leave};
 use crate::directory::Directory;
-use crate::pod::Shared;
+use crate::pod::{EVICTED, Shared, is_evicted};
 use crate::quantity;
 use crate::report::about;
+use crate::statics::is_static;
 
 /// Between two looks.
-const PERIOD: Duration = Duration::from_secs(10);
+const PERIOD: Duration = Duration::from_secs(5);
+/// The files of an evicted pod are waited for no longer: a volume that hangs must not keep the node short.
+const CLEARING: SignedDuration = SignedDuration::from_secs(60);
 /// Pods from this priority on keep the cluster itself alive.
 const CRITICAL: i32 = 2_000_000_000;
-/// The reason by which everybody knows such a pod.
-const EVICTED: &str = "Evicted";
 
 /// See the module's words.
 pub(crate) struct Relief {
@@ -47,7 +52,8 @@ impl Relief {
     async fn keep(&self) {
         loop {
             tokio::time::sleep(PERIOD).await;
-            let room = Room::look(&self.root);
+            self.hold_to_limits().await;
+            let room = Room::look(&self.root, &self.context.node.cgroup_parent);
             for supply in Supply::ALL {
                 if room.is_short(supply, false)
                     && let Err(error) = self.relieve(supply).await
@@ -63,7 +69,7 @@ impl Relief {
         let node = nodes.get(&self.context.node.name).await?;
         let said = has_condition(&node.status.unwrap_or_default(), short.condition());
         let mut pods = self.pods.all();
-        if !said || pods.iter().any(|pod| is_leaving(pod)) {
+        if !said || pods.iter().any(|pod| is_leaving(pod, self.has_files(pod), Timestamp::now())) {
             return Ok(());
         }
         pods.retain(|pod| may_leave(pod));
@@ -74,9 +80,13 @@ impl Relief {
             tenants.push(Tenant { pod, priority, used, asked });
         }
         match first_to_leave(tenants) {
-            Some(tenant) => self.evict(&tenant, short).await,
+            Some(tenant) => self.evict(&tenant.pod, shortage(&tenant, short)).await,
             None => Ok(()),
         }
+    }
+
+    fn has_files(&self, pod: &Pod) -> bool {
+        self.context.volumes.is_present(&pod.uid().unwrap_or_default())
     }
 
     /// Bytes that a pod would give back.
@@ -94,20 +104,46 @@ impl Relief {
             used += bytes.map_or(0, |bytes| bytes.value);
         }
         if supply == Supply::Disk {
-            used += self.context.volumes.scratch_bytes(pod).await;
+            used += self.context.volumes.scratch_bytes(pod, None).await;
         }
         used
     }
 
-    async fn evict(&self, tenant: &Tenant<Arc<Pod>>, short: Supply) -> Result<(), kube::Error> {
-        let pod = &tenant.pod;
-        let mib = |bytes: u64| bytes >> 20;
-        let message = format!(
-            "The node was low on resource: {}. The pod used {}Mi of it, and had asked for {}Mi.",
-            short.resource(),
-            mib(tenant.used),
-            mib(tenant.asked)
-        );
+    async fn hold_to_limits(&self) {
+        for pod in self.pods.all() {
+            if runs(&pod)
+                && !is_evicted(&pod)
+                && !is_static(&pod)
+                && let Some(message) = self.beyond_limits(&pod).await
+                && let Err(error) = self.evict(&pod, message).await
+            {
+                tracing::warn!(%error, pod = pod.name_any(), "is beyond its limits, and could not be evicted");
+            }
+        }
+    }
+
+    /// Which of its own limits of disk a pod has passed. Nothing is measured of one without any.
+    async fn beyond_limits(&self, pod: &Pod) -> Option<String> {
+        let spec = pod.spec.as_ref()?;
+        for volume in spec.volumes.as_deref().unwrap_or_default() {
+            if let Some(limit) = volume.empty_dir.as_ref().and_then(|source| source.size_limit.as_ref())
+                && let Some(allowed) = limit_bytes(limit)
+                && self.context.volumes.scratch_bytes(pod, Some(&volume.name)).await > allowed
+            {
+                return Some(format!("Usage of EmptyDir volume {:?} exceeds the limit {:?}.", volume.name, limit.0));
+            }
+        }
+        let limits = spec.containers.iter().filter_map(|container| container.resources.as_ref()?.limits.as_ref());
+        let allowed = limits
+            .filter_map(|limits| limit_bytes(limits.get(Supply::Disk.resource())?))
+            .reduce(u64::saturating_add)?;
+        let beyond = self.used(pod, Supply::Disk).await > allowed;
+        beyond.then(|| {
+            format!("Pod ephemeral local storage usage exceeds the total limit of containers {}Ki.", allowed >> 10)
+        })
+    }
+
+    async fn evict(&self, pod: &Pod, message: String) -> Result<(), kube::Error> {
         let pods: Api<Pod> = Api::namespaced(self.context.client.clone(), &pod.namespace().unwrap_or_default());
         let meta = json!({"uid": pod.uid(), "resourceVersion": pod.resource_version()});
         let status = json!({"phase": "Failed", "reason": EVICTED, "message": message});
@@ -125,6 +161,16 @@ impl Relief {
     }
 }
 
+fn shortage(tenant: &Tenant<Arc<Pod>>, short: Supply) -> String {
+    let (resource, used, asked) = (short.resource(), tenant.used >> 20, tenant.asked >> 20);
+    format!("The node was low on resource: {resource}. The pod used {used}Mi of it, and had asked for {asked}Mi.")
+}
+
+/// A limit of 0 is none.
+fn limit_bytes(limit: &Quantity) -> Option<u64> {
+    u64::try_from(quantity::units(limit)?).ok().filter(|bytes| *bytes > 0)
+}
+
 fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     let status = pod.status.iter();
     status.flat_map(|status| status.init_container_statuses.iter().chain(&status.container_statuses).flatten())
@@ -135,15 +181,16 @@ fn runs(pod: &Pod) -> bool {
 }
 
 /// Whether a pod was sent away and still uses what it had.
-fn is_leaving(pod: &Pod) -> bool {
-    pod.status.as_ref().and_then(|status| status.reason.as_deref()) == Some(EVICTED) && runs(pod)
+fn is_leaving(pod: &Pod, has_files: bool, now: Timestamp) -> bool {
+    let mut ends = containers(pod).filter_map(|one| one.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref());
+    is_evicted(pod) && (runs(pod) || (has_files && ends.any(|end| now.duration_since(end.0) < CLEARING)))
 }
 
 /// Whether it helps to send a pod away. A DaemonSet's would be back at once.
 fn may_leave(pod: &Pod) -> bool {
     let daemon = pod.owner_references().iter().any(|owner| owner.controller == Some(true) && owner.kind == "DaemonSet");
     let critical = pod.spec.as_ref().and_then(|spec| spec.priority).is_some_and(|priority| priority >= CRITICAL);
-    pod.metadata.deletion_timestamp.is_none() && runs(pod) && !daemon && !critical
+    pod.metadata.deletion_timestamp.is_none() && runs(pod) && !daemon && !critical && !is_static(pod)
 }
 
 /// Bytes that a pod's containers asked for.
@@ -183,9 +230,19 @@ mod tests {
         assert!(!may_leave(&pod("DaemonSet", 0, running(alone.clone()))));
         assert!(!may_leave(&pod("ReplicaSet", 2_000_001_000, running(alone.clone()))));
         assert!(!may_leave(&pod("ReplicaSet", 0, json!({"phase": "Failed"}))), "it has ended");
-        assert!(is_leaving(&pod("ReplicaSet", 0, running(json!("Evicted")))));
-        assert!(!is_leaving(&pod("ReplicaSet", 0, running(alone))));
-        assert!(!is_leaving(&pod("ReplicaSet", 0, json!({"reason": "Evicted"}))), "it has ended");
+        let leaving = |status, has_files, second| {
+            is_leaving(
+                &pod("ReplicaSet", 0, status),
+                has_files,
+                jiff::Timestamp::from_second(second).expect("in range"),
+            )
+        };
+        let mut evicted = running(json!("Evicted"));
+        assert!(leaving(evicted.clone(), true, 0) && !leaving(running(alone), true, 0));
+        evicted["containerStatuses"][0]["state"] =
+            json!({"terminated": {"exitCode": 1, "finishedAt": "1970-01-01T00:00:00Z"}});
+        assert!(leaving(evicted.clone(), true, 5), "its files still take room");
+        assert!(!leaving(evicted.clone(), false, 5) && !leaving(evicted, true, 90));
     }
 
     #[test]

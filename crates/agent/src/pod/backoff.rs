@@ -6,7 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 const FIRST: SignedDuration = SignedDuration::from_secs(10);
 const LONGEST: SignedDuration = SignedDuration::from_secs(300);
 /// A container that ran this long has recovered: its next crash counts as the first.
-const RECOVERED: SignedDuration = SignedDuration::from_secs(600);
+pub(crate) const RECOVERED: SignedDuration = SignedDuration::from_secs(600);
 
 /// The wait before restart number `streak` (0 = the first, at once): 0, 10, 20, 40 .. 300 s.
 pub(crate) fn crash_delay(streak: u32) -> SignedDuration {

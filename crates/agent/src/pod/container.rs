@@ -16,6 +16,8 @@ use crate::quantity;
 pub(crate) struct Ingredients {
     /// The reference under which the runtime knows the image.
     pub(crate) image: String,
+    /// Whom the image runs as: a number, a name, or nothing for root.
+    pub(crate) image_user: String,
     pub(crate) environment: Vec<(String, String)>,
     pub(crate) mounts: Vec<cri::Mount>,
     pub(crate) devices: Vec<cri::Device>,
@@ -72,6 +74,8 @@ pub(crate) fn container_config(
     labels.insert(label::CONTAINER_NAME.into(), container.name.clone());
     let annotations = HashMap::from([
         (annotation::RESTART_COUNT.to_owned(), with.attempt.to_string()),
+        (annotation::IMAGE.to_owned(), with.image.clone()),
+        (annotation::GRACE.to_owned(), super::spec::grace_s(pod).to_string()),
         (annotation::TERMINATION_LOG.to_owned(), termination_path(container).to_owned()),
     ]);
     cri::ContainerConfig {
@@ -91,7 +95,7 @@ pub(crate) fn container_config(
         tty: container.tty.unwrap_or(false),
         linux: Some(cri::LinuxContainerConfig {
             resources: Some(resources(pod, container, with.node_memory)),
-            security_context: Some(rights(pod_spec, container)),
+            security_context: Some(rights(pod_spec, container, &with.image_user)),
         }),
     }
 }
@@ -130,7 +134,7 @@ fn oom_score(pod: &Pod, request: i64, node_memory: i64) -> i64 {
     }
 }
 
-fn rights(pod_spec: &PodSpec, container: &Container) -> cri::LinuxContainerSecurityContext {
+fn rights(pod_spec: &PodSpec, container: &Container, image_user: &str) -> cri::LinuxContainerSecurityContext {
     let none = SecurityContext::default();
     let own = container.security_context.as_ref().unwrap_or(&none);
     let shared = pod_spec.security_context.as_ref();
@@ -143,21 +147,26 @@ fn rights(pod_spec: &PodSpec, container: &Container) -> cri::LinuxContainerSecur
     });
     let user = own.run_as_user.or_else(|| shared.and_then(|shared| shared.run_as_user));
     let group = own.run_as_group.or_else(|| shared.and_then(|shared| shared.run_as_group));
+    // CRI refuses a group without a user, so the image's is named.
+    let (user, run_as_username) = match (user, group, image_user.parse().ok()) {
+        (None, Some(_), None) if !image_user.is_empty() => (None, image_user.to_owned()),
+        (None, Some(_), number) => (number.or(Some(0)), String::new()),
+        _ => (user, String::new()),
+    };
     let profile = own.seccomp_profile.as_ref().or_else(|| shared.and_then(|shared| shared.seccomp_profile.as_ref()));
     cri::LinuxContainerSecurityContext {
         capabilities,
         privileged,
         namespace_options: Some(sandbox::namespaces(pod_spec)),
         run_as_user: user.map(sandbox::wrapped),
-        // CRI refuses a group without a user.
-        run_as_group: user.and(group).map(sandbox::wrapped),
+        run_as_group: group.map(sandbox::wrapped),
         readonly_rootfs: own.read_only_root_filesystem.unwrap_or(false),
         supplemental_groups: sandbox::groups(pod_spec),
         no_new_privs: own.allow_privilege_escalation == Some(false),
         masked_paths: list(&MASKED),
         readonly_paths: list(&READ_ONLY),
         seccomp: Some(sandbox::seccomp(profile.filter(|_| !privileged))),
-        run_as_username: String::new(),
+        run_as_username,
     }
 }
 
@@ -245,7 +254,7 @@ mod tests {
             }}],
         }));
         assert!(sandbox.port_mappings.is_empty(), "the node's network needs no mapping");
-        assert_eq!(sandbox.hostname, "host");
+        assert_eq!(sandbox.hostname, "");
         let rights = container.linux.expect("set").security_context.expect("set");
         assert_eq!(rights.run_as_user.expect("set").value, 5);
         assert_eq!(rights.run_as_group.expect("set").value, 3000);

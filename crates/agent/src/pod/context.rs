@@ -10,6 +10,7 @@ use super::observe::{Contained, Observed, Sandbox};
 use super::sandbox::NodeFacts;
 use super::spec::PodKey;
 use crate::cri::{CriError, Runtime};
+use crate::directory::Directory;
 use crate::names::label;
 use crate::report::Events;
 use crate::volumes::Volumes;
@@ -22,6 +23,7 @@ pub(crate) struct Context {
     /// `containerd` or `cri-o`: the scheme of container ids.
     pub(crate) runtime_name: String,
     pub(crate) volumes: Volumes,
+    pub(crate) pods: Directory,
     pub(crate) images: Images,
     pub(crate) events: Events,
     pub(crate) host_address: String,

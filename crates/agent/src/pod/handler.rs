@@ -19,6 +19,10 @@ pub(crate) enum Action {
         host: String,
         port: u16,
     },
+    Grpc {
+        address: String,
+        service: String,
+    },
     Sleep(Duration),
     /// Something this agent does not speak.
     Unknown(&'static str),
@@ -40,9 +44,14 @@ const ANSWER_MAX: usize = 256;
 impl Action {
     /// The action of a probe. `address` is the pod's, for requests that name no host.
     pub(crate) fn of_probe(probe: &Probe, container: &Container, address: &str) -> Action {
-        let grpc = probe.grpc.as_ref().map(|_| "a gRPC probe");
+        if let Some(grpc) = &probe.grpc {
+            return Action::Grpc {
+                address: format!("{address}:{}", grpc.port),
+                service: grpc.service.clone().unwrap_or_default(),
+            };
+        }
         from_parts(probe.exec.as_ref(), probe.http_get.as_ref(), probe.tcp_socket.as_ref(), container, address)
-            .unwrap_or(Action::Unknown(grpc.unwrap_or("a probe without an action")))
+            .unwrap_or(Action::Unknown("a probe without an action"))
     }
 
     /// The action of a lifecycle hook.
@@ -62,6 +71,9 @@ impl Action {
             Action::Tcp { host, port } => {
                 let connect = async { TcpStream::connect((host.as_str(), *port)).await.map(drop) };
                 tokio::time::timeout(limit, async { connect.await.map_err(|error| error.to_string()) }).await
+            }
+            Action::Grpc { address, service } => {
+                tokio::time::timeout(limit, super::grpc::check(address, service)).await
             }
             Action::Sleep(time) => {
                 tokio::time::sleep(*time).await;
@@ -199,6 +211,9 @@ mod tests {
         assert_eq!(tcp, Action::Tcp { host: "127.0.0.1".into(), port: 53 });
         assert_eq!(action(json!({"exec": {"command": ["true"]}})), Action::Exec(vec!["true".into()]));
         assert!(matches!(action(json!({"httpGet": {"port": "nope"}})), Action::Unknown(_)));
-        assert!(matches!(action(json!({"grpc": {"port": 1}})), Action::Unknown(_)));
+        assert_eq!(
+            action(json!({"grpc": {"port": 1}})),
+            Action::Grpc { address: "10.0.0.1:1".into(), service: String::new() }
+        );
     }
 }

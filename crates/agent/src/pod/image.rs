@@ -35,7 +35,7 @@ impl Images {
         Images { runtime, client, events, places: Semaphore::new(PULLS) }
     }
 
-    /// Makes sure that the container's image is here; the reference to create it with.
+    /// Makes sure that the container's image is here; whom it runs as, by number or name.
     pub(crate) async fn ensure(&self, pod: &Pod, container: &Container) -> Result<String, ImageProblem> {
         let reference = container.image.clone().unwrap_or_default();
         let present = self.find(&reference).await?;
@@ -61,7 +61,7 @@ impl Images {
             }
         };
         check_user(pod, container, &image)?;
-        Ok(reference)
+        Ok(image.uid.map_or(image.username, |uid| uid.value.to_string()))
     }
 
     async fn find(&self, reference: &str) -> Result<Option<cri::Image>, ImageProblem> {

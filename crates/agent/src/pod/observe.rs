@@ -34,6 +34,8 @@ pub(crate) struct Contained {
     pub(crate) created: Option<Timestamp>,
     pub(crate) image: String,
     pub(crate) image_id: String,
+    /// The image that the pod named when this was made.
+    pub(crate) made_of: Option<String>,
 }
 
 /// Where in its life a container is.
@@ -139,6 +141,7 @@ impl From<cri::ContainerStatus> for Contained {
             created: timestamp(status.created_at),
             image: status.image.unwrap_or_default().image,
             image_id: status.image_ref,
+            made_of: status.annotations.get(annotation::IMAGE).cloned(),
         }
     }
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
-use super::backoff::{Hold, crash_delay};
+use super::backoff::{Hold, RECOVERED, crash_delay};
 use super::observe::{Contained, Observed, Sandbox, State};
 use super::spec::{self, Restart, Role};
 
@@ -126,8 +126,13 @@ pub(crate) fn plan(facts: &Facts<'_>) -> Plan {
     }
     match facts.stop {
         Some(grace_s) => wind_down(facts, pod_spec, grace_s, &mut plan),
-        None if is_over(facts.pod, pod_spec, facts.observed) => rest(facts, &mut plan),
-        None => keep_running(facts, pod_spec, &mut plan),
+        None if is_over(facts.pod, pod_spec, facts.observed) || spec::is_overdue(facts.pod, facts.now) => {
+            rest(facts, &mut plan)
+        }
+        None => {
+            plan.wake_at = spec::deadline(facts.pod).filter(|deadline| *deadline > facts.now);
+            keep_running(facts, pod_spec, &mut plan);
+        }
     }
     plan
 }
@@ -139,6 +144,10 @@ impl Facts<'_> {
     }
 
     fn streak(&self, container: &Contained) -> u32 {
+        let ran = container.exit().and_then(|exit| Some(exit.finished?.duration_since(exit.started?)));
+        if ran.is_some_and(|ran| ran >= RECOVERED) {
+            return 0;
+        }
         self.streaks.get(&container.name).copied().unwrap_or(container.attempt)
     }
 }
@@ -179,6 +188,10 @@ fn rest(facts: &Facts<'_>, plan: &mut Plan) {
     stop_sandboxes(facts, None, plan);
     if facts.volumes != Volumes::Gone {
         plan.steps.push(Step::UnmountVolumes);
+    }
+    // What the containers of an evicted pod wrote is the room that the node is waiting for.
+    if plan.steps.is_empty() && spec::is_evicted(facts.pod) {
+        plan.steps.extend(facts.observed.containers.iter().map(|life| Step::RemoveContainer { id: life.id.clone() }));
     }
 }
 
@@ -261,9 +274,18 @@ fn tend(facts: &Facts<'_>, pod_spec: &PodSpec, sandbox: &Sandbox, who: (Role, &s
         start(facts, sandbox, name, attempt, plan);
         return false;
     };
+    let wanted = spec::container(pod_spec, name).map(|(_, wanted)| wanted);
+    // Only where every end is followed by a start: elsewhere stopping it might end the pod.
+    let outdated = spec::restart_of(pod_spec, role) == Restart::Always
+        && container.made_of.is_some()
+        && wanted.is_some_and(|wanted| wanted.image != container.made_of);
     match &container.state {
-        State::Running { .. } if facts.unhealthy.contains(&container.id) => {
-            let grace_s = spec::grace_s(facts.pod);
+        State::Running { .. } if outdated || facts.unhealthy.contains(&container.id) => {
+            let starting = facts.starting.contains(&container.id);
+            let probe = wanted
+                .and_then(|wanted| if starting { &wanted.startup_probe } else { &wanted.liveness_probe }.as_ref());
+            let own = probe.filter(|_| !outdated).and_then(|probe| probe.termination_grace_period_seconds);
+            let grace_s = own.unwrap_or_else(|| spec::grace_s(facts.pod));
             plan.steps.push(Step::StopContainers { ids: vec![container.id.clone()], grace_s });
             false
         }
@@ -284,7 +306,7 @@ fn tend(facts: &Facts<'_>, pod_spec: &PodSpec, sandbox: &Sandbox, who: (Role, &s
             }
             let delay = crash_delay(facts.streak(container));
             let ready = exit.finished.and_then(|at| at.saturating_add(delay).ok()).unwrap_or(facts.now);
-            if ready <= facts.now {
+            if ready <= facts.now || outdated {
                 start(facts, sandbox, name, container.attempt + 1, plan);
             } else {
                 plan.wake(ready);

@@ -64,6 +64,7 @@ impl Stage {
             created: None,
             image: String::new(),
             image_id: String::new(),
+            made_of: None,
         });
         self.observed.sort();
         self
@@ -290,4 +291,30 @@ fn long_good_service_does_not_shorten_the_next_wait_by_itself() {
     let mut stage = stage(one()).sandbox(0, true).container("a", 6, exited(1));
     stage.streaks.insert("a".into(), 1);
     assert_eq!(stage.at(at(0)).wake_at, Some(at(0).saturating_add(SignedDuration::from_secs(10)).expect("in range")));
+}
+
+#[test]
+fn another_image_replaces_the_container_without_a_wait() {
+    for (state, step) in [(running(), stop(&["a5"], 30)), (exited(1), start("a", "s0", 6))] {
+        let mut stage =
+            stage(json!({"containers": [{"name": "a", "image": "new"}]})).sandbox(0, true).container("a", 5, state);
+        stage.observed.containers[0].made_of = Some("new".into());
+        assert_eq!(stage.steps(), []);
+        stage.observed.containers[0].made_of = Some("old".into());
+        assert_eq!(stage.steps(), [step]);
+    }
+}
+
+#[test]
+fn a_container_that_ran_for_long_does_not_pay_for_old_crashes() {
+    let exit = Exit { code: 1, started: Some(at(-3600)), finished: Some(at(0)), ..Default::default() };
+    assert_eq!(stage(one()).sandbox(0, true).container("a", 9, State::Exited(exit)).steps(), [start("a", "s0", 10)]);
+}
+
+#[test]
+fn a_probe_may_have_a_grace_of_its_own() {
+    let spec = json!({"containers": [{"name": "a", "livenessProbe": {"terminationGracePeriodSeconds": 3}}]});
+    let mut stage = stage(spec).sandbox(0, true).container("a", 0, running());
+    stage.unhealthy.insert("a0".into());
+    assert_eq!(stage.steps(), [stop(&["a0"], 3)]);
 }

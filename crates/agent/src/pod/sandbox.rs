@@ -37,7 +37,8 @@ pub(crate) fn sandbox_config(pod: &Pod, key: &PodKey, attempt: u32, node: &NodeF
             namespace: key.namespace.clone(),
             attempt,
         }),
-        hostname: hostname(pod, node),
+        // With the node's network comes the node's name, and the runtime refuses to set it.
+        hostname: if spec::host_network(pod) { String::new() } else { hostname(pod, node) },
         log_directory: log_directory(&node.log_root, key).display().to_string(),
         dns_config: Some(dns::resolver(&key.namespace, pod_spec, &node.dns, &node.resolv_conf)),
         port_mappings: if spec::host_network(pod) { Vec::new() } else { port_mappings(pod_spec) },

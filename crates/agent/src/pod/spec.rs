@@ -3,10 +3,14 @@
 //! Pure. The API server has defaulted and validated the object; what is missing here all the same gets the value
 //! that Kubernetes documents.
 
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
 /// Seconds between the stop signal and SIGKILL when the pod does not say.
 const GRACE_DEFAULT_S: i64 = 30;
+
+/// The reason by which everybody knows a pod that its node sent away.
+pub(crate) const EVICTED: &str = "Evicted";
 
 /// What identifies one life of a pod.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -105,6 +109,20 @@ pub(crate) fn host_network(pod: &Pod) -> bool {
 pub(crate) fn ended_in_api(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))
+}
+
+pub(crate) fn is_evicted(pod: &Pod) -> bool {
+    pod.status.as_ref().and_then(|status| status.reason.as_deref()) == Some(EVICTED)
+}
+
+/// When its `activeDeadlineSeconds` are over.
+pub(crate) fn deadline(pod: &Pod) -> Option<Timestamp> {
+    let allowed = SignedDuration::from_secs(pod.spec.as_ref()?.active_deadline_seconds?);
+    pod.status.as_ref()?.start_time.as_ref()?.0.checked_add(allowed).ok()
+}
+
+pub(crate) fn is_overdue(pod: &Pod, now: Timestamp) -> bool {
+    deadline(pod).is_some_and(|deadline| deadline <= now)
 }
 
 /// The attempt that follows what the API records, for a container that the runtime no longer knows.

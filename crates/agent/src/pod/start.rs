@@ -51,16 +51,17 @@ fn config_error(message: impl ToString) -> StartProblem {
 }
 
 impl Context {
-    /// Makes sure that the image is there: the part of a start that may take long and may be interrupted.
+    /// Makes sure that the image is there: the part of a start that may take long and may be interrupted. Its user.
     pub(crate) async fn image_for(&self, pod: &Pod, container: &Container) -> Result<String, StartProblem> {
         Ok(self.images.ensure(pod, container).await?)
     }
 
     /// Creates and starts the container.
-    pub(crate) async fn start(&self, start: &Start<'_>, image: String) -> Result<(), StartProblem> {
+    pub(crate) async fn start(&self, start: &Start<'_>, image_user: String) -> Result<(), StartProblem> {
         let Start { pod, key, container, attempt, .. } = *start;
         let with = Ingredients {
-            image,
+            image: container.image.clone().unwrap_or_default(),
+            image_user,
             environment: self.environment(start).await?,
             mounts: self.mounts(start).await?,
             devices: devices(start)?,

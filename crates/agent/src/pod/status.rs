@@ -46,6 +46,11 @@ pub(crate) fn status(report: &Report<'_>) -> PodStatus {
     status.host_ips = Some(vec![HostIP { ip: report.host_address.to_owned() }]);
     set_addresses(report, &mut status);
     status.phase = Some(phase(report, pod_spec, &init, &main).to_owned());
+    if spec::is_overdue(report.pod, report.now) && matches!(status.phase.as_deref(), Some("Pending" | "Running")) {
+        status.phase = Some("Failed".into());
+        status.reason = Some("DeadlineExceeded".into());
+        status.message = Some("Pod was active on the node longer than the specified deadline".into());
+    }
     let conditions = conditions(report, pod_spec, &status, &init, &main);
     status.conditions = Some(conditions);
     status.init_container_statuses = (!init.is_empty()).then_some(init);
@@ -201,7 +206,8 @@ fn phase(report: &Report<'_>, pod_spec: &PodSpec, init: &[ContainerStatus], main
         _ => {}
     }
     let policy = spec::restart(pod_spec);
-    if policy == Restart::Never && init.iter().any(|status| exit_code(status).is_some_and(|code| code != 0)) {
+    let mut once = init.iter().filter(|status| !is_sidecar(pod_spec, &status.name));
+    if policy == Restart::Never && once.any(|status| exit_code(status).is_some_and(|code| code != 0)) {
         return "Failed";
     }
     let is = |status: &ContainerStatus, which: fn(&ContainerState) -> bool| status.state.as_ref().is_some_and(which);
@@ -362,6 +368,7 @@ mod tests {
                 created: None,
                 image: "docker.io/library/busybox:1".into(),
                 image_id: "sha256:1".into(),
+                made_of: None,
             });
             self.observed.sort();
             self
@@ -480,5 +487,12 @@ mod tests {
         let scheduled = conditions[0].last_transition_time.as_ref().expect("kept");
         assert_eq!(scheduled.0.to_string(), "2020-01-01T00:00:00Z");
         assert_eq!(status.qos_class.as_deref(), Some("Burstable"));
+    }
+
+    #[test]
+    fn a_sidecar_that_crashes_fails_no_pod() {
+        let sidecar = json!({"name": "s", "restartPolicy": "Always"});
+        let spec = json!({"restartPolicy": "Never", "initContainers": [sidecar], "containers": [{"name": "a"}]});
+        assert_eq!(scene(spec).with("s", 0, exited(1)).with("a", 0, running()).phase(), "Running");
     }
 }

@@ -34,7 +34,14 @@ impl Worker {
                 self.start_container(pod, observed, (name, sandbox, *attempt)).await
             }
             Step::StopContainers { ids, grace_s } => self.stop_containers(pod, observed, ids, *grace_s).await,
-            Step::RemoveContainer { id } => runtime.remove_container(id).await.map_err(teardown),
+            Step::RemoveContainer { id } => {
+                // The runtime leaves logs behind, and a container that keeps crashing would fill the disk with them.
+                if let Some(life) = observed.containers.iter().find(|life| life.id == *id) {
+                    let logs = sandbox::log_directory(&self.context.node.log_root, &self.key);
+                    crate::rotate::remove(&logs.join(super::container::log_path(&life.name, life.attempt)));
+                }
+                runtime.remove_container(id).await.map_err(teardown)
+            }
             Step::StopSandbox { id } => runtime.stop_sandbox(id).await.map_err(teardown),
             Step::RemoveSandbox { id } => {
                 // A sandbox that died by itself has not given back its network yet.
@@ -93,13 +100,13 @@ impl Worker {
         let Some((_, container)) = pod_spec.and_then(|pod_spec| spec::container(pod_spec, name)) else {
             return Ok(());
         };
-        let image = tokio::select! {
-            image = self.context.image_for(pod, container) => image.map_err(|problem| failure(problem, PULL_LONGEST))?,
+        let user = tokio::select! {
+            user = self.context.image_for(pod, container) => user.map_err(|problem| failure(problem, PULL_LONGEST))?,
             () = self.stop.cancelled() => return Err(Failure::interrupted()),
         };
         let mounted = self.mounted.clone().unwrap_or_default();
         let start = Start { pod, key: &self.key, container, sandbox, attempt, observed, mounted: &mounted };
-        let started = self.context.start(&start, image).await;
+        let started = self.context.start(&start, user).await;
         self.count_crash(observed, name);
         started.map_err(|problem| failure(problem, START_LONGEST))
     }

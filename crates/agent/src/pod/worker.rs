@@ -25,6 +25,7 @@ use super::probes::Probes;
 use super::spec::{self, PodKey};
 use super::status::{self, Report};
 use super::words;
+use crate::statics::is_static;
 use crate::volumes::Mounted;
 
 /// What the API server wants of a pod.
@@ -158,7 +159,7 @@ impl Worker {
     fn latest(&self, desired: &Desired) -> Arc<Pod> {
         let version = |pod: &Pod| pod.metadata.resource_version.as_deref().and_then(|text| text.parse::<u64>().ok());
         match &self.written {
-            Some(written) if version(written) > version(desired.pod()) => Arc::clone(written),
+            Some(written) if is_static(written) || version(written) > version(desired.pod()) => Arc::clone(written),
             _ => Arc::clone(desired.pod()),
         }
     }
@@ -232,6 +233,12 @@ impl Worker {
         });
         let before = json!(pod.status.clone().unwrap_or_default());
         let Some(change) = merge_patch(&before, &json!(computed)) else { return true };
+        if is_static(pod) {
+            let pod = Arc::new(Pod { status: Some(computed), ..Pod::clone(pod) });
+            self.context.pods.renew(&self.key, Arc::clone(&pod));
+            self.written = Some(pod);
+            return true;
+        }
         // The version makes it a conflict when somebody else wrote a condition meanwhile; we come back with theirs.
         let meta = json!({"uid": self.key.uid, "resourceVersion": pod.metadata.resource_version});
         let patch = Patch::Merge(json!({"metadata": meta, "status": change}));

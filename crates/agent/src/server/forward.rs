@@ -33,7 +33,7 @@ pub(crate) fn is_plain(request: &Request) -> bool {
 }
 
 /// Carries bytes as they are, until both sides have ended.
-pub(crate) fn plain(request: Request, (mut runtime, received): Session) -> Response {
+pub(crate) fn plain(request: Request, protocol: &str, (mut runtime, received): Session) -> Response {
     let upgrade = hyper::upgrade::on(request);
     tokio::spawn(async move {
         let carried = async {
@@ -46,7 +46,7 @@ pub(crate) fn plain(request: Request, (mut runtime, received): Session) -> Respo
         }
     });
     let version = HeaderName::from_static("x-stream-protocol-version");
-    let headers = [(CONNECTION, "Upgrade"), (UPGRADE, SPDY), (version, PROTOCOL)];
+    let headers = [(CONNECTION, "Upgrade"), (UPGRADE, SPDY), (version, protocol)];
     (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
 }
 

@@ -36,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cri::{CriError, Runtime};
 use crate::directory::Directory;
 use crate::names::label;
+use crate::volumes::Volumes;
 use logs::{LogOptions, LogSource};
 use session::{SessionError, Streams};
 pub use tls::TlsError;
@@ -46,11 +47,12 @@ const CONNECTIONS: usize = 256;
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 
 /// What the handlers need.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Endpoint {
     pub(crate) node: String,
     pub(crate) runtime: Runtime,
     pub(crate) pods: Directory,
+    pub(crate) volumes: Volumes,
 }
 
 type Parameters = Vec<(String, String)>;
@@ -136,8 +138,12 @@ async fn pods(State(endpoint): State<Endpoint>) -> Response {
     axum::Json(json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})).into_response()
 }
 
-async fn usage(State(endpoint): State<Endpoint>) -> Result<Response, Refusal> {
-    Ok(axum::Json(stats::summary(&endpoint).await?).into_response())
+async fn usage(State(endpoint): State<Endpoint>, Query(parameters): Query<Parameters>) -> Result<Response, Refusal> {
+    let mut summary = stats::summary(&endpoint).await?;
+    if !parameters.iter().any(|(key, value)| key == "only_cpu_and_memory" && truth(value)) {
+        stats::add_claims(&endpoint, &mut summary).await;
+    }
+    Ok(axum::Json(summary).into_response())
 }
 
 async fn container_logs(
@@ -151,6 +157,13 @@ async fn container_logs(
     let lives = endpoint.lives(&pod, &container).await?;
     let life = match (options.previous, lives.as_slice()) {
         (false, [newest, ..]) => newest,
+        // Between two lives the last one is the previous one, as in the status.
+        (true, [newest, ..])
+            if newest.state() == cri::ContainerState::ContainerExited
+                && waiting_reason(&pod, &container) == "CrashLoopBackOff" =>
+        {
+            newest
+        }
         (true, [_, before, ..]) => before,
         (true, _) => {
             return Err(bad(format!("previous terminated container {container:?} in pod {name:?} not found")));
@@ -176,7 +189,8 @@ async fn exec(
     State(endpoint): State<Endpoint>,
     Path((namespace, name, container)): Path<(String, String, String)>,
     Query(parameters): Query<Parameters>,
-    upgrade: WebSocketUpgrade,
+    websocket: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+    asked: Request,
 ) -> Result<Response, Refusal> {
     let pod = endpoint.pod(&namespace, &name).await?;
     let streams = streams(&parameters);
@@ -188,14 +202,15 @@ async fn exec(
         return Err(Refusal(StatusCode::BAD_REQUEST, "exec needs at least one command parameter".into()));
     }
     let url = endpoint.runtime.exec_url(request).await?;
-    Ok(upgrade.protocols(stream::PROTOCOLS).on_upgrade(move |socket| stream::serve(socket, url, streams)))
+    converse(websocket.ok(), asked, url, streams).await
 }
 
 async fn attach(
     State(endpoint): State<Endpoint>,
     Path((namespace, name, container)): Path<(String, String, String)>,
     Query(parameters): Query<Parameters>,
-    upgrade: WebSocketUpgrade,
+    websocket: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+    asked: Request,
 ) -> Result<Response, Refusal> {
     let pod = endpoint.pod(&namespace, &name).await?;
     let mut streams = streams(&parameters);
@@ -207,7 +222,27 @@ async fn attach(
     let id = endpoint.running(&pod, &container).await?;
     let Streams { stdin, stdout, stderr, tty } = streams;
     let url = endpoint.runtime.attach_url(cri::AttachRequest { container_id: id, stdin, tty, stdout, stderr }).await?;
-    Ok(upgrade.protocols(stream::PROTOCOLS).on_upgrade(move |socket| stream::serve(socket, url, streams)))
+    converse(websocket.ok(), asked, url, streams).await
+}
+
+/// Joins a client to a session of the runtime. One that speaks SPDY, as kubectl does before 1.30, needs no interpreter.
+async fn converse(
+    websocket: Option<WebSocketUpgrade>,
+    request: Request,
+    url: String,
+    streams: Streams,
+) -> Result<Response, Refusal> {
+    match websocket {
+        Some(upgrade) => {
+            Ok(upgrade.protocols(stream::PROTOCOLS).on_upgrade(move |socket| stream::serve(socket, url, streams)))
+        }
+        None if forward::is_plain(&request) => {
+            Ok(forward::plain(request, session::PROTOCOL, session::dial(&url, session::PROTOCOL).await?))
+        }
+        None => {
+            Err(Refusal(StatusCode::BAD_REQUEST, "streaming needs an upgrade to a WebSocket or to SPDY/3.1".into()))
+        }
+    }
 }
 
 async fn port_forward(
@@ -228,7 +263,7 @@ async fn port_forward(
         Ok(upgrade) => {
             upgrade.protocols([forward::IN_WEBSOCKET]).on_upgrade(move |socket| forward::wrapped(socket, session))
         }
-        Err(_) => forward::plain(request, session),
+        Err(_) => forward::plain(request, forward::PROTOCOL, session),
     })
 }
 

@@ -11,7 +11,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use super::spdy::{self, Encoder, Frame};
 
 /// The version in which the end of a command comes as a JSON Status on the error stream.
-const PROTOCOL: &str = "v4.channel.k8s.io";
+pub(crate) const PROTOCOL: &str = "v4.channel.k8s.io";
 const RESPONSE_MAX: usize = 16 << 10;
 
 /// Which streams a session has.

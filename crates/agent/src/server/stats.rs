@@ -34,6 +34,17 @@ pub(super) async fn summary(endpoint: &Endpoint) -> Result<Value, CriError> {
     }))
 }
 
+/// Says of each pod in a summary how full its claims are.
+pub(super) async fn add_claims(endpoint: &Endpoint, summary: &mut Value) {
+    let pods = &endpoint.pods.all();
+    let each = summary["pods"].as_array_mut().into_iter().flatten().map(|shown| async move {
+        if let Some(pod) = pods.iter().find(|pod| pod.metadata.uid.as_deref() == shown["podRef"]["uid"].as_str()) {
+            shown["volume"] = endpoint.volumes.usage(pod).await.into();
+        }
+    });
+    futures::future::join_all(each).await;
+}
+
 /// Of all processors together, since the machine started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Ticks {

@@ -60,6 +60,15 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
+    /// An ephemeral volume never is somebody else's claim that happens to have its name.
+    pub(crate) async fn check_owner(&self, pod: &crate::pod::PodKey, claim: &str) -> Result<(), VolumeError> {
+        let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &pod.namespace);
+        let found = claims.get_opt(claim).await.map_err(|error| api("claim", claim, &error))?;
+        let foreign = found
+            .is_some_and(|found| found.metadata.owner_references.iter().flatten().all(|owner| owner.uid != pod.uid));
+        if foreign { Err(VolumeError::ForeignClaim { claim: claim.to_owned() }) } else { Ok(()) }
+    }
+
     /// The volume behind a claim of this namespace.
     pub(crate) async fn behind(&self, namespace: &str, claim: &str) -> Result<Behind, VolumeError> {
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), namespace);

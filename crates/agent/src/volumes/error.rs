@@ -27,6 +27,8 @@ pub(crate) enum VolumeError {
         "persistentvolume \"{volume}\" belongs to another claim than \"{claim}\"; delete the claim and make a new one"
     )]
     ForeignVolume { volume: String, claim: String },
+    #[error("claim \"{claim}\" was not made for this pod; delete it, or give the ephemeral volume another name")]
+    ForeignClaim { claim: String },
     #[error(
         "CSI driver {driver} is not registered on node {node}; start its node plugin here (with Cairn: the csi role), \
          its socket belongs into the plugin registry directory"

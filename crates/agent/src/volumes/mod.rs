@@ -14,6 +14,7 @@ mod mounted;
 mod record;
 mod subpath;
 mod token;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -87,11 +88,11 @@ impl Volumes {
         self.layout.pod(uid).exists()
     }
 
-    /// The bytes of this node's disk that a pod's emptyDirs take.
-    pub(crate) async fn scratch_bytes(&self, pod: &Pod) -> u64 {
+    /// The bytes of this node's disk that a pod's emptyDirs take, or `only` one of them.
+    pub(crate) async fn scratch_bytes(&self, pod: &Pod, only: Option<&str>) -> u64 {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        let on_disk = volumes.filter(|volume| {
+        let on_disk = volumes.filter(|volume| only.is_none_or(|name| name == volume.name)).filter(|volume| {
             volume.empty_dir.as_ref().is_some_and(|source| source.medium.as_deref() != Some("Memory"))
         });
         let trees: Vec<PathBuf> = on_disk.map(|volume| self.layout.volume(uid, "empty-dir", &volume.name)).collect();
@@ -139,16 +140,14 @@ impl Volumes {
         if let Some(kind) = files::kind(volume) {
             return self.files(pod, key, volume, kind, around).await;
         }
-        let claim = match (&volume.persistent_volume_claim, &volume.ephemeral) {
-            (Some(source), _) => Some((source.claim_name.clone(), source.read_only.unwrap_or(false))),
-            (None, Some(_)) => Some((format!("{}-{name}", key.name), false)),
-            (None, None) => None,
-        };
-        let Some((claim, read_only)) = claim else {
+        let Some((claim, read_only)) = claim_of(&key.name, volume) else {
             let what = "a volume of this type";
             let remedy = "; use emptyDir, hostPath, configMap, secret, downwardAPI, projected or a claim";
             return Err(VolumeError::Unsupported { volume: name.clone(), what, remedy });
         };
+        if volume.ephemeral.is_some() {
+            self.claims.check_owner(key, &claim).await?;
+        }
         match self.claims.behind(&key.namespace, &claim).await? {
             Behind::HostPath(path) => Ok(Place { path: path.into(), read_only, block: false }),
             Behind::Csi(source) => {
@@ -227,6 +226,15 @@ impl Volumes {
             }
         }
         Ok(())
+    }
+}
+
+/// The claim behind a volume of a pod, and whether it is only read.
+fn claim_of(pod: &str, volume: &Volume) -> Option<(String, bool)> {
+    match (&volume.persistent_volume_claim, &volume.ephemeral) {
+        (Some(source), _) => Some((source.claim_name.clone(), source.read_only.unwrap_or(false))),
+        (None, Some(_)) => Some((format!("{pod}-{}", volume.name), false)),
+        (None, None) => None,
     }
 }
 
