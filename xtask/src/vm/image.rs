@@ -19,6 +19,19 @@ const DRIVERS: [&str; 2] = ["nbd", "ublk_drv"];
 /// Beside those of busybox.
 const PROGRAMS: &[&str] = &["mkfs.ext4", "e2fsck", "resize2fs", "blkdiscard"];
 
+/// For the host's files, and for pods with their network.
+const BORROWING: &str = "9pnet_virtio 9p overlay veth br_netfilter nft_compat nft_chain_nat nft_ct nft_nat nft_masq \
+    nft_numgen nft_hash nft_fib_ipv4 nft_reject_ipv4 xt_comment xt_MASQUERADE xt_conntrack nf_conntrack_netlink";
+
+/// What a guest does.
+#[derive(Clone, Copy)]
+pub(super) enum Story<'a> {
+    /// That of the block devices, with this binary.
+    Devices(&'a Path),
+    /// A line of shell, in the checkout.
+    Line(&'a str),
+}
+
 /// Files for QEMU.
 pub(super) struct Image {
     /// The kernel's version.
@@ -28,7 +41,7 @@ pub(super) struct Image {
 }
 
 /// Makes them in a folder, with the kernel of this package or else of this Debian.
-pub(super) fn make(folder: &Path, cairn: &Path, package: Option<&Path>) -> Result<Image> {
+pub(super) fn make(folder: &Path, story: Story<'_>, package: Option<&Path>) -> Result<Image> {
     let unpacked = folder.join("kernel");
     let package = package.map_or_else(|| fetch_kernel(folder), |package| Ok(package.to_owned()))?;
     capture(Command::new("dpkg-deb").arg("-x").arg(&package).arg(&unpacked))?;
@@ -43,10 +56,24 @@ pub(super) fn make(folder: &Path, cairn: &Path, package: Option<&Path>) -> Resul
     // Where the harness believes the checkout to be.
     let checkout = cairn_tests::root();
     fs::create_dir_all(root.join(checkout.strip_prefix("/").unwrap_or(&checkout)))?;
-    modules(&unpacked, &root)?;
-    programs(cairn, &root)?;
+    let busybox = find_program("busybox").context("busybox is missing; Debian's package busybox-static has it")?;
+    fs::copy(busybox, root.join("bin/busybox"))?;
+    let (first, more) = match story {
+        Story::Devices(cairn) => {
+            programs(cairn, &root)?;
+            (include_str!("init.sh"), "")
+        }
+        Story::Line(line) => {
+            fs::write(
+                root.join("story"),
+                format!("cd '{}'\n({line})\necho '{}'\n", checkout.display(), super::guest::HELD),
+            )?;
+            (include_str!("borrow.sh"), BORROWING)
+        }
+    };
+    modules(&unpacked, &root, more)?;
     let init = root.join("init");
-    fs::write(&init, include_str!("init.sh")).context("cannot write the guest's first program")?;
+    fs::write(&init, first).context("cannot write the guest's first program")?;
     fs::set_permissions(&init, Permissions::from_mode(0o755))?;
     let initramfs = folder.join("initramfs");
     let pack = format!("find . | busybox cpio -o -H newc > '{}'", initramfs.display());
@@ -69,11 +96,11 @@ fn fetch_kernel(folder: &Path) -> Result<PathBuf> {
 }
 
 /// Copies the modules, and writes down in which order they are loaded.
-fn modules(tree: &Path, root: &Path) -> Result<()> {
+fn modules(tree: &Path, root: &Path, more: &str) -> Result<()> {
     let listed = capture(Command::new("find").arg(tree).args(["-name", "*.ko*"]))?;
     let files: Vec<&Path> = listed.lines().map(Path::new).collect();
     let mut order = Vec::new();
-    for name in MODULES {
+    for name in MODULES.iter().copied().chain(more.split_whitespace()) {
         load_after_needs(name, &files, root, &mut order)?;
     }
     fs::write(root.join("modules/order"), order.join("\n") + "\n")?;
@@ -128,8 +155,6 @@ fn programs(cairn: &Path, root: &Path) -> Result<()> {
         fs::copy(&program, root.join("bin").join(name))?;
         linked.extend(libraries(&program)?);
     }
-    let busybox = find_program("busybox").context("busybox is missing; Debian's package busybox-static has it")?;
-    fs::copy(busybox, root.join("bin/busybox"))?;
     for library in linked {
         let to = root.join(library.strip_prefix("/").unwrap_or(&library));
         fs::create_dir_all(to.parent().context("a library without a folder")?)?;

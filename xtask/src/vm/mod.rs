@@ -44,6 +44,9 @@ pub(crate) struct Options {
     /// A kernel's package instead of this Debian's newest: linux-image-....deb.
     #[arg(long, value_name = "PATH")]
     kernel: Option<PathBuf>,
+    /// Instead of the story: a line of shell, in a guest that has cgroup v2 and reads this machine's files.
+    #[arg(long, value_name = "LINE")]
+    run: Option<String>,
 }
 
 /// Boots the guest and follows it to its end.
@@ -54,14 +57,20 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     machine::prepare(Need::Run)?;
     machine::install(&[&QEMU])?;
     interrupt::install()?;
-    let cairn = binary::cairn()?;
+    let cairn;
+    let story = if let Some(line) = &options.run {
+        image::Story::Line(line)
+    } else {
+        cairn = binary::cairn()?;
+        image::Story::Devices(&cairn)
+    };
     let folder = Folder::make()?;
-    let image = image::make(&folder.0, &cairn, options.kernel.as_deref())?;
+    let image = image::make(&folder.0, story, options.kernel.as_deref())?;
     let disk = folder.0.join("disk");
     File::create(&disk).and_then(|file| file.set_len(DISK_BYTES)).context("cannot make the guest's disk")?;
     println!("\nbooting {} (emulated: expect minutes)", image.release);
     let start = Instant::now();
-    Guest::boot(&image, &disk)?.follow(start)?;
+    Guest::boot(&image, &disk, options.run.is_some())?.follow(start)?;
     println!("the guest's story held; {} s", start.elapsed().as_secs());
     Ok(())
 }
@@ -90,16 +99,31 @@ struct Guest {
 }
 
 impl Guest {
-    fn boot(image: &image::Image, disk: &Path) -> Result<Self> {
+    fn boot(image: &image::Image, disk: &Path, borrows: bool) -> Result<Self> {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "nice", "-n", "15", "qemu-system-x86_64"]);
-        command.args(["-accel", "tcg", "-cpu", "max", "-smp", "1", "-m", "1024", "-nodefaults", "-no-reboot"]);
+        command.args([
+            "-accel",
+            "tcg",
+            "-cpu",
+            "max",
+            "-smp",
+            "1",
+            "-m",
+            if borrows { "3072" } else { "1024" },
+            "-nodefaults",
+            "-no-reboot",
+        ]);
         // The guest's clock goes by its instructions, and skips what it idles away: its time limits and its pauses are the
         // same on a busy machine.
-        command.args(["-icount", "shift=2,sleep=off", "-display", "none", "-serial", "stdio"]);
+        let clock = if borrows { "shift=0,sleep=off" } else { "shift=2,sleep=off" };
+command.args(["-icount", clock, "-display", "none", "-serial", "stdio"]);
         command.arg("-kernel").arg(&image.kernel).arg("-initrd").arg(&image.initramfs);
         command.args(["-append", "console=ttyS0 quiet panic=-1 no_timer_check"]);
         command.args(["-drive", &format!("file={},if=virtio,format=raw,cache=unsafe", disk.display())]);
+        if borrows {
+            command.args(["-virtfs", "local,path=/,mount_tag=host,security_model=none,readonly=on,multidevs=remap"]);
+        }
         let mut process = command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
