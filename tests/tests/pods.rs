@@ -157,6 +157,36 @@ fn who_takes_more_than_he_asked_for_leaves(cluster: &Cluster) -> Result<()> {
     wait(cluster, "pod/careful", "phase", "Running")
 }
 
+fn hooks_run_and_settings_are_files(cluster: &Cluster) -> Result<()> {
+    kubectl(cluster, "create configmap words --from-literal=first=hello --from-literal=last=goodbye")?;
+    let said = cluster.dir().join("agent/said");
+    let volumes = json!([{"name": "w", "configMap": {"name": "words"}}, {"name": "s", "hostPath": {"path": said}}]);
+    let mut polite: Value = serde_json::from_str(&pod("polite", "sleep 999", &json!({}), json!({"volumes": volumes})))?;
+    let hook = |line: &str| json!({"exec": {"command": ["sh", "-c", line]}});
+    polite["spec"]["terminationGracePeriodSeconds"] = json!(30);
+    let container = &mut polite["spec"]["containers"][0];
+    container["command"][2] = json!("trap exit TERM; sleep 999 & wait");
+    container["lifecycle"] =
+        json!({"postStart": hook("cat /w/first > /s/all"), "preStop": hook("cat /w/last >> /s/all")});
+    container["volumeMounts"] = json!([{"name": "w", "mountPath": "/w"}, {"name": "s", "mountPath": "/s"}]);
+    apply(cluster, &polite.to_string())?;
+    wait(cluster, "pod/polite", "phase", "Running")?;
+    kubectl(cluster, "delete pod polite")?;
+    assert_eq!(fs::read_to_string(said.join("all"))?, "hellogoodbye");
+    Ok(())
+}
+
+fn an_ephemeral_volume_is_nobody_elses_claim(cluster: &Cluster) -> Result<()> {
+    let node = kubectl(cluster, "get nodes -o jsonpath={.items[0].metadata.name}")?;
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "64Mi"}}});
+    let claim =
+        json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "my-data"}, "spec": spec});
+    let volume = json!({"name": "data", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}});
+    let pod = pod("my", "true", &json!({}), json!({"nodeName": node, "volumes": [volume]}));
+    apply(cluster, &format!("{claim}\n{pod}"))?;
+    says(cluster, "events --for pod/my", "claim \"my-data\" was not made for this pod")
+}
+
 /// Starts while the API server is stopped. Returns its mirror.
 fn a_static_pod_needs_no_server(cluster: &Cluster) -> Result<String> {
     let mirror = kubectl(cluster, "get nodes -o jsonpath=pod/diary-{.items[0].metadata.name}")?;
@@ -173,6 +203,7 @@ fn a_static_pod_needs_no_server(cluster: &Cluster) -> Result<String> {
     cluster.kill("agent")?;
     says(cluster, &format!("get {mirror}"), "Running")?;
     says(cluster, &format!("logs {mirror}"), "container=1 pod=1 node=1")?;
+    says(cluster, &format!("top {}", mirror.replace('/', " ")), "Mi")?;
     Ok(mirror)
 }
 
@@ -208,6 +239,8 @@ fn a_node_does_what_pods_ask_for() -> Result<()> {
     start_those_that_end(&cluster)?;
     files_live_as_long_as_their_volumes(&cluster)?;
     containers_live_together(&cluster)?;
+    hooks_run_and_settings_are_files(&cluster)?;
+    an_ephemeral_volume_is_nobody_elses_claim(&cluster)?;
     they_end_as_they_should(&cluster)?;
     let mirror = a_static_pod_needs_no_server(&cluster)?;
     fs::remove_file(agent.join("manifests/diary.yaml"))?;

@@ -100,7 +100,7 @@ mod tests {
     fn the_machine_is_seen() {
         let machine = Machine::look(std::path::Path::new("/tmp"));
         assert!(machine.cpus > 0 && machine.memory_bytes > 0 && machine.disk_bytes > 0);
-        let room = Room::look(std::path::Path::new("/tmp"));
+        let room = Room::look(std::path::Path::new("/tmp"), "/no-such-cgroup");
         assert!(room.memory_bytes > 0 && room.memory_bytes < machine.memory_bytes.unsigned_abs());
         assert_eq!(room.disk_size, machine.disk_bytes);
         assert!(!machine.kernel.is_empty() && !machine.hostname.is_empty());
