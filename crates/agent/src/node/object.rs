@@ -166,7 +166,7 @@ mod tests {
 
     fn identity() -> Identity {
         Identity {
-            annotations: BTreeMap::new(),
+            annotations: std::collections::BTreeMap::new(),
             name: "k1".into(),
             address: "192.0.2.7".into(),
             port: 10250,
