@@ -45,7 +45,7 @@ const HALTING: Duration = Duration::from_secs(5);
 /// One attempt to ask the leader.
 const ASK: Duration = Duration::from_secs(2);
 /// The data-path protocol that every OSD of a new cluster must speak.
-const MIN_PROTOCOL: u32 = 1;
+const MIN_PROTOCOL: u32 = 2;
 /// Commands of this version carry what the first release knows.
 pub(crate) const COMMAND_VERSION: u32 = 1;
 

@@ -17,8 +17,8 @@ pub enum Malformed {
         /// What it says.
         value: u64,
     },
-    /// Written by a newer Cairn, or not by Cairn.
-    #[error("{what} has format version {found}; this program reads {known}")]
+    /// Written by another version of Cairn, or not by Cairn.
+    #[error("{what} has format version {found}; this program reads {known}: use the Cairn that wrote it")]
     Version {
         /// Which structure.
         what: &'static str,

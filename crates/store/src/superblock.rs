@@ -261,6 +261,9 @@ mod tests {
         let crc = checksum(&block);
         block[12..16].copy_from_slice(&crc.to_le_bytes());
         let refused = Superblock::decode(&block).unwrap_err();
-        assert_eq!(refused.to_string(), "superblock has format version 9; this program reads 2");
+        assert_eq!(
+            refused.to_string(),
+            "superblock has format version 9; this program reads 2: use the Cairn that wrote it"
+        );
     }
 }

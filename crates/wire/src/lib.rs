@@ -16,7 +16,7 @@
 //! payload: the operations' data, one after the other
 //! ```
 //!
-//! The two checksums cover everything but the payload; the payload is covered by the checksum of each of its 4 KiB
+//! The two crcs cover everything but the payload; the payload is covered by the checksum of each of its 4 KiB
 //! blocks, which stand in the fields. Frames of the handshake are at most 4 KiB and carry version 0, which never
 //! changes; every other frame carries the version that the handshake chose.
 //!

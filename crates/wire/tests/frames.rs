@@ -482,7 +482,12 @@ fn the_format_is_fixed() {
     assert_eq!(bytes[12..16], 141u32.to_le_bytes(), "bytes of fields");
     assert_eq!(bytes[32..34], 3u16.to_le_bytes(), "operation");
     assert_eq!(bytes[48..72], [7u64.to_le_bytes(), 10u64.to_le_bytes(), 2u64.to_le_bytes()].concat()[..], "c, g, v");
-    assert_eq!(crc32c::crc32c(&bytes), 632_967_870, "the whole frame: a change here is a new protocol version");
+    // No crc32c: the header ends in its own, so nothing in it would count.
+    assert_eq!(
+        cairn_types::block_checksum(&bytes),
+        632_967_870,
+        "the whole frame: a change here is a new protocol version"
+    );
 }
 
 #[test]
@@ -500,7 +505,7 @@ fn nothing_but_the_handshake_comes_before_it() {
 #[test]
 fn declared_lengths_are_checked_before_they_are_believed() {
     let oversized = |kind, fields_len: usize, payload_len: u32, decoder: &mut Decoder| {
-        let version = u16::from(kind == 4);
+        let version = if kind == 4 { PROTOCOL.max } else { 0 };
         let mut header = forged(version, kind, u16::from(kind == 4), &vec![0; fields_len], payload_len);
         header.truncate(32);
         decoder.decode(&mut &header[..])
@@ -515,8 +520,8 @@ fn declared_lengths_are_checked_before_they_are_believed() {
 
 #[test]
 fn what_is_unknown_is_refused_by_name() {
-    let version = established().decode(&mut &forged(2, 4, 1, &[0; 40], 0)[..]).unwrap_err();
-    assert_eq!(version.to_string(), "frame version 2 is unknown here; version 1 was agreed on");
+    let version = established().decode(&mut &forged(1, 4, 1, &[0; 40], 0)[..]).unwrap_err();
+    assert_eq!(version.to_string(), "frame version 1 is unknown here; version 2 was agreed on");
     let kind = established().decode(&mut &forged(PROTOCOL.max, 9, 1, &[0; 40], 0)[..]).unwrap_err();
     assert_eq!(kind, WireError::UnknownFrame { kind: 9 });
     let mut fields = [0; 40];
@@ -535,6 +540,7 @@ fn a_later_hello_may_say_more() {
     let decoded = Decoder::new(PayloadCheck::AtDecode).decode(&mut &forged(0, 1, 0, &longer, 0)[..]);
     assert_eq!(decoded, Ok(Some(Frame::Hello(hello()))));
     assert_eq!(PROTOCOL.newest_common(VersionRange { min: 1, max: 9 }), Some(2));
+    assert_eq!(PROTOCOL.newest_common(VersionRange { min: 1, max: 1 }), None, "its blocks have another checksum");
 }
 
 #[test]

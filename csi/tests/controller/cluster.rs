@@ -50,7 +50,7 @@ impl Cluster {
                 location: location.clone(),
                 device_class: "ssd".into(),
                 capacity: 10 << 30,
-                protocol: 1,
+                protocol: 2,
                 ..meta::RegisterOsdRequest::default()
             };
             let registered = client.register_osd(request).await.unwrap();

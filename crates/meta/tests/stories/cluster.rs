@@ -20,7 +20,7 @@ pub(crate) fn osd(seq: u64, name: u8) -> RegisterOsdRequest {
         location: Some(Location { host: "h1".into(), ..Location::default() }),
         device_class: "ssd".into(),
         capacity: 1 << 40,
-        protocol: 1,
+        protocol: 2,
         ..RegisterOsdRequest::default()
     }
 }
@@ -259,5 +259,15 @@ async fn a_member_with_an_older_copy_of_its_directory_stays_out() {
     assert!(words.contains("older copy") && words.contains("--replace"), "{words}");
     let leader = cluster.leader().await;
     assert_eq!(get(&mut cluster.kv(leader), "a").await.as_deref(), Some("19"));
+    cluster.stop_all().await;
+}
+
+/// It would be given groups, and no peer or client could speak with it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_osd_of_the_first_protocol_is_refused() {
+    let mut cluster = Cluster::start(1).await;
+    let mut meta = cluster.meta(cluster.leader().await);
+    let refused = meta.register_osd(RegisterOsdRequest { protocol: 1, ..osd(1, 1) }).await.unwrap_err();
+    assert!(refused.message().contains("speaks data protocol 1, the cluster at least 2"), "{refused}");
     cluster.stop_all().await;
 }

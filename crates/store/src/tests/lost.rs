@@ -1,6 +1,6 @@
 //! Lost writes: the medium said that a block was durable, and holds what it held before. Unlike rot those bytes are valid
 //! in themselves: a record of an older lap, a node of an older tree, an older superblock, older data. What may follow is
-//! what may follow rot, but for two cases that one store cannot see; they are held here as the format's page tells them.
+//! what may follow rot, but for the last record, whose loss one store cannot see; it is held here as the format's page tells it.
 
 use std::collections::BTreeMap;
 
@@ -116,6 +116,12 @@ fn a_lost_record_is_a_torn_tail_until_another_follows_it() {
 }
 
 /// All blocks that end in the crc32c of their other bytes have one and the same crc32c.
+fn sealed(fill: u64) -> Bytes {
+    let mut data = bytes(fill, 1)[..4092].to_vec();
+    data.extend(crc32c::crc32c(&data).to_le_bytes());
+    data.into()
+}
+
 #[test]
 fn a_lost_write_in_place_is_found_also_between_blocks_that_end_in_their_own_crc() {
     let after_loss = |old: Bytes, new: Bytes| {
@@ -126,11 +132,27 @@ fn a_lost_write_in_place_is_found_also_between_blocks_that_end_in_their_own_crc(
         let at = places(&bench.disk, Spot::Area).into_iter().find(|at| block(&bench.disk, *at) == new).unwrap();
         first_block(&mut Bench::open(with_old_block(&bench.disk, &earlier, at), 1))
     };
-    let sealed = |fill| {
-        let mut data = bytes(fill, 1)[..4092].to_vec();
-        data.extend(crc32c::crc32c(&data).to_le_bytes());
-        Bytes::from(data)
-    };
+    assert_eq!(crc32c::crc32c(&sealed(1)), crc32c::crc32c(&sealed(2)));
     assert_eq!(after_loss(bytes(1, 1), bytes(2, 1)), None);
     assert_eq!(after_loss(sealed(1), sealed(2)), None);
+}
+
+/// The power goes before the flush: the record is there, and in the place of one of its blocks lies one of long ago.
+#[test]
+fn a_torn_write_is_dropped_also_over_blocks_that_end_in_their_own_crc() {
+    // Enough to lap the log, and the area.
+    const BEFORE: u64 = 120;
+    for (blocks, spot) in [(8, Spot::LogData), (32, Spot::Area)] {
+        let data = |fill| Bytes::from(sealed(fill).repeat(blocks));
+        let mut bench = Bench::new(1);
+        (1..BEFORE).for_each(|seq| put(&mut bench, seq, data(1)));
+        put(&mut bench, BEFORE, data(2));
+        let earlier = bench.disk.fork();
+        bench.persist(appended(pg(0), BEFORE, vec![write(BEFORE + 1, object(pg(0), 0), 0, data(3))]));
+        let replaced = |at: &u64| block(&bench.disk, *at) == sealed(3) && block(&earlier, *at) == sealed(1);
+        let at = places(&bench.disk, spot).into_iter().find(replaced).expect("a place is used again");
+        let mut after = Bench::open(with_old_block(&bench.disk, &earlier, at), 1);
+        assert_eq!(after.loaded[&pg(0)].end, BEFORE, "{spot:?}");
+        assert!(after.read(pg(0), object(pg(0), 0), 0, blocks as u32 * 4096).unwrap().data == data(2), "{spot:?}");
+    }
 }

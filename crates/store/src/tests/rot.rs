@@ -10,7 +10,7 @@ use cairn_disk::{CrashPolicy, Disk, Injection, SimDisk};
 use cairn_types::{Incarnation, ObjectId, PgId};
 
 use super::crash::{new_world, seeds};
-use super::harness::{Bench, Rng, data_run, pg};
+use super::harness::{Bench, DISK_LEN, Rng, data_run, formatted, pg};
 use super::model::{Cell, PgModel, expected};
 use super::random::{objects, transaction};
 use super::world::{World, check_layers};
@@ -277,6 +277,31 @@ fn without_a_superblock_a_disk_that_was_in_use_is_not_called_blank() {
     assert_eq!(read_superblock(&disk).unwrap_err(), Error::CorruptSuperblock);
     let options = FormatOptions { osd_uuid: uuid::Uuid::from_u128(1), ring_len: Some(2 << 20), force: false };
     assert_eq!(format(&disk, &options).unwrap_err(), Error::CorruptSuperblock);
+}
+
+/// Its blocks have another checksum, and would all be called rotten.
+#[test]
+fn a_disk_of_version_1_is_neither_opened_nor_formatted() {
+    // Never opened, it has one copy only, like one whose format was cut short.
+    for disk in [formatted(SimDisk::new(DISK_LEN, 1)), history(1).0] {
+        for copy in COPIES {
+            let mut block = vec![0; 4096];
+            disk.read_at(copy, &mut block).unwrap();
+            if block.starts_with(b"CAIRNOSD") {
+                block[8..16].copy_from_slice(&1u64.to_le_bytes());
+                let crc = crc32c::crc32c(&block);
+                block[12..16].copy_from_slice(&crc.to_le_bytes());
+                disk.write_at(copy, &[block.into()]).unwrap();
+            }
+        }
+        let options = FormatOptions { osd_uuid: uuid::Uuid::from_u128(1), ring_len: Some(2 << 20), force: false };
+        for refused in
+            [format(&disk, &options).err(), open(&disk, Config::default()).err(), read_superblock(&disk).err()]
+        {
+            let words = refused.expect("it is refused").to_string();
+            assert!(words.contains("has format version 1; this program reads 2"), "{words}");
+        }
+    }
 }
 
 /// Or a disk with one rotten block would be taken for an older image of itself.
