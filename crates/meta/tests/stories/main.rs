@@ -6,6 +6,7 @@ mod etcd;
 mod etcdctl;
 mod fences;
 mod gather;
+mod health;
 mod members;
 mod osds;
 mod placement;
