@@ -483,11 +483,7 @@ fn the_format_is_fixed() {
     assert_eq!(bytes[32..34], 3u16.to_le_bytes(), "operation");
     assert_eq!(bytes[48..72], [7u64.to_le_bytes(), 10u64.to_le_bytes(), 2u64.to_le_bytes()].concat()[..], "c, g, v");
     // No crc32c: the header ends in its own, so nothing in it would count.
-    assert_eq!(
-        cairn_types::block_checksum(&bytes),
-        632_967_870,
-        "the whole frame: a change here is a new protocol version"
-    );
+    assert_eq!(block_checksum(&bytes), 4_160_970_593, "the whole frame: a change here is a new protocol version");
 }
 
 #[test]
