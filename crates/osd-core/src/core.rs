@@ -94,6 +94,7 @@ impl OsdCore {
         let mut damaged = Vec::new();
         let mut seen = epoch;
         for (id, loaded) in pgs {
+            let keys = loaded.attributes.iter().map(|(key, _)| key.clone()).collect();
             let pg = match Pg::load(id, core.config.osd, loaded) {
                 Ok((pg, epoch)) => {
                     seen = seen.max(epoch);
@@ -101,7 +102,7 @@ impl OsdCore {
                 }
                 Err(error) => {
                     damaged.push((id, error));
-                    Pg::unusable(id, core.config.osd)
+                    Pg::unusable(id, core.config.osd, keys)
                 }
             };
             core.pgs.insert(id, pg);

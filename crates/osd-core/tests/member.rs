@@ -6,7 +6,7 @@ mod maps;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cairn_osd_core::{Config, OsdCore, Output, PersistToken, PgChange, Time, Transaction};
+use cairn_osd_core::{Config, LoadedPg, OsdCore, Output, PersistToken, PgChange, Time, Transaction};
 use cairn_types::map::{Born, ClusterMap, Osd, PgConfig};
 use cairn_types::peer::{
     BackfillCursor, EntryOp, LogEntry, LogPoint, LogReport, Logged, Missing, ObjectKey, PeerMessage, PgMessage, Push,
@@ -73,6 +73,17 @@ impl Member {
     fn new() -> Self {
         let core = OsdCore::new(Config::new(ME, LIFE, Epoch(1)), 1, Time(0));
         Self { core, stored: Vec::new(), said: Vec::new(), attempt: 0, proposed: Vec::new(), slow: None }
+    }
+
+    /// It starts with a group that has a pending entry and this attribute, which makes no sense.
+    fn damaged(key: &[u8]) -> Self {
+        let Logged { entry, data } = write();
+        let attributes = vec![(key.to_vec(), Bytes::new())];
+        let found = LoadedPg { commit: 0, log: vec![entry], pending: vec![(1, data)], attributes };
+        let (core, damaged) =
+            OsdCore::load(Config::new(ME, LIFE, Epoch(1)), 1, Time(0), Epoch(1), vec![(WHOLE, found)]);
+        assert_eq!(damaged.len(), 1);
+        Self { core, ..Self::new() }
     }
 
     /// Everything is durable at once, unless the disk is slow.
@@ -181,6 +192,35 @@ fn what_was_not_committed_is_cut_before_there_is_a_half() {
     for pg in [WHOLE, HALF] {
         let report = member.report(pg, 4);
         assert!(!report.usable && report.tail.is_empty(), "{pg}: {report:?}");
+    }
+}
+
+/// Though no log in memory has it.
+#[test]
+fn what_is_pending_in_a_damaged_group_is_cut_before_there_is_a_half() {
+    let mut member = Member::damaged(b"s");
+    let born = Some(Born { from: 0, c: ConfVersion(4), at: point(3, 8) });
+    member.hear_map(&map(5, &[(WHOLE, config(4, None)), (HALF, config(4, born))]));
+    let half = member.stored.iter().position(|transaction| transaction.pg == HALF).expect("there is a half");
+    assert!(member.stored[..half].iter().any(|transaction| transaction.rewind == Some(0)));
+}
+
+/// Or it would be damaged again at every start, however often it is filled.
+#[test]
+fn the_records_of_a_damaged_group_go_when_its_fill_begins() {
+    let born = Some(Born { from: 0, c: ConfVersion(1), at: LogPoint::default() });
+    for (key, written_anew) in [(b"s", false), (b"c", true), (b"h", true)] {
+        let mut member = Member::damaged(key);
+        member.hear_map(&map(1, &[(WHOLE, config(1, None))]));
+        member.hear_map(&map(2, &[(WHOLE, config(2, born))]));
+        assert!(!member.report(WHOLE, 2).usable);
+        let (rewind_to, base) = (point(1, 5), point(1, 5));
+        let start =
+            StartRecovery { rewind_to, base, missing: Missing::Everything, dups: Vec::new(), absent: Vec::new() };
+        member.hear(WHOLE, 2, 1 << 32, PgMessage::StartRecovery(Box::new(start)));
+        let begun = member.stored.iter().find(|transaction| transaction.restart.is_some()).expect("the fill begins");
+        let last = begun.attributes.iter().rfind(|(name, _)| name == key);
+        assert_eq!(last.map(|(_, value)| value.is_some()), Some(written_anew), "{key:?}");
     }
 }
 

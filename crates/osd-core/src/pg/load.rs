@@ -82,8 +82,16 @@ impl Pg {
     }
 
     /// A PG whose records make no sense: it is a member without content, to be filled anew.
-    pub(crate) fn unusable(id: PgId, me: OsdId) -> Self {
-        Self { usable: false, ..Self::new(id, me) }
+    pub(crate) fn unusable(id: PgId, me: OsdId, keys: Vec<Vec<u8>>) -> Self {
+        Self { usable: false, unread: Some(keys), ..Self::new(id, me) }
+    }
+
+    /// Those records go with the next transaction, which must begin a fill: any earlier, and the next life would take what is
+    /// left for a PG that can be read.
+    pub(super) fn drop_unread(&mut self) {
+        let Some(keys) = self.unread.take() else { return };
+        self.dropped.extend(keys.into_iter().map(|key| (key, None)));
+        self.dropped.extend(self.born.as_ref().map(record::born));
     }
 
     /// The sizes that the pool prescribes.

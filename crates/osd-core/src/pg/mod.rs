@@ -149,6 +149,8 @@ pub(crate) struct Pg {
     missing: missing::Missing,
     /// The content up to the commit point is whole but for what `missing` names.
     usable: bool,
+    /// Its records made no sense at the start: their keys. The store has them, and a log, until a fill begins.
+    unread: Option<Vec<Vec<u8>>>,
     /// This life has seen that nothing is left of it, since it had a part in it last.
     cleared: bool,
     /// The commit point that the store was told last.
@@ -164,7 +166,7 @@ pub(crate) struct Pg {
     inspections: u64,
     scrub: scrub::Scrub,
     parked: VecDeque<(OsdId, Incarnation, PeerMessage)>,
-    /// Rows of the dup table whose end goes with the next transaction.
+    /// Records, mostly rows of the dup table, whose end goes with the next transaction.
     dropped: Vec<record::Attribute>,
     /// Something happened since the last `advance`.
     touched: bool,
@@ -190,6 +192,7 @@ impl Pg {
             changed: changed::Changed::default(),
             missing: missing::Missing::default(),
             usable: true,
+            unread: None,
             cleared: false,
             stored_commit: 0,
             stored_at: Time(0),

@@ -307,6 +307,7 @@ impl Pg {
             Missing::Rest(blocks) => self.missing.resume_fill(blocks),
         }
         self.usable = true;
+        self.drop_unread();
         attributes.push(record::base(start.base));
         attributes.push(self.membership(ctx.map.epoch));
         let mut transaction = self.transaction();

@@ -215,6 +215,8 @@ impl Pg {
             self.disown(ctx);
         }
         let mut transaction = self.transaction();
+        // A log that was not read may have pending entries too. The store cuts no further than its own commit point.
+        transaction.rewind = self.unread.is_some().then_some(0);
         if !gone.is_empty() {
             transaction.trim = Some(self.log.base().seq());
             transaction.attributes.push(record::base(self.log.base()));
