@@ -1,10 +1,10 @@
 //! What a drawn run has besides its plan: an administrator who splits groups, moves data and orders scrubs amid the faults,
-//! and a tenant. Each is in a share of the runs and has a stream of its own, so that the others stay as they are without it.
-//! A run in which too little has happened goes on until it is enough.
+//! a tenant, and two rare faults. Each is in a share of the runs and has a stream of its own, so that the others stay as they
+//! are without it. A run in which too little has happened goes on until it is enough.
 
 use crate::bus::{Event, MS, Nanos, SECOND};
 use crate::client::ClientHost;
-use crate::faults::{Fault, Pick, Ways, Whom};
+use crate::faults::{Fault, Ill, Pick, Ways, Whom};
 use crate::rebalance::Move;
 use crate::report::Effort;
 use crate::rng::Rng;
@@ -16,6 +16,7 @@ impl World {
     pub(crate) fn draw_besides(&mut self, seed: u64, start: Nanos, end: Nanos) {
         self.draw_split(seed, start, end);
         self.draw_moves(seed, start, end);
+        self.draw_rare(seed, start, end);
         let mut dice = Rng::new(seed).fork(7);
         for _ in 0..if dice.chance(120) { 3 } else { 0 } {
             self.bus.at(dice.between(start, end), Event::Fault(Fault::Scrub { deep: dice.chance(600) }));
@@ -42,6 +43,16 @@ impl World {
                 let cut = Fault::Isolate { osd, with: None, from: Whom::Everybody, ways, lasts };
                 self.bus.at(at.saturating_sub(before).max(start), Event::Fault(cut));
             }
+        }
+    }
+
+    /// Early enough to have run its course before all is healed.
+    fn draw_rare(&mut self, seed: u64, start: Nanos, end: Nanos) {
+        let mut dice = Rng::new(seed).fork(9);
+        if dice.chance(80) {
+            let osd = *dice.pick(&[Pick::HotPrimary(0), Pick::HotPrimary(1), Pick::HotReplica(0), Pick::HotHeir(1)]);
+            let fault = if dice.chance(600) { Fault::Disk { osd, what: Ill::Garbled } } else { Fault::GiveUp { osd } };
+            self.bus.at(dice.between(start, (start + end) / 2), Event::Fault(fault));
         }
     }
 

@@ -27,6 +27,8 @@ enum Asked {
     Read(u64),
     List(u64),
     Inspect(u64),
+    /// By no core.
+    Garble,
 }
 
 /// See the file's head.
@@ -41,6 +43,8 @@ pub(crate) struct Engine {
     failed: bool,
     astray: Option<Astray>,
     fails_a_write: bool,
+    /// Picks the records that the next life finds garbled.
+    garbles: Option<Rng>,
     /// Data may not have what is left.
     crowded: bool,
     /// A sync failed: what was not synced before may be gone, as after a power cut.
@@ -86,6 +90,7 @@ impl Engine {
             failed: false,
             astray: None,
             fails_a_write: false,
+            garbles: None,
             crowded: false,
             sync_failed: false,
         }
@@ -225,6 +230,28 @@ impl Engine {
         }
     }
 
+    pub(crate) fn garble_at_next_start(&mut self, rng: &Rng) {
+        self.garbles = Some(rng.clone());
+    }
+
+    /// In most groups one record loses its last byte, in what was found and on the disk. Rot cannot do that: the store would
+    /// see it first.
+    fn garble(&mut self, pgs: &mut [(PgId, LoadedPg)]) {
+        let Some(mut rng) = self.garbles.take() else { return };
+        for (pg, found) in pgs {
+            if found.attributes.is_empty() || rng.chance(300) {
+                continue;
+            }
+            let which = rng.below(found.attributes.len() as u64) as usize;
+            let (key, value) = &mut found.attributes[which];
+            value.truncate(value.len() - 1);
+            let mut transaction = cairn_store::Transaction::new(*pg, found.commit);
+            transaction.attributes.push((key.clone(), Some(value.clone())));
+            let token = self.store().submit(transaction);
+            self.asked.insert(token, Asked::Garble);
+        }
+    }
+
     /// As the disk is now.
     pub(crate) fn image(&self) -> SimDisk {
         self.disk.fork()
@@ -283,6 +310,7 @@ impl Engine {
             (Some(Asked::Persist(tag)), None) => self.done.push_back(Done::Persisted(tag)),
             (Some(Asked::Read(tag)), Some(Ok(result))) => self.done.push_back(Done::Read(tag, result)),
             (Some(Asked::List(tag)), Some(Err(objects))) => self.done.push_back(Done::Listed(tag, objects)),
+            (Some(Asked::Garble), None) => {}
             (asked, _) => panic!("an answer to what was not asked: {asked:?}"),
         }
     }
@@ -322,8 +350,9 @@ impl Engine {
             let cairn_store::LoadedPg { commit, log, pending, attributes, .. } = pg;
             (id, LoadedPg { commit, log, pending, attributes })
         });
-        let pgs = pgs.collect();
+        let mut pgs = pgs.collect::<Vec<_>>();
         self.store = Some(opened.store);
+        self.garble(&mut pgs);
         Ok((Epoch(epoch), pgs))
     }
 

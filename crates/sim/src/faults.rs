@@ -14,6 +14,7 @@ pub(crate) const KINDS: &[&str] = &[
     "flipped bits",
     "forged refusal",
     "full disk",
+    "garbled records",
     "kill of a metadata member",
     "kill of an OSD",
     "kill of the metadata leader",
@@ -27,6 +28,7 @@ pub(crate) const KINDS: &[&str] = &[
     "pause of a client",
     "pause of a metadata member",
     "pause of an OSD",
+    "pause until given up",
     "planned move",
     "power cut of an OSD",
     "power cut of everything",
@@ -53,6 +55,8 @@ pub(crate) enum Fault {
     Kill { osd: Pick, power: bool, back: Nanos, exited: Option<Nanos> },
     /// An OSD stands still.
     Pause { osd: Pick, lasts: Nanos },
+    /// An OSD stands still for longer than any lease, is declared dead, and goes on after all.
+    GiveUp { osd: Pick },
     /// A client stands still, with what it has under way.
     PauseClient { client: usize, lasts: Nanos },
     /// A metadata member stands still.
@@ -144,6 +148,8 @@ pub(crate) enum Ill {
     Crowded(Nanos),
     /// The OSD stops, and its log is damaged in the middle before it starts again.
     RottenLog,
+    /// The OSD is gone for a moment, and records of some groups make no sense then, though their checksums hold.
+    Garbled,
     /// The OSD stops, and starts again on an image of its disk that is so old.
     RolledBack(Nanos),
 }
@@ -212,6 +218,7 @@ impl Fault {
             Self::Kill { power: true, .. } => "power cut of an OSD",
             Self::Kill { .. } => "kill of an OSD",
             Self::Pause { .. } => "pause of an OSD",
+            Self::GiveUp { .. } => "pause until given up",
             Self::PauseClient { .. } => "pause of a client",
             Self::PauseMember { .. } => "pause of a metadata member",
             Self::KillMember { at: Step::Sync, .. } => "sync error of a metadata member",
@@ -244,6 +251,7 @@ impl Fault {
                 Ill::WriteError => "write error",
                 Ill::SyncError => "sync error",
                 Ill::Full(_) | Ill::Crowded(_) => "full disk",
+                Ill::Garbled => "garbled records",
                 Ill::RottenLog => "damaged log",
                 Ill::RolledBack(_) => "rolled-back disk",
             },

@@ -4,7 +4,7 @@ use cairn_proto::meta::change_placement_request::Change;
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::{ChangePlacementRequest, DownEvidence, ReportDownRequest, SetOsdPlaced, SetPgs};
 use cairn_types::map::PgConfig;
-use cairn_types::{ObjectId, OsdId, PgId, PoolId, SnapId};
+use cairn_types::{Incarnation, ObjectId, OsdId, PgId, PoolId, SnapId};
 
 use crate::bus::{Event, MS, Nanos, Node, SECOND, Weather};
 use crate::check::Check;
@@ -12,6 +12,7 @@ use crate::client::ClientHost;
 use crate::faults::{self, Fault, Ill, Moment, Pick, Step, Ways, Whom};
 use crate::meta::MetaHost;
 use crate::osd::OsdHost;
+use crate::rng::Rng;
 use crate::world::{BLOCKS_PER_OBJECT, PGS, Setup, World};
 
 impl World {
@@ -73,6 +74,7 @@ impl World {
                 let index = self.choose(osd);
                 self.pause(Node::Osd(index), lasts);
             }
+            Fault::GiveUp { osd } => self.give_up(self.choose(osd)),
             Fault::PauseClient { client, lasts } => self.pause(Node::Client(client), lasts),
             Fault::PauseMember { leader, member, lasts } => {
                 let leading = self.metas.iter().position(MetaHost::leads).filter(|_| leader);
@@ -215,6 +217,10 @@ impl World {
                 self.osds[index].medium.sicken(what, &mut rng);
                 self.bus.after(lasts, Event::Undo(fault.clone()));
             }
+            Ill::Garbled if !self.is_spare(index, self.options.min_size as usize + 1) => {
+                return self.bus.after(300 * MS, Event::Fault(fault));
+            }
+            Ill::Garbled => self.garble(index, &mut rng),
             Ill::RolledBack(age) if age > 0 => {
                 self.images.insert(index, self.osds[index].image());
                 let again = Fault::Disk { osd: Pick::Index(index), what: Ill::RolledBack(0) };
@@ -237,6 +243,37 @@ impl World {
             }
         }
         *self.bus.stats.faults.entry(fault.kind()).or_default() += 1;
+    }
+
+    /// Mostly nobody notices that it was gone: it comes back as a member of the in-sync sets, or as their primary.
+    fn garble(&mut self, index: usize, rng: &mut Rng) {
+        let (osd, lasts) = (Pick::Index(index), rng.between(10 * MS, 150 * MS));
+        if rng.chance(700) {
+            self.inflict(Fault::Isolate { osd, with: None, from: Whom::Everybody, ways: Ways::Both, lasts });
+        }
+        self.kill_osd(index, false, lasts, None);
+        self.osds[index].ill = true;
+        self.osds[index].medium.sicken(Ill::Garbled, rng);
+        self.doubtful = self.bus.now + 4 * SECOND;
+    }
+
+    fn give_up(&mut self, index: usize) {
+        if self.osds[index].core.is_some() && !self.paused.contains_key(&Node::Osd(index)) {
+            self.pause(Node::Osd(index), self.options.safety);
+            self.given_up = Some(index);
+            self.bus.after(3 * SECOND, Event::Undo(Fault::GiveUp { osd: Pick::Index(index) }));
+        }
+    }
+
+    /// It goes on only when the map has its death. Nobody waits for the leases of the dead, so it must not get new ones before.
+    fn wake_when_dead(&mut self, index: usize) {
+        let Some(id) = self.osds[index].id().filter(|_| self.given_up == Some(index)) else { return };
+        let incarnation = self.osds[index].incarnation();
+        if self.newest_map().is_dead(id, Incarnation(incarnation)) {
+            return self.resume(Node::Osd(index));
+        }
+        self.report_exit(id, incarnation);
+        self.bus.after(300 * MS, Event::Undo(Fault::GiveUp { osd: Pick::Index(index) }));
     }
 
     /// A disk that cannot be opened, or that the metadata service refuses, is wiped and joins as a new one.
@@ -295,21 +332,26 @@ impl World {
         }
         self.bus.say(|| format!("osd {index} dies"));
         self.paused.remove(&Node::Osd(index));
+        self.given_up.take_if(|osd| *osd == index);
         let (id, incarnation) = (self.osds[index].id(), self.osds[index].incarnation());
         let registered = self.osds[index].core.is_some();
         self.osds[index].kill(&mut self.bus, power);
         self.epochs.restart(Node::Osd(index));
         self.bus.after(back, Event::Restart(Node::Osd(index)));
         if let (Some(_), Some(id), true) = (exited, id, registered) {
-            let request = ReportDownRequest {
-                mutation: None,
-                reporter: None,
-                osd: id.0,
-                incarnation,
-                evidence: DownEvidence::Exited.into(),
-            };
-            self.keeper.call(&mut self.bus, Payload::ReportDown(request), Setup::Other);
+            self.report_exit(id, incarnation);
         }
+    }
+
+    fn report_exit(&mut self, id: OsdId, incarnation: u64) {
+        let request = ReportDownRequest {
+            mutation: None,
+            reporter: None,
+            osd: id.0,
+            incarnation,
+            evidence: DownEvidence::Exited.into(),
+        };
+        self.keeper.call(&mut self.bus, Payload::ReportDown(request), Setup::Other);
     }
 
     /// A moment that was waited for: what waited happens.
@@ -372,6 +414,7 @@ impl World {
         }
         match fault {
             Fault::Isolate { .. } | Fault::SplitMembers { .. } => self.cut(fault, false),
+            Fault::GiveUp { osd: Pick::Index(index) } => self.wake_when_dead(*index),
             Fault::Lag { .. } => self.slow_down(fault, 0),
             Fault::SlowDisk { osd: Pick::Index(index), .. } => self.osds[*index].disk_delay = 0,
             Fault::Weather { .. } => self.bus.weather = Weather::default(),
@@ -401,6 +444,7 @@ impl World {
     pub(crate) fn resume(&mut self, node: Node) {
         let Some(inbox) = self.paused.remove(&node) else { return };
         self.bus.say(|| format!("{node:?} goes on"));
+        self.given_up.take_if(|osd| Node::Osd(*osd) == node);
         match node {
             Node::Meta(index) => self.metas[index].handle_pause(),
             Node::Client(index) => self.clients[index].handle_pause(self.bus.now),

@@ -144,6 +144,7 @@ impl Medium {
             Ill::SyncError => engine.fail_next_sync(),
             Ill::Full(_) => engine.set_full(true),
             Ill::Crowded(_) => engine.set_crowded(true),
+            Ill::Garbled => engine.garble_at_next_start(rng),
             Ill::RottenLog => engine.rot_log(rng),
             Ill::RolledBack(_) => {}
         }

@@ -57,9 +57,6 @@ const SOMETIMES: &[&str] = &[
     "writes acknowledged",
 ];
 
-/// Of these, what a thousand seeds may miss and ten thousand should not.
-const RARE: [&str; 2] = ["a damaged group is filled anew", "an OSD is told that it is dead"];
-
 /// Counted along the way.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
@@ -217,8 +214,7 @@ impl Summary {
     #[must_use]
     pub fn never(&self) -> Vec<&'static str> {
         let all = self.faults().into_iter().chain(self.sometimes());
-        let due = |what: &&str| self.seeds >= 10_000 || !RARE.contains(what);
-        all.filter(|(what, count)| *count == 0 && due(what)).map(|(what, _)| what).collect()
+        all.filter(|(_, count)| *count == 0).map(|(what, _)| what).collect()
     }
 
     /// For machines.

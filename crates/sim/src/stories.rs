@@ -137,6 +137,7 @@ impl<'a> Words<'a> {
             "sync-error" => Ill::SyncError,
             "full" => Ill::Full(self.time()),
             "crowded" => Ill::Crowded(self.time()),
+            "garbled" => Ill::Garbled,
             "rotten-log" => Ill::RottenLog,
             "rolled-back" => Ill::RolledBack(self.time()),
             other => panic!("`{}`: no disk is ill with `{other}`", self.line),
@@ -201,6 +202,7 @@ impl<'a> Words<'a> {
                 Fault::SlowDisk { osd, delay, lasts: self.lasts() }
             }
             "weather" => self.weather(),
+            "give-up" => Fault::GiveUp { osd: self.osd() },
             "refuse" => Fault::Refuse { osd: self.osd() },
             "renew" => Fault::Renew { client: self.number() },
             "steal" => Fault::Steal { volume: self.number(), shared: self.has("shared") },
@@ -314,4 +316,15 @@ fn a_sync_error_waits_for_a_member_that_dies_before_it() {
     let report = run_plan(1, Options::default(), Some(vec![kill(Step::Sync), kill(Step::Now)]));
     assert_eq!(report.failure, None);
     assert!(report.stats.sometimes.contains_key("a metadata member stops because its disk failed"));
+}
+
+#[test]
+fn a_damaged_group_that_was_filled_anew_is_whole_at_the_next_start() {
+    for seed in 1..=SEEDS {
+        let garbled = Fault::Disk { osd: Pick::HotPrimary(0), what: Ill::Garbled };
+        let plan = vec![(6 * SECOND, garbled), (16 * SECOND, Fault::Blackout { back: SECOND })];
+        let report = run_plan(seed, Options::default(), Some(plan));
+        assert_eq!(report.failure, None, "seed {seed}");
+        assert_eq!(report.stats.sometimes.get("a damaged group is filled anew"), Some(&1), "seed {seed}");
+    }
 }

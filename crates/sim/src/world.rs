@@ -90,6 +90,8 @@ pub(crate) struct World {
     pub(crate) images: BTreeMap<usize, DiskImage>,
     /// Who stands still, and what came meanwhile.
     pub(crate) paused: BTreeMap<Node, Vec<Event>>,
+    /// The OSD that stands still until it is declared dead.
+    pub(crate) given_up: Option<usize>,
     /// What waits for its moment.
     pub(crate) traps: Vec<(Moment, usize, Fault)>,
     setup_done: bool,
@@ -137,6 +139,7 @@ impl World {
             suspect: BTreeSet::new(),
             images: BTreeMap::new(),
             paused: BTreeMap::new(),
+            given_up: None,
             traps: Vec::new(),
             setup_done: false,
             primaries: BTreeMap::new(),
