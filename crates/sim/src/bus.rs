@@ -166,8 +166,10 @@ pub(crate) struct Weather {
 /// See the file's head.
 pub(crate) struct Bus {
     pub(crate) now: Nanos,
-    queue: BinaryHeap<Reverse<(Nanos, u64)>>,
-    events: BTreeMap<u64, Event>,
+    /// When, its serial number, and where in `events`.
+    queue: BinaryHeap<Reverse<(Nanos, u64, usize)>>,
+    events: Vec<Option<Event>>,
+    vacant: Vec<usize>,
     serial: u64,
     pub(crate) rng: Rng,
     pub(crate) weather: Weather,
@@ -187,7 +189,8 @@ impl Bus {
         Self {
             now: 0,
             queue: BinaryHeap::new(),
-            events: BTreeMap::new(),
+            events: Vec::new(),
+            vacant: Vec::new(),
             serial: 0,
             rng,
             weather: Weather::default(),
@@ -203,8 +206,12 @@ impl Bus {
 
     pub(crate) fn at(&mut self, at: Nanos, event: Event) {
         self.serial += 1;
-        self.queue.push(Reverse((at.max(self.now), self.serial)));
-        self.events.insert(self.serial, event);
+        let place = self.vacant.pop().unwrap_or_else(|| {
+            self.events.push(None);
+            self.events.len() - 1
+        });
+        self.events[place] = Some(event);
+        self.queue.push(Reverse((at.max(self.now), self.serial, place)));
     }
 
     pub(crate) fn after(&mut self, delay: Nanos, event: Event) {
@@ -212,9 +219,10 @@ impl Bus {
     }
 
     pub(crate) fn next(&mut self) -> Option<Event> {
-        let Reverse((at, serial)) = self.queue.pop()?;
+        let Reverse((at, serial, place)) = self.queue.pop()?;
         self.now = at;
-        let event = self.events.remove(&serial).expect("queued with its number");
+        let event = self.events[place].take().expect("queued with its place");
+        self.vacant.push(place);
         self.note(&[at, serial]);
         Some(event)
     }
@@ -311,14 +319,14 @@ impl Bus {
         }
         let copies = if twice > 0 && self.rng.chance(twice) { 2 } else { 1 };
         let lag = self.lags.get(&(from, to)).copied().unwrap_or(0);
-        for copy in 0..copies {
+        for (copy, body) in std::iter::repeat_n(body, copies).enumerate() {
             let mut at = self.now + self.latency() + lag;
             let last = self.last.entry((from, to)).or_default();
             if !self.weather.reorder && copy == 0 {
                 at = at.max(*last + 1);
                 *last = at;
             }
-            let event = Event::Deliver { from, from_life, to, to_life, body: body.clone() };
+            let event = Event::Deliver { from, from_life, to, to_life, body };
             self.at(at, event);
         }
     }

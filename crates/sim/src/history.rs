@@ -89,6 +89,6 @@ pub(crate) fn block_of(value: u64) -> Bytes {
 /// The value a block is full of; `None` when it is full of several.
 pub(crate) fn value_of(block: &[u8]) -> Option<u64> {
     let first = &block[..8];
-    let whole = block.chunks(8).all(|chunk| chunk == first);
+    let whole = block[8..] == block[..block.len() - 8];
     whole.then(|| u64::from_le_bytes(first.try_into().expect("8 bytes")))
 }

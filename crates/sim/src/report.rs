@@ -116,7 +116,7 @@ impl Stats {
 
     /// Something that should happen in some run happened in this one.
     pub(crate) fn sometimes(&mut self, what: &'static str) {
-        debug_assert!(SOMETIMES.contains(&what), "{what} is not among what should happen");
+        assert!(SOMETIMES.contains(&what), "{what} is not among what should happen");
         *self.sometimes.entry(what).or_default() += 1;
     }
 

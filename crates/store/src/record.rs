@@ -58,9 +58,9 @@ impl Header {
         w.u32(0).u16(0).u16(0).raw(&self.osd_uuid.to_be_bytes()); // checksum at 8; shard, flags
         w.u64(self.lsn).u32(self.prev_crc).u32(self.meta_len).u32(self.blocks).u32(self.transactions);
         w.u64(self.mount).u64(self.incarnation).u64(self.durable_lsn).u64(0).u64(0);
-        debug_assert_eq!(w.bytes.len(), HEADER);
+        assert_eq!(w.bytes.len(), HEADER);
         w.raw(transactions);
-        debug_assert_eq!(w.bytes.len(), self.meta_len as usize);
+        assert_eq!(w.bytes.len(), self.meta_len as usize);
         let crc = checksum(&w.bytes);
         w.bytes[8..12].copy_from_slice(&crc.to_le_bytes());
         w.bytes.resize(w.bytes.len().next_multiple_of(BLOCK), 0);

@@ -254,7 +254,7 @@ impl Missing {
 
 /// A part of a run.
 pub(crate) fn cut(run: &Run, offset: u32, len: u32) -> Run {
-    debug_assert!(offset >= run.offset && offset + len <= run.offset + run.len);
+    assert!(offset >= run.offset && offset + len <= run.offset + run.len);
     let content = match &run.content {
         RunContent::Absent => RunContent::Absent,
         RunContent::Zero => RunContent::Zero,

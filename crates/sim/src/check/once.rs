@@ -29,7 +29,9 @@ impl Logs {
         }
         if let Some(through) = transaction.trim {
             // What is looked at lies above the commit point of a moment ago.
-            log.retain(|seq, _| seq + 512 > through);
+            while let Some(oldest) = log.first_entry().filter(|oldest| oldest.key() + 512 <= through) {
+                oldest.remove();
+            }
         }
     }
 
