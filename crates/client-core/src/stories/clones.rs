@@ -39,7 +39,7 @@ fn what_a_clone_does_not_know_its_parents_do() {
         (VolumeId(7), SnapId(3), VolumeId(7), (0, 8192))
     );
     // The second block is there; the first is asked of the parent's parent, which ends before the second.
-    let checksum = cairn_types::block_checksum(&[4; 4096]);
+    let checksum = block_checksum(&[4; 4096]);
     let mut bytes = vec![0; 8192];
     bytes[4096..].fill(4);
     let blocks = vec![BlockState::Absent, BlockState::Data { checksum }];
@@ -91,7 +91,7 @@ fn a_copy_up_writes_what_only_the_parents_have_and_nobody_comes_between() {
     story.reply(osd, &own, states(&[BlockState::Absent, BlockState::Data { checksum: 1 }]));
     let (osd, read) = story.one_sent();
     assert!(matches!(read.op, ClientOp::Read { offset: 0, len: 8192, .. }), "{read:?}");
-    let checksum = cairn_types::block_checksum(&[2; 4096]);
+    let checksum = block_checksum(&[2; 4096]);
     let mut bytes = vec![0; 8192];
     bytes[4096..].fill(2);
     let blocks = vec![BlockState::Absent, BlockState::Data { checksum }];

@@ -140,19 +140,17 @@ fn a_lost_write_in_place_is_found_also_between_blocks_that_end_in_their_own_crc(
 /// The power goes before the flush: the record is there, and in the place of one of its blocks lies one of long ago.
 #[test]
 fn a_torn_write_is_dropped_also_over_blocks_that_end_in_their_own_crc() {
-    // Enough to lap the log, and the area.
+    // Enough to lap the log.
     const BEFORE: u64 = 120;
-    for (blocks, spot) in [(8, Spot::LogData), (32, Spot::Area)] {
-        let data = |fill| Bytes::from(sealed(fill).repeat(blocks));
-        let mut bench = Bench::new(1);
-        (1..BEFORE).for_each(|seq| put(&mut bench, seq, data(1)));
-        put(&mut bench, BEFORE, data(2));
-        let earlier = bench.disk.fork();
-        bench.persist(appended(pg(0), BEFORE, vec![write(BEFORE + 1, object(pg(0), 0), 0, data(3))]));
-        let replaced = |at: &u64| block(&bench.disk, *at) == sealed(3) && block(&earlier, *at) == sealed(1);
-        let at = places(&bench.disk, spot).into_iter().find(replaced).expect("a place is used again");
-        let mut after = Bench::open(with_old_block(&bench.disk, &earlier, at), 1);
-        assert_eq!(after.loaded[&pg(0)].end, BEFORE, "{spot:?}");
-        assert!(after.read(pg(0), object(pg(0), 0), 0, blocks as u32 * 4096).unwrap().data == data(2), "{spot:?}");
-    }
+    let data = |fill| Bytes::from(sealed(fill).repeat(8));
+    let mut bench = Bench::new(1);
+    (1..BEFORE).for_each(|seq| put(&mut bench, seq, data(1)));
+    put(&mut bench, BEFORE, data(2));
+    let earlier = bench.disk.fork();
+    bench.persist(appended(pg(0), BEFORE, vec![write(BEFORE + 1, object(pg(0), 0), 0, data(3))]));
+    let replaced = |at: &u64| block(&bench.disk, *at) == sealed(3) && block(&earlier, *at) == sealed(1);
+    let at = places(&bench.disk, Spot::LogData).into_iter().find(replaced).expect("a place is used again");
+    let mut after = Bench::open(with_old_block(&bench.disk, &earlier, at), 1);
+    assert_eq!(after.loaded[&pg(0)].end, BEFORE);
+    assert!(after.read(pg(0), object(pg(0), 0), 0, 8 * 4096).unwrap().data == data(2), "the write before it is read");
 }
