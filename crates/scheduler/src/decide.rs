@@ -13,6 +13,7 @@ use crate::neighbours::Neighbours;
 use crate::preempt::{self, Room};
 use crate::reason::Obstacles;
 use crate::snapshot::{NodeFacts, Snapshot, requests};
+use crate::storage;
 use crate::volumes::{self, Claims};
 
 /// What to do with a pod.
@@ -74,7 +75,7 @@ fn choose(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Result<String, Obs
     let mut fitting: Vec<(&String, &NodeFacts)> = Vec::new();
     for (name, facts) in &snapshot.nodes {
         let reason = filter::rejects(pod, facts)
-            .or_else(|| volumes::rejects(snapshot, claims, &facts.node))
+            .or_else(|| volumes::rejects(snapshot, pod, claims, facts))
             .or_else(|| neighbours.rejects(&facts.node));
         match reason {
             Some(reason) => obstacles.add(reason),
@@ -85,24 +86,29 @@ fn choose(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Result<String, Obs
     if let Some((name, _)) = fitting.iter().find(|(name, _)| chosen_before(name)) {
         return Ok((*name).clone());
     }
-    let best = fitting.into_iter().max_by_key(|(name, facts)| (score(pod, &neighbours, facts), tie(pod, name)));
+    let best =
+        fitting.into_iter().max_by_key(|(name, facts)| (score(snapshot, pod, &neighbours, facts), tie(pod, name)));
     best.map(|(name, _)| name.clone()).ok_or(obstacles)
 }
 
 /// What a node is worth to a pod; what comes first decides.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Score {
+    /// Its volumes that are in use there, and so can be on no other node.
+    held: usize,
     /// Taints that would rather keep the pod away.
     discouraged: Reverse<usize>,
     /// The weights of the preferences that are met.
     preferred: i64,
     /// Pods that it had better be away from.
     crowd: Reverse<i64>,
+    /// Pods of the same maker: the loss of one node should not take them all.
+    siblings: Reverse<usize>,
     /// What is left of what the pod asks for, in thousandths, less the pods that are there.
     free: i128,
 }
 
-fn score(pod: &Pod, neighbours: &Neighbours<'_>, facts: &NodeFacts) -> Score {
+fn score(snapshot: &Snapshot, pod: &Pod, neighbours: &Neighbours<'_>, facts: &NodeFacts) -> Score {
     let mut wanted = requests(pod);
     for resource in ["cpu", "memory"] {
         wanted.entry(resource.to_owned()).or_default();
@@ -113,11 +119,19 @@ fn score(pod: &Pod, neighbours: &Neighbours<'_>, facts: &NodeFacts) -> Score {
         if offered > 0 { (offered - used).max(0) * 1000 / offered } else { 0 }
     });
     Score {
+        held: storage::held(snapshot, pod, facts),
         discouraged: Reverse(filter::discouraging(pod, &facts.node)),
         preferred: affinity::preference(pod, &facts.node) + neighbours.preference(&facts.node),
         crowd: Reverse(neighbours.crowd(&facts.node)),
+        siblings: Reverse(siblings(pod, facts)),
         free: free.sum::<i128>() - facts.pods.len() as i128,
     }
+}
+
+fn siblings(pod: &Pod, facts: &NodeFacts) -> usize {
+    let Some(maker) = pod.owner_references().iter().find(|owner| owner.controller == Some(true)) else { return 0 };
+    let staying = facts.pods.iter().filter(|other| other.metadata.deletion_timestamp.is_none());
+    staying.filter(|other| other.owner_references().iter().any(|owner| owner.uid == maker.uid)).count()
 }
 
 /// Equal nodes are taken in an order that differs from pod to pod, so that load spreads.

@@ -1,7 +1,7 @@
 //! Watches what decisions depend on, decides for each pod that has no node, and carries it out.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use cairn_events::{Recorder, Severity, WatchBackoff, reference};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
-use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::runtime::reflector::{self, Store};
@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::decide::{Decision, decide};
-use crate::snapshot::{Snapshot, has_ended, node_name, priority};
+use crate::snapshot::{Snapshot, claims_of, has_ended, node_name, priority};
 use crate::volumes::SELECTED_NODE;
 
 /// How the scheduler is started.
@@ -47,8 +47,8 @@ pub enum Error {
 /// The name pods ask for when they ask for none.
 const NAME: &str = "default-scheduler";
 
-/// Pods that found no node are looked at again at least this often, in case a change was missed.
-const SECOND_LOOK: Duration = Duration::from_secs(30);
+/// Pods that found no node are looked at again at least this often, because a write that failed changes nothing.
+const SECOND_LOOK: Duration = Duration::from_secs(2);
 
 /// Schedules until `shutdown`.
 ///
@@ -69,6 +69,9 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         claims: follow(&mut tasks, &client, &changed),
         volumes: follow(&mut tasks, &client, &changed),
         classes: follow(&mut tasks, &client, &changed),
+        drivers: follow(&mut tasks, &client, &changed),
+        csi_nodes: follow(&mut tasks, &client, &changed),
+        capacities: follow(&mut tasks, &client, &changed),
     };
     let recorder = Recorder::new(client.clone(), NAME, None);
     let mut scheduler = Scheduler { client, world, recorder, assumed: BTreeMap::new(), said: BTreeMap::new() };
@@ -126,6 +129,9 @@ struct World {
     claims: Store<PersistentVolumeClaim>,
     volumes: Store<PersistentVolume>,
     classes: Store<StorageClass>,
+    drivers: Store<CSIDriver>,
+    csi_nodes: Store<CSINode>,
+    capacities: Store<CSIStorageCapacity>,
 }
 
 struct Scheduler {
@@ -148,6 +154,9 @@ impl Scheduler {
             world.claims.wait_until_ready(),
             world.volumes.wait_until_ready(),
             world.classes.wait_until_ready(),
+            world.drivers.wait_until_ready(),
+            world.csi_nodes.wait_until_ready(),
+            world.capacities.wait_until_ready(),
         );
     }
 
@@ -159,6 +168,9 @@ impl Scheduler {
         snapshot.claims = self.world.claims.state().into_iter().map(|claim| (key(&claim), claim)).collect();
         snapshot.volumes = self.world.volumes.state().into_iter().map(|volume| (volume.name_any(), volume)).collect();
         snapshot.classes = self.world.classes.state().into_iter().map(|class| (class.name_any(), class)).collect();
+        snapshot.drivers = self.world.drivers.state().into_iter().map(|driver| (driver.name_any(), driver)).collect();
+        snapshot.csi_nodes = self.world.csi_nodes.state().into_iter().map(|node| (node.name_any(), node)).collect();
+        snapshot.capacities = self.world.capacities.state();
         snapshot
     }
 
@@ -172,37 +184,44 @@ impl Scheduler {
         let mut waiting: Vec<&Arc<Pod>> = pods.iter().filter(|pod| self.is_ours(pod)).collect();
         waiting
             .sort_by_key(|pod| (Reverse(priority(pod)), pod.creation_timestamp().map(|time| time.0), pod.name_any()));
-        let mut left = false;
-        for pod in waiting {
-            match decide(&snapshot, pod) {
-                Decision::Bind(node) => {
-                    if self.bind(pod, &node).await {
-                        if let Some(facts) = snapshot.nodes.get_mut(&node) {
-                            facts.add(pod);
-                        }
-                    } else {
-                        left = true;
-                    }
-                }
-                Decision::SelectNode { node, claims } => {
-                    self.select_node(&node, &claims).await;
-                    left = true;
-                }
-                Decision::MakeRoom { node, victims, why } => {
-                    self.make_room(pod, &node, &victims, &why).await;
-                    // Whoever comes after it finds the room taken.
-                    if let Some(facts) = snapshot.nodes.get_mut(&node) {
-                        facts.add(pod);
-                    }
-                    left = true;
-                }
-                Decision::Unschedulable(why) => {
-                    self.say_why(pod, &why).await;
-                    left = true;
-                }
+        let mut told = BTreeSet::new();
+        for pod in &waiting {
+            let node = self.carry_out(pod, decide(&snapshot, pod), &mut told).await;
+            // Whoever comes after it finds the room taken: also while its volume is made, or if an answer was lost.
+            if let Some(facts) = node.and_then(|node| snapshot.nodes.get_mut(&node)) {
+                facts.add(pod);
             }
         }
-        left
+        waiting.iter().any(|pod| self.is_ours(pod))
+    }
+
+    /// The node that the pod has, or is going to have. `told`: claims for which an earlier pod of this pass has chosen.
+    async fn carry_out(
+        &mut self,
+        pod: &Pod,
+        decision: Decision,
+        told: &mut BTreeSet<(String, String)>,
+    ) -> Option<String> {
+        match decision {
+            Decision::Bind(node) => {
+                self.bind(pod, &node).await;
+                Some(node)
+            }
+            Decision::SelectNode { node, mut claims } => {
+                claims.retain(|claim| !told.contains(claim));
+                told.extend(claims_of(pod));
+                self.select_node(&node, &claims).await;
+                Some(node)
+            }
+            Decision::MakeRoom { node, victims, why } => {
+                self.make_room(pod, &node, &victims, &why).await;
+                Some(node)
+            }
+            Decision::Unschedulable(why) => {
+                self.say_why(pod, &why).await;
+                None
+            }
+        }
     }
 
     fn is_ours(&self, pod: &Pod) -> bool {
@@ -219,7 +238,7 @@ impl Scheduler {
         Api::namespaced(self.client.clone(), &pod.namespace().unwrap_or_default())
     }
 
-    async fn bind(&mut self, pod: &Pod, node: &str) -> bool {
+    async fn bind(&mut self, pod: &Pod, node: &str) {
         let name = pod.name_any();
         let binding = json!({
             "apiVersion": "v1", "kind": "Binding",
@@ -230,12 +249,11 @@ impl Scheduler {
             self.pods(pod).create_subresource("binding", &name, &PostParams::default(), &binding).await;
         if let Err(error) = answer {
             tracing::warn!(pod = name, node, %error, "could not bind; the next change tries again");
-            return false;
+            return;
         }
         self.assumed.insert(pod.uid().unwrap_or_default(), node.to_owned());
         let message = format!("Successfully assigned {}/{name} to {node}", pod.namespace().unwrap_or_default());
         self.recorder.record(&reference(pod), Severity::Normal, "Scheduled", &message).await;
-        true
     }
 
     async fn select_node(&self, node: &str, claims: &[(String, String)]) {
@@ -254,10 +272,11 @@ impl Scheduler {
         if self.said.get(&uid).is_some_and(|said| said == why) {
             return;
         }
-        self.said.insert(uid, why.to_owned());
-        self.recorder.record(&reference(pod), Severity::Warning, "FailedScheduling", why).await;
-        let patch = json!({"status": unscheduled(None, why)});
-        self.patch_status(pod, patch).await;
+        let patch = json!({"metadata": {"resourceVersion": pod.resource_version()}, "status": unscheduled(None, why)});
+        if self.patch_status(pod, patch).await {
+            self.said.insert(uid, why.to_owned());
+            self.recorder.record(&reference(pod), Severity::Warning, "FailedScheduling", why).await;
+        }
     }
 
     /// First the pod is promised the node, then those in its way are told to go. Both name the versions that this was

@@ -1,6 +1,6 @@
 //! Why a node by itself cannot run a pod: its state, its taints, its labels, its room.
 
-use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
+use k8s_openapi::api::core::v1::{ContainerPort, Node, Pod, Taint, Toleration};
 
 use crate::affinity;
 use crate::reason::Reason;
@@ -24,7 +24,29 @@ pub(crate) fn rejects(pod: &Pod, facts: &NodeFacts) -> Option<Reason> {
     if !affinity::satisfied(pod, node) {
         return Some(Reason::Labels);
     }
+    let taken = || facts.pods.iter().flat_map(|other| host_ports(other));
+    if host_ports(pod).any(|wanted| taken().any(|other| collide(wanted, other))) {
+        return Some(Reason::PortTaken);
+    }
     lacks(pod, facts)
+}
+
+/// The ports of its node that a pod listens on, each with its number there.
+fn host_ports(pod: &Pod) -> impl Iterator<Item = (i32, &ContainerPort)> {
+    pod.spec.iter().flat_map(|spec| {
+        let ports = spec.containers.iter().flat_map(|container| container.ports.iter().flatten());
+        ports.filter_map(|port| {
+            let number = if spec.host_network == Some(true) { port.container_port } else { port.host_port? };
+            (number > 0).then_some((number, port))
+        })
+    })
+}
+
+fn collide((number, one): (i32, &ContainerPort), (others, other): (i32, &ContainerPort)) -> bool {
+    let everywhere = |port: &ContainerPort| matches!(port.host_ip.as_deref(), None | Some("" | "0.0.0.0"));
+    number == others
+        && one.protocol.as_deref().unwrap_or("TCP") == other.protocol.as_deref().unwrap_or("TCP")
+        && (everywhere(one) || everywhere(other) || one.host_ip == other.host_ip)
 }
 
 /// A resource of which too little is left.

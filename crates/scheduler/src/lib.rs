@@ -15,12 +15,15 @@ mod filter;
 mod given;
 mod matching;
 mod neighbours;
+#[cfg(test)]
+mod placement_tests;
 mod preempt;
 mod quantity;
 mod reason;
 mod selector;
 mod snapshot;
 mod spread;
+mod storage;
 mod volumes;
 
 pub use driver::{Config, Error, run};

@@ -65,7 +65,8 @@ fn capacity(volume: &PersistentVolume) -> i128 {
     capacity.map_or(0, |amount| milli(&amount.0))
 }
 
-fn requested(claim: &PersistentVolumeClaim) -> i128 {
+/// What the claim asks for, likewise.
+pub(crate) fn requested(claim: &PersistentVolumeClaim) -> i128 {
     let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     requests.and_then(|requests| requests.get("storage")).map_or(0, |amount| milli(&amount.0))
 }

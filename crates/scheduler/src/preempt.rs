@@ -87,7 +87,7 @@ fn share(pod: &Pod, facts: &NodeFacts) -> i128 {
 fn fits(trial: &Snapshot, node: &str, pod: &Pod, claims: &Claims) -> bool {
     let Some(facts) = trial.nodes.get(node) else { return false };
     filter::rejects(pod, facts)
-        .or_else(|| volumes::rejects(trial, claims, &facts.node))
+        .or_else(|| volumes::rejects(trial, pod, claims, facts))
         .or_else(|| Neighbours::of(trial, pod).rejects(&facts.node))
         .is_none()
 }

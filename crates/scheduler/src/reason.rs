@@ -24,6 +24,12 @@ pub(crate) enum Reason {
     VolumeElsewhere,
     /// A claim of the pod would get no volume there.
     NoVolume,
+    /// The storage that it reaches has no room for a new volume of the pod.
+    NoStorage,
+    /// It has as many volumes as their driver allows.
+    ManyVolumes,
+    /// Another pod has a port of the node that this one wants.
+    PortTaken,
     /// The pods that this one must be near are elsewhere.
     NoCompany,
     /// A pod is there that this one keeps away from.
@@ -48,6 +54,9 @@ impl fmt::Display for Reason {
             Self::ManyPods => "Too many pods",
             Self::VolumeElsewhere => "node(s) had volume node affinity conflict",
             Self::NoVolume => "node(s) didn't find available persistent volumes to bind",
+            Self::NoStorage => "node(s) did not have enough free storage",
+            Self::ManyVolumes => "node(s) exceed max volume count",
+            Self::PortTaken => "node(s) didn't have free ports for the requested pod ports",
             Self::NoCompany => "node(s) didn't match pod affinity rules",
             Self::Avoided => "node(s) didn't match pod anti-affinity rules",
             Self::Avoids => "node(s) didn't satisfy existing pods anti-affinity rules",
@@ -70,6 +79,9 @@ impl Reason {
             Self::Lacks(_) => "ask for less, delete pods, or add a node",
             Self::VolumeElsewhere => "let the pod run where its volume is",
             Self::NoVolume => "add a volume, or a class that makes them there",
+            Self::NoStorage => "claim less, or add storage",
+            Self::ManyVolumes => "delete pods that have volumes, or add a node",
+            Self::PortTaken => "take another hostPort, or a Service in its place",
             Self::NoCompany => "start the pods that it must be near, or prefer them instead of requiring them",
             Self::Avoided | Self::Avoids => "add a node, or prefer to keep apart instead of requiring it",
             Self::NoDomain => "label the nodes with the topologyKey",

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
-use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass};
 use kube::ResourceExt;
 
 use crate::quantity;
@@ -17,6 +17,9 @@ pub(crate) struct Snapshot {
     pub(crate) claims: BTreeMap<(String, String), Arc<PersistentVolumeClaim>>,
     pub(crate) volumes: BTreeMap<String, Arc<PersistentVolume>>,
     pub(crate) classes: BTreeMap<String, Arc<StorageClass>>,
+    pub(crate) drivers: BTreeMap<String, Arc<CSIDriver>>,
+    pub(crate) csi_nodes: BTreeMap<String, Arc<CSINode>>,
+    pub(crate) capacities: Vec<Arc<CSIStorageCapacity>>,
 }
 
 /// A node, and what runs on it.
@@ -90,19 +93,19 @@ pub(crate) fn has_ended(pod: &Pod) -> bool {
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-/// What a pod asks for: the sum of its containers, or its largest init container, whichever is more.
+/// What a pod asks for: the most that runs at once. An init container ends before the next begins, unless it is a sidecar.
 pub(crate) fn requests(pod: &Pod) -> Resources {
     let Some(spec) = &pod.spec else { return Resources::new() };
-    let mut sum = Resources::new();
-    for container in &spec.containers {
+    let first = spec.init_containers.iter().flatten().map(|one| (one, one.restart_policy.as_deref() == Some("Always")));
+    let (mut staying, mut sum) = (Resources::new(), Resources::new());
+    for (container, stays) in first.chain(spec.containers.iter().map(|one| (one, true))) {
         for (name, amount) in container_requests(container) {
-            *sum.entry(name).or_default() += amount;
-        }
-    }
-    for container in spec.init_containers.iter().flatten() {
-        for (name, amount) in container_requests(container) {
-            let entry = sum.entry(name).or_default();
-            *entry = (*entry).max(amount);
+            let running = staying.get(&name).copied().unwrap_or(0) + amount;
+            if stays {
+                staying.insert(name.clone(), running);
+            }
+            let most = sum.entry(name).or_default();
+            *most = running.max(*most);
         }
     }
     for (name, amount) in spec.overhead.iter().flatten() {

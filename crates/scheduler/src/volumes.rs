@@ -6,9 +6,9 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, TopologySelec
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::ResourceExt;
 
-use crate::matching;
 use crate::reason::Reason;
-use crate::snapshot::{Snapshot, claims_of};
+use crate::snapshot::{NodeFacts, Snapshot, claims_of};
+use crate::{matching, storage};
 
 /// What the pod's claims say.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -43,6 +43,12 @@ pub(crate) fn claims(snapshot: &Snapshot, pod: &Pod) -> Claims {
             found.obstacle.get_or_insert(format!("persistentvolumeclaim \"{name}\" lost its volume"));
         } else if let Some(volume) = bound_volume(claim) {
             found.volumes.push(volume.to_owned());
+            // The watches are apart: where the volume can be used may not be known yet.
+            if !snapshot.volumes.contains_key(volume) {
+                found
+                    .obstacle
+                    .get_or_insert(format!("persistentvolume \"{volume}\" of claim \"{name}\" is not seen yet"));
+            }
         } else if waits_for_consumer(snapshot, claim) {
             let annotations = claim.metadata.annotations.as_ref();
             let chosen = annotations.and_then(|annotations| annotations.get(SELECTED_NODE)).cloned();
@@ -71,30 +77,39 @@ fn waits_for_consumer(snapshot: &Snapshot, claim: &PersistentVolumeClaim) -> boo
     class.and_then(|class| class.volume_binding_mode.as_deref()) == Some("WaitForFirstConsumer")
 }
 
-fn class_of<'a>(snapshot: &'a Snapshot, claim: &PersistentVolumeClaim) -> Option<&'a StorageClass> {
+/// The class that a claim names.
+pub(crate) fn class_of<'a>(snapshot: &'a Snapshot, claim: &PersistentVolumeClaim) -> Option<&'a StorageClass> {
     let name = claim.spec.as_ref()?.storage_class_name.as_ref()?;
     snapshot.classes.get(name).map(AsRef::as_ref)
 }
 
 /// Why the pod's claims keep it from this node.
-pub(crate) fn rejects(snapshot: &Snapshot, claims: &Claims, node: &Node) -> Option<Reason> {
+pub(crate) fn rejects(snapshot: &Snapshot, pod: &Pod, claims: &Claims, facts: &NodeFacts) -> Option<Reason> {
+    let node = facts.node.as_ref();
     let mut volumes = claims.volumes.iter().filter_map(|name| snapshot.volumes.get(name));
     if !volumes.all(|volume| matching::reaches(volume, node)) {
         return Some(Reason::VolumeElsewhere);
     }
-    (!served(snapshot, claims, node)).then_some(Reason::NoVolume)
+    unserved(snapshot, claims, node)
+        .or_else(|| storage::are_too_many(snapshot, pod, facts).then_some(Reason::ManyVolumes))
 }
 
-/// Whether every waiting claim would get a volume on this node: one that exists, or else one that is made.
-fn served(snapshot: &Snapshot, claims: &Claims, node: &Node) -> bool {
+/// Why a waiting claim would get no volume on this node: neither one that exists, nor one that is made.
+fn unserved(snapshot: &Snapshot, claims: &Claims, node: &Node) -> Option<Reason> {
     let mut taken: Vec<&str> = Vec::new();
-    claims.waiting.iter().all(|(namespace, name, _)| {
-        let Some(claim) = snapshot.claims.get(&(namespace.clone(), name.clone())) else { return false };
+    claims.waiting.iter().find_map(|(namespace, name, chosen)| {
+        let Some(claim) = snapshot.claims.get(&(namespace.clone(), name.clone())) else {
+            return Some(Reason::NoVolume);
+        };
         if let Some(volume) = matching::best(snapshot, claim, node, &taken) {
             taken.push(volume);
-            return true;
+            return None;
         }
-        class_of(snapshot, claim).is_some_and(|class| may_be_made(class, node))
+        let Some(class) = class_of(snapshot, claim).filter(|class| may_be_made(class, node)) else {
+            return Some(Reason::NoVolume);
+        };
+        // What is being made there may itself have taken the room.
+        (*chosen != node.metadata.name && !storage::has_room(snapshot, class, claim, node)).then_some(Reason::NoStorage)
     })
 }
 
