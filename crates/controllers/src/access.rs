@@ -9,9 +9,9 @@ pub(crate) fn is_block(volume_mode: Option<&str>) -> bool {
     volume_mode == Some("Block")
 }
 
-/// Whether volumes with these modes may be attached to several nodes at once.
+/// Whether volumes with these modes may be attached to several nodes at once. One that is published for a writer may not.
 pub(crate) fn is_shared(modes: &[String]) -> bool {
-    modes.iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany")
+    modes.iter().any(|mode| mode == "ReadWriteMany") || modes == ["ReadOnlyMany"]
 }
 
 /// What a driver must be asked for.
@@ -76,5 +76,11 @@ mod tests {
         assert_eq!(modes(shape.all(false)), [Mode::MultiNodeReaderOnly, Mode::SingleNodeWriter]);
         assert_eq!(modes(vec![shape.widest(true)]), [Mode::SingleNodeMultiWriter]);
         assert!(is_shared(&shape.modes) && !is_shared(&["ReadWriteOncePod".to_owned()]));
+    }
+
+    #[test]
+    fn what_is_published_for_one_writer_is_not_shared() {
+        assert!(is_shared(&["ReadOnlyMany".into()]));
+        assert!(!is_shared(&["ReadOnlyMany".into(), "ReadWriteOnce".into()]));
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use cairn_proto::csi;
 use csi::controller_client::ControllerClient;
 use csi::controller_service_capability::rpc::Type as Ability;
+use csi::group_controller_client::GroupControllerClient;
 use csi::identity_client::IdentityClient;
 use csi::plugin_capability::service::Type as Service;
 use hyper_util::rt::TokioIo;
@@ -205,6 +206,37 @@ impl Csi {
         let mut controller = self.controller();
         let found = finish("ListSnapshots", controller.list_snapshots(request(wanted))).await?;
         Ok(found.entries.into_iter().find_map(|entry| entry.snapshot))
+    }
+
+    /// Takes snapshots of several volumes at one moment, or finds those that an earlier call took under the same name.
+    pub(crate) async fn take_group(
+        &self,
+        wanted: csi::CreateVolumeGroupSnapshotRequest,
+    ) -> Result<csi::VolumeGroupSnapshot, CsiError> {
+        let mut groups = GroupControllerClient::new(self.channel.clone());
+        let reply = finish("CreateVolumeGroupSnapshot", groups.create_volume_group_snapshot(request(wanted))).await?;
+        Ok(reply.group_snapshot.unwrap_or_default())
+    }
+
+    pub(crate) async fn find_group(
+        &self,
+        group_snapshot_id: String,
+        snapshot_ids: Vec<String>,
+    ) -> Result<csi::VolumeGroupSnapshot, CsiError> {
+        let wanted = csi::GetVolumeGroupSnapshotRequest { group_snapshot_id, snapshot_ids, ..Default::default() };
+        let mut groups = GroupControllerClient::new(self.channel.clone());
+        let reply = finish("GetVolumeGroupSnapshot", groups.get_volume_group_snapshot(request(wanted))).await?;
+        Ok(reply.group_snapshot.unwrap_or_default())
+    }
+
+    pub(crate) async fn delete_group(
+        &self,
+        group_snapshot_id: String,
+        snapshot_ids: Vec<String>,
+    ) -> Result<(), CsiError> {
+        let wanted = csi::DeleteVolumeGroupSnapshotRequest { group_snapshot_id, snapshot_ids, ..Default::default() };
+        let mut groups = GroupControllerClient::new(self.channel.clone());
+        finish("DeleteVolumeGroupSnapshot", groups.delete_volume_group_snapshot(request(wanted))).await.map(drop)
     }
 
     pub(crate) async fn delete_snapshot(&self, snapshot_id: &str) -> Result<(), CsiError> {

@@ -3,6 +3,8 @@
 //! - `claim` and `volume`: PersistentVolumeClaims are bound to PersistentVolumes, made by CSI `CreateVolume` or by an admin
 //!   beforehand; grown, released, deleted.
 //! - `snapshot`: VolumeSnapshots are taken by CSI `CreateSnapshot` and deleted as they say.
+//! - `group`: VolumeGroupSnapshots, of several claims at one moment.
+//! - `ephemeral`: a pod's ephemeral volumes get their claims.
 //! - `attach`: VolumeAttachments follow pods and nodes, CSI `ControllerPublishVolume` follows VolumeAttachments.
 //! - `workload`: Deployments and ReplicaSets keep as many pods as they ask for, of the template that they have now.
 //! - `stateful`: StatefulSets keep pods with names and claims of their own, and the history of their templates.
@@ -33,8 +35,11 @@ mod cron_job;
 mod csi;
 mod daemon_set;
 mod endpoints;
+mod ephemeral;
 mod evict;
 mod garbage;
+mod group;
+mod history;
 mod job;
 mod matching;
 mod namespace;

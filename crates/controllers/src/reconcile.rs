@@ -31,6 +31,8 @@ pub(crate) struct Context {
     pub(crate) pool: Option<Pool>,
     /// Of each node, by its name.
     pub(crate) heartbeats: Mutex<BTreeMap<String, Heartbeat>>,
+    /// Held by the node that is choosing what is attached to it.
+    pub(crate) attaching: tokio::sync::Mutex<()>,
     recorder: Recorder,
     said: Mutex<BTreeMap<String, (String, Instant)>>,
 }
@@ -48,7 +50,7 @@ pub(crate) enum Obstacle {
 
 impl Obstacle {
     /// Somebody else wrote first: the next look decides anew, at once.
-    fn is_conflict(&self) -> bool {
+    pub(crate) fn is_conflict(&self) -> bool {
         matches!(self, Self::Api(kube::Error::Api(status)) if status.code == 409)
     }
 
@@ -64,7 +66,16 @@ pub(crate) type Look = Result<Verdict, Obstacle>;
 impl Context {
     pub(crate) fn new(client: Client, world: World, csi: Csi, pool: Option<Pool>) -> Self {
         let recorder = Recorder::new(client.clone(), "cairn-controllers", None);
-        Self { client, world, csi, pool, heartbeats: Mutex::default(), recorder, said: Mutex::new(BTreeMap::new()) }
+        Self {
+            client,
+            world,
+            csi,
+            pool,
+            heartbeats: Mutex::default(),
+            attaching: tokio::sync::Mutex::new(()),
+            recorder,
+            said: Mutex::new(BTreeMap::new()),
+        }
     }
 
     /// Looks at one object.
@@ -78,7 +89,10 @@ impl Context {
                 Ok(verdict) => crate::attach::look_at_node(self, name).await.map(|other| sooner(verdict, other)),
                 failed => failed,
             },
-            Key::Pod(namespace, name) => crate::pod::look(self, namespace, name).await,
+            Key::Pod(namespace, name) => {
+                let claims = crate::ephemeral::look(self, namespace, name).await;
+                claims.and(crate::pod::look(self, namespace, name).await)
+            }
             Key::Namespace(name) => crate::namespace::look(self, name).await,
             Key::ReplicaSet(namespace, name) => crate::workload::look_at_replica_set(self, namespace, name).await,
             Key::Deployment(namespace, name) => crate::workload::look_at_deployment(self, namespace, name).await,

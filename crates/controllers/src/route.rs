@@ -107,8 +107,10 @@ fn all_volumes(world: &World) -> Vec<Key> {
     world.volumes.state().iter().map(|volume| Key::Volume(volume.name_any())).collect()
 }
 
+/// Also those that are gone and still have volumes.
 fn all_nodes(world: &World) -> Vec<Key> {
-    world.nodes.state().iter().map(|node| Key::Node(node.name_any())).collect()
+    let holders = world.attachments.state().into_iter().map(|attachment| attachment.spec.node_name.clone());
+    world.nodes.state().iter().map(|node| node.name_any()).chain(holders).map(Key::Node).collect()
 }
 
 fn all_attachments(world: &World) -> Vec<Key> {
@@ -134,10 +136,10 @@ fn all_stateful_sets(world: &World) -> Vec<Key> {
     world.stateful_sets.state().iter().map(|set| key(set)).collect()
 }
 
-/// Claims that have no volume yet.
+/// Claims that have no volume yet, even if they name one.
 fn open_claims(world: &World) -> Vec<Key> {
     let open = |claim: &PersistentVolumeClaim| {
-        claim.spec.as_ref().is_none_or(|spec| spec.volume_name.as_deref().unwrap_or_default().is_empty())
+        claim.status.as_ref().is_none_or(|status| status.phase.as_deref() != Some("Bound"))
     };
     world.claims.state().iter().filter(|claim| open(claim)).map(|claim| claim_key(claim)).collect()
 }
@@ -157,6 +159,7 @@ impl Routed for PersistentVolumeClaim {
         for pod in world.users(&namespace, &self.name_any()) {
             keys.extend(node_of(&pod).map(|node| Key::Node(node.to_owned())));
             keys.extend(stateful_set_key(&pod));
+            keys.push(pod_key(&pod));
         }
         keys.extend((self.metadata.deletion_timestamp.is_some()).then_some(Key::Namespace(namespace)));
         keys
@@ -226,6 +229,9 @@ impl Routed for Pod {
         keys.extend(budget::within(world, &namespace));
         keys.extend(owner_key(&self.metadata));
         keys.extend(stateful_set_key(self));
+        if crate::owned::controller(&self.metadata).is_none() {
+            keys.extend(all_daemon_sets(world));
+        }
         keys.extend(node_of(self).map(|node| Key::Node(node.to_owned())));
         for claim in claims_of(self) {
             // Another node may be waiting for this pod to let go.

@@ -58,6 +58,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let context = Arc::new(Context::new(client, world, Csi::new(&config.csi_socket), config.load_balancer_pool));
     watches.spawn(crate::garbage::run(context.client.clone()));
     watches.spawn(crate::quota::run(context.client.clone()));
+    watches.spawn(crate::group::run(Arc::clone(&context)));
     tracing::info!("the controllers see the whole cluster");
     let mut looks: JoinSet<()> = JoinSet::new();
     loop {

@@ -39,6 +39,10 @@ pub(crate) fn claims(snapshot: &Snapshot, pod: &Pod) -> Claims {
         };
         if claim.metadata.deletion_timestamp.is_some() {
             found.obstacle.get_or_insert(format!("persistentvolumeclaim \"{name}\" is being deleted"));
+        } else if is_in_the_way(claim, pod) {
+            found
+                .obstacle
+                .get_or_insert(format!("persistentvolumeclaim \"{name}\" was not made for this pod; delete it"));
         } else if is_lost(claim) {
             found.obstacle.get_or_insert(format!("persistentvolumeclaim \"{name}\" lost its volume"));
         } else if let Some(volume) = bound_volume(claim) {
@@ -61,6 +65,14 @@ pub(crate) fn claims(snapshot: &Snapshot, pod: &Pod) -> Claims {
         }
     }
     found
+}
+
+/// It has the name of one of the pod's ephemeral volumes, and somebody else's data.
+fn is_in_the_way(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
+    let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    volumes
+        .any(|volume| volume.ephemeral.is_some() && claim.name_any() == format!("{}-{}", pod.name_any(), volume.name))
+        && !claim.owner_references().iter().any(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref())
 }
 
 fn is_lost(claim: &PersistentVolumeClaim) -> bool {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use cairn_events::Severity;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -74,7 +74,17 @@ pub(crate) async fn look_at_node(context: &Context, name: &str) -> Look {
         volumes: &volumes,
         optional: &optional,
     };
-    carry_out(context, name, node.as_deref(), plan::plan(&facts)).await
+    let seen = plan::plan(&facts);
+    if seen.attach.is_empty() && seen.detach.is_empty() {
+        return carry_out(context, name, node.as_deref(), seen).await;
+    }
+    // The watches may not show yet what another node was just given, or that this one has begun to use a volume.
+    let _turn = context.attaching.lock().await;
+    let node = context.cluster::<Node>().get_opt(name).await?;
+    let listed = context.cluster::<VolumeAttachment>().list(&ListParams::default()).await?;
+    let attachments: Vec<_> = listed.items.into_iter().map(Arc::new).collect();
+    let facts = plan::Facts { node: node.as_ref(), attachments: &attachments, ..facts };
+    carry_out(context, name, node.as_ref(), plan::plan(&facts)).await
 }
 
 async fn carry_out(context: &Context, name: &str, node: Option<&Node>, plan: plan::Plan) -> Look {

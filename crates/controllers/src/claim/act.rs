@@ -31,6 +31,7 @@ pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, 
             patch(&claims, claim.as_ref(), json!({"spec": {"storageClassName": name}})).await?;
         }
         Step::Bind(volume) => bind(context, claim, volume).await?,
+        Step::Lose(_) if has_its_volume(context, claim).await? => {}
         Step::Lose(message) => {
             patch_status(&claims, claim.as_ref(), json!({"status": {"phase": "Lost"}})).await?;
             context.say(claim.as_ref(), Severity::Warning, "ClaimLost", &message).await;
@@ -63,6 +64,14 @@ pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, 
     Ok(Verdict::Settled)
 }
 
+/// The watch of volumes may lag behind that of claims; when it catches up, it brings the claim back.
+async fn has_its_volume(context: &Context, claim: &PersistentVolumeClaim) -> Result<bool, Obstacle> {
+    let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
+    let Some(name) = named.filter(|name| !name.is_empty()) else { return Ok(false) };
+    let volume = context.cluster::<PersistentVolume>().get_opt(name).await?;
+    Ok(volume.is_some_and(|volume| crate::matching::is_for(&volume, claim)))
+}
+
 /// The store may not know of a pod that was made a moment ago: the server is asked before the hold is lifted.
 async fn let_go(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), Obstacle> {
     let namespace = claim.namespace().unwrap_or_default();
@@ -71,8 +80,10 @@ async fn let_go(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), 
     let used = pods
         .items
         .iter()
+        .filter(|pod| !crate::ephemeral::is_in_the_way(claim, pod))
         .any(|pod| !crate::world::has_ended(pod) && crate::world::claims_of(pod).any(|used| used == name));
     if !used {
+        provision::abandon(context, claim).await?;
         let claims = context.within::<PersistentVolumeClaim>(&namespace);
         let finalizers = without_finalizers(claim, &[PROTECTION]);
         patch(&claims, claim, json!({"metadata": {"finalizers": finalizers}})).await?;

@@ -30,7 +30,8 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     let Some(claim) = context.world.claim(namespace, name) else { return Ok(Verdict::Settled) };
     let volumes = context.world.volumes.state();
     let classes = context.world.classes.state();
-    let users = context.world.users(namespace, name);
+    let mut users = context.world.users(namespace, name);
+    users.retain(|pod| !crate::ephemeral::is_in_the_way(&claim, pod));
     let takers = source::takers(&context.world, &claim);
     let annotation = claim.metadata.annotations.as_ref().and_then(|all| all.get(SELECTED_NODE));
     let node = annotation.map(|name| context.world.node(name));

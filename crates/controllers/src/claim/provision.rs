@@ -16,7 +16,7 @@ use kube::runtime::reflector::ObjectRef;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{PROVISIONED_BY, SELECTED_NODE, attributes, source};
+use super::{PROVISIONED_BY, SELECTED_NODE, attributes, class, source};
 use crate::access::{Shape, is_block};
 use crate::csi::{CsiError, Driver};
 use crate::matching::requested;
@@ -62,6 +62,32 @@ pub(crate) async fn provision(
     let message = format!("Successfully provisioned volume {}", volume.name_any());
     context.say(claim.as_ref(), Severity::Normal, "ProvisioningSucceeded", &message).await;
     Ok(volume)
+}
+
+/// A claim goes whose volume may have been made without ever getting its object. The same call says its id, and it is
+/// deleted. Where class or source are gone the call cannot be repeated: `cairn gc` finds what that leaves.
+pub(super) async fn abandon(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), Obstacle> {
+    let classes = context.world.classes.state();
+    let class::Class::Known(class) = class::of(claim, &classes) else { return Ok(()) };
+    let open = claim.spec.as_ref().is_some_and(|spec| spec.volume_name.as_deref().unwrap_or_default().is_empty());
+    let waits = class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
+        && !claim.annotations().contains_key(SELECTED_NODE);
+    if !open || waits {
+        return Ok(());
+    }
+    let driver = context.csi.driver().await?;
+    let volumes = context.cluster::<PersistentVolume>();
+    if class.provisioner != driver.name || volumes.get_opt(&name_of(claim)).await?.is_some() {
+        return Ok(());
+    }
+    let filled =
+        wanted(claim, class, driver).and_then(|wanted| source::fill(&context.world, claim, class, driver, wanted));
+    let Ok(wanted) = filled else { return Ok(()) };
+    match create(context, claim, wanted).await {
+        Ok(made) => Ok(context.csi.delete(&made.volume_id).await?),
+        Err(error) if error.is_final() || error.code == Code::ResourceExhausted => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// A driver that does not know of sources would hand out an empty volume for a full one.

@@ -3,15 +3,19 @@
 mod fit;
 mod plan;
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::runtime::reflector::ObjectRef;
 
-use crate::children;
+use crate::history::history;
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look};
+use crate::world::World;
+use crate::{children, owned};
 use plan::{REVISION, plan, revision};
 
 /// Looks at a daemon set, and does what its plan says.
@@ -20,11 +24,20 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     let Some(set) = world.daemon_sets.get(&ObjectRef::new(name).within(namespace)) else {
         return Ok(Verdict::Settled);
     };
-    let pods = children::of(&set.metadata, world.pods.state());
+    let stays = set.metadata.deletion_timestamp.is_none() && !world.is_ending(namespace);
+    let Some(spec) = set.spec.as_ref().filter(|_| stays) else { return Ok(Verdict::Settled) };
+    let Some(selector) = owned::selector(&spec.selector) else { return Ok(Verdict::Settled) };
+    // The status is written last: a generation that it names is in the history.
+    if set.status.as_ref().and_then(|status| status.observed_generation) != set.metadata.generation {
+        let Some(history) = history(context, &*set, &spec.template, "").await? else { return Ok(Verdict::Failed) };
+        history.forget(context, namespace, spec.revision_history_limit, &BTreeSet::new()).await?;
+    }
+    let mut pods = owned::claim(context, &*set, &selector, world.pods.state()).await?;
+    pods.sort_by_key(|pod| pod.name_any());
     let Some(plan) = plan(&set, &world.nodes.state(), &pods, Timestamp::now()) else { return Ok(Verdict::Settled) };
     children::remove_all(context, set.as_ref(), &plan.remove).await?;
     for node in &plan.make {
-        children::make(context, set.as_ref(), &pod(&set, node)).await?;
+        children::make(context, set.as_ref(), &pod(&set, node, name_for(world, &set, node))).await?;
     }
     if set.status.as_ref() != Some(&plan.status) {
         children::tell(context, &DaemonSet { status: Some(plan.status), ..DaemonSet::clone(&set) }).await?;
@@ -32,11 +45,23 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     Ok(plan.again.map_or(Verdict::Settled, Verdict::After))
 }
 
-/// The set's pod for a node. Its name follows from both, so that there is only one.
-fn pod(set: &DaemonSet, node: &str) -> Pod {
+/// A pod's name follows from set and node, so that there is only one. A pod that was let go keeps the one it had.
+fn name_for(world: &World, set: &DaemonSet, node: &str) -> String {
+    let mut own = format!("{}/{node}", set.uid().unwrap_or_default());
+    loop {
+        own = children::digest(&own);
+        let name = format!("{}-{own}", set.name_any());
+        let there = world.pods.get(&ObjectRef::new(&name).within(&set.namespace().unwrap_or_default()));
+        if there.is_none_or(|pod| owned::is_of(&pod.metadata, &set.metadata)) {
+            return name;
+        }
+    }
+}
+
+/// The set's pod for a node.
+fn pod(set: &DaemonSet, node: &str, name: String) -> Pod {
     let template = set.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
-    let own = children::digest(&format!("{}/{node}", set.uid().unwrap_or_default()));
-    let mut pod = children::pod(set, &template, format!("{}-{own}", set.name_any()));
+    let mut pod = children::pod(set, &template, name);
     pod.labels_mut().insert(REVISION.to_owned(), revision(&template));
     pod.spec = Some(only_on(node, fit::tolerant(pod.spec.take().unwrap_or_default())));
     pod

@@ -1,7 +1,7 @@
 //! EndpointSlices: where a Service's callers are led, kept as the pods that it selects come, become ready, and go.
 //!
 //! A slice's name follows from its Service and its ports, so that a look that sees an old world makes nothing twice.
-//! Slices that others made, and those of a Service without a selector, are left alone.
+//! Slices that others made are left alone; ours go when their Service has no selector any more.
 
 mod decide;
 
@@ -25,8 +25,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
         Some(service) => {
             let mut pods = world.pods.state();
             pods.retain(|pod| pod.metadata.namespace.as_deref() == Some(namespace));
-            let Some(wanted) = slices(service, &pods) else { return Ok(Verdict::Settled) };
-            wanted
+            slices(service, &pods).unwrap_or_default()
         }
         None => Vec::new(),
     };

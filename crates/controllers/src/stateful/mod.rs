@@ -1,11 +1,10 @@
 //! StatefulSets: pods with names and claims of their own, made, updated and removed in their order.
 //!
-//! `plan` says which pods come and go, `template` what they look like, `revision` keeps the templates that were. A claim
+//! `plan` says which pods come and go, `template` what they look like, `history` keeps the templates that were. A claim
 //! outlives its pod; whether it outlives the set, or a smaller number of replicas, its owners say: the garbage collection
 //! removes it with the last of them.
 
 mod plan;
-mod revision;
 mod template;
 
 use std::collections::BTreeSet;
@@ -25,7 +24,7 @@ use crate::queue::Verdict;
 use crate::reconcile::{Context, Look, Obstacle, patch, patch_status};
 use crate::{children, owned};
 
-use revision::History;
+use crate::history::{History, history};
 pub(crate) use template::split;
 
 /// Something of the same name is going and has to be gone first.
@@ -37,7 +36,8 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     let Some(set) = world.stateful_sets.get(&ObjectRef::new(name).within(namespace)) else {
         return Ok(Verdict::Settled);
     };
-    let Some(selector) = set.spec.as_ref().and_then(|spec| owned::selector(&spec.selector)) else {
+    let Some(spec) = &set.spec else { return Ok(Verdict::Settled) };
+    let Some(selector) = owned::selector(&spec.selector) else {
         return Ok(Verdict::Settled);
     };
     if set.metadata.deletion_timestamp.is_some() || world.is_ending(namespace) {
@@ -47,7 +47,8 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     let mut pods = world.pods.state();
     pods.retain(|pod| split(&pod.name_any()).is_some_and(|(of, _)| of == name));
     let pods = owned::claim(context, &*set, &selector, pods).await?;
-    let Some(history) = revision::history(context, &set).await? else { return Ok(Verdict::After(PAUSE)) };
+    let said = set.status.as_ref().and_then(|status| status.current_revision.as_deref()).unwrap_or_default();
+    let Some(history) = history(context, &*set, &spec.template, said).await? else { return Ok(Verdict::After(PAUSE)) };
     let facts = plan::Facts {
         set: &set,
         pods: &pods,
@@ -75,7 +76,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     }
     let in_use: BTreeSet<&str> =
         pods.iter().filter_map(|pod| pod.labels().get(template::REVISION)).map(String::as_str).collect();
-    history.forget(context, &set, &in_use).await?;
+    history.forget(context, namespace, spec.revision_history_limit, &in_use).await?;
     Ok(again.map_or(Verdict::Settled, Verdict::After))
 }
 

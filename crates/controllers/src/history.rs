@@ -1,34 +1,37 @@
-//! The history of a set's template, as ControllerRevisions: `kubectl rollout history` and `undo` read it, and pods below
-//! the partition are made from it.
+//! The history of a StatefulSet's or DaemonSet's template, as ControllerRevisions: `kubectl rollout history` and `undo`
+//! read it, and pods below the partition are made from it.
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet};
+use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
 use kube::api::{DeleteParams, ListParams, PostParams};
-use kube::{Api, ResourceExt};
+use kube::{Api, Resource, ResourceExt};
 use serde_json::{Value, json};
 
 use crate::children::digest;
 use crate::owned;
 use crate::reconcile::{Context, Obstacle, patch};
 
+/// Why a template was changed, as `kubectl rollout history` shows it.
+const CAUSE: &str = "kubernetes.io/change-cause";
+
 /// One template that a set has or had.
 #[derive(Clone, Debug)]
-pub(super) struct Revision {
-    pub(super) name: String,
-    pub(super) template: PodTemplateSpec,
+pub(crate) struct Revision {
+    pub(crate) name: String,
+    pub(crate) template: PodTemplateSpec,
 }
 
 /// The set's history, with what counts now.
 #[derive(Debug)]
-pub(super) struct History {
+pub(crate) struct History {
     /// What pods below the partition are made from.
-    pub(super) current: Revision,
+    pub(crate) current: Revision,
     /// The template as it is.
-    pub(super) update: Revision,
+    pub(crate) update: Revision,
     kept: Vec<ControllerRevision>,
 }
 
@@ -49,14 +52,18 @@ fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
 }
 
 /// Brings the history up to date with the set's template. `None`: a revision of that name belongs to a set of the same
-/// name that is going; it has to be gone first.
-pub(super) async fn history(context: &Context, set: &StatefulSet) -> Result<Option<History>, Obstacle> {
+/// name that is going; it has to be gone first. `said`: the revision that its status calls the current one.
+pub(crate) async fn history(
+    context: &Context,
+    set: &impl Resource<DynamicType = ()>,
+    now: &PodTemplateSpec,
+    said: &str,
+) -> Result<Option<History>, Obstacle> {
     let api: Api<ControllerRevision> = context.within(&set.namespace().unwrap_or_default());
     let mut kept = api.list(&ListParams::default()).await?.items;
-    kept.retain(|one| owned::is_of(&one.metadata, &set.metadata));
+    kept.retain(|one| owned::is_of(&one.metadata, set.meta()));
     kept.sort_by_key(|one| one.revision);
-    let Some(spec) = &set.spec else { return Ok(None) };
-    let wanted = data(&spec.template);
+    let wanted = data(now);
     let newest = kept.last().map_or(0, |one| one.revision);
     let known = kept.iter().rposition(|one| holds(one, &wanted));
     let update = match known {
@@ -66,7 +73,7 @@ pub(super) async fn history(context: &Context, set: &StatefulSet) -> Result<Opti
             kept[at] = patch(&api, &kept[at], json!({"revision": newest + 1})).await?;
             kept[at].name_any()
         }
-        None => match create(&api, set, wanted, newest + 1).await? {
+        None => match create(&api, set, now, newest + 1).await? {
             Some(made) => {
                 kept.push(made);
                 kept[kept.len() - 1].name_any()
@@ -74,8 +81,7 @@ pub(super) async fn history(context: &Context, set: &StatefulSet) -> Result<Opti
             None => return Ok(None),
         },
     };
-    let update = Revision { name: update, template: spec.template.clone() };
-    let said = set.status.as_ref().and_then(|status| status.current_revision.as_deref()).unwrap_or_default();
+    let update = Revision { name: update, template: now.clone() };
     let current = kept.iter().find(|one| one.name_any() == said).and_then(|one| {
         let template = template(one)?;
         Some(Revision { name: one.name_any(), template })
@@ -85,17 +91,19 @@ pub(super) async fn history(context: &Context, set: &StatefulSet) -> Result<Opti
 
 async fn create(
     api: &Api<ControllerRevision>,
-    set: &StatefulSet,
-    data: Value,
+    set: &impl Resource<DynamicType = ()>,
+    template: &PodTemplateSpec,
     number: i64,
 ) -> Result<Option<ControllerRevision>, Obstacle> {
+    let data = data(template);
     let name = format!("{}-{}", set.name_any(), digest(&data.to_string()));
-    let labels = set.spec.as_ref().and_then(|spec| spec.template.metadata.as_ref()?.labels.clone());
+    let labels = template.metadata.as_ref().and_then(|meta| meta.labels.clone());
     let revision = ControllerRevision {
         metadata: ObjectMeta {
             name: Some(name.clone()),
             namespace: set.namespace(),
             labels,
+            annotations: set.annotations().get(CAUSE).map(|cause| [(CAUSE.to_owned(), cause.clone())].into()),
             owner_references: Some(vec![owned::reference(set)]),
             ..ObjectMeta::default()
         },
@@ -119,14 +127,15 @@ async fn create(
 
 impl History {
     /// Removes the oldest revisions that no pod has, beyond the number that the set keeps.
-    pub(super) async fn forget(
+    pub(crate) async fn forget(
         &self,
         context: &Context,
-        set: &StatefulSet,
+        namespace: &str,
+        limit: Option<i32>,
         in_use: &BTreeSet<&str>,
     ) -> Result<(), Obstacle> {
-        let limit = set.spec.as_ref().and_then(|spec| spec.revision_history_limit).unwrap_or(10);
-        let api: Api<ControllerRevision> = context.within(&set.namespace().unwrap_or_default());
+        let limit = limit.unwrap_or(10);
+        let api: Api<ControllerRevision> = context.within(namespace);
         let names: Vec<String> = self.kept.iter().map(ResourceExt::name_any).collect();
         let live = |name: &str| in_use.contains(name) || name == self.current.name || name == self.update.name;
         for name in surplus(&names, live, usize::try_from(limit).unwrap_or(0)) {
