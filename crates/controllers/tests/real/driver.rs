@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use cairn_proto::csi::controller_server::{Controller, ControllerServer};
 use cairn_proto::csi::controller_service_capability::rpc::Type as Ability;
+use cairn_proto::csi::group_controller_server::{GroupController, GroupControllerServer};
 use cairn_proto::csi::identity_server::{Identity, IdentityServer};
 use cairn_proto::csi::{self, controller_service_capability};
 use tokio::net::UnixListener;
@@ -33,6 +35,9 @@ pub(crate) struct Volume {
 pub(crate) struct Driver {
     volumes: Mutex<BTreeMap<String, Volume>>,
     snapshots: Mutex<BTreeMap<String, csi::Snapshot>>,
+    /// How many volumes and snapshots there have been: no id is given twice.
+    made: AtomicU32,
+    taken: AtomicU32,
 }
 
 impl Driver {
@@ -44,14 +49,14 @@ impl Driver {
     pub(crate) fn take(&self, name: &str, volume_id: &str) -> Option<csi::Snapshot> {
         let size_bytes = self.volumes.lock().unwrap().get(volume_id)?.size;
         let mut snapshots = self.snapshots.lock().unwrap();
-        let taken = csi::Snapshot {
+        let taken = || csi::Snapshot {
             size_bytes,
-            snapshot_id: format!("snap-{}", snapshots.len() + 1),
+            snapshot_id: format!("snap-{}", self.taken.fetch_add(1, Ordering::Relaxed) + 1),
             source_volume_id: volume_id.to_owned(),
             ..Default::default()
         };
         let known = snapshots.entry(name.to_owned()).and_modify(|known| known.ready_to_use = true);
-        Some(known.or_insert(taken).clone())
+        Some(known.or_insert_with(taken).clone())
     }
 
     /// By the name that was asked for.
@@ -66,6 +71,7 @@ pub(crate) fn serve(driver: Arc<Driver>, socket: &Path, shutdown: CancellationTo
     tokio::spawn(async move {
         let server = tonic::transport::Server::builder()
             .add_service(IdentityServer::from_arc(Arc::clone(&driver)))
+            .add_service(GroupControllerServer::from_arc(Arc::clone(&driver)))
             .add_service(ControllerServer::from_arc(driver));
         let stop = shutdown.cancelled_owned();
         server.serve_with_incoming_shutdown(UnixListenerStream::new(listener), stop).await.expect("it serves");
@@ -103,7 +109,7 @@ impl Controller for Driver {
         }
         let mut volumes = self.volumes.lock().unwrap();
         let known = volumes.iter().find(|(_, volume)| volume.name == request.name).map(|(id, _)| id.clone());
-        let id = known.unwrap_or_else(|| (volumes.len() + 1).to_string());
+        let id = known.unwrap_or_else(|| (self.made.fetch_add(1, Ordering::Relaxed) + 1).to_string());
         let parameters = request.parameters.into_iter().collect();
         let content_source = request.volume_content_source;
         let source = content_source.clone().and_then(|source| source.r#type);
@@ -236,8 +242,56 @@ impl Controller for Driver {
 
     async fn controller_modify_volume(
         &self,
-        _: Request<csi::ControllerModifyVolumeRequest>,
+        request: Request<csi::ControllerModifyVolumeRequest>,
     ) -> Reply<csi::ControllerModifyVolumeResponse> {
+        let request = request.into_inner();
+        let mut volumes = self.volumes.lock().unwrap();
+        let volume = volumes.get_mut(&request.volume_id).ok_or_else(|| Status::not_found("no such volume"))?;
+        volume.parameters.extend(request.mutable_parameters);
+        Ok(Response::new(csi::ControllerModifyVolumeResponse {}))
+    }
+}
+
+fn group(group_snapshot_id: String, snapshots: Vec<csi::Snapshot>) -> csi::VolumeGroupSnapshot {
+    let ready_to_use = snapshots.iter().all(|snapshot| snapshot.ready_to_use);
+    csi::VolumeGroupSnapshot { group_snapshot_id, snapshots, ready_to_use, creation_time: None }
+}
+
+#[tonic::async_trait]
+impl GroupController for Driver {
+    async fn group_controller_get_capabilities(
+        &self,
+        _: Request<csi::GroupControllerGetCapabilitiesRequest>,
+    ) -> Reply<csi::GroupControllerGetCapabilitiesResponse> {
         Err(Status::unimplemented("not needed"))
+    }
+
+    async fn create_volume_group_snapshot(
+        &self,
+        request: Request<csi::CreateVolumeGroupSnapshotRequest>,
+    ) -> Reply<csi::CreateVolumeGroupSnapshotResponse> {
+        let csi::CreateVolumeGroupSnapshotRequest { name, source_volume_ids, .. } = request.into_inner();
+        let taken: Option<_> = source_volume_ids.iter().map(|id| self.take(&format!("{name}/{id}"), id)).collect();
+        let group_snapshot = Some(group(name, taken.ok_or_else(|| Status::not_found("no such volume"))?));
+        Ok(Response::new(csi::CreateVolumeGroupSnapshotResponse { group_snapshot }))
+    }
+
+    async fn get_volume_group_snapshot(
+        &self,
+        request: Request<csi::GetVolumeGroupSnapshotRequest>,
+    ) -> Reply<csi::GetVolumeGroupSnapshotResponse> {
+        let request = request.into_inner();
+        let found = self.snapshots().into_values().filter(|one| request.snapshot_ids.contains(&one.snapshot_id));
+        let group_snapshot = Some(group(request.group_snapshot_id, found.collect()));
+        Ok(Response::new(csi::GetVolumeGroupSnapshotResponse { group_snapshot }))
+    }
+
+    async fn delete_volume_group_snapshot(
+        &self,
+        request: Request<csi::DeleteVolumeGroupSnapshotRequest>,
+    ) -> Reply<csi::DeleteVolumeGroupSnapshotResponse> {
+        let ids = request.into_inner().snapshot_ids;
+        self.snapshots.lock().unwrap().retain(|_, snapshot| !ids.contains(&snapshot.snapshot_id));
+        Ok(Response::new(csi::DeleteVolumeGroupSnapshotResponse {}))
     }
 }

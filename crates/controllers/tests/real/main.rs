@@ -8,6 +8,7 @@ mod snapshots;
 #[path = "../../../apiserver/tests/real/stand/mod.rs"]
 mod stand;
 mod stateful;
+mod stories;
 mod workloads;
 
 use std::fmt::Debug;
