@@ -83,5 +83,12 @@ fn a_daemon_set_is_on_each_node_and_rolls(cluster: &Cluster) -> Result<()> {
     kubectl(cluster, "rollout status ds/beacon --timeout=60s")?;
     let second = pods()?;
     ensure!(first.split(' ').all(|uid| !second.contains(uid)), "every pod was replaced: {first}; {second}");
+
+    kubectl(cluster, "rollout undo ds/beacon")?;
+    kubectl(cluster, "rollout status ds/beacon --timeout=60s")?;
+    let marks = kubectl(cluster, "get pods -l app=beacon -o jsonpath={.items[*].metadata.annotations}")?;
+    ensure!(pods()? != second && !marks.contains("restartedAt"), "the first template is back: {marks}");
+    let history = kubectl(cluster, "rollout history ds/beacon")?;
+    ensure!(history.contains("\n2 ") && history.contains("\n3 ") && !history.contains("\n1 "), "{history}");
     Ok(())
 }

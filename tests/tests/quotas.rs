@@ -85,5 +85,25 @@ fn a_namespace_keeps_to_its_budget() -> Result<()> {
     ensure!(used(&cluster, r"requests\.storage")? == "2Gi", "the growth is paid for with it");
     refused(&mut grow("3Gi"), "exceeded quota: budget, requested: requests.storage=1Gi, used: requests.storage=2Gi")?;
     refused(&mut grow("5Gi"), "maximum storage usage per PersistentVolumeClaim is 4Gi, but request is 5Gi")?;
+    names_are_its_own_and_go_with_it(&cluster)?;
     cluster.reset()
+}
+
+fn names_are_its_own_and_go_with_it(cluster: &Cluster) -> Result<()> {
+    let apply = ["apply", "-f", "examples/settings.yaml"];
+    refused(&mut team(cluster, &apply), "exceeded quota")?;
+    run(&mut team(cluster, &["patch", "configmap", "settings", "-p", r#"{"data": {"COLOUR": "red"}}"#]))?;
+    run(&mut cluster.kube(&apply))?;
+    run(&mut team(cluster, &["delete", "pods", "--all", "--now"]))?;
+    until("room for the pod", 20, || Ok((used(cluster, "pods")? == "0").then_some(())))?;
+    run(team(cluster, &apply).args(["-l", "tier in (back)"]))?;
+    run(&mut cluster.kube(&["wait", "pods", "-A", "-l", "tier=back", "--for=condition=Ready", "--timeout=60s"]))?;
+    let told = ["exec", "configured", "--", "sh", "-c", "echo $COLOUR; cat /secret/password"];
+    assert_eq!(words(&mut team(cluster, &told))?, "red sesame");
+
+    run(&mut cluster.kube(&["delete", "namespace", "team", "--timeout=60s"]))?;
+    assert_eq!(words(&mut team(cluster, &["get", "pods,pvc,cm,secrets,sa,quota,limits", "-o", "name"]))?, "");
+    until("its volume to be gone", 30, || Ok(cluster.cairn_json(&["volume", "ls"])?[0].is_null().then_some(())))?;
+    assert_eq!(words(&mut cluster.kube(&told))?, "green sesame");
+    Ok(())
 }

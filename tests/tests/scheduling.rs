@@ -54,6 +54,7 @@ fn the_important_ones_get_their_place() -> Result<()> {
     less_important_pods_make_room(&cluster)?;
     who_keeps_apart_waits_and_says_why(&cluster)?;
     another_schedulers_pods_are_left_to_it(&cluster)?;
+    a_node_with_a_gpu_is_kept_for_who_needs_it(&cluster)?;
     cluster.reset()
 }
 
@@ -112,4 +113,21 @@ fn another_schedulers_pods_are_left_to_it(cluster: &Cluster) -> Result<()> {
     let file = written(cluster, &binding)?;
     kubectl(cluster, &format!("create --raw /api/v1/namespaces/default/pods/mine/binding -f {file}"))?;
     runs(cluster, "mine")
+}
+
+fn a_node_with_a_gpu_is_kept_for_who_needs_it(cluster: &Cluster) -> Result<()> {
+    let waits = |name: &str, words: &str| {
+        until(words, 30, || {
+            Ok(said(cluster, "FailedScheduling")?.into_iter().find(|(pod, why)| pod == name && why.contains(words)))
+        })
+    };
+    kubectl(cluster, "taint nodes --all accelerator=gpu:NoSchedule")?;
+    kubectl(cluster, "apply -f examples/gpu.yaml")?;
+    waits("training", "didn't match Pod's node affinity/selector")?;
+    kubectl(cluster, "label nodes --all accelerator=gpu")?;
+    runs(cluster, "training")?;
+    apply(cluster, &pod("plain", "1m", &json!({})))?;
+    waits("plain", "untolerated taint {accelerator: gpu}")?;
+    kubectl(cluster, "taint nodes --all accelerator-")?;
+    runs(cluster, "plain")
 }

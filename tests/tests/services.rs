@@ -1,6 +1,6 @@
 //! Services as their callers find them: by address, by name, by a node's port; from pods, and from the node itself.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
@@ -131,6 +131,8 @@ fn callers_find_services_by_address_name_and_port() -> Result<()> {
         Ok((!left.contains("hello-")).then_some(()))
     })?;
 
+    no_request_fails_in_a_rolling_update(&cluster)?;
+
     // The table of rules has the name of the pods' bridge, which has the API server's port in it.
     let kubeconfig = std::fs::read_to_string(cluster.dir().join("kubeconfig"))?;
     let port = kubeconfig.split("https://127.0.0.1:").nth(1).context("no address in the kubeconfig")?;
@@ -140,4 +142,30 @@ fn callers_find_services_by_address_name_and_port() -> Result<()> {
     run(&mut cluster.cairn(&["down"]))?;
     ensure!(!tables()?.contains(&table), "{table} is left");
     cluster.reset()
+}
+
+/// New pods refuse calls for their first second, and old ones end at once when they are told to.
+fn no_request_fails_in_a_rolling_update(cluster: &Cluster) -> Result<()> {
+    let rolled_out = || run(&mut cluster.kube(&["rollout", "status", "deployment/shop", "--timeout=90s"]));
+    run(&mut cluster.kube(&["apply", "-f", "examples/rolling-update.yaml"]))?;
+    rolled_out()?;
+    let address = format!("{}:80", spec(cluster, "shop")?["clusterIP"].as_str().context("no address")?);
+    answered_by(&["1"], || page(&address))?;
+    let old = capture(&mut cluster.kube(&["get", "pods", "-l", "app=shop", "-o", "name"]))?;
+    let mut answers: BTreeMap<String, u32> = BTreeMap::new();
+    std::thread::scope(|scope| {
+        let update = scope.spawn(|| {
+            run(&mut cluster.kube(&["set", "env", "deployment/shop", "VERSION=2"]))?;
+            rolled_out()?;
+            run(cluster.kube(&["wait", "--for=delete", "--timeout=60s"]).args(old.lines()))
+        });
+        while !update.is_finished() {
+            *answers.entry(page(&address).unwrap_or_else(|error| error.to_string())).or_default() += 1;
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        update.join().expect("it does not panic")
+    })?;
+    ensure!(answers.keys().eq(["1", "2"]), "both versions answer, and nothing else happens: {answers:?}");
+    println!("figure: rolling update behind a Service: 0 of {} requests failed", answers.values().sum::<u32>());
+    run(&mut cluster.kube(&["delete", "-f", "examples/rolling-update.yaml"]))
 }
