@@ -25,10 +25,11 @@ fn pods_span_hosts_and_outlive_them() -> Result<()> {
     let mut site = Site { hosts, desk: 0 };
     site.kubectl("apply -f examples/nodes.yaml -f examples/failover.yaml")?;
     site.whole()?;
-    let stories: [(&str, Story); 6] = [
+    let stories: [(&str, Story); 7] = [
         ("pods reach each other", pods_reach_each_other),
         ("services are on every node", services_are_on_every_node),
         ("pods reach the API and not the storage", pods_reach_the_api_and_not_the_storage),
+        ("nodes share volumes", nodes_share_volumes),
         ("restarts disturb no pod", restarts_disturb_no_pod),
         ("the leader's host loses power", the_leaders_host_loses_power),
         ("a host freezes and thaws", a_host_freezes_and_thaws),
@@ -106,6 +107,30 @@ fn pods_reach_the_api_and_not_the_storage(site: &mut Site) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// ReadOnlyMany and raw ReadWriteMany, by two replicas that the scheduler parts unasked.
+fn nodes_share_volumes(site: &mut Site) -> Result<()> {
+    let shell = |pod: &str, line: &str| capture(&mut site.hosts.kubectl(0, &["exec", pod, "--", "sh", "-c", line]));
+    site.kubectl("apply -f examples/claim.yaml -f examples/pod.yaml")?;
+    site.kubectl("wait pod/shell --for=condition=Ready --timeout=120s")?;
+    shell("shell", "echo for all > /data/file")?;
+    site.kubectl("delete pod shell")?;
+    let at_rest = || {
+        patiently("only the writer's attachment", || {
+            Ok((site.kubectl("get volumeattachments -o name")?.lines().count() == 1).then_some(()))
+        })
+    };
+    at_rest()?;
+    site.kubectl("apply -f examples/shared-volumes.yaml")?;
+    site.kubectl("rollout status statefulset/sharer --timeout=120s")?;
+    ensure!(site.field("pod/sharer-0", ".spec.nodeName")? != site.field("pod/sharer-1", ".spec.nodeName")?);
+    for (one, other) in [("sharer-0", "sharer-1"), ("sharer-1", "sharer-0")] {
+        ensure!(shell(one, "cat /library/file && hostname | dd of=/dev/board conv=fsync")? == "for all\n");
+        ensure!(shell(other, "dd if=/dev/board iflag=direct bs=4096 count=1")?.starts_with(one));
+    }
+    site.kubectl("delete -f examples/shared-volumes.yaml -f examples/claim.yaml --timeout=120s")?;
+    at_rest()
 }
 
 fn restarts_disturb_no_pod(site: &mut Site) -> Result<()> {

@@ -57,3 +57,14 @@ pub(crate) fn names(classes: &[Arc<StorageClass>]) -> String {
     names.sort();
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
+
+/// The class by which a claim's volume may be under way: it has none yet, and does not wait for a node to be chosen.
+pub(super) fn at_work<'a>(
+    claim: &'a PersistentVolumeClaim,
+    classes: &'a [Arc<StorageClass>],
+) -> Option<&'a StorageClass> {
+    let Class::Known(class) = of(claim, classes) else { return None };
+    let open = claim.spec.as_ref()?.volume_name.as_deref().unwrap_or_default().is_empty();
+    let late = class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer");
+    (open && (!late || claim.annotations().contains_key(super::SELECTED_NODE))).then_some(class)
+}

@@ -65,16 +65,10 @@ pub(crate) async fn provision(
 }
 
 /// A claim goes whose volume may have been made without ever getting its object. The same call says its id, and it is
-/// deleted. Where class or source are gone the call cannot be repeated: `cairn gc` finds what that leaves.
+/// deleted. Where its class is gone the call cannot be repeated: `cairn gc` finds what that leaves.
 pub(super) async fn abandon(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), Obstacle> {
     let classes = context.world.classes.state();
-    let class::Class::Known(class) = class::of(claim, &classes) else { return Ok(()) };
-    let open = claim.spec.as_ref().is_some_and(|spec| spec.volume_name.as_deref().unwrap_or_default().is_empty());
-    let waits = class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
-        && !claim.annotations().contains_key(SELECTED_NODE);
-    if !open || waits {
-        return Ok(());
-    }
+    let Some(class) = class::at_work(claim, &classes) else { return Ok(()) };
     let driver = context.csi.driver().await?;
     let volumes = context.cluster::<PersistentVolume>();
     if class.provisioner != driver.name || volumes.get_opt(&name_of(claim)).await?.is_some() {

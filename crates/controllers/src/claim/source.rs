@@ -10,11 +10,12 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 
-use super::PROVISIONER;
+use super::{PROTECTION, class};
 use crate::access::is_block;
 use crate::csi::Driver;
 use crate::matching::requested;
 use crate::quantity;
+use crate::reconcile::has_finalizer;
 use crate::route::Key;
 use crate::snapshot::{GROUP, VolumeSnapshot, VolumeSnapshotContent, taken_of};
 use crate::world::World;
@@ -78,8 +79,8 @@ pub(crate) fn waiting_for(world: &World, namespace: &str, source: &Origin) -> Ve
 /// stays.
 pub(crate) fn made_of(world: &World, namespace: &str, source: &Origin, deleted: &Time) -> Vec<String> {
     let begun = |claim: &PersistentVolumeClaim| {
-        claim.metadata.deletion_timestamp.is_none()
-            && claim.annotations().contains_key(PROVISIONER)
+        (claim.metadata.deletion_timestamp.is_none() || has_finalizer(claim, PROTECTION))
+            && class::at_work(claim, &world.classes.state()).is_some()
             && came_before(claim, deleted)
     };
     open(world, namespace, source).iter().filter(|claim| begun(claim)).map(|claim| claim.name_any()).collect()
@@ -94,6 +95,10 @@ fn came_before(claim: &PersistentVolumeClaim, deleted: &Time) -> bool {
 pub(super) fn takers(world: &World, claim: &PersistentVolumeClaim) -> Vec<String> {
     let Some(deleted) = &claim.metadata.deletion_timestamp else { return Vec::new() };
     let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
+    // Nothing is made of a claim without a volume; such claims would else hold each other, or themselves.
+    if claim.spec.as_ref().is_none_or(|spec| spec.volume_name.as_deref().unwrap_or_default().is_empty()) {
+        return Vec::new();
+    }
     let snapshots = taken_of(world, &namespace, &name);
     let clones = made_of(world, &namespace, &Origin::Claim(name), deleted);
     let snapshots = snapshots.into_iter().map(|name| format!("VolumeSnapshot {name}"));

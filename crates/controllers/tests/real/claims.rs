@@ -126,6 +126,14 @@ async fn volumes_of_an_admin_are_matched_kept_and_given_back() {
     .await;
     claims.delete("data", &DeleteParams::default()).await.unwrap();
     until("the volume to be released", async || (phase("small").await? == "Released").then_some(())).await;
+
+    // One that a claim has named beforehand is bound when it comes, and not a minute later.
+    let mut early = self::claim("early", Some("manual"), "1Gi");
+    early["spec"]["volumeName"] = json!("late");
+    create(&claims, early).await;
+    cluster.event("early", "FailedBinding").await;
+    create(&volumes, volume("late", "1Gi")).await;
+    bound(&cluster, "early").await;
     cluster.stop().await;
 }
 

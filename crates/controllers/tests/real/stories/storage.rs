@@ -72,12 +72,19 @@ pub(super) async fn claim(s: Stage) {
     assert!(!s.read("Event", "reason").await.contains("ClaimLost"), "a volume that is not seen yet is not lost");
 }
 
-/// Deleted between the driver's volume and its object.
+/// Deleted between the driver's volume and its object. Until then it holds the claim that it is a clone of.
 pub(super) async fn abandoned_claim(s: Stage) {
     let what = format!("PersistentVolumeClaim/{NEVER_WRITTEN}");
-    s.make(&what, asking("block")).await;
+    bound(&s, CLAIM, asking("block")).await;
+    let mut clone = asking("block");
+    clone["spec"]["dataSource"] = json!({"kind": "PersistentVolumeClaim", "name": "x"});
+    s.make(&what, clone).await;
     driver_has(&s, &what, "made", |_| true).await;
-    s.delete(&what).await;
+    let give_up = async {
+        s.waits("Event", "reason", "InUse", |reasons| reasons.contains("InUse")).await;
+        s.delete(&what).await;
+    };
+    tokio::join!(s.delete(CLAIM), give_up);
 }
 
 /// Two claims name one volume before it is there: one gets it, and the other when the administrator frees it.
