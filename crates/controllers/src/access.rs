@@ -75,7 +75,7 @@ mod tests {
         };
         assert_eq!(modes(shape.all(false)), [Mode::MultiNodeReaderOnly, Mode::SingleNodeWriter]);
         assert_eq!(modes(vec![shape.widest(true)]), [Mode::SingleNodeMultiWriter]);
-        assert!(is_shared(&shape.modes) && !is_shared(&["ReadWriteOncePod".to_owned()]));
+        assert!(is_shared(&["ReadWriteMany".to_owned()]) && !is_shared(&["ReadWriteOncePod".to_owned()]));
     }
 
     #[test]
