@@ -272,8 +272,11 @@ pub(crate) struct Controllers {
     #[arg(long)]
     kubeconfig: PathBuf,
     /// The CSI driver's unix socket.
-    #[arg(long)]
-    csi: PathBuf,
+    #[arg(long, required_unless_present = "external_csi")]
+    csi: Option<PathBuf>,
+    /// Call no driver: leave provisioning, attaching, growing and snapshots to the stock CSI sidecars.
+    #[arg(long, conflicts_with = "csi")]
+    external_csi: bool,
     /// Addresses for Services of type LoadBalancer: FIRST-LAST or ADDRESS/BITS, or several with commas between, of the
     /// nodes' own network and nobody else's.
     #[arg(long)]

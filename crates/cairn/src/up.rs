@@ -55,6 +55,10 @@ pub(crate) struct Up {
     /// node's own network and nobody else's. May be given at a later start too.
     #[arg(long, conflicts_with = "storage_only")]
     load_balancer_pool: Option<cairn_controllers::Pool>,
+    /// Leave provisioning, attaching, growing, snapshots and the driver's registration to the stock CSI sidecars, which you
+    /// run yourself. Decided at the first start.
+    #[arg(long, conflicts_with = "storage_only")]
+    external_csi: bool,
     /// Milliseconds until a process that died is started again.
     #[arg(long, default_value_t = 1000)]
     restart_delay_ms: u64,
@@ -109,6 +113,10 @@ pub(crate) async fn up(options: Up) -> Outcome {
         cairn_host::runtime::check().map_err(|why| Failure::new(Code::Failed, why))?;
     }
     let cluster = decide(&layout, &options)?;
+    if options.external_csi && !cluster.orchestrator.as_ref().is_some_and(|part| part.external_csi) {
+        let message = "this cluster was made without --external-csi; leave the flag out, or make another with --dir";
+        return Err(Failure::new(Code::Failed, message));
+    }
     if cluster.network.is_some() {
         return form::resume(&layout, &cluster).await;
     }
@@ -135,6 +143,7 @@ fn decide(layout: &Layout, options: &Up) -> Result<Cluster, Failure> {
         node: options.node.clone().unwrap_or_else(host_name),
         restart_delay_ms: options.restart_delay_ms,
         load_balancer_pool: options.load_balancer_pool.as_ref().map(ToString::to_string),
+        external_csi: options.external_csi,
     };
     let cluster =
         Cluster::load_or_create(layout, &wanted).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
@@ -227,7 +236,7 @@ pub(crate) async fn orchestrator(
     .await?;
     wait("the CSI driver to register on the node", async || {
         let drivers = drivers.get(&cluster.node).await.ok()?.spec.drivers;
-        drivers.iter().any(|driver| driver.name == "csi.cairn.dev").then_some(())
+        (part.external_csi || drivers.iter().any(|driver| driver.name == "csi.cairn.dev")).then_some(())
     })
     .await?;
     say(&format!("orchestrator: node {} is Ready", cluster.node));

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::future::Future;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use cairn_proto::csi;
@@ -24,6 +24,8 @@ use tonic::{Code, Request, Response, Status};
 const DEADLINE: Duration = Duration::from_secs(30);
 /// The metadata key under which a request id travels between services.
 const REQUEST_ID: &str = "x-request-id";
+/// The name of our driver where we have none. No class or volume can name it, so that all are left to their drivers' sidecars.
+pub(crate) const NO_DRIVER: &str = "";
 
 /// A CSI call that failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -78,14 +80,20 @@ pub(crate) struct Csi {
 }
 
 impl Csi {
-    pub(crate) fn new(socket: &Path) -> Self {
-        let path: PathBuf = socket.to_owned();
+    pub(crate) fn new(socket: Option<PathBuf>) -> Self {
+        let driver = socket.is_none().then(|| Driver { name: NO_DRIVER.to_owned(), ..Driver::default() });
+        let path = socket.unwrap_or_default();
         let channel =
             Endpoint::from_static("http://csi.invalid").connect_with_connector_lazy(tower::service_fn(move |_| {
                 let path = path.clone();
                 async move { UnixStream::connect(path).await.map(TokioIo::new) }
             }));
-        Self { channel, driver: OnceCell::new() }
+        Self { channel, driver: OnceCell::new_with(driver) }
+    }
+
+    /// Whether sidecars call every driver.
+    pub(crate) fn is_external(&self) -> bool {
+        self.known_driver().is_some_and(|driver| driver.name == NO_DRIVER)
     }
 
     /// Who the driver is. Asked once; a driver that is not there yet is asked again by the next call.

@@ -98,6 +98,7 @@ impl Context {
             Key::Deployment(namespace, name) => crate::workload::look_at_deployment(self, namespace, name).await,
             Key::Service(namespace, name) => crate::endpoints::look(self, namespace, name).await,
             Key::Balancers => crate::balance::look(self).await,
+            Key::Snapshot(..) | Key::Content(_) if self.csi.is_external() => Ok(Verdict::Settled),
             Key::Snapshot(namespace, name) => crate::snapshot::look(self, namespace, name).await,
             Key::Content(name) => crate::snapshot::look_at_content(self, name).await,
             Key::Job(namespace, name) => crate::job::look(self, namespace, name).await,

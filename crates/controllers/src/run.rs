@@ -19,8 +19,8 @@ use crate::world::World;
 pub struct Config {
     /// Credentials for the API server.
     pub kubeconfig: PathBuf,
-    /// The socket of the CSI driver's controller service.
-    pub csi_socket: PathBuf,
+    /// The socket of the CSI driver's controller service. `None` leaves all calls of it, and snapshots, to the stock sidecars.
+    pub csi_socket: Option<PathBuf>,
     /// Addresses for Services of type LoadBalancer.
     pub load_balancer_pool: Option<Pool>,
 }
@@ -55,10 +55,12 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         () = world.complete() => {}
         () = shutdown.cancelled() => return Ok(()),
     }
-    let context = Arc::new(Context::new(client, world, Csi::new(&config.csi_socket), config.load_balancer_pool));
+    let context = Arc::new(Context::new(client, world, Csi::new(config.csi_socket), config.load_balancer_pool));
     watches.spawn(crate::garbage::run(context.client.clone()));
     watches.spawn(crate::quota::run(context.client.clone()));
-    watches.spawn(crate::group::run(Arc::clone(&context)));
+    if !context.csi.is_external() {
+        watches.spawn(crate::group::run(Arc::clone(&context)));
+    }
     tracing::info!("the controllers see the whole cluster");
     let mut looks: JoinSet<()> = JoinSet::new();
     loop {

@@ -35,6 +35,8 @@ pub struct ClusterOptions {
     pub restart_delay_ms: u64,
     /// Addresses for Services of type LoadBalancer, as the controllers take them; `None`: those that it has already.
     pub load_balancer_pool: Option<String>,
+    /// The stock sidecars call and register the CSI driver.
+    pub external_csi: bool,
 }
 
 /// What was decided.
@@ -401,6 +403,7 @@ mod tests {
             node: "n".into(),
             restart_delay_ms: 1000,
             load_balancer_pool: None,
+            external_csi: false,
         }
     }
 

@@ -37,6 +37,9 @@ pub struct Orchestrator {
     /// See [`ClusterOptions`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load_balancer_pool: Option<String>,
+    /// See [`ClusterOptions`].
+    #[serde(default)]
+    pub external_csi: bool,
 }
 
 /// The addresses that a cluster gives out.
@@ -101,6 +104,7 @@ impl Orchestrator {
             pods: networks.pods,
             networks,
             load_balancer_pool: options.load_balancer_pool.clone(),
+            external_csi: options.external_csi,
         }
     }
 
@@ -116,6 +120,7 @@ impl Orchestrator {
             pods: Ipv4Net::new_assert(networks.pods.network(), NODE_BITS),
             networks,
             load_balancer_pool,
+            external_csi: false,
         }
     }
 

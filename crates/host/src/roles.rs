@@ -134,12 +134,14 @@ fn attach(layout: &Layout, cluster: &Cluster) -> Role {
 }
 
 fn csi(layout: &Layout, cluster: &Cluster) -> Role {
-    let args = Args::of("csi")
+    let mut args = Args::of("csi")
         .with("--endpoint", layout.socket("csi").display())
         .with("--node", &cluster.node)
         .with("--meta", cluster.meta_endpoints().join(","))
-        .with("--attach", layout.socket("attach").display())
-        .with("--registration-dir", layout.plugin_registry().display());
+        .with("--attach", layout.socket("attach").display());
+    if !cluster.orchestrator.as_ref().is_some_and(|orchestrator| orchestrator.external_csi) {
+        args = args.with("--registration-dir", layout.plugin_registry().display());
+    }
     args.measured_role(layout, "csi".into(), RoleKind::Csi)
 }
 
@@ -175,8 +177,11 @@ fn containerd(layout: &Layout, orchestrator: &Orchestrator) -> Role {
 fn controllers(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Role {
     let mut args = Args::of("controllers")
         .elected_among_hosts(cluster)
-        .with("--kubeconfig", layout.pki().join("controllers.kubeconfig").display())
-        .with("--csi", layout.socket("csi").display());
+        .with("--kubeconfig", layout.pki().join("controllers.kubeconfig").display());
+    match orchestrator.external_csi {
+        true => args.0.push("--external-csi".to_owned()),
+        false => args = args.with("--csi", layout.socket("csi").display()),
+    }
     if let Some(pool) = &orchestrator.load_balancer_pool {
         args = args.with("--load-balancer-pool", pool);
     }

@@ -116,7 +116,8 @@ pub(crate) async fn bind(
     let phase = claim.status.as_ref().and_then(|status| status.phase.as_deref());
     if phase != Some("Bound") {
         let spec = volume.spec.unwrap_or_default();
-        let status = json!({"phase": "Bound", "accessModes": spec.access_modes, "capacity": spec.capacity});
+        let status = json!({"phase": "Bound", "accessModes": spec.access_modes, "capacity": spec.capacity,
+            "currentVolumeAttributesClassName": spec.volume_attributes_class_name});
         patch_status(&claims, &claim, json!({"status": status})).await?;
     }
     Ok(())

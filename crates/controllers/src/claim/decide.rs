@@ -10,6 +10,7 @@ use kube::ResourceExt;
 use super::class::{self, Class};
 use super::source::{self, Origin};
 use super::{BIND_COMPLETED, PROVISIONER, attributes};
+use crate::csi::NO_DRIVER;
 use crate::matching::{best, capacity, is_for, misfit, requested};
 use crate::quantity;
 
@@ -274,6 +275,14 @@ fn make<'a>(facts: &Facts<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
     let Some(ours) = facts.driver else { return Step::MeetDriver };
     if facts.claim.annotations().get(PROVISIONER) != Some(&class.provisioner) {
         return Step::Announce(class.provisioner.clone());
+    }
+    if ours == NO_DRIVER {
+        let message = format!(
+            "Waiting for a volume to be created by the external provisioner '{}'; this cluster runs with --external-csi. If \
+             none comes, see that csi-provisioner runs",
+            class.provisioner
+        );
+        return note("ExternalProvisioning", message);
     }
     if class.provisioner != ours {
         let message = format!(

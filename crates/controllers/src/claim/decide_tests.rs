@@ -143,6 +143,7 @@ fn what_cannot_be_made_says_why() {
         Case::new().class("/provisioner", json!("kubernetes.io/no-provisioner")),
         "Warning FailedBinding: no persistent volume fits this claim, and storage class \"fast\" makes none",
     );
+    assert!(Case { driver: Some(NO_DRIVER), ..Case::new() }.step().contains("see that csi-provisioner runs"));
     starts(Case::new().class("/provisioner", json!("x")), "Announce(\"x\")");
     starts(
         Case::new().class("/provisioner", json!("x")).claim("/metadata/annotations", json!({PROVISIONER: "x"})),

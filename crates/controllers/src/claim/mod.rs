@@ -32,7 +32,8 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     let classes = context.world.classes.state();
     let mut users = context.world.users(namespace, name);
     users.retain(|pod| !crate::ephemeral::is_in_the_way(&claim, pod));
-    let takers = source::takers(&context.world, &claim);
+    // Sidecars hold their sources by finalizers of their own, and begin nothing with one that is being deleted.
+    let takers = if context.csi.is_external() { Vec::new() } else { source::takers(&context.world, &claim) };
     let annotation = claim.metadata.annotations.as_ref().and_then(|all| all.get(SELECTED_NODE));
     let node = annotation.map(|name| context.world.node(name));
     let facts = decide::Facts {

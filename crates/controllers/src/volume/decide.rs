@@ -55,7 +55,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Step {
     if !volume.finalizers().iter().any(|one| one == PROTECTION) {
         return Step::Protect;
     }
-    let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
+    let phase = phase(volume);
     match bond {
         Bond::None | Bond::Reserved => if phase == "Available" { Step::Rest } else { Step::Offer },
         Bond::Claim => Step::Rest,
@@ -110,6 +110,10 @@ fn bond(facts: &Facts<'_>) -> Bond {
     }
 }
 
+fn phase(volume: &PersistentVolume) -> &str {
+    volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
+}
+
 fn policy<'a>(facts: &Facts<'a>) -> &'a str {
     let spec = facts.volume.spec.as_ref();
     spec.and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()).unwrap_or("Retain")
@@ -126,7 +130,9 @@ fn destroy(facts: &Facts<'_>) -> Step {
         _ if facts.attached_to.is_some() => Step::Rest,
         None => Step::MeetDriver,
         ours if ours == theirs => Step::Destroy,
-        _ => Step::Rest,
+        // An external provisioner deletes only what is released.
+        _ if phase(facts.volume) == "Released" => Step::Rest,
+        _ => Step::Release,
     }
 }
 
@@ -223,6 +229,14 @@ mod tests {
             "spec": {"persistentVolumeReclaimPolicy": "Retain"}});
         by_admin = volume(annotations);
         assert_eq!(step(&by_admin, Some(&elsewhere), None), Step::Untie { whole: true });
+    }
+
+    #[test]
+    fn what_another_provisioner_must_delete_is_released_for_it() {
+        let mut foreign = json!({"spec": {"csi": {"driver": "other"}}, "status": {"phase": "Bound"}});
+        assert_eq!(step(&volume(foreign.clone()), Some(&claim("u", "w")), None), Step::Release, "made for nothing");
+        foreign["metadata"] = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
+        assert_eq!(step(&volume(foreign), None, None), Step::Release, "deleted before its claim");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 mod budgets;
 mod claims;
 mod driver;
+mod external;
 mod pods;
 mod snapshots;
 #[path = "../../../apiserver/tests/real/stand/mod.rs"]
@@ -37,12 +38,17 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) async fn start() -> Self {
+        Self::start_with(false).await
+    }
+
+    pub(crate) async fn start_with(external_csi: bool) -> Self {
         let stand = Stand::start().await;
         let client = stand.client().await;
         let shutdown = CancellationToken::new();
         let csi_socket = stand.dir.path().join("csi.sock");
         let driver = Arc::new(Driver::default());
         let mut tasks = vec![driver::serve(Arc::clone(&driver), &csi_socket, shutdown.clone())];
+        let csi_socket = (!external_csi).then_some(csi_socket);
         let config = cairn_controllers::Config { kubeconfig: stand.kubeconfig(), csi_socket, load_balancer_pool: None };
         let token = shutdown.clone();
         tasks.push(tokio::spawn(

@@ -87,7 +87,7 @@ async fn two_controllers_make_no_pod_twice() {
     let cluster = Cluster::start().await;
     let csi_socket = cluster.stand.dir.path().join("csi.sock");
     let kubeconfig = cluster.stand.kubeconfig();
-    let config = cairn_controllers::Config { kubeconfig, csi_socket, load_balancer_pool: None };
+    let config = cairn_controllers::Config { kubeconfig, csi_socket: Some(csi_socket), load_balancer_pool: None };
     let shutdown = CancellationToken::new();
     let second = tokio::spawn(cairn_controllers::run(config, shutdown.clone()));
     let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "web"}, "spec": {

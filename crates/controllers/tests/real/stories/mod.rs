@@ -45,7 +45,7 @@ async fn tell_all(weather: Weather) {
 
     let (kubeconfig, controllers) = door(&stand, weather, &mut tasks).await;
     let load_balancer_pool = "192.0.2.1".parse().ok();
-    let config = cairn_controllers::Config { kubeconfig, csi_socket: socket, load_balancer_pool };
+    let config = cairn_controllers::Config { kubeconfig, csi_socket: Some(socket), load_balancer_pool };
     tasks.spawn(keep(Arc::clone(&controllers), move || {
         cairn_controllers::run(config.clone(), CancellationToken::new())
     }));
