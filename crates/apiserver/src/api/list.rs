@@ -14,8 +14,10 @@ use http::header::ACCEPT;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// Keys read from the store at once.
+/// Keys read from the store at once: at first, and at most. The store counts the whole rest of the range for each page, so that
+/// pages of one size would cost the square of a list's length.
 const PAGE: i64 = 500;
+const LARGEST_PAGE: i64 = 8000;
 
 /// Which objects of a collection are meant.
 #[derive(Debug, Clone)]
@@ -161,8 +163,10 @@ impl Api {
         let end = if exact.is_some() { format!("{prefix}\0") } else { prefix_end(&prefix) };
         let mut start = from.map_or(prefix, |key| format!("{}{key}", resource.prefix()));
         let mut listed = Listed { items: Vec::new(), revision: at, next: None, remaining: None };
+        let mut size = PAGE;
         loop {
-            let wanted = if limit > 0 && selection.is_everything() { limit.min(PAGE) } else { PAGE };
+            let wanted = if limit > 0 && selection.is_everything() { limit.min(size) } else { size };
+            size = (size * 4).min(LARGEST_PAGE);
             let page = self.etcd.range(&start, &end, wanted, listed.revision).await?;
             listed.revision = if listed.revision == 0 { page.revision } else { listed.revision };
             for (at, kv) in page.kvs.iter().enumerate() {

@@ -52,7 +52,9 @@ pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, 
         }
         Step::Provision(class) => {
             let volume = provision::provision(context, claim, class).await?;
-            bind(context, claim, &volume).await?;
+            let message = format!("Successfully provisioned volume {}", volume.name_any());
+            let told = context.say(claim.as_ref(), Severity::Normal, "ProvisioningSucceeded", &message);
+            tokio::join!(bind(context, claim, &volume), told).0?;
         }
         Step::Expand(volume, to) => expand::expand(context, claim, volume, to).await?,
         Step::Modify(volume) => attributes::modify(context, claim, volume).await?,
@@ -146,6 +148,9 @@ fn claim_side(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Optio
     let mut annotations = json!({BIND_COMPLETED: "yes"});
     if named.is_none() {
         annotations[BOUND_BY_CONTROLLER] = json!("yes");
+    }
+    if let Some(driver) = volume.annotations().get(super::PROVISIONED_BY) {
+        annotations[PROVISIONER] = json!(driver);
     }
     Some(json!({"metadata": {"annotations": annotations}, "spec": {"volumeName": volume.name_any()}}))
 }

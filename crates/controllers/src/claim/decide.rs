@@ -273,7 +273,7 @@ fn make<'a>(facts: &Facts<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
         return warn("FailedBinding", message);
     }
     let Some(ours) = facts.driver else { return Step::MeetDriver };
-    if facts.claim.annotations().get(PROVISIONER) != Some(&class.provisioner) {
+    if class.provisioner != ours && facts.claim.annotations().get(PROVISIONER) != Some(&class.provisioner) {
         return Step::Announce(class.provisioner.clone());
     }
     if ours == NO_DRIVER {

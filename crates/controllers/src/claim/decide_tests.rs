@@ -120,7 +120,7 @@ fn a_new_claim_is_protected_given_its_class_and_a_volume() {
         "Warning FailedBinding: no persistent volumes available for this claim and no storage class is set; name one \
          (there are: \"fast\") or mark one as the default"
     );
-    assert_eq!(Case::new().claim("/metadata/annotations", json!({})).step(), "Announce(\"d\")");
+    assert_eq!(Case::new().claim("/metadata/annotations", json!({})).step(), "provision fast", "nobody else need know");
     assert_eq!(Case::new().step(), "provision fast");
     assert_eq!(Case { driver: None, ..Case::new() }.step(), "MeetDriver");
 }

@@ -55,13 +55,10 @@ pub(crate) async fn provision(
     let volume: PersistentVolume = serde_json::from_value(described(claim, class, &driver.name, &made))
         .expect("the manifest is written below, field by field");
     let volumes = context.cluster::<PersistentVolume>();
-    let volume = match volumes.create(&PostParams::default(), &volume).await {
+    Ok(match volumes.create(&PostParams::default(), &volume).await {
         Err(kube::Error::Api(status)) if status.code == 409 => volumes.get(&volume.name_any()).await?,
         other => other?,
-    };
-    let message = format!("Successfully provisioned volume {}", volume.name_any());
-    context.say(claim.as_ref(), Severity::Normal, "ProvisioningSucceeded", &message).await;
-    Ok(volume)
+    })
 }
 
 /// A claim goes whose volume may have been made without ever getting its object. The same call says its id, and it is
