@@ -1,6 +1,6 @@
 //! The gate and the tests: which checks run, in which order, with their times.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -63,6 +63,7 @@ pub(crate) fn test(options: &TestOptions) -> Result<()> {
     machine::prepare(Need::Test)?;
     binary::build_all()?;
     cairn_tests::run(&mut cargo(&["test", "--workspace", "--exclude", "cairn-tests", "--locked", "--no-fail-fast"]))?;
+    apiserver_on_meta()?;
     short_sim()?;
     mutants::run(&mutants::Options::for_ci())?;
     if options.no_e2e {
@@ -92,24 +93,36 @@ fn short_sim() -> Result<()> {
     ran
 }
 
-/// The stories on real processes, one at a time: each starts a cluster of its own on a machine that may have two cores. They
-/// too are built with the workspace, and then run without cargo.
+/// The stories on real processes, one at a time: each starts a cluster of its own on a machine that may have two cores.
 fn end_to_end() -> Result<()> {
+    let mut tests = built_tests("tests", None)?;
+    tests.iter_mut().try_for_each(|test| cairn_tests::run(test.args(["--test-threads=1", "--nocapture"])))
+}
+
+/// The API server's tests once more, with the metadata service where they had etcd.
+fn apiserver_on_meta() -> Result<()> {
+    let cairn = cairn_tests::binary()?;
+    let mut tests = built_tests("crates/apiserver", Some("real"))?;
+    tests.iter_mut().try_for_each(|test| cairn_tests::run(test.env("STAND_META", &cairn)))
+}
+
+/// A package's test programs, or the one of a name: built with the workspace, to be run without cargo.
+fn built_tests(package: &str, name: Option<&str>) -> Result<Vec<Command>> {
     let mut build = cargo(&["test", "--workspace", "--locked", "--no-run", "--quiet", "--message-format=json"]);
     let messages = cairn_tests::capture(&mut build)?;
-    let folder = cairn_tests::root().join("tests");
+    let folder = cairn_tests::root().join(package);
     let manifest = folder.join("Cargo.toml");
     let test = |line: &str| {
         let built = serde_json::from_str::<serde_json::Value>(line).ok()?;
         let ours = built["manifest_path"].as_str().map(Path::new) == Some(&manifest);
-        Some(PathBuf::from(built["executable"].as_str().filter(|_| ours && built["profile"]["test"] == true)?))
+        let meant = built["profile"]["test"] == true && name.is_none_or(|name| built["target"]["name"] == name);
+        let mut test = Command::new(built["executable"].as_str().filter(|_| ours && meant)?);
+        test.current_dir(&folder);
+        Some(test)
     };
     let tests = messages.lines().filter_map(test).collect::<Vec<_>>();
-    ensure!(!tests.is_empty(), "cargo names no end-to-end test: {}", manifest.display());
-    for test in tests {
-        cairn_tests::run(Command::new(test).args(["--test-threads=1", "--nocapture"]).current_dir(&folder))?;
-    }
-    Ok(())
+    ensure!(!tests.is_empty(), "cargo names no test of {}", manifest.display());
+    Ok(tests)
 }
 
 /// Runs the simulation's own program.

@@ -81,6 +81,9 @@ impl Api {
         if call.media_type() == "application/apply-patch+yaml" {
             return self.apply(served, namespace, key, part, &manager, call).await;
         }
+        if !call.media_type().ends_with("-patch+json") {
+            return Err(no_patch(call.media_type()));
+        }
         let patch: Value = serde_json::from_slice(&call.body)
             .map_err(|error| ApiError::BadRequest(format!("the patch is not JSON: {error}")))?;
         let kind = call.media_type().to_owned();
@@ -236,13 +239,16 @@ pub(super) fn patched(
             Ok(())
         }
         "application/strategic-merge-patch+json" => patch::strategic_merge(message, object, patch),
-        other => {
-            return Err(ApiError::UnsupportedMediaType(format!(
-                "the body of the request was in an unknown format - accepted media types include: application/json-patch+json, application/merge-patch+json, application/strategic-merge-patch+json, application/apply-patch+yaml; got {other:?}"
-            )));
-        }
+        other => return Err(no_patch(other)),
     };
     applied.map_err(|error| refused(resource, name, error))
+}
+
+fn no_patch(media_type: &str) -> ApiError {
+    ApiError::UnsupportedMediaType(format!(
+        "the body of the request was in an unknown format - accepted media types include: application/json-patch+json, \
+         application/merge-patch+json, application/strategic-merge-patch+json, application/apply-patch+yaml; got {media_type:?}"
+    ))
 }
 
 fn subresource(part: Part) -> &'static str {

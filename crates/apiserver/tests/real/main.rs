@@ -10,3 +10,4 @@ mod services;
 mod sidecars;
 mod stand;
 mod streams;
+mod writes;

@@ -11,36 +11,36 @@ const STORAGE: &str = "/apis/storage.k8s.io/v1";
 const SNAPSHOT: &str = "/apis/snapshot.storage.k8s.io/v1";
 const HERE: &str = "namespaces/default";
 
-struct Sidecar(kube::Client);
+pub(crate) struct Sidecar(pub(crate) kube::Client);
 
 impl Sidecar {
-    async fn send(&self, method: &str, path: &str, media: &str, body: Vec<u8>) -> (u16, Value) {
+    pub(crate) async fn send(&self, method: &str, path: &str, media: &str, body: Vec<u8>) -> (u16, Value) {
         let request = http::Request::builder().method(method).uri(path).header("content-type", media);
         let request = request.header("accept", "application/vnd.kubernetes.protobuf,application/json");
         raw(&self.0, request.body(body).expect("a request")).await
     }
 
     /// In protobuf.
-    async fn typed(&self, method: &str, path: &str, of: (&str, &str), parts: &[Vec<u8>]) -> (u16, Value) {
+    pub(crate) async fn typed(&self, method: &str, path: &str, of: (&str, &str), parts: &[Vec<u8>]) -> (u16, Value) {
         let body = envelope(of.0, of.1, &parts.concat());
         self.send(method, path, "application/vnd.kubernetes.protobuf", body).await
     }
 
     /// In JSON; must succeed.
-    async fn json(&self, method: &str, path: &str, body: &Value) -> Value {
+    pub(crate) async fn json(&self, method: &str, path: &str, body: &Value) -> Value {
         let (code, answer) = self.send(method, path, "application/json", body.to_string().into_bytes()).await;
         assert!(code < 300, "{method} {path}: {answer}");
         answer
     }
 
-    async fn read(&self, path: &str) -> Value {
+    pub(crate) async fn read(&self, path: &str) -> Value {
         let (code, answer) = self.send("GET", path, "application/json", Vec::new()).await;
         assert_eq!(code, 200, "{path}: {answer}");
         answer
     }
 
     /// `kind` is `json`, `merge` or `strategic-merge`; must succeed.
-    async fn patch(&self, kind: &str, path: &str, body: Value) -> Value {
+    pub(crate) async fn patch(&self, kind: &str, path: &str, body: Value) -> Value {
         let media = format!("application/{kind}-patch+json");
         let (code, answer) = self.send("PATCH", path, &media, body.to_string().into_bytes()).await;
         assert_eq!(code, 200, "PATCH {path}: {answer}");
@@ -115,7 +115,7 @@ async fn one_of_several_leads() {
 }
 
 /// The claim of which the others tell.
-async fn claim(sidecar: &Sidecar) -> Value {
+pub(crate) async fn claim(sidecar: &Sidecar) -> Value {
     let class = json!({"metadata": {"name": "fast"}, "provisioner": DRIVER, "allowVolumeExpansion": true});
     sidecar.json("POST", &format!("{STORAGE}/storageclasses"), &class).await;
     let spec = json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "fast",
@@ -125,7 +125,7 @@ async fn claim(sidecar: &Sidecar) -> Value {
 }
 
 /// The provisioner's volume, made for the claim.
-async fn volume(sidecar: &Sidecar, claim: &Value) -> Value {
+pub(crate) async fn volume(sidecar: &Sidecar, claim: &Value) -> Value {
     let uid = claim["metadata"]["uid"].as_str().expect("an id");
     let provisioned = "external-provisioner.volume.kubernetes.io/finalizer";
     let meta =
@@ -150,14 +150,22 @@ async fn volume(sidecar: &Sidecar, claim: &Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_provisioner_makes_volumes_and_says_zoneroom_is() {
+async fn the_provisioner_makes_volumes_and_says_where_room_is() {
     let stand = Stand::start().await;
     let sidecar = Sidecar(stand.client().await);
     let claim = claim(&sidecar).await;
     volume(&sidecar, &claim).await;
     let (claims, volumes) = (format!("/api/v1/{HERE}/persistentvolumeclaims/data"), "/api/v1/persistentvolumes/pvc-1");
 
-    // A clone's source is held.
+    let secrets = format!("/api/v1/{HERE}/secrets");
+    sidecar.json("POST", &secrets, &json!({"metadata": {"name": "key"}, "stringData": {"p": "secret"}})).await;
+    assert_eq!(sidecar.read(&format!("{secrets}/key")).await["data"]["p"], "c2VjcmV0");
+
+    // A clone's source is read and held. The same write takes back a node that was selected.
+    assert_eq!(sidecar.read(volumes).await["status"]["phase"], "Pending");
+    let selected = json!({"metadata": {"annotations": {"volume.kubernetes.io/selected-node": "n1"}}});
+    sidecar.patch("merge", &claims, selected).await;
+    let claim = sidecar.read(&claims).await;
     let of = |field: &str| text(if field == "uid" { 5 } else { 6 }, claim["metadata"][field].as_str().expect(field));
     let held = ["kubernetes.io/pvc-protection", "provisioner.storage.kubernetes.io/cloning-protection"];
     let meta =
@@ -167,6 +175,7 @@ async fn the_provisioner_makes_volumes_and_says_zoneroom_is() {
     let parts = [message(1, &meta), message(2, &spec), message(3, &[text(1, "Pending")])];
     let (code, source) = sidecar.typed("PUT", &claims, ("v1", "PersistentVolumeClaim"), &parts).await;
     assert_eq!((code, &source["metadata"]["finalizers"]), (200, &json!(held)), "{source}");
+    assert_eq!(source["metadata"].get("annotations"), None);
 
     // The volume goes, once its finalizers do.
     let options = ("v1", "DeleteOptions");
@@ -225,6 +234,15 @@ async fn events_are_told_and_counted() {
     let again = json!({"count": 2, "lastTimestamp": "2026-11-18T11:07:00Z"});
     let counted = sidecar.patch("strategic-merge", &format!("{all}/data.18a1b2c3"), again).await;
     assert_eq!((&counted["count"], &counted["reason"]), (&json!(2), &json!("Provisioning")));
+    // Who became leader says so in JSON; what has no namespace is told of in `default`.
+    for about in [
+        json!({"kind": "Lease", "namespace": "default", "name": "l"}),
+        json!({"kind": "PersistentVolume", "name": "v"}),
+    ] {
+        let event = json!({"metadata": {"generateName": "e", "creationTimestamp": null}, "involvedObject": about,
+            "type": "Normal", "eventTime": null, "reportingComponent": DRIVER, "reportingInstance": ""});
+        assert_eq!(sidecar.json("POST", &all, &event).await["involvedObject"], about);
+    }
     stand.stop().await;
 }
 
@@ -245,7 +263,12 @@ async fn the_attacher_and_the_resizer_change_what_is_there() {
     let one = format!("{attachments}/csi-1");
     let meta = json!({"finalizers": [mine], "annotations": {"csi.alpha.kubernetes.io/node-id": "n1"}});
     sidecar.patch("merge", &one, json!({"metadata": meta})).await;
-    let status = json!({"attached": true, "attachmentMetadata": {"devicePath": "/dev/x"}});
+    let error = json!({"time": "2026-11-18T11:07:00Z", "message": "no quorum", "errorCode": 14});
+    for field in ["attachError", "detachError"] {
+        let failed = sidecar.patch("merge", &format!("{one}/status"), json!({"status": {field: error}})).await;
+        assert_eq!(failed["status"][field], error);
+    }
+    let status = json!({"attached": true, "attachmentMetadata": {"devicePath": "/dev/x"}, "attachError": null});
     let attached = sidecar.patch("merge", &format!("{one}/status"), json!({"status": status})).await;
     assert_eq!((&attached["status"]["attached"], &attached["spec"]), (&json!(true), &spec));
     let (code, going) = sidecar.typed("DELETE", &one, ("storage.k8s.io/v1", "DeleteOptions"), &[]).await;
@@ -257,6 +280,9 @@ async fn the_attacher_and_the_resizer_change_what_is_there() {
     let test = json!({"op": "test", "path": "/metadata/finalizers/2", "value": mine});
     let free = sidecar.patch("json", volumes, json!([test, {"op": "remove", "path": "/metadata/finalizers/2"}])).await;
     assert_eq!(free["metadata"]["finalizers"].as_array().map(Vec::len), Some(2));
+    let again =
+        sidecar.send("PATCH", volumes, "application/json-patch+json", json!([test]).to_string().into_bytes()).await;
+    assert_eq!((again.0, &again.1["reason"]), (422, &json!("Invalid")), "a test that fails");
 
     let status = format!("/api/v1/{HERE}/persistentvolumeclaims/data/status");
     let resizing = json!({"type": "Resizing", "status": "True", "lastProbeTime": null,
@@ -277,6 +303,11 @@ async fn the_attacher_and_the_resizer_change_what_is_there() {
         (&grown["spec"]["capacity"]["storage"], &grown["spec"]["accessModes"][0]),
         (&json!("2Gi"), &json!("ReadWriteOnce"))
     );
+    let target = json!({"targetVolumeAttributesClassName": "gold", "status": "InProgress"});
+    let more = ["FileSystemResizePending", "ModifyingVolume"].map(|kind| json!({"type": kind, "status": "True"}));
+    let change = json!({"status": {"modifyVolumeStatus": target, "conditions": more}});
+    let merged = sidecar.patch("strategic-merge", &status, change).await["status"].take();
+    assert_eq!((merged["conditions"].as_array().map(Vec::len), &merged["modifyVolumeStatus"]), (Some(3), &target));
     let done = json!({"status": {"conditions": null, "currentVolumeAttributesClassName": "gold"}});
     assert_eq!(sidecar.patch("strategic-merge", &status, done).await["status"].get("conditions"), None);
     stand.stop().await;
@@ -315,6 +346,12 @@ async fn the_snapshotter_and_its_controller_write_json() {
         json!({"boundVolumeSnapshotContentName": "snapcontent-1", "readyToUse": true, "restoreSize": "1Gi"});
     let bound = sidecar.json("PUT", &format!("{one}/status"), &held).await;
     assert_eq!((&bound["status"]["restoreSize"], &bound["spec"]), (&json!("1Gi"), &held["spec"]));
+    for path in [&one, &content] {
+        let hold = json!(["snapshot.storage.kubernetes.io/volumesnapshot-as-source-protection"]);
+        sidecar.patch("json", path, json!([{"op": "add", "path": "/metadata/finalizers", "value": hold}])).await;
+        assert_eq!(sidecar.read(path).await["metadata"]["finalizers"], hold);
+        sidecar.patch("json", path, json!([{"op": "replace", "path": "/metadata/finalizers", "value": null}])).await;
+    }
     let gone = sidecar.json("DELETE", &content, &json!({"kind": "DeleteOptions", "apiVersion": "v1"})).await;
     assert_eq!(gone["status"], "Success");
     stand.stop().await;

@@ -1,6 +1,7 @@
 //! A real etcd, a server in this process and the real kubectl, in a directory of their own; all gone at the end.
 //!
-//! `KUBECTL` names another kubectl than the one on the PATH.
+//! `KUBECTL` names another kubectl than the one on the PATH. `STAND_META` names a `cairn` binary, whose metadata service then
+//! takes the place of etcd; `cargo xtask test` runs the server's tests both ways.
 
 #![allow(dead_code)]
 
@@ -32,13 +33,9 @@ impl Etcd {
         for attempt in 0..5 {
             let free = || TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a free port");
             let (client, peer) = (free(), free());
-            let (url, peer) = (format!("http://{client}"), format!("http://{peer}"));
+            let url = format!("http://{client}");
             let log = std::fs::File::create(dir.join("etcd.log")).expect("a log");
-            let process = Command::new("etcd")
-                .args(["--data-dir", &dir.join(format!("etcd{attempt}")).display().to_string()])
-                .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
-                .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
-                .args(["--initial-cluster", &format!("default={peer}"), "--unsafe-no-fsync"])
+            let process = store(&dir.join(format!("etcd{attempt}")), client, peer)
                 .stdout(Stdio::null())
                 .stderr(log)
                 .spawn()
@@ -53,6 +50,23 @@ impl Etcd {
         }
         panic!("etcd does not start: {}", std::fs::read_to_string(dir.join("etcd.log")).unwrap_or_default());
     }
+}
+
+fn store(data: &Path, client: SocketAddr, peer: SocketAddr) -> Command {
+    if let Some(cairn) = std::env::var_os("STAND_META") {
+        let mut meta = Command::new(cairn);
+        meta.args(["meta", "--id=1", &format!("--listen={client}"), &format!("--members=1={client}"), "--dir"])
+            .arg(data);
+        return meta;
+    }
+    let (url, peer) = (format!("http://{client}"), format!("http://{peer}"));
+    let mut etcd = Command::new("etcd");
+    etcd.arg("--data-dir")
+        .arg(data)
+        .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
+        .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
+        .args(["--initial-cluster", &format!("default={peer}"), "--unsafe-no-fsync"]);
+    etcd
 }
 
 impl Drop for Etcd {
