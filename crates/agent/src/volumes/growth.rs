@@ -70,7 +70,7 @@ impl Volumes {
         if !self.kept.csi.expand(&source, bytes.unwrap_or(0)).await? {
             return Ok(());
         }
-        let others: Vec<_> = conditions(claim).filter(|condition| condition.type_ != PENDING).collect();
+        let others = once_grown(claim);
         let change = json!({
             "metadata": {"resourceVersion": claim.resource_version()},
             "status": {"capacity": {"storage": size}, "conditions": others, "allocatedResourceStatuses": null},
@@ -86,4 +86,22 @@ impl Volumes {
 
 fn conditions(claim: &PersistentVolumeClaim) -> impl Iterator<Item = &PersistentVolumeClaimCondition> {
     claim.status.iter().flat_map(|status| status.conditions.iter().flatten())
+}
+
+/// The conditions that stay. The stock resizer leaves its own for the node to take away.
+fn once_grown(claim: &PersistentVolumeClaim) -> Vec<&PersistentVolumeClaimCondition> {
+    let over = [PENDING, "Resizing", "ControllerResizeError", "NodeResizeError"];
+    conditions(claim).filter(|condition| !over.contains(&condition.type_.as_str())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{PENDING, json, once_grown};
+
+    #[test]
+    fn a_claim_that_has_grown_is_not_resizing() {
+        let all = ["Resizing", PENDING, "ModifyingVolume"].map(|kind| json!({"type": kind, "status": "True"}));
+        let claim = serde_json::from_value(json!({"status": {"conditions": all}})).expect("a claim");
+        assert_eq!(json!(once_grown(&claim)), json!([all[2]]));
+    }
 }
