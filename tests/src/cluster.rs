@@ -22,6 +22,7 @@ pub struct Cluster {
     members: Option<u32>,
     osds: Option<u32>,
     osd_size: &'static str,
+    external_csi: bool,
     gone: bool,
 }
 
@@ -32,6 +33,8 @@ pub struct UpOptions {
     pub keep: bool,
     /// No orchestrator.
     pub storage_only: bool,
+    /// The CSI driver is left to sidecars.
+    pub external_csi: bool,
     /// Drive it as if kubectl were not here.
     pub without_kubectl: bool,
     /// How many metadata members, where not as many as by default.
@@ -59,9 +62,10 @@ impl Cluster {
             PathBuf::from(format!("{}/cairn-{}-{number}", options.place.unwrap_or("/var/tmp"), std::process::id()));
         let kubectl = std::env::var_os("KUBECTL").map(PathBuf::from).or_else(|| shell::find_program("kubectl"));
         let kubectl = kubectl.filter(|_| !options.without_kubectl);
-        let UpOptions { keep, members, osds, .. } = options;
+        let UpOptions { keep, members, osds, external_csi, .. } = options;
         let osd_size = options.osd_size.unwrap_or("4Gi");
-        let cluster = Self { binary: binary()?, dir, kubectl, keep, members, osds, osd_size, gone: false };
+        let cluster =
+            Self { binary: binary()?, dir, kubectl, keep, members, osds, osd_size, external_csi, gone: false };
         cluster.start(options.storage_only)?;
         Ok(cluster)
     }
@@ -84,6 +88,7 @@ impl Cluster {
         if storage_only {
             command.arg("--storage-only");
         }
+        command.args(self.external_csi.then_some("--external-csi"));
         if let Some(members) = self.members {
             command.args(["--members", &members.to_string()]);
         }

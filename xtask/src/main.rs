@@ -1,4 +1,4 @@
-//! Project automation: `cargo xtask demo | test | ci | tidy | sim | mutants | faults | bench | conformance | image | chart | vm`.
+//! Project automation: `cargo xtask --help` lists the tasks.
 //!
 //! This program decides nothing about the product. It prepares the machine (saying so), calls cargo, and tells the
 //! demonstration's story by driving the `cairn` binary and `kubectl` the way a person would. It links none of the
@@ -17,6 +17,7 @@ mod image;
 mod machine;
 mod mutants;
 mod report;
+mod sidecars;
 mod tidy;
 mod vm;
 mod warm;
@@ -50,6 +51,8 @@ enum Task {
     Bench(bench::Options),
     /// Hold the CSI driver against csi-sanity, the suite of the Kubernetes CSI project.
     Conformance(conformance::Options),
+    /// Run the stock CSI sidecars against the API server and the driver, in place of the built-in controllers.
+    Sidecars(sidecars::Options),
     /// Make the image that Kubernetes runs, and run it.
     Image(image::Options),
     /// Lint the Helm chart, and hold the plain manifests against what it renders.
@@ -79,6 +82,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Faults(options) => faults::run(&options),
         Task::Bench(options) => bench::run(&options),
         Task::Conformance(options) => conformance::run(&options),
+        Task::Sidecars(options) => sidecars::run(&options),
         Task::Image(options) => image::run(&options),
         Task::Chart(options) => chart::run(&options),
         Task::Vm(options) => vm::run(&options),
