@@ -76,7 +76,7 @@ fn story(cluster: &Cluster, folder: &Path, report: &mut Report) -> Result<()> {
     };
     step("the upstream definitions are established", &|_| definitions(cluster, folder))?;
     step("without sidecars nothing is made or registered", &|_| alone(cluster))?;
-    step("the registrar registers, the probe follows the driver", &|programs| node(cluster, programs))?;
+    step("the driver is probed and registered", &|programs| node(cluster, programs))?;
     step("six leaders are elected, capacity is published", &|programs| leaders(cluster, programs))?;
     step("claims are bound and attached, pods write", &|_| attach(cluster))?;
     step("volumes grow in use, and change their class", &|_| grow(cluster))?;

@@ -102,7 +102,10 @@ impl<'a> Programs<'a> {
         let path = self.cluster.dir().join(format!("log/{name}-{}.log", self.started));
         let log = File::create(&path)?;
         println!("$ {name} {}", flags.trim());
-        let mut command = Command::new(self.folder.join(name));
+        // Candidates know each other by their host names, so each gets one of its own, as in a pod.
+        let named = format!("echo {name}-{} > /proc/sys/kernel/hostname && exec \"$0\" \"$@\"", self.started);
+        let mut command = Command::new("unshare");
+        command.args(["--uts", "/bin/sh", "-c", &named]).arg(self.folder.join(name));
         command.args(flags.split_whitespace()).env_clear().env("NAMESPACE", "cairn");
         let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
         self.running.push((name, child.with_context(|| format!("cannot start {name}"))?, path));
