@@ -53,7 +53,8 @@ async fn storage(client: &Sidecar) {
     let gone = client
         .typed("DELETE", &format!("{path}/csi-1?propagationPolicy=Background"), ("v1", "DeleteOptions"), &[])
         .await;
-    let details = json!({"name": "csi-1", "group": "storage.k8s.io", "kind": "volumeattachments", "uid": made["metadata"]["uid"]});
+    let details = json!({"name": "csi-1", "group": "storage.k8s.io", "kind": "volumeattachments",
+        "uid": made["metadata"]["uid"]});
     assert_eq!(gone.1["details"], details);
     write(client, "POST", "/api/v1/nodes", "Node", "n1", &[]).await;
     let status = [message(3, &[message(10, &[text(1, "kubernetes.io/csi/d^1"), text(2, "")])])];
