@@ -1,15 +1,14 @@
 //! The roles as command lines: from flags to each library's configuration, and a runtime to run it on.
 
 mod candidate;
+mod orchestrator;
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::IpAddr;
 use std::path::PathBuf;
 
-use cairn_apiserver::TlsFiles;
 use cairn_types::NodeName;
 use cairn_types::map::Location;
 use clap::{Args, Subcommand, ValueEnum};
-use ipnet::Ipv4Net;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
@@ -17,7 +16,7 @@ use tracing_subscriber::EnvFilter;
 use crate::failure::{Code, Failure, Outcome};
 use crate::locate::place;
 use crate::size;
-use candidate::Candidate;
+use orchestrator::{Agent, Apiserver, Controllers, Relay, Scheduler, agent, apiserver, controllers, relay, scheduler};
 
 /// Long-running roles. `up` starts them; an operator who wants each under systemd starts them one by one.
 #[derive(Subcommand)]
@@ -221,154 +220,6 @@ impl Csi {
     }
 }
 
-/// Flags of the API server.
-#[derive(Args)]
-pub(crate) struct Apiserver {
-    #[command(flatten)]
-    page: Page,
-    /// address:port of its HTTPS listener.
-    #[arg(long)]
-    listen: SocketAddr,
-    /// The members of its store, which speaks etcd's API.
-    #[arg(long, value_delimiter = ',', required = true)]
-    etcd: Vec<String>,
-    /// Its certificate.
-    #[arg(long)]
-    cert: PathBuf,
-    /// Its key.
-    #[arg(long)]
-    key: PathBuf,
-    /// Who signs its clients' certificates.
-    #[arg(long)]
-    client_ca: PathBuf,
-    /// Signs the tokens of service accounts (Ed25519).
-    #[arg(long)]
-    token_key: PathBuf,
-    /// Who signs the agents' certificates.
-    #[arg(long)]
-    agent_ca: PathBuf,
-    /// Its client certificate towards the agents.
-    #[arg(long)]
-    agent_cert: PathBuf,
-    /// And the key.
-    #[arg(long)]
-    agent_key: PathBuf,
-    /// The network from which Services get their addresses. Pods, nodes and everybody they talk to have others.
-    #[arg(long, default_value_t)]
-    service_cidr: cairn_apiserver::Subnet,
-    /// Allow an address that is not loopback.
-    #[arg(long)]
-    insecure_listen: bool,
-}
-
-/// Flags of the controllers.
-#[derive(Args)]
-pub(crate) struct Controllers {
-    #[command(flatten)]
-    candidate: Candidate,
-    #[command(flatten)]
-    page: Page,
-    /// Credentials.
-    #[arg(long)]
-    kubeconfig: PathBuf,
-    /// The CSI driver's unix socket.
-    #[arg(long, required_unless_present = "external_csi")]
-    csi: Option<PathBuf>,
-    /// Call no driver: leave provisioning, attaching, growing and snapshots to the stock CSI sidecars.
-    #[arg(long, conflicts_with = "csi")]
-    external_csi: bool,
-    /// Addresses for Services of type LoadBalancer: FIRST-LAST or ADDRESS/BITS, or several with commas between, of the
-    /// nodes' own network and nobody else's.
-    #[arg(long)]
-    load_balancer_pool: Option<cairn_controllers::Pool>,
-}
-
-/// Flags of the scheduler.
-#[derive(Args)]
-pub(crate) struct Scheduler {
-    #[command(flatten)]
-    candidate: Candidate,
-    #[command(flatten)]
-    page: Page,
-    /// Credentials.
-    #[arg(long)]
-    kubeconfig: PathBuf,
-}
-
-/// Flags of the relay.
-#[derive(Args)]
-pub(crate) struct Relay {
-    #[command(flatten)]
-    page: Page,
-    /// The host's directory.
-    #[arg(long)]
-    dir: PathBuf,
-}
-
-/// Flags of the agent.
-#[derive(Args)]
-pub(crate) struct Agent {
-    #[command(flatten)]
-    page: Page,
-    /// This node's name.
-    #[arg(long)]
-    node: String,
-    /// Credentials.
-    #[arg(long)]
-    kubeconfig: PathBuf,
-    /// The container runtime's unix socket.
-    #[arg(long)]
-    cri: PathBuf,
-    /// The cgroup under which pods run.
-    #[arg(long, default_value = "/cairn")]
-    cgroup_parent: String,
-    /// Pod volumes and its own state.
-    #[arg(long)]
-    root: PathBuf,
-    /// Where plugins announce themselves.
-    #[arg(long)]
-    registration_dir: PathBuf,
-    /// address:port of its HTTPS listener.
-    #[arg(long)]
-    listen: SocketAddr,
-    /// The address that the node and its host-network pods show; by default the one it listens on.
-    #[arg(long)]
-    node_address: Option<IpAddr>,
-    /// The pods' network, as the Node shows it.
-    #[arg(long)]
-    pod_cidr: Option<Ipv4Net>,
-    /// The network of all nodes' pods: those of other nodes are reached through a tunnel (VXLAN, UDP port 4789).
-    #[arg(long, requires = "service_cidr")]
-    cluster_cidr: Option<Ipv4Net>,
-    /// TCP ports of this node that no pod may call: 7400,7410-7473.
-    #[arg(long, requires = "cluster_cidr")]
-    closed_ports: Option<cairn_agent::Ports>,
-    /// The API server's --service-cidr: the node leads callers of Services to pods, and answers for the cluster's names.
-    #[arg(long, requires_all = ["pod_cidr", "pod_bridge", "pod_gateway"])]
-    service_cidr: Option<Ipv4Net>,
-    /// The pods' bridge; for --service-cidr.
-    #[arg(long)]
-    pod_bridge: Option<String>,
-    /// The bridge's own address, where pods ask for names; for --service-cidr.
-    #[arg(long)]
-    pod_gateway: Option<Ipv4Addr>,
-    /// More labels of the Node: key=value.
-    #[arg(long, value_parser = label)]
-    label: Vec<(String, String)>,
-    /// Its certificate.
-    #[arg(long)]
-    cert: PathBuf,
-    /// Its key.
-    #[arg(long)]
-    key: PathBuf,
-    /// Who signs its clients' certificates.
-    #[arg(long)]
-    client_ca: PathBuf,
-    /// Allow an address that is not loopback.
-    #[arg(long)]
-    insecure_listen: bool,
-}
-
 /// Logs to standard error; `CAIRN_LOG` filters.
 pub(crate) fn log_to_stderr() {
     let filter = EnvFilter::try_from_env("CAIRN_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
@@ -545,83 +396,6 @@ async fn csi(flags: Csi, stop: CancellationToken) -> Result<(), cairn_csi::Error
         },
     };
     cairn_csi::run(config, stop).await
-}
-
-async fn apiserver(flags: Apiserver, stop: CancellationToken) -> Result<(), cairn_apiserver::Error> {
-    let config = cairn_apiserver::Config {
-        listen: flags.listen,
-        insecure_listen: flags.insecure_listen,
-        etcd: flags.etcd.iter().map(|member| format!("http://{member}")).collect(),
-        tls: TlsFiles { cert: flags.cert, key: flags.key, ca: flags.client_ca },
-        token_key: flags.token_key,
-        agent: Some(TlsFiles { cert: flags.agent_cert, key: flags.agent_key, ca: flags.agent_ca }),
-        services: flags.service_cidr,
-    };
-    cairn_apiserver::run(config, stop).await
-}
-
-async fn controllers(flags: Controllers, stop: CancellationToken) -> Outcome {
-    let config = cairn_controllers::Config {
-        kubeconfig: flags.kubeconfig.clone(),
-        csi_socket: flags.csi,
-        load_balancer_pool: flags.load_balancer_pool,
-    };
-    let work = cairn_controllers::run(config, stop.clone());
-    flags.candidate.run("cairn-controllers", flags.kubeconfig, &stop, work).await
-}
-
-async fn scheduler(flags: Scheduler, stop: CancellationToken) -> Outcome {
-    let work = cairn_scheduler::run(cairn_scheduler::Config { kubeconfig: flags.kubeconfig.clone() }, stop.clone());
-    flags.candidate.run("cairn-scheduler", flags.kubeconfig, &stop, work).await
-}
-
-async fn relay(flags: Relay, stop: CancellationToken) -> Outcome {
-    let layout = crate::up::existing(&flags.dir)?;
-    let cluster = crate::up::described(&layout)?;
-    cairn_host::relay::run(layout, cluster, stop).await.map_err(Failure::while_("the relay cannot start"))
-}
-
-async fn agent(flags: Agent, stop: CancellationToken) -> Result<(), cairn_agent::Error> {
-    let services = service_network(&flags);
-    let config = cairn_agent::Config {
-        node_name: flags.node,
-        kubeconfig: flags.kubeconfig,
-        cri_socket: flags.cri,
-        root: flags.root,
-        plugin_registry: flags.registration_dir,
-        // The API server reaches the agent where it listens.
-        node_address: Some(flags.node_address.unwrap_or(flags.listen.ip())),
-        listen: flags.listen,
-        insecure_listen: flags.insecure_listen,
-        tls_certificate: flags.cert,
-        tls_key: flags.key,
-        client_ca: flags.client_ca,
-        pod_cidr: flags.pod_cidr.map(|pods| pods.to_string()),
-        labels: flags.label.into_iter().collect(),
-        cgroup_parent: flags.cgroup_parent,
-        cluster_dns: services.iter().map(|network| network.gateway.into()).collect(),
-        cluster_domain: "cluster.local".into(),
-        services,
-    };
-    cairn_agent::run(config, stop).await
-}
-
-/// Clap has seen to it that all of the flags are there, or the first is not.
-fn service_network(flags: &Agent) -> Option<cairn_agent::ServiceNetwork> {
-    Some(cairn_agent::ServiceNetwork {
-        services: flags.service_cidr?,
-        cluster: flags.cluster_cidr,
-        closed: flags.closed_ports.clone(),
-        pods: flags.pod_cidr?,
-        bridge: flags.pod_bridge.clone()?,
-        gateway: flags.pod_gateway?,
-    })
-}
-
-/// `key=value`.
-fn label(text: &str) -> Result<(String, String), String> {
-    let pair = text.split_once('=').ok_or_else(|| format!("`{text}` is not a label; write KEY=VALUE"))?;
-    Ok((pair.0.to_owned(), pair.1.to_owned()))
 }
 
 /// `1=host:port`.
