@@ -25,12 +25,13 @@ fn pods_span_hosts_and_outlive_them() -> Result<()> {
     let mut site = Site { hosts, desk: 0 };
     site.kubectl("apply -f examples/nodes.yaml -f examples/failover.yaml")?;
     site.whole()?;
-    let stories: [(&str, Story); 7] = [
+    let stories: [(&str, Story); 8] = [
         ("pods reach each other", pods_reach_each_other),
         ("services are on every node", services_are_on_every_node),
         ("pods reach the API and not the storage", pods_reach_the_api_and_not_the_storage),
         ("nodes share volumes", nodes_share_volumes),
         ("restarts disturb no pod", restarts_disturb_no_pod),
+        ("pods sit out a lost majority", pods_sit_out_a_lost_majority),
         ("the leader's host loses power", the_leaders_host_loses_power),
         ("a host freezes and thaws", a_host_freezes_and_thaws),
     ];
@@ -158,13 +159,36 @@ fn restarts_disturb_no_pod(site: &mut Site) -> Result<()> {
     Ok(())
 }
 
+/// For longer than a node's lease. That nobody was taken for dead afterwards is seen in the next story.
+fn pods_sit_out_a_lost_majority(site: &mut Site) -> Result<()> {
+    let leader = number(&site.field("-n kube-system lease/cairn-controllers", ".spec.holderIdentity")?)?;
+    let (before, leading) = (site.field("pods", ".items[*].metadata.uid")?, site.hosts.pid(leader, "controllers")?);
+    let members =
+        |signal| (1..MEMBERS).try_for_each(|host| site.hosts.signal(host, &format!("meta-{}", host + 1), signal));
+    members(Signal::Stop)?;
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(22) {
+        all_answer(|| page(site.hosts.network().outside("busybox"), BALANCED))?;
+    }
+    ensure!(site.hosts.pid(leader, "controllers")? != leading, "the controllers lead on without their lease");
+    members(Signal::Continue)?;
+    site.whole()?;
+    ensure!(site.field("pods", ".items[*].metadata.uid")? == before, "pods were replaced");
+    Ok(())
+}
+
 /// The worst host to lose: it has the pod, a metadata member, an OSD, and the controllers that would notice.
 fn the_leaders_host_loses_power(site: &mut Site) -> Result<()> {
     let victim = number(&site.field("-n kube-system lease/cairn-controllers", ".spec.holderIdentity")?)?;
     site.move_writer(victim)?;
     site.lose(victim, Signal::Kill, "failover after a power cut")?;
+    // A kernel that starts has no rules and no tunnel.
+    capture(site.hosts.network().enter(victim, "sh").args(["-c", "nft flush ruleset && ip link delete cairn7402v"]))?;
     site.hosts.up(victim)?;
     site.whole()?;
+    patiently("every node's pod to answer", || {
+        all_answer(|| page(site.hosts.network().outside("busybox"), BALANCED)).map(Some)
+    })?;
     // Nothing that the last life left there is in the way of the next.
     site.move_writer(victim)?;
     site.lines().map(drop)
