@@ -33,6 +33,10 @@ fn a_kind_of_ones_own_is_a_kind_like_others() -> Result<()> {
     let refused = apply(&cluster, "wrong", None, &json!({"claim": "data", "every": "often"}))?;
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
     ensure!(!refused.status.success() && why.contains("spec.every in body should match"), "{why}");
+    let refused = output(&mut cluster.kube(&["patch", "bp", "nightly", "-p", r#"{"spec":{"keep":3}}"#]))?;
+    ensure!(String::from_utf8_lossy(&refused.stderr).contains("--type merge"), "{refused:?}");
+    let changed = apply(&cluster, "nightly", None, &json!({"claim": "data", "keep": 3}))?;
+    ensure!(changed.status.success(), "{changed:?}");
 
     // Roles are about it as about any other kind, also through those that everybody knows.
     let stranger = output(&mut cluster.kube(&["get", "bp", "--as=ann"]))?;

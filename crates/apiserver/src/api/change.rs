@@ -84,6 +84,11 @@ impl Api {
         if !call.media_type().ends_with("-patch+json") {
             return Err(no_patch(call.media_type()));
         }
+        if resource.custom.is_some() && call.media_type() == "application/strategic-merge-patch+json" {
+            let message =
+                "a custom kind has no strategy for merging its lists: use a merge patch (kubectl patch --type merge)";
+            return Err(ApiError::UnsupportedMediaType(message.to_owned()));
+        }
         let patch: Value = serde_json::from_slice(&call.body)
             .map_err(|error| ApiError::BadRequest(format!("the patch is not JSON: {error}")))?;
         let kind = call.media_type().to_owned();
