@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use rustix::io::Errno;
 
-use crate::{Disk, Error};
+use crate::{Access, Disk, Error};
 
 /// Rates are in calls of so many.
 const MILLION: u64 = 1_000_000;
@@ -201,6 +201,14 @@ fn bit_of(random: u64, len: usize) -> (usize, u8) {
 impl Disk for FaultyDisk {
     fn len(&self) -> u64 {
         self.inner.len()
+    }
+
+    fn access(&self) -> Access {
+        self.inner.access()
+    }
+
+    fn intercepts(&self) -> bool {
+        !self.state().faults.is_empty()
     }
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), Error> {

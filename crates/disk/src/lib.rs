@@ -134,6 +134,11 @@ pub trait Disk: Send + Sync + 'static {
         Access::Threads
     }
 
+    /// Whether every call has to come through this trait for now, and may take long, whatever [`Disk::access`] said.
+    fn intercepts(&self) -> bool {
+        false
+    }
+
     /// Whether first writes to a range cost more than later ones (a sparse file), so that it pays to write ahead.
     fn wants_prewrite(&self) -> bool {
         false

@@ -110,6 +110,7 @@ impl DiskIo {
         let counts = |io: &&Io| !(io.background && matches!(io.op, IoOp::Read { .. }));
         self.started.extend(batch.iter().filter(counts).map(|io| (io.id, now)));
         match &mut self.access {
+            _ if self.shared.disk.intercepts() => {}
             Access::Threads => {}
             Access::Inline => self.inline.extend(batch.extract_if(.., |io| !is_bulk(io))),
             Access::Ring(ring) => batch.retain(|io| match &io.op {

@@ -152,7 +152,7 @@ async fn open(config: &Config) -> Result<(Arc<dyn Disk>, Opened), Error> {
     let options = OpenOptions { path: config.device.clone(), create_len: config.size, read_only: false };
     let formatted = config.formatted;
     let work = move || -> Result<(Arc<dyn Disk>, Opened), Error> {
-        let disk: Arc<dyn Disk> = Arc::new(FileDisk::open(&options)?);
+        let disk: Arc<dyn Disk> = Arc::new(open_when_free(&options)?);
         let opened = match cairn_store::open(disk.as_ref(), cairn_store::Config::default()) {
             Err(cairn_store::Error::NotFormatted) if formatted => return Err(Error::Blank(options.path)),
             Err(cairn_store::Error::NotFormatted) => {
@@ -166,6 +166,17 @@ async fn open(config: &Config) -> Result<(Arc<dyn Disk>, Opened), Error> {
         Ok((disk, opened))
     };
     tokio::task::spawn_blocking(work).await.map_err(|error| Error::Ended(error.to_string()))?
+}
+
+/// The kernel holds the disk for a life that was killed until the last of its I/O is done.
+fn open_when_free(options: &OpenOptions) -> Result<FileDisk, cairn_disk::Error> {
+    for _ in 0..40 {
+        match FileDisk::open(options) {
+            Err(cairn_disk::Error::Busy { .. }) => std::thread::sleep(std::time::Duration::from_millis(50)),
+            opened => return opened,
+        }
+    }
+    FileDisk::open(options)
 }
 
 /// Registers this life and writes it on the disk before anything is done under it (I16).
