@@ -117,7 +117,7 @@ impl Guest {
         // The guest's clock goes by its instructions, and skips what it idles away: its time limits and its pauses are the
         // same on a busy machine.
         let clock = if borrows { "shift=0,sleep=off" } else { "shift=2,sleep=off" };
-command.args(["-icount", clock, "-display", "none", "-serial", "stdio"]);
+        command.args(["-icount", clock, "-display", "none", "-serial", "stdio"]);
         command.arg("-kernel").arg(&image.kernel).arg("-initrd").arg(&image.initramfs);
         command.args(["-append", "console=ttyS0 quiet panic=-1 no_timer_check"]);
         command.args(["-drive", &format!("file={},if=virtio,format=raw,cache=unsafe", disk.display())]);

@@ -67,7 +67,7 @@ impl Pg {
     fn begin_anew(&mut self, old: &PgConfig) -> Option<Transaction> {
         // Whoever joined the in-sync set since has taken part in that configuration, or in a later one. Where the records made no
         // sense nobody knows what is here.
-        let readable = self.usable || old.c > ConfVersion(0);
+        let readable = self.unread.is_none() && (self.usable || old.c > ConfVersion(0));
         let chosen = |at: &LogPoint| readable && old.c < at.version.c && self.config.isr.contains(&self.me);
         let mut at = self.config.anew.filter(chosen)?;
         let end = self.log.end().seq();
