@@ -126,8 +126,12 @@ impl CsiVolumes {
         if staged.is_none_or(|record| record.attachment == attachment.uid) {
             return Ok(());
         }
-        if self.layout.is_used(&source.volume, Some(pod)).map_err(VolumeError::io("reading the volume records"))? {
-            return Err(VolumeError::Stale(source.name.clone()));
+        // Records outlive a reboot, and two pods would wait for each other's.
+        for other in self.layout.pod_uids().iter().filter(|other| *other != pod) {
+            let target = self.layout.volume(other, "csi", &source.name).join("mount");
+            if mounts::is_mounted(&target).map_err(VolumeError::io("reading the mount table"))? {
+                return Err(VolumeError::Stale(source.name.clone()));
+            }
         }
         self.unstage(&source.volume, driver, request_id).await
     }
