@@ -126,7 +126,7 @@ fn measure(options: &Options) -> Result<()> {
     let ways: Vec<Way> = options.ways.iter().copied().chain(options.peer.as_ref().map(|_| Way::Ceph)).collect();
     let mut results = Results::begin();
     for job in JOBS.into_iter().filter(|job| options.jobs.is_empty() || options.jobs.contains(&job.name())) {
-        for way in (0..options.runs).flat_map(|_| &ways) {
+        for way in (0..options.runs).flat_map(|run| ways.iter().cycle().skip(run as usize).take(ways.len())) {
             cairn_tests::interrupt::check()?;
             results.add(job.name(), *way, stand.run(job, *way, options)?);
         }

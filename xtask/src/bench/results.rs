@@ -27,6 +27,9 @@ impl Results {
 
     pub(super) fn add(&mut self, job: String, way: Way, run: Value) {
         println!("{}", line(&job, &name(way), COLUMNS.map(|column| cell(run[column].as_f64()))));
+        if run["degraded"] == true {
+            return println!("that run does not count: an OSD fell out of sync");
+        }
         match self.0.iter_mut().find(|series| series.job == job && series.way == way) {
             Some(series) => series.runs.push(run),
             None => self.0.push(Series { job, way, runs: vec![run] }),
@@ -109,6 +112,7 @@ mod tests {
         for (job, way, iops) in runs.into_iter().chain([("a", Way::Ceph, 4), ("a", Way::Ceph, 6)]) {
             results.add(job.to_owned(), way, json!({"iops": iops, "mean_us": 1, "cpu_us": 1}));
         }
+        results.add("a".to_owned(), Way::Nbd, json!({"iops": 999, "degraded": true}));
         assert!(results.against_peer(&results.0[0]).unwrap().contains("iops 4.00x"));
         assert_eq!(results.0[0].median("flushes"), None);
     }

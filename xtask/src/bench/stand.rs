@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, nbd, root, tool};
 use serde_json::{Value, json};
 
@@ -57,6 +57,7 @@ impl Stand {
 
     /// The figures of one run, by the names of `results`.
     pub(super) fn run(&self, job: Job, way: Way, options: &Options) -> Result<Value> {
+        cairn_tests::until("three copies", 120, || Ok((!self.is_degraded()?).then_some(())))?;
         let mut client = self.client(job, way)?;
         client.arg(format!("--runtime={}", options.seconds)).args((way != Way::Library).then_some("--time_based"));
         let daemons = self.processes(way)?;
@@ -65,16 +66,18 @@ impl Stand {
         }
         let flushes = || self.cairn.counted(["cairn_osd_disk_operations_total{", "flush"]);
         let (flushed, before) = (flushes()?, meter::used(&daemons));
-        let printed = capture(&mut client)?;
+        let (printed, degraded) = self.watched(&mut client)?;
         let (after, flushed) = (meter::used(&daemons), flushes()? - flushed);
         self.detach(way)?;
-        self.check_whole()?;
+        let died = daemons.iter().find(|(_, pid)| !PathBuf::from(format!("/proc/{pid}")).exists());
+        ensure!(died.is_none(), "{died:?} died during the run");
         let told: Value =
             serde_json::from_str(&printed[printed.find('{').context("the client printed no figures")?..])?;
         let mut figures = if way == Way::Library { told } else { of_fio(&told["jobs"][0]["mixed"]) };
         let requests = figures["requests"].as_f64().filter(|count| *count > 0.0).context("no request was answered")?;
         figures["cpu_us"] = json!((after.cpu_s - before.cpu_s) * 1e6 / requests);
         figures["syscalls"] = json!(meter::syscalls(self.cairn.dir()).map(|calls| calls / requests));
+        figures["degraded"] = json!(degraded && way != Way::Ceph);
         figures["osd_mb"] = json!(after.resident_mb);
         if job.0.ends_with("write") {
             let amplified = (after.written - before.written) / (COPIES * requests * (job.1 << 10) as f64);
@@ -94,16 +97,24 @@ impl Stand {
         ["mon", "osd-0", "osd-1", "osd-2"].into_iter().map(daemon).collect()
     }
 
-    /// A run on two copies would flatter us.
-    fn check_whole(&self) -> Result<()> {
-        let whole = || anyhow::Ok(self.cairn.counted(["cairn_osd_pgs{", "degraded"])? == 0.0);
-        if !whole()? {
-            println!(
-                "warning: an OSD fell out of sync in the next line's run; its figures are not those of three copies"
-            );
-            cairn_tests::until("three copies", 120, || whole().map(|whole| whole.then_some(())))?;
-        }
-        Ok(())
+    /// What the client prints, and whether an OSD of ours was seen out of sync meanwhile: two copies would flatter us.
+    fn watched(&self, client: &mut Command) -> Result<(String, bool)> {
+        let (done, printed) = std::sync::mpsc::channel();
+        std::thread::scope(|scope| {
+            scope.spawn(move || done.send(capture(client)));
+            let mut degraded = false;
+            loop {
+                let ended = printed.recv_timeout(std::time::Duration::from_millis(500));
+                degraded |= self.is_degraded()?;
+                if let Ok(printed) = ended {
+                    return Ok((printed?, degraded));
+                }
+            }
+        })
+    }
+
+    fn is_degraded(&self) -> Result<bool> {
+        Ok(self.cairn.counted(["cairn_osd_pgs{", "degraded"])? > 0.0)
     }
 
     fn fill(&self, way: Way) -> Result<()> {

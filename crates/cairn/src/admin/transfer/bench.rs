@@ -66,6 +66,11 @@ pub(crate) async fn run(options: Bench) -> Outcome {
     let figures = match &options.volume {
         Some(name) => {
             let volume = find_volume(&cluster.client, name).await?;
+            // Another command of this host would be taken for one that has died, and fenced.
+            if let Some(holder) = volume.attachments.first() {
+                let message = format!("volume {name} is held by {}; detach it, or leave out --volume", holder.node);
+                return Err(Failure::new(Code::Failed, message));
+            }
             measure(&cluster, &volume, None, options.job(volume.size)?).await?
         }
         None => on_a_new_volume(&cluster, &options).await?,
