@@ -49,6 +49,8 @@ pub(super) fn deletion(meta: &ObjectMeta) -> Deletion {
 pub(super) struct Graph {
     objects: BTreeMap<String, Entry>,
     owned: BTreeMap<String, BTreeSet<String>>,
+    /// The kinds that have been listed once.
+    listed: BTreeSet<usize>,
 }
 
 impl Graph {
@@ -67,6 +69,11 @@ impl Graph {
             self.objects.get(dependent).is_some_and(|entry| entry.owners.iter().any(|owner| holds_up(owner, uid)))
         };
         self.owned.get(uid).into_iter().flatten().any(blocks)
+    }
+
+    /// The same, or it cannot be known yet: of so many kinds some have not been listed since the start.
+    pub(super) fn may_be_blocked(&self, uid: &str, kinds: usize) -> bool {
+        self.listed.len() < kinds || self.is_blocked(uid)
     }
 
     /// An object came or changed. What must be looked at.
@@ -103,6 +110,7 @@ impl Graph {
 
     /// After a gap in the watch of a kind: what is not among `seen` went meanwhile.
     pub(super) fn keep(&mut self, kind: usize, seen: &BTreeSet<String>) -> Vec<String> {
+        self.listed.insert(kind);
         let gone = self.objects.iter().filter(|(uid, entry)| entry.kind == kind && !seen.contains(*uid));
         let gone: Vec<String> = gone.map(|(uid, _)| uid.clone()).collect();
         gone.iter().flat_map(|uid| self.remove(uid)).collect()
@@ -208,5 +216,14 @@ mod tests {
         assert_eq!(fate(&[(a.clone(), Owner::There)]), Fate::Stays);
         assert_eq!(fate(&[(a.clone(), Owner::There), (b.clone(), Owner::Gone)]), Fate::Keeps(vec![a.clone()]));
         assert_eq!(fate(&[(a, Owner::Gone), (b, Owner::Waiting)]), Fate::Goes);
+    }
+
+    #[test]
+    fn nothing_is_without_dependents_until_every_kind_is_listed() {
+        let mut graph = Graph::default();
+        for (kind, expect) in [(0, true), (0, true), (1, false)] {
+            graph.keep(kind, &BTreeSet::new());
+            assert_eq!(graph.may_be_blocked("set", 2), expect);
+        }
     }
 }

@@ -218,7 +218,8 @@ impl Collector {
             Fate::Stays => {}
             Fate::Keeps(owners) => self.set_owners(entry.kind, &live.metadata, &owners).await?,
             Fate::Goes => {
-                let first = known.iter().any(|(_, state)| *state == Owner::Waiting) && self.graph().is_blocked(uid);
+                let first = known.iter().any(|(_, state)| *state == Owner::Waiting)
+                    && self.graph().may_be_blocked(uid, self.kinds.len());
                 let params = if first { DeleteParams::foreground() } else { DeleteParams::background() };
                 let exactly = Preconditions {
                     uid: Some(uid.to_owned()),

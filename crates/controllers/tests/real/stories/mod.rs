@@ -62,11 +62,11 @@ async fn tell_all(weather: Weather) {
     tell!(workloads: deployment, replica_set, stateful_set, daemon_set, job, cron_job);
     tell!(storage: claim, abandoned_claim, static_volume, attachment, ephemeral, snapshot, group, imported_group);
     tell!(cluster: endpoints, load_balancer, budget, namespace, node, preemption, local_volumes);
-    let mut failed = 0;
+    let mut failed = Vec::new();
     while let Some(ended) = stories.join_next().await {
-        failed += u32::from(ended.is_err());
+        failed.extend(ended.err());
     }
-    assert_eq!(failed, 0, "stories that failed");
+    assert!(failed.is_empty(), "{failed:?}");
     storage::nothing_is_left(&stage).await;
     let troubled = [controllers, scheduler].map(|between| between.troubled.load(Ordering::Relaxed));
     println!("{weather:?}: {troubled:?} writes of controllers and scheduler");

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Pod;
@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use crate::driver::{Driver, NAME};
 use crate::stand::Stand;
 
-/// One line of a story may take many restarts.
+/// For so long no story may get on. One alone may wait longer: a controller that starts slowly dies of the others' writes.
 const PATIENCE: Duration = Duration::from_secs(120);
 const DEFINITIONS: &str = include_str!("../../../../../tests/tests/group_kinds.yaml");
 
@@ -29,6 +29,8 @@ pub(super) struct Stage {
     kinds: Arc<Vec<(ApiResource, ApiCapabilities)>>,
     /// The uids of all pods that there have been, by namespace.
     lives: Arc<Mutex<BTreeMap<String, BTreeSet<String>>>>,
+    /// When a story last saw what it waited for.
+    moved: Arc<Mutex<Instant>>,
     pub(super) namespace: String,
     pub(super) driver: Arc<Driver>,
 }
@@ -42,7 +44,8 @@ impl Stage {
         let discovery = Discovery::new(client.clone()).run().await.unwrap();
         let kinds =
             Arc::new(discovery.groups_alphabetical().iter().flat_map(|group| group.recommended_resources()).collect());
-        let stage = Self { client, kinds, lives: Arc::default(), namespace: "default".into(), driver };
+        let moved = Arc::new(Mutex::new(Instant::now()));
+        let stage = Self { client, kinds, moved, lives: Arc::default(), namespace: "default".into(), driver };
         stage.node("a", json!([])).await;
         stage.node("b", json!([])).await;
         tasks.spawn(stage.clone().run_pods());
@@ -122,13 +125,14 @@ impl Stage {
     }
 
     pub(super) async fn waits(&self, what: &str, path: &str, expect: &str, is_it: impl Fn(&str) -> bool) {
-        let began = tokio::time::Instant::now();
         loop {
             let found = self.read(what, path).await;
             if is_it(&found) {
+                *self.moved.lock().unwrap() = Instant::now();
                 return;
             }
-            assert!(began.elapsed() < PATIENCE, "{}: {what} {path} is {found:?}, not {expect:?}", self.namespace);
+            let still = self.moved.lock().unwrap().elapsed();
+            assert!(still < PATIENCE, "{}: {what} {path} is {found:?}, not {expect:?}", self.namespace);
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
