@@ -46,6 +46,10 @@ fn copy_from_another() -> Result<usize> {
 
 /// What cargo knows comes first: whoever still compiles there writes it last, so what it speaks of is whole.
 fn take_over(from: &Path, to: &Path, ours: &[&str]) -> io::Result<usize> {
+    // What was compiled here just now, and is not there, would count as fresh while what it was compiled against is replaced.
+    if to.join(KNOWN).exists() {
+        fs::remove_dir_all(to.join(KNOWN))?;
+    }
     let mut hashes = BTreeSet::new();
     for known in fs::read_dir(from.join(KNOWN))? {
         let name = known?.file_name().to_string_lossy().into_owned();
