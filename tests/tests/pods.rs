@@ -199,6 +199,8 @@ fn a_static_pod_needs_no_server(cluster: &Cluster) -> Result<String> {
     });
     run(Command::new("kill").args(["-CONT", &server])).and(started)?;
     says(cluster, &format!("get {mirror}"), "Running")?;
+    let forged = kubectl(cluster, "run forged --image=busybox --annotations=kubernetes.io/config.mirror=1");
+    ensure!(format!("{forged:?}").contains("is set by a node"), "{forged:?}");
     kubectl(cluster, &format!("delete {mirror} --wait=false"))?;
     cluster.kill("agent")?;
     says(cluster, &format!("get {mirror}"), "Running")?;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Pod, Volume};
+use k8s_openapi::api::core::v1::{Pod, Toleration, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt as _;
 use sha2::{Digest as _, Sha256};
@@ -91,6 +91,8 @@ fn parse(text: &str, node: &str) -> Result<Pod, Unfit> {
         return Err(Unfit::Volume(volume.name.clone()));
     }
     spec.node_name = Some(node.to_owned());
+    // It stays whatever taints its node gets, and an evicted mirror would only be made again.
+    spec.tolerations = Some(vec![Toleration { operator: Some("Exists".into()), ..Toleration::default() }]);
     spec.automount_service_account_token = Some(false);
     let uid = hex(&Sha256::digest(format!("{node}\n{text}"))[..16]);
     let mut annotations = metadata.annotations.unwrap_or_default();
@@ -126,6 +128,7 @@ mod tests {
         };
         let first = after("containers: [{name: c}]");
         assert!(is_static(&first[0]) && first[0].metadata.name.as_deref() == Some("a-n1"));
+        assert_eq!(serde_json::json!(first[0])["spec"]["tolerations"], serde_json::json!([{"operator": "Exists"}]));
         for broken in
             ["containers: [", "containers: [{name: ../c}]", "containers: [{name: c}], volumes: [{name: v, secret: {}}]"]
         {

@@ -35,7 +35,7 @@ fn with_claims(mut snapshot: Snapshot) -> Snapshot {
     snapshot.classes.insert("late".into(), object(class));
     for (name, volume, phase) in [("old", "pv", "Bound"), ("new", "", "Pending")] {
         let claim = json!({"status": {"phase": phase}, "spec": {"storageClassName": "late", "volumeName": volume,
-            "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Gi"}}}});
+            "accessModes": ["ReadWriteOnce", "ReadOnlyMany"], "resources": {"requests": {"storage": "2Gi"}}}});
         snapshot.claims.insert(("default".into(), name.into()), object(claim));
     }
     snapshot.volumes.insert("pv".into(), object(json!({"spec": {"csi": {"driver": "d", "volumeHandle": "1"}}})));

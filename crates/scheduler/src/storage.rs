@@ -42,8 +42,10 @@ pub(crate) fn has_room(snapshot: &Snapshot, class: &StorageClass, claim: &Persis
 /// in a rolling update they wait for its beginning.
 pub(crate) fn held(snapshot: &Snapshot, pod: &Pod, facts: &NodeFacts) -> usize {
     let modes = |claim: &(String, String)| snapshot.claims.get(claim)?.spec.as_ref()?.access_modes.as_deref();
-    let single =
-        claims_of(pod).into_iter().filter(|claim| modes(claim).is_some_and(|modes| modes == ["ReadWriteOnce"]));
+    let has = |modes: &[String], mode: &str| modes.iter().any(|one| one == mode);
+    let single = claims_of(pod)
+        .into_iter()
+        .filter(|claim| modes(claim).is_some_and(|modes| has(modes, "ReadWriteOnce") && !has(modes, "ReadWriteMany")));
     single.filter(|claim| claims_on(facts).contains(claim)).count()
 }
 

@@ -46,6 +46,7 @@ const CONTENTS: &[(&str, &[&str])] = &[
     ("autoscaling", &["horizontalpodautoscalers"]),
     ("batch", &["cronjobs", "jobs"]),
     ("discovery.k8s.io", &["endpointslices"]),
+    ("groupsnapshot.storage.k8s.io", &["volumegroupsnapshots"]),
     ("networking.k8s.io", &["ingresses", "networkpolicies"]),
     ("policy", &["poddisruptionbudgets"]),
     ("snapshot.storage.k8s.io", &["volumesnapshots"]),

@@ -13,9 +13,22 @@ fn gives(object: &Value) -> [Option<&Value>; 4] {
     ["rules", "aggregationRule", "subjects", "roleRef"].map(|part| object.get(part))
 }
 
+/// A mirror stands for the static pod that it names, with its logs and figures. Only nodes make one, and no pod becomes one.
+fn check_mirror(resource: &Resource, user: &User, new: &Value, old: Option<&Value>) -> Result<(), ApiError> {
+    const MIRROR: &str = "/metadata/annotations/kubernetes.io~1config.mirror";
+    let unchanged = new.pointer(MIRROR) == old.and_then(|old| old.pointer(MIRROR));
+    let made_by_node = old.is_none() && user.groups.iter().any(|group| group == "system:nodes");
+    if (resource.group, resource.plural) != ("", "pods") || unchanged || made_by_node {
+        return Ok(());
+    }
+    let why =
+        "the annotation kubernetes.io/config.mirror is set by a node when it shows a static pod; leave it alone".into();
+    Err(ApiError::Forbidden { subject: resource.subject(object::name(new)), why })
+}
+
 impl Api {
     /// Refuses a role or a binding that gives more than its author has, unless he may `escalate` the role, or `bind` the
-    /// one that the binding names. Other kinds give nothing away.
+    /// one that the binding names. Of other kinds only mirrors give something away.
     pub(super) fn check_grant(
         &self,
         resource: &Resource,
@@ -23,6 +36,7 @@ impl Api {
         new: &Value,
         old: Option<&Value>,
     ) -> Result<(), ApiError> {
+        check_mirror(resource, user, new, old)?;
         let unchanged = || old.is_some_and(|old| gives(old) == gives(new));
         if resource.group != GROUP || user.is_master() || unchanged() {
             return Ok(());

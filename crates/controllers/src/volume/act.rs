@@ -69,9 +69,9 @@ async fn destroy(
     volumes: &Api<PersistentVolume>,
     volume: &PersistentVolume,
 ) -> Result<(), Obstacle> {
-    // What is bound at the server is not what was decided about.
+    // What the server has may be bound, or be to be retained by now. Its change brings another look.
     let current = volumes.get(&volume.name_any()).await?;
-    if current.metadata.uid != volume.metadata.uid || !claim_is_gone(context, &current).await? {
+    if current.resource_version() != volume.resource_version() || !claim_is_gone(context, &current).await? {
         return Ok(());
     }
     let handle = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map_or("", |csi| &csi.volume_handle);
