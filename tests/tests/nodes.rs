@@ -25,10 +25,11 @@ fn pods_span_hosts_and_outlive_them() -> Result<()> {
     let mut site = Site { hosts, desk: 0 };
     site.kubectl("apply -f examples/nodes.yaml -f examples/failover.yaml")?;
     site.whole()?;
-    let stories: [(&str, Story); 8] = [
+    let stories: [(&str, Story); 9] = [
         ("pods reach each other", pods_reach_each_other),
         ("services are on every node", services_are_on_every_node),
         ("pods reach the API and not the storage", pods_reach_the_api_and_not_the_storage),
+        ("pods are placed as they ask", pods_are_placed_as_they_ask),
         ("nodes share volumes", nodes_share_volumes),
         ("restarts disturb no pod", restarts_disturb_no_pod),
         ("pods sit out a lost majority", pods_sit_out_a_lost_majority),
@@ -108,6 +109,14 @@ fn pods_reach_the_api_and_not_the_storage(site: &mut Site) -> Result<()> {
         );
     }
     Ok(())
+}
+
+fn pods_are_placed_as_they_ask(site: &mut Site) -> Result<()> {
+    site.kubectl("apply -f examples/topology.yaml")?;
+    site.kubectl("rollout status deployment/placed --timeout=120s")?;
+    let nodes = site.field("pods -l app=placed --sort-by=.spec.nodeName", ".items[*].spec.nodeName")?;
+    ensure!(nodes == "c c d d", "{nodes}");
+    site.kubectl("delete -f examples/topology.yaml --cascade=foreground --timeout=120s").map(drop)
 }
 
 /// ReadOnlyMany and raw ReadWriteMany, by two replicas that the scheduler parts unasked.

@@ -10,39 +10,6 @@ use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, find_program, run, until};
 use serde_json::Value;
 
-/// A pod that has a name of its own below a headless Service, as those of a StatefulSet have.
-const NAMED: &str = r#"
-apiVersion: v1
-kind: Service
-metadata: {name: db}
-spec:
-  clusterIP: None
-  selector: {app: db}
-  ports: [{name: http, port: 8080}]
----
-apiVersion: v1
-kind: Pod
-metadata:
-  name: db-0
-  labels: {app: db}
-spec:
-  hostname: db-0
-  subdomain: db
-  terminationGracePeriodSeconds: 1
-  containers:
-    - name: web
-      image: busybox
-      imagePullPolicy: IfNotPresent
-      command: ["sh", "-c", "hostname > /tmp/index.html; exec httpd -f -p 8080 -h /tmp"]
----
-apiVersion: v1
-kind: Service
-metadata: {name: alias}
-spec:
-  type: ExternalName
-  externalName: db-0.db.default.svc.cluster.local
-"#;
-
 /// What a web server says to the node itself.
 fn page(address: &str) -> Result<String> {
     let address: SocketAddr = address.parse()?;
@@ -87,9 +54,7 @@ fn callers_find_services_by_address_name_and_port() -> Result<()> {
     let mut cluster = Cluster::up(UpOptions { members: Some(1), osds: Some(1), ..UpOptions::default() })?;
     ensure!(cluster.has_kubectl(), "kubectl is missing");
     run(&mut cluster.kube(&["apply", "-f", "examples/service.yaml"]))?;
-    let named = cluster.dir().join("named.yaml");
-    std::fs::write(&named, NAMED)?;
-    run(&mut cluster.kube(&["apply", "-f", &named.to_string_lossy()]))?;
+    run(&mut cluster.kube(&["apply", "-f", "examples/names.yaml"]))?;
     let pods = ["wait", "--for=condition=Ready", "--timeout=60s", "pod/hello-1", "pod/hello-2", "pod/db-0"];
     run(&mut cluster.kube(&pods))?;
     let both = ["hello-1", "hello-2"];
