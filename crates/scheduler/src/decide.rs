@@ -82,7 +82,9 @@ fn choose(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Result<String, Obs
             None => fitting.push((name, facts)),
         }
     }
-    let chosen_before = |name: &String| claims.waiting.iter().any(|(_, _, chosen)| chosen.as_ref() == Some(name));
+    let chosen_before = |name: &String| {
+        claims.made_for.contains(name) || claims.waiting.iter().any(|(_, _, chosen)| chosen.as_ref() == Some(name))
+    };
     if let Some((name, _)) = fitting.iter().find(|(name, _)| chosen_before(name)) {
         return Ok((*name).clone());
     }

@@ -43,6 +43,16 @@ fn with_claims(mut snapshot: Snapshot) -> Snapshot {
 }
 
 #[test]
+fn a_pod_goes_where_its_volume_was_made_for() {
+    for node in ["a", "b", "c"] {
+        let mut snapshot = with_claims(cluster(&THREE, &[]));
+        let claim = Arc::make_mut(snapshot.claims.get_mut(&("default".into(), "old".into())).unwrap());
+        claim.metadata.annotations = Some([(crate::volumes::SELECTED_NODE.to_owned(), node.to_owned())].into());
+        check(&snapshot, &user("old"), node);
+    }
+}
+
+#[test]
 fn a_node_has_no_more_volumes_than_their_driver_allows() {
     let mut snapshot = with_claims(cluster(&THREE[..1], &[on("a", user("old"))]));
     for (driver, count, expect) in [("d", 2, "a"), ("other", 1, "a"), ("d", 1, "exceed max volume count")] {

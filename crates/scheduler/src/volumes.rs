@@ -17,6 +17,8 @@ pub(crate) struct Claims {
     pub(crate) obstacle: Option<String>,
     /// Volumes the pod's node must reach.
     pub(crate) volumes: Vec<String>,
+    /// Nodes for which volumes were made while the pod waited. Such a volume may name no place, though its class did.
+    pub(crate) made_for: Vec<String>,
     /// Unbound claims that wait for a node to be chosen: (namespace, name, the node chosen before, if any).
     pub(crate) waiting: Vec<(String, String, Option<String>)>,
 }
@@ -47,6 +49,13 @@ pub(crate) fn claims(snapshot: &Snapshot, pod: &Pod) -> Claims {
             found.obstacle.get_or_insert(format!("persistentvolumeclaim \"{name}\" lost its volume"));
         } else if let Some(volume) = bound_volume(claim) {
             found.volumes.push(volume.to_owned());
+            if snapshot
+                .volumes
+                .get(volume)
+                .is_some_and(|volume| volume.creation_timestamp() >= pod.creation_timestamp())
+            {
+                found.made_for.extend(claim.annotations().get(SELECTED_NODE).cloned());
+            }
             // The watches are apart: where the volume can be used may not be known yet.
             if !snapshot.volumes.contains_key(volume) {
                 found
