@@ -240,8 +240,9 @@ async fn a_member_with_an_older_copy_of_its_directory_stays_out() {
     cluster.restart(old).await;
     for n in 0..20 {
         put(&mut cluster.kv(leader), "a", &n.to_string()).await;
+        // Or it may take them all with one sync.
+        cluster.caught_up(old, leader).await;
     }
-    cluster.caught_up(old, leader).await;
     cluster.stop(old).await;
     retry("the leader has written down how far it was", async || {
         let file = MemberFile::load(&cluster.member_dir(leader)).unwrap()?;
