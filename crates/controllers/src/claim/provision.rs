@@ -62,7 +62,7 @@ pub(crate) async fn provision(
 }
 
 /// A claim goes whose volume may have been made without ever getting its object. The same call says its id, and it is
-/// deleted. Where its class is gone the call cannot be repeated: `cairn gc` finds what that leaves.
+/// deleted. Where its class is gone the call cannot be repeated: that volume is left to the administrator.
 pub(super) async fn abandon(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), Obstacle> {
     let classes = context.world.classes.state();
     let Some(class) = class::at_work(claim, &classes) else { return Ok(()) };
