@@ -21,8 +21,20 @@ pub(crate) fn cairn() -> Result<PathBuf> {
 
 /// The same with the data path compiled as for a release. A whole release build would compile RocksDB again.
 pub(crate) fn optimised_cairn() -> Result<PathBuf> {
-    const DATA_PATH: [&str; 11] =
-        ["attach", "bench", "client", "client-core", "disk", "nbd", "osd", "osd-core", "rpc", "store", "wire"];
+    const DATA_PATH: [&str; 12] = [
+        "attach",
+        "bench",
+        "buffer",
+        "client",
+        "client-core",
+        "disk",
+        "nbd",
+        "osd",
+        "osd-core",
+        "rpc",
+        "store",
+        "wire",
+    ];
     if std::env::var_os("CAIRN_BIN").is_none() {
         let settings = ["opt-level=3", "debug-assertions=false", "incremental=false"];
         let flags =

@@ -24,6 +24,9 @@ use crate::admin::{
 };
 use crate::failure::Outcome;
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Where a cluster lives when nothing else is said.
 pub(crate) const DEFAULT_DIR: &str = "/var/lib/cairn";
 

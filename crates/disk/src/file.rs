@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use cairn_buffer::{AlignedBuf, is_aligned};
 use rustix::fs::{Advice, FallocateFlags, FileType, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::buffer::{AlignedBuf, is_aligned};
 use crate::{Access, BLOCK, Disk, Error, Ring, check_range};
 
 /// The kernel takes at most this many pieces in one call.

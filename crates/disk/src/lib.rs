@@ -5,10 +5,8 @@
 //! order, or leave rubbish where it was being written; it touches nothing else. [`FileDisk`] is the real thing;
 //! [`SimDisk`] is the same contract with the cruelty on demand; [`FaultyDisk`] stands in front of a real one in tests.
 //!
-//! This is the only crate that opens block files, and the only one on the data path with `unsafe` code. It never
-//! retries, never caches, and never decides what an error means.
+//! This is the only crate that opens block files. It never retries, never caches, and never decides what an error means.
 
-mod buffer;
 mod faulty;
 mod file;
 mod ring;
@@ -16,7 +14,7 @@ mod sim;
 
 use bytes::Bytes;
 
-pub use buffer::{AlignedBuf, BufferPool};
+pub use cairn_buffer::{AlignedBuf, BufferPool};
 pub use faulty::{Fault, FaultKind, FaultyDisk, UnknownFault, parse_faults};
 pub use file::{FileDisk, OpenOptions};
 pub use ring::Ring;

@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
 use bytes::{Buf as _, Bytes};
+use cairn_buffer::is_aligned;
 use io_uring::{IoUring, opcode, types};
 use rustix::io::Errno;
 
-use crate::buffer::is_aligned;
 use crate::file::{MAX_PIECES, io_error};
 use crate::{AlignedBuf, BLOCK, BufferPool, Error, check_range};
 
@@ -113,9 +113,7 @@ impl Ring {
                 opcode::Readv::new(file, vectors.as_ptr(), 1).offset(*offset).build()
             }
             Memory::Write(pieces) => {
-                let vector =
-                    |piece: &Bytes| libc::iovec { iov_base: piece.as_ptr().cast_mut().cast(), iov_len: piece.len() };
-                *vectors = pieces.iter().map(vector).collect();
+                *vectors = joined(pieces);
                 opcode::Writev::new(file, vectors.as_ptr(), vectors.len() as u32).offset(*offset).build()
             }
         };
@@ -123,6 +121,16 @@ impl Ring {
         // nobody touches or frees them before the completion was read; see `drop`. The file lives as long as the ring.
         unsafe { self.queues.submission().push(&entry.user_data(id)) }.expect("the queue has a place for each flight");
     }
+}
+
+/// Pieces that lie side by side in memory as one: the kernel pins and maps each vector by itself.
+fn joined(pieces: &[Bytes]) -> Vec<libc::iovec> {
+    let runs = pieces.chunk_by(|piece, next| piece.as_ptr_range().end == next.as_ptr());
+    runs.map(|run| libc::iovec {
+        iov_base: run[0].as_ptr().cast_mut().cast(),
+        iov_len: run.iter().map(Bytes::len).sum(),
+    })
+    .collect()
 }
 
 impl Flight {

@@ -15,7 +15,7 @@ use crate::outbox::{Outbox, QueueError};
 /// Payload of which at least this much is missing is received straight into its place.
 const DIRECT_MIN: usize = 16 << 10;
 /// The most received by one system call.
-const RECEIVE_MAX: usize = 256 << 10;
+const RECEIVE_MAX: usize = 1 << 20;
 
 /// Bounds of one connection.
 #[derive(Clone, Copy, Debug)]
@@ -200,6 +200,11 @@ impl Connection {
     pub fn queue(&mut self, message: &Message) -> Result<(), QueueError> {
         let State::Open { version } = self.state else { return Err(QueueError::NotOpen) };
         self.outbox.push(version, self.shard, message)
+    }
+
+    /// Changes [`Limits::payload_check`], once it is known who speaks.
+    pub fn set_payload_check(&mut self, check: PayloadCheck) {
+        self.decoder.set_payload_check(check);
     }
 
     /// Bytes that wait to be written.

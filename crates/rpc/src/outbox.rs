@@ -9,6 +9,9 @@ use cairn_wire::{EncodedFrame, FrameBuilder, Message};
 /// The most pieces handed to one system call; well below IOV_MAX.
 const MAX_SLICES: usize = 64;
 
+/// A frame of this many bytes takes no further message: nothing in it is worked on before all of it has come.
+const FRAME_BYTES: usize = 256 << 10;
+
 /// A message that was not queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum QueueError {
@@ -55,7 +58,7 @@ impl Outbox {
             return Err(QueueError::Full);
         }
         let builder = self.open.get_or_insert_with(|| FrameBuilder::new(version, shard));
-        if builder.push(message).is_err() {
+        if builder.len() >= FRAME_BYTES || builder.push(message).is_err() {
             self.seal();
             let mut fresh = FrameBuilder::new(version, shard);
             fresh.push(message).expect("an empty frame takes any message, or push panics");

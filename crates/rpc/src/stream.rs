@@ -36,6 +36,14 @@ pub fn tune(socket: &impl AsFd) -> io::Result<()> {
     Ok(())
 }
 
+/// What every unix socket of the data path is set to: its buffer does not grow by itself, as that of TCP does.
+///
+/// # Errors
+/// What the system says. It gives less than is asked for without saying so (`net.core.wmem_max`).
+pub fn tune_unix(socket: &impl AsFd) -> io::Result<()> {
+    Ok(rustix::net::sockopt::set_socket_send_buffer_size(socket, 1 << 20)?)
+}
+
 /// Whether this process, or the machine, may open nothing more: that says nothing of the other side.
 #[must_use]
 pub fn is_out_of_files(error: &io::Error) -> bool {
@@ -58,7 +66,11 @@ impl Stream {
     /// What the system says.
     pub async fn connect(address: &Address) -> io::Result<Self> {
         Ok(match address {
-            Address::Unix(path) => Self::Unix(UnixStream::connect(path).await?),
+            Address::Unix(path) => {
+                let stream = UnixStream::connect(path).await?;
+                tune_unix(&stream)?;
+                Self::Unix(stream)
+            }
             Address::Tcp { host, port } => {
                 let stream = TcpStream::connect((host.as_str(), *port)).await?;
                 tune(&stream)?;

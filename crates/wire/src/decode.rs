@@ -1,11 +1,12 @@
 //! Bytes into frames, in whatever pieces they arrive.
 
 use bytes::{Buf, Bytes, BytesMut};
+use cairn_buffer::{AlignedBuf, BufferPool};
 
 use crate::encode::{FRAME_CLOSE, FRAME_HELLO, FRAME_OPERATIONS, FRAME_WELCOME, Head, OPERATION_HEAD};
 use crate::{
     CloseReason, HANDSHAKE_VERSION, HEADER_LEN, Hello, MAGIC, MAX_FIELDS, MAX_FRAME_PAYLOAD, MAX_HANDSHAKE_FRAME,
-    MAX_OPERATIONS, Message, Welcome, WireError, aligned_buffer, client, peer, peer_take,
+    MAX_OPERATIONS, Message, Welcome, WireError, client, peer, peer_take,
 };
 
 /// Fields are allocated ahead of their arrival up to this much.
@@ -52,7 +53,7 @@ pub struct Decoder {
 enum Stage {
     Header { bytes: [u8; HEADER_LEN], have: usize },
     Fields { header: Header, bytes: BytesMut },
-    Payload { header: Header, fields: Bytes, bytes: BytesMut },
+    Payload { header: Header, fields: BytesMut, bytes: AlignedBuf, have: usize },
     Failed(WireError),
 }
 
@@ -83,6 +84,11 @@ impl Decoder {
         self.version = Some(version);
     }
 
+    /// Who compares the payload of the frames to come.
+    pub fn set_payload_check(&mut self, check: PayloadCheck) {
+        self.check = check;
+    }
+
     /// Takes bytes from the front of `input` until one frame is complete. `None`: all were taken, and more are
     /// needed.
     ///
@@ -106,7 +112,7 @@ impl Decoder {
     #[must_use]
     pub fn payload_missing(&self) -> usize {
         match &self.stage {
-            Stage::Payload { header, bytes, .. } => header.payload_len - bytes.len(),
+            Stage::Payload { header, have, .. } => header.payload_len - have,
             Stage::Header { .. } | Stage::Fields { .. } | Stage::Failed(_) => 0,
         }
     }
@@ -122,14 +128,12 @@ impl Decoder {
         receive: impl FnOnce(&mut [u8]) -> Result<usize, E>,
     ) -> Result<usize, E> {
         let space = self.payload_missing().min(limit);
-        let Stage::Payload { bytes, .. } = &mut self.stage else {
+        let Stage::Payload { bytes, have, .. } = &mut self.stage else {
             return receive(&mut []);
         };
-        let have = bytes.len();
-        bytes.resize(have + space, 0);
-        let received = receive(&mut bytes[have..]);
-        bytes.truncate(have + received.as_ref().map_or(0, |count| *count.min(&space)));
-        received
+        let received = receive(&mut bytes[*have..*have + space])?;
+        *have += received.min(space);
+        Ok(received)
     }
 
     fn step(&mut self, input: &mut &[u8]) -> Result<Step, WireError> {
@@ -158,17 +162,23 @@ impl Decoder {
                 if found != header.fields_crc {
                     return Err(WireError::Corrupt { what: "frame fields", expected: header.fields_crc, found });
                 }
-                let payload = aligned_buffer(header.payload_len);
-                self.stage = Stage::Payload { header, fields: bytes.freeze(), bytes: payload };
+                if header.payload_len == 0 {
+                    return Ok(Step::Frame(header.frame(&bytes, Bytes::new(), self.check)?));
+                }
+                let payload = BufferPool::shared().take(header.payload_len);
+                self.stage = Stage::Payload { header, fields: bytes, bytes: payload, have: 0 };
                 Ok(Step::Further)
             }
-            Stage::Payload { header, fields, mut bytes } => {
-                fill(&mut bytes, header.payload_len, input);
-                if bytes.len() < header.payload_len {
-                    self.stage = Stage::Payload { header, fields, bytes };
+            Stage::Payload { header, fields, mut bytes, have } => {
+                let end = header.payload_len.min(have + input.len());
+                input.copy_to_slice(&mut bytes[have..end]);
+                if end < header.payload_len {
+                    self.stage = Stage::Payload { header, fields, bytes, have: end };
                     return Ok(Step::Hungry);
                 }
-                Ok(Step::Frame(header.frame(&fields, bytes.freeze(), self.check)?))
+                let mut payload = bytes.freeze();
+                payload.truncate(end);
+                Ok(Step::Frame(header.frame(&fields, payload, self.check)?))
             }
             Stage::Failed(error) => Err(error),
         }
@@ -242,7 +252,7 @@ impl Header {
         Ok(())
     }
 
-    fn frame(&self, fields: &Bytes, payload: Bytes, check: PayloadCheck) -> Result<Frame, WireError> {
+    fn frame(&self, fields: &[u8], payload: Bytes, check: PayloadCheck) -> Result<Frame, WireError> {
         Ok(match self.kind {
             FRAME_HELLO => Frame::Hello(Hello::take(fields)?),
             FRAME_WELCOME => Frame::Welcome(Welcome::take(fields)?),

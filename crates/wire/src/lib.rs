@@ -25,7 +25,6 @@
 
 #![forbid(unsafe_code)]
 
-mod aligned;
 mod body;
 mod client;
 mod decode;
@@ -35,12 +34,13 @@ mod hello;
 mod peer;
 mod peer_take;
 mod scrub;
+mod zeros;
 
-pub use aligned::{aligned_buffer, zeros};
 pub use decode::{Decoder, Frame, PayloadCheck};
 pub use encode::{EncodedFrame, FrameBuilder, FrameFull, encode_close, encode_hello, encode_welcome};
 pub use error::WireError;
 pub use hello::{CloseReason, Hello, Identity, VersionRange, Welcome};
+pub use zeros::zeros;
 
 use cairn_types::io::{ClientReply, ClientRequest};
 use cairn_types::peer::PeerMessage;

@@ -5,11 +5,15 @@
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, LazyLock, Mutex, Weak};
 
 use bytes::Bytes;
 
-use crate::BLOCK;
+/// What memory is aligned to, and what its lengths are multiples of.
+const BLOCK: usize = 4096;
+
+/// Idle bytes that [`BufferPool::shared`] keeps.
+const SHARED: usize = 24 << 20;
 
 /// Whole blocks of memory, aligned to a block.
 pub struct AlignedBuf {
@@ -32,7 +36,7 @@ impl AlignedBuf {
     }
 
     fn allocate(len: usize, home: Weak<Shelf>) -> Self {
-        let len = len.max(1).next_multiple_of(BLOCK as usize);
+        let len = len.max(1).next_multiple_of(BLOCK);
         let layout = layout(len);
         // SAFETY: the layout's size is not zero.
         let raw = unsafe { alloc_zeroed(layout) };
@@ -48,7 +52,7 @@ impl AlignedBuf {
 }
 
 fn layout(len: usize) -> Layout {
-    Layout::from_size_align(len, BLOCK as usize).expect("a buffer is far smaller than the address space")
+    Layout::from_size_align(len, BLOCK).expect("a buffer is far smaller than the address space")
 }
 
 impl Deref for AlignedBuf {
@@ -112,21 +116,37 @@ struct Shelf {
 #[derive(Default)]
 struct Free {
     bytes: usize,
-    by_size: std::collections::BTreeMap<usize, Vec<Memory>>,
+    by_size: std::collections::BTreeMap<usize, Stack>,
+    /// Counts the buffers that were asked for.
+    asked: u64,
+}
+
+/// The idle buffers of one size.
+#[derive(Default)]
+struct Stack {
+    idle: Vec<Memory>,
+    asked_last: u64,
 }
 
 impl Shelf {
+    /// Beyond the bound, the size goes that was not asked for the longest.
     fn put(&self, memory: Memory) {
         let mut free = self.free.lock().expect("no panic happens under this lock");
-        if free.bytes + memory.capacity <= self.limit {
-            free.bytes += memory.capacity;
-            free.by_size.entry(memory.capacity).or_default().push(memory);
+        free.bytes += memory.capacity;
+        free.by_size.entry(memory.capacity).or_default().idle.push(memory);
+        while free.bytes > self.limit {
+            let stacks = free.by_size.values_mut().filter(|stack| !stack.idle.is_empty());
+            let stalest = stacks.min_by_key(|stack| stack.asked_last).and_then(|stack| stack.idle.pop());
+            free.bytes -= stalest.expect("bytes are counted of buffers").capacity;
         }
     }
 
     fn take(&self, capacity: usize) -> Option<Memory> {
-        let mut free = self.free.lock().expect("no panic happens under this lock");
-        let memory = free.by_size.get_mut(&capacity)?.pop()?;
+        let free = &mut *self.free.lock().expect("no panic happens under this lock");
+        free.asked += 1;
+        let stack = free.by_size.entry(capacity).or_default();
+        stack.asked_last = free.asked;
+        let memory = stack.idle.pop()?;
         free.bytes -= capacity;
         Some(memory)
     }
@@ -139,6 +159,13 @@ pub struct BufferPool {
 }
 
 impl BufferPool {
+    /// The one of this process: what a socket gave back, the disk takes next.
+    #[must_use]
+    pub fn shared() -> &'static Self {
+        static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(SHARED));
+        &POOL
+    }
+
     /// Keeps at most `limit` idle bytes.
     #[must_use]
     pub fn new(limit: usize) -> Self {
@@ -148,7 +175,7 @@ impl BufferPool {
     /// A buffer of `len` bytes rounded up to whole blocks, with unspecified (old, but initialised) contents.
     #[must_use]
     pub fn take(&self, len: usize) -> AlignedBuf {
-        let len = len.max(1).next_multiple_of(BLOCK as usize);
+        let len = len.max(1).next_multiple_of(BLOCK);
         let capacity = len.next_power_of_two();
         let home = Arc::downgrade(&self.shelf);
         match self.shelf.take(capacity) {
@@ -173,8 +200,9 @@ impl std::fmt::Debug for BufferPool {
 }
 
 /// Whether the kernel takes this memory for O_DIRECT as it is.
-pub(crate) fn is_aligned(data: &[u8]) -> bool {
-    (data.as_ptr() as usize).is_multiple_of(BLOCK as usize)
+#[must_use]
+pub fn is_aligned(data: &[u8]) -> bool {
+    (data.as_ptr() as usize).is_multiple_of(BLOCK)
 }
 
 #[cfg(test)]
@@ -204,5 +232,13 @@ mod tests {
         let many: Vec<_> = (0..4).map(|_| pool.take(4096)).collect();
         drop(many);
         assert_eq!(pool.shelf.free.lock().unwrap().bytes, 8192);
+    }
+
+    #[test]
+    fn a_size_that_nobody_asks_for_makes_way() {
+        let pool = BufferPool::new(8192);
+        drop([pool.take(4096), pool.take(4096)]);
+        pool.take(8192).fill(7);
+        assert_eq!(pool.take(8192)[0], 7);
     }
 }
