@@ -41,6 +41,10 @@ pub struct OsdCore {
     attempts: u64,
     now: Time,
     touched: BTreeSet<PgId>,
+    /// Groups that had a deadline after their last event: a turn costs nothing for the others.
+    timed: BTreeSet<PgId>,
+    /// Some group wants its configuration changed.
+    wishing: bool,
     next_tick: Option<Time>,
     /// Spreads the first tick, so that OSDs that start together do not beat together.
     phase_ms: u64,
@@ -69,6 +73,8 @@ impl OsdCore {
             attempts: 0,
             now,
             touched: BTreeSet::new(),
+            timed: BTreeSet::new(),
+            wishing: false,
             next_tick: None,
             phase_ms: cairn_types::id::mix(seed) % HEARTBEAT_MS,
             waiting: VecDeque::new(),
@@ -305,7 +311,7 @@ impl OsdCore {
         if self.stopped {
             return None;
         }
-        let ids = self.pgs.keys().copied().collect::<Vec<_>>();
+        let ids = std::mem::take(&mut self.timed);
         let due = ids.into_iter().filter_map(|id| self.with(id, |pg, ctx| pg.deadline(ctx))).min();
         self.next_tick.into_iter().chain(due).chain(self.out.pace.due(self.now)).min()
     }
@@ -353,7 +359,9 @@ impl OsdCore {
                     pg.invariants();
                 }
             }
-            self.propose();
+            if std::mem::take(&mut self.wishing) {
+                self.propose();
+            }
         }
     }
 
@@ -455,6 +463,10 @@ impl OsdCore {
             attempts: &mut self.attempts,
         };
         let result = event(pg, &mut ctx);
+        if pg.deadline(&ctx).is_some() {
+            self.timed.insert(id);
+        }
+        self.wishing |= pg.wanted_change().is_some();
         if pg.is_touched() {
             self.touched.insert(id);
         }

@@ -22,6 +22,9 @@ pub struct Config {
     pub bytes_in_flight: usize,
     /// Log entries kept per PG after they are committed.
     pub log_entries: usize,
+    /// Stores hold an entry's data until they hear of its commit. They hear of this many bytes without waiting
+    /// for the PG's next entry.
+    pub untold_bytes: usize,
     /// Members that are recovered at once, over all PGs this OSD is primary of.
     pub recoveries: usize,
     /// Pushes in flight per recovering member.
@@ -43,6 +46,7 @@ impl Config {
             requests_per_pg: 512,
             bytes_in_flight: 64 << 20,
             log_entries: 1024,
+            untold_bytes: 256 << 10,
             recoveries: 8,
             recovery_window: 4,
             page: 64,

@@ -174,6 +174,23 @@ fn write() -> Logged {
     Logged { entry, data }
 }
 
+#[test]
+fn an_entry_is_answered_once_and_a_large_one_leaves_memory_when_it_is_committed() {
+    for (untold_bytes, stored_commit) in [(4096, 1), (8192, 0)] {
+        let core = OsdCore::new(Config { untold_bytes, ..Config::new(ME, LIFE, Epoch(1)) }, 1, Time(0));
+        let mut member = Member { core, ..Member::new() };
+        member.hear_map(&map(1, &[(WHOLE, whole(1))]));
+        member.hear(WHOLE, 1, 1, PgMessage::QueryLog);
+        member.hear(WHOLE, 1, 1, PgMessage::Align { at: LogPoint::default() });
+        (member.said, member.slow) = (Vec::new(), Some(Vec::new()));
+        member.hear(WHOLE, 1, 1, PgMessage::Replicate { commit: 0, entries: vec![write()] });
+        member.all_is_durable();
+        assert_eq!(member.acked(), [1]);
+        member.hear(WHOLE, 1, 1, PgMessage::Replicate { commit: 1, entries: Vec::new() });
+        assert_eq!(member.stored.last().map(|transaction| transaction.commit), Some(stored_commit));
+    }
+}
+
 /// The store knows what is pending by its object and not by its group: in the half it would still hide what is there.
 #[test]
 fn what_was_not_committed_is_cut_before_there_is_a_half() {

@@ -308,6 +308,7 @@ impl OsdHost {
             requests_per_pg: 64,
             bytes_in_flight: 4 << 20,
             log_entries: self.log_entries,
+            untold_bytes: 32 << 10,
             page: self.page,
             ..Config::new(id, Incarnation(reply.incarnation), Epoch(reply.epoch))
         };

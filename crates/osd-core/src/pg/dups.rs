@@ -62,7 +62,7 @@ impl Dups {
         session.executed.insert(entry.request.seq, entry.version.seq);
         if session.acked_through < entry.acked_through {
             session.acked_through = entry.acked_through;
-            session.executed = session.executed.split_off(&(entry.acked_through + 1));
+            session.executed.extract_if(..=entry.acked_through, |_, _| true).for_each(drop);
         }
     }
 

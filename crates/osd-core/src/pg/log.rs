@@ -136,6 +136,15 @@ impl Log {
         self.data_bytes
     }
 
+    /// Bytes that the kept entries after a position wrote, if no entry is open; else 0.
+    pub(crate) fn bytes_at_rest(&self, after: u64) -> usize {
+        if self.commit < self.end().seq() {
+            return 0;
+        }
+        let writes = self.after(after).map(|kept| &kept.entry.op).filter(|op| matches!(op, EntryOp::Write { .. }));
+        writes.map(|op| op.range().1 as usize).sum()
+    }
+
     /// The kept entry at a position.
     pub(crate) fn at(&self, seq: u64) -> Option<&Kept> {
         self.kept.get(seq.checked_sub(self.base.seq() + 1)? as usize)
@@ -187,6 +196,10 @@ impl Log {
         assert!(logged.entry.version >= end.version, "versions rise");
         assert_eq!(logged.entry.prev, end.hash, "the chain holds");
         self.data_bytes += logged.data.len();
+        if self.kept.len() == self.kept.capacity() {
+            // It goes round in all the room it has, so doubling would be memory in use.
+            self.kept.reserve_exact(self.kept.len() / 4 + 8);
+        }
         self.kept.push_back(Kept { hash: logged.entry.hash(), entry: logged.entry, data: Some(logged.data) });
     }
 

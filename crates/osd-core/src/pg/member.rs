@@ -225,6 +225,10 @@ impl Pg {
                 member.told_commit = commit;
                 ctx.out.send(*osd, id, c, member.attempt, PgMessage::Replicate { commit, entries });
             }
+            if member.is_streaming() && self.log.bytes_at_rest(member.told_commit) >= ctx.own.untold_bytes {
+                member.told_commit = commit;
+                ctx.out.send(*osd, id, c, member.attempt, PgMessage::Replicate { commit, entries: Vec::new() });
+            }
         }
         self.release_data(ctx.now);
     }

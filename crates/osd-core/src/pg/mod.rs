@@ -374,6 +374,7 @@ impl Pg {
         } else {
             self.advance_replica(ctx);
         }
+        self.store_large_commit(ctx);
         self.advance_repair(ctx);
         self.advance_scrub(ctx);
     }

@@ -319,9 +319,7 @@ impl Pg {
             ctx.out.pace.client(ctx.now, came);
         }
         primary.release_bytes(ctx.out, through);
-        let later = primary.waiting.split_off(&(through + 1));
-        let answered = std::mem::replace(&mut primary.waiting, later);
-        for (conn, id) in answered.into_values().flatten() {
+        for (conn, id) in primary.waiting.extract_if(..=through, |_, _| true).flat_map(|(_, waiting)| waiting) {
             ctx.out.reply(conn, id, if few { Err(Refusal::Busy) } else { Ok(ReplyBody::Done) });
         }
     }

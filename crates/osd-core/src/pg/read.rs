@@ -168,10 +168,7 @@ impl Pg {
             return;
         }
         let Some(primary) = &mut self.primary else { return };
-        let (done, wait): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut primary.ready).into_iter().partition(|read| read.after <= commit);
-        primary.ready = wait;
-        for read in done {
+        for read in primary.ready.extract_if(.., |read| read.after <= commit) {
             let body = match read.envelope.op {
                 ClientOp::Status { .. } => ReplyBody::Status(read.data.blocks),
                 _ => ReplyBody::Data(read.data),
@@ -186,8 +183,7 @@ impl Pg {
         if planted(Bug::ReadWithoutLease) {
             return true;
         }
-        let all = self.must_persist();
-        all.into_iter().all(|osd| ctx.peers.holds_lease(ctx.now, osd))
+        self.in_force().flatten().all(|osd| *osd == self.me || ctx.peers.holds_lease(ctx.now, *osd))
     }
 }
 

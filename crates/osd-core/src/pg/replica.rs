@@ -120,7 +120,6 @@ impl Pg {
         if ctx.full && !self.config.isr.contains(&self.me) {
             return;
         }
-        self.replica.ack_due = true;
         let mut taken = Vec::new();
         let mut end = self.log.end();
         for logged in entries {
@@ -143,6 +142,8 @@ impl Pg {
             end = logged.entry.point();
             taken.push(logged);
         }
+        // What is taken is answered when it is durable; before that there is no news.
+        self.replica.ack_due |= taken.is_empty() || self.replica.gap;
         if !taken.is_empty() {
             self.append(ctx, taken);
         }

@@ -15,6 +15,8 @@ use crate::planted::{Bug, planted};
 
 /// After this long without a record of its own, the commit point is stored by itself.
 const IDLE_COMMIT_MS: u64 = 200;
+/// Entries that are forgotten together: the write that does it waits for that.
+const TRIM_STEP: usize = 32;
 
 impl Pg {
     /// A transaction that carries the commit point and what changed beside the log.
@@ -94,10 +96,18 @@ impl Pg {
         }
     }
 
+    /// After large writes it does so at once: a sequential writer goes on to the next PG, and would leave its data in each.
+    pub(super) fn store_large_commit(&mut self, ctx: &mut Ctx<'_>) {
+        if self.log.bytes_at_rest(self.stored_commit) >= ctx.own.untold_bytes {
+            let transaction = self.transaction();
+            self.store(ctx, transaction, Durable::default());
+        }
+    }
+
     /// Forgets old entries when there are many; what they alone told is kept as attributes.
     fn trim_into(&mut self, ctx: &Ctx<'_>, transaction: &mut Transaction) {
         let keep = ctx.own.log_entries;
-        if self.log.committed_kept() <= keep + keep / 4 {
+        if self.log.committed_kept() <= keep + TRIM_STEP.min(keep / 4) {
             return;
         }
         // A member that takes entries is not left behind for a while, but not waited for without end.
