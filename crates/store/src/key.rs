@@ -100,7 +100,7 @@ pub(crate) enum RowKey {
 }
 
 /// Which row of an object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Part {
     Info,
     Segment(u16),
@@ -125,7 +125,11 @@ impl RowKey {
 
     /// The key's bytes. Rows whose values are cut in chunks have the chunk's number at the end.
     pub(crate) fn encode(&self, chunk: u16) -> Bytes {
-        let mut out = Vec::with_capacity(64);
+        // Filled exactly, it becomes `Bytes` without a second allocation.
+        let mut out = Vec::with_capacity(match self {
+            Self::Log(..) => 19,
+            _ => Key::LEN + 4,
+        });
         match self {
             Self::Pg(pg) => {
                 out.push(TAG_PG);

@@ -53,7 +53,7 @@ impl Header {
 
     /// The first blocks of a record: header, transactions, padding; and the record's checksum.
     pub(crate) fn seal(&self, transactions: &[u8]) -> (Vec<u8>, u32) {
-        let mut w = Writer::default();
+        let mut w = Writer::with_capacity((self.meta_len as usize).next_multiple_of(BLOCK));
         w.u32(MAGIC).u16(VERSION).u16(if self.filler { 2 } else { 1 });
         w.u32(0).u16(0).u16(0).raw(&self.osd_uuid.to_be_bytes()); // checksum at 8; shard, flags
         w.u64(self.lsn).u32(self.prev_crc).u32(self.meta_len).u32(self.blocks).u32(self.transactions);

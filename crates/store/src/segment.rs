@@ -1,7 +1,5 @@
 //! Extent maps: what each 4 KiB block of an object is and where its bytes lie, in segments of 64 blocks.
 
-use std::collections::BTreeMap;
-
 use cairn_types::{SnapId, Version};
 
 use crate::codec::{Malformed, Reader, Writer};
@@ -79,7 +77,7 @@ impl Segment {
     /// The row's value: version, block states (2 bits each), extents, checksums.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::default();
+        let mut w = Writer::with_capacity(320);
         w.u8(VERSION);
         let mut states = [0u8; SEGMENT_BLOCKS / 4];
         for (i, block) in self.blocks.iter().enumerate() {
@@ -134,7 +132,7 @@ impl Segment {
             return Err(Malformed::Version { what: "segment", found: version.into(), known: VERSION.into() });
         }
         let states = r.raw(SEGMENT_BLOCKS / 4, "block states")?;
-        let mut places = BTreeMap::new();
+        let (mut places, mut placed) = ([0u64; SEGMENT_BLOCKS], 0u64);
         for _ in 0..r.u8("extent count")? {
             let (first, len) = (r.u8("extent start")?, r.u8("extent length")?);
             let (codec, shard, stored) = (r.u8("codec")?, r.u8("shard")?, r.u16("stored length")?);
@@ -144,22 +142,25 @@ impl Segment {
             let mut at = [0u8; 8];
             at[..6].copy_from_slice(r.raw(6, "extent place")?);
             let at = u64::from_le_bytes(at);
-            (0..u64::from(len)).for_each(|i| {
-                places.insert(u64::from(first) + i, at + i);
-            });
+            let blocks = usize::from(first)..usize::from(first) + usize::from(len);
+            let run = places.get_mut(blocks).ok_or(Malformed::Value { field: "extent length", value: len.into() })?;
+            run.iter_mut().zip(at..).for_each(|(place, at)| *place = at);
+            placed |= (((1u128 << len) - 1) << first) as u64;
         }
-        let mut segment = Self::default();
-        for (i, block) in segment.blocks.iter_mut().enumerate() {
-            let mut place = || places.remove(&(i as u64)).ok_or(Malformed::Short("extents"));
-            *block = match states[i / 4] >> (i % 4 * 2) & 3 {
+        let (mut segment, mut needed) = (Self::default(), 0u64);
+        for (i, (block, at)) in segment.blocks.iter_mut().zip(places).enumerate() {
+            let state = states[i / 4] >> (i % 4 * 2) & 3;
+            needed |= u64::from(state >> 1) << i;
+            *block = match state {
                 0 => Block::Absent,
                 1 => Block::Zero,
-                2 => Block::Lost { at: place()? },
-                _ => Block::Data { at: place()?, checksum: r.u32("block checksum")? },
+                2 => Block::Lost { at },
+                _ => Block::Data { at, checksum: r.u32("block checksum")? },
             };
         }
-        if let Some((block, _)) = places.first_key_value() {
-            return Err(Malformed::Value { field: "extent of a block without a place", value: *block });
+        if needed != placed {
+            let block = (needed ^ placed).trailing_zeros();
+            return Err(Malformed::Value { field: "a block that its extent contradicts", value: block.into() });
         }
         r.finish()?;
         Ok(segment)
@@ -240,6 +241,17 @@ mod tests {
         }
         assert_eq!(segment.encode().len(), 1 + 16 + 1 + 64 * 12 + 64 * 4);
         assert!(segment.encode().len() <= crate::tree::MAX_VALUE);
+    }
+
+    #[test]
+    fn an_extent_beside_its_blocks_is_refused() {
+        let mut segment = Segment::default();
+        segment.blocks[0] = Block::Data { at: 1, checksum: 1 };
+        let mut bytes = segment.encode();
+        for first in [1, 64, 255] {
+            bytes[18] = first;
+            assert!(Segment::decode(&bytes).is_err());
+        }
     }
 
     #[test]

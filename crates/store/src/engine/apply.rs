@@ -1,6 +1,6 @@
 //! Durable transactions take effect, in log order. Nothing before this stage changes what a checkpoint would write.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::key::{Key, Part, RowKey};
 use crate::planted::{Bug, planted};
 use crate::record::Origin;
-use crate::segment::{MAX_SEGMENTS, ObjectInfo, Segment};
+use crate::segment::{ObjectInfo, Segment};
 
 /// One durable record.
 #[derive(Debug)]
@@ -46,6 +46,7 @@ impl Store {
             self.checkpoint_relogged();
             return Ok(());
         }
+        self.bound_recent();
         self.gather(planned)?;
         self.take_unapplied(planned);
         self.free_forgotten(&planned.forgotten);
@@ -152,7 +153,8 @@ impl Store {
         } else {
             for changes in delta.changes.chunk_by(|a, b| split(a.block).0 == split(b.block).0) {
                 let segment = split(changes[0].block).0;
-                let mut blocks = Segment::clone(&self.gathered(key, segment));
+                let mut changed = self.gathered(key, segment);
+                let blocks = Arc::make_mut(&mut changed);
                 for change in changes {
                     let slot = &mut blocks.blocks[split(change.block).1];
                     if let Some(at) = slot.at().filter(|at| change.to.at() != Some(*at)) {
@@ -162,7 +164,7 @@ impl Store {
                 }
                 let gone = blocks.is_absent();
                 mask = if gone { mask & !(1 << segment) } else { mask | 1 << segment };
-                let row = if gone { Row::Gone } else { Row::Segment(Arc::new(blocks)) };
+                let row = if gone { Row::Gone } else { Row::Segment(changed) };
                 self.put_row(RowKey::segment(key, segment), row);
             }
         }
@@ -204,34 +206,25 @@ impl Store {
         let before = pg.row;
         let mut row = pg.row;
         let frozen = pg.frozen_commit;
-        let mut rows: BTreeMap<u64, Row> = BTreeMap::new();
         for (seq, entry, _) in &planned.committed {
-            rows.insert(*seq, Row::Log(Arc::clone(entry)));
+            self.dirty.put(RowKey::Log(id, *seq), Row::Log(Arc::clone(entry)));
             row.commit = *seq;
         }
+        let mut forget = |seq| {
+            // A row that no checkpoint has seen needs no removal from the index.
+            let key = RowKey::Log(id, seq);
+            if seq > frozen { self.dirty.forget(&key) } else { self.dirty.put(key, Row::Gone) }
+        };
         if let Some(point) = planned.restart {
-            (row.kept_from..=row.commit).for_each(|seq| {
-                rows.insert(seq, Row::Gone);
-            });
+            (row.kept_from..=row.commit).for_each(&mut forget);
             row = super::PgRow { commit: point.seq(), kept_from: point.seq() + 1 };
         }
         if let Some(trim) = planned.trim {
             let through = trim.min(row.commit);
-            (row.kept_from..=through).for_each(|seq| {
-                rows.insert(seq, Row::Gone);
-            });
+            (row.kept_from..=through).for_each(forget);
             row.kept_from = row.kept_from.max(through + 1);
         }
         pg.row = row;
-        for (seq, value) in rows {
-            let key = RowKey::Log(id, seq);
-            // A row that no checkpoint has seen needs no removal from the index.
-            if value == Row::Gone && seq > frozen {
-                self.dirty.forget(&key);
-            } else {
-                self.put_row(key, value);
-            }
-        }
         if row != before {
             self.put_row(RowKey::Pg(id), Row::Pg(row));
         }
@@ -264,5 +257,6 @@ impl Store {
 }
 
 fn segments_in(mask: u64) -> impl Iterator<Item = u16> {
-    (0..MAX_SEGMENTS as u16).filter(move |segment| mask >> segment & 1 == 1)
+    (mask.trailing_zeros() as u16..(u64::BITS - mask.leading_zeros()) as u16)
+        .filter(move |segment| mask >> segment & 1 == 1)
 }

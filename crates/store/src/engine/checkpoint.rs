@@ -10,14 +10,16 @@
 //! 5. sync: index and L have changed together;
 //! 6. the log's tail moves to L, quarantined blocks and the old tree's nodes are free.
 //!
-//! Slices of changed rows are merged as the writes of earlier ones complete, so that no turn of the loop takes long.
+//! Slices of changed rows are merged as the writes of earlier ones complete, so that no turn of the loop takes long,
+//! and unless somebody waits for room, no faster than `pace` says.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::dirty::nodes_for;
+use super::pace::Pace;
 use super::{LogPosition, PgRow, Planned, Purpose, Row, Store, Waiter};
 use crate::codec::{Malformed, Reader, Writer};
 use crate::error::Error;
@@ -28,8 +30,13 @@ use crate::record::{Origin, encode_entry};
 use crate::superblock::{Checkpoint, Superblock};
 use crate::tree::{Change, MAX_VALUE, NodeRef, Rewrite};
 
-/// Rows merged in one step.
+/// Rows merged in one step, at most and at least.
 const SLICE: usize = 64;
+const LEAST_SLICE: usize = 12;
+/// So many changed rows are worth a checkpoint, however long the log: one holds up to 1 KiB of memory.
+const ROWS_MAX: u64 = 32 << 10;
+/// Rows of the last checkpoint that are freed in one step, beside one of its nodes.
+const SWEEP: usize = 8;
 /// Node writes in flight at most.
 const NODE_WRITES: u32 = 32;
 /// Runs of freed blocks at least this long are discarded,
@@ -47,7 +54,13 @@ const ROW_VERSION: u8 = 1;
 pub(super) struct Run {
     epoch: u64,
     position: LogPosition,
-    rows: VecDeque<(RowKey, Row)>,
+    /// `None`: as fast as the disk allows.
+    pace: Option<Pace>,
+    /// The rows to merge and the blocks to copy, at its beginning.
+    rows: usize,
+    copies: usize,
+    rows_left: usize,
+    last_row: Option<RowKey>,
     slice: Vec<Change>,
     /// A slice was merged, the last one or not, and its nodes have no places yet.
     unsettled: Option<bool>,
@@ -72,6 +85,22 @@ impl Run {
     pub(super) fn epoch(&self) -> u64 {
         self.epoch
     }
+
+    pub(super) fn hurries(&self) -> bool {
+        self.pace.is_none()
+    }
+
+    /// How many of its blocks need not be copied yet.
+    pub(super) fn spared_copies(&self, written: u64) -> usize {
+        self.pace.map_or(0, |pace| pace.left(self.copies, written))
+    }
+
+    /// How many rows to merge next; `None` while it is ahead.
+    fn due_rows(&self, written: u64) -> Option<usize> {
+        let spared = self.pace.map_or(0, |pace| pace.left(self.rows, written));
+        let due = self.rows_left.saturating_sub(spared);
+        (spared == 0 || due >= LEAST_SLICE).then_some(due)
+    }
 }
 
 impl Store {
@@ -93,15 +122,24 @@ impl Store {
     }
 
     pub(super) fn step_checkpoint(&mut self) {
-        let held = self.pins.len() + self.deferred.bytes() / 4096;
-        let worth = self.ring.used > self.ring.len / 2 || self.quarantine.len() >= QUARANTINE_MAX + held;
-        if self.checkpoint.is_none() && (self.checkpoint_wanted || worth) {
+        self.dirty.sweep(SWEEP);
+        if let Some(block) = self.replaced.pop() {
+            self.cache.forget(block);
+        }
+        let held = self.pins.blocks() + self.deferred.bytes() / 4096;
+        let urgent = self.checkpoint_wanted || self.quarantine.len() >= QUARANTINE_MAX + held;
+        if self.checkpoint.is_none()
+            && (urgent || self.ring.used > self.ring.len / 2 || self.dirty.open_weight() > ROWS_MAX)
+        {
             self.freeze();
         }
         let Some(mut run) = self.checkpoint.take() else { return };
+        if urgent || self.dirty.open_weight() > ROWS_MAX {
+            run.pace = None;
+        }
         self.merge_slices(&mut run);
         let written = run.finished.is_some() && run.node_writes == 0 && run.relogs == 0;
-        let copied = !self.deferred.has_through(run.epoch) || planted(Bug::ForgetDeferred);
+        let copied = self.deferred.through(run.epoch) == 0 || planted(Bug::ForgetDeferred);
         let due = written && copied && !run.syncing;
         run.syncing |= due;
         self.checkpoint = Some(run);
@@ -115,17 +153,24 @@ impl Store {
     fn freeze(&mut self) {
         self.checkpoint_wanted = false;
         let position = self.ring.applied;
-        let unchanged = position.lsn + 1 == self.superblock.checkpoint.next_lsn && self.dirty.is_empty();
+        let unchanged = position.lsn + 1 == self.superblock.checkpoint.next_lsn && self.dirty.weight() == 0;
         if unchanged && self.quarantine.is_empty() {
             self.prewrite_may_retry();
             return;
         }
         let relogs = if planted(Bug::ForgetPending) { 0 } else { self.relog_pending(position.lsn) };
         let number = self.superblock.checkpoint.number + 1;
+        // Their blocks may take new nodes now.
+        self.replaced.drain(..).for_each(|block| self.cache.forget(block));
+        let rows = self.dirty.freeze();
         self.checkpoint = Some(Run {
             epoch: self.epoch,
             position,
-            rows: self.dirty.iter().map(|(key, row)| (key.clone(), row.clone())).collect(),
+            pace: Some(Pace::new(self.ring.written, self.ring.used)),
+            rows,
+            copies: self.deferred.through(self.epoch),
+            rows_left: rows,
+            last_row: None,
             slice: Vec::new(),
             unsettled: None,
             rewrite: Some(Rewrite::new(self.root, number)),
@@ -207,15 +252,20 @@ impl Store {
         }
     }
 
-    /// Takes the next changed rows into the tree; whether none were left. `None` while a node is missing, or when
-    /// everything is merged.
+    /// Takes the next changed rows into the tree; whether none were left. `None` while a node is missing, while
+    /// none are due, or when everything is merged.
     fn merge_slice(&mut self, run: &mut Run) -> Option<bool> {
-        let rewrite = run.rewrite.as_mut()?;
-        while run.slice.len() < SLICE
-            && let Some((key, row)) = run.rows.pop_front()
-        {
-            push_changes(&key, &row, &mut self.chunks, &mut run.slice);
+        if run.slice.is_empty() {
+            let due = run.due_rows(self.ring.written)?;
+            for (key, row) in self.dirty.frozen_after(run.last_row.clone()).take(due) {
+                push_changes(key, row, &mut self.chunks, &mut run.slice);
+                (run.last_row, run.rows_left) = (Some(key.clone()), run.rows_left - 1);
+                if run.slice.len() >= SLICE {
+                    break;
+                }
+            }
         }
+        let rewrite = run.rewrite.as_mut()?;
         if run.slice.is_empty() {
             return Some(true);
         }
@@ -233,7 +283,7 @@ impl Store {
     /// were written once, and what an earlier life wrote ahead is not known. More are written, or come back from a
     /// discard. Where the filesystem is full the checkpoint waits until it is not; otherwise this is the end.
     fn await_index_room(&mut self, run: &Run) {
-        let more = nodes_for(run.rows.len() as u64 + 1);
+        let more = nodes_for(run.rows_left as u64 + 1);
         let hope = self.prewrite_now(self.free.free_blocks() + more) || self.medium_is_full() || self.discarding > 0;
         if !hope {
             self.fail(Error::NoIndexSpace);
@@ -244,7 +294,7 @@ impl Store {
         nodes.sort_by_key(|(block, _)| *block);
         let mut writes = 0;
         for run in nodes.chunk_by(|a, b| a.0 + 1 == b.0) {
-            let pieces = run.iter().map(|(_, page)| page.clone()).collect();
+            let pieces = run.iter().map(|(_, page)| self.aligned(page)).collect();
             self.issue(IoOp::Write { offset: run[0].0 * 4096, pieces, sync: false }, Purpose::NodeWrite);
             writes += 1;
         }
@@ -283,10 +333,11 @@ impl Store {
         self.superblock = run.superblock.expect("the superblock was written");
         self.root = root;
         self.ring.used = self.ring.written - run.position.written;
-        self.dirty.retire(run.epoch);
+        self.dirty.retire();
+        self.replaced.clone_from(&nodes);
         let mut released = nodes;
         for block in run.quarantine {
-            if self.pins.contains_key(&block) || self.deferred.contains(block) {
+            if self.pins.contains(block) || self.deferred.contains(block) {
                 self.quarantine.insert(block);
             } else {
                 released.push(block);
@@ -331,33 +382,27 @@ fn push_changes(key: &RowKey, row: &Row, chunks: &mut BTreeMap<RowKey, u16>, out
         Row::Segment(segment) => Some(segment.encode()),
         Row::Attribute(value) => Some(with_length(value)),
         Row::Log(entry) => {
-            let mut w = Writer::default();
+            let mut w = Writer::with_capacity(160);
             encode_entry(entry, &mut w);
             Some(with_length(&w.bytes))
         }
     };
-    let pieces: Vec<Bytes> = match value {
-        None => Vec::new(),
-        Some(value) => {
-            let value = Bytes::from(value);
-            (0..value.len()).step_by(MAX_VALUE).map(|i| value.slice(i..(i + MAX_VALUE).min(value.len()))).collect()
-        }
-    };
-    let count = pieces.len() as u16;
-    for (chunk, piece) in pieces.into_iter().enumerate() {
-        out.push((key.encode(chunk as u16), Some(piece)));
+    let (mut value, mut count) = (value.map_or_else(Bytes::new, Bytes::from), 0);
+    while !value.is_empty() {
+        out.push((key.encode(count), Some(value.split_to(value.len().min(MAX_VALUE)))));
+        count += 1;
     }
     out.extend((count..before).map(|chunk| (key.encode(chunk), None)));
     if count > 1 {
         chunks.insert(key.clone(), count);
-    } else {
+    } else if before > 1 {
         chunks.remove(key);
     }
 }
 
 /// Version, length, bytes: the first chunk tells how many there must be.
 fn with_length(bytes: &[u8]) -> Vec<u8> {
-    let mut w = Writer::default();
+    let mut w = Writer::with_capacity(5 + bytes.len());
     w.u8(ROW_VERSION).blob(bytes);
     w.bytes
 }

@@ -2,9 +2,11 @@
 //! copied; a block that a read has pinned waits for it. Each block has memory of its own, so that as much is held as is counted.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::pins::Pins;
 use super::{Purpose, Store};
 use crate::io::IoOp;
 
@@ -12,7 +14,7 @@ use crate::io::IoOp;
 const RUN: u64 = 256;
 /// Writes in flight at most: one for so many bytes that may wait, so that a checkpoint has them copied before the log is
 /// full, but no fewer than four.
-const BYTES_PER_WRITE: usize = 256 << 10;
+const BYTES_PER_WRITE: usize = 16 << 10;
 
 #[derive(Debug)]
 struct Waiting {
@@ -28,7 +30,9 @@ pub(super) struct Deferred {
     blocks: BTreeMap<u64, Waiting>,
     /// How many versions of each epoch there are.
     epochs: BTreeMap<u64, usize>,
+    /// Writes, and their blocks.
     in_flight: usize,
+    leaving: usize,
     cursor: u64,
 }
 
@@ -79,9 +83,9 @@ impl Deferred {
         self.blocks.contains_key(&at)
     }
 
-    /// Whether versions of this epoch or earlier ones wait.
-    pub(super) fn has_through(&self, epoch: u64) -> bool {
-        self.epochs.first_key_value().is_some_and(|(first, _)| *first <= epoch)
+    /// How many versions of this epoch or earlier ones wait.
+    pub(super) fn through(&self, epoch: u64) -> usize {
+        self.epochs.range(..=epoch).map(|(_, count)| count).sum()
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -97,15 +101,17 @@ impl Deferred {
         }
     }
 
-    /// The next run of neighbouring blocks to write, going round.
-    fn next_run(&mut self, pins: &BTreeMap<u64, u32>) -> Option<(u64, Vec<Bytes>)> {
-        let ready = |(at, waiting): &(&u64, &Waiting)| waiting.writing.is_none() && !pins.contains_key(*at);
+    /// The next run of neighbouring blocks to write, going round; the first is of this epoch or an earlier one.
+    fn next_run(&mut self, pins: &Pins, through: u64) -> Option<(u64, Vec<Bytes>)> {
+        let ready = |(at, waiting): &(&u64, &Waiting)| {
+            waiting.epoch <= through && waiting.writing.is_none() && !pins.contains(**at)
+        };
         let after = self.blocks.range(self.cursor..).find(ready);
         let start = *after.or_else(|| self.blocks.range(..self.cursor).find(ready))?.0;
         let mut pieces = Vec::new();
         for at in start..start + RUN {
             match self.blocks.get_mut(&at) {
-                Some(waiting) if waiting.writing.is_none() && !pins.contains_key(&at) => {
+                Some(waiting) if waiting.writing.is_none() && !pins.contains(at) => {
                     waiting.writing = Some(None);
                     pieces.push(waiting.data.clone());
                 }
@@ -132,18 +138,34 @@ impl Deferred {
 impl Store {
     /// Copies when much waits, or when a checkpoint waits for it.
     pub(super) fn issue_deferred(&mut self) {
-        let due = self.checkpoint.as_ref().is_some_and(|run| self.deferred.has_through(run.epoch()));
         let most = (self.config.deferred_max / BYTES_PER_WRITE).max(4);
-        while self.deferred.in_flight < most && (due || self.deferred.bytes() > self.config.deferred_max) {
-            let Some((start, pieces)) = self.deferred.next_run(&self.pins) else { break };
+        while self.deferred.in_flight < most {
+            let Some((start, pieces)) = self.next_copy() else { break };
             self.deferred.in_flight += 1;
-            let blocks = (start..start + pieces.len() as u64).collect();
+            self.deferred.leaving += pieces.len();
+            let blocks = start..start + pieces.len() as u64;
             self.issue(IoOp::Write { offset: start * 4096, pieces, sync: false }, Purpose::Deferred { blocks });
         }
     }
 
-    pub(super) fn deferred_written(&mut self, blocks: &[u64]) {
+    /// What is on its way counts as gone: so one write causes one copy, and not a burst of them.
+    fn next_copy(&mut self) -> Option<(u64, Vec<Bytes>)> {
+        let deferred = &mut self.deferred;
+        let over = deferred.bytes() > self.config.deferred_max + deferred.leaving * 4096;
+        if let Some(run) = &self.checkpoint {
+            let (left, spared) = (deferred.through(run.epoch()), run.spared_copies(self.ring.written));
+            if (left > spared + deferred.leaving || (over && left > 0))
+                && let Some(copy) = deferred.next_run(&self.pins, run.epoch())
+            {
+                return Some(copy);
+            }
+        }
+        if over { deferred.next_run(&self.pins, u64::MAX) } else { None }
+    }
+
+    pub(super) fn deferred_written(&mut self, blocks: Range<u64>) {
         self.deferred.in_flight -= 1;
-        blocks.iter().for_each(|at| self.deferred.written(*at));
+        self.deferred.leaving -= (blocks.end - blocks.start) as usize;
+        blocks.for_each(|at| self.deferred.written(at));
     }
 }

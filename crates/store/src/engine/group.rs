@@ -45,7 +45,7 @@ impl Store {
             return;
         }
         let (relogging, record_max) = (!self.relogs.is_empty(), self.record_max());
-        let mut draft = Draft::default();
+        let mut draft = Draft { meta: Writer::with_capacity(1024), ..Draft::default() };
         while draft.bytes() < record_max {
             let queue = if relogging { &mut self.relogs } else { &mut self.planned };
             let Some(planned) = queue.front() else { break };

@@ -24,6 +24,8 @@ mod dirty;
 mod group;
 mod inspect;
 mod open;
+mod pace;
+mod pins;
 mod plan;
 mod prewrite;
 mod read;
@@ -31,17 +33,19 @@ mod replay;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use cairn_disk::BufferPool;
 use cairn_types::peer::{LogEntry, ObjectKey};
 use cairn_types::{ObjectId, PgId};
+use rustc_hash::FxHashMap;
 
 use crate::alloc::Allocator;
 use crate::error::Error;
 use crate::io::{Io, IoId, IoOp, IoResult};
-use crate::key::{Key, RowKey};
+use crate::key::{Key, Part, RowKey};
 use crate::record::Origin;
 use crate::segment::{Block, ObjectInfo, Segment};
 use crate::superblock::{Identity, Superblock};
@@ -70,7 +74,7 @@ impl Default for Config {
         Self {
             inline_max: 64 << 10,
             record_max: 2 << 20,
-            deferred_max: 8 << 20,
+            deferred_max: 1 << 20,
             cached_nodes: 4096,
             prewrite_ahead: 32 << 20,
         }
@@ -225,10 +229,10 @@ enum Purpose {
     Placed { planned: u64 },
     Node { at: NodeRef, root: Option<NodeRef> },
     NodeWrite,
-    Deferred { blocks: Vec<u64> },
+    Deferred { blocks: Range<u64> },
     Superblock,
     Sync { waiters: Vec<Waiter> },
-    Data { read: u64, first: usize, blocks: Vec<u64> },
+    Data { read: u64, first: usize, blocks: Range<u64> },
     Prewrite { blocks: u64 },
     Discard { start: u64, count: u64 },
 }
@@ -281,7 +285,7 @@ pub struct Store {
     next_io: u64,
     next_number: u64,
     io: VecDeque<Io>,
-    flight: BTreeMap<IoId, Purpose>,
+    flight: FxHashMap<IoId, Purpose>,
     outputs: VecDeque<Output>,
 
     pgs: BTreeMap<PgId, Pg>,
@@ -312,6 +316,10 @@ pub struct Store {
     root: Option<NodeRef>,
     loading: BTreeSet<NodeRef>,
     dirty: dirty::DirtyRows,
+    /// Rows of objects that were looked at lately, as they took effect.
+    recent: FxHashMap<(Key, Part), Row>,
+    /// Blocks of nodes that the last checkpoint replaced, while the cache may still have them.
+    replaced: Vec<u64>,
     /// Rows whose values take several chunks, and how many in the durable index.
     chunks: BTreeMap<RowKey, u16>,
     epoch: u64,
@@ -319,8 +327,8 @@ pub struct Store {
     checkpoint_wanted: bool,
 
     deferred: deferred::Deferred,
-    pins: BTreeMap<u64, u32>,
-    reads: BTreeMap<u64, read::ReadRun>,
+    pins: pins::Pins,
+    reads: FxHashMap<u64, read::ReadRun>,
     free: Allocator,
     quarantine: BTreeSet<u64>,
     /// The medium is told of freed blocks, and this many are on their way to it.
@@ -403,7 +411,7 @@ impl Store {
             return;
         }
         match (purpose, result) {
-            (Purpose::Data { read, first, blocks }, result) => self.data_read(read, first, &blocks, result),
+            (Purpose::Data { read, first, blocks }, result) => self.data_read(read, first, blocks, result),
             (Purpose::Prewrite { blocks }, result) => self.prewritten(blocks, result),
             (Purpose::Discard { start, count }, _) => self.discarded(start, count),
             (_, Err(error)) => self.fail(Error::Disk(error)),
@@ -411,16 +419,18 @@ impl Store {
             (Purpose::Placed { planned }, Ok(_)) => self.placed_written(planned),
             (Purpose::Node { at, root }, Ok(page)) => self.node_read(at, root, &page),
             (Purpose::NodeWrite, Ok(_)) => self.checkpoint_node_written(),
-            (Purpose::Deferred { blocks }, Ok(_)) => self.deferred_written(&blocks),
+            (Purpose::Deferred { blocks }, Ok(_)) => self.deferred_written(blocks),
             (Purpose::Superblock, Ok(_)) => self.checkpoint_durable(),
             (Purpose::Sync { waiters }, Ok(_)) => self.synced(&waiters),
         }
     }
 
-    /// Whether nothing is under way and nothing waits.
+    /// Whether nothing is under way and nothing waits. A checkpoint that keeps step with the log rests when the log does.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        let busy = self.group.is_some() || self.checkpoint.is_some() || self.checkpoint_wanted;
+        let busy = self.group.is_some()
+            || self.checkpoint.as_ref().is_some_and(checkpoint::Run::hurries)
+            || self.checkpoint_wanted;
         self.flight.is_empty()
             && self.io.is_empty()
             && !busy

@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use cairn_disk::{BufferPool, Disk};
 use cairn_types::peer::LogEntry;
 use cairn_types::{ObjectId, PgId, SnapId, VolumeId, block_checksum};
+use rustc_hash::FxHashMap;
 
 use super::checkpoint::{decode_pg_row, without_length};
 use super::{Config, LogPosition, Pending, Pg, PgRow, RingState, Store};
@@ -225,12 +226,12 @@ impl Store {
         };
         Self {
             config,
-            pool: BufferPool::new(4 * config.record_max + (8 << 20)),
+            pool: BufferPool::shared().clone(),
             failed: None,
             next_io: 1,
             next_number: 1,
             io: VecDeque::new(),
-            flight: BTreeMap::new(),
+            flight: FxHashMap::default(),
             outputs: VecDeque::new(),
             pgs: BTreeMap::new(),
             runnable: BTreeSet::new(),
@@ -254,13 +255,15 @@ impl Store {
             root: checkpoint.root,
             loading: BTreeSet::new(),
             dirty: super::dirty::DirtyRows::default(),
+            recent: FxHashMap::default(),
+            replaced: Vec::new(),
             chunks: BTreeMap::new(),
             epoch: 1,
             checkpoint: None,
             checkpoint_wanted: false,
             deferred: super::deferred::Deferred::default(),
-            pins: BTreeMap::new(),
-            reads: BTreeMap::new(),
+            pins: super::pins::Pins::default(),
+            reads: FxHashMap::default(),
             free: Allocator::default(),
             quarantine: BTreeSet::new(),
             discards: false,

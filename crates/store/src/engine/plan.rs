@@ -64,11 +64,13 @@ struct Drafts {
     rows: u64,
 }
 
+type View = BTreeMap<(Key, u16), Box<Segment>>;
+
 /// Segments as the steps of one transaction see and change them.
 #[derive(Default)]
 struct Scratch {
-    tip: BTreeMap<(Key, u16), Segment>,
-    bottom: BTreeMap<(Key, u16), Segment>,
+    tip: View,
+    bottom: View,
     fresh: u64,
     /// Segments in which nothing was, and now are zeros: new rows of the index.
     grown: u64,
@@ -94,6 +96,7 @@ impl Store {
     }
 
     fn plan_item(&mut self, item: Item) -> Result<(), Item> {
+        self.bound_recent();
         match item {
             Item::Write { number, token, transaction } => match self.plan_transaction(token, &transaction) {
                 Err(Stop::Wait) => return Err(Item::Write { number, token, transaction }),
@@ -183,9 +186,8 @@ impl Store {
     fn rows_of(&self, t: &Transaction, log: &Log) -> u64 {
         let pg = &self.pgs[&t.pg];
         let committed = pg.pending.range(..=log.commit).map(|(_, pending)| {
-            let mut segments: Vec<u16> = pending.delta.changes.iter().map(|change| split(change.block).0).collect();
-            segments.dedup();
-            log_rows(&pending.entry) + 1 + segments.len() as u64
+            let segments = pending.delta.changes.chunk_by(|a, b| split(a.block).0 == split(b.block).0);
+            log_rows(&pending.entry) + 1 + segments.count() as u64
         });
         let runs = t.content.iter().flat_map(|(_, runs)| runs);
         let content: usize = runs.map(|run| segments_of((run.offset, run.len)).count()).sum();
@@ -219,7 +221,7 @@ impl Store {
     }
 
     /// The same bytes in memory that the disk takes as it is: copied once if need be, and only sliced from here on.
-    fn aligned(&self, data: &Bytes) -> Bytes {
+    pub(super) fn aligned(&self, data: &Bytes) -> Bytes {
         if data.is_empty() || (data.as_ptr() as usize).is_multiple_of(BLOCK_SIZE as usize) {
             return data.clone();
         }
@@ -293,7 +295,7 @@ impl Store {
                 waiting = true;
                 continue;
             };
-            let mut blocks = Segment::clone(&stored);
+            let mut blocks = Box::new(Segment::clone(&stored));
             if let Some(above) = self.above.get(&key) {
                 above.lay_over(segment, &mut blocks, if gated { log.keep } else { log.commit });
             }
@@ -394,13 +396,12 @@ impl Store {
     pub(super) fn enter(&mut self, id: PgId, planned: &mut Planned) {
         let pg = self.pgs.entry(id).or_default();
         let keep = planned.rewind.map_or(pg.planned_end, |to| to.min(pg.planned_end));
-        let mut forgotten = pg.pending.split_off(&(keep + 1));
+        let mut forgotten: Vec<_> = pg.pending.extract_if(keep + 1.., |_, _| true).collect();
         pg.planned_end = keep;
-        let rest = pg.pending.split_off(&(planned.commit + 1));
-        let committed = std::mem::replace(&mut pg.pending, rest);
+        let committed: Vec<_> = pg.pending.extract_if(..=planned.commit, |_, _| true).collect();
         pg.planned_commit = pg.planned_commit.max(planned.commit);
         if let Some(point) = planned.restart {
-            forgotten.append(&mut pg.pending);
+            forgotten.splice(..0, std::mem::take(&mut pg.pending));
             (pg.planned_commit, pg.planned_end) = (point.seq(), point.seq());
         }
         for (entry, delta) in &planned.append {
@@ -524,10 +525,11 @@ fn draft_data(
     data: &Bytes,
     checksums: &[u32],
     small: bool,
-    view: &mut BTreeMap<(Key, u16), Segment>,
+    view: &mut View,
     fresh: &mut u64,
 ) {
     let key = Key::new(draft.object);
+    draft.changes.reserve_exact(checksums.len());
     for (i, checksum) in checksums.iter().enumerate() {
         let block = offset / BLOCK_SIZE + i as u32;
         let (segment, slot) = split(block);
@@ -546,7 +548,7 @@ fn draft_data(
     }
 }
 
-fn draft_state(draft: &mut Draft, run: &Run, to: Block, view: &mut BTreeMap<(Key, u16), Segment>, grown: &mut u64) {
+fn draft_state(draft: &mut Draft, run: &Run, to: Block, view: &mut View, grown: &mut u64) {
     let key = Key::new(draft.object);
     let first = run.offset / BLOCK_SIZE;
     for block in first..(run.offset + run.len) / BLOCK_SIZE {
@@ -560,7 +562,7 @@ fn draft_state(draft: &mut Draft, run: &Run, to: Block, view: &mut BTreeMap<(Key
     }
 }
 
-fn draft_remove(object: ObjectId, view: &mut BTreeMap<(Key, u16), Segment>) -> Draft {
+fn draft_remove(object: ObjectId, view: &mut View) -> Draft {
     let key = Key::new(object);
     let mut changes = Vec::new();
     for ((_, segment), blocks) in view.range_mut((key, 0)..=(key, u16::MAX)) {

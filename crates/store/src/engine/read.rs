@@ -2,10 +2,12 @@
 //! is verified, wherever it came from.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use cairn_types::{BLOCK_SIZE, ObjectId, PgId, block_checksum};
 
+use super::pins::RUN;
 use super::plan::state_of;
 use super::view::{Wait, split};
 use super::{Purpose, Row, Store};
@@ -15,9 +17,6 @@ use crate::segment::{Block, MAX_SEGMENTS, SEGMENT_BLOCKS};
 use crate::transaction::{Output, ReadFailure, ReadReply, Token};
 use crate::tree;
 
-/// Blocks in one read from the medium at most.
-const RUN: usize = 256;
-
 /// A read under way.
 #[derive(Debug)]
 pub(super) struct ReadRun {
@@ -26,6 +25,8 @@ pub(super) struct ReadRun {
     first: u32,
     blocks: Vec<Block>,
     data: Vec<Option<Bytes>>,
+    /// In place of `data`, where one read from the medium brought everything.
+    whole: Option<Bytes>,
     left: u32,
     bad: Vec<u32>,
     /// For a scrub: the answer describes the blocks, and nobody waits for it.
@@ -43,7 +44,7 @@ impl Seen {
     /// The read that fetches the rest of the bytes.
     pub(super) fn run(self, token: Token, object: ObjectId, inspection: bool) -> ReadRun {
         let Self { first, blocks, data } = self;
-        ReadRun { token, object, first, blocks, data, left: 0, bad: Vec::new(), inspection }
+        ReadRun { token, object, first, blocks, data, whole: None, left: 0, bad: Vec::new(), inspection }
     }
 }
 
@@ -101,16 +102,16 @@ impl Store {
     pub(super) fn read_from_medium(&mut self, mut run: ReadRun) {
         let id = self.number().0;
         let missing = |i: usize| run.data[i].is_none().then(|| run.blocks[i].readable_at()).flatten();
-        let mut reads: Vec<(usize, Vec<u64>)> = Vec::new();
+        let mut reads: Vec<(usize, Range<u64>)> = Vec::new();
         for i in 0..run.blocks.len() {
             let Some(at) = missing(i) else { continue };
             match reads.last_mut() {
                 Some((first, places))
-                    if *first + places.len() == i && places.last() == Some(&(at - 1)) && places.len() < RUN =>
+                    if places.end == at && at - places.start == (i - *first) as u64 && at - places.start < RUN =>
                 {
-                    places.push(at);
+                    places.end += 1;
                 }
-                _ => reads.push((i, vec![at])),
+                _ => reads.push((i, at..at + 1)),
             }
         }
         run.left = reads.len() as u32;
@@ -124,42 +125,38 @@ impl Store {
         }
     }
 
-    fn issue_read(&mut self, read: u64, first: usize, blocks: Vec<u64>, background: bool) {
-        blocks.iter().for_each(|at| *self.pins.entry(*at).or_default() += 1);
-        let (offset, len) = (blocks[0] * 4096, blocks.len() * 4096);
+    fn issue_read(&mut self, read: u64, first: usize, blocks: Range<u64>, background: bool) {
+        self.pins.pin(&blocks);
+        let (offset, len) = (blocks.start * 4096, (blocks.end - blocks.start) as usize * 4096);
         self.issue(IoOp::Read { offset, len }, Purpose::Data { read, first, blocks });
         self.io.back_mut().expect("it was put there").background = background;
     }
 
-    fn read_singly(&mut self, read: u64, first: usize, places: &[u64]) {
+    fn read_singly(&mut self, read: u64, first: usize, places: Range<u64>) {
         let Some(run) = self.reads.get_mut(&read) else { return };
-        run.left += places.len() as u32 - 1;
+        run.left += (places.end - places.start) as u32 - 1;
         let background = run.inspection;
-        for (i, at) in places.iter().enumerate() {
-            self.issue_read(read, first + i, vec![*at], background);
+        for (i, at) in places.enumerate() {
+            self.issue_read(read, first + i, at..at + 1, background);
         }
     }
 
-    pub(super) fn data_read(&mut self, read: u64, first: usize, places: &[u64], result: IoResult) {
-        for at in places {
-            if let Some(pins) = self.pins.get_mut(at) {
-                *pins -= 1;
-                if *pins == 0 {
-                    self.pins.remove(at);
-                }
-            }
-        }
+    pub(super) fn data_read(&mut self, read: u64, first: usize, places: Range<u64>, result: IoResult) {
+        self.pins.unpin(&places);
+        let count = (places.end - places.start) as usize;
         if let Err(error @ cairn_disk::Error::PoweredOff) = result {
             // That says nothing about the blocks.
             return self.fail(crate::Error::Disk(error));
         }
-        if result.is_err() && places.len() > 1 {
+        if result.is_err() && count > 1 {
             // One bad block must not hide its neighbours.
             return self.read_singly(read, first, places);
         }
         let Some(run) = self.reads.get_mut(&read) else { return };
-        if let Ok(bytes) = result {
-            for i in 0..places.len() {
+        if count == run.blocks.len() {
+            run.whole = result.ok();
+        } else if let Ok(bytes) = result {
+            for i in 0..count {
                 run.data[first + i] = Some(bytes.slice(i * 4096..(i + 1) * 4096));
             }
         }
@@ -173,7 +170,8 @@ impl Store {
 
     fn finish_read(&mut self, mut run: ReadRun) {
         for (i, block) in run.blocks.iter().enumerate() {
-            let good = match (block, &run.data[i]) {
+            let of_whole = run.whole.as_ref().map(|whole| &whole[i * 4096..(i + 1) * 4096]);
+            let good = match (block, of_whole.or(run.data[i].as_deref())) {
                 (Block::Absent | Block::Zero, _) => true,
                 (Block::Data { checksum, .. }, Some(bytes)) => block_checksum(bytes) == *checksum,
                 (Block::Lost { .. }, _) | (Block::Data { .. }, None) => false,
@@ -187,7 +185,7 @@ impl Store {
         }
         let result = if run.bad.is_empty() {
             let blocks = run.blocks.iter().map(|block| state_of(*block)).collect();
-            Ok(ReadReply { data: self.assemble(&run.data), blocks })
+            Ok(ReadReply { data: run.whole.unwrap_or_else(|| self.assemble(&run.data)), blocks })
         } else {
             Err(ReadFailure { object: run.object, offsets: run.bad })
         };
@@ -244,13 +242,15 @@ impl Store {
         inside: &dyn Fn(&Key) -> bool,
     ) -> Result<(Vec<ObjectId>, Option<Key>), Wait> {
         let (mut found, end) = self.stored_objects(first, limit, inside)?;
-        for (key, row) in self.dirty.range(RowKey::Object(first, Part::Info)..) {
-            match key {
-                RowKey::Object(key, _) if *key != first && !inside(key) => break,
-                RowKey::Object(key, Part::Info) if inside(key) => {
-                    found.insert(*key, *row != Row::Gone);
+        for rows in self.dirty.ranges(RowKey::Object(first, Part::Info)..) {
+            for (key, row) in rows {
+                match key {
+                    RowKey::Object(key, _) if *key != first && !inside(key) => break,
+                    RowKey::Object(key, Part::Info) if inside(key) => {
+                        found.insert(*key, *row != Row::Gone);
+                    }
+                    _ => {}
                 }
-                _ => {}
             }
         }
         for (key, above) in self.above.range(first..).take_while(|(key, _)| **key == first || inside(key)) {

@@ -20,29 +20,44 @@ pub(super) struct Wait;
 impl Store {
     /// One segment as it took effect; absent ones are all absent.
     pub(super) fn segment(&mut self, key: Key, segment: u16) -> Result<Arc<Segment>, Wait> {
-        let row = RowKey::segment(key, segment);
-        match self.dirty.get(&row) {
-            Some(Row::Segment(segment)) => return Ok(Arc::clone(segment)),
-            Some(_) => return Ok(Arc::default()),
-            None => {}
-        }
-        match self.stored(&row)? {
-            Some(value) => self.decoded(&row, Segment::decode(&value)).map(Arc::new),
-            None => Ok(Arc::default()),
+        match self.row(key, Part::Segment(segment))? {
+            Row::Segment(segment) => Ok(segment),
+            _ => Ok(Arc::default()),
         }
     }
 
     /// One object's row as it took effect.
     pub(super) fn object(&mut self, key: Key) -> Result<Option<ObjectInfo>, Wait> {
-        let row = RowKey::Object(key, Part::Info);
-        match self.dirty.get(&row) {
-            Some(Row::Object(info)) => return Ok(Some(*info)),
-            Some(_) => return Ok(None),
-            None => {}
+        match self.row(key, Part::Info)? {
+            Row::Object(info) => Ok(Some(info)),
+            _ => Ok(None),
         }
-        match self.stored(&row)? {
-            Some(value) => self.decoded(&row, ObjectInfo::decode(&value)).map(Some),
-            None => Ok(None),
+    }
+
+    /// What it has answered once, it answers without waiting until [`Self::bound_recent`].
+    fn row(&mut self, key: Key, part: Part) -> Result<Row, Wait> {
+        if let Some(row) = self.recent.get(&(key, part)) {
+            return Ok(row.clone());
+        }
+        let at = RowKey::Object(key, part);
+        let row = match self.dirty.get(&at) {
+            Some(row) => row.clone(),
+            None => match (self.stored(&at)?, part) {
+                (None, _) => Row::Gone,
+                (Some(value), Part::Info) => Row::Object(self.decoded(&at, ObjectInfo::decode(&value))?),
+                (Some(value), Part::Segment(_)) => {
+                    Row::Segment(self.decoded(&at, Segment::decode(&value).map(Arc::new))?)
+                }
+            },
+        };
+        self.recent.insert((key, part), row.clone());
+        Ok(row)
+    }
+
+    /// Between two requests. It keeps enough that most writes find at their commit what they were planned over.
+    pub(super) fn bound_recent(&mut self) {
+        if self.recent.len() > self.config.cached_nodes / 8 {
+            self.recent.clear();
         }
     }
 
@@ -88,7 +103,10 @@ impl Store {
     }
 
     pub(super) fn put_row(&mut self, key: RowKey, row: Row) {
-        self.dirty.put(key, row, self.epoch);
+        if let RowKey::Object(key, part) = key {
+            self.recent.insert((key, part), row.clone());
+        }
+        self.dirty.put(key, row);
     }
 }
 

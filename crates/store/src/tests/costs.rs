@@ -39,3 +39,22 @@ fn a_write_alone_costs_one_flush_and_many_share_one() {
     assert!(alone <= 1.05, "{alone}");
     assert!(many <= 0.1, "{many}");
 }
+
+/// Writes to many segments, so that a checkpoint has many nodes and blocks to write.
+#[test]
+fn a_checkpoint_that_nobody_waits_for_comes_in_no_burst() {
+    let mut bench = Bench::new(1);
+    let (mut most, mut syncs) = (0, 0);
+    for end in 0..1500 {
+        let entry = write(end + 1, object(pg(0), 0), (end * 67 % 512) as u32, bytes(end, 1));
+        bench.store.submit(appended(pg(0), end, vec![entry]));
+        let before = bench.disk.syncs();
+        let operations = std::iter::from_fn(|| bench.step().then_some(())).count();
+        // By then every block has its place.
+        if end >= 600 {
+            (most, syncs) = (most.max(operations), syncs + bench.disk.syncs() - before);
+        }
+    }
+    assert!(syncs > 904, "there were checkpoints: {syncs}");
+    assert!(most <= 10, "{most} operations of the disk for one write");
+}

@@ -1,29 +1,33 @@
 //! Nodes kept in memory: two generations, so that what was used since the last turn of the wheel survives it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use rustc_hash::FxHashMap;
+
 use super::node::{Node, NodeRef};
+
+/// By block: its checksum, and the node.
+type Generation = FxHashMap<u64, (u32, Arc<Node>)>;
 
 /// At most `2 * capacity` nodes.
 #[derive(Debug)]
 pub(crate) struct NodeCache {
-    young: BTreeMap<NodeRef, Arc<Node>>,
-    old: BTreeMap<NodeRef, Arc<Node>>,
+    young: Generation,
+    old: Generation,
     capacity: usize,
 }
 
 impl NodeCache {
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { young: BTreeMap::new(), old: BTreeMap::new(), capacity: capacity.max(512) }
+        Self { young: Generation::default(), old: Generation::default(), capacity: capacity.max(512) }
     }
 
     pub(crate) fn get(&mut self, at: NodeRef) -> Option<Arc<Node>> {
-        if let Some(node) = self.young.get(&at) {
-            return Some(Arc::clone(node));
+        if let Some((crc, node)) = self.young.get(&at.block) {
+            return (*crc == at.crc).then(|| Arc::clone(node));
         }
-        let node = self.old.remove(&at)?;
-        self.young.insert(at, Arc::clone(&node));
+        let (crc, node) = self.old.remove(&at.block).filter(|(crc, _)| *crc == at.crc)?;
+        self.young.insert(at.block, (crc, Arc::clone(&node)));
         Some(node)
     }
 
@@ -31,6 +35,12 @@ impl NodeCache {
         if self.young.len() >= self.capacity {
             self.old = std::mem::take(&mut self.young);
         }
-        self.young.insert(at, node);
+        self.young.insert(at.block, (at.crc, node));
+    }
+
+    /// No tree has the node in this block any more.
+    pub(crate) fn forget(&mut self, block: u64) {
+        self.young.remove(&block);
+        self.old.remove(&block);
     }
 }

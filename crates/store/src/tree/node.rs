@@ -72,7 +72,7 @@ pub(crate) fn encode_inner(block: u64, checkpoint: u64, level: u8, children: &[(
 }
 
 fn header(block: u64, checkpoint: u64, level: u8, count: usize) -> Writer {
-    let mut w = Writer::default();
+    let mut w = Writer::with_capacity(NODE_SIZE);
     w.u32(MAGIC).u8(VERSION).u8(level).u16(count as u16).u64(checkpoint).u64(block).u64(0);
     w
 }

@@ -67,14 +67,18 @@ impl Rewrite {
     fn change(&mut self, child: Child, changes: &[Change], cache: &mut NodeCache) -> Vec<(Bytes, Child)> {
         match self.open(child, cache) {
             Child::Leaf(rows) => split_leaf(merge(rows, changes), changes),
-            Child::Inner(level, children) => {
-                let parts = split_changes(&children, changes);
-                let mut out: Vec<(Bytes, Child)> = Vec::with_capacity(children.len() + 1);
-                for ((key, child), part) in children.into_iter().zip(parts) {
-                    let pieces = if part.is_empty() { vec![(key, child)] } else { self.change(child, part, cache) };
-                    pieces.into_iter().for_each(|piece| push_joining(&mut out, piece));
+            Child::Inner(level, mut children) => {
+                let before = children.len();
+                for (i, part) in split_changes(&children, changes) {
+                    // Those to its left may be more or fewer by now.
+                    let i = i + children.len() - before;
+                    let child = std::mem::replace(&mut children[i].1, Child::Leaf(Vec::new()));
+                    let pieces = self.change(child, part, cache);
+                    let after = i + pieces.len();
+                    children.splice(i..=i, pieces);
+                    (i.max(1)..after).rev().for_each(|right| join_small(&mut children, right));
                 }
-                split_inner(level, out)
+                split_inner(level, children)
             }
             Child::Clean(_) => unreachable!("`open` never gives back a clean node"),
         }
@@ -195,38 +199,34 @@ fn collect_misses(child: &Child, changes: &[Change], cache: &mut NodeCache, miss
     match child {
         Child::Leaf(_) => {}
         Child::Inner(_, children) => {
-            for ((_, child), part) in children.iter().zip(split_changes(children, changes)) {
-                if !part.is_empty() {
-                    collect_misses(child, part, cache, misses);
-                }
+            for (i, part) in split_changes(children, changes) {
+                collect_misses(&children[i].1, part, cache, misses);
             }
         }
         Child::Clean(at) => match cache.get(*at).as_deref() {
             None => misses.push(Miss(*at)),
             Some(Node::Leaf(_)) => {}
             Some(Node::Inner(_, children)) => {
-                for ((_, at), part) in children.iter().zip(split_changes(children, changes)) {
-                    if !part.is_empty() {
-                        collect_misses(&Child::Clean(*at), part, cache, misses);
-                    }
+                for (i, part) in split_changes(children, changes) {
+                    collect_misses(&Child::Clean(children[i].1), part, cache, misses);
                 }
             }
         },
     }
 }
 
-/// The changes of each child, in order. The first child takes everything below the second one's key.
-fn split_changes<'c, T>(children: &[(Bytes, T)], changes: &'c [Change]) -> Vec<&'c [Change]> {
+/// The children that change, in order, with their changes. The first child takes everything below the second one's key.
+fn split_changes<'c, T>(children: &[(Bytes, T)], changes: &'c [Change]) -> Vec<(usize, &'c [Change])> {
     let mut rest = changes;
-    let mut parts = Vec::with_capacity(children.len());
-    for i in 0..children.len() {
+    let mut parts = Vec::new();
+    while let Some((first, _)) = rest.first() {
+        let i = children[1..].partition_point(|(bound, _)| bound <= first);
         let end = match children.get(i + 1) {
             Some((bound, _)) => rest.partition_point(|(key, _)| key < bound),
             None => rest.len(),
         };
-        let (part, tail) = rest.split_at(end);
-        parts.push(part);
-        rest = tail;
+        parts.push((i, &rest[..end]));
+        rest = &rest[end..];
     }
     parts
 }
@@ -253,6 +253,9 @@ fn leaf_len(rows: &[Row]) -> usize {
 
 fn split_leaf(rows: Vec<Row>, changes: &[Change]) -> Vec<(Bytes, Child)> {
     let total = leaf_len(&rows);
+    if (1..=ROOM).contains(&total) {
+        return vec![(rows[0].0.clone(), Child::Leaf(rows))];
+    }
     // Rows that arrive in key order at the right edge (a log) fill their leaves; others leave room on both sides.
     let appended = rows.last().is_some_and(|(key, _)| changes.first().is_some_and(|(first, _)| first <= key))
         && changes.last().is_some_and(|(key, _)| rows.last().is_some_and(|(last, _)| last == key));
@@ -275,6 +278,9 @@ fn split_leaf(rows: Vec<Row>, changes: &[Change]) -> Vec<(Bytes, Child)> {
 
 fn split_inner(level: u8, children: Vec<(Bytes, Child)>) -> Vec<(Bytes, Child)> {
     let total: usize = children.iter().map(|(key, _)| child_len(key)).sum();
+    if (1..=ROOM).contains(&total) {
+        return vec![(children[0].0.clone(), Child::Inner(level, children))];
+    }
     let target = total.div_ceil(total.div_ceil(ROOM).max(1));
     let mut out: Vec<Vec<(Bytes, Child)>> = Vec::new();
     let mut used = usize::MAX;
@@ -292,13 +298,12 @@ fn split_inner(level: u8, children: Vec<(Bytes, Child)>) -> Vec<(Bytes, Child)> 
     out.into_iter().map(|node| (node[0].0.clone(), Child::Inner(level, node))).collect()
 }
 
-fn push_joining(out: &mut Vec<(Bytes, Child)>, piece: (Bytes, Child)) {
-    let (key, mut child) = piece;
-    if let (Some((_, Child::Leaf(left))), Child::Leaf(right)) = (out.last_mut(), &mut child)
+/// Joins a leaf with the one before it, where both are small.
+fn join_small(children: &mut Vec<(Bytes, Child)>, at: usize) {
+    if let [(_, Child::Leaf(left)), (_, Child::Leaf(right))] = &mut children[at - 1..=at]
         && leaf_len(left) + leaf_len(right) <= JOIN_BELOW
     {
         left.append(right);
-        return;
+        children.remove(at);
     }
-    out.push((key, child));
 }
