@@ -12,10 +12,10 @@ use cairn_rpc::{Address, Connection, ConnectionError, Event, Limits, Local, Read
 use cairn_types::io::{ClientReply, ClientRequest};
 use cairn_types::peer::PeerMessage;
 use cairn_types::{Epoch, Incarnation, OsdId};
-use cairn_wire::{CloseReason, Hello, Identity, Message, PROTOCOL};
+use cairn_wire::{CloseReason, Hello, Identity, Message, PROTOCOL, PayloadCheck};
 use mio::{Interest, Registry, Token};
 
-use crate::socket::{Listener, Socket};
+use crate::socket::{Listener, Readable, Socket};
 
 /// The first token of connections; below are the waker and the listeners.
 const FIRST: usize = 1024;
@@ -67,6 +67,8 @@ pub(crate) struct Network {
     peers: BTreeMap<OsdId, Peer>,
     /// Connections whose turn ended before they were drained.
     unfinished: VecDeque<usize>,
+    /// Connections whose queue was empty before something was put in it.
+    unsent: Vec<usize>,
     /// Who dialled, and until when it may say who it is: the first is due first.
     strangers: VecDeque<(Time, usize)>,
     /// Connections of strangers and of clients.
@@ -126,6 +128,7 @@ impl Network {
             connections: BTreeMap::new(),
             peers: BTreeMap::new(),
             unfinished: VecDeque::new(),
+            unsent: Vec::new(),
             strangers: VecDeque::new(),
             guests: 0,
             look_again: None,
@@ -164,6 +167,7 @@ impl Network {
         match peer.state {
             Dial::Open { token } => {
                 let open = self.connections.get_mut(&token).expect("an open peer has its connection");
+                self.unsent.extend((!open.connection.wants_write()).then_some(token));
                 if open.connection.queue(&Message::from(message)).is_err() {
                     // Its queue is full: it does not read. What is lost is sent anew on the next connection.
                     self.fail_peer(now, to, arrivals);
@@ -183,6 +187,7 @@ impl Network {
     pub(crate) fn reply(&mut self, conn: ConnId, reply: ClientReply, arrivals: &mut Vec<Arrival>) {
         let token = conn.0 as usize;
         let Some(open) = self.connections.get_mut(&token) else { return };
+        self.unsent.extend((!open.connection.wants_write()).then_some(token));
         if open.connection.queue(&Message::from(reply)).is_err() {
             tracing::warn!(conn = conn.0, "a client does not read its replies; hanging up");
             self.close(token);
@@ -190,15 +195,9 @@ impl Network {
         }
     }
 
-    /// Writes everything that was queued in this turn.
+    /// Writes everything that was queued in this turn. What does not fit goes when its socket says that there is room.
     pub(crate) fn flush(&mut self, now: Time, arrivals: &mut Vec<Arrival>) {
-        let ready: Vec<usize> = self
-            .connections
-            .iter()
-            .filter(|(_, open)| open.connection.wants_write())
-            .map(|(token, _)| *token)
-            .collect();
-        for token in ready {
+        while let Some(token) = self.unsent.pop() {
             self.write(now, token, arrivals);
         }
     }
@@ -213,8 +212,9 @@ impl Network {
         if event.is_writable() {
             self.writable(now, token, arrivals);
         }
-        if event.is_readable() || event.is_read_closed() || event.is_error() {
-            self.read(now, token, arrivals);
+        let ended = event.is_read_closed() || event.is_error();
+        if event.is_readable() || ended {
+            self.read(now, token, ended, arrivals);
         }
     }
 
@@ -222,7 +222,7 @@ impl Network {
     pub(crate) fn handle_unfinished(&mut self, now: Time, arrivals: &mut Vec<Arrival>) -> bool {
         for _ in 0..self.unfinished.len() {
             let Some(token) = self.unfinished.pop_front() else { break };
-            self.read(now, token, arrivals);
+            self.read(now, token, true, arrivals);
         }
         !self.unfinished.is_empty()
     }
@@ -355,10 +355,10 @@ impl Network {
         }
     }
 
-    fn read(&mut self, now: Time, token: usize, arrivals: &mut Vec<Arrival>) {
+    fn read(&mut self, now: Time, token: usize, may_have_ended: bool, arrivals: &mut Vec<Arrival>) {
         let Some(open) = self.connections.get_mut(&token) else { return };
         let mut events = Vec::new();
-        let result = open.connection.on_readable(&mut open.socket, &mut events);
+        let result = open.connection.on_readable(&mut Readable::new(&mut open.socket, may_have_ended), &mut events);
         for event in events {
             self.handle_event(now, token, event, arrivals);
         }
@@ -385,10 +385,13 @@ impl Network {
                 self.hang_up(token, CloseReason::TooManyConnections);
             }
             (Event::Hello(hello), Side::Unknown) => {
+                self.unsent.push(token);
                 open.side = match hello.identity {
                     Identity::Client { .. } => Side::Client,
                     Identity::Osd { id, incarnation } => {
                         self.guests -= 1;
+                        // The core does, and has it sent anew where it is damaged.
+                        open.connection.set_payload_check(PayloadCheck::ByReceiver);
                         Side::PeerIn(id, incarnation)
                     }
                 };
@@ -577,6 +580,21 @@ mod tests {
         let sides: Vec<Side> = network.connections.values().map(|open| open.side).collect();
         assert_eq!(sides, [Side::PeerIn(OsdId(2), Incarnation(1))]);
         assert_eq!(network.guests, MOST_CLIENTS, "whoever has gone is counted no more");
+    }
+
+    #[test]
+    fn an_end_that_comes_with_the_last_bytes_is_seen() {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("osd.sock");
+        let (mut poll, mut network) = listening(&socket);
+        drop(dial(&socket, Identity::Osd { id: OsdId(2), incarnation: Incarnation(1) }));
+        let (mut events, mut arrivals) = (Events::with_capacity(8), Vec::new());
+        while arrivals.is_empty() {
+            poll.poll(&mut events, Some(Duration::from_secs(60))).unwrap();
+            assert!(!events.is_empty(), "nothing comes any more");
+            events.iter().for_each(|event| network.handle_ready(Time(0), event, &mut arrivals));
+        }
+        assert!(matches!(arrivals[..], [Arrival::PeerLost(OsdId(2))]));
     }
 
     #[test]

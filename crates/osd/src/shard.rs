@@ -27,6 +27,9 @@ use crate::requests::Requests;
 /// Readiness events taken in one turn.
 const EVENTS: usize = 256;
 
+/// Turns in a row that go on with work at hand, without a look at the sockets: a write is answered, a copy is done.
+const UNLOOKED_TURNS: u32 = 2;
+
 /// Below this many free bytes, or this part of the device, writes are refused; what is left is for deletes, trims
 /// and the index.
 const RESERVE: u64 = 64 << 20;
@@ -119,15 +122,21 @@ impl Shard {
     /// Runs until it is told to stop, or must.
     pub(crate) fn run(mut self) -> Ended {
         let mut events = Events::with_capacity(EVENTS);
-        let mut more = false;
+        let (mut more, mut unlooked) = (false, 0);
         loop {
             let due = self.core.poll_timeout();
-            let wait = if more { Some(Duration::ZERO) } else { self.wait(due) };
-            // A result in the ring interrupts the wait.
-            if let Err(error) = self.poll.poll(&mut events, wait)
-                && error.kind() != std::io::ErrorKind::Interrupted
-            {
-                return Ended::Failed(format!("the loop cannot wait for events: {error}"));
+            events.clear();
+            if more && unlooked < UNLOOKED_TURNS {
+                unlooked += 1;
+            } else {
+                unlooked = 0;
+                let wait = if more { Some(Duration::ZERO) } else { self.wait(due) };
+                // A result in the ring interrupts the wait.
+                if let Err(error) = self.poll.poll(&mut events, wait)
+                    && error.kind() != std::io::ErrorKind::Interrupted
+                {
+                    return Ended::Failed(format!("the loop cannot wait for events: {error}"));
+                }
             }
             match self.turn(&events, due) {
                 Ok(unfinished) => more = unfinished,
@@ -181,29 +190,27 @@ impl Shard {
 
     /// Core and store work until neither has an order left, and everything is submitted and sent.
     fn settle(&mut self, now: Time, mut arrivals: Vec<Arrival>) -> Result<(), Ended> {
+        let mut stored = self.store.poll_output();
         loop {
             for arrival in std::mem::take(&mut arrivals) {
                 self.handle_arrival(now, arrival);
             }
-            let mut idle = true;
+            while let Some(output) = stored {
+                self.handle_store(now, output)?;
+                stored = self.store.poll_output();
+            }
             while let Some(output) = self.core.poll_output() {
                 self.carry_out(now, output, &mut arrivals)?;
-                idle = false;
             }
-            let mut batch = Vec::new();
-            while let Some(io) = self.store.poll_io() {
-                batch.push(io);
-            }
+            // Others can work on it while the store does.
+            self.network.flush(now, &mut arrivals);
+            let batch: Vec<_> = std::iter::from_fn(|| self.store.poll_io()).collect();
             if let Some(figures) = self.requests.figures().filter(|_| !batch.is_empty()) {
                 figures.submitted(&batch);
             }
             self.disk_io.submit(batch);
-            while let Some(output) = self.store.poll_output() {
-                self.handle_store(now, output)?;
-                idle = false;
-            }
-            self.network.flush(now, &mut arrivals);
-            if idle && arrivals.is_empty() {
+            stored = self.store.poll_output();
+            if stored.is_none() && arrivals.is_empty() {
                 return Ok(());
             }
         }

@@ -20,7 +20,7 @@ impl Socket {
     /// Begins to connect; the socket becomes writable when that is decided.
     pub(crate) fn connect(address: &Address) -> io::Result<Self> {
         match address {
-            Address::Unix(path) => Ok(Self::Unix(UnixStream::connect(path)?)),
+            Address::Unix(path) => Self::unix(UnixStream::connect(path)?),
             Address::Tcp { host, port } => {
                 let resolved = (host.as_str(), *port).to_socket_addrs()?.next();
                 let resolved = resolved.ok_or_else(|| io::Error::from(io::ErrorKind::AddrNotAvailable))?;
@@ -29,6 +29,11 @@ impl Socket {
                 Ok(Self::Tcp(stream))
             }
         }
+    }
+
+    fn unix(stream: UnixStream) -> io::Result<Self> {
+        cairn_rpc::tune_unix(&stream)?;
+        Ok(Self::Unix(stream))
     }
 
     /// The outcome of connecting, once writable.
@@ -54,6 +59,31 @@ impl Read for Socket {
             Self::Tcp(stream) => stream.read(buf),
             Self::Unix(stream) => stream.read(buf),
         }
+    }
+}
+
+/// A socket for one event, whose short read shows that it is empty without another system call.
+pub(crate) struct Readable<'a> {
+    socket: &'a mut Socket,
+    /// The end of the stream may wait behind the data, and no second event would tell of it.
+    may_have_ended: bool,
+    empty: bool,
+}
+
+impl<'a> Readable<'a> {
+    pub(crate) fn new(socket: &'a mut Socket, may_have_ended: bool) -> Self {
+        Self { socket, may_have_ended, empty: false }
+    }
+}
+
+impl Read for Readable<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        if self.empty {
+            return Err(io::ErrorKind::WouldBlock.into());
+        }
+        let received = self.socket.read(buf)?;
+        self.empty = received < buf.len() && !self.may_have_ended;
+        Ok(received)
     }
 }
 
@@ -123,7 +153,7 @@ impl Listener {
                 cairn_rpc::tune(&stream)?;
                 Ok(Socket::Tcp(stream))
             }
-            Self::Unix(listener, _) => Ok(Socket::Unix(listener.accept()?.0)),
+            Self::Unix(listener, _) => Socket::unix(listener.accept()?.0),
         }
     }
 

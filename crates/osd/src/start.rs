@@ -269,7 +269,7 @@ async fn serve(
     let local = Local { cluster, osd, incarnation, shards: 1, epoch, features: 0 };
     let registry = poll.registry().try_clone().map_err(Error::Loop)?;
     let network = Network::new(registry, listeners, local).map_err(Error::Loop)?;
-    let disk_io = DiskIo::start(disk, BufferPool::new(BUFFERS), waker, poll.registry()).map_err(Error::Loop)?;
+    let disk_io = DiskIo::start(disk, BufferPool::shared().clone(), waker, poll.registry()).map_err(Error::Loop)?;
 
     let core_config = cairn_osd_core::Config::new(osd, incarnation, epoch);
     let seen = epoch_note(&opened.store);
@@ -312,8 +312,6 @@ async fn serve(
     }
 }
 
-/// Bytes of read buffers that are kept for use again.
-const BUFFERS: usize = 8 << 20;
 /// The most layers that are named in one request.
 const LAYERS_AT_ONCE: usize = 4096;
 
