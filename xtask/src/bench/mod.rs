@@ -64,6 +64,8 @@ enum Way {
     Nbd,
     /// fio on the block device.
     Device,
+    /// Past Cairn: fio on one file beside the OSDs', each write flushed. What the machine allows for a single copy.
+    Bare,
     /// fio straight into Ceph's client library.
     #[value(skip)]
     Ceph,

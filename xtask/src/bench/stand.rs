@@ -33,7 +33,7 @@ impl Stand {
             Medium::Disk => "/var/tmp",
             Medium::Memory => "/dev/shm",
         };
-        let up = UpOptions { storage_only: true, place: Some(place), osd_size: Some("6Gi"), ..UpOptions::default() };
+        let up = UpOptions { storage_only: true, place: Some(place), osd_size: Some("10Gi"), ..UpOptions::default() };
         let stand = Self { cairn: Cluster::up(up)?, ceph: format!("{place}/ceph-peer-{}", std::process::id()).into() };
         cairn_tests::run(&mut stand.cairn.cairn(&[
             "volume",
@@ -43,6 +43,10 @@ impl Stand {
             &format!("{}Mi", options.mib),
         ]))?;
         stand.fill(Way::Nbd)?;
+        if options.ways.contains(&Way::Bare) {
+            std::fs::File::create(stand.bare())?.set_len(options.mib << 20)?;
+            stand.fill(Way::Bare)?;
+        }
         if options.peer.is_some() {
             machine::install(&CEPH.each_ref())?;
             cairn_tests::run(stand.peer("up").arg(options.mib.to_string()))?;
@@ -52,6 +56,9 @@ impl Stand {
     }
 
     pub(super) fn down(mut self) -> Result<()> {
+        if self.bare().exists() {
+            std::fs::remove_file(self.bare())?;
+        }
         self.cairn.reset()
     }
 
@@ -79,7 +86,7 @@ impl Stand {
         figures["syscalls"] = json!(meter::syscalls(self.cairn.dir()).map(|calls| calls / requests));
         figures["degraded"] = json!(degraded && way != Way::Ceph);
         figures["osd_mb"] = json!(after.resident_mb);
-        if job.0.ends_with("write") {
+        if job.0.ends_with("write") && way != Way::Bare {
             let amplified = (after.written - before.written) / (COPIES * requests * (job.1 << 10) as f64);
             figures["amplified"] = json!((amplified > 0.0).then_some(amplified));
             figures["flushes"] = json!((way != Way::Ceph).then_some(flushed / (COPIES * requests)));
@@ -104,7 +111,7 @@ impl Stand {
             scope.spawn(move || done.send(capture(client)));
             let mut degraded = false;
             loop {
-                let ended = printed.recv_timeout(std::time::Duration::from_millis(500));
+                let ended = printed.recv_timeout(std::time::Duration::from_secs(1));
                 degraded |= self.is_degraded()?;
                 if let Ok(printed) = ended {
                     return Ok((printed?, degraded));
@@ -136,6 +143,7 @@ impl Stand {
                 "libaio --direct=1 --filename={}",
                 capture(&mut self.cairn.cairn(&["volume", "attach", VOLUME]))?
             ),
+            Way::Bare => format!("libaio --direct=1 --sync=dsync --filename={}", self.bare().display()),
             Way::Ceph => format!("rbd --pool=rbd --rbdname={VOLUME}"),
         };
         let mut fio = tool("fio")?;
@@ -157,6 +165,10 @@ impl Stand {
             capture(&mut self.cairn.cairn(&["volume", "detach", VOLUME]))?;
         }
         Ok(())
+    }
+
+    fn bare(&self) -> PathBuf {
+        self.cairn.dir().join("bare.img")
     }
 
     fn peer(&self, verb: &str) -> Command {
