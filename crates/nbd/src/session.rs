@@ -2,9 +2,12 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use crate::number;
 use crate::option::{Agreed, Haggled, Haggling};
-use crate::transmission::{Reply, Request, Ticket, Transmission, Transmitted};
-use crate::{PREFERRED_BLOCK, number};
+use crate::transmission::{HEADER, Reply, Request, Ticket, Transmission, Transmitted};
+
+/// Bytes of room beyond what is awaited, so that many small requests are received at once.
+const READ_AHEAD: usize = 64 << 10;
 
 /// What a connection is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -202,8 +205,27 @@ fn client_flags(flags: u32) -> Result<bool, Violation> {
 /// The first `len` bytes, once they are there; until then there is room for them.
 pub(crate) fn take(input: &mut BytesMut, len: usize) -> Option<Bytes> {
     if input.len() < len {
-        input.reserve((len - input.len()).max(PREFERRED_BLOCK as usize));
+        if input.capacity() < len {
+            // A large write is likely followed by another, of which nothing should land here: it would have to be moved.
+            input.reserve(len - input.len() + if len > READ_AHEAD { HEADER } else { READ_AHEAD });
+        }
         return None;
     }
     Some(input.split_to(len).freeze())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn there_is_room_for_many_small_requests_and_a_large_one_is_not_moved() {
+        let mut input = BytesMut::new();
+        assert!(take(&mut input, HEADER).is_none() && input.capacity() >= READ_AHEAD);
+        assert!(take(&mut input, 1 << 20).is_none());
+        let room = (input.as_ptr(), input.capacity());
+        input.put_bytes(7, (1 << 20) - 1);
+        assert!(take(&mut input, 1 << 20).is_none());
+        assert_eq!((input.as_ptr(), input.capacity()), room);
+    }
 }

@@ -11,7 +11,7 @@ use crate::{Errno, PREFERRED_BLOCK};
 pub const MAX_DATA: u32 = 32 << 20;
 
 /// Bytes of a request's header.
-const HEADER: usize = 28;
+pub(crate) const HEADER: usize = 28;
 /// Bytes of one range in an answer about block status.
 const DESCRIPTOR: usize = 8;
 
