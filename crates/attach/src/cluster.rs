@@ -12,10 +12,12 @@ use cairn_meta_client::{MapWatch, MetaClient, MetaError};
 use cairn_proto::meta;
 use cairn_types::map::Location;
 use cairn_types::{BLOCK_SIZE, Generation, NodeName, SnapId, VolumeId};
+use tokio::runtime::Handle;
 use tokio::sync::{Mutex, RwLock};
 use tonic::Code;
 
 use crate::device::{BlockDevice, IoError};
+use crate::lanes::{Lane, Lanes};
 use crate::source::{Held, HeldDevice, SourceError, VolumeSource, Want};
 use crate::{Config, addresses};
 
@@ -31,15 +33,15 @@ pub struct Cluster {
     members: Vec<String>,
     meta: MetaClient,
     maps: MapWatch,
+    lanes: Lanes,
 }
 
 impl Cluster {
     /// Follows the map from here on. Must be called within a runtime.
-    #[must_use]
-    pub fn new(config: &Config, meta: MetaClient) -> Self {
+    pub(crate) fn new(config: &Config, meta: MetaClient, lanes: Lanes) -> Self {
         let Config { node, location, addresses, meta: members, .. } = config.clone();
         let maps = meta.watch_map();
-        Self { node, location, addresses, members, meta, maps }
+        Self { node, location, addresses, members, meta, maps, lanes }
     }
 
     async fn addresses(&self) -> Result<Vec<IpAddr>, SourceError> {
@@ -87,7 +89,8 @@ impl VolumeSource for Cluster {
             "attached"
         );
         let generation = holding.generation;
-        let device = ClusterDevice::open(want.volume, holding, self.maps.clone(), self.meta.clone());
+        let device =
+            ClusterDevice::open(want.volume, holding, self.maps.clone(), self.meta.clone(), self.lanes.emptiest());
         Ok(Held { name: volume.name, generation, device: Arc::new(device) })
     }
 
@@ -115,6 +118,7 @@ struct ClusterDevice {
     copying: Mutex<()>,
     maps: MapWatch,
     meta: MetaClient,
+    lane: Arc<Lane>,
 }
 
 struct Session {
@@ -123,7 +127,8 @@ struct Session {
 }
 
 impl Session {
-    fn open(holding: Holding, maps: &MapWatch, meta: &MetaClient) -> Self {
+    fn open(holding: Holding, maps: &MapWatch, meta: &MetaClient, lane: &Lane) -> Self {
+        let _within = lane.runtime.enter();
         let volume = Volume::open(&holding, maps.clone(), Some(meta.clone()), Options::default());
         Self { holding, volume }
     }
@@ -133,6 +138,10 @@ impl Session {
 impl BlockDevice for ClusterDevice {
     fn size(&self) -> u64 {
         self.size.load(Ordering::Relaxed)
+    }
+
+    fn runtime(&self) -> Handle {
+        self.lane.runtime.clone()
     }
 
     async fn read(&self, offset: u64, len: u32) -> Result<Bytes, IoError> {
@@ -212,10 +221,10 @@ fn is_moving(maps: &MapWatch, volume: VolumeId) -> bool {
 }
 
 impl ClusterDevice {
-    fn open(id: VolumeId, holding: Holding, maps: MapWatch, meta: MetaClient) -> Self {
+    fn open(id: VolumeId, holding: Holding, maps: MapWatch, meta: MetaClient, lane: Arc<Lane>) -> Self {
         let size = AtomicU64::new(holding.size);
-        let session = Arc::new(RwLock::new(Session::open(holding, &maps, &meta)));
-        Self { id, size, session, copying: Mutex::new(()), maps, meta }
+        let session = Arc::new(RwLock::new(Session::open(holding, &maps, &meta, &lane)));
+        Self { id, size, session, copying: Mutex::new(()), maps, meta, lane }
     }
 
     /// Makes everything its own that is read from parents, and releases them.
@@ -249,14 +258,14 @@ impl ClusterDevice {
         // What was asked for and then given up may still be written.
         let flushed = tokio::time::timeout(QUIET, session.volume.flush()).await.map_err(busy)?;
         flushed.map_err(|error| SourceError::Refused { code: Code::Aborted, message: error.to_string() })?;
-        let (id, maps, meta) = (self.id, self.maps.clone(), self.meta.clone());
+        let (id, maps, meta, lane) = (self.id, self.maps.clone(), self.meta.clone(), self.lane.clone());
         let asking = self.meta.with_request_id(request_id);
         // In a task of its own: whoever wanted this may go, and the session that ends here needs one that follows.
         let entering = tokio::spawn(async move {
             // Where this is refused the session goes on: it alone knows what became of size, snapshots and parents since
             // the volume was attached.
             let entered = session.holding.enter_pool(&asking, id).await?;
-            let left = std::mem::replace(&mut *session, Session::open(entered, &maps, &meta));
+            let left = std::mem::replace(&mut *session, Session::open(entered, &maps, &meta, &lane));
             drop(session);
             left.volume.close().await;
             Ok::<_, AttachError>(())
@@ -316,7 +325,8 @@ mod tests {
         let volume = Some(meta::Volume { id: 4, size: 4096, object_size: 4096, ..meta::Volume::default() });
         let attached = meta::AttachReply { volume, generation: 1, epoch: 9 };
         let holding = Holding::from_reply(&attached, cairn_types::SessionId(1), false).unwrap();
-        let device = ClusterDevice::open(VolumeId(4), holding, meta.watch_map(), meta);
+        let device =
+            ClusterDevice::open(VolumeId(4), holding, meta.watch_map(), meta, Lanes::start(1).unwrap().emptiest());
         device.session.read().await.volume.grow_to(8192).await.unwrap();
         let refused = device.enter_pool("test").await.unwrap_err();
         assert!(matches!(refused, SourceError::Refused { code: Code::FailedPrecondition, .. }), "{refused}");

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use tokio::runtime::Handle;
 
 /// A device of bytes. Every call may run concurrently with every other; the implementation orders overlapping
 /// writes in the order in which they were called.
@@ -14,6 +15,11 @@ use bytes::Bytes;
 pub trait BlockDevice: Send + Sync + 'static {
     /// Bytes, at this moment: it grows when the volume does.
     fn size(&self) -> u64;
+
+    /// Where an exporter should run: calls from there change no thread. They work from anywhere.
+    fn runtime(&self) -> Handle {
+        Handle::current()
+    }
 
     /// Exactly `len` bytes from `offset`.
     ///

@@ -3,7 +3,7 @@
 //!
 //! `csi/` asks it over a unix socket. It never decides who may hold a volume (the metadata service does), never
 //! formats and never mounts anything for a user. `unsafe` is confined to the loop device's ioctls, to the rings of ublk,
-//! and to registering the FUSE descriptor with the runtime.
+//! to registering descriptors with the runtime, and to receiving into memory that was not cleared.
 
 mod addresses;
 mod choice;
@@ -13,6 +13,7 @@ pub mod device;
 pub mod exporter;
 pub mod fuse;
 pub mod keeper;
+mod lanes;
 pub mod loop_device;
 mod mounts;
 mod moving;

@@ -22,6 +22,7 @@ use crate::exporter::kernel_nbd::KernelNbd;
 use crate::exporter::nbd_socket::NbdSocket;
 use crate::exporter::ublk::Ublk;
 use crate::keeper::KeeperClient;
+use crate::lanes::Lanes;
 use crate::service::Service;
 use crate::source::VolumeSource;
 use crate::{process, socket};
@@ -30,6 +31,8 @@ use crate::{process, socket};
 const PREDECESSOR_PATIENCE: Duration = Duration::from_secs(30);
 /// How long calls in progress may take once the daemon shall stop.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
+/// Threads that move data, where there are as many cores.
+const MAX_LANES: usize = 16;
 
 /// Where the daemon works.
 #[derive(Clone, Debug)]
@@ -95,7 +98,9 @@ impl From<DaemonError> for Error {
 pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
     on_own_threads(async move {
         let meta = MetaClient::new(&config.meta)?;
-        let source = Arc::new(Cluster::new(&config, meta));
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let lanes = Lanes::start(cores.min(MAX_LANES)).map_err(no_threads)?;
+        let source = Arc::new(Cluster::new(&config, meta, lanes));
         serve(config, source, shutdown).await
     })
     .await
@@ -121,15 +126,19 @@ async fn on_own_threads<T: Send + 'static>(
     }
     process::protect("attach");
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(std::thread::available_parallelism().map_or(2, |n| n.get().clamp(2, 8)))
+        .worker_threads(2)
         .thread_name("attach")
         .on_thread_start(process::mark_io_thread)
         .enable_all()
         .build()
-        .map_err(|source| Error::System { step: "making threads", path: PathBuf::new(), source })?;
+        .map_err(no_threads)?;
     let runtime = Background(Some(runtime));
     let task = runtime.0.as_ref().expect("it was just made").spawn(work);
     task.await.unwrap_or_else(|error| Err(Error::Start(format!("a bug: {error}"))))
+}
+
+fn no_threads(source: std::io::Error) -> Error {
+    Error::System { step: "making threads", path: PathBuf::new(), source }
 }
 
 async fn serve(config: Config, source: Arc<dyn VolumeSource>, shutdown: CancellationToken) -> Result<(), Error> {

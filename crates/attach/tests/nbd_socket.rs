@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -14,8 +14,13 @@ use cairn_attach::exporter::{Endpoint, Export, ExportError, ExportSpec, ExportSt
 use cairn_types::VolumeId;
 use cairn_types::id::mix;
 use tokio::process::Command;
+use tokio::runtime::{Builder, Handle, Runtime};
 
 const SIZE: usize = 24 << 20;
+
+static LANE: LazyLock<Runtime> = LazyLock::new(|| {
+    Builder::new_multi_thread().worker_threads(1).thread_name("lane").enable_all().build().expect("a runtime")
+});
 
 /// A device in memory that can be fenced. Answers come later than questions, and not in their order.
 struct Memory {
@@ -29,6 +34,7 @@ impl Memory {
     }
 
     async fn with<T>(&self, offset: u64, work: impl FnOnce(&mut Vec<u8>) -> T) -> Result<T, IoError> {
+        assert_eq!(std::thread::current().name(), Some("lane"), "the exporter runs where the device wants it");
         for _ in 0..offset / 4096 % 3 {
             tokio::task::yield_now().await;
         }
@@ -43,6 +49,10 @@ impl Memory {
 impl BlockDevice for Memory {
     fn size(&self) -> u64 {
         SIZE as u64
+    }
+
+    fn runtime(&self) -> Handle {
+        LANE.handle().clone()
     }
 
     async fn read(&self, offset: u64, len: u32) -> Result<Bytes, IoError> {

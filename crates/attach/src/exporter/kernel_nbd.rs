@@ -21,6 +21,7 @@ use tokio_util::task::TaskTracker;
 
 use super::mark::Mark;
 use super::nbd_connection::{Connection, Health};
+use super::nbd_stream::Stream;
 use super::{
     CLOSE_PATIENCE, Endpoint, Export, ExportError, ExportSpec, ExportState, Exporter, KernelDevice, Removal, blocking,
     check_unclaimed, free, in_time,
@@ -223,8 +224,9 @@ impl Server {
     /// # Errors
     /// When the socket cannot be polled.
     fn start(spec: &ExportSpec, ours: UnixStream, device: SharedDevice) -> Result<Self, ExportError> {
-        let polled = ours.set_nonblocking(true).and_then(|()| tokio::net::UnixStream::from_std(ours));
-        let stream = polled.map_err(ExportError::system("serving a socket"))?;
+        let runtime = device.runtime();
+        let _within = runtime.enter();
+        let stream = Stream::new(ours).map_err(ExportError::system("serving a socket"))?;
         let (health, session) = (Arc::<Health>::default(), Session::transmitting(described(spec, &device)));
         let connection = Connection::new(session, device, Arc::clone(&health));
         let (stop, abort, task) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());

@@ -8,6 +8,7 @@ pub mod kernel_nbd;
 mod mark;
 mod nbd_connection;
 pub mod nbd_socket;
+mod nbd_stream;
 pub mod ublk;
 
 use std::path::PathBuf;

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,10 +13,10 @@ use bytes::{Buf, Bytes, BytesMut};
 use cairn_nbd::{Command, Errno, Event, PREFERRED_BLOCK, Request, Session, Ticket, Violation};
 use futures::future::FutureExt;
 use futures::stream::{FuturesUnordered, StreamExt};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
+use tokio::task::coop::{consume_budget, unconstrained};
 use tokio_util::sync::CancellationToken;
 
+use super::nbd_stream::Stream;
 use crate::device::{BlockDevice, IoError, SharedDevice};
 
 /// Requests of one client in flight.
@@ -25,7 +26,7 @@ const MAX_BYTES: usize = 64 << 20;
 /// Blocks that one answer about block status covers; the client asks again for the rest.
 const MAX_STATUS_BLOCKS: u32 = 16 << 10;
 /// The most pieces handed to one system call.
-const MAX_SLICES: usize = 64;
+const MAX_SLICES: usize = 128;
 
 /// What all connections of an export know of its device.
 #[derive(Debug, Default)]
@@ -82,10 +83,13 @@ impl Connection {
     }
 
     /// Serves until the client is done, or until `stop`, and what was in flight then is answered.
-    pub(super) async fn serve(mut self, mut stream: UnixStream, stop: &CancellationToken) -> Result<(), ConnectionEnd> {
-        let (mut reader, mut writer) = stream.split();
+    pub(super) async fn serve(mut self, mut stream: Stream, stop: &CancellationToken) -> Result<(), ConnectionEnd> {
+        let (device, health) = (Arc::clone(&self.device), Arc::clone(&self.health));
+        let mut stopped = pin!(stop.cancelled());
         let mut running = FuturesUnordered::new();
         loop {
+            // Others on this thread get their turn here, and not amid the first polls, whose order is that of the writes.
+            consume_budget().await;
             self.session.resize(self.device.size());
             let mut hungry = false;
             while !self.ending && !hungry && !self.full {
@@ -95,31 +99,46 @@ impl Connection {
                     Some(Event::Request(request)) => {
                         let held_bytes = cost(&request.command);
                         self.held_bytes += held_bytes;
-                        let (device, health) = (Arc::clone(&self.device), Arc::clone(&self.health));
-                        running.push(run(request, held_bytes, device, health));
+                        running.push(run(request, held_bytes, &*device, &health));
                     }
                     Some(Event::End) => self.ending = true,
                 }
                 self.full = self.is_full(running.len());
             }
+            self.write_out(&stream, running.len())?;
             if self.ending && running.is_empty() && self.outbox.is_empty() {
                 return Ok(());
             }
-            let mut slices = [IoSlice::new(&[]); MAX_SLICES];
-            let count = gather(&self.outbox, &mut slices);
+            if !self.ending && !hungry && !self.full {
+                continue;
+            }
+            stream = stream.awaiting_room(!self.outbox.is_empty())?;
             tokio::select! {
                 biased;
-                Some(ended) = running.next(), if !running.is_empty() => {
+                Some(ended) = unconstrained(running.next()), if !running.is_empty() => {
                     self.answer(ended);
-                    while let Some(Some(ended)) = running.next().now_or_never() {
+                    while let Some(Some(ended)) = unconstrained(running.next()).now_or_never() {
                         self.answer(ended);
                     }
                 }
-                written = writer.write_vectored(&slices[..count]), if count > 0 => self.sent(written?, running.len())?,
-                received = reader.read_buf(&mut self.input), if hungry => self.ending = received? == 0,
-                () = stop.cancelled(), if !self.ending => self.ending = true,
+                room = stream.room(), if !self.outbox.is_empty() => room?,
+                received = stream.receive(&mut self.input), if hungry => self.ending = received? == 0,
+                () = &mut stopped, if !self.ending => self.ending = true,
             }
         }
+    }
+
+    /// Until all is sent, or the socket has no room.
+    fn write_out(&mut self, stream: &Stream, running: usize) -> io::Result<()> {
+        while !self.outbox.is_empty() {
+            let mut slices = [IoSlice::new(&[]); MAX_SLICES];
+            let count = gather(&self.outbox, &mut slices);
+            match stream.send_now(&slices[..count])? {
+                0 => break,
+                written => self.sent(written, running),
+            }
+        }
+        Ok(())
     }
 
     fn is_full(&self, running: usize) -> bool {
@@ -140,10 +159,7 @@ impl Connection {
         }
     }
 
-    fn sent(&mut self, mut written: usize, running: usize) -> io::Result<()> {
-        if written == 0 {
-            return Err(io::ErrorKind::WriteZero.into());
-        }
+    fn sent(&mut self, mut written: usize, running: usize) {
         self.held_bytes -= written;
         self.full = self.is_full(running);
         while let Some(piece) = self.outbox.front_mut() {
@@ -154,7 +170,6 @@ impl Connection {
             written -= piece.len();
             self.outbox.pop_front();
         }
-        Ok(())
     }
 }
 
@@ -177,9 +192,8 @@ fn cost(command: &Command) -> usize {
     }
 }
 
-async fn run(request: Request, held_bytes: usize, device: SharedDevice, health: Arc<Health>) -> Ended {
-    let result =
-        if health.is_fenced() { Err(IoError::Fenced.into()) } else { execute(request.command, &*device).await };
+async fn run(request: Request, held_bytes: usize, device: &dyn BlockDevice, health: &Health) -> Ended {
+    let result = if health.is_fenced() { Err(IoError::Fenced.into()) } else { execute(request.command, device).await };
     let result = result.map_err(|failure| match failure {
         Failure::Device(error) => {
             if error == IoError::Fenced {
@@ -277,10 +291,28 @@ mod tests {
         let device = Arc::new(Fenced { size: 4096 });
         let mut connection = Connection::new(Session::transmitting(export), device, Arc::default());
         connection.send(Bytes::from(vec![0; MAX_BYTES + 2]));
-        connection.sent(1, 0).unwrap();
+        connection.sent(1, 0);
         assert!(connection.full, "nearly all of it is still held");
-        connection.sent(2, 0).unwrap();
+        connection.sent(2, 0);
         assert!(!connection.full);
+    }
+
+    #[tokio::test]
+    async fn answers_that_found_no_room_leave_when_there_is_some_and_requests_are_taken_again() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        let export = cairn_nbd::Export { name: String::new(), size: 4096, read_only: false, min_block: 1 };
+        let device = Arc::new(Fenced { size: 4096 });
+        let mut connection = Connection::new(Session::transmitting(export), device, Arc::default());
+        connection.send(Bytes::from(vec![0; MAX_BYTES]));
+        let (ours, mut theirs) = tokio::net::UnixStream::pair().unwrap();
+        let flush = [&[0x25, 0x60, 0x95, 0x13, 0, 0, 0, 3][..], &[0; 20]].concat();
+        theirs.write_all(&flush.repeat(3 * MAX_REQUESTS)).await.unwrap();
+        theirs.shutdown().await.unwrap();
+        let (stream, stop) = (Stream::new(ours.into_std().unwrap()).unwrap(), CancellationToken::new());
+        let mut answers = Vec::new();
+        let (served, received) = tokio::join!(connection.serve(stream, &stop), theirs.read_to_end(&mut answers));
+        served.unwrap();
+        assert_eq!(received.unwrap(), MAX_BYTES + 3 * MAX_REQUESTS * 16);
     }
 
     #[test]

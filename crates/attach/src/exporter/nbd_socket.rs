@@ -17,6 +17,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use super::nbd_connection::{Connection, Health};
+use super::nbd_stream::Stream;
 use super::{Endpoint, Export, ExportError, ExportSpec, ExportState, Exporter, Removal};
 use crate::device::SharedDevice;
 
@@ -90,6 +91,8 @@ impl Exporter for NbdSocket {
 
     async fn export(&self, spec: &ExportSpec, device: SharedDevice) -> Result<Box<dyn Export>, ExportError> {
         let path = self.path(spec.volume);
+        let runtime = device.runtime();
+        let _within = runtime.enter();
         let listener = self.bind(&path)?;
         let server = Server {
             spec: spec.clone(),
@@ -165,8 +168,8 @@ impl Server {
             let stream = tokio::select! {
                 () = self.stop.cancelled() => return,
                 () = self.abort.cancelled() => return,
-                accepted = listener.accept() => match accepted {
-                    Ok((stream, _)) => stream,
+                accepted = listener.accept() => match accepted.and_then(|(stream, _)| Stream::new(stream.into_std()?)) {
+                    Ok(stream) => stream,
                     Err(error) => {
                         // Out of descriptors, most likely: it passes, and waiting is all that helps.
                         tracing::warn!(volume = %self.spec.volume, %error, "cannot accept");
@@ -186,7 +189,7 @@ impl Server {
         }
     }
 
-    async fn serve(&self, stream: tokio::net::UnixStream) {
+    async fn serve(&self, stream: Stream) {
         let export = cairn_nbd::Export {
             name: self.spec.name.clone(),
             size: self.device.size(),

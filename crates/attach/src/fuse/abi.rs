@@ -6,6 +6,8 @@
 
 /// Size of the header of every request.
 pub(super) const IN_HEADER: usize = 40;
+/// Where in its request the data of a write begins.
+pub(super) const WRITE_DATA: usize = IN_HEADER + 40;
 /// Size of the header of every reply.
 pub(super) const OUT_HEADER: usize = 16;
 /// The largest read or write that is negotiated: the kernel's default bound of 256 pages.
@@ -228,9 +230,9 @@ pub(super) fn open_reply(directory: bool) -> Vec<u8> {
     out
 }
 
-pub(super) fn write_reply(len: u32) -> Vec<u8> {
-    let mut out = Vec::with_capacity(8);
-    push32(&mut out, &[len, 0]);
+pub(super) fn write_reply(len: u32) -> [u8; 8] {
+    let mut out = [0; 8];
+    out[..4].copy_from_slice(&len.to_ne_bytes());
     out
 }
 
@@ -288,6 +290,7 @@ mod tests {
         let bytes = request(16, &args);
         let decoded = Request::decode(&bytes).unwrap();
         assert_eq!(decoded.op, Op::Write { offset: 8192, data: b"data" });
+        assert_eq!(&bytes[WRITE_DATA..], b"data");
         assert_eq!(decoded.unique, 1 << 63 | 8, "the resend bit is part of the name");
     }
 
@@ -301,6 +304,14 @@ mod tests {
             let _ = Request::decode(&bytes);
             let _ = Request::decode(&request(opcode, &[]));
         }
+    }
+
+    #[test]
+    fn neither_the_writeback_cache_nor_io_uring_is_taken_when_offered() {
+        let reply = init_reply(u64::MAX, 128);
+        let word = |at: usize| u64::from(Fields(&reply[at..]).u32().unwrap());
+        let (writeback_cache, over_io_uring) = (1 << 16, 1 << 41);
+        assert_eq!((word(12) | (word(32) << 32)) & (writeback_cache | over_io_uring), 0);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 
 mod abi;
 mod connection;
+mod landing;
 mod session;
 
 pub use connection::{Connection, can_resend};

@@ -1,24 +1,27 @@
-//! Serves one FUSE connection over a [`BlockDevice`](crate::device::BlockDevice): reads requests, answers each in a
-//! task of its own, at most [`IN_FLIGHT`] at once.
+//! Serves one FUSE connection over a [`BlockDevice`](crate::device::BlockDevice): one task reads all requests that
+//! wait, and runs them as its own futures, in the order in which they came and at most [`IN_FLIGHT`] at once.
 //!
-//! A process that is killed here must not fail a request. The kernel copies requests into our memory and replies out
-//! of it; with pages that are absent such a copy fails once the process is dying, and the request with it. So the
-//! landing buffer is touched before it is used (and locked, see [`crate::process`]).
+//! There is one reader and no ring: `docs/decisions/0118-one-reader-for-each-fuse-connection.md`.
 
-use std::io::{IoSlice, IoSliceMut};
+use std::io::IoSlice;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use bytes::Bytes;
+use futures::future::FutureExt;
+use futures::stream::{FuturesUnordered, StreamExt};
 use rustix::io::Errno;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
+use tokio::task::coop::{consume_budget, unconstrained};
 use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-use super::abi::{self, Attributes, FILE, Op, READ_BUFFER, ROOT, Request};
+use super::abi::{self, Attributes, FILE, Op, ROOT, Request, WRITE_DATA};
+use super::landing::Landing;
 use crate::device::{IoError, SharedDevice};
 use crate::exporter::{ExportError, ExportState};
 
@@ -57,7 +60,6 @@ struct Server {
     read_only: bool,
     device: SharedDevice,
     state: AtomicU8,
-    permits: Arc<Semaphore>,
     /// No further request is read.
     stop: CancellationToken,
     /// Requests in flight are dropped unanswered.
@@ -104,6 +106,8 @@ impl Session {
         device: SharedDevice,
         greeted: Greeting,
     ) -> Result<Self, ExportError> {
+        let runtime = device.runtime();
+        let _within = runtime.enter();
         // SAFETY: the descriptor is owned by what is registered and stays open as long as it lives.
         let fd = unsafe { AsyncFd::register_with_interest(SharedFd(fd), INTEREST) }
             .map_err(ExportError::system("polling the FUSE connection"))?;
@@ -113,7 +117,6 @@ impl Session {
             read_only,
             device,
             state: AtomicU8::new(SERVING),
-            permits: Arc::new(Semaphore::new(IN_FLIGHT)),
             stop: CancellationToken::new(),
             kill: CancellationToken::new(),
         });
@@ -121,7 +124,11 @@ impl Session {
         let (end, ended) = watch::channel(false);
         let reader = server.clone();
         tokio::spawn(async move {
-            reader.read_requests(&greet).await;
+            tokio::select! {
+                biased;
+                () = reader.kill.cancelled() => {}
+                served = reader.run(&greet) => served.unwrap_or_else(|error| reader.gone(&error)),
+            }
             end.send_replace(true);
         });
         Ok(Self { server, greeting, ended })
@@ -165,8 +172,7 @@ impl Session {
     /// dropped: the successor gets it again.
     pub async fn leave(&self, patience: Duration) {
         self.server.stop.cancel();
-        let all = self.server.permits.acquire_many(IN_FLIGHT as u32);
-        let drained = tokio::time::timeout(patience, all).await.is_ok();
+        let drained = self.ended_within(patience).await;
         self.end();
         if !drained {
             tracing::warn!(file = self.server.file, "left with requests in flight; the successor gets them again");
@@ -187,30 +193,45 @@ impl Drop for Session {
 }
 
 impl Server {
-    async fn read_requests(self: Arc<Self>, greet: &watch::Sender<Greeting>) {
-        let mut landing = vec![0u8; READ_BUFFER];
-        // Zeroed memory may not be present yet; written memory is.
-        landing.iter_mut().step_by(4096).for_each(|byte| *std::hint::black_box(byte) = 1);
+    /// Until `stop`, and what was in flight then is answered; or until the connection fails.
+    async fn run(&self, greet: &watch::Sender<Greeting>) -> std::io::Result<()> {
+        let (mut landing, mut running) = (Landing::new(), FuturesUnordered::new());
+        let mut stopped = pin!(self.stop.cancelled());
         loop {
-            let permit = tokio::select! {
+            // Others on this thread get their turn here, and not amid the first polls, whose order is that of the writes.
+            consume_budget().await;
+            tokio::select! {
                 biased;
-                () = self.stop.cancelled() => return,
-                permit = self.permits.clone().acquire_owned() => permit.expect("the semaphore is never closed"),
-            };
-            let read = tokio::select! {
-                biased;
-                () = self.stop.cancelled() => return,
-                read = self.fd.async_io(INTEREST, |fd| {
-                    rustix::io::readv(&fd.0, &mut [IoSliceMut::new(&mut landing)]).map_err(Into::into)
-                }) => read,
-            };
-            match read {
-                Ok(len) => self.accept(&landing[..len], permit, greet),
-                Err(error) => match Errno::from_io_error(&error) {
-                    // Interrupted before it was read, or by a signal.
-                    Some(Errno::NOENT | Errno::INTR) => {}
-                    _ => return self.gone(&error),
-                },
+                () = &mut stopped => break,
+                Some(()) = unconstrained(running.next()) => {
+                    while let Some(Some(())) = unconstrained(running.next()).now_or_never() {}
+                }
+                ready = self.fd.ready(INTEREST), if running.len() < IN_FLIGHT => {
+                    let mut ready = ready?;
+                    for _ in running.len()..IN_FLIGHT {
+                        let Some(len) = self.read(&mut landing)? else {
+                            ready.clear_ready();
+                            break;
+                        };
+                        if let Some((unique, work)) = self.accept(&mut landing, len, greet) {
+                            running.push(self.perform(unique, work));
+                        }
+                    }
+                }
+            }
+        }
+        unconstrained(running.collect::<()>()).await;
+        Ok(())
+    }
+
+    /// The length of the next request, if one waits.
+    fn read(&self, landing: &mut Landing) -> std::io::Result<Option<usize>> {
+        loop {
+            match rustix::io::read(&self.fd.get_ref().0, &mut landing.0[..]) {
+                // Interrupted before it was read, or by a signal.
+                Err(Errno::NOENT | Errno::INTR) => {}
+                Err(Errno::AGAIN) => return Ok(None),
+                read => return Ok(Some(read?)),
             }
         }
     }
@@ -224,11 +245,11 @@ impl Server {
         }
     }
 
-    fn accept(self: &Arc<Self>, bytes: &[u8], permit: OwnedSemaphorePermit, greet: &watch::Sender<Greeting>) {
-        let request = match Request::decode(bytes) {
-            Ok(request) => request,
-            Err(error) => return tracing::error!(file = self.file, %error, "ignored a FUSE request"),
-        };
+    /// Answers what has landed, or returns its number and what there is to do.
+    fn accept(&self, landing: &mut Landing, len: usize, greet: &watch::Sender<Greeting>) -> Option<(u64, Work)> {
+        let request = Request::decode(&landing.0[..len])
+            .inspect_err(|error| tracing::error!(file = self.file, %error, "ignored a FUSE request"))
+            .ok()?;
         let unique = request.unique;
         match request.op {
             Op::Init { major, minor, flags } => self.greet(unique, (major, minor), flags, greet),
@@ -241,20 +262,22 @@ impl Server {
             Op::Statfs => self.answer(unique, Ok(&abi::statfs_reply(self.device.size()))),
             Op::Release | Op::Destroy => self.answer(unique, Ok(&[])),
             Op::Silent => {}
-            Op::Read { offset, len } => self.spawn(unique, permit, Work::Read { offset, len }),
+            Op::Read { offset, len } => return Some((unique, Work::Read { offset, len })),
             Op::Write { offset, data } => {
-                self.spawn(unique, permit, Work::Write { offset, data: Bytes::copy_from_slice(data) });
+                let range = WRITE_DATA..WRITE_DATA + data.len();
+                return Some((unique, Work::Write { offset, data: landing.keep(range) }));
             }
             Op::Allocate { offset, len, mode } => match Work::of_allocate(offset, len, mode) {
-                Some(work) => self.spawn(unique, permit, work),
+                Some(work) => return Some((unique, work)),
                 None => self.answer(unique, Err(libc::EOPNOTSUPP)),
             },
-            Op::Sync => self.spawn(unique, permit, Work::Flush),
+            Op::Sync => return Some((unique, Work::Flush)),
             Op::Other { opcode } => {
                 tracing::trace!(file = self.file, opcode, "not served");
                 self.answer(unique, Err(libc::ENOSYS));
             }
         }
+        None
     }
 
     fn greet(&self, unique: u64, version: (u32, u32), flags: u64, greet: &watch::Sender<Greeting>) {
@@ -272,23 +295,15 @@ impl Server {
         Attributes { node, size: self.device.size(), read_only: self.read_only }
     }
 
-    fn spawn(self: &Arc<Self>, unique: u64, permit: OwnedSemaphorePermit, work: Work) {
-        let server = self.clone();
-        tokio::spawn(async move {
-            tokio::select! {
-                () = server.perform(unique, work) => {}
-                () = server.kill.cancelled() => {}
-            }
-            drop(permit);
-        });
-    }
-
     async fn perform(&self, unique: u64, work: Work) {
         if self.state.load(Ordering::Acquire) == FENCED {
             return self.answer(unique, Err(libc::EIO));
         }
         match work.perform(&self.device, self.read_only).await {
-            Ok(body) => self.answer(unique, Ok(&body)),
+            Ok(body) => match &work {
+                Work::Write { data, .. } => self.answer(unique, Ok(&abi::write_reply(data.len() as u32))),
+                _ => self.answer(unique, Ok(&body)),
+            },
             Err(error) => {
                 if error == IoError::Fenced {
                     self.fence();
@@ -366,7 +381,7 @@ impl Work {
             Self::Write { .. } | Self::Zero { .. } if read_only => Err(IoError::ReadOnly),
             Self::Write { offset, data } => {
                 device.write(*offset, data.clone()).await?;
-                Ok(abi::write_reply(data.len() as u32).into())
+                Ok(Bytes::new())
             }
             Self::Zero { offset, len, unmap } => {
                 device.zero(*offset, *len, *unmap).await?;

@@ -1,0 +1,71 @@
+//! The socket of an NBD connection, watched for room only while it has none.
+//!
+//! tokio's own stream is always watched both ways, and a unix socket reports room whenever its peer has read: each
+//! answer would wake our thread once more, for nothing.
+
+use std::io::{self, IoSlice, Write};
+use std::os::unix::net::UnixStream;
+
+use bytes::BytesMut;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+
+/// Bytes that the kernel is asked to hold for the client, so that a large answer leaves in one piece. It grants at most
+/// `net.core.wmem_max`.
+const SEND_BUFFER: usize = 1 << 20;
+
+/// A socket that never blocks, watched by the runtime within which it was made.
+pub(super) struct Stream {
+    socket: AsyncFd<UnixStream>,
+    awaits_room: bool,
+}
+
+impl Stream {
+    pub(super) fn new(socket: UnixStream) -> io::Result<Self> {
+        socket.set_nonblocking(true)?;
+        rustix::net::sockopt::set_socket_send_buffer_size(&socket, SEND_BUFFER)?;
+        Self::watched(socket, false)
+    }
+
+    /// The same socket, watched for room or not.
+    pub(super) fn awaiting_room(self, awaits_room: bool) -> io::Result<Self> {
+        if awaits_room == self.awaits_room { Ok(self) } else { Self::watched(self.socket.into_inner(), awaits_room) }
+    }
+
+    /// Writes what fits now, which may be nothing.
+    pub(super) fn send_now(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        match self.socket.get_ref().write_vectored(slices) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(0),
+            written => written,
+        }
+    }
+
+    /// Waits until it is worth trying to send again.
+    pub(super) async fn room(&self) -> io::Result<()> {
+        self.socket.writable().await.map(|mut ready| ready.clear_ready())
+    }
+
+    /// Appends to `input`, which must have room; 0 at the end of the stream. Loses nothing when it is cancelled.
+    pub(super) async fn receive(&self, input: &mut BytesMut) -> io::Result<usize> {
+        loop {
+            let mut ready = self.socket.readable().await?;
+            let read = ready.try_io(|socket| Ok(rustix::io::read(socket, input.spare_capacity_mut())?.0.len()));
+            let Ok(read) = read else { continue };
+            let len = read?;
+            // SAFETY: the kernel has filled that many bytes at the start of the spare capacity.
+            unsafe { input.set_len(input.len() + len) };
+            // It had no more: asking again would only say so.
+            if input.len() < input.capacity() {
+                ready.clear_ready();
+            }
+            return Ok(len);
+        }
+    }
+
+    fn watched(socket: UnixStream, awaits_room: bool) -> io::Result<Self> {
+        let interest = if awaits_room { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
+        // SAFETY: the descriptor is owned by what is registered and stays open as long as it lives.
+        let socket = unsafe { AsyncFd::register_with_interest(socket, interest) }?;
+        Ok(Self { socket, awaits_room })
+    }
+}

@@ -1,0 +1,93 @@
+//! Where the kernel puts a request. A large write takes the whole buffer along and is not copied again.
+//!
+//! A process that is killed must not fail a request. The kernel's copy into a page that is absent fails once the
+//! process is dying, and the request with it. So a buffer is touched before it is used (and locked, see
+//! [`crate::process`]), which makes a new one dearer than a copy: they are used again.
+
+use std::ops::Range;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+
+use super::abi::READ_BUFFER;
+
+/// Bytes from which on a write is worth a buffer.
+const LARGE: usize = 256 << 10;
+/// Buffers of the process beyond one for each connection. While all are lent, writes are copied.
+const MAX_SPARES: usize = 16;
+
+/// One connection's buffer.
+pub(super) struct Landing(pub(super) Vec<u8>);
+
+/// Goes back among the spares when it is dropped.
+struct Lent(Vec<u8>);
+
+struct Spares {
+    idle: Vec<Vec<u8>>,
+    made: usize,
+}
+
+impl Landing {
+    pub(super) fn new() -> Self {
+        Self(touched())
+    }
+
+    /// These bytes, safe from the next request.
+    pub(super) fn keep(&mut self, range: Range<usize>) -> Bytes {
+        match (range.len() >= LARGE).then(spare).flatten() {
+            Some(next) => Bytes::from_owner(Lent(std::mem::replace(&mut self.0, next))).slice(range),
+            None => Bytes::copy_from_slice(&self.0[range]),
+        }
+    }
+}
+
+impl AsRef<[u8]> for Lent {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for Lent {
+    fn drop(&mut self) {
+        spares().idle.push(std::mem::take(&mut self.0));
+    }
+}
+
+fn spare() -> Option<Vec<u8>> {
+    let mut spares = spares();
+    if spares.idle.is_empty() && spares.made < MAX_SPARES {
+        spares.made += 1;
+        return Some(touched());
+    }
+    spares.idle.pop()
+}
+
+fn spares() -> MutexGuard<'static, Spares> {
+    static SPARES: Mutex<Spares> = Mutex::new(Spares { idle: Vec::new(), made: 0 });
+    SPARES.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Zeroed memory may not be present yet; written memory is.
+fn touched() -> Vec<u8> {
+    vec![1; READ_BUFFER]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_writes_are_copied_only_while_all_spares_are_lent_and_none_is_overwritten() {
+        let mut landing = Landing::new();
+        for _ in 0..2 {
+            let mut kept = Vec::new();
+            for number in 0..MAX_SPARES + 2 {
+                landing.0[80..].fill(number as u8);
+                let landed = landing.0[80..].as_ptr();
+                kept.push(landing.keep(80..80 + LARGE));
+                assert_eq!(kept[number].as_ptr() == landed, number < MAX_SPARES);
+            }
+            assert!(kept.iter().zip(0u8..).all(|(data, number)| *data == vec![number; LARGE]));
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! The threads that move data. A volume's client and its exporter run on the same one, so that a request changes no
+//! thread between the kernel and the OSDs' sockets, and what came in one turn of the loop leaves together.
+//!
+//! A lane outlives its volumes: a connection to the metadata service that was made on it may be everybody's.
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
+
+use crate::process;
+
+/// All lanes of a daemon.
+pub(crate) struct Lanes(Vec<Arc<Lane>>);
+
+/// A thread with a runtime of its own. Both end when this is dropped.
+pub(crate) struct Lane {
+    pub(crate) runtime: Handle,
+    _alive: oneshot::Sender<()>,
+}
+
+impl Lanes {
+    /// At least one.
+    pub(crate) fn start(count: usize) -> io::Result<Self> {
+        (0..count.max(1)).map(|_| Lane::start().map(Arc::new)).collect::<io::Result<_>>().map(Self)
+    }
+
+    /// The one with the fewest volumes. It has one more while the answer is held.
+    pub(crate) fn emptiest(&self) -> Arc<Lane> {
+        self.0.iter().min_by_key(|lane| Arc::strong_count(lane)).expect("there is at least one").clone()
+    }
+}
+
+impl Lane {
+    fn start() -> io::Result<Self> {
+        let (alive, dropped) = oneshot::channel();
+        let (tell, told) = std::sync::mpsc::sync_channel(1);
+        // The runtime is made over there: where no thread can be had, it could not be dropped here, within another.
+        std::thread::Builder::new().name("lane".into()).spawn(move || {
+            process::mark_io_thread();
+            match Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => {
+                    drop(tell.send(Ok(runtime.handle().clone())));
+                    let _ = runtime.block_on(dropped);
+                }
+                Err(error) => drop(tell.send(Err(error))),
+            }
+        })?;
+        Ok(Self { runtime: told.recv().map_err(io::Error::other)??, _alive: alive })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn volumes_spread_over_threads_that_end_with_their_last_holder() {
+        let thread = |lane: &Lane| lane.runtime.spawn(async { std::thread::current().id() });
+        let lanes = Lanes::start(2).unwrap();
+        let (first, second) = (lanes.emptiest(), lanes.emptiest());
+        let left = thread(&second).await.unwrap();
+        assert_ne!(thread(&first).await.unwrap(), left);
+        drop(second);
+        assert_eq!(thread(&lanes.emptiest()).await.unwrap(), left);
+        let endless = first.runtime.spawn(std::future::pending::<()>());
+        drop((lanes, first));
+        assert!(endless.await.unwrap_err().is_cancelled());
+    }
+}
