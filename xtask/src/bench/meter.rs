@@ -74,14 +74,14 @@ pub(super) fn idle_percent(daemons: &[Process], time: Duration) -> f64 {
 }
 
 /// User and system time, which are this field of `stat` and the next.
-fn cpu_s(pid: u64, field: usize) -> f64 {
+pub(super) fn cpu_s(pid: u64, field: usize) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let from_the_third = stat.rsplit(") ").next().unwrap_or_default().split(' ');
     let ticks: f64 = from_the_third.skip(field - 3).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum();
     ticks / rustix::param::clock_ticks_per_second() as f64
 }
 
-fn field(pid: u64, file: &str, name: &str) -> f64 {
+pub(super) fn field(pid: u64, file: &str, name: &str) -> f64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
     text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok()).unwrap_or(0.0)
 }

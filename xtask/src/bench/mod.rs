@@ -1,15 +1,19 @@
 //! `cargo xtask bench`: the same jobs by each way into a cluster, and into its peer, in turns, so that a noisy minute
 //! falls on all alike. `docs/design/performance.md` says what each figure means.
 
+mod failures;
+mod idle;
 mod meter;
 mod results;
 mod stand;
+mod tally;
+mod victim;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use clap::{Args, ValueEnum, value_parser};
+use clap::{Args, Subcommand, ValueEnum, value_parser};
 
 use crate::binary;
 use crate::machine::{self, Need};
@@ -17,7 +21,10 @@ use results::Results;
 use stand::Stand;
 
 #[derive(Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Options {
+    #[command(subcommand)]
+    suite: Option<Suite>,
     /// What the OSDs' files lie on.
     #[arg(long, value_enum, default_value = "disk")]
     medium: Medium,
@@ -45,6 +52,14 @@ pub(crate) struct Options {
     /// Write every run to bench.tsv and bench.json in this folder.
     #[arg(long)]
     out: Option<PathBuf>,
+}
+
+#[derive(Subcommand)]
+enum Suite {
+    /// How long clients wait when a daemon fails, and how long recovery takes.
+    Failures(failures::Options),
+    /// What a cluster uses while nobody asks for anything.
+    Idle(idle::Options),
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -102,14 +117,21 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     machine::prepare(Need::Test)?;
     machine::check_host()?;
     binary::optimised_cairn()?;
-    measure(options)
+    match &options.suite {
+        None => measure(options),
+        Some(Suite::Failures(options)) => failures::run(options),
+        Some(Suite::Idle(options)) => idle::run(options),
+    }
 }
 
 /// For the gate: that it works, with the binary that is there.
 pub(crate) fn short() -> Result<()> {
+    idle::run(&idle::Options::short())?;
+    failures::run(&failures::Options::short())?;
     let (ways, jobs) =
         (vec![Way::Library, Way::Nbd, Way::Device], vec!["randwrite-4k-q1".into(), "randrw-4k-q32".into()]);
     measure(&Options {
+        suite: None,
         medium: Medium::Disk,
         peer: None,
         ways,
@@ -125,6 +147,9 @@ pub(crate) fn short() -> Result<()> {
 fn measure(options: &Options) -> Result<()> {
     cairn_tests::interrupt::install()?;
     let stand = Stand::up(options)?;
+    if options.ways.contains(&Way::Bare) {
+        stand.fill_bare(options.mib)?;
+    }
     let ways: Vec<Way> = options.ways.iter().copied().chain(options.peer.as_ref().map(|_| Way::Ceph)).collect();
     let mut results = Results::begin();
     for job in JOBS.into_iter().filter(|job| options.jobs.is_empty() || options.jobs.contains(&job.name())) {

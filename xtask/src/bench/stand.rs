@@ -22,34 +22,29 @@ const CEPH: [Package; 3] = [
 
 /// Dropping it takes everything away.
 pub(super) struct Stand {
-    cairn: Cluster,
+    pub(super) cairn: Cluster,
     /// Where the peer is, if there is one.
     ceph: PathBuf,
 }
 
 impl Stand {
     pub(super) fn up(options: &Options) -> Result<Self> {
-        let place = match options.medium {
+        Self::of(options.medium, options.mib, options.peer.is_some(), 3)
+    }
+
+    pub(super) fn of(medium: Medium, mib: u64, peer: bool, osds: u32) -> Result<Self> {
+        let place = match medium {
             Medium::Disk => "/var/tmp",
             Medium::Memory => "/dev/shm",
         };
         let up = UpOptions { storage_only: true, place: Some(place), osd_size: Some("10Gi"), ..UpOptions::default() };
+        let up = UpOptions { osds: Some(osds), ..up };
         let stand = Self { cairn: Cluster::up(up)?, ceph: format!("{place}/ceph-peer-{}", std::process::id()).into() };
-        cairn_tests::run(&mut stand.cairn.cairn(&[
-            "volume",
-            "create",
-            VOLUME,
-            "--size",
-            &format!("{}Mi", options.mib),
-        ]))?;
+        cairn_tests::run(&mut stand.cairn.cairn(&["volume", "create", VOLUME, "--size", &format!("{mib}Mi")]))?;
         stand.fill(Way::Nbd)?;
-        if options.ways.contains(&Way::Bare) {
-            std::fs::File::create(stand.bare())?.set_len(options.mib << 20)?;
-            stand.fill(Way::Bare)?;
-        }
-        if options.peer.is_some() {
+        if peer {
             machine::install(&CEPH.each_ref())?;
-            cairn_tests::run(stand.peer("up").arg(options.mib.to_string()))?;
+            cairn_tests::run(stand.peer("up").args([mib.to_string(), osds.to_string()]))?;
             stand.fill(Way::Ceph)?;
         }
         Ok(stand)
@@ -130,7 +125,7 @@ impl Stand {
     }
 
     /// Attaches the volume, where that way needs it.
-    fn client(&self, Job(pattern, kib, depth): Job, way: Way) -> Result<Command> {
+    pub(super) fn client(&self, Job(pattern, kib, depth): Job, way: Way) -> Result<Command> {
         let job = [format!("--rw={pattern}"), format!("--bs={}", kib << 10), format!("--iodepth={depth}")];
         let engine = match way {
             Way::Library => {
@@ -160,18 +155,24 @@ impl Stand {
         Ok(fio)
     }
 
-    fn detach(&self, way: Way) -> Result<()> {
+    pub(super) fn detach(&self, way: Way) -> Result<()> {
         if matches!(way, Way::Nbd | Way::Device) {
             capture(&mut self.cairn.cairn(&["volume", "detach", VOLUME]))?;
         }
         Ok(())
     }
 
+    /// Makes the file for [`Way::Bare`].
+    pub(super) fn fill_bare(&self, mib: u64) -> Result<()> {
+        std::fs::File::create(self.bare())?.set_len(mib << 20)?;
+        self.fill(Way::Bare)
+    }
+
     fn bare(&self) -> PathBuf {
         self.cairn.dir().join("bare.img")
     }
 
-    fn peer(&self, verb: &str) -> Command {
+    pub(super) fn peer(&self, verb: &str) -> Command {
         let mut command = Command::new(root().join("tests/peers/ceph"));
         command.arg(verb).arg(&self.ceph);
         command
@@ -187,7 +188,7 @@ impl Drop for Stand {
 }
 
 /// In the words of `cairn bench`.
-fn of_fio(told: &Value) -> Value {
+pub(super) fn of_fio(told: &Value) -> Value {
     let us = |ns: &Value| ns.as_f64().map(|ns| ns / 1e3);
     let (latency, at) = (&told["lat_ns"], &told["lat_ns"]["percentile"]);
     json!({"requests": told["total_ios"], "iops": told["iops"], "mb_s": told["bw_bytes"].as_f64().map(|bytes| bytes / 1e6),

@@ -1,0 +1,183 @@
+//! `cargo xtask bench failures`: how long a client waits when a daemon dies or stands still, and how long it takes until there
+//! are three copies again (`docs/design/failure-times.md`). Whether the bytes are right is for `cargo xtask faults` to say.
+
+use std::io::{BufRead, BufReader};
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use anyhow::{Context, Result, ensure};
+use cairn_tests::{capture, interrupt};
+use clap::{Args, ValueEnum, value_parser};
+use serde_json::Value;
+
+use super::stand::{Stand, of_fio};
+use super::tally::Tally;
+use super::victim::{Paused, Victim, kill};
+use super::{Job, Medium, Way};
+
+const LOAD: Job = Job("randwrite", 4, 16);
+/// While an OSD is away. Ceph keeps up with it, so that both have the same to make up for.
+const OUTAGE_IOPS: u64 = 1000;
+const MIB: f64 = 1_048_576.0;
+
+#[derive(Args)]
+pub(super) struct Options {
+    /// What the OSDs' files lie on.
+    #[arg(long, value_enum, default_value = "disk")]
+    medium: Medium,
+    /// Measure this one too, and print the ratios.
+    #[arg(long, value_parser = ["ceph"])]
+    peer: Option<String>,
+    /// What happens.
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "nothing,kill-leader,kill-osd,stop-osd,rejoin,rebuild"
+    )]
+    cases: Vec<Case>,
+    /// Runs of each.
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
+    runs: u32,
+    /// Seconds of load; the failure comes after the first. What is under way at the end is waited for.
+    #[arg(long, default_value_t = 8, value_parser = value_parser!(u64).range(2..))]
+    seconds: u64,
+    /// Seconds of writes that an OSD misses before it rejoins.
+    #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(1..=300))]
+    outage: u64,
+    /// MiB of the volume, all of which is written beforehand.
+    #[arg(long, default_value_t = 2048, value_parser = value_parser!(u64).range(16..=4096))]
+    mib: u64,
+    /// Write every run to failures.tsv and failures.json in this folder.
+    #[arg(long)]
+    out: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Case {
+    /// The load alone, to compare with.
+    Nothing,
+    /// kill -9 of the metadata leader. Not of the peer, which has one monitor.
+    KillLeader,
+    /// kill -9 of an OSD.
+    KillOsd,
+    /// SIGSTOP of an OSD.
+    StopOsd,
+    /// An OSD comes back that has missed writes.
+    Rejoin,
+    /// One OSD of four is lost, and taken out.
+    Rebuild,
+}
+
+type Figures = Vec<(&'static str, f64)>;
+
+impl Options {
+    /// For the gate.
+    pub(super) fn short() -> Self {
+        let cases = vec![Case::StopOsd, Case::Rejoin, Case::Rebuild];
+        Self { medium: Medium::Memory, peer: None, cases, runs: 1, seconds: 3, outage: 1, mib: 32, out: None }
+    }
+}
+
+pub(super) fn run(options: &Options) -> Result<()> {
+    interrupt::install()?;
+    let mut tally = Tally::default();
+    let (of_four, of_three): (Vec<Case>, Vec<Case>) = options.cases.iter().partition(|case| **case == Case::Rebuild);
+    for (osds, cases) in [(3, of_three), (4, of_four)].into_iter().filter(|(_, cases)| !cases.is_empty()) {
+        let stand = Stand::of(options.medium, options.mib, options.peer.is_some(), osds)?;
+        Victim::prepare(&stand, options.peer.is_some())?;
+        for case in cases.repeat(options.runs as usize) {
+            let name = case.to_possible_value().context("every case has a name")?;
+            let peer = (options.peer.is_some() && case != Case::KillLeader).then_some((Way::Ceph, "ceph"));
+            for (way, system) in [(Way::Nbd, "cairn")].into_iter().chain(peer) {
+                let victim = Victim::of(&stand, way)?;
+                let figures = once(case, &victim, options)?;
+                println!("{} of {system}: {figures:.2?}", name.get_name());
+                tally.add(name.get_name(), system, &figures);
+                victim.until_settled()?;
+            }
+        }
+        stand.down()?;
+    }
+    tally.finish("failures", options.out.as_deref())
+}
+
+/// Afterwards every daemon runs, or is about to.
+fn once(case: Case, victim: &Victim<'_>, options: &Options) -> Result<Figures> {
+    match case {
+        Case::Nothing => Ok(under_load(victim, options, || Ok(()))?.0),
+        Case::KillLeader => {
+            let cairn = &victim.stand.cairn;
+            let role = format!("meta-{}", cairn.cairn_json(&["status"])?["leader_id"]);
+            let pid = cairn.pid(&role)?.context("nobody leads")?;
+            Ok(under_load(victim, options, || kill(pid.into()))?.0)
+        }
+        Case::KillOsd => {
+            let (figures, dead) = under_load(victim, options, || victim.kill())?;
+            victim.until_degraded()?;
+            victim.revive(dead).map(|_| figures)
+        }
+        Case::StopOsd => {
+            let (figures, _paused) = under_load(victim, options, || Paused::new(victim.pid()?))?;
+            victim.until_degraded().map(|()| figures)
+        }
+        Case::Rejoin => rejoin(victim, options),
+        Case::Rebuild => rebuild(victim),
+    }
+}
+
+/// The fault comes once fio has said that requests are answered.
+fn under_load<T>(victim: &Victim<'_>, options: &Options, fault: impl FnOnce() -> Result<T>) -> Result<(Figures, T)> {
+    let mut fio = victim.stand.client(LOAD, victim.way)?;
+    fio.args(["--time_based", "--status-interval=1", &format!("--runtime={}", options.seconds)]);
+    let mut fio = fio.stdout(Stdio::piped()).spawn().context("cannot start fio")?;
+    let mut reports = reports(BufReader::new(fio.stdout.take().expect("it was piped")));
+    let flowing = reports.find(|report| report["requests"].as_u64() > Some(0));
+    let inflicted = flowing.context("no request was answered").and_then(|_| fault());
+    let last = reports.last();
+    ensure!(fio.wait()?.success(), "a request failed");
+    let (inflicted, last) = (inflicted?, last.context("the load ended before the failure")?);
+    victim.stand.detach(victim.way)?;
+    let of = |name: &str| last[name].as_f64().with_context(|| format!("fio told no {name}"));
+    Ok((vec![("longest_ms", of("max_us")? / 1e3), ("p999_ms", of("p999_us")? / 1e3), ("iops", of("iops")?)], inflicted))
+}
+
+/// What fio prints from time to time, and at its end.
+fn reports(printed: impl BufRead) -> impl Iterator<Item = Value> {
+    let mut lines = printed.lines().map_while(Result::ok);
+    std::iter::from_fn(move || {
+        let text: String = lines.by_ref().skip_while(|line| line != "{").take_while(|line| line != "}").collect();
+        Some(of_fio(&serde_json::from_str::<Value>(&(text + "}")).ok()?["jobs"][0]["mixed"]))
+    })
+}
+
+fn rejoin(victim: &Victim<'_>, options: &Options) -> Result<Figures> {
+    let dead = victim.kill()?;
+    victim.until_degraded()?;
+    // This generator comes to no block twice: what is written is what is dirty.
+    let dirtied = (options.outage * OUTAGE_IOPS * 4096).min(options.mib << 20);
+    let mut fio = victim.stand.client(LOAD, victim.way)?;
+    capture(fio.args([
+        "--random_generator=lfsr",
+        &format!("--rate_iops={OUTAGE_IOPS}"),
+        &format!("--io_size={dirtied}"),
+    ]))?;
+    victim.stand.detach(victim.way)?;
+    let before = victim.moved(false)?;
+    let began = victim.revive(dead)?;
+    let took = victim.until_clean()?.duration_since(began)?;
+    let moved = victim.moved(true)? - before;
+    Ok(vec![("clean_s", took.as_secs_f64()), ("moved_mib", moved / MIB), ("of_dirtied", moved / dirtied as f64)])
+}
+
+fn rebuild(victim: &Victim<'_>) -> Result<Figures> {
+    let dead = victim.kill()?;
+    victim.until_degraded()?;
+    let before = victim.moved(false)?;
+    let began = victim.place("out")?;
+    let took = victim.until_clean()?.duration_since(began)?.as_secs_f64();
+    let moved = (victim.moved(false)? - before) / MIB;
+    victim.revive(dead)?;
+    victim.place("in")?;
+    Ok(vec![("clean_s", took), ("moved_mib", moved), ("mib_s", moved / took)])
+}
