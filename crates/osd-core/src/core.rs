@@ -3,6 +3,8 @@
 //! Every event marks the groups it touches; `poll_output` lets those carry on once all events of the driver's turn
 //! are in, so that what arrived together leaves together.
 
+mod rest;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -46,6 +48,7 @@ pub struct OsdCore {
     /// Some group wants its configuration changed.
     wishing: bool,
     next_tick: Option<Time>,
+    rest: rest::Rest,
     /// Spreads the first tick, so that OSDs that start together do not beat together.
     phase_ms: u64,
     waiting: VecDeque<(ConnId, ClientRequest)>,
@@ -76,6 +79,7 @@ impl OsdCore {
             timed: BTreeSet::new(),
             wishing: false,
             next_tick: None,
+            rest: rest::Rest::default(),
             phase_ms: cairn_types::id::mix(seed) % HEARTBEAT_MS,
             waiting: VecDeque::new(),
             early: VecDeque::new(),
@@ -162,6 +166,7 @@ impl OsdCore {
         if self.stopped {
             return;
         }
+        self.stir();
         let epoch = self.map.epoch;
         let unready = epoch < self.config.registered;
         if unready || is_ahead(&request, epoch, self.map.pgs.get(&request.pg)) {
@@ -200,7 +205,7 @@ impl OsdCore {
             PeerMessage::HeartbeatReply(reply) => {
                 self.need_map(reply.epoch);
                 self.peers.handle_heartbeat_reply(from, &reply, self.map.epoch);
-                self.touch_shared(from);
+                self.note_beat(from);
             }
             PeerMessage::Pg { pg, .. } if self.pgs.contains_key(&pg) => {
                 self.with(pg, |pg, ctx| pg.handle_peer(ctx, from, incarnation, message));
@@ -266,6 +271,7 @@ impl OsdCore {
     pub fn handle_connection_lost(&mut self, now: Time, osd: OsdId) {
         self.now = self.now.max(now);
         self.peers.handle_lost(self.now, osd);
+        self.stir();
         // Whoever lives answers at once, on a new connection.
         self.beat(osd);
     }
@@ -313,33 +319,10 @@ impl OsdCore {
         }
         let ids = std::mem::take(&mut self.timed);
         let due = ids.into_iter().filter_map(|id| self.with(id, |pg, ctx| pg.deadline(ctx))).min();
+        if due.is_some() {
+            self.stir();
+        }
         self.next_tick.into_iter().chain(due).chain(self.out.pace.due(self.now)).min()
-    }
-
-    /// Time has come.
-    pub fn handle_timeout(&mut self, now: Time) {
-        self.now = self.now.max(now);
-        if self.stopped {
-            return;
-        }
-        if let Some(due) = self.next_tick.filter(|due| *due <= self.now) {
-            self.next_tick = Some(self.now.plus_ms(HEARTBEAT_MS));
-            self.peers.handle_lag(self.now, self.now.ms_since(due));
-            // What was asked for and refused since the last map holds no place.
-            self.fills = Fills::of(&self.map, self.config.osd);
-            let awaited = self.pgs.values().flat_map(Pg::awaited);
-            for osd in self.peers.watched().chain(awaited).collect::<BTreeSet<_>>() {
-                self.say_beat(osd);
-            }
-            for id in self.pgs.keys().copied().collect::<Vec<_>>() {
-                self.with(id, |pg, ctx| pg.handle_tick(ctx));
-            }
-            self.report_failures();
-            let pgs = &self.pgs;
-            self.out.keep_reservations(|id, osd| pgs.get(&id).is_some_and(|pg| pg.recovering().contains(&osd)));
-            self.out.keep_splits(|id| pgs.get(&id).is_some_and(Pg::is_about_to_split));
-        }
-        self.touched.extend(self.pgs.iter().filter(|(_, pg)| pg.is_primary()).map(|(id, _)| *id));
     }
 
     // ------------------------------------------------------------------------------------------------ orders
@@ -348,6 +331,7 @@ impl OsdCore {
     pub fn poll_output(&mut self) -> Option<Output> {
         loop {
             if let Some(output) = self.out.pop() {
+                self.note_order(&output);
                 return Some(output);
             }
             if self.touched.is_empty() || self.stopped {
@@ -475,6 +459,9 @@ impl OsdCore {
 
     fn handle_heartbeat(&mut self, from: OsdId, beat: &Heartbeat) {
         self.need_map(beat.epoch);
+        if beat.room != self.peers.room(from) {
+            self.stir();
+        }
         let own = HeartbeatReply {
             echo: 0,
             echo_incarnation: Incarnation(0),
@@ -488,7 +475,7 @@ impl OsdCore {
         for news in &beat.commits {
             self.with(news.pg, |pg, _| pg.handle_commit(from, news));
         }
-        self.touch_shared(from);
+        self.note_beat(from);
     }
 
     fn beat(&mut self, osd: OsdId) {

@@ -40,6 +40,10 @@ struct Peer {
     /// The newest epoch it spoke of.
     epoch: Epoch,
     heard: Time,
+    /// When the newest heartbeat was sent that it has answered.
+    answered: Time,
+    /// Silence before this does not count: it was not asked.
+    excused: Time,
     lost: Option<Time>,
     refused: bool,
     reported: Option<Time>,
@@ -89,6 +93,8 @@ impl Peers {
                 dead: false,
                 epoch: Epoch(0),
                 heard: now,
+                answered: Time(0),
+                excused: Time(0),
                 lost: None,
                 refused: false,
                 reported: None,
@@ -158,7 +164,11 @@ impl Peers {
     pub(crate) fn handle_heartbeat_reply(&mut self, from: OsdId, reply: &HeartbeatReply, known: Epoch) {
         let peer = self.peers.get_mut(&from).expect("only a known peer's reply is handled");
         peer.learn(reply.epoch, reply.oldest_io_ms, reply.room);
-        if !reply.lease || reply.echo_incarnation != self.incarnation {
+        if reply.echo_incarnation != self.incarnation {
+            return;
+        }
+        peer.answered = peer.answered.max(Time(reply.echo));
+        if !reply.lease {
             return;
         }
         let since = if planted(Bug::LeaseFromReceipt) { peer.heard } else { Time(reply.echo) };
@@ -191,6 +201,18 @@ impl Peers {
             for peer in self.peers.values_mut() {
                 peer.heard = now;
             }
+        }
+    }
+
+    /// Whether all who are watched have answered the heartbeat of that instant, or a later one.
+    pub(crate) fn all_answered(&self, sent: Time) -> bool {
+        self.watched.iter().all(|osd| self.peers.get(osd).is_some_and(|peer| peer.answered >= sent))
+    }
+
+    /// All have answered, and are not asked again before then. They get as long for that answer as for any other.
+    pub(crate) fn ask_next_at(&mut self, at: Time) {
+        for (_, peer) in self.peers.iter_mut().filter(|(id, _)| self.watched.contains(id)) {
+            peer.excused = Time(at.0.saturating_sub(HEARTBEAT_MS * 1_000_000));
         }
     }
 
@@ -304,7 +326,7 @@ impl Peer {
         if self.refused || self.lost.is_some_and(|at| now.ms_since(at) >= LOST_MS) {
             return Some(DownEvidence::Refused);
         }
-        (now.ms_since(self.heard) >= silence_ms).then_some(DownEvidence::Silent)
+        (now.ms_since(self.heard.max(self.excused)) >= silence_ms).then_some(DownEvidence::Silent)
     }
 }
 

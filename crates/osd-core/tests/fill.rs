@@ -1,5 +1,5 @@
 //! A fill from nothing that is interrupted, between two OSDs with disks of their own: the second life of the one that is
-//! filled gets the rest, and what has changed meanwhile.
+//! filled gets the rest, and what has changed meanwhile. And the same two when both are in sync.
 
 mod maps;
 
@@ -48,6 +48,17 @@ fn map(epoch: u64, life: u64) -> Arc<ClusterMap> {
         volumes: [(VOLUME, fence)].into(),
         ..ClusterMap::default()
     })
+}
+
+/// Both are members, and these in sync.
+fn wanted(epoch: u64, c: u64, life: u64, isr: &[OsdId]) -> Arc<ClusterMap> {
+    let mut map = Arc::unwrap_or_clone(map(epoch, life));
+    let config = map.pgs.get_mut(&PG).unwrap();
+    config.c = ConfVersion(c);
+    config.isr = isr.to_vec();
+    config.acting = vec![PRIMARY, JOINER];
+    config.backfill.clear();
+    Arc::new(map)
 }
 
 fn object(index: u64) -> ObjectId {
@@ -166,6 +177,10 @@ struct World {
     /// The primary asks that the other be taken for whole.
     is_whole: bool,
     requests: u64,
+    pushes: u32,
+    beats: u32,
+    replies: u32,
+    reported_down: bool,
 }
 
 impl World {
@@ -188,6 +203,10 @@ impl World {
             began: Vec::new(),
             is_whole: false,
             requests: 0,
+            pushes: 0,
+            beats: 0,
+            replies: 0,
+            reported_down: false,
         };
         world.start(PRIMARY, 1, &map(1, 0));
         for index in 0..OBJECTS {
@@ -196,6 +215,26 @@ impl World {
         world.until(|world| world.disks[&PRIMARY].seen().len() as u64 == OBJECTS);
         world.write_much(0..OBJECTS, 2);
         world
+    }
+
+    /// Both are in sync, and have had nothing to do for long.
+    fn at_rest() -> Self {
+        let mut world = Self::new();
+        world.finish();
+        world.follow(&wanted(3, 3, 1, &[PRIMARY, JOINER]));
+        world.pass(10_000);
+        world
+    }
+
+    fn follow(&mut self, map: &Arc<ClusterMap>) {
+        for (_, core) in self.cores.values_mut() {
+            core.handle_map(self.now, Arc::clone(map));
+        }
+    }
+
+    fn pass(&mut self, ms: u64) {
+        let end = self.now.plus_ms(ms);
+        self.until(|world| world.now >= end);
     }
 
     /// A life begins with what is on the disk.
@@ -207,9 +246,7 @@ impl World {
         let (core, damaged) = OsdCore::load(config, 1, self.now, Epoch(1), pgs);
         assert!(damaged.is_empty(), "{damaged:?}");
         self.cores.insert(osd, (life, core));
-        for (_, core) in self.cores.values_mut() {
-            core.handle_map(self.now, Arc::clone(map));
-        }
+        self.follow(map);
     }
 
     fn kill(&mut self, osd: OsdId) {
@@ -236,11 +273,13 @@ impl World {
             if let Some((_, core)) = self.cores.get_mut(&to) {
                 match &message {
                     PeerMessage::Pg { body: PgMessage::Push(push), .. } => {
+                        self.pushes += 1;
                         self.pushed += push.runs.iter().map(|run| run.len / BLOCK_SIZE).sum::<u32>();
                     }
                     PeerMessage::Pg { body: PgMessage::StartRecovery(start), .. } => {
                         self.began.push(start.missing.clone());
                     }
+                    PeerMessage::Heartbeat(_) => self.beats += 1,
                     _ => {}
                 }
                 core.handle_peer(self.now, from, life, message);
@@ -274,6 +313,8 @@ impl World {
             Output::SendPeer { to, message } => {
                 self.under_way.push_back((osd, *life, to, message));
             }
+            Output::Reply { reply, .. } => self.replies += u32::from(reply.result.is_ok()),
+            Output::ReportDown { .. } => self.reported_down = true,
             Output::ProposePgs { changes, .. } => {
                 self.is_whole |= changes.iter().any(|change| change.acting.contains(&JOINER));
             }
@@ -365,15 +406,6 @@ fn an_interrupted_fill_copies_little_more_than_once() {
 /// A member of the in-sync set leaves it, and has nothing when it comes back: what is remembered of its absence does not help.
 #[test]
 fn the_fill_of_a_member_that_was_in_sync_goes_on_too() {
-    let wanted = |epoch, c, life, isr: &[OsdId]| {
-        let mut map = Arc::unwrap_or_clone(map(epoch, life));
-        let config = map.pgs.get_mut(&PG).unwrap();
-        config.c = ConfVersion(c);
-        config.isr = isr.to_vec();
-        config.acting = vec![PRIMARY, JOINER];
-        config.backfill.clear();
-        Arc::new(map)
-    };
     let mut world = World::alone();
     let now = world.now;
     let (_, primary) = world.cores.get_mut(&PRIMARY).unwrap();
@@ -443,4 +475,42 @@ fn whoever_goes_on_with_an_older_copy_fills_the_others_from_nothing() {
     world.finish();
     assert!(world.began.iter().all(|missing| *missing == Missing::Everything), "{:?}", world.began);
     assert!(world.removed > 0);
+}
+
+#[test]
+fn scattered_blocks_come_back_together_and_nothing_else_does() {
+    let mut world = World::at_rest();
+    world.kill(JOINER);
+    world.follow(&wanted(4, 4, 1, &[PRIMARY]));
+    (0..8).for_each(|block| world.write(3, 2 * block, 1, 20 + block as u8));
+    world.pass(3000);
+    (world.pushes, world.pushed, world.is_whole) = (0, 0, false);
+    world.start(JOINER, 2, &wanted(5, 4, 2, &[PRIMARY]));
+    world.finish();
+    assert_eq!((world.pushes, world.pushed), (1, 8));
+}
+
+#[test]
+fn at_rest_each_beats_once_a_second_and_a_read_waits_for_nobody() {
+    let mut world = World::at_rest();
+    (world.beats, world.replies, world.reported_down) = (0, 0, false);
+    world.pass(10_000);
+    assert_eq!((world.beats, world.reported_down), (20, false));
+    world.kill(JOINER);
+    world.ask(ClientOp::Read { object: object(0).at(SnapId::HEAD), offset: 0, len: BLOCK_SIZE });
+    world.step();
+    assert_eq!(world.replies, 1);
+}
+
+#[test]
+fn who_falls_silent_at_rest_is_missed_before_its_lease_ends() {
+    for steps in 0..12 {
+        let mut world = World::at_rest();
+        (0..steps).for_each(|_| world.step());
+        let since = world.now;
+        world.kill(JOINER);
+        world.reported_down = false;
+        world.until(|world| world.reported_down);
+        assert!((750..=2000).contains(&world.now.ms_since(since)), "from {since:?} to {:?}", world.now);
+    }
 }

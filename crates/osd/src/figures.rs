@@ -5,6 +5,7 @@ use cairn_store::{Io, IoOp, Usage};
 use cairn_types::OsdId;
 use cairn_types::io::ClientOp;
 use cairn_types::map::ClusterMap;
+use cairn_types::peer::{PeerMessage, PgMessage, RunContent};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -69,6 +70,7 @@ pub(crate) struct Figures {
     space: Family<State, Gauge>,
     pgs: Family<State, Gauge>,
     epoch: Gauge<i64>,
+    recovered: Counter,
 }
 
 impl Figures {
@@ -87,6 +89,7 @@ impl Figures {
             space: Family::default(),
             pgs: Family::default(),
             epoch: Gauge::default(),
+            recovered: Counter::default(),
         };
         page.add("osd_requests", "Requests of clients that were answered", figures.requests.clone());
         page.add("osd_requests_refused", "Requests that were refused", figures.refused.clone());
@@ -99,6 +102,7 @@ impl Figures {
         page.add("osd_space_bytes", "The device's space", figures.space.clone());
         page.add("osd_pgs", "Placement groups of this OSD", figures.pgs.clone());
         page.add("osd_map_epoch", "The map it knows", figures.epoch.clone());
+        page.add("osd_recovery_bytes", "Data that came to bring it up to date", figures.recovered.clone());
         Some(figures)
     }
 
@@ -123,6 +127,14 @@ impl Figures {
         count("write", of(|op| matches!(op, IoOp::Write { .. })));
         count("read", of(|op| matches!(op, IoOp::Read { .. })));
         count("flush", of(|op| matches!(op, IoOp::Write { sync: true, .. } | IoOp::Sync)));
+    }
+
+    /// Of another OSD. What comes twice counts twice.
+    pub(crate) fn heard(&self, message: &PeerMessage) {
+        if let PeerMessage::Pg { body: PgMessage::Push(push), .. } = message {
+            let data = push.runs.iter().filter(|run| matches!(run.content, RunContent::Data { .. }));
+            self.recovered.inc_by(data.map(|run| u64::from(run.len)).sum());
+        }
     }
 
     /// What changes slowly.

@@ -73,6 +73,8 @@ pub(crate) struct Shard {
     purposes: BTreeMap<Token, Purpose>,
     requests: Requests,
     told: Option<Instant>,
+    /// Bytes used and the age of the oldest operation, as the next report has them.
+    told_disk: (u64, u32),
     told_room: Room,
     /// What the log says. A file that is written ahead of its use looks full at first, which is nobody's concern.
     said_room: Room,
@@ -113,6 +115,7 @@ impl Shard {
             purposes: BTreeMap::new(),
             requests: Requests::counted(Figures::on_page()),
             told: None,
+            told_disk: (0, 0),
             told_room,
             said_room: Room::ForData,
             stopping: None,
@@ -223,7 +226,12 @@ impl Shard {
                 self.core.handle_client(now, conn, *request);
             }
             Arrival::ClientGone(conn) => self.requests.forget(conn),
-            Arrival::Peer(osd, incarnation, message) => self.core.handle_peer(now, osd, incarnation, message),
+            Arrival::Peer(osd, incarnation, message) => {
+                if let Some(figures) = self.requests.figures() {
+                    figures.heard(&message);
+                }
+                self.core.handle_peer(now, osd, incarnation, message);
+            }
             Arrival::PeerLost(osd) => self.core.handle_connection_lost(now, osd),
             Arrival::PeerRefused(osd) => self.core.handle_connection_refused(now, osd),
         }
@@ -385,7 +393,10 @@ impl Shard {
             if let Some(figures) = self.requests.figures() {
                 figures.tell(&usage, self.requests.len(), self.disk_io.waiting(), oldest_io_ms);
             }
-            self.question(Question::Disk { used, oldest_io_ms });
+            let disk = (used, oldest_io_ms);
+            if disk != self.told_disk && self.ask.try_send(Question::Disk { used, oldest_io_ms }).is_ok() {
+                self.told_disk = disk;
+            }
         }
     }
 

@@ -102,7 +102,7 @@ pub(crate) enum ReadFor {
     /// A client.
     Client { serial: u64, read: read::ClientRead },
     /// A member that lacks the blocks.
-    Push { to: OsdId, attempt: u64, id: u64 },
+    Push { to: OsdId, attempt: u64, id: u64, offset: u32 },
     /// A layer that is joined with the one below.
     Join { serial: u64, number: u64 },
     /// Another member, whose copy is bad.
@@ -328,7 +328,7 @@ impl Pg {
         self.touched = true;
         match what {
             ReadFor::Client { serial, read } => self.client_read_done(ctx, serial, read, result),
-            ReadFor::Push { to, attempt, id } => self.push_read_done(to, attempt, id, result),
+            ReadFor::Push { to, attempt, id, offset } => self.push_read_done(to, attempt, id, offset, result),
             ReadFor::Join { serial, number } => self.join_read_done(ctx, serial, number, result),
             ReadFor::Pull { to, attempt, id, object, offset, len } => {
                 self.pull_read_done(ctx, (to, attempt, id), (object, offset, len), result);

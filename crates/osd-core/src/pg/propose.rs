@@ -38,6 +38,8 @@ enum Stage {
 pub(super) struct Proposal {
     change: PgChange,
     stage: Stage,
+    /// Of the map by which it was wished for.
+    epoch: Epoch,
     /// Some copy of this or an earlier proposal for the same `c` may still be applied.
     doubtful: bool,
     /// The in-sync sets of all proposals for this `c` that may be in force.
@@ -86,7 +88,8 @@ impl Pg {
                     let filled = |osd: &&OsdId| self.config.acting.contains(osd) || self.config.backfill.contains(osd);
                     ctx.fills.ask(change.backfill.iter().filter(|osd| !filled(osd)));
                     let (sets, splits) = (vec![change.isr.clone()], change.split_at.is_some());
-                    let proposal = Proposal { change, stage: Stage::Wanted, doubtful: false, sets, splits };
+                    let proposal =
+                        Proposal { change, stage: Stage::Wanted, epoch: ctx.map.epoch, doubtful: false, sets, splits };
                     self.primary.as_mut().expect("seen above").proposal = Some(proposal);
                 }
             }
@@ -305,6 +308,10 @@ impl Pg {
                 let (pg, expect_c) = (self.id, self.config.c);
                 proposal.change = PgChange { pg, expect_c, primary: leader, isr, acting, backfill, split_at: None };
                 proposal.stage = Stage::Again(now.plus_ms(REFUSED_MS));
+            }
+            // Others were quicker for the places. The newer map shows that, and a later one when there is room.
+            Some(_) if epoch > proposal.epoch && proposal.change.backfill.len() > config.backfill.len() => {
+                primary.proposal = None;
             }
             Some(_) => {
                 let short = proposal.change.isr.len() < self.min_size;

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use cairn_types::io::ReadData;
 use cairn_types::peer::{
-    BackfillCursor, BlockSet, LogPoint, LogReport, MAX_DIRTY_OBJECTS, Missing, ObjectKey, PgMessage, Push,
+    BackfillCursor, BlockSet, LogPoint, LogReport, MAX_DIRTY_OBJECTS, Missing, ObjectKey, PgMessage, Push, Run,
     StartRecovery,
 };
-use cairn_types::{ObjectId, OsdId};
+use cairn_types::{BLOCK_SIZE, ObjectId, OsdId};
 
 use super::changed::{Blocks, mark};
 use super::member::Step;
@@ -21,31 +21,38 @@ use crate::Time;
 use crate::output::ReadFailure;
 use crate::planted::{Bug, planted};
 
-/// The longest range pushed at once.
+/// The most that is pushed at once: bytes, and ranges, each of which is a read of its own.
 const PIECE: u32 = 512 << 10;
+const RANGES: usize = 16;
 /// Sent again when not acknowledged after this long.
 const RESEND_MS: u64 = 1000;
 /// A range that could not be read here is tried again after this long.
 const REREAD_MS: u64 = 500;
 
-/// One range to be pushed.
-#[derive(Clone, Copy, Debug)]
+/// What is pushed together, and becomes one transaction there.
+#[derive(Debug)]
 struct Piece {
     object: ObjectId,
-    offset: u32,
-    len: u32,
+    /// Offsets and lengths, ascending.
+    ranges: Vec<(u32, u32)>,
     cursor: Option<BackfillCursor>,
+}
+
+impl Piece {
+    fn bytes(&self) -> u32 {
+        self.ranges.iter().map(|(_, len)| len).sum()
+    }
 }
 
 #[derive(Debug)]
 enum Stage {
     /// To be read, not before this instant.
     Waiting(Time),
-    Reading,
-    /// Read; counts once this position is committed.
-    Read {
+    /// Counts once no read is `left`, and position `after` is committed. No `runs`: a read failed.
+    Reading {
+        left: usize,
         after: u64,
-        data: ReadData,
+        runs: Option<Vec<Run>>,
     },
     Sent(Box<Push>, Time),
 }
@@ -98,13 +105,18 @@ impl Recovery {
     }
 }
 
-/// Cuts a range into pieces; the last one carries the cursor.
+/// Cuts a range into pieces; the last one carries the cursor. Small ones of one object go together.
 fn cut(todo: &mut VecDeque<Piece>, object: ObjectId, offset: u32, len: u32, cursor: Option<BackfillCursor>) {
     let mut at = offset;
     while at < offset + len {
         let piece = PIECE.min(offset + len - at);
         let last = at + piece == offset + len;
-        todo.push_back(Piece { object, offset: at, len: piece, cursor: cursor.filter(|_| last) });
+        let has_room =
+            |open: &Piece| open.object == object && open.ranges.len() < RANGES && open.bytes() + piece <= PIECE;
+        match todo.back_mut() {
+            Some(open) if cursor.is_none() && has_room(open) => open.ranges.push((at, piece)),
+            _ => todo.push_back(Piece { object, ranges: vec![(at, piece)], cursor: cursor.filter(|_| last) }),
+        }
         at += piece;
     }
 }
@@ -202,37 +214,48 @@ impl Pg {
         }
         let mut wanted = Vec::new();
         for (push, (piece, stage)) in &mut recovery.under_way {
-            let Piece { object, offset, len, .. } = *piece;
             if !matches!(stage, Stage::Waiting(at) if *at <= ctx.now) {
                 continue;
             }
-            *stage = if len == 0 {
-                Stage::Read { after: 0, data: ReadData::default() }
-            } else if self.missing.lacks(object, offset, len) {
-                wanted.push((object, offset, len));
+            let (object, before) = (piece.object, wanted.len());
+            let lacking = piece.ranges.iter().filter(|(offset, len)| self.missing.lacks(object, *offset, *len));
+            wanted.extend(lacking.map(|(offset, len)| (object, *offset, *len)));
+            *stage = if wanted.len() > before {
                 Stage::Waiting(ctx.now.plus_ms(REREAD_MS))
-            } else if let Err(later) = ctx.out.pace.take(ctx.now, len, ctx.map.settings.client_latency_ms) {
+            } else if !piece.ranges.is_empty()
+                && let Err(later) = ctx.out.pace.take(ctx.now, piece.bytes(), ctx.map.settings.client_latency_ms)
+            {
                 Stage::Waiting(later)
             } else {
-                ctx.out.read(ctx.now, id, object, (offset, len), ReadFor::Push { to: osd, attempt, id: *push });
-                Stage::Reading
+                for &(offset, len) in &piece.ranges {
+                    ctx.out.read(
+                        ctx.now,
+                        id,
+                        object,
+                        (offset, len),
+                        ReadFor::Push { to: osd, attempt, id: *push, offset },
+                    );
+                }
+                Stage::Reading { left: piece.ranges.len(), after: 0, runs: Some(Vec::new()) }
             };
         }
         // Pushes leave in order: the member takes them in order.
         for (push, (piece, stage)) in &mut recovery.under_way {
             match stage {
-                Stage::Read { after, data } if *after <= commit => {
-                    let runs = as_runs(data, piece.offset);
+                Stage::Reading { left: 0, after, runs: Some(runs) } if *after <= commit => {
+                    let mut runs = std::mem::take(runs);
+                    runs.sort_unstable_by_key(|run| run.offset);
                     let push = Push { id: *push, object: piece.object, runs, cursor: piece.cursor };
                     ctx.out.send(osd, id, c, attempt, PgMessage::Push(push.clone()));
                     *stage = Stage::Sent(Box::new(push), ctx.now);
                 }
                 Stage::Sent(..) => {}
-                Stage::Waiting(_) | Stage::Reading | Stage::Read { .. } => break,
+                Stage::Waiting(_) | Stage::Reading { .. } => break,
             }
         }
         if recovery.todo.is_empty() && recovery.under_way.is_empty() && recovery.fill.is_none() {
             recovery.barrier = Some(end);
+            ctx.out.keep_reservations(|pg, member| (pg, member) != (id, osd));
         }
         for (object, offset, len) in wanted {
             self.repair.wait_for(object, &self.missing.lacking(object, offset, len), None);
@@ -244,19 +267,32 @@ impl Pg {
         if member.attempt == attempt { member.recovery.as_mut() } else { None }
     }
 
-    /// What is to be pushed was read.
-    pub(super) fn push_read_done(&mut self, to: OsdId, attempt: u64, id: u64, result: Result<ReadData, ReadFailure>) {
+    /// A range of what is to be pushed was read.
+    pub(super) fn push_read_done(
+        &mut self,
+        to: OsdId,
+        attempt: u64,
+        id: u64,
+        offset: u32,
+        result: Result<ReadData, ReadFailure>,
+    ) {
         let Some((piece, _)) = self.recovery_of(to, attempt).and_then(|r| r.under_way.get(&id)) else { return };
-        let Piece { object, offset, len, .. } = *piece;
-        let stage = match result {
-            Ok(data) => Stage::Read { after: self.log.touched_by(object, offset, len).unwrap_or(0), data },
+        let object = piece.object;
+        let open = match &result {
+            Ok(data) => self.log.touched_by(object, offset, data.blocks.len() as u32 * BLOCK_SIZE),
             Err(ReadFailure::Corrupt { offsets }) => {
-                self.miss_unreadable(object, &offsets);
-                Stage::Waiting(Time(0))
+                self.miss_unreadable(object, offsets);
+                None
             }
         };
-        if let Some((_, now)) = self.recovery_of(to, attempt).and_then(|recovery| recovery.under_way.get_mut(&id)) {
-            *now = stage;
+        let Some((_, stage)) = self.recovery_of(to, attempt).and_then(|r| r.under_way.get_mut(&id)) else { return };
+        let Stage::Reading { left, after, runs } = stage else { return };
+        *left -= 1;
+        *after = open.unwrap_or(0).max(*after);
+        match (runs.as_mut(), result) {
+            (Some(runs), Ok(data)) => runs.extend(as_runs(&data, offset)),
+            _ if *left > 0 => *runs = None,
+            _ => *stage = Stage::Waiting(Time(0)),
         }
     }
 
@@ -283,7 +319,7 @@ impl Pg {
                 index: 0,
                 snapshot: cairn_types::SnapId::HEAD,
             };
-            let end = Piece { object: nothing, offset: 0, len: 0, cursor: Some(BackfillCursor::End) };
+            let end = Piece { object: nothing, ranges: Vec::new(), cursor: Some(BackfillCursor::End) };
             recovery.todo.push_back(end);
         } else {
             recovery.fill = Some(Fill::After(last));
