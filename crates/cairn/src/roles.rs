@@ -261,7 +261,7 @@ pub(crate) fn run(role: Role) -> Outcome {
 /// Runs a metadata member.
 pub(crate) fn run_meta(flags: MetaDaemon) -> Outcome {
     log_to_stderr();
-    serve(2, "meta", flags.metrics.clone(), |stop| meta(flags, stop))
+    serve(1, "meta", flags.metrics.clone(), |stop| meta(flags, stop))
 }
 
 /// Runs an OSD.

@@ -271,6 +271,10 @@ impl<S: Store> Node<S> {
     pub fn handle_tick(&mut self) -> Result<(), NodeError> {
         self.assert_idle();
         self.ticks += 1;
+        if self.config.heartbeat_ticks == 1 {
+            // Ticks that come together share the last one's heartbeats.
+            self.raw.raft.msgs.retain(|m| m.get_msg_type() != MessageType::MsgHeartbeat || !m.context.is_empty());
+        }
         self.raw.tick();
         self.hasten_first_election();
         self.settle_timeout();
@@ -278,6 +282,22 @@ impl<S: Store> Node<S> {
         self.tick_transfers();
         self.tick_members()?;
         self.collect_checkpoint()
+    }
+
+    /// How many ticks may be let pass and handled together, at least one. A follower: up to where it would miss its leader.
+    /// A leader whom all follow: up to `margin` before they would, and so that it hears them twice between two counts.
+    #[must_use]
+    pub fn ticks_to_spare(&self, margin: usize) -> usize {
+        let (raft, election) = (&self.raw.raft, self.config.election_ticks);
+        let all_follow = || raft.prs().iter().all(|(_, member)| member.state == raft::ProgressState::Replicate);
+        let spare = match raft.state {
+            StateRole::Follower if raft.leader_id != 0 => election.saturating_sub(raft.election_elapsed + 1),
+            StateRole::Leader if raft.lead_transferee.is_none() && all_follow() => {
+                election.saturating_sub(margin).min(election / 2)
+            }
+            _ => 0,
+        };
+        spare.max(1)
     }
 
     /// A message of another member arrived. One that cannot be read is dropped: raft repeats what matters.

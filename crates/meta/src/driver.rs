@@ -16,13 +16,14 @@ use cairn_proto::meta_raft::PeerMessage;
 use prost::Message;
 use raft::eraftpb::ConfChangeV2;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::figures::{Counts, count};
 use crate::gateway::{Asker, Call, CallError, Gateway, Leadership, Node, Progress, Proposal, Read};
 use crate::own_session::{Name, OwnSessions};
 use crate::peers::{End, Peers};
+use crate::ticker::Ticker;
 use cairn_proto::meta::command_reply::Result as Answer;
 
 /// Calls and messages that wait for the driver.
@@ -151,20 +152,22 @@ impl<A: Audience> Driver<A> {
     }
 
     async fn turn_after_turn(&mut self, shutdown: CancellationToken) -> Result<(), NodeError> {
-        let mut clock = tokio::time::interval(self.heartbeat);
-        // After a pause of the process time went by once, not many times.
-        clock.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut ticker = Ticker::new(self.heartbeat, Instant::now());
         let (mut messages, mut calls) = (Vec::with_capacity(TURN), Vec::with_capacity(TURN));
         self.peers.in_joint(self.node.is_joint());
         self.audience.replaced(&self.node);
         self.drain()?;
         loop {
+            let due = ticker.after(self.node.ticks_to_spare(ticker.margin()));
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return Ok(()),
-                _ = clock.tick() => self.tick()?,
                 _ = self.from_peers.recv_many(&mut messages, TURN) => {}
                 _ = self.calls.recv_many(&mut calls, TURN) => {}
+                () = tokio::time::sleep_until(due) => {}
+            }
+            for _ in 0..ticker.take(Instant::now(), self.node.role().leading) {
+                self.tick()?;
             }
             // Whatever else waits by now shares the sync.
             while messages.len() < TURN
@@ -190,6 +193,7 @@ impl<A: Audience> Driver<A> {
     fn tick(&mut self) -> Result<(), NodeError> {
         self.node.handle_tick()?;
         self.ticks += 1;
+        self.peers.show_life();
         if self.ticks.is_multiple_of(TIDY_TICKS) {
             self.node.store_mut().tidy()?;
             if cairn_metrics::installed().is_some() {

@@ -25,7 +25,7 @@ use uuid::Uuid;
 
 use crate::clock;
 use crate::doors::errors;
-use crate::gateway::{CallError, DEADLINE, Gateway};
+use crate::gateway::{CallError, DEADLINE, Gateway, Node};
 use crate::leases::Leases;
 use crate::liveness::{Facts, Liveness};
 use crate::peers::Peers;
@@ -179,8 +179,10 @@ impl Leader {
 
     /// Turns what is remembered into commands, until shutdown.
     pub(crate) async fn run(self, osd_silence: Duration, shutdown: CancellationToken) {
+        let origin = Instant::now();
         let work = async {
-            tokio::join!(self.follow_leadership(), self.tell_news(), self.look_around(osd_silence), self.stay_awake());
+            let looks = self.look_around(osd_silence, origin);
+            tokio::join!(self.follow_leadership(), self.tell_news(), looks, self.stay_awake(origin));
         };
         tokio::select! {
             () = shutdown.cancelled() => {}
@@ -249,11 +251,20 @@ impl Leader {
     }
 
     /// However long the other work takes: only a pause of the whole process is one.
-    async fn stay_awake(&self) {
+    async fn stay_awake(&self, origin: Instant) {
         loop {
-            tokio::time::sleep(LOOK).await;
+            self.next_look(origin).await;
             self.notice_pause(Instant::now());
         }
+    }
+
+    /// Only a leader looks. All who count from the same origin share one wake-up.
+    async fn next_look(&self, origin: Instant) {
+        if !self.gateway.leadership().surely {
+            let _ = self.gateway.leaderships().wait_for(|leadership| leadership.surely).await;
+            self.notice_pause(Instant::now());
+        }
+        tokio::time::sleep_until(origin + LOOK.mul_f64(origin.elapsed().div_duration_f64(LOOK).floor() + 1.0)).await;
     }
 
     /// This process itself was paused: what it did not hear meanwhile says nothing. Another member may have led since, and
@@ -266,11 +277,12 @@ impl Leader {
         }
     }
 
-    async fn look_around(&self, osd_silence: Duration) {
+    async fn look_around(&self, osd_silence: Duration, origin: Instant) {
         let mut tended = Tended::default();
         let mut taking = BTreeMap::new();
+        let mut seen = Seen::default();
         loop {
-            tokio::time::sleep(LOOK).await;
+            self.next_look(origin).await;
             if !self.gateway.leadership().surely {
                 continue;
             }
@@ -281,25 +293,30 @@ impl Leader {
             if !ids.is_empty() {
                 self.tell("end leases", Payload::LeaseExpire(LeaseExpire { ids })).await;
             }
-            self.report_silent(osd_silence, now).await;
+            if seen.applied != self.gateway.progress().applied.index {
+                let Ok(newer) = self.gateway.look(Seen::of).await else { continue };
+                seen = newer;
+            }
+            self.report_silent(&seen.up, osd_silence, now).await;
             if let Some(payload) = tended.due(&self.gateway).await {
                 self.tell("tend placement and the trash", payload).await;
             }
-            self.begin_cluster().await;
+            if !seen.begun {
+                self.begin_cluster().await;
+            }
             self.tend_members().await;
-            self.end_forgotten_snapshots(&mut taking).await;
+            self.end_forgotten_snapshots(&seen.taking, &mut taking).await;
         }
     }
 
     /// Whoever asked for a snapshot gave up waiting for it: it is given up too.
-    async fn end_forgotten_snapshots(&self, since: &mut BTreeMap<SnapId, Instant>) {
-        let taking = self.gateway.local(|machine, _| {
-            let all = machine.map().volumes.values().flat_map(|fence| &fence.snapshots);
-            all.filter_map(|(id, phase)| patience(*phase).map(|patience| (*id, patience))).collect::<BTreeMap<_, _>>()
-        });
-        let Ok(taking) = taking.await else { return };
+    async fn end_forgotten_snapshots(
+        &self,
+        taking: &BTreeMap<SnapId, Duration>,
+        since: &mut BTreeMap<SnapId, Instant>,
+    ) {
         since.retain(|id, _| taking.contains_key(id));
-        for (id, patience) in taking {
+        for (&id, &patience) in taking {
             if since.entry(id).or_insert_with(Instant::now).elapsed() > patience {
                 let payload = Payload::FinishSnapshot(FinishSnapshot { snapshot: id.0, taken: false });
                 self.tell("give up a snapshot", payload).await;
@@ -307,21 +324,41 @@ impl Leader {
         }
     }
 
-    async fn report_silent(&self, limit: Duration, now: Instant) {
-        let up = self.gateway.local(|machine, _| {
-            let up = machine.map().osds.values().filter(|osd| osd.up);
-            up.map(|osd| (osd.id.0, osd.incarnation.0)).collect::<Vec<_>>()
-        });
-        let Ok(up) = up.await else { return };
+    async fn report_silent(&self, up: &[(u32, u64)], limit: Duration, now: Instant) {
         let silent: Vec<(u32, u64)> = {
             let liveness = self.liveness();
-            up.into_iter().filter(|(id, incarnation)| liveness.is_silent(*id, *incarnation, limit, now)).collect()
+            up.iter().copied().filter(|(id, incarnation)| liveness.is_silent(*id, *incarnation, limit, now)).collect()
         };
         for (osd, incarnation) in silent {
             tracing::warn!(osd, incarnation, "no report for {limit:?}: the OSD is declared down");
             let evidence = DownEvidence::Silent.into();
             let request = ReportDownRequest { mutation: None, reporter: None, osd, incarnation, evidence };
             self.tell("declare an OSD down", Payload::ReportDown(request)).await;
+        }
+    }
+}
+
+/// What a look needs of the state. While nothing is applied, the driver is not woken for it.
+#[derive(Default)]
+struct Seen {
+    applied: u64,
+    /// The cluster has its name and its members.
+    begun: bool,
+    /// OSDs, each with its life.
+    up: Vec<(u32, u64)>,
+    /// Snapshots on their way, and how long each may take.
+    taking: BTreeMap<SnapId, Duration>,
+}
+
+impl Seen {
+    fn of(node: &Node) -> Self {
+        let machine = node.machine();
+        let snapshots = machine.map().volumes.values().flat_map(|fence| &fence.snapshots);
+        Self {
+            applied: node.applied().index,
+            begun: machine.cluster().is_some() && !machine.members().members.is_empty(),
+            up: machine.map().osds.values().filter(|osd| osd.up).map(|osd| (osd.id.0, osd.incarnation.0)).collect(),
+            taking: snapshots.filter_map(|(id, phase)| Some((*id, patience(*phase)?))).collect(),
         }
     }
 }

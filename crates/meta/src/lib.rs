@@ -30,6 +30,7 @@ mod raft_log;
 pub mod restore;
 mod server;
 mod tend;
+mod ticker;
 
 pub use config::{Config, ConfigError};
 pub use identity::PEER_FORMAT;

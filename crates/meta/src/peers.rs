@@ -34,8 +34,8 @@ const FRAMES: usize = 4;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_LAST: Duration = Duration::from_millis(1000);
-/// A stream that has nothing to say says so.
-const QUIET: Duration = Duration::from_secs(1);
+/// A stream that has nothing to say says so, at the first tick after this long.
+const QUIET: Duration = Duration::from_millis(800);
 /// What was said before that may be out of date.
 const LATELY: Duration = Duration::from_millis(1500);
 /// The largest frame that is accepted: an entry may be as large as a command, and a frame holds one at least.
@@ -49,6 +49,8 @@ struct Link {
     channel: Channel,
     address: String,
     heard: Option<Instant>,
+    /// When something was queued last.
+    said: Instant,
     /// How far it has carried out the log, as it last said.
     applied: u64,
     /// Whom it follows, as it last said.
@@ -171,7 +173,7 @@ impl Peers {
         let endpoint = endpoint
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
-            .http2_keep_alive_interval(Duration::from_secs(2))
+            .http2_keep_alive_interval(Duration::from_secs(4))
             .keep_alive_timeout(Duration::from_secs(2));
         let (channel, end) = (endpoint.connect_lazy(), CancellationToken::new());
         let (sender, queue) = mpsc::channel(QUEUE);
@@ -181,6 +183,7 @@ impl Peers {
             channel,
             address,
             heard: None,
+            said: Instant::now(),
             applied: 0,
             leader: 0,
             skew_ms: 0,
@@ -192,9 +195,20 @@ impl Peers {
 
     /// Queues a message; a full queue drops it.
     pub(crate) fn send(&self, to: u64, message: PeerMessage) {
-        let queue = self.state().links.get(&to).map(|link| link.queue.clone());
+        let queue = self.state().links.get_mut(&to).map(|link| {
+            link.said = Instant::now();
+            link.queue.clone()
+        });
         if let Some(queue) = queue {
             let _ = queue.try_send(message);
+        }
+    }
+
+    /// An empty frame for whoever got nothing for long. It is the driver's word: one that hangs in its disk is missed.
+    pub(crate) fn show_life(&self) {
+        for link in self.state().links.values_mut().filter(|link| link.said.elapsed() >= QUIET) {
+            link.said = Instant::now();
+            let _ = link.queue.try_send(PeerMessage::default());
         }
     }
 
@@ -470,17 +484,9 @@ async fn stream(
     }
 }
 
-/// What waits in the queue, as one frame; an empty one when it is quiet for long. `None`: the member ends.
+/// What waits in the queue, as one frame. `None`: the member ends.
 async fn next_frame(queue: &mut mpsc::Receiver<PeerMessage>, gateway: &Gateway) -> Option<PeerFrame> {
-    let first = loop {
-        if let Ok(first) = tokio::time::timeout(QUIET, queue.recv()).await {
-            break first?;
-        }
-        // One whose driver hangs in its disk says nothing, so that the others miss it.
-        if gateway.look(|_| ()).await.is_ok() {
-            return Some(said_now(gateway));
-        }
-    };
+    let first = queue.recv().await?;
     let mut bytes = first.encoded_len();
     let mut messages = vec![first];
     while messages.len() < FRAME_MESSAGES && bytes < FRAME_BYTES {
@@ -488,6 +494,7 @@ async fn next_frame(queue: &mut mpsc::Receiver<PeerMessage>, gateway: &Gateway) 
         bytes += message.encoded_len();
         messages.push(message);
     }
+    messages.retain(|message| message.body.is_some());
     Some(PeerFrame { messages, ..said_now(gateway) })
 }
 
