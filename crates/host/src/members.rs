@@ -13,17 +13,20 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::Member;
 use crate::{Cluster, Layout};
 
-/// Between two looks.
+/// Between two looks; and where the last one found all members well, and as they were.
 const LOOK: Duration = Duration::from_secs(2);
+const CALM_LOOK: Duration = Duration::from_secs(10);
 /// How long the members may take to answer.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Follows them until `shutdown`; says so when the description has changed.
 pub(crate) async fn follow(layout: Layout, changed: Arc<Notify>, shutdown: CancellationToken) {
     let work = async {
+        let (mut client, mut found) = (None, None);
         loop {
-            tokio::time::sleep(LOOK).await;
-            if look(&layout).await == Some(true) {
+            tokio::time::sleep(if found == Some(Found::Calm) { CALM_LOOK } else { LOOK }).await;
+            found = look(&layout, &mut client).await;
+            if found == Some(Found::Changed) {
                 changed.notify_one();
             }
         }
@@ -34,18 +37,28 @@ pub(crate) async fn follow(layout: Layout, changed: Arc<Notify>, shutdown: Cance
     }
 }
 
-/// Whether the description changed; `None`: it could not be known, or somebody else is changing it.
-async fn look(layout: &Layout) -> Option<bool> {
+#[derive(PartialEq)]
+enum Found {
+    Changed,
+    /// One is missing, or does not vote yet: a change may come soon.
+    Unsettled,
+    Calm,
+}
+
+/// `None`: it could not be known, or somebody else is changing the description. A client is `kept` while it gets answers.
+async fn look(layout: &Layout, kept: &mut Option<MetaClient>) -> Option<Found> {
     let _alone = Cluster::try_lock(layout)?;
     let mut cluster = Cluster::load(layout).ok()??;
-    let client = MetaClient::new(&cluster.meta_endpoints()).ok()?;
+    let client = kept.take().or_else(|| MetaClient::new(&cluster.meta_endpoints()).ok())?;
     // Confirmed by a majority: one that lags might still name whom the others removed.
     let asked = client.status(StatusRequest { confirmed: true });
     let status = tokio::time::timeout(PATIENCE, asked).await.ok()?.ok()?;
     let before = cluster.clone();
     cluster.follow_members(layout, &status);
     if cluster == before {
-        return Some(false);
+        *kept = Some(client);
+        let calm = cluster.formed.is_some() && status.members.iter().all(|member| member.healthy && !member.learner);
+        return Some(if calm { Found::Calm } else { Found::Unsettled });
     }
     match cluster.save(layout) {
         Ok(()) => {
@@ -53,7 +66,7 @@ async fn look(layout: &Layout) -> Option<bool> {
         }
         Err(error) => tracing::error!(%error, "the description is out of date"),
     }
-    Some(true)
+    Some(Found::Changed)
 }
 
 impl Cluster {
