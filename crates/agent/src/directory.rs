@@ -55,6 +55,11 @@ impl Directory {
         found.ok()?.ok()?.get(&key).cloned()
     }
 
+    /// Tells of every change from now on.
+    pub(crate) fn changes(&self) -> watch::Receiver<Pods> {
+        self.0.subscribe()
+    }
+
     pub(crate) fn all(&self) -> Vec<Arc<Pod>> {
         self.0.borrow().values().cloned().collect()
     }

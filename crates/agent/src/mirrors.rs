@@ -29,7 +29,13 @@ pub(crate) struct Mirrors {
 impl Mirrors {
     /// For as long as it is polled.
     pub(crate) async fn keep(self) {
+        let (mut pods, mut seen) = (self.context.pods.changes(), self.seen.changes());
         loop {
+            // Most nodes have neither.
+            tokio::select! {
+                _ = pods.wait_for(|pods| pods.values().any(|pod| is_static(pod))) => {}
+                _ = seen.wait_for(|seen| !seen.is_empty()) => {}
+            }
             tokio::time::sleep(PERIOD).await;
             let Some(node_uid) = self.node_uid.borrow().clone() else { continue };
             let raced = |error: &kube::Error| matches!(error, kube::Error::Api(status) if status.code == 409);

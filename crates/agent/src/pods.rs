@@ -26,7 +26,7 @@ use crate::statics::{Manifests, is_static, original};
 
 /// How often the runtime is asked what runs. One list of each kind for the whole node.
 const RELIST: Duration = Duration::from_secs(1);
-/// Every so many lists the sizes of the logs are looked at.
+/// Every so many lists the sizes of the logs are looked at. A node without pods makes only these.
 const LOGS_EVERY: u32 = 10;
 /// An API server that is away is asked again after this (at the next list of the runtime).
 const WATCH_RETRY: Duration = Duration::from_millis(500);
@@ -51,6 +51,8 @@ pub(crate) struct Pods {
     /// Uids in the list that is coming in; None outside of one.
     listing: Option<BTreeSet<String>>,
     complete: bool,
+    /// At the last list there was no worker, and nothing in the runtime.
+    empty: bool,
 }
 
 /// The version to go on from is too old, for example because the API server was restarted. The watcher starts over when
@@ -69,6 +71,7 @@ impl Pods {
             shown: BTreeMap::new(),
             listing: None,
             complete: false,
+            empty: false,
         }
     }
 
@@ -234,6 +237,10 @@ impl Pods {
     async fn relist(&mut self, with_logs: bool) {
         self.replace_finished();
         self.follow_manifests();
+        self.empty &= self.workers.is_empty();
+        if self.empty && !with_logs {
+            return;
+        }
         let runtime = &self.context.runtime;
         let node = self.context.node.name.clone();
         let labels = own(&node);
@@ -263,6 +270,7 @@ impl Pods {
                 self.orphan(uid, namespace, name);
             }
         }
+        self.empty = shown.is_empty() && self.workers.is_empty();
         self.shown = shown;
         if with_logs {
             rotate::rotate_large(&self.context.runtime, &self.context.node.log_root, &containers).await;

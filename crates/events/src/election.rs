@@ -34,6 +34,8 @@ pub struct Election {
     name: String,
     candidate: String,
     heartbeat: Heartbeat,
+    /// As the last attempt wrote it: a renewal need not read it.
+    held: Option<Lease>,
 }
 
 impl Election {
@@ -41,7 +43,13 @@ impl Election {
     #[must_use]
     pub fn new(client: Client, name: &str, candidate: &str) -> Self {
         let leases = Api::namespaced(client, "kube-system");
-        Self { leases, name: name.to_owned(), candidate: candidate.to_owned(), heartbeat: Heartbeat::default() }
+        Self {
+            leases,
+            name: name.to_owned(),
+            candidate: candidate.to_owned(),
+            heartbeat: Heartbeat::default(),
+            held: None,
+        }
     }
 
     /// Waits for its turn, then does `work` for as long as it leads.
@@ -92,15 +100,18 @@ impl Election {
 
     /// Of two that find the Lease free, the second one's write is refused: it names the revision that was read.
     async fn attempt(&mut self) -> Result<bool, kube::Error> {
-        let mut lease = self.leases.get_opt(&self.name).await?.unwrap_or_default();
+        let mut lease = match self.held.take() {
+            Some(held) => held,
+            None => self.leases.get_opt(&self.name).await?.unwrap_or_default(),
+        };
         let run_out = self.heartbeat.left(Some(&lease), Instant::now().into_std()).is_zero();
         if !claim(&mut lease, &self.candidate, run_out, Timestamp::now()) {
             return Ok(false);
         }
-        match lease.metadata.name.replace(self.name.clone()) {
+        self.held = Some(match lease.metadata.name.replace(self.name.clone()) {
             Some(_) => self.leases.replace(&self.name, &PostParams::default(), &lease).await?,
             None => self.leases.create(&PostParams::default(), &lease).await?,
-        };
+        });
         Ok(true)
     }
 }

@@ -1,8 +1,8 @@
 //! The members of the store: which one is asked, and which have fallen silent.
 //!
 //! A member whose machine lost its power refuses nothing: calls to it wait, and its watches look like those of a quiet
-//! cluster. So each is asked for a read all the time. Pings of HTTP/2 would not do: etcd hangs up on frequent ones, and a
-//! member without a quorum answers them.
+//! cluster. So each that is in use is asked for a read all the time. Pings of HTTP/2 would not do: etcd hangs up on frequent
+//! ones, and a member without a quorum answers them.
 
 use bytes::Bytes;
 use cairn_proto::etcdserverpb::RangeRequest;
@@ -10,13 +10,15 @@ use cairn_proto::etcdserverpb::kv_client::KvClient;
 use futures::future::join_all;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 /// Between two rounds of questions.
 const PULSE: Duration = Duration::from_secs(1);
+/// When one that is in use takes longer, all are asked.
+const PROMPT: Duration = Duration::from_millis(250);
 /// A member that takes longer, while another one does not, is given up.
 const SILENCE: Duration = Duration::from_secs(2);
 /// When none has answered for so long, this server is cut off.
@@ -34,7 +36,8 @@ pub(super) struct Members {
 pub(super) struct Member {
     pub(super) channel: Channel,
     number: usize,
-    silent: Notify,
+    /// Has a receiver for each who waits for this member.
+    silent: watch::Sender<()>,
 }
 
 impl Members {
@@ -47,7 +50,7 @@ impl Members {
                 .http2_keep_alive_interval(Duration::from_secs(10))
                 .keep_alive_timeout(Duration::from_secs(5))
                 .tcp_nodelay(true);
-            all.push(Member { channel: endpoint.connect_lazy(), number, silent: Notify::new() });
+            all.push(Member { channel: endpoint.connect_lazy(), number, silent: watch::Sender::new(()) });
         }
         Ok(Members { all, current: AtomicUsize::new(0), cut_off: watch::Sender::new(false) })
     }
@@ -65,32 +68,46 @@ impl Members {
         let _ = self.current.compare_exchange(failed.number, by, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Keeps asking all of them. Does not end.
+    /// Keeps asking. Does not end.
     pub(super) async fn listen(&self) {
         let mut heard = Instant::now();
         loop {
-            let answers = join_all(self.all.iter().map(Member::answers)).await;
-            if let Some(alive) = answers.iter().position(|answered| *answered) {
+            if self.those_in_use_answer().await || self.leave_the_silent().await {
                 heard = Instant::now();
-                for member in self.all.iter().filter(|member| !answers[member.number]) {
-                    self.replace(member, alive);
-                    member.silent.notify_waiters();
-                }
             }
             let cut_off = heard.elapsed() > CUT_OFF;
             self.cut_off.send_if_modified(|was| std::mem::replace(was, cut_off) != cut_off);
             tokio::time::sleep(PULSE).await;
         }
     }
+
+    async fn those_in_use_answer(&self) -> bool {
+        let current = self.current().number;
+        let in_use = self.all.iter().filter(|member| member.number == current || member.silent.receiver_count() > 0);
+        let answers = join_all(in_use.map(Member::answers));
+        tokio::time::timeout(PROMPT, answers).await.is_ok_and(|answers| !answers.contains(&false))
+    }
+
+    /// Whether any has answered.
+    async fn leave_the_silent(&self) -> bool {
+        let answers = join_all(self.all.iter().map(Member::answers)).await;
+        let Some(alive) = answers.iter().position(|answered| *answered) else { return false };
+        for member in self.all.iter().filter(|member| !answers[member.number]) {
+            self.replace(member, alive);
+            member.silent.send_replace(());
+        }
+        true
+    }
 }
 
 impl Member {
     /// Waits for an answer of this member until it is found silent.
     pub(super) async fn unless_silent<T>(&self, answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        let mut silent = self.silent.subscribe();
         tokio::select! {
             biased;
             answer = answer => answer,
-            () = self.silent.notified() => Err(Status::unavailable("the member has fallen silent")),
+            _ = silent.changed() => Err(Status::unavailable("the member has fallen silent")),
         }
     }
 
