@@ -19,17 +19,36 @@ pub(crate) fn cairn() -> Result<PathBuf> {
     cairn_tests::binary()
 }
 
-/// The same with the data path compiled as for a release. A whole release build would compile RocksDB again.
+/// The same with what is measured compiled as for a release. A whole release build would compile RocksDB again.
 pub(crate) fn optimised_cairn() -> Result<PathBuf> {
-    const DATA_PATH: [&str; 11] =
-        ["attach", "bench", "client", "client-core", "disk", "nbd", "osd", "osd-core", "rpc", "store", "wire"];
     if std::env::var_os("CAIRN_BIN").is_none() {
-        let settings = ["opt-level=3", "debug-assertions=false", "incremental=false"];
-        let flags =
-            DATA_PATH.map(|name| settings.map(|one| format!("--config=profile.dev.package.cairn-{name}.{one}")));
-        build("cairn", &flags.iter().flatten().map(String::as_str).collect::<Vec<_>>())?;
+        build("cairn", &optimising().iter().map(String::as_str).collect::<Vec<_>>())?;
     }
     cairn_tests::binary()
+}
+
+fn optimising() -> Vec<String> {
+    const DATA_PATH: [&str; 11] =
+        ["attach", "bench", "client", "client-core", "disk", "nbd", "osd", "osd-core", "rpc", "store", "wire"];
+    const CONTROL: [&str; 6] = ["gauge", "meta", "meta-client", "meta-core", "meta-raft", "placement"];
+    let settings = ["opt-level=3", "debug-assertions=false", "incremental=false"];
+    let flags = |name| settings.map(|one| format!("--config=profile.dev.package.cairn-{name}.{one}"));
+    DATA_PATH.into_iter().chain(CONTROL).flat_map(flags).collect()
+}
+
+/// The benches that link the product: what `CAIRN_GAUGE` names, or what cargo builds.
+pub(crate) fn gauge(optimised: bool) -> Result<Command> {
+    if let Some(named) = std::env::var_os("CAIRN_GAUGE") {
+        return Ok(Command::new(named));
+    }
+    let mut build =
+        cargo(&["build", "--workspace", "--locked", "--bench=gauge", "--message-format=json-render-diagnostics"]);
+    build.args(if optimised { optimising() } else { Vec::new() }).stderr(std::process::Stdio::inherit());
+    let program = |line: &str| {
+        let built = serde_json::from_str::<serde_json::Value>(line).ok()?;
+        built["executable"].as_str().filter(|_| built["target"]["name"] == "gauge").map(Command::new)
+    };
+    cairn_tests::capture(&mut build)?.lines().find_map(program).context("cargo names no bench called gauge")
 }
 
 /// The simulation's program, which links no RocksDB; with `planted`, one that bugs can be planted in.

@@ -1,6 +1,7 @@
 //! `cargo xtask bench`: the same jobs by each way into a cluster, and into its peer, in turns, so that a noisy minute
 //! falls on all alike. `docs/design/performance.md` says what each figure means.
 
+mod gauge;
 mod meter;
 mod results;
 mod stand;
@@ -9,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use clap::{Args, ValueEnum, value_parser};
+use clap::{Args, Subcommand, ValueEnum, value_parser};
 
 use crate::binary;
 use crate::machine::{self, Need};
@@ -17,7 +18,10 @@ use results::Results;
 use stand::Stand;
 
 #[derive(Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Options {
+    #[command(subcommand)]
+    suite: Option<Suite>,
     /// What the OSDs' files lie on.
     #[arg(long, value_enum, default_value = "disk")]
     medium: Medium,
@@ -45,6 +49,17 @@ pub(crate) struct Options {
     /// Write every run to bench.tsv and bench.json in this folder.
     #[arg(long)]
     out: Option<PathBuf>,
+}
+
+/// What is measured instead of the data path.
+#[derive(Subcommand)]
+enum Suite {
+    /// Commits, volumes and claims on real processes, beside etcd, and beside Ceph with `--peer ceph`.
+    Control(gauge::Flags),
+    /// A metadata member with 1000 OSDs, 100 000 PGs and a million volumes.
+    Scale(gauge::Flags),
+    /// The hot rooms one by one.
+    Micro(gauge::Flags),
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -93,6 +108,12 @@ impl Job {
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
+    match &options.suite {
+        Some(Suite::Control(flags)) => return flags.control(),
+        Some(Suite::Scale(flags)) => return flags.scale(),
+        Some(Suite::Micro(flags)) => return flags.micro(),
+        None => {}
+    }
     let known = JOBS.map(Job::name);
     for job in &options.jobs {
         ensure!(known.contains(job), "there is no job `{job}`; there are: {}", known.join(", "));
@@ -105,9 +126,11 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 
 /// For the gate: that it works, with the binary that is there.
 pub(crate) fn short() -> Result<()> {
+    gauge::short()?;
     let (ways, jobs) =
         (vec![Way::Library, Way::Nbd, Way::Device], vec!["randwrite-4k-q1".into(), "randrw-4k-q32".into()]);
     measure(&Options {
+        suite: None,
         medium: Medium::Disk,
         peer: None,
         ways,

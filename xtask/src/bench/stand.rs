@@ -14,7 +14,7 @@ use crate::machine::{self, Package};
 const VOLUME: &str = "bench";
 const COPIES: f64 = 3.0;
 
-const CEPH: [Package; 3] = [
+pub(super) const CEPH: [Package; 3] = [
     Package { name: "ceph-mon", shown_by: &["/usr/bin/ceph-mon"], purpose: "the peer's monitor" },
     Package { name: "ceph-osd", shown_by: &["/usr/bin/ceph-osd"], purpose: "the peer's OSDs" },
     Package { name: "ceph-common", shown_by: &["/usr/bin/rbd"], purpose: "the peer's commands" },

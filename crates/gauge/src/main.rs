@@ -1,0 +1,33 @@
+//! The program behind `cargo xtask bench control`, `scale` and `micro`: what cannot be measured without linking the product.
+//! Under `cargo test` it runs the last two, tiny.
+
+#![forbid(unsafe_code)]
+
+mod claims;
+mod control;
+mod figures;
+mod kv;
+mod micro;
+mod scale;
+mod synthetic;
+mod watchers;
+
+use anyhow::Result;
+use clap::Parser;
+
+fn main() -> Result<()> {
+    let args = || std::env::args().skip(1);
+    match args().next().as_deref() {
+        Some("control") => control::run(&control::Options::parse_from(args())),
+        Some("scale") => scale::run(&scale::Options::parse_from(args())),
+        _ if args().any(|arg| arg == "--bench" || arg == "--list") => {
+            divan::main();
+            Ok(())
+        }
+        _ => {
+            divan::Divan::default().test_benches();
+            let tiny = "scale --osds 60 --pgs 300 --volumes 200 --watchers 10 --runs 1";
+            scale::run(&scale::Options::parse_from(tiny.split(' ')))
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! What a large cluster costs one metadata member: the real node on RocksDB, with its log, syncs and checkpoints, filled with
+//! synthetic commands. Every volume is attached, so every one is in the map. `docs/design/scale.md` reads the figures.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use cairn_meta::disk::{Beginning, RocksStore};
+use cairn_meta_core::{fence_pending, health, moves, query};
+use cairn_meta_raft::{Node, NodeConfig, Output, Store};
+use cairn_proto::meta::change_placement_request::Change;
+use cairn_proto::meta::command::Payload;
+use cairn_proto::meta::command_reply::Result as Answer;
+use cairn_proto::meta::{BalancePgs, ChangePlacementRequest, DownEvidence, PlaceOsd, ReportDownRequest};
+use cairn_types::PoolId;
+use clap::{Parser, value_parser};
+use prost::Message;
+
+use crate::figures::{CAIRN, Figures, Runs};
+use crate::{synthetic, watchers};
+
+/// Commands that share one sync.
+const TURN: u64 = 256;
+
+#[derive(Parser)]
+pub(crate) struct Options {
+    /// OSDs, ten on each host.
+    #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(50..))]
+    pub(crate) osds: u32,
+    /// Placement groups of all pools.
+    #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1..))]
+    pgs: u32,
+    /// Volumes.
+    #[arg(long, default_value_t = 1_000_000, value_parser = value_parser!(u32).range(10..))]
+    volumes: u32,
+    /// Clients that follow the map, each on its own connection.
+    #[arg(long, default_value_t = 1000)]
+    pub(crate) watchers: u32,
+    #[command(flatten)]
+    pub(crate) runs: Runs,
+}
+
+pub(crate) fn run(options: &Options) -> Result<()> {
+    cairn_tests::interrupt::install()?;
+    let (dir, mut figures) = (tempfile::tempdir_in("/var/tmp")?, Figures::default());
+    let mut member = Member { node: open(dir.path())?, seq: 0 };
+    member.fill(options, &mut figures)?;
+    for _ in 0..options.runs.count {
+        member.questions(&mut figures)?;
+    }
+    for run in 0..options.runs.count {
+        member.changes(run, options.osds, &mut figures)?;
+        figures.time("checkpoint, made and read back", || member.checkpoint())?;
+    }
+    let bytes = member.node.store().checkpoint().context("no checkpoint was made")?.bytes;
+    figures.add("checkpoint, MB", CAIRN, bytes as f64 / 1e6);
+    drop(member);
+    for _ in 0..options.runs.count {
+        let node = figures.time("start", || open(dir.path()))?;
+        let map = node.machine().map();
+        ensure!(
+            (map.pgs.len(), map.volumes.len()) == (options.pgs as usize, options.volumes as usize),
+            "the map is not whole"
+        );
+    }
+    watchers::measure(dir.path(), options, &mut figures)?;
+    figures.report("scale", &options.runs)
+}
+
+fn open(dir: &Path) -> Result<Node<RocksStore>> {
+    let store = RocksStore::open(dir, 1, &Beginning::of(&[1]))?;
+    Ok(Node::open(NodeConfig::new(1, 1), store, slog::Logger::root(slog::Discard, slog::o!()))?)
+}
+
+struct Member {
+    node: Node<RocksStore>,
+    seq: u64,
+}
+
+impl Member {
+    /// Each run adds its share of the volumes, so that a rate which falls with their number shows as spread.
+    fn fill(&mut self, options: &Options, figures: &mut Figures) -> Result<()> {
+        self.commit(synthetic::cluster(options.osds).chain(synthetic::pools(options.pgs)))?;
+        figures.add("RSS without volumes, MB", CAIRN, resident_mb()?);
+        let through = |run| options.volumes * run / options.runs.count;
+        for share in (0..options.runs.count).map(|run| through(run)..through(run + 1)) {
+            for (what, payload) in
+                [("created", synthetic::volume as fn(u32) -> Payload), ("attached", synthetic::attach)]
+            {
+                let began = Instant::now();
+                self.commit(share.clone().map(payload))?;
+                figures.add(
+                    &format!("volumes {what}, a second"),
+                    CAIRN,
+                    share.len() as f64 / began.elapsed().as_secs_f64(),
+                );
+            }
+        }
+        figures.add("RSS, MB", CAIRN, resident_mb()?);
+        self.checkpoint()
+    }
+
+    /// What holds up the member's one thread without being a command.
+    fn questions(&self, figures: &mut Figures) -> Result<()> {
+        let (machine, map) = (self.node.machine(), self.node.machine().map());
+        figures.time("status", || query::deletions(machine, self.node.state(), 10))?;
+        figures.time("health", || health::health(machine));
+        figures.time("whether a fence holds", || fence_pending(map, PoolId(1), map.epoch));
+        figures.time("whether to balance", || moves::due(machine, 1, true));
+        let whole = figures.time("the whole map", || machine.map_full());
+        figures.add("the whole map, MB", CAIRN, whole.encoded_len() as f64 / 1e6);
+        Ok(())
+    }
+
+    fn changes(&mut self, osd: u32, osds: u32, figures: &mut Figures) -> Result<()> {
+        let down = |evidence: DownEvidence, reporter| {
+            Payload::ReportDown(ReportDownRequest {
+                mutation: None,
+                reporter,
+                osd,
+                incarnation: 1,
+                evidence: evidence.into(),
+            })
+        };
+        let placement =
+            |change| Payload::ChangePlacement(ChangePlacementRequest { change: Some(change), ..Default::default() });
+        let changes = [
+            ("an OSD is said to be silent", down(DownEvidence::Silent, Some(osds - 1))),
+            ("an OSD is down", down(DownEvidence::Exited, None)),
+            ("an OSD goes out", placement(Change::Place(PlaceOsd { id: osd, placed: Some(false), weight: None }))),
+            ("an OSD is added", synthetic::osd(osds + osd)),
+            ("a step of balance", placement(Change::Balance(BalancePgs { most: 4, automatic: false }))),
+        ];
+        changes.into_iter().try_for_each(|(what, payload)| figures.time(what, || self.commit([payload])))
+    }
+
+    fn checkpoint(&mut self) -> Result<()> {
+        self.node.store_mut().start_checkpoint()?;
+        while self.node.store().checkpoint_running() {
+            std::thread::sleep(Duration::from_millis(2));
+            self.turn()?;
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self, payloads: impl IntoIterator<Item = Payload>) -> Result<()> {
+        for payload in payloads {
+            self.seq += 1;
+            self.node.propose(self.seq, synthetic::command(self.seq, payload))?;
+            if self.seq.is_multiple_of(TURN) {
+                self.turn()?;
+            }
+        }
+        self.turn()
+    }
+
+    fn turn(&mut self) -> Result<()> {
+        self.node.handle_tick()?;
+        while let Some(output) = self.node.poll_output()? {
+            if let Output::Applied { applied, .. } = output
+                && let Some(Answer::Error(error)) = applied.reply.result
+            {
+                bail!("refused: {}", error.message);
+            }
+        }
+        cairn_tests::interrupt::check()
+    }
+}
+
+fn resident_mb() -> Result<f64> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let kib =
+        status.split_whitespace().skip_while(|word| *word != "VmRSS:").nth(1).context("the kernel names no RSS")?;
+    Ok(kib.parse::<f64>()? * 1024.0 / 1e6)
+}

@@ -1,0 +1,48 @@
+//! The suites that link the product, which xtask does not: `crates/gauge` is built and given their flags as they are.
+
+use anyhow::Result;
+use clap::Args;
+
+use crate::binary;
+use crate::machine::{self, Need, Package};
+
+const RBD: Package = Package {
+    name: "python3-rbd",
+    shown_by: &["/var/lib/dpkg/info/python3-rbd.list"],
+    purpose: "calls the peer's library without the start of a command in every figure",
+};
+
+#[derive(Args)]
+#[command(disable_help_flag = true)]
+pub(super) struct Flags {
+    /// `--help` lists them.
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    flags: Vec<String>,
+}
+
+impl Flags {
+    pub(super) fn control(&self) -> Result<()> {
+        machine::prepare(Need::Test)?;
+        machine::check_host()?;
+        if self.flags.iter().any(|flag| flag.starts_with("--peer")) {
+            machine::install(&super::stand::CEPH.iter().chain([&RBD]).collect::<Vec<_>>())?;
+        }
+        let (cairn, mut gauge) = (binary::optimised_cairn()?, binary::gauge(true)?);
+        cairn_tests::run(gauge.env("CAIRN_BIN", cairn).arg("control").args(&self.flags))
+    }
+
+    pub(super) fn scale(&self) -> Result<()> {
+        cairn_tests::run(binary::gauge(true)?.arg("scale").args(&self.flags))
+    }
+
+    pub(super) fn micro(&self) -> Result<()> {
+        cairn_tests::run(binary::gauge(true)?.env("DIVAN_MIN_TIME", "0.5").arg("--bench").args(&self.flags))
+    }
+}
+
+/// For the gate. The other two suites run tiny under `cargo test`.
+pub(super) fn short() -> Result<()> {
+    cairn_tests::run(
+        binary::gauge(false)?.env("CAIRN_BIN", cairn_tests::binary()?).args(["control", "--runs=1", "--ms=100"]),
+    )
+}
