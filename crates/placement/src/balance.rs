@@ -90,7 +90,13 @@ impl Placer {
     /// How even the PGs lie.
     #[must_use]
     pub fn spread(&self, pg_count: u32, exceptions: &Exceptions) -> Spread {
-        let scale = Scale::new(self.shares(pg_count), &self.all_placed(pg_count, exceptions));
+        self.spread_of(pg_count, &self.all_placed(pg_count, exceptions))
+    }
+
+    /// The same, for whoever knows where each of them lies.
+    #[must_use]
+    pub fn spread_of<'a>(&self, pg_count: u32, placed: impl IntoIterator<Item = &'a Vec<OsdId>>) -> Spread {
+        let scale = Scale::new(self.shares(pg_count), placed);
         let permille = scale.shares.iter().filter(|(_, share)| **share > 0);
         let permille = permille.map(|(osd, share)| (scale.off[osd].abs().saturating_mul(1000) / share) as u32);
         Spread { permille: permille.max().unwrap_or(0), uneven: scale.off.keys().any(|osd| scale.is_off(*osd)) }
@@ -127,13 +133,13 @@ impl Placer {
 
     /// A copy that lies where there are too many and may lie where there are too few: PG, place in its list, and where to.
     fn next_step(&self, placed: &[Vec<OsdId>], scale: &Scale) -> Option<(usize, usize, OsdId)> {
-        let mut rising: Vec<OsdId> = scale.off.keys().copied().collect();
-        rising.sort_by_key(|osd| scale.off[osd]);
-        let pairs = rising.iter().rev().flat_map(|over| rising.iter().map(move |under| (*over, *under)));
-        let worth = |(over, under): &(OsdId, OsdId)| {
-            scale.off[over] - scale.off[under] > COPY && (scale.is_off(*over) || scale.is_off(*under))
-        };
-        for (over, under) in pairs.filter(worth).take(PAIRS) {
+        let mut rising: Vec<_> = scale.off.iter().map(|(osd, off)| (*off, *osd, scale.is_off(*osd))).collect();
+        rising.sort_unstable();
+        let pairs = rising.iter().rev().flat_map(|&(more, over, over_is_off)| {
+            let below = rising.iter().take_while(move |(less, ..)| more - less > COPY);
+            below.filter(move |(.., is_off)| over_is_off || *is_off).map(move |(_, under, _)| (over, *under))
+        });
+        for (over, under) in pairs.take(PAIRS) {
             let found = placed.iter().enumerate().find_map(|(index, members)| {
                 let spot = members.iter().position(|osd| *osd == over)?;
                 let free = !members.contains(&under) && self.fits(members, spot, under);
@@ -154,9 +160,9 @@ struct Scale {
 }
 
 impl Scale {
-    fn new(shares: BTreeMap<OsdId, i64>, placed: &[Vec<OsdId>]) -> Self {
+    fn new<'a>(shares: BTreeMap<OsdId, i64>, placed: impl IntoIterator<Item = &'a Vec<OsdId>>) -> Self {
         let mut off: BTreeMap<OsdId, i64> = shares.iter().map(|(osd, share)| (*osd, -share)).collect();
-        for osd in placed.iter().flatten() {
+        for osd in placed.into_iter().flatten() {
             *off.entry(*osd).or_default() += COPY;
         }
         Self { shares, off }

@@ -24,14 +24,16 @@ pub(crate) fn hash_name(parent: u64, name: &str) -> u64 {
 
 /// `-log2(value / 2^64)` with 40 fractional bits; `value` above 0. One bit per squaring, exact to the last bit but one
 /// or two: the classic digit-by-digit logarithm, which needs no table.
-pub(crate) fn neglog2(value: u64) -> u64 {
+pub(crate) const fn neglog2(value: u64) -> u64 {
     debug_assert!(value > 0);
     let zeros = value.leading_zeros();
     // The mantissa in [1, 2) with 63 fractional bits.
     let mut mantissa = value << zeros;
     let mut log = 0u64;
-    for _ in 0..FRACTION {
-        let square = u128::from(mantissa) * u128::from(mantissa);
+    let mut bits = 0;
+    while bits < FRACTION {
+        let square = mantissa as u128 * mantissa as u128;
+        bits += 1;
         log <<= 1;
         if square >> 127 == 1 {
             log |= 1;
@@ -41,7 +43,7 @@ pub(crate) fn neglog2(value: u64) -> u64 {
         }
     }
     // value / 2^64 = 2^-(zeros + 1) * mantissa
-    (u64::from(zeros + 1) << FRACTION) - log
+    ((zeros as u64 + 1) << FRACTION) - log
 }
 
 /// The straw of an item for a PG: an exponential variate with rate `weight`. Shorter wins.

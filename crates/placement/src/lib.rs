@@ -24,6 +24,7 @@
 
 mod balance;
 mod fixed;
+mod rough;
 mod tree;
 
 use std::collections::BTreeMap;
@@ -117,15 +118,8 @@ impl Placer {
     #[must_use]
     pub fn place_what_fits(&self, index: u32) -> Vec<OsdId> {
         let pg = fixed::hash(u64::from(self.pool.0) << 32 | u64::from(index), 0);
-        let straw = |(domain, chance): &'_ (Node, Chance)| fixed::straw(pg, domain.name(), *chance);
-        let mut straws: Vec<(i128, u64, &Node)> =
-            self.domains.iter().map(|entry| (straw(entry), entry.0.name(), &entry.0)).collect();
-        let wanted = self.size.min(straws.len());
-        if wanted == 0 {
-            return Vec::new();
-        }
-        straws.select_nth_unstable_by_key(wanted - 1, |(straw, name, _)| (*straw, *name));
-        let chosen = straws[..wanted].iter().map(|(_, _, domain)| domain.descend(pg));
+        let domains = rough::shortest(pg, &self.domains, self.size, |(domain, chance)| (domain.name(), *chance));
+        let chosen = domains.iter().map(|(domain, _)| domain.descend(pg));
         let name = |osd: &OsdId| u64::from(self.names.get(osd).unwrap_or(osd).0);
         let order = |osd: &OsdId| (fixed::draw(pg, fixed::hash(name(osd), 1), self.weights[osd]), *osd);
         let mut chosen: Vec<OsdId> = chosen.collect();

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use cairn_types::OsdId;
 use cairn_types::map::{FailureDomain, Osd};
 
-use crate::fixed;
+use crate::fixed::{self, Chance};
+use crate::rough;
 
 /// A bucket or an OSD. Its name is a hash of its path from the root; its weight is the sum of its OSDs'.
 #[derive(Clone, Debug)]
@@ -40,8 +41,7 @@ impl Node {
         match self {
             Self::Osd { id, .. } => *id,
             Self::Bucket { children, .. } => {
-                let straw = |child: &&Node| (fixed::draw(pg, child.name(), child.weight()), child.name());
-                children.iter().min_by_key(straw).expect("no bucket is made without a child").descend(pg)
+                rough::shortest(pg, children, 1, |child| (child.name(), Chance::Weight(child.weight())))[0].descend(pg)
             }
         }
     }
