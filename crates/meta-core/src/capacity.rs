@@ -1,6 +1,6 @@
 //! How much fits: what a pool can still store, counted the way its copies must be spread.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_types::map::{ClusterMap, FailureDomain, Osd, Pool};
 
@@ -10,13 +10,13 @@ pub(crate) const FULL_PERCENT: u64 = 95;
 pub(crate) const NEARFULL_PERCENT: u64 = 85;
 
 /// The failure domain of an OSD at a level, by name.
-pub(crate) fn domain_of(osd: &Osd, level: FailureDomain) -> (String, String, String, u32) {
+pub(crate) fn domain_of(osd: &Osd, level: FailureDomain) -> (&str, &str, &str, u32) {
     let place = &osd.location;
     match level {
-        FailureDomain::Zone => (place.zone.clone(), String::new(), String::new(), 0),
-        FailureDomain::Rack => (place.zone.clone(), place.rack.clone(), String::new(), 0),
-        FailureDomain::Host => (place.zone.clone(), place.rack.clone(), place.host.clone(), 0),
-        FailureDomain::Osd => (place.zone.clone(), place.rack.clone(), place.host.clone(), osd.id.0),
+        FailureDomain::Zone => (&place.zone, "", "", 0),
+        FailureDomain::Rack => (&place.zone, &place.rack, "", 0),
+        FailureDomain::Host => (&place.zone, &place.rack, &place.host, 0),
+        FailureDomain::Osd => (&place.zone, &place.rack, &place.host, osd.id.0),
     }
 }
 
@@ -30,10 +30,20 @@ pub(crate) fn candidates<'a>(map: &'a ClusterMap, pool: &'a Pool) -> impl Iterat
 fn free_by_domain(map: &ClusterMap, pool: &Pool) -> Vec<u64> {
     let mut free = BTreeMap::new();
     for osd in candidates(map, pool) {
-        let room = (osd.capacity / 100 * FULL_PERCENT).saturating_sub(osd.used);
-        *free.entry(domain_of(osd, pool.failure_domain)).or_insert(0u64) += room;
+        *free.entry(domain_of(osd, pool.failure_domain)).or_insert(0u64) += room(osd);
     }
     free.into_values().collect()
+}
+
+fn room(osd: &Osd) -> u64 {
+    (osd.capacity / 100 * FULL_PERCENT).saturating_sub(osd.used)
+}
+
+/// Whether so many bytes are [`available`]. Mostly the first few OSDs show it.
+pub(crate) fn has_room(map: &ClusterMap, pool: &Pool, bytes: u64) -> bool {
+    let mut domains = BTreeSet::new();
+    let enough = |osd| domains.insert(domain_of(osd, pool.failure_domain)) && domains.len() >= pool.size as usize;
+    candidates(map, pool).filter(|osd| room(osd) >= bytes).any(enough) || bytes <= available(map, pool)
 }
 
 /// Failure domains that a pool can use.
@@ -133,6 +143,7 @@ mod tests {
             let fits = |u: u64| free.iter().map(|room| (*room).min(u)).sum::<u64>() >= copies * u;
             let answer = available(&map_of(&free), &pool(size));
             prop_assert!(fits(answer) && !fits(answer + 1), "{answer}");
+            prop_assert!((0..60).all(|bytes| has_room(&map_of(&free), &pool(size), bytes) == (bytes <= answer)));
         }
     }
 

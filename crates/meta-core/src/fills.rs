@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use cairn_types::map::{ClusterMap, PgConfig};
 use cairn_types::{OsdId, PgId};
 
+use crate::machine::Machine;
 use crate::pg::is_up;
 
 /// Whether a PG lacks a copy: then it comes before those that only move.
@@ -20,11 +21,12 @@ fn is_urgent(map: &ClusterMap, id: PgId, pg: &PgConfig) -> bool {
 
 /// Refuses a change that begins more fills than are allowed.
 pub(crate) fn check(
-    map: &ClusterMap,
+    machine: &Machine,
     (id, now): (PgId, &PgConfig),
     next: &PgConfig,
     primary: OsdId,
 ) -> Result<(), String> {
+    let map = machine.map();
     let before: BTreeSet<&OsdId> = now.backfill.iter().chain(&now.acting).collect();
     let added: Vec<OsdId> = next.backfill.iter().filter(|osd| !before.contains(osd)).copied().collect();
     if added.is_empty() {
@@ -37,11 +39,11 @@ pub(crate) fn check(
     let most = map.settings.fills(urgent) as usize;
     // A group that nobody leads fills nobody.
     let fills = |pg: &PgConfig| pg.primary.is_some() && !pg.backfill.is_empty();
-    let filling = || map.pgs.iter().filter(|(other, pg)| **other != id && fills(pg));
-    if filling().filter(|(_, pg)| pg.primary == Some(primary)).count() >= most {
+    let filling = |osd| machine.pgs_on(osd).filter(|(other, pg)| **other != id && fills(pg));
+    if filling(primary).filter(|(_, pg)| pg.primary == Some(primary)).count() >= most {
         return Err(format!("{primary} fills {most} groups already"));
     }
-    match added.iter().find(|osd| filling().filter(|(_, pg)| pg.backfill.contains(osd)).count() >= most) {
+    match added.iter().find(|osd| filling(**osd).filter(|(_, pg)| pg.backfill.contains(osd)).count() >= most) {
         Some(osd) => Err(format!("{osd} is being filled by {most} groups already")),
         None => Ok(()),
     }

@@ -57,7 +57,7 @@ pub fn health(machine: &Machine) -> HealthReply {
     checks.extend(no_osds(map));
     checks.extend(no_pools(map));
     checks.extend(osds_down(map));
-    checks.extend(osds_out(map));
+    checks.extend(osds_out(machine));
     checks.extend(osds_slow(machine));
     checks.extend(restored(machine));
     checks.extend(members(machine));
@@ -140,8 +140,9 @@ fn osds_down(map: &ClusterMap) -> Option<HealthCheck> {
 }
 
 /// Being out is what was asked for; what is still to move is worth knowing.
-fn osds_out(map: &ClusterMap) -> Option<HealthCheck> {
-    let copies = |osd: &Osd| map.pgs.values().filter(|pg| pg.acting.contains(&osd.id)).count();
+fn osds_out(machine: &Machine) -> Option<HealthCheck> {
+    let map = machine.map();
+    let copies = |osd: &Osd| machine.pgs_on(osd.id).filter(|(_, pg)| pg.acting.contains(&osd.id)).count();
     let out =
         map.osds.values().filter(|osd| !osd.placed).map(|osd| (osd, copies(osd))).filter(|(_, copies)| *copies > 0);
     let details: Vec<String> =

@@ -21,6 +21,7 @@ mod fills;
 pub mod health;
 mod health_placement;
 mod history;
+mod index;
 mod keys;
 pub mod kv;
 mod lost;

@@ -24,6 +24,7 @@ use uuid::Uuid;
 
 use crate::clock;
 use crate::history::{History, Touched};
+use crate::index::Index;
 use crate::keys;
 use crate::record::{self, name_of};
 use crate::refusal::{Corrupt, Failure, Outcome, Refusal};
@@ -137,6 +138,7 @@ pub struct Machine {
     pub(crate) members: MembersRecord,
     pub(crate) mutes: MutesRecord,
     pub(crate) fences: NetworkFencesRecord,
+    pub(crate) index: Index,
     sessions: Sessions,
     history: History,
 }
@@ -190,6 +192,7 @@ impl Machine {
             members: record::load(state, keys::MEMBERS)?.unwrap_or_default(),
             mutes: record::load(state, keys::MUTES)?.unwrap_or_default(),
             fences: record::load(state, keys::NETWORK_FENCES)?.unwrap_or_default(),
+            index: Index::default(),
             sessions: Sessions::open(state)?,
             history: History::default(),
         };
@@ -221,6 +224,7 @@ impl Machine {
         })?;
         record::each(state, keys::PGS, keys::PGS, &mut |key, record: Pg| {
             let (id, pg): (PgId, PgConfig) = checked(key, record)?;
+            self.index.note_pg(id, None, &pg);
             self.map.pgs.insert(id, pg);
             Ok(true)
         })?;
@@ -233,11 +237,13 @@ impl Machine {
         record::each(state, keys::VOLUMES, keys::VOLUMES, &mut |_, record: VolumeRecord| {
             let shown = record.volume.clone().unwrap_or_default();
             self.note_publications(&record);
+            self.index.count_holders(&record, 1);
             if !record.deleting && !record.retired {
                 self.tallies.entry(PoolId(shown.pool)).or_default().add(&shown);
                 self.trash.extend(shown.trashed.map(|trashed| (trashed.expires_at_s, VolumeId(shown.id))));
             }
             if let Some(fence) = volume::fence_of(&record) {
+                self.index.note_fence(shown.data_id(), Some(&fence));
                 self.map.volumes.insert(shown.data_id(), fence);
             }
             Ok(true)
@@ -427,6 +433,9 @@ impl Machine {
         self.raise_min_sizes(turn);
         self.raise_epoch();
         let touched = std::mem::take(&mut turn.touched);
+        for id in &touched.volumes {
+            self.index.note_fence(*id, self.map.volumes.get(id));
+        }
         turn.events.push(Event::Map(touched.update(&self.map)));
         self.history.push(self.map.epoch, touched);
     }

@@ -7,6 +7,8 @@
 //!
 //! A dry run is the same command carried out on a copy of the machine: it cannot differ from what would happen.
 
+use std::collections::BTreeSet;
+
 use cairn_proto::meta::change_placement_request::Change;
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::command_reply::Result as Answer;
@@ -233,7 +235,7 @@ impl Machine {
                 return Err(too_few_left(pool, osd.id, then));
             }
         }
-        let holds = self.map.pgs.values().any(|pg| is_member(pg, osd.id));
+        let holds = self.pgs_on(osd.id).next().is_some();
         let others = without.osds.values().filter(|other| other.placed && is_up(&without, other.id));
         let room: u64 = others.map(|o| (o.capacity / 100 * FULL_PERCENT).saturating_sub(o.used)).sum();
         if holds && osd.used > room {
@@ -278,7 +280,7 @@ impl Machine {
     fn drop_osd(&mut self, turn: &mut Turn<'_>, request: DropOsd) -> Result<(), Refusal> {
         let osd = self.known(request.id)?;
         let (id, number) = (osd.id, osd.id.0);
-        let member: Vec<(&PgId, &PgConfig)> = self.map.pgs.iter().filter(|(_, pg)| is_member(pg, id)).collect();
+        let member: Vec<(&PgId, &PgConfig)> = self.pgs_on(id).collect();
         let needed =
             |(_, pg): &&(&PgId, &PgConfig)| !pg.isr.iter().any(|other| *other != id && is_up(&self.map, *other));
         if let Some((pg, _)) = member.iter().find(needed) {
@@ -323,12 +325,15 @@ impl Machine {
     }
 
     fn out_silent(&mut self, turn: &mut Turn<'_>) {
+        if self.silent_for_too_long(turn.now_s).is_none() {
+            return;
+        }
         while let Some(id) = self.silent_for_too_long(turn.now_s) {
             self.notes.entry(id).or_default().out_by_itself = true;
             let osd = Osd { placed: false, ..self.map.osds[&id].clone() };
             self.write_osd(turn, osd);
-            self.place_pgs(turn);
         }
+        self.place_pgs(turn);
     }
 
     /// The exceptions that balance would change, and to what.
@@ -344,7 +349,11 @@ impl Machine {
         for pool in self.map.pools.values() {
             let (placer, now) = (self.placer(pool), self.exceptions_of(pool.id));
             // What is split is balanced when all of it is.
-            if placer.domains() < pool.size as usize || left == 0 || pool.is_splitting() {
+            if placer.domains() < pool.size as usize
+                || left == 0
+                || pool.is_splitting()
+                || !self.spread(&placer, pool).uneven
+            {
                 continue;
             }
             let then = placer.balance(pool.pg_count, &now, left);
@@ -360,15 +369,13 @@ impl Machine {
     }
 
     fn balance(&mut self, turn: &mut Turn<'_>, request: &BalancePgs) {
+        let mut changed = BTreeSet::new();
         for (id, exceptions) in self.balanced(request) {
             self.write_exceptions(turn, id, exceptions);
+            changed.insert(id);
         }
-        self.place_pgs(turn);
+        self.place_some(turn, |id| changed.contains(id));
     }
-}
-
-fn is_member(pg: &PgConfig, osd: OsdId) -> bool {
-    pg.acting.contains(&osd) || pg.isr.contains(&osd) || pg.backfill.contains(&osd)
 }
 
 fn drain_first(number: u32) -> String {

@@ -242,7 +242,7 @@ impl Machine {
     }
 
     fn share_a_group(&self, one: OsdId, other: OsdId) -> bool {
-        self.map.pgs.values().any(|pg| pg.acting.contains(&one) && pg.acting.contains(&other))
+        self.pgs_on(one).any(|(_, pg)| pg.acting.contains(&one) && pg.acting.contains(&other))
     }
 
     pub(crate) fn report_down(&mut self, turn: &mut Turn<'_>, request: &ReportDownRequest) -> Outcome<ReportDownReply> {

@@ -147,7 +147,8 @@ impl Machine {
         }
         if self.map.pgs.len() != before {
             self.count_halves(turn);
-            self.place_pgs(turn);
+            let split = turn.touched.pgs.clone();
+            self.place_some(turn, |id| split.contains(id));
         }
         let applied = outcomes.iter().any(|outcome| outcome.applied);
         let epoch = if applied { self.coming_epoch() } else { self.map.epoch };
@@ -164,7 +165,7 @@ impl Machine {
             return self.split_pg(turn, (id, now.clone()), reporter, (&change, at.into()));
         }
         let judged = judge(&self.map, now, pool.min_size, reporter, &change)
-            .and_then(|next| fills::check(&self.map, (id, now), &next, reporter).map(|()| next));
+            .and_then(|next| fills::check(self, (id, now), &next, reporter).map(|()| next));
         let judged = judged.and_then(|next| self.check_lost(now, pool.min_size, next));
         match judged {
             Ok(next) => {
@@ -178,9 +179,8 @@ impl Machine {
 
     /// Takes an OSD out of every PG that `concerns` holds for.
     pub(crate) fn leave_pgs(&mut self, turn: &mut Turn<'_>, osd: OsdId, concerns: impl Fn(&PgConfig) -> bool) {
-        let involved = |pg: &PgConfig| pg.acting.contains(&osd) || pg.backfill.contains(&osd) || pg.isr.contains(&osd);
         let mut changes = Vec::new();
-        for (id, pg) in self.map.pgs.iter().filter(|(_, pg)| involved(pg) && concerns(pg)) {
+        for (id, pg) in self.pgs_on(osd).filter(|(_, pg)| concerns(pg)) {
             let min_size = self.map.pools.get(&id.pool).map_or(1, |pool| pool.min_size);
             changes.extend(without(&self.map, pg, min_size, osd).map(|next| (*id, next)));
         }
@@ -192,7 +192,7 @@ impl Machine {
     /// An OSD has a new life: what its earlier one led needs a new interval, and what waited for it gets it.
     pub(crate) fn renew_pgs(&mut self, turn: &mut Turn<'_>, osd: OsdId) {
         let mut changes = Vec::new();
-        for (id, pg) in self.map.pgs.iter().filter(|(_, pg)| pg.isr.contains(&osd)) {
+        for (id, pg) in self.pgs_on(osd).filter(|(_, pg)| pg.isr.contains(&osd)) {
             if pg.primary.is_some_and(|primary| primary != osd) {
                 continue;
             }
@@ -208,7 +208,7 @@ impl Machine {
     /// An OSD is heard of again in the same life: PGs without a primary may have one now.
     pub(crate) fn revive_pgs(&mut self, turn: &mut Turn<'_>, osd: OsdId) {
         let mut changes = Vec::new();
-        for (id, pg) in self.map.pgs.iter().filter(|(_, pg)| pg.primary.is_none() && pg.isr.contains(&osd)) {
+        for (id, pg) in self.pgs_on(osd).filter(|(_, pg)| pg.primary.is_none() && pg.isr.contains(&osd)) {
             let next = PgConfig { primary: elect(&self.map, pg, None), ..pg.clone() };
             changes.extend(renewed(pg, next).map(|next| (*id, next)));
         }

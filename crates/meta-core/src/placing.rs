@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use cairn_placement::{Exception, Exceptions, Placer};
+use cairn_placement::{Exception, Exceptions, Placer, Spread};
 use cairn_proto::meta::{self, ExceptionsRecord};
 use cairn_types::map::{PgConfig, Pool};
 use cairn_types::{OsdId, PgId, PoolId};
@@ -12,6 +12,7 @@ use cairn_types::{OsdId, PgId, PoolId};
 use crate::keys;
 use crate::machine::{Machine, Turn};
 use crate::pg::is_up;
+use crate::query::pgs_of;
 use crate::record::{self, name_of};
 use crate::refusal::Corrupt;
 use crate::state::StateRead;
@@ -22,6 +23,12 @@ impl Machine {
         let names: BTreeMap<OsdId, OsdId> =
             self.notes.iter().filter_map(|(id, notes)| Some((*id, notes.stands_for?))).collect();
         Placer::standing_in(&self.map, pool, &names)
+    }
+
+    /// How evenly placement wants a pool's PGs to lie.
+    pub(crate) fn spread(&self, placer: &Placer, pool: &Pool) -> Spread {
+        let whole = pgs_of(&self.map, pool.id).take(pool.pg_count as usize);
+        placer.spread_of(pool.pg_count, whole.map(|(_, pg)| &pg.up))
     }
 
     /// The exceptions of a pool.
@@ -56,15 +63,21 @@ impl Machine {
     /// Asks placement again: `up` of every PG, and the first members of PGs that never had any. Exceptions that have
     /// no effect any more are dropped.
     pub(crate) fn place_pgs(&mut self, turn: &mut Turn<'_>) {
+        self.place_some(turn, |_| true);
+    }
+
+    /// The same where no OSD changed, so that only these, and those without a place, can lie elsewhere.
+    pub(crate) fn place_some(&mut self, turn: &mut Turn<'_>, meant: impl Fn(&PgId) -> bool) {
         let (mut changes, mut outgrown) = (Vec::new(), Vec::new());
         for pool in self.map.pools.values() {
             let placer = self.placer(pool);
             let id_of = |index| PgId { pool: pool.id, index };
             let halves =
                 (pool.pg_count..pool.next_pg_count()).filter(|index| self.map.pgs.contains_key(&id_of(*index)));
-            for index in (0..pool.pg_count).chain(halves) {
+            let is_new = |id| self.map.pgs.get(&id).is_none_or(|pg| pg.up.is_empty() || pg.isr.is_empty());
+            for index in (0..pool.pg_count).chain(halves).filter(|index| meant(&id_of(*index)) || is_new(id_of(*index)))
+            {
                 let id = id_of(index);
-                let now = self.map.pgs.get(&id).cloned().unwrap_or_default();
                 let mut up = placer.place_what_fits(index);
                 if let Some(exceptions) = self.exceptions.get(&id) {
                     let applied = placer.amend(&mut up, exceptions);
@@ -72,6 +85,10 @@ impl Machine {
                         outgrown.push((id, applied));
                     }
                 }
+                let now = match self.map.pgs.get(&id) {
+                    Some(now) if now.up == up && !now.isr.is_empty() => continue,
+                    now => now.cloned().unwrap_or_default(),
+                };
                 let mut next = PgConfig { up, ..now.clone() };
                 if now.isr.is_empty() {
                     next = self.first_members(next);

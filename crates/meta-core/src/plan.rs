@@ -81,9 +81,7 @@ pub(crate) fn bytes(moves: &[PgMove]) -> u64 {
 impl Machine {
     /// The largest deviation of an OSD from its share of a pool's PG copies, over all pools, in thousandths.
     pub(crate) fn spread_permille(&self) -> u32 {
-        let spread = |pool: &cairn_types::map::Pool| {
-            self.placer(pool).spread(pool.pg_count, &self.exceptions_of(pool.id)).permille
-        };
+        let spread = |pool: &cairn_types::map::Pool| self.spread(&self.placer(pool), pool).permille;
         self.map.pools.values().map(spread).max().unwrap_or(0)
     }
 

@@ -1,7 +1,7 @@
 //! Questions about the present state, answered without changing it: volumes, pools, nodes, usage, and whether a fence
 //! holds. A driver that wants linearizable answers asks after a read index.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_proto::meta::{
     Deletion, GetSnapshotReply, ListSnapshotGroupsReply, ListSnapshotGroupsRequest, ListSnapshotsReply,
@@ -233,7 +233,7 @@ pub fn usage(machine: &Machine) -> Usage {
 /// # Errors
 /// When a record cannot be read.
 pub fn deletions(machine: &Machine, state: &dyn StateRead, most: usize) -> Result<(u64, Vec<Deletion>), Corrupt> {
-    let all = machine.map.volumes.iter().flat_map(|(volume, fence)| {
+    let all = machine.volumes_in_transit().flat_map(|(volume, fence)| {
         // Snapshots of a volume that goes go with it.
         let going = fence.snapshots.iter().filter(|(_, phase)| **phase == SnapPhase::Going && !fence.purging);
         let parts = going.map(|(snapshot, _)| Some(*snapshot)).chain(fence.purging.then_some(None));
@@ -261,35 +261,27 @@ pub fn network_fences(machine: &Machine) -> Vec<NetworkFence> {
 }
 
 /// The nodes that `attach` runs on, with the OSDs on the same host.
-///
-/// # Errors
-/// When a volume's record cannot be read.
-pub fn nodes(machine: &Machine, state: &dyn StateRead) -> Result<Vec<Node>, Corrupt> {
+#[must_use]
+pub fn nodes(machine: &Machine) -> Vec<Node> {
     let fenced = machine.fenced();
-    let mut nodes: Vec<Node> = machine
+    let mut osds: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+    for osd in machine.map.osds.values() {
+        osds.entry(&osd.location.host).or_default().push(osd.id.0);
+    }
+    machine
         .nodes
         .values()
         .map(|node| {
             let host = node.location.as_ref().map_or("", |place: &Location| &place.host);
-            let here = machine.map.osds.values().filter(|osd| osd.location.host == host);
             Node {
                 name: node.name.clone(),
                 location: node.location.clone(),
-                attached_volumes: 0,
-                osds: here.map(|osd| osd.id.0).collect(),
+                attached_volumes: machine.index.attachments_of(&node.name),
+                osds: osds.get(host).cloned().unwrap_or_default(),
                 max_volumes: crate::attach::most_volumes(Some(node)),
                 addresses: node.addresses.clone(),
                 fenced_by: fenced.get(node.name.as_str()).map_or(String::new(), |(network, _)| network.to_string()),
             }
         })
-        .collect();
-    record::each(state, keys::VOLUMES, keys::VOLUMES, &mut |_, record: VolumeRecord| {
-        for attachment in record.volume.iter().flat_map(|volume| &volume.attachments) {
-            if let Ok(index) = nodes.binary_search_by(|node| node.name.cmp(&attachment.node)) {
-                nodes[index].attached_volumes += 1;
-            }
-        }
-        Ok(true)
-    })?;
-    Ok(nodes)
+        .collect()
 }

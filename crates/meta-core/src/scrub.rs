@@ -87,7 +87,7 @@ fn latest(pg: PgId, now_s: u64, period_s: u64) -> u64 {
 #[must_use]
 pub fn orders(machine: &Machine, osd: OsdId, now_s: u64) -> Vec<ScrubOrder> {
     let map = &machine.map;
-    let led = map.pgs.iter().filter(|(id, pg)| {
+    let led = machine.pgs_on(osd).filter(|(id, pg)| {
         pg.primary == Some(osd) && map.pools.get(&id.pool).is_some_and(|pool| is_active(map, pool, pg))
     });
     led.filter_map(|(id, _)| machine.scrubs.due(*id, now_s)).take(ORDERS).collect()

@@ -185,7 +185,10 @@ impl Machine {
             snapshot.joined.sort_unstable_by_key(|joined| joined.index);
             // A primary that came after the report does not know of it, and may have written above the snapshot again.
             let joined = |pg: &PgId, interval: u64| {
-                snapshot.joined.iter().any(|joined| joined.index == pg.index && joined.interval == interval)
+                snapshot
+                    .joined
+                    .binary_search_by_key(&(pg.index, interval), |joined| (joined.index, joined.interval))
+                    .is_ok()
             };
             let all = PgId { pool, index: 0 }..=PgId { pool, index: u32::MAX };
             if self.map.pgs.range(all).all(|(pg, config)| joined(pg, config.interval.0)) {

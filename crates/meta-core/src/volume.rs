@@ -15,7 +15,7 @@ use cairn_types::map::{Pool, VolumeFence};
 use cairn_types::volume::AttachMode;
 use cairn_types::{BLOCK_SIZE, Generation, Incarnation, OsdId, PgId, PoolId, SnapId, VolumeId};
 
-use crate::capacity::{available, human};
+use crate::capacity::{available, has_room, human};
 use crate::change;
 use crate::machine::{Machine, Turn};
 use crate::refusal::{Corrupt, Outcome, Refusal};
@@ -234,10 +234,10 @@ impl Machine {
     /// Volumes are thin, so several may promise the same space; but one that could not be filled even if it were alone
     /// is refused.
     pub(crate) fn check_space(&self, pool: &Pool, more: u64, what: &str) -> Result<(), Refusal> {
-        let free = available(&self.map, pool);
-        if more <= free {
+        if has_room(&self.map, pool, more) {
             return Ok(());
         }
+        let free = available(&self.map, pool);
         let message = format!("{what}, but pool `{}` has {} free ({free} bytes)", pool.name, human(free));
         Err(Refusal::new(ErrorCode::NoSpace, message).remedy("ask for less, add OSDs, or delete volumes"))
     }

@@ -43,6 +43,7 @@ impl Machine {
         pg.older = self.older_copies(turn.now_s, id, &pg);
         turn.touched.pgs.insert(id);
         record::store(&mut turn.state, keys::pg(id), &Pg::from((id, &pg)));
+        self.index.note_pg(id, self.map.pgs.get(&id), &pg);
         self.map.pgs.insert(id, pg);
     }
 
@@ -64,6 +65,13 @@ impl Machine {
     /// Also brings the map's fence in line with the record.
     pub(crate) fn write_volume(&mut self, turn: &mut Turn<'_>, record: &VolumeRecord) {
         let id = volume::data_of(record);
+        // The command has just read this record, so it can be read.
+        if self.map.volumes.get(&id).is_some_and(|fence| !fence.generations.is_empty())
+            && let Ok(Some(before)) = record::volume(&turn.state, id)
+        {
+            self.index.count_holders(&before, -1);
+        }
+        self.index.count_holders(record, 1);
         record::store(&mut turn.state, keys::volume(id), record);
         self.note_publications(record);
         let fence = volume::fence_of(record);

@@ -375,8 +375,7 @@ fn look(cluster: &mut Cluster, line: &Line<'_>) -> Option<String> {
         "volume" => query::volume(&cluster.state, &by(line.word(1)).unwrap())
             .unwrap()
             .map_or("none".into(), |found| volume(&found)),
-        "nodes" => query::nodes(&cluster.machine, &cluster.state)
-            .unwrap()
+        "nodes" => query::nodes(&cluster.machine)
             .iter()
             .map(|node| {
                 let host = node.location.as_ref().map_or("", |place| &place.host);

@@ -294,7 +294,7 @@ impl Leader {
     /// Whoever asked for a snapshot gave up waiting for it: it is given up too.
     async fn end_forgotten_snapshots(&self, since: &mut BTreeMap<SnapId, Instant>) {
         let taking = self.gateway.local(|machine, _| {
-            let all = machine.map().volumes.values().flat_map(|fence| &fence.snapshots);
+            let all = machine.volumes_in_transit().flat_map(|(_, fence)| &fence.snapshots);
             all.filter_map(|(id, phase)| patience(*phase).map(|patience| (*id, patience))).collect::<BTreeMap<_, _>>()
         });
         let Ok(taking) = taking.await else { return };

@@ -138,7 +138,9 @@ impl Cluster {
             (osd.used, osd.acked_epoch) = (seen.used, seen.acked_epoch);
         }
         assert_eq!(self.watcher, shown, "deltas lead to the same map");
-        assert_eq!(Machine::open(&self.state).unwrap().map(), map, "what is in memory is what was written");
+        let reopened = Machine::open(&self.state).unwrap();
+        assert!(self.machine.is_indexed_as(&reopened), "the index follows the state");
+        assert_eq!(reopened.map(), map, "what is in memory is what was written");
     }
 
     pub(crate) fn register(&mut self, name: &str) -> Result<RegisterOsdReply, CommandError> {

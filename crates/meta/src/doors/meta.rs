@@ -552,7 +552,7 @@ impl Meta for MetaDoor {
     }
 
     async fn list_nodes(&self, _request: Request<ListNodesRequest>) -> Reply<ListNodesReply> {
-        let nodes = self.gateway.query(|machine, state| Ok(query::nodes(machine, state)?));
+        let nodes = self.gateway.read(|machine, _| query::nodes(machine));
         Ok(Response::new(ListNodesReply { nodes: nodes.await.map_err(status)? }))
     }
 
