@@ -43,7 +43,7 @@ pub struct NodeConfig {
     pub heartbeat_ticks: usize,
     /// Different in every life of every member.
     pub seed: u64,
-    /// Entries after which a new checkpoint is made and the log truncated.
+    /// Entries after which a new checkpoint is made and the log truncated; more where the state is large.
     pub checkpoint_entries: u64,
     /// Bytes of entries after which the same is done.
     pub checkpoint_bytes: u64,

@@ -12,6 +12,9 @@ use crate::snapshots::{Incoming, Quiet, SNAPSHOT_FORMAT, digest_of};
 use crate::store::{Position, Store, StoreError};
 use cairn_meta_core::Machine;
 
+/// For each time so many records in the state, the usual number of entries more lies between two checkpoints.
+const SMALL_STATE_RECORDS: u64 = 100_000;
+
 impl<S: Store> Node<S> {
     // ---- checkpoints and truncation
 
@@ -20,7 +23,9 @@ impl<S: Store> Node<S> {
         let (entries, bytes) = (self.applied().index - newest, self.bytes_since_checkpoint);
         // Who is being sent a snapshot needs it to the end, and the log after it: a new checkpoint waits, within bounds.
         let patience = if self.outgoing.is_active() { PATIENCE_WITH_RECEIVERS } else { 1 };
-        let due = entries >= self.config.checkpoint_entries.saturating_mul(patience)
+        // Each is read back whole: at a fixed distance, filling the state would take the square of its size.
+        let size = 1 + self.store().checkpoint().map_or(0, |m| m.records) / SMALL_STATE_RECORDS;
+        let due = entries >= self.config.checkpoint_entries.saturating_mul(patience * size)
             || bytes >= self.config.checkpoint_bytes.saturating_mul(patience)
             || self.checkpoint_lacks_members;
         if due && !self.store().checkpoint_running() {
