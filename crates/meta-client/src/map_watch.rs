@@ -4,10 +4,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_proto::convert::apply_update;
+use cairn_proto::convert::{ConvertError, apply_update};
 use cairn_proto::meta::meta_client::MetaClient as Stub;
-use cairn_proto::meta::{StatusRequest, WatchMapRequest};
-use cairn_types::Epoch;
+use cairn_proto::meta::{MapUpdate, StatusRequest, WatchMapRequest};
 use cairn_types::map::ClusterMap;
 use tokio::sync::watch;
 use tonic::transport::Channel;
@@ -74,17 +73,17 @@ async fn one_stream(mut stub: Stub<Channel>, sender: &watch::Sender<Arc<ClusterM
         Ok(reply) => reply.into_inner(),
         Err(status) => return status.message().to_owned(),
     };
+    let mut spare = Spare::default();
     loop {
         let update = match stream.message().await {
             Ok(Some(update)) => update,
             Ok(None) => return "it was closed".to_owned(),
             Err(status) => return status.message().to_owned(),
         };
-        let mut map = ClusterMap::clone(&sender.borrow());
-        let known = map.epoch;
-        match apply_update(&mut map, update) {
-            Ok(true) => publish(sender, known, map),
-            Ok(false) => {}
+        let now = Arc::clone(&sender.borrow());
+        match spare.next(now, update) {
+            Ok(Some(map)) => drop(sender.send_replace(Arc::new(map))),
+            Ok(None) => {}
             Err(error) => {
                 // A delta that does not fit: the next stream starts from the whole map.
                 tracing::warn!(%error, "an unreadable update of the map");
@@ -94,9 +93,53 @@ async fn one_stream(mut stub: Stub<Channel>, sender: &watch::Sender<Arc<ClusterM
     }
 }
 
-/// Epochs never go back, whichever member they come from.
-fn publish(sender: &watch::Sender<Arc<ClusterMap>>, known: Epoch, map: ClusterMap) {
-    if map.epoch > known {
-        sender.send_replace(Arc::new(map));
+/// The map before the present one, and the delta between them. Once its readers have let go of it, two deltas make it the next
+/// map: otherwise every epoch would cost a copy of everything.
+#[derive(Default)]
+struct Spare(Option<(Arc<ClusterMap>, MapUpdate)>);
+
+impl Spare {
+    /// `None`: the update is old. Epochs never go back, whichever member they come from.
+    fn next(&mut self, now: Arc<ClusterMap>, update: MapUpdate) -> Result<Option<ClusterMap>, ConvertError> {
+        if update.epoch <= now.epoch.0 {
+            return Ok(None);
+        }
+        let mut map = match self.0.take().and_then(|(map, missed)| Some((Arc::into_inner(map)?, missed))) {
+            _ if update.full => ClusterMap::default(),
+            Some((mut map, missed)) => apply_update(&mut map, missed).map(|_| map)?,
+            None => ClusterMap::clone(&now),
+        };
+        let spare = (!update.full).then(|| (now, update.clone()));
+        apply_update(&mut map, update)?;
+        self.0 = spare;
+        Ok(Some(map))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_proto::meta::VolumeFence;
+
+    use super::*;
+
+    #[test]
+    fn a_map_that_is_used_again_is_the_same_as_a_copy() {
+        let (mut spare, mut now, mut plain) = (Spare::default(), Arc::default(), ClusterMap::default());
+        let mut held = Vec::new();
+        for epoch in 1..40 {
+            let update = MapUpdate {
+                epoch,
+                full: epoch % 17 == 1,
+                cluster: vec![1; 16].into(),
+                volumes: vec![VolumeFence { volume: epoch, ..VolumeFence::default() }],
+                removed_volumes: vec![epoch / 2],
+                ..MapUpdate::default()
+            };
+            apply_update(&mut plain, update.clone()).unwrap();
+            now = Arc::new(spare.next(now, update.clone()).unwrap().unwrap());
+            assert_eq!(*now, plain);
+            assert!(spare.next(Arc::clone(&now), update).unwrap().is_none(), "heard twice");
+            held.extend((epoch % 5 == 0).then(|| Arc::clone(&now)));
+        }
     }
 }
