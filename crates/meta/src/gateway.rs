@@ -156,6 +156,7 @@ pub(crate) struct Gateway {
     proposals: Arc<Semaphore>,
     reads: Arc<Semaphore>,
     asides: Arc<Semaphore>,
+    turn: Arc<Semaphore>,
 }
 
 impl Gateway {
@@ -164,9 +165,9 @@ impl Gateway {
         leadership: watch::Receiver<Leadership>,
         progress: watch::Receiver<Progress>,
     ) -> Self {
-        let [proposals, reads, asides] =
-            [MAX_PROPOSALS, MAX_READS, MAX_ASIDES].map(|permits| Arc::new(Semaphore::new(permits)));
-        Self { calls, leadership, progress, proposals, reads, asides }
+        let [proposals, reads, asides, turn] =
+            [MAX_PROPOSALS, MAX_READS, MAX_ASIDES, 1].map(|permits| Arc::new(Semaphore::new(permits)));
+        Self { calls, leadership, progress, proposals, reads, asides, turn }
     }
 
     /// Who leads now.
@@ -310,6 +311,17 @@ impl Gateway {
         self.look(move |node| sound(node, read(node.machine(), node.state()))).await?
     }
 
+    /// The same for what may hold the driver up: one at a time, so that it sees to heartbeats and commands between them.
+    pub(crate) async fn local_in_turn<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Machine, &dyn StateRead) -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        let Ok(_turn) = tokio::time::timeout(DEADLINE, self.turn.acquire()).await else {
+            return Err(CallError::Busy { waiting: 1 });
+        };
+        self.local(read).await
+    }
+
     /// Looks at the member as it is.
     pub(crate) async fn look<T: Send + 'static>(
         &self,
@@ -409,6 +421,14 @@ mod tests {
         let (leadership, leaderships) = watch::channel(Leadership { role, ..Leadership::default() });
         let (progress, progresses) = watch::channel(Progress::default());
         (Gateway::new(to_driver, leaderships, progresses), calls, (leadership, progress))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_looks_reach_the_driver_one_at_a_time() {
+        let (gateway, calls, _said) = led();
+        let all = futures::future::join_all((0..5).map(|_| gateway.local_in_turn(|_, _| ())));
+        assert!(tokio::time::timeout(PATIENCE, all).await.is_err());
+        assert_eq!(calls.len(), 1);
     }
 
     #[tokio::test(start_paused = true)]

@@ -326,9 +326,15 @@ impl Meta for MetaDoor {
             let following = gateway.clone();
             let lost = following.leader_lost(LEADERLESS);
             tokio::pin!(lost);
+            let mut first = true;
             loop {
                 epochs.borrow_and_update();
-                let update = gateway.local(move |machine, _| machine.map_since(since)).await.map_err(status);
+                // The first may be the whole map, and after a power cut everybody asks for it at once.
+                let update = match std::mem::take(&mut first) {
+                    true => gateway.local_in_turn(move |machine, _| machine.map_since(since)).await,
+                    false => gateway.local(move |machine, _| machine.map_since(since)).await,
+                };
+                let update = update.map_err(status);
                 let ended = update.is_err();
                 if let Some(update) = update.transpose() {
                     since = update.as_ref().map_or(since, |update| Epoch(update.epoch));
