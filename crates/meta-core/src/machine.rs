@@ -139,6 +139,7 @@ pub struct Machine {
     pub(crate) mutes: MutesRecord,
     pub(crate) fences: NetworkFencesRecord,
     pub(crate) index: Index,
+    pub(crate) fenced_at: Epoch,
     sessions: Sessions,
     history: History,
 }
@@ -193,6 +194,7 @@ impl Machine {
             mutes: record::load(state, keys::MUTES)?.unwrap_or_default(),
             fences: record::load(state, keys::NETWORK_FENCES)?.unwrap_or_default(),
             index: Index::default(),
+            fenced_at: Epoch::default(),
             sessions: Sessions::open(state)?,
             history: History::default(),
         };
@@ -474,6 +476,12 @@ impl Machine {
     #[must_use]
     pub fn kv_compacted(&self) -> i64 {
         self.kv.compacted
+    }
+
+    /// The newest epoch for whose fence somebody may be waiting. A hint to the leader, forgotten at a start; no command reads it.
+    #[must_use]
+    pub fn fenced_at(&self) -> Epoch {
+        self.fenced_at
     }
 
     /// Client sessions remembered.

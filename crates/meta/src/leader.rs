@@ -33,7 +33,7 @@ use crate::tend::Tended;
 use members::Pace;
 
 /// Reports of several OSDs share one command: the first waits this long for others, and two commands are at least
-/// [`NEWS_PAUSE`] apart.
+/// [`NEWS_PAUSE`] apart. Those that complete a fence go at once.
 const NEWS_GATHER: Duration = Duration::from_millis(3);
 const NEWS_PAUSE: Duration = Duration::from_millis(50);
 /// Between looks for silent OSDs, ended leases and what else is due.
@@ -57,6 +57,7 @@ pub(crate) struct Leader {
     leases: Arc<Leases>,
     liveness: Arc<Mutex<Liveness>>,
     news: Arc<Notify>,
+    hurry: Arc<Notify>,
     pace: Arc<Mutex<Pace>>,
     me: u64,
 }
@@ -64,7 +65,7 @@ pub(crate) struct Leader {
 impl Leader {
     pub(crate) fn new(me: u64, gateway: Gateway, peers: Arc<Peers>, leases: Arc<Leases>) -> Self {
         let (liveness, news, pace) = (Arc::default(), Arc::default(), Arc::default());
-        Self { gateway, peers, leases, liveness, news, pace, me }
+        Self { gateway, peers, leases, liveness, news, hurry: Arc::default(), pace, me }
     }
 
     fn liveness(&self) -> MutexGuard<'_, Liveness> {
@@ -114,14 +115,22 @@ impl Leader {
             let map = machine.map();
             let facts = |osd: &Osd| Facts { up: osd.up, capacity: osd.capacity };
             let alive = map.osds.get(&id).filter(|o| o.incarnation == incarnation && o.dead_through < incarnation);
-            (map.epoch, alive.map(facts), cairn_meta_core::scrub::orders(machine, id, clock::now_s()))
+            (
+                map.epoch,
+                machine.fenced_at(),
+                alive.map(facts),
+                cairn_meta_core::scrub::orders(machine, id, clock::now_s()),
+            )
         });
-        let (epoch, facts, scrubs) = known.await?;
+        let (epoch, fenced_at, facts, scrubs) = known.await?;
         let Some(facts) = facts else {
             return Ok(Some(ReportOsdReply { epoch: epoch.0, dead: true, ..ReportOsdReply::default() }));
         };
         if self.liveness().hear(report, facts, Instant::now()) {
             self.news.notify_one();
+            if self.liveness().completes(fenced_at.0, Instant::now()) {
+                self.hurry.notify_one();
+            }
         }
         Ok(Some(ReportOsdReply { epoch: epoch.0, dead: false, scrubs }))
     }
@@ -232,9 +241,10 @@ impl Leader {
     }
 
     async fn tell_news(&self) {
+        let mut rested = Instant::now();
         loop {
             self.news.notified().await;
-            tokio::time::sleep(NEWS_GATHER).await;
+            let _ = tokio::time::timeout_at(rested.max(Instant::now() + NEWS_GATHER), self.hurry.notified()).await;
             let reports = self.liveness().take_news(Instant::now());
             if reports.is_empty() || !self.gateway.leadership().surely {
                 continue;
@@ -244,7 +254,7 @@ impl Leader {
                 self.liveness().untold(&reports);
                 self.news.notify_one();
             }
-            tokio::time::sleep(NEWS_PAUSE).await;
+            rested = Instant::now() + NEWS_PAUSE;
         }
     }
 

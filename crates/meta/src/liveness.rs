@@ -13,6 +13,8 @@ const SLOW_IO_MS: u64 = 1000;
 /// Used space that moved by this part of the capacity is told at once, by any less after [`DRIFT`].
 const NOTICEABLE_PART: u64 = 256;
 const DRIFT: Duration = Duration::from_secs(10);
+/// An OSD reports every second.
+const LATELY: Duration = Duration::from_secs(2);
 /// A process that looks at the clock twice a second and finds this much gone was paused.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -74,6 +76,13 @@ impl Liveness {
         known.dirty
     }
 
+    /// Whether all who report have acknowledged this epoch, and that is not told yet: gathering longer would bring nothing.
+    pub(crate) fn completes(&self, epoch: u64, now: Instant) -> bool {
+        let reporting = || self.osds.values().filter(|known| now.saturating_duration_since(known.heard) < LATELY);
+        reporting().all(|known| known.latest.acked_epoch >= epoch)
+            && reporting().any(|known| known.told.is_none_or(|(told, _)| told.acked_epoch < epoch))
+    }
+
     /// What is to be told, once.
     pub(crate) fn take_news(&mut self, now: Instant) -> Vec<ReportOsdRequest> {
         let mut news = Vec::new();
@@ -120,6 +129,19 @@ mod tests {
 
     fn report(acked_epoch: u64) -> ReportOsdRequest {
         ReportOsdRequest { id: 4, incarnation: 2, acked_epoch, used: 100, oldest_io_ms: 3 }
+    }
+
+    #[test]
+    fn the_last_acknowledgement_completes_a_fence_once() {
+        let (mut liveness, now) = (Liveness::default(), Instant::now());
+        liveness.hear(ReportOsdRequest { id: 5, ..report(6) }, UP, now);
+        liveness.hear(report(7), UP, now + LATELY / 2);
+        assert!(!liveness.completes(7, now + LATELY / 2));
+        assert!(liveness.completes(7, now + LATELY), "a silent one is not waited for");
+        liveness.hear(ReportOsdRequest { id: 5, ..report(7) }, UP, now + LATELY);
+        assert!(liveness.completes(7, now + LATELY));
+        liveness.take_news(now + LATELY);
+        assert!(!liveness.completes(7, now + LATELY));
     }
 
     #[test]

@@ -155,6 +155,9 @@ impl Machine {
         // Who holds it alone began when a fence held against all before it. Of a shared volume somebody may have been removed
         // just now, of whom no OSD has heard: its writes would go into a snapshot that is complete.
         let unfenced = was_held(&volume) && (writers.is_empty() || shared);
+        if unfenced {
+            self.fenced_at = self.coming_epoch();
+        }
         let together = if phase == SnapPhase::Halting { together } else { Vec::new() };
         let snapshot = Some(snapshot);
         let made = SnapshotRecord {
@@ -266,6 +269,7 @@ impl Machine {
     /// The record of a volume to whom somebody came, or from whom somebody went, who may write: what is being taken of it is
     /// not taken.
     pub(crate) fn write_holders(&mut self, turn: &mut Turn<'_>, volume: &VolumeRecord) -> Outcome<()> {
+        self.fenced_at = self.coming_epoch();
         self.write_volume(turn, volume);
         for mark in &volume.snapshots {
             let snapshot = record::snapshot(&turn.state, SnapId(mark.id))?;
