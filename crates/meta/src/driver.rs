@@ -408,6 +408,7 @@ impl<A: Audience> Driver<A> {
             }
             self.propose_waiting();
         }
+        self.node.store().view().write_out()?;
         self.publish();
         Ok(())
     }

@@ -10,7 +10,7 @@
 //! block is cached, compacted or copied. A member that finds one wrong stops: it must not act on what it cannot trust.
 
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use bytes::Bytes;
 use cairn_meta_core::StateRead;
@@ -20,6 +20,8 @@ use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, Direction, IteratorMode,
     LogLevel, Options, ReadOptions, WriteBatch,
 };
+
+use super::unwritten::Unwritten;
 
 pub(crate) const LOG: &str = "log";
 pub(crate) const STATE: &str = "state";
@@ -198,12 +200,22 @@ fn parse_position(dir: &Path, key: &[u8], stored: &[u8]) -> Result<Position, Sto
 #[derive(Clone)]
 pub struct StateView {
     db: Arc<DB>,
+    unwritten: Arc<Mutex<Unwritten>>,
     failure: Arc<OnceLock<String>>,
 }
 
 impl StateView {
     pub(crate) fn new(db: Arc<DB>) -> Self {
-        Self { db, failure: Arc::default() }
+        Self { db, unwritten: Arc::default(), failure: Arc::default() }
+    }
+
+    pub(super) fn unwritten(&self) -> MutexGuard<'_, Unwritten> {
+        self.unwritten.lock().expect("no holder panics")
+    }
+
+    /// Hands RocksDB all that was applied. Comes before everything that reads or syncs RocksDB itself.
+    pub(crate) fn write_out(&self) -> Result<(), StoreError> {
+        self.unwritten().write(&self.db).map_err(|e| damaged(self.db.path(), &e))
     }
 
     /// What the disk said when a read failed. An answer made from reads is worth nothing then, and the member stops.
@@ -219,6 +231,7 @@ impl StateView {
     /// # Errors
     /// When a read failed.
     pub fn frozen<T>(&self, read: impl FnOnce(&dyn StateRead) -> T) -> Result<T, StoreError> {
+        self.write_out()?;
         let snapshot = self.db.snapshot();
         let result = read(&Frozen { view: self, snapshot: &snapshot });
         self.failure().map_or(Ok(result), Err)
@@ -229,6 +242,7 @@ impl StateView {
     /// # Errors
     /// When a read failed.
     pub fn frozen_at<T>(&self, read: impl FnOnce(&dyn StateRead, Position) -> T) -> Result<T, StoreError> {
+        self.write_out()?;
         let snapshot = self.db.snapshot();
         let frozen = Frozen { view: self, snapshot: &snapshot };
         let stored = self.db.get_opt(APPLIED, &frozen.options()).map_err(|e| damaged(self.db.path(), &e))?;
@@ -293,10 +307,14 @@ impl StateView {
 
 impl StateRead for StateView {
     fn get(&self, key: &[u8]) -> Option<Bytes> {
-        self.get_with(key, &ReadOptions::default())
+        let unwritten = self.unwritten().records.get(key).cloned();
+        unwritten.unwrap_or_else(|| self.get_with(key, &ReadOptions::default()))
     }
 
     fn scan(&self, from: &[u8], reverse: bool, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) {
+        if let Err(error) = self.unwritten().write(&self.db) {
+            self.note(&error);
+        }
         self.scan_with(ReadOptions::default(), from, reverse, visit);
     }
 }

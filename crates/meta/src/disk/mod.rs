@@ -15,6 +15,7 @@ mod filling;
 mod member;
 mod opening;
 mod store;
+mod unwritten;
 mod witness;
 
 pub use database::StateView;

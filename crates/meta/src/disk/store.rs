@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cairn_meta_core::{Batch, Change, StateRead};
+use cairn_meta_core::{Batch, StateRead};
 use cairn_meta_raft::{Piece, Position, Store, StoreError, Terms, membership, piece_of, position_of};
 use cairn_proto::meta_raft::{Record, SnapshotManifest};
 use prost::Message as _;
@@ -193,6 +193,7 @@ impl RocksStore {
     }
 
     fn write(&self, batch: WriteBatch, sync: bool) -> Result<(), StoreError> {
+        self.view.write_out()?;
         let mut options = WriteOptions::default();
         options.set_sync(sync);
         self.db.write_opt(batch, &options).map_err(|e| damaged(self.db.path(), &e))
@@ -203,19 +204,9 @@ impl RocksStore {
         if let Some(failure) = self.view.failure() {
             return Err(failure);
         }
-        let mut writes = WriteBatch::default();
-        let state = family(&self.db, STATE);
-        for change in &batch.changes {
-            match change {
-                Change::Put(key, value) => writes.put_cf(state, key, sealed(key, value)),
-                Change::Delete(key) => writes.delete_cf(state, key),
-            }
+        if self.view.unwritten().add(at, batch, conf_state.map(membership::encode)) {
+            self.view.write_out()?;
         }
-        put_record(&mut writes, APPLIED, &encode_position(at));
-        if let Some(conf_state) = conf_state {
-            put_record(&mut writes, CONF, &membership::encode(conf_state));
-        }
-        self.write(writes, false)?;
         self.applied = at;
         if let Some(conf_state) = conf_state {
             self.conf_state = conf_state.clone();
@@ -257,6 +248,7 @@ impl RocksStore {
         tracing::warn!("a checkpoint is damaged, and made anew from the state: {damage}");
         self.checkpoints.cancel();
         self.checkpoints.drop_damaged(at)?;
+        self.view.write_out()?;
         self.checkpoints.make_now(&self.db)
     }
 
@@ -285,6 +277,13 @@ impl RocksStore {
         };
         let last = db.iterator_cf(family(db, STATE), IteratorMode::End).next().transpose();
         Ok(Some(last.map_err(|e| damaged(db.path(), &e))?.map(|(key, _)| key.to_vec())))
+    }
+}
+
+impl Drop for RocksStore {
+    fn drop(&mut self) {
+        // Where this fails, the next life applies it again.
+        let _ = self.view.write_out();
     }
 }
 
@@ -412,6 +411,7 @@ impl Store for RocksStore {
     }
 
     fn start_checkpoint(&mut self) -> Result<(), StoreError> {
+        self.view.write_out()?;
         self.checkpoints.start(&self.db)
     }
 

@@ -1,6 +1,7 @@
 //! RocksDB as a store: the property suite, what a loss of power leaves, and what happens to damage.
 
 use bytes::Bytes;
+use cairn_meta_core::Change;
 use cairn_meta_raft::suite::{self, Rig};
 use tempfile::TempDir;
 
@@ -20,6 +21,9 @@ impl Rig for OnDisk {
 
     /// The power goes. What was synced is there, and of what was written since, as much as the dice say: with 0 nothing.
     fn crash(&mut self, store: RocksStore, dice: u64) -> RocksStore {
+        if dice % 2 == 1 {
+            store.view.write_out().unwrap();
+        }
         let after = tempfile::tempdir().unwrap();
         let databases = [Some(&*store.db), store.install.as_ref().map(|install| &install.db)];
         let mut ends = Vec::new();
@@ -82,6 +86,27 @@ fn rocksdb_passes_the_suite() {
 
 fn entries(range: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
     range.map(|index| Entry { index, term: 1, data: vec![7; 100].into(), ..Entry::default() }).collect()
+}
+
+#[test]
+fn every_reader_sees_what_was_applied_and_not_written_yet() {
+    let mut rig = OnDisk { dirs: Vec::new() };
+    let mut store = rig.fresh();
+    store.append(&entries(1..=5), None, true).unwrap();
+    let (view, key) = (store.view(), || Bytes::from("key"));
+    let mut apply = |index, change| store.apply(Position { term: 1, index }, &Batch { changes: vec![change] }).unwrap();
+    apply(1, Change::Put(key(), "one".into()));
+    assert_eq!(view.get(b"key"), Some("one".into()));
+    assert_eq!(view.frozen(|state| state.get(b"key")), Ok(Some("one".into())));
+    apply(2, Change::Delete(key()));
+    assert_eq!(view.get(b"key"), None);
+    view.scan(b"", false, &mut |_, _| panic!("it is deleted"));
+    apply(3, Change::Put(key(), "three".into()));
+    assert_eq!(view.frozen_at(|state, at| (state.get(b"key"), at.index)), Ok((Some("three".into()), 3)));
+    apply(4, Change::Put(key(), "four".into()));
+    store.append(&entries(6..=6), None, true).unwrap();
+    let store = rig.crash(store, 0);
+    assert_eq!((store.state().get(b"key"), store.applied().index), (Some("four".into()), 4), "a sync takes it along");
 }
 
 #[test]
