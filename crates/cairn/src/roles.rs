@@ -261,7 +261,9 @@ pub(crate) fn run(role: Role) -> Outcome {
 /// Runs a metadata member.
 pub(crate) fn run_meta(flags: MetaDaemon) -> Outcome {
     log_to_stderr();
-    serve(2, "meta", flags.metrics.clone(), |stop| meta(flags, stop))
+    // The driver has a thread of its own. With no core to spare, a second one for the doors only passes work back and forth.
+    let spare = std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 2);
+    serve(if spare { 2 } else { 1 }, "meta", flags.metrics.clone(), |stop| meta(flags, stop))
 }
 
 /// Runs an OSD.

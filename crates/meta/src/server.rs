@@ -17,6 +17,7 @@ use cairn_proto::etcdserverpb::watch_server::WatchServer;
 use cairn_proto::meta::MembersRecord;
 use cairn_proto::meta::meta_server::MetaServer;
 use cairn_proto::meta_raft::raft_server::RaftServer;
+use futures::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -148,7 +149,17 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
 ///
 /// # Errors
 /// As [`run`].
-pub async fn serve(config: Config, listener: TcpListener, shutdown: CancellationToken) -> Result<(), Error> {
+// Boxed here: an `async fn` is compiled, with all of the HTTP/2 server below it, in each crate that awaits it and at its level.
+#[inline(never)]
+pub fn serve(
+    config: Config,
+    listener: TcpListener,
+    shutdown: CancellationToken,
+) -> BoxFuture<'static, Result<(), Error>> {
+    Box::pin(start_and_serve(config, listener, shutdown))
+}
+
+async fn start_and_serve(config: Config, listener: TcpListener, shutdown: CancellationToken) -> Result<(), Error> {
     if let Ok(address) = listener.local_addr()
         && !address.ip().is_loopback()
     {
