@@ -1,4 +1,4 @@
-//! Load through the etcd API, the same for Cairn and for a real etcd: each client asks when it has its last answer. They share one
+//! Load through the etcd API, the same for Cairn and for a real etcd: each client waits for its answer. They share one
 //! connection to each member, as those of an API server do. Values have 256 bytes; a range is one key, read linearizably.
 
 use std::net::TcpListener;

@@ -1,4 +1,4 @@
-//! What is asked often and would take a walk over all PGs or all volumes to answer. Kept in memory only: `writes` keeps it in step
+//! What is asked often and would take a walk over all PGs or all volumes. Kept in memory only: `writes` keeps it in step
 //! with the map, and opening the state makes the same again.
 
 use std::collections::{BTreeMap, BTreeSet};

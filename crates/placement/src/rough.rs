@@ -82,7 +82,8 @@ mod tests {
     proptest! {
         #[test]
         fn the_winners_are_those_of_the_exact_straws(
-            weights in proptest::collection::vec((1u64..1 << 36, 0u32..3), 1..200), scale in 0u32..36, wanted in 1usize..5, seed: u64,
+            weights in proptest::collection::vec((1u64..1 << 36, 0u32..3), 1..200),
+            scale in 0u32..36, wanted in 1usize..5, seed: u64,
         ) {
             let weights: Vec<u64> = weights.iter().map(|(weight, less)| (weight >> scale >> (4 * less)).max(1)).collect();
             let mut entries: Vec<(u64, Chance)> = (0..).zip(fixed::fair(&weights, wanted)).collect();
