@@ -2,6 +2,7 @@
 //! falls on all alike. `docs/design/performance.md` says what each figure means.
 
 mod failures;
+mod gauge;
 mod idle;
 mod meter;
 mod results;
@@ -54,8 +55,15 @@ pub(crate) struct Options {
     out: Option<PathBuf>,
 }
 
+/// What is measured instead of the data path.
 #[derive(Subcommand)]
 enum Suite {
+    /// Commits, volumes and claims on real processes, beside etcd, and beside Ceph with `--peer ceph`.
+    Control(gauge::Flags),
+    /// A metadata member with 1000 OSDs, 100 000 PGs and a million volumes.
+    Scale(gauge::Flags),
+    /// The hot rooms one by one.
+    Micro(gauge::Flags),
     /// How long clients wait when a daemon fails, and how long recovery takes.
     Failures(failures::Options),
     /// What a cluster uses while nobody asks for anything.
@@ -114,13 +122,18 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     for job in &options.jobs {
         ensure!(known.contains(job), "there is no job `{job}`; there are: {}", known.join(", "));
     }
-    machine::prepare(Need::Test)?;
-    machine::check_host()?;
-    binary::optimised_cairn()?;
+    let prepare = || {
+        machine::prepare(Need::Test)?;
+        machine::check_host()?;
+        binary::optimised_cairn()
+    };
     match &options.suite {
-        None => measure(options),
-        Some(Suite::Failures(options)) => failures::run(options),
-        Some(Suite::Idle(options)) => idle::run(options),
+        None => prepare().and_then(|_| measure(options)),
+        Some(Suite::Failures(options)) => prepare().and_then(|_| failures::run(options)),
+        Some(Suite::Idle(options)) => prepare().and_then(|_| idle::run(options)),
+        Some(Suite::Control(flags)) => flags.control(),
+        Some(Suite::Scale(flags)) => flags.scale(),
+        Some(Suite::Micro(flags)) => flags.micro(),
     }
 }
 
@@ -128,6 +141,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 pub(crate) fn short() -> Result<()> {
     idle::run(&idle::Options::short())?;
     failures::run(&failures::Options::short())?;
+    gauge::short()?;
     let (ways, jobs) =
         (vec![Way::Library, Way::Nbd, Way::Device], vec!["randwrite-4k-q1".into(), "randrw-4k-q32".into()]);
     measure(&Options {
