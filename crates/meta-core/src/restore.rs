@@ -262,5 +262,7 @@ impl Machine {
             next.primary = elect(&self.map, &next, None);
             self.put_pg(turn, id, next);
         }
+        // The halves that only disks knew of.
+        self.place_pgs(turn);
     }
 }

@@ -345,6 +345,7 @@ fn a_group_that_was_split_off_after_the_backup_is_known_by_the_disks() {
     let now = &map.pgs[&half];
     assert_eq!(now.isr.iter().map(|osd| osd.0).collect::<Vec<_>>(), isr);
     assert!(now.primary.is_some() && now.born.is_some_and(|born| born.at.seq() == 70), "{now:?}");
+    assert!(!now.up.is_empty(), "it has a place, or it could gain no member");
     let of = |hash| map.pg_of(pool, hash).unwrap().0.index;
     assert_eq!((of(4), of(12), of(0), of(5)), (4, 4, 0, 1));
     assert_eq!(
