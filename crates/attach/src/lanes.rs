@@ -1,5 +1,6 @@
 //! The threads that move data. A volume's client and its exporter run on the same one, so that a request changes no
 //! thread between the kernel and the OSDs' sockets, and what came in one turn of the loop leaves together.
+//! Only ublk has a thread of its own, to which the kernel binds its queue.
 //!
 //! A lane outlives its volumes: a connection to the metadata service that was made on it may be everybody's.
 

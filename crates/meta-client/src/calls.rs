@@ -18,9 +18,12 @@ use crate::mutations::Mutations;
 /// How long a call keeps trying.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How long one attempt may take before another member is asked. Two of them are shorter than the silence after which
-/// the metadata service declares an OSD down (5 s): an OSD is not lost with the one member that it happened to talk to.
+/// How long one attempt may take before another member is asked.
 const ATTEMPT: Duration = Duration::from_secs(2);
+
+/// Two of these and an idle OSD's pause (2 s) are shorter than the silence after which the metadata service declares it down
+/// (5 s): an OSD is not lost with the members that it happened to talk to.
+const REPORT_ATTEMPT: Duration = Duration::from_millis(1250);
 
 /// An attach waits for the fence: every OSD concerned must acknowledge the epoch.
 const ATTACH_PATIENCE: Duration = Duration::from_secs(30);
@@ -133,8 +136,6 @@ impl MetaClient {
         status(meta::StatusRequest) -> meta::StatusReply;
         /// What is wrong, and what to do about it.
         health(meta::HealthRequest) -> meta::HealthReply;
-        /// An OSD's heartbeat, which also acknowledges the epoch it has persisted.
-        report_osd(meta::ReportOsdRequest) -> meta::ReportOsdReply;
         /// All placement groups, with what is known of their scrubs.
         list_pgs(meta::ListPgsRequest) -> meta::ListPgsReply;
         /// All pools with their use.
@@ -159,6 +160,15 @@ impl MetaClient {
         list_nodes(meta::ListNodesRequest) -> meta::ListNodesReply;
         /// All network fences.
         list_network_fences(meta::ListNetworkFencesRequest) -> meta::ListNetworkFencesReply;
+    }
+
+    /// An OSD's heartbeat, which also acknowledges the epoch it has persisted.
+    ///
+    /// # Errors
+    /// When no member answers in time.
+    pub async fn report_osd(&self, request: meta::ReportOsdRequest) -> Result<meta::ReportOsdReply, MetaError> {
+        let call = |mut stub: Stub, request| async move { stub.report_osd(request).await };
+        Ok(self.attempt(PATIENCE, REPORT_ATTEMPT, || request, call).await?)
     }
 
     calls! { mutate(MEMBER_PATIENCE, MEMBER_ATTEMPT)
