@@ -412,6 +412,26 @@ fn a_read_of_rot_is_answered_from_a_peer_and_written_back() {
 }
 
 #[test]
+fn a_good_copy_that_is_damaged_on_its_way_is_asked_for_again() {
+    let mut cluster = Cluster::new();
+    cluster.write(0, 0, block(1));
+    (0..100).for_each(|_| cluster.step(10));
+    [1, 2].iter().for_each(|id| cluster.rot(*id, 0, 0));
+    cluster.lie = |message| {
+        let PeerMessage::Pg { body: PgMessage::PullReply { runs: Some(runs), .. }, .. } = message else { return 0 };
+        let Some(RunContent::Data { data, .. }) = runs.first_mut().map(|run| &mut run.content) else { return 0 };
+        *data = block(9);
+        1
+    };
+    let asked = cluster.ask(ClientOp::Read { object: object(0).at(SnapId::HEAD), offset: 0, len: BLOCK_SIZE });
+    (0..50).for_each(|_| cluster.step(10));
+    assert!(cluster.lies.contains(&1));
+    cluster.lie = |_| 0;
+    cluster.until("an answer", |cluster| cluster.replies.contains_key(&asked));
+    assert!(matches!(&cluster.replies[&asked].result, Ok(ReplyBody::Data(read)) if read.data == block(1)));
+}
+
+#[test]
 fn a_copy_that_could_not_be_read_for_a_while_is_not_written_anew() {
     let mut cluster = Cluster::new();
     cluster.write(0, 0, block(1));

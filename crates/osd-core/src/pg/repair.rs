@@ -296,6 +296,11 @@ impl Pg {
     /// Content for missing blocks: it lands where they are still missing, no open entry covers them, and it is what is
     /// expected there.
     pub(super) fn handle_pull_reply(&mut self, ctx: &mut Ctx<'_>, from: OsdId, id: u64, runs: Option<Vec<Run>>) {
+        let runs = runs.unwrap_or_default();
+        // Damage on the way says nothing of that copy: it is asked for again, like one that was lost.
+        if !runs.iter().all(|run| self.is_sound_run(run)) {
+            return;
+        }
         let asked = self.repair.jobs.iter().find(|(_, job)| job.asked == Some((from, id)));
         let Some((key, _)) = asked else { return };
         let ((object, offset), key) = (*key, *key);
@@ -303,7 +308,6 @@ impl Pg {
         job.asked = None;
         job.wake = Time(0);
         job.refused.insert(from);
-        let runs = runs.filter(|runs| runs.iter().all(|run| self.is_sound_run(run))).unwrap_or_default();
         let expected = job.expected.clone().unwrap_or_default();
         let wrong = self.unexpected(object, offset, &expected, &runs);
         let unfit = |at| self.open_entry(object, at).is_some() || wrong.contains(&at);
