@@ -61,7 +61,8 @@ impl Replica {
 impl Pg {
     /// The primary asks where the log ends. From here on it stands still until it is aligned.
     pub(super) fn handle_query(&mut self, ctx: &mut Ctx<'_>, from: OsdId, attempt: u64) {
-        if attempt < self.replica.attempt {
+        // Right after its start nobody has heard that it has no room yet: what was pushed would be dropped here.
+        if attempt < self.replica.attempt || self.takes_nothing(ctx) {
             return;
         }
         if attempt > self.replica.attempt {
