@@ -170,6 +170,10 @@ fn restarts_disturb_no_pod(site: &mut Site) -> Result<()> {
 
 /// For longer than a node's lease. That nobody was taken for dead afterwards is seen in the next story.
 fn pods_sit_out_a_lost_majority(site: &mut Site) -> Result<()> {
+    // Until it is renewed, the Lease may name a life that the last story ended.
+    let renewed = || site.field("-n kube-system lease/cairn-controllers", ".spec.renewTime");
+    let last = renewed()?;
+    until("a leader", 60, || Ok((renewed()? != last).then_some(())))?;
     let leader = number(&site.field("-n kube-system lease/cairn-controllers", ".spec.holderIdentity")?)?;
     let (before, leading) = (site.field("pods", ".items[*].metadata.uid")?, site.hosts.pid(leader, "controllers")?);
     let members =
@@ -179,8 +183,9 @@ fn pods_sit_out_a_lost_majority(site: &mut Site) -> Result<()> {
     while began.elapsed() < Duration::from_secs(22) {
         all_answer(|| page(site.hosts.network().outside("busybox"), BALANCED))?;
     }
-    ensure!(site.hosts.pid(leader, "controllers")? != leading, "the controllers lead on without their lease");
+    let after = site.hosts.pid(leader, "controllers")?;
     members(Signal::Continue)?;
+    ensure!(after != leading, "the controllers lead on without their lease");
     site.whole()?;
     ensure!(site.field("pods", ".items[*].metadata.uid")? == before, "pods were replaced");
     Ok(())
