@@ -187,7 +187,8 @@ impl Store {
 
     fn put_info(&mut self, delta: &Delta, old: Option<ObjectInfo>, segments: u64, entry: Option<&LogEntry>) {
         let row = RowKey::Object(delta.key, Part::Info);
-        if delta.remove || (old.is_none() && segments == 0) {
+        // Whoever missed a removal is told of it as content that is all absent.
+        if delta.remove || (segments == 0 && (old.is_none() || entry.is_none())) {
             if old.is_some() {
                 self.put_row(row, Row::Gone);
             }

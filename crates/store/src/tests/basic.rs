@@ -485,3 +485,14 @@ fn opening_twice_is_opening_once() {
     let again = first.reopen(CrashPolicy::LOSE_ALL, 1);
     assert_eq!(again.loaded, loaded);
 }
+
+#[test]
+fn an_object_that_recovery_empties_is_listed_no_more() {
+    let (mut bench, emptied) = (Bench::new(1), object(pg(0), 0));
+    bench.persist(appended(pg(0), 0, vec![write(1, emptied, 0, bytes(1, 1))]));
+    let content = vec![(emptied, vec![Run { offset: 0, len: 4096, content: RunContent::Absent }])];
+    bench.persist(Transaction { content, ..appended(pg(0), 1, Vec::new()) });
+    bench.store.list(pg(0), 4, None, 8);
+    bench.settle();
+    assert!(matches!(bench.outputs.last(), Some(Output::Listed { objects, .. }) if objects.is_empty()));
+}
