@@ -85,13 +85,15 @@ impl<'a> Victim<'a> {
     }
 
     pub(super) fn kill(&self) -> Result<Dead> {
-        let pid = self.pid()?;
+        let log = self.stand.cairn.dir().join("log/supervisor.log");
+        let reported = || std::fs::read_to_string(&log).map(|log| log.matches("reported dead").count());
+        let (pid, before) = (self.pid()?, reported()?);
         kill(pid)?;
         if self.way == Way::Ceph {
             return Ok(Dead { pid, supervisor: None });
         }
-        // It has time to say what it saw, and none to start another, which it would do after 4 s.
-        std::thread::sleep(Duration::from_secs(2));
+        // The supervisor says what it saw, and is stopped before it starts another.
+        until("the report of its exit", PATIENCE_S, || Ok((reported()? > before).then_some(())))?;
         Ok(Dead { pid, supervisor: Some(Paused::new(self.pid_of("supervisor")?)?) })
     }
 
