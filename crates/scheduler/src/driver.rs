@@ -74,7 +74,14 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         capacities: follow(&mut tasks, &client, &changed),
     };
     let recorder = Recorder::new(client.clone(), NAME, None);
-    let mut scheduler = Scheduler { client, world, recorder, assumed: BTreeMap::new(), said: BTreeMap::new() };
+    let mut scheduler = Scheduler {
+        client,
+        world,
+        recorder,
+        assumed: BTreeMap::new(),
+        promised: BTreeMap::new(),
+        said: BTreeMap::new(),
+    };
     tokio::select! {
         () = scheduler.ready() => {}
         () = shutdown.cancelled() => return Ok(()),
@@ -140,8 +147,19 @@ struct Scheduler {
     recorder: Recorder,
     /// Pods bound by us whose binding the watch has not shown yet, by uid.
     assumed: BTreeMap<String, String>,
+    /// Pods to which the last pass gave a node, by uid, with their places in it.
+    promised: BTreeMap<String, usize>,
     /// What was said last of each pod, by uid: said once, not at every pass.
     said: BTreeMap<String, String>,
+}
+
+/// The most important first. Among equals, who was promised a node keeps its turn: an older pod whose claim came later would
+/// take the place for which its volume is being made. Then the oldest.
+fn line_up(waiting: &mut [&Arc<Pod>], promised: &BTreeMap<String, usize>) {
+    waiting.sort_by_cached_key(|pod| {
+        let turn = pod.uid().and_then(|uid| promised.get(&uid).copied()).unwrap_or(usize::MAX);
+        (Reverse(priority(pod)), turn, pod.creation_timestamp().map(|time| time.0), pod.name_any())
+    });
 }
 
 impl Scheduler {
@@ -174,7 +192,7 @@ impl Scheduler {
         snapshot
     }
 
-    /// Decides for every pod without a node, the most important and oldest first. Whether one is left without.
+    /// Decides for every pod without a node, each in its turn. Whether one is left without.
     async fn pass(&mut self) -> bool {
         let pods = self.world.pods.state();
         let alive = |uid: &String| pods.iter().any(|pod| pod.uid().as_ref() == Some(uid) && node_name(pod).is_none());
@@ -182,14 +200,14 @@ impl Scheduler {
         self.said.retain(|uid, _| alive(uid));
         let mut snapshot = self.snapshot(&pods);
         let mut waiting: Vec<&Arc<Pod>> = pods.iter().filter(|pod| self.is_ours(pod)).collect();
-        waiting
-            .sort_by_key(|pod| (Reverse(priority(pod)), pod.creation_timestamp().map(|time| time.0), pod.name_any()));
+        line_up(&mut waiting, &std::mem::take(&mut self.promised));
         let mut told = BTreeSet::new();
         for pod in &waiting {
             let node = self.carry_out(pod, decide(&snapshot, pod), &mut told).await;
             // Whoever comes after it finds the room taken: also while its volume is made, or if an answer was lost.
             if let Some(facts) = node.and_then(|node| snapshot.nodes.get_mut(&node)) {
                 facts.add(pod);
+                self.promised.insert(pod.uid().unwrap_or_default(), self.promised.len());
             }
         }
         waiting.iter().any(|pod| self.is_ours(pod))
@@ -330,4 +348,21 @@ impl Scheduler {
 fn unscheduled(promised: Option<&str>, why: &str) -> serde_json::Value {
     let condition = json!({"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": why});
     json!({"nominatedNodeName": promised, "conditions": [condition]})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_was_promised_a_node_goes_before_its_equals() {
+        let pods = [("a", 0), ("b", 0), ("c", 0), ("d", 1)].map(|(name, priority)| {
+            let pod =
+                json!({"metadata": {"name": name, "uid": name}, "spec": {"containers": [], "priority": priority}});
+            Arc::new(serde_json::from_value::<Pod>(pod).unwrap())
+        });
+        let mut waiting = pods.each_ref();
+        line_up(&mut waiting, &[("c".into(), 0), ("b".into(), 1)].into());
+        assert_eq!(waiting.map(|pod| pod.name_any()), ["d", "c", "b", "a"]);
+    }
 }
