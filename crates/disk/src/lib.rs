@@ -121,6 +121,15 @@ pub trait Disk: Send + Sync + 'static {
     /// After an error nothing is known about any unsynced write; the caller must never sync again and believe it.
     fn sync(&self) -> Result<(), Error>;
 
+    /// Writes with forced unit access: these bytes are durable when it returns, and others need not be.
+    ///
+    /// # Errors
+    /// As [`Disk::write_at`] and [`Disk::sync`].
+    fn write_fua(&self, offset: u64, pieces: &[Bytes]) -> Result<(), Error> {
+        self.write_at(offset, pieces)?;
+        self.sync()
+    }
+
     /// Says that the contents of the range are no longer needed. What it reads as afterwards is unspecified.
     ///
     /// # Errors

@@ -1,7 +1,8 @@
 //! Reads and writes through io_uring: many by one system call, and no other thread between a loop and its device.
 //!
-//! Syncs do not come here. The kernel would hand each to a thread of its own, and [`crate::FileDisk`] must see every one that
-//! fails. Its sync covers the writes whose results were taken from here before: it is the same open file.
+//! Syncs do not come here: the kernel would hand each to a thread of its own. That of [`crate::FileDisk`] covers the writes whose
+//! results were taken from here before, because it is the same open file. For the same reason the kernel reports a failure to
+//! only one of the syncs and FUA writes that are under way: the caller has one at a time, and none after one that failed.
 //!
 //! Invariant: memory that the kernel was told of stays in `flights` until its completion was read.
 
@@ -37,7 +38,7 @@ struct Flight {
 
 enum Memory {
     Read(AlignedBuf),
-    Write(Vec<Bytes>),
+    Write { pieces: Vec<Bytes>, fua: bool },
 }
 
 // SAFETY: the pointers in `vectors` lead into `memory`, which the flight owns and which may be sent.
@@ -53,13 +54,13 @@ impl Ring {
         self.take(id, offset, len, || Memory::Read(pool.take(len)))
     }
 
-    /// The same for a write, as [`crate::Disk::write_at`] has it.
-    pub fn write(&mut self, id: u64, offset: u64, pieces: &[Bytes]) -> bool {
+    /// The same for a write, as [`crate::Disk::write_at`] or [`crate::Disk::write_fua`] has it.
+    pub fn write(&mut self, id: u64, offset: u64, pieces: &[Bytes], fua: bool) -> bool {
         let fits = |piece: &Bytes| is_aligned(piece) && piece.len().is_multiple_of(BLOCK as usize);
         let len = pieces.iter().map(Bytes::len).sum();
         pieces.len() <= MAX_PIECES
             && pieces.iter().all(fits)
-            && self.take(id, offset, len, || Memory::Write(pieces.to_vec()))
+            && self.take(id, offset, len, || Memory::Write { pieces: pieces.to_vec(), fua })
     }
 
     /// Hands to the kernel what is queued. `false`: it has no room for all of it now, ask again.
@@ -87,7 +88,7 @@ impl Ring {
                 Ok(()) if flight.left > 0 => self.queue(id, flight),
                 Ok(()) => match flight.memory {
                     Memory::Read(buffer) => return Some((id, Ok(buffer.freeze()))),
-                    Memory::Write(_) => return Some((id, Ok(Bytes::new()))),
+                    Memory::Write { .. } => return Some((id, Ok(Bytes::new()))),
                 },
             }
         }
@@ -112,9 +113,13 @@ impl Ring {
                 *vectors = vec![libc::iovec { iov_base: buffer[done..].as_mut_ptr().cast(), iov_len: *left }];
                 opcode::Readv::new(file, vectors.as_ptr(), 1).offset(*offset).build()
             }
-            Memory::Write(pieces) => {
+            Memory::Write { pieces, fua } => {
+                let flags = if *fua { libc::RWF_DSYNC } else { 0 };
                 *vectors = joined(pieces);
-                opcode::Writev::new(file, vectors.as_ptr(), vectors.len() as u32).offset(*offset).build()
+                opcode::Writev::new(file, vectors.as_ptr(), vectors.len() as u32)
+                    .offset(*offset)
+                    .rw_flags(flags)
+                    .build()
             }
         };
         // SAFETY: the vectors and the memory that they name are on the heap, so they stay in place when the flight moves, and
@@ -144,7 +149,7 @@ impl Flight {
             _ => return Err(io_error(op, self.offset, self.left as u64, Errno::from_raw_os_error(-result))),
         };
         (self.offset, self.left) = (self.offset + moved as u64, self.left - moved);
-        if let Memory::Write(pieces) = &mut self.memory {
+        if let Memory::Write { pieces, .. } = &mut self.memory {
             pieces.retain_mut(|piece| {
                 let part = moved.min(piece.len());
                 piece.advance(part);
@@ -202,22 +207,22 @@ mod tests {
             Err(error) => return assert!(matches!(error.raw_os_error(), Some(libc::EPERM | libc::ENOSYS)), "{error}"),
         };
         let pool = BufferPool::new(0);
-        assert!(ring.write(1, 4096, &[block(1), block(2)]));
+        assert!(ring.write(1, 4096, &[block(1), block(2)], true));
         assert_eq!(next(&mut ring), (1, Ok(Bytes::new())));
         assert!(ring.read(2, 8192, 4096, &pool));
         assert_eq!(next(&mut ring), (2, Ok(block(2))));
         assert!(ring.read(3, 8192, 8192, &pool));
         assert_eq!(next(&mut ring), (3, Err(io_error("read", 12288, 4096, Errno::IO))));
-        assert!(!ring.write(4, 0, &[block(1).slice(1..)]) && !ring.read(4, 1 << 20, 4096, &pool));
+        assert!(!ring.write(4, 0, &[block(1).slice(1..)], false) && !ring.read(4, 1 << 20, 4096, &pool));
         assert_eq!((0..1000).filter(|id| ring.read(*id, 0, 4096, &pool)).count(), DEPTH as usize);
     }
 
     #[test]
     fn a_short_write_goes_on_where_it_ended_until_there_is_no_room() {
-        let memory = Memory::Write(vec![block(1), block(2), block(3)]);
+        let memory = Memory::Write { pieces: vec![block(1), block(2), block(3)], fua: false };
         let mut flight = Flight { offset: 0, left: 12288, memory, vectors: Vec::new() };
         flight.advance(4608).unwrap();
-        assert!(matches!(&flight.memory, Memory::Write(rest) if *rest == [block(2).slice(512..), block(3)]));
+        assert!(matches!(&flight.memory, Memory::Write { pieces, .. } if *pieces == [block(2).slice(512..), block(3)]));
         assert_eq!(flight.advance(-libc::ENOSPC), Err(Error::NoSpace { offset: 4608, len: 7680 }));
     }
 }

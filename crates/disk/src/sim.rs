@@ -7,6 +7,7 @@
 //! old life drops late cannot touch the medium.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -177,7 +178,7 @@ impl SimDisk {
         self.medium().io_index
     }
 
-    /// How many syncs completed.
+    /// How many syncs and FUA writes completed.
     #[must_use]
     pub fn syncs(&self) -> u64 {
         self.medium().syncs
@@ -192,6 +193,29 @@ impl SimDisk {
     fn alive(&self) -> Result<MutexGuard<'_, Medium>, Error> {
         let medium = self.medium();
         if medium.powered && medium.life == self.life { Ok(medium) } else { Err(Error::PoweredOff) }
+    }
+
+    /// Makes the writes durable that touch these bytes.
+    fn sync_range(&self, range: Range<u64>) -> Result<(), Error> {
+        let mut medium = self.alive()?;
+        if Self::count(&mut medium) {
+            return Err(Error::PoweredOff);
+        }
+        let due = medium.sync_error_in == Some(0);
+        medium.sync_error_in = medium.sync_error_in.and_then(|more| more.checked_sub(1));
+        if due {
+            return Err(Error::Io { op: "sync", offset: 0, len: self.len, errno: Errno::IO });
+        }
+        let touches = |(at, data): &mut (u64, Bytes)| *at < range.end && range.start < *at + data.len() as u64;
+        let writes: Vec<_> = medium.unsynced.extract_if(.., touches).collect();
+        for (offset, data) in writes {
+            for page in offset / BLOCK..(offset + data.len() as u64) / BLOCK {
+                let now = Arc::clone(&medium.seen[&page]);
+                medium.durable.insert(page, now);
+            }
+        }
+        medium.syncs += 1;
+        Ok(())
     }
 
     /// Counts one I/O; true when the power goes with it.
@@ -309,24 +333,12 @@ impl Disk for SimDisk {
     }
 
     fn sync(&self) -> Result<(), Error> {
-        let mut medium = self.alive()?;
-        if Self::count(&mut medium) {
-            return Err(Error::PoweredOff);
-        }
-        let due = medium.sync_error_in == Some(0);
-        medium.sync_error_in = medium.sync_error_in.and_then(|more| more.checked_sub(1));
-        if due {
-            return Err(Error::Io { op: "sync", offset: 0, len: self.len, errno: Errno::IO });
-        }
-        let writes = std::mem::take(&mut medium.unsynced);
-        for (offset, data) in writes {
-            for page in offset / BLOCK..(offset + data.len() as u64) / BLOCK {
-                let now = Arc::clone(&medium.seen[&page]);
-                medium.durable.insert(page, now);
-            }
-        }
-        medium.syncs += 1;
-        Ok(())
+        self.sync_range(0..self.len)
+    }
+
+    fn write_fua(&self, offset: u64, pieces: &[Bytes]) -> Result<(), Error> {
+        self.write_at(offset, pieces)?;
+        self.sync_range(offset..offset + pieces.iter().map(|piece| piece.len() as u64).sum::<u64>())
     }
 
     /// Leaves rubbish: nobody may rely on what a discarded range reads as.
@@ -368,6 +380,15 @@ mod tests {
             let disk = disk.power_on(CrashPolicy::HARSH);
             assert_eq!(read(&disk, 0), &block(1)[..]);
         }
+    }
+
+    #[test]
+    fn a_fua_write_saves_only_itself() {
+        let disk = SimDisk::new(1 << 20, 1);
+        disk.write_at(0, &[block(1)]).unwrap();
+        disk.write_fua(BLOCK, &[block(2)]).unwrap();
+        let disk = disk.power_on(CrashPolicy::LOSE_ALL);
+        assert_eq!([read(&disk, 0)[0], read(&disk, 1)[0]], [0, 2]);
     }
 
     #[test]

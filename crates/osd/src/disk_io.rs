@@ -116,7 +116,7 @@ impl DiskIo {
             Access::Ring(ring) => batch.retain(|io| match &io.op {
                 _ if is_bulk(io) => true,
                 IoOp::Read { offset, len } => !ring.read(io.id.0, *offset, *len, &self.shared.pool),
-                IoOp::Write { offset, pieces, sync: false } => !ring.write(io.id.0, *offset, pieces),
+                IoOp::Write { offset, pieces, fua } => !ring.write(io.id.0, *offset, pieces, *fua),
                 _ => true,
             }),
         }

@@ -126,7 +126,7 @@ impl Figures {
         let of = |is: fn(&IoOp) -> bool| batch.iter().filter(|io| is(&io.op)).count() as u64;
         count("write", of(|op| matches!(op, IoOp::Write { .. })));
         count("read", of(|op| matches!(op, IoOp::Read { .. })));
-        count("flush", of(|op| matches!(op, IoOp::Write { sync: true, .. } | IoOp::Sync)));
+        count("flush", of(|op| matches!(op, IoOp::Write { fua: true, .. } | IoOp::Sync)));
     }
 
     /// Of another OSD. What comes twice counts twice.

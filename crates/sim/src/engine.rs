@@ -157,13 +157,10 @@ impl Engine {
 
     /// A write that says it succeeded, and did not.
     fn lead_astray(&self, op: &IoOp, astray: Astray) -> cairn_store::IoResult {
-        let IoOp::Write { offset, pieces, sync } = op else { return Ok(Bytes::new()) };
+        let IoOp::Write { offset, pieces, .. } = op else { return Ok(Bytes::new()) };
         let elsewhere = self.data_blocks().into_iter().find(|at| at.abs_diff(*offset) > 64 << 10);
         if let (Astray::Elsewhere, Some(at), Some(first)) = (astray, elsewhere, pieces.first()) {
             self.disk.write_at(at, &[first.slice(..BLOCK_SIZE as usize)])?;
-        }
-        if *sync {
-            self.disk.sync()?;
         }
         Ok(Bytes::new())
     }

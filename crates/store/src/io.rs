@@ -20,7 +20,7 @@ pub struct Io {
 }
 
 /// What to do. A sync covers the writes whose results were handed in before it was given out; the store waits
-/// for those by itself, so that the driver has no order to keep.
+/// for those by itself, so that the driver has no order to keep. Of syncs and FUA writes one is under way at a time.
 #[derive(Clone, Debug)]
 pub enum IoOp {
     /// Write the pieces one after another.
@@ -29,8 +29,8 @@ pub enum IoOp {
         offset: u64,
         /// Each of whole blocks.
         pieces: Vec<Bytes>,
-        /// Then sync, when the write has completed: one hand-over instead of two where nothing else is waited for.
-        sync: bool,
+        /// Forced unit access: these bytes are durable with the result, others need not be.
+        fua: bool,
     },
     /// Read whole blocks.
     Read {
@@ -60,12 +60,8 @@ impl IoOp {
     /// As the disk says.
     pub fn perform(&self, disk: &dyn Disk, pool: &BufferPool) -> IoResult {
         match self {
-            Self::Write { offset, pieces, sync } => {
-                disk.write_at(*offset, pieces)?;
-                if *sync {
-                    disk.sync()?;
-                }
-            }
+            Self::Write { offset, pieces, fua: false } => disk.write_at(*offset, pieces)?,
+            Self::Write { offset, pieces, fua: true } => disk.write_fua(*offset, pieces)?,
             Self::Read { offset, len } => {
                 let mut buffer = pool.take(*len);
                 disk.read_at(*offset, &mut buffer)?;

@@ -11,6 +11,8 @@ cairn_types::planted_bugs! {
     AckUnflushed, "ack-unflushed";
     /// The flush does not wait for long writes to their extents.
     FlushBeforeWrites, "flush-before-writes";
+    /// A record is written with FUA once its long writes have completed, and nothing flushes those.
+    FuaAfterWrites, "fua-after-writes";
     /// A freed block is used again at once.
     ReuseBeforeCheckpoint, "reuse-before-checkpoint";
     /// The old index's nodes are used again before the new one is durable.

@@ -7,7 +7,7 @@
 //!    copies of pending entries are durable;
 //! 3. sync;
 //! 4. the superblock with L and the new root is written;
-//! 5. sync: index and L have changed together;
+//! 5. it is durable: index and L have changed together;
 //! 6. the log's tail moves to L, quarantined blocks and the old tree's nodes are free.
 //!
 //! Slices of changed rows are merged as the writes of earlier ones complete, so that no turn of the loop takes long,
@@ -295,7 +295,7 @@ impl Store {
         let mut writes = 0;
         for run in nodes.chunk_by(|a, b| a.0 + 1 == b.0) {
             let pieces = run.iter().map(|(_, page)| self.aligned(page)).collect();
-            self.issue(IoOp::Write { offset: run[0].0 * 4096, pieces, sync: false }, Purpose::NodeWrite);
+            self.issue(IoOp::Write { offset: run[0].0 * 4096, pieces, fua: false }, Purpose::NodeWrite);
             writes += 1;
         }
         writes
@@ -318,16 +318,18 @@ impl Store {
             prev_crc: run.position.crc,
             root,
             number: superblock.checkpoint.number + 1,
-            written_through: self.written_through,
+            written_through: self.synced_through,
             durable_lsn: self.ring.durable_lsn,
         };
         let pieces = vec![Bytes::from(superblock.encode())];
-        let write = IoOp::Write { offset: superblock.slot(), pieces, sync: true };
+        let write = IoOp::Write { offset: superblock.slot(), pieces, fua: true };
+        self.syncing = true;
         run.superblock = Some(superblock);
         self.issue(write, Purpose::Superblock);
     }
 
     pub(super) fn checkpoint_durable(&mut self) {
+        self.syncing = false;
         let Some(run) = self.checkpoint.take() else { return };
         let (root, nodes) = run.finished.expect("the superblock is written after the last node");
         self.superblock = run.superblock.expect("the superblock was written");

@@ -144,7 +144,7 @@ impl Store {
             self.deferred.in_flight += 1;
             self.deferred.leaving += pieces.len();
             let blocks = start..start + pieces.len() as u64;
-            self.issue(IoOp::Write { offset: start * 4096, pieces, sync: false }, Purpose::Deferred { blocks });
+            self.issue(IoOp::Write { offset: start * 4096, pieces, fua: false }, Purpose::Deferred { blocks });
         }
     }
 

@@ -1,5 +1,6 @@
 //! Group commit: everything that was planned while the previous flush ran becomes one record, one write and one
 //! flush. The flush is asked for when all writes of the group have completed, those to fresh extents too.
+//! A record that carries all its data is one FUA write instead.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -94,14 +95,17 @@ impl Store {
             self.write_record(&header, &[], Vec::new(), false);
             writes += 1;
         }
-        // Nothing else to wait for: write and flush are handed over together.
         let alone = writes == 1 && !self.syncing && self.want_sync.is_empty();
-        let placed = |planned: &Planned| self.placed.contains_key(&planned.id) && !is_planted(Bug::FlushBeforeWrites);
-        let fused = alone && !is_planted(Bug::AckUnflushed) && !draft.transactions.iter().any(placed);
-        self.syncing |= fused;
+        let careless =
+            is_planted(Bug::FlushBeforeWrites) || (is_planted(Bug::FuaAfterWrites) && self.placed.is_empty());
+        let whole = careless || !draft.transactions.iter().any(Planned::places_data);
+        // The places that it names must not be holes again after a power cut.
+        let backed = self.synced_through == self.written_through;
+        let fua = alone && whole && backed && !is_planted(Bug::AckUnflushed);
+        self.syncing |= fua;
         let meta_len = (HEADER + draft.meta.bytes.len()) as u32;
         let header = self.header(false, meta_len, (bytes / 4096) as u32, draft.transactions.len() as u32);
-        self.write_record(&header, &draft.meta.bytes, draft.data, fused);
+        self.write_record(&header, &draft.meta.bytes, draft.data, fua);
         for (index, planned) in draft.transactions.iter().enumerate() {
             self.stamp(planned, Origin { lsn: header.lsn, index: index as u32 });
         }
@@ -127,14 +131,14 @@ impl Store {
         }
     }
 
-    fn write_record(&mut self, header: &Header, meta: &[u8], data: Vec<Bytes>, sync: bool) {
+    fn write_record(&mut self, header: &Header, meta: &[u8], data: Vec<Bytes>, fua: bool) {
         let (head, crc) = header.seal(meta);
         let mut buffer = self.pool.take(head.len());
         buffer[..head.len()].copy_from_slice(&head);
         let mut pieces = vec![buffer.freeze()];
         pieces.extend(data);
         let offset = self.superblock.shard().ring_start + self.ring.head;
-        self.issue(IoOp::Write { offset, pieces, sync }, Purpose::Record { synced: sync });
+        self.issue(IoOp::Write { offset, pieces, fua }, Purpose::Record { synced: fua });
         let bytes = u64::from(header.blocks) * 4096;
         self.ring.used += bytes;
         self.ring.written += bytes;

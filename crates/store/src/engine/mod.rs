@@ -336,6 +336,8 @@ pub struct Store {
     discarding: u64,
     /// Blocks below this were written at least once, or need not be.
     written_through: u64,
+    /// What that was when the last sync began: above, a power cut may leave holes.
+    synced_through: u64,
     prewrite: prewrite::Prewrite,
 }
 
@@ -516,6 +518,7 @@ impl Store {
     fn issue_sync(&mut self) {
         if !self.syncing && !self.want_sync.is_empty() {
             self.syncing = true;
+            self.synced_through = self.written_through;
             let waiters = std::mem::take(&mut self.want_sync);
             self.issue(IoOp::Sync, Purpose::Sync { waiters });
         }

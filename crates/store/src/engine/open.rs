@@ -269,6 +269,7 @@ impl Store {
             discards: false,
             discarding: 0,
             written_through: checkpoint.written_through,
+            synced_through: checkpoint.written_through,
             prewrite: super::prewrite::Prewrite::default(),
             superblock,
         }
@@ -331,6 +332,7 @@ impl Store {
         self.discards = !disk.wants_prewrite();
         let referred = used.highest().map_or(0, |block| block + 1);
         self.written_through = if disk.wants_prewrite() { self.written_through.max(referred) } else { end };
+        self.synced_through = self.written_through;
         self.free = used.free_below(self.written_through);
     }
 }

@@ -388,7 +388,7 @@ impl Store {
     fn issue_placed(&mut self, planned: u64, run: Option<(u64, Vec<Bytes>)>) {
         if let Some((start, pieces)) = run {
             *self.placed.entry(planned).or_default() += 1;
-            self.issue(IoOp::Write { offset: start * 4096, pieces, sync: false }, Purpose::Placed { planned });
+            self.issue(IoOp::Write { offset: start * 4096, pieces, fua: false }, Purpose::Placed { planned });
         }
     }
 
@@ -433,10 +433,18 @@ impl Store {
 }
 
 impl Planned {
+    fn deltas(&self) -> impl Iterator<Item = &Arc<Delta>> {
+        self.append.iter().map(|(_, delta)| delta).chain(&self.direct)
+    }
+
     /// Bytes of data that the record carries.
     pub(super) fn inline_bytes(&self) -> u64 {
-        let deltas = self.append.iter().map(|(_, delta)| delta).chain(&self.direct);
-        deltas.map(|delta| inline_bytes(delta)).sum()
+        self.deltas().map(|delta| inline_bytes(delta)).sum()
+    }
+
+    /// Whether it has data that the record does not carry.
+    pub(super) fn places_data(&self) -> bool {
+        self.deltas().flat_map(|delta| &delta.changes).any(|change| !change.inline && change.data.is_some())
     }
 }
 

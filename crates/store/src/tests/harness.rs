@@ -60,7 +60,7 @@ pub(super) struct Bench {
     pub(super) lost: Vec<(ObjectId, u32)>,
     pub(super) layers: BTreeSet<(VolumeId, SnapId)>,
     pub(super) outputs: Vec<Output>,
-    /// Where a write and its flush are handed over together: keep what is on the disk between them.
+    /// Of a FUA write: keep what is on the disk before it is durable.
     pub(super) keep_midway: bool,
     pub(super) midway: Option<SimDisk>,
     waiting: Vec<Io>,
@@ -108,10 +108,10 @@ impl Bench {
 
     fn perform(&mut self, op: &IoOp) -> IoResult {
         match op {
-            IoOp::Write { offset, pieces, sync: true } if self.keep_midway => {
+            IoOp::Write { offset, pieces, fua: true } if self.keep_midway => {
                 self.disk.write_at(*offset, pieces)?;
                 self.midway = Some(self.disk.fork());
-                self.disk.sync().map(|()| Bytes::new())
+                op.perform(&self.disk, &self.pool)
             }
             op => op.perform(&self.disk, &self.pool),
         }

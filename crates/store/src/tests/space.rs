@@ -423,3 +423,14 @@ fn what_was_let_in_before_the_filesystem_was_full_finds_its_place() {
         assert!(bench.store.knows_room() && available < 4 << 20, "seed {seed}: {available}");
     }
 }
+
+#[test]
+fn what_was_written_ahead_is_durable_before_a_record_may_name_it() {
+    let mut bench = Bench::open(formatted(SimDisk::sparse(16 << 20, 1)), 1);
+    bench.settle();
+    bench.persist(appended(pg(0), 0, vec![write(1, object(pg(0), 0), 0, bytes(1, 1))]));
+    let disk = bench.disk.power_on(CrashPolicy::LOSE_ALL);
+    disk.inject(Injection::Full(true));
+    let area = crate::read_superblock(&disk).unwrap().unwrap().shard().area_start;
+    cairn_disk::Disk::write_at(&disk, area + (1 << 20), &[bytes(2, 1)]).unwrap();
+}
