@@ -215,7 +215,7 @@ impl<'a> Check<'a> {
     /// What replay changed, and what is pending.
     fn replayed(&mut self, store: &Store) {
         for (key, number, segment) in store.replayed_segments() {
-            self.segment(key, number, segment, Some(store));
+            self.segment(key, number, &segment, Some(store));
         }
         let mut entries = BTreeSet::new();
         for pending in store.pending_blocks() {

@@ -154,6 +154,8 @@ impl Store {
             for changes in delta.changes.chunk_by(|a, b| split(a.block).0 == split(b.block).0) {
                 let segment = split(changes[0].block).0;
                 let mut changed = self.gathered(key, segment);
+                // So that it is changed in place, unless a checkpoint holds it.
+                self.put_row(RowKey::segment(key, segment), Row::Gone);
                 let blocks = Arc::make_mut(&mut changed);
                 for change in changes {
                     let slot = &mut blocks.blocks[split(change.block).1];
@@ -206,23 +208,17 @@ impl Store {
         let pg = self.pgs.entry(id).or_default();
         let before = pg.row;
         let mut row = pg.row;
-        let frozen = pg.frozen_commit;
         for (seq, entry, _) in &planned.committed {
-            self.dirty.put(RowKey::Log(id, *seq), Row::Log(Arc::clone(entry)));
+            self.dirty.append(id, Arc::clone(entry));
             row.commit = *seq;
         }
-        let mut forget = |seq| {
-            // A row that no checkpoint has seen needs no removal from the index.
-            let key = RowKey::Log(id, seq);
-            if seq > frozen { self.dirty.forget(&key) } else { self.dirty.put(key, Row::Gone) }
-        };
         if let Some(point) = planned.restart {
-            (row.kept_from..=row.commit).for_each(&mut forget);
+            self.dirty.trim(id, row.kept_from..row.commit + 1);
             row = super::PgRow { commit: point.seq(), kept_from: point.seq() + 1 };
         }
         if let Some(trim) = planned.trim {
             let through = trim.min(row.commit);
-            (row.kept_from..=through).for_each(forget);
+            self.dirty.trim(id, row.kept_from..through + 1);
             row.kept_from = row.kept_from.max(through + 1);
         }
         pg.row = row;

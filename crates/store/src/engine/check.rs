@@ -50,9 +50,9 @@ impl Store {
     }
 
     /// The segments that replay changed.
-    pub(crate) fn replayed_segments(&self) -> impl Iterator<Item = (Key, u16, &Arc<Segment>)> {
+    pub(crate) fn replayed_segments(&self) -> impl Iterator<Item = (Key, u16, Arc<Segment>)> {
         self.dirty.open().filter_map(|(key, row)| match (key, row) {
-            (RowKey::Object(key, Part::Segment(number)), Row::Segment(segment)) => Some((*key, *number, segment)),
+            (RowKey::Object(key, Part::Segment(number)), Row::Segment(segment)) => Some((key, number, segment)),
             _ => None,
         })
     }

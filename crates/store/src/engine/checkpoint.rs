@@ -35,7 +35,7 @@ const SLICE: usize = 64;
 const LEAST_SLICE: usize = 12;
 /// So many changed rows are worth a checkpoint, however long the log: one holds up to 1 KiB of memory.
 const ROWS_MAX: u64 = 32 << 10;
-/// Rows of the last checkpoint that are freed in one step, beside one of its nodes.
+/// Log entries of the last checkpoint that are freed in one step, beside one of its nodes.
 const SWEEP: usize = 8;
 /// Node writes in flight at most.
 const NODE_WRITES: u32 = 32;
@@ -129,12 +129,12 @@ impl Store {
         let held = self.pins.blocks() + self.deferred.bytes() / 4096;
         let urgent = self.checkpoint_wanted || self.quarantine.len() >= QUARANTINE_MAX + held;
         if self.checkpoint.is_none()
-            && (urgent || self.ring.used > self.ring.len / 2 || self.dirty.open_weight() > ROWS_MAX)
+            && (urgent || self.ring.used > self.ring.len / 2 || self.dirty.open_size() > ROWS_MAX)
         {
             self.freeze();
         }
         let Some(mut run) = self.checkpoint.take() else { return };
-        if urgent || self.dirty.open_weight() > ROWS_MAX {
+        if urgent || self.dirty.open_size() > ROWS_MAX {
             run.pace = None;
         }
         self.merge_slices(&mut run);
@@ -182,9 +182,6 @@ impl Store {
             superblock: None,
         });
         self.epoch += 1;
-        for pg in self.pgs.values_mut() {
-            pg.frozen_commit = pg.row.commit;
-        }
     }
 
     /// Entries that have not taken effect and whose records end with this checkpoint go to the head of the log once
@@ -258,8 +255,8 @@ impl Store {
         if run.slice.is_empty() {
             let due = run.due_rows(self.ring.written)?;
             for (key, row) in self.dirty.frozen_after(run.last_row.clone()).take(due) {
-                push_changes(key, row, &mut self.chunks, &mut run.slice);
-                (run.last_row, run.rows_left) = (Some(key.clone()), run.rows_left - 1);
+                push_changes(&key, &row, &mut self.chunks, &mut run.slice);
+                (run.last_row, run.rows_left) = (Some(key), run.rows_left - 1);
                 if run.slice.len() >= SLICE {
                     break;
                 }

@@ -3,19 +3,27 @@
 //! The bound is why a full device still takes deletes: what is planned must always find room for its index nodes, so
 //! planning asks here before it goes on, and data is refused before the index is in need.
 
-use std::collections::{BTreeMap, btree_map};
-use std::ops::{Bound, RangeFrom};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::{Bound, Range};
+use std::sync::Arc;
 
+use cairn_types::PgId;
 use cairn_types::peer::{EntryOp, LogEntry};
+use rustc_hash::FxHashMap;
 
 use super::Row;
-use crate::key::RowKey;
+use crate::key::{Key, Part, RowKey};
+use crate::segment::Segment;
 use crate::tree::MAX_VALUE;
 
 /// Index nodes that one changed row may cost: its leaf, the other half of it where it splits, the node above.
 const NODES_PER_ROW: u64 = 3;
 /// Nodes near the root, and a little.
 const NODES_BESIDE: u64 = 16;
+/// New entries of a log lie side by side: so many bytes of them weigh as one row.
+const LOG_BYTES_PER_ROW: u64 = 3 << 10;
+/// Forgotten entries leave their leaves together, and only those at both ends are written.
+pub(super) const TRIM_ROWS: u64 = 2;
 
 /// Nodes that a checkpoint of so many changed rows needs at most.
 pub(super) fn nodes_for(rows: u64) -> u64 {
@@ -27,27 +35,144 @@ pub(super) fn chunks_of(bytes: usize) -> u64 {
     bytes as u64 / MAX_VALUE as u64 + 1
 }
 
-/// Rows of the index that a log entry takes.
+/// What a log entry adds to the weight at most.
 pub(super) fn log_rows(entry: &LogEntry) -> u64 {
+    log_bytes(entry).div_ceil(LOG_BYTES_PER_ROW)
+}
+
+fn log_bytes(entry: &LogEntry) -> u64 {
     match &entry.op {
-        EntryOp::Write { checksums, .. } => chunks_of(256 + checksums.len() * 4),
-        EntryOp::Zero { .. } | EntryOp::Remove { .. } => 1,
+        EntryOp::Write { checksums, .. } => 256 + checksums.len() as u64 * 6,
+        EntryOp::Zero { .. } | EntryOp::Remove { .. } => 256,
     }
 }
 
 fn weight(row: &Row) -> u64 {
-    match row {
-        Row::Attribute(value) => chunks_of(value.len()),
-        Row::Log(entry) => log_rows(entry),
-        Row::Gone | Row::Pg(_) | Row::Object(_) | Row::Segment(_) => 1,
+    if let Row::Attribute(value) = row { chunks_of(value.len()) } else { 1 }
+}
+
+/// How one PG's log changed: it loses entries at its start, and gains them at its end.
+#[derive(Debug, Default)]
+struct LogRows {
+    /// Positions that an earlier checkpoint took.
+    gone: Range<u64>,
+    /// The position of the first of `entries`.
+    first: u64,
+    entries: VecDeque<Arc<LogEntry>>,
+    bytes: u64,
+}
+
+impl LogRows {
+    fn weight(&self) -> u64 {
+        self.bytes.div_ceil(LOG_BYTES_PER_ROW) + if self.gone.is_empty() { 0 } else { TRIM_ROWS }
+    }
+
+    fn from(&self, seq: u64) -> impl Iterator<Item = (u64, Row)> {
+        let gone = (self.gone.start.max(seq)..self.gone.end).map(|seq| (seq, Row::Gone));
+        let entries = self.entries.iter().skip(seq.saturating_sub(self.first) as usize);
+        gone.chain((seq.max(self.first)..).zip(entries.cloned().map(Row::Log)))
     }
 }
 
-/// The rows of one checkpoint.
+/// The changed rows of one object.
+#[derive(Debug, Default)]
+struct ObjectRows {
+    info: Option<Row>,
+    /// By rising number; `None` is gone.
+    segments: Vec<(u16, Option<Arc<Segment>>)>,
+}
+
+impl ObjectRows {
+    fn find(&self, segment: u16) -> Result<usize, usize> {
+        self.segments.binary_search_by_key(&segment, |(number, _)| *number)
+    }
+
+    fn get(&self, part: Part) -> Option<Row> {
+        let Part::Segment(number) = part else { return self.info.clone() };
+        Some(self.segments[self.find(number).ok()?].1.clone().map_or(Row::Gone, Row::Segment))
+    }
+
+    /// Whether the row had not changed before.
+    fn put(&mut self, part: Part, row: Row) -> bool {
+        let Part::Segment(number) = part else { return self.info.replace(row).is_none() };
+        let segment = if let Row::Segment(segment) = row { Some(segment) } else { None };
+        let found = self.find(number);
+        match found {
+            Ok(at) => self.segments[at].1 = segment,
+            Err(at) => self.segments.insert(at, (number, segment)),
+        }
+        found.is_err()
+    }
+
+    /// In key order; `None` is before the first.
+    fn after(&self, last: Option<Part>) -> impl Iterator<Item = (Part, Row)> {
+        let segments = self.segments.iter().map(|(number, _)| Part::Segment(*number));
+        let parts = std::iter::once(Part::Info).chain(segments).filter(move |part| Some(*part) > last);
+        parts.filter_map(|part| Some((part, self.get(part)?)))
+    }
+}
+
+/// The rows of one checkpoint. They are kept by kind, because one ordered map of all is too large for a processor's cache.
 #[derive(Debug, Default)]
 struct Generation {
-    rows: BTreeMap<RowKey, Row>,
+    /// Of PGs and attributes.
+    states: BTreeMap<RowKey, Row>,
+    logs: BTreeMap<PgId, LogRows>,
+    objects: FxHashMap<Key, ObjectRows>,
+    /// The keys of `objects`.
+    order: BTreeSet<Key>,
+    /// Rows that hold memory: all but forgotten entries.
+    held: usize,
     weight: u64,
+}
+
+impl Generation {
+    fn get(&self, key: &RowKey) -> Option<Row> {
+        match key {
+            RowKey::Object(key, part) => self.objects.get(key)?.get(*part),
+            RowKey::Log(pg, seq) => {
+                self.logs.get(pg)?.from(*seq).next().filter(|(at, _)| at == seq).map(|(_, row)| row)
+            }
+            RowKey::Pg(_) | RowKey::Attribute(..) => self.states.get(key).cloned(),
+        }
+    }
+
+    /// In key order.
+    fn after(&self, last: Option<RowKey>) -> impl Iterator<Item = (RowKey, Row)> {
+        let (log, object) = match last {
+            Some(RowKey::Log(pg, seq)) => (Some((pg, seq)), None),
+            Some(RowKey::Object(key, part)) => (None, Some((key, part))),
+            _ => (None, None),
+        };
+        let states = self.states.range((last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let logs = self.logs.range(onwards(log)).take_while(move |_| object.is_none()).flat_map(move |(pg, rows)| {
+            let next = within(log, pg).map_or(0, |seq| seq + 1);
+            rows.from(next).map(|(seq, row)| (RowKey::Log(*pg, seq), row))
+        });
+        let objects = self.order.range(onwards(object)).flat_map(move |key| {
+            self.objects[key].after(within(object, key)).map(|(part, row)| (RowKey::Object(*key, part), row))
+        });
+        states.map(|(key, row)| (key.clone(), row.clone())).chain(logs).chain(objects)
+    }
+
+    fn change_log(&mut self, pg: PgId, change: impl FnOnce(&mut LogRows)) {
+        let log = self.logs.entry(pg).or_default();
+        self.weight -= log.weight();
+        self.held -= log.entries.len();
+        change(log);
+        self.weight += log.weight();
+        self.held += log.entries.len();
+    }
+}
+
+/// The logs or objects from that on in which the last row lay.
+fn onwards<K, P>(last: Option<(K, P)>) -> (Bound<K>, Bound<K>) {
+    (last.map_or(Bound::Unbounded, |(key, _)| Bound::Included(key)), Bound::Unbounded)
+}
+
+/// Where the last row lay, if in this log or object.
+fn within<K: PartialEq, P>(last: Option<(K, P)>, key: &K) -> Option<P> {
+    last.filter(|(other, _)| other == key).map(|(_, place)| place)
 }
 
 /// The rows, by key. Neither the beginning of a checkpoint nor its end walks them.
@@ -57,67 +182,111 @@ pub(super) struct DirtyRows {
     /// Of the checkpoint under way; those of `open` lie over them.
     frozen: Generation,
     /// Of the one before: only their memory is left to give back.
-    retired: btree_map::IntoIter<RowKey, Row>,
+    retired: Generation,
 }
 
 impl DirtyRows {
-    pub(super) fn get(&self, key: &RowKey) -> Option<&Row> {
-        self.open.rows.get(key).or_else(|| self.frozen.rows.get(key))
+    pub(super) fn get(&self, key: &RowKey) -> Option<Row> {
+        self.open.get(key).or_else(|| self.frozen.get(key))
     }
 
+    /// Any row but a log's.
     pub(super) fn put(&mut self, key: RowKey, row: Row) {
-        self.open.weight += weight(&row);
-        if let Some(old) = self.open.rows.insert(key, row) {
-            self.open.weight -= weight(&old);
-        }
+        let open = &mut self.open;
+        open.weight += weight(&row);
+        let replaced = if let RowKey::Object(key, part) = key {
+            let rows = open.objects.entry(key).or_insert_with(|| {
+                open.order.insert(key);
+                ObjectRows::default()
+            });
+            u64::from(!rows.put(part, row))
+        } else {
+            open.states.insert(key, row).as_ref().map_or(0, weight)
+        };
+        open.weight -= replaced;
+        open.held += usize::from(replaced == 0);
     }
 
-    /// Of a row that no checkpoint has seen.
-    pub(super) fn forget(&mut self, key: &RowKey) {
-        if let Some(old) = self.open.rows.remove(key) {
-            self.open.weight -= weight(&old);
-        }
+    /// The next entry of a log.
+    pub(super) fn append(&mut self, pg: PgId, entry: Arc<LogEntry>) {
+        self.open.change_log(pg, |log| {
+            if log.entries.is_empty() {
+                log.first = entry.version.seq;
+            }
+            assert_eq!(log.first + log.entries.len() as u64, entry.version.seq, "positions rise by one");
+            log.bytes += log_bytes(&entry);
+            log.entries.push_back(entry);
+        });
+    }
+
+    /// Forgets the oldest entries of a log. Those that no checkpoint has seen need no removal from the index.
+    pub(super) fn trim(&mut self, pg: PgId, oldest: Range<u64>) {
+        self.open.change_log(pg, |log| {
+            let seen = if log.entries.is_empty() { oldest.end } else { oldest.end.min(log.first) };
+            if oldest.start < seen {
+                log.gone = if log.gone.is_empty() { oldest.start } else { log.gone.start }..seen;
+            }
+            while log.first < oldest.end
+                && let Some(entry) = log.entries.pop_front()
+            {
+                log.bytes -= log_bytes(&entry);
+                log.first += 1;
+            }
+        });
     }
 
     /// A checkpoint begins, with this many rows.
     pub(super) fn freeze(&mut self) -> usize {
-        assert!(self.frozen.rows.is_empty(), "one checkpoint at a time");
+        assert_eq!(self.frozen.weight, 0, "one checkpoint at a time");
         self.frozen = std::mem::take(&mut self.open);
-        self.frozen.rows.len()
+        // Growing would move all of it within one write.
+        self.open.objects.reserve(self.frozen.objects.len());
+        self.frozen.held + self.frozen.logs.values().map(|log| log.gone.clone().count()).sum::<usize>()
     }
 
     /// Its rows after this one.
-    pub(super) fn frozen_after(&self, key: Option<RowKey>) -> btree_map::Range<'_, RowKey, Row> {
-        self.frozen.rows.range((key.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+    pub(super) fn frozen_after(&self, key: Option<RowKey>) -> impl Iterator<Item = (RowKey, Row)> {
+        self.frozen.after(key)
     }
 
     /// It is durable.
     pub(super) fn retire(&mut self) {
-        self.retired = std::mem::take(&mut self.frozen).rows.into_iter();
+        self.retired = std::mem::take(&mut self.frozen);
     }
 
-    /// Frees so many of the rows that are in the index by now.
-    pub(super) fn sweep(&mut self, rows: usize) {
-        self.retired.by_ref().take(rows).for_each(drop);
+    /// Frees some of the rows that are in the index by now: those of one object, or so many entries.
+    pub(super) fn sweep(&mut self, entries: usize) {
+        let retired = &mut self.retired;
+        retired.states.pop_first();
+        if let Some(key) = retired.order.pop_first() {
+            retired.objects.remove(&key);
+        } else if let Some(mut log) = retired.logs.first_entry() {
+            match log.get().entries.len().checked_sub(entries) {
+                Some(rest) => log.get_mut().entries.truncate(rest),
+                None => drop(log.remove()),
+            }
+        }
     }
 
-    /// Rows of the index that no checkpoint has taken, where a long value counts as many.
-    pub(super) fn open_weight(&self) -> u64 {
-        self.open.weight
+    /// A measure of the memory of rows that no checkpoint has taken: their number, where a long value counts as many.
+    pub(super) fn open_size(&self) -> u64 {
+        self.open.weight.max(self.open.held as u64)
     }
 
-    /// The same with those of the checkpoint under way.
+    /// What those and the rows of the checkpoint under way count for in [`nodes_for`].
     pub(super) fn weight(&self) -> u64 {
         self.open.weight + self.frozen.weight
     }
 
     /// Those that no checkpoint has taken.
-    pub(super) fn open(&self) -> impl Iterator<Item = (&RowKey, &Row)> {
-        self.open.rows.iter()
+    pub(super) fn open(&self) -> impl Iterator<Item = (RowKey, Row)> {
+        self.open.after(None)
     }
 
-    /// The older rows, and those that lie over them.
-    pub(super) fn ranges(&self, from: RangeFrom<RowKey>) -> [btree_map::Range<'_, RowKey, Row>; 2] {
-        [self.frozen.rows.range(from.clone()), self.open.rows.range(from)]
+    /// Objects from this one on, and whether they exist: by the older rows, and by those that lie over them.
+    pub(super) fn objects_from(&self, first: Key) -> [impl Iterator<Item = (Key, bool)>; 2] {
+        [&self.frozen, &self.open].map(move |rows| {
+            rows.order.range(first..).filter_map(|key| Some((*key, *rows.objects[key].info.as_ref()? != Row::Gone)))
+        })
     }
 }

@@ -45,7 +45,7 @@ use rustc_hash::FxHashMap;
 use crate::alloc::Allocator;
 use crate::error::Error;
 use crate::io::{Io, IoId, IoOp, IoResult};
-use crate::key::{Key, Part, RowKey};
+use crate::key::{Key, RowKey};
 use crate::record::Origin;
 use crate::segment::{Block, ObjectInfo, Segment};
 use crate::superblock::{Identity, Superblock};
@@ -161,8 +161,6 @@ struct Pg {
     /// As it took effect: what a checkpoint writes.
     row: PgRow,
     attributes: BTreeMap<Bytes, Bytes>,
-    /// The commit point that the newest checkpoint froze: rows of later entries are in no index.
-    frozen_commit: u64,
 }
 
 /// The state of a PG that its row in the index holds.
@@ -296,7 +294,7 @@ pub struct Store {
     /// The store's own attributes that wait for everything before them: (number, token, name, value).
     notes: VecDeque<(u64, Token, Bytes, Bytes)>,
     own_attributes: BTreeMap<Bytes, Bytes>,
-    above: BTreeMap<Key, Above>,
+    above: FxHashMap<Key, Above>,
     /// Bytes of pending data that pins the log or memory.
     pending_inline: u64,
 
@@ -316,8 +314,7 @@ pub struct Store {
     root: Option<NodeRef>,
     loading: BTreeSet<NodeRef>,
     dirty: dirty::DirtyRows,
-    /// Rows of objects that were looked at lately, as they took effect.
-    recent: FxHashMap<(Key, Part), Row>,
+    recent: view::Recent,
     /// Blocks of nodes that the last checkpoint replaced, while the cache may still have them.
     replaced: Vec<u64>,
     /// Rows whose values take several chunks, and how many in the durable index.

@@ -239,7 +239,7 @@ impl Store {
             unplanned: BTreeSet::new(),
             notes: VecDeque::new(),
             own_attributes: BTreeMap::new(),
-            above: BTreeMap::new(),
+            above: FxHashMap::default(),
             pending_inline: 0,
             ring,
             planned: VecDeque::new(),
@@ -255,7 +255,7 @@ impl Store {
             root: checkpoint.root,
             loading: BTreeSet::new(),
             dirty: super::dirty::DirtyRows::default(),
-            recent: FxHashMap::default(),
+            recent: super::view::Recent::default(),
             replaced: Vec::new(),
             chunks: BTreeMap::new(),
             epoch: 1,
@@ -278,13 +278,7 @@ impl Store {
     /// Takes over what the index says; gives back the kept log entries.
     pub(super) fn adopt(&mut self, index: IndexContent) -> BTreeMap<(PgId, u64), LogEntry> {
         for (id, row) in index.rows {
-            let pg = Pg {
-                planned_commit: row.commit,
-                planned_end: row.commit,
-                frozen_commit: row.commit,
-                row,
-                ..Pg::default()
-            };
+            let pg = Pg { planned_commit: row.commit, planned_end: row.commit, row, ..Pg::default() };
             self.pgs.insert(id, pg);
         }
         for ((scope, name), value) in index.attributes {
@@ -304,7 +298,7 @@ impl Store {
         for seq in pg.row.kept_from..=pg.row.commit {
             let key = RowKey::Log(id, seq);
             match self.dirty.get(&key) {
-                Some(super::Row::Log(entry)) => entries.push(LogEntry::clone(entry)),
+                Some(super::Row::Log(entry)) => entries.push(LogEntry::clone(&entry)),
                 Some(_) => {}
                 None => entries.extend(kept.remove(&(id, seq))),
             }

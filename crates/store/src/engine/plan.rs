@@ -10,7 +10,7 @@ use cairn_types::io::BlockState;
 use cairn_types::peer::{EntryOp, LogEntry, Run, RunContent};
 use cairn_types::{BLOCK_SIZE, ObjectId, PgId};
 
-use super::dirty::{chunks_of, log_rows, nodes_for};
+use super::dirty::{TRIM_ROWS, chunks_of, log_rows, nodes_for};
 use super::view::{Wait, split};
 use super::{BlockChange, Delta, Item, Pending, Planned, Purpose, Store};
 use crate::io::IoOp;
@@ -181,8 +181,7 @@ impl Store {
         Ok(())
     }
 
-    /// Rows of the index that change when the transaction takes effect, at most. Neighbouring log entries that are
-    /// forgotten leave their leaves together.
+    /// Rows of the index that change when the transaction takes effect, at most.
     fn rows_of(&self, t: &Transaction, log: &Log) -> u64 {
         let pg = &self.pgs[&t.pg];
         let committed = pg.pending.range(..=log.commit).map(|(_, pending)| {
@@ -194,7 +193,7 @@ impl Store {
         let objects = t.content.len() as u64 + t.remove.len() as u64 * (1 + u64::from(MAX_SEGMENTS));
         let attributes = t.attributes.iter().map(|(_, value)| chunks_of(value.as_ref().map_or(0, Bytes::len)));
         let forgotten = t.trim.map_or(0, |trim| trim.min(log.commit)).max(t.restart.map_or(0, |_| log.commit));
-        let forgotten = (forgotten + 1).saturating_sub(pg.row.kept_from) / 8;
+        let forgotten = if forgotten < pg.row.kept_from { 0 } else { TRIM_ROWS };
         1 + committed.sum::<u64>() + content as u64 + objects + attributes.sum::<u64>() + forgotten
     }
 

@@ -10,7 +10,7 @@ use cairn_types::{BLOCK_SIZE, ObjectId, PgId, block_checksum};
 use super::pins::RUN;
 use super::plan::state_of;
 use super::view::{Wait, split};
-use super::{Purpose, Row, Store};
+use super::{Purpose, Store};
 use crate::io::{IoOp, IoResult};
 use crate::key::{Key, Part, RowKey};
 use crate::segment::{Block, MAX_SEGMENTS, SEGMENT_BLOCKS};
@@ -242,24 +242,11 @@ impl Store {
         inside: &dyn Fn(&Key) -> bool,
     ) -> Result<(Vec<ObjectId>, Option<Key>), Wait> {
         let (mut found, end) = self.stored_objects(first, limit, inside)?;
-        for rows in self.dirty.ranges(RowKey::Object(first, Part::Info)..) {
-            for (key, row) in rows {
-                match key {
-                    RowKey::Object(key, _) if *key != first && !inside(key) => break,
-                    RowKey::Object(key, Part::Info) if inside(key) => {
-                        found.insert(*key, *row != Row::Gone);
-                    }
-                    _ => {}
-                }
-            }
+        for objects in self.dirty.objects_from(first) {
+            found.extend(objects.take_while(|(key, _)| *key == first || inside(key)).filter(|(key, _)| inside(key)));
         }
-        for (key, above) in self.above.range(first..).take_while(|(key, _)| **key == first || inside(key)) {
-            if inside(key)
-                && let Some(last) = above.deltas().last()
-            {
-                found.insert(*key, !last.remove);
-            }
-        }
+        let planned = self.above.iter().filter(|(key, _)| **key >= first && inside(key));
+        found.extend(planned.filter_map(|(key, above)| Some((*key, !above.deltas().last()?.remove))));
         let listed = found.iter().filter(|(key, exists)| **exists && end.is_none_or(|end| **key <= end));
         Ok((listed.map(|(key, _)| key.object()).collect(), end))
     }

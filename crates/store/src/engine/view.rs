@@ -1,9 +1,11 @@
 //! What is there now: the rows that took effect (changed ones in memory, the rest in the index), and on top of
 //! them what is planned.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use rustc_hash::FxHashMap;
 
 use super::{Above, Purpose, Row, Store};
 use crate::codec::Malformed;
@@ -16,6 +18,13 @@ use crate::tree::{self, Miss, Node, NodeRef};
 /// The question cannot be answered yet: a node is being read (or the store has failed).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Wait;
+
+/// Rows of the durable index that were decoded lately and have not changed since.
+#[derive(Debug, Default)]
+pub(super) struct Recent {
+    rows: FxHashMap<(Key, Part), Row>,
+    by_age: VecDeque<(Key, Part)>,
+}
 
 impl Store {
     /// One segment as it took effect; absent ones are all absent.
@@ -34,30 +43,27 @@ impl Store {
         }
     }
 
-    /// What it has answered once, it answers without waiting until [`Self::bound_recent`].
+    /// What it has answered once, it answers without waiting for the rest of the request.
     fn row(&mut self, key: Key, part: Part) -> Result<Row, Wait> {
-        if let Some(row) = self.recent.get(&(key, part)) {
-            return Ok(row.clone());
-        }
         let at = RowKey::Object(key, part);
-        let row = match self.dirty.get(&at) {
-            Some(row) => row.clone(),
-            None => match (self.stored(&at)?, part) {
-                (None, _) => Row::Gone,
-                (Some(value), Part::Info) => Row::Object(self.decoded(&at, ObjectInfo::decode(&value))?),
-                (Some(value), Part::Segment(_)) => {
-                    Row::Segment(self.decoded(&at, Segment::decode(&value).map(Arc::new))?)
-                }
-            },
+        if let Some(row) = self.dirty.get(&at).or_else(|| self.recent.rows.get(&(key, part)).cloned()) {
+            return Ok(row);
+        }
+        let row = match (self.stored(&at)?, part) {
+            (None, _) => Row::Gone,
+            (Some(value), Part::Info) => Row::Object(self.decoded(&at, ObjectInfo::decode(&value))?),
+            (Some(value), Part::Segment(_)) => Row::Segment(self.decoded(&at, Segment::decode(&value).map(Arc::new))?),
         };
-        self.recent.insert((key, part), row.clone());
+        self.recent.rows.insert((key, part), row.clone());
+        self.recent.by_age.push_back((key, part));
         Ok(row)
     }
 
     /// Between two requests. It keeps enough that most writes find at their commit what they were planned over.
     pub(super) fn bound_recent(&mut self) {
-        if self.recent.len() > self.config.cached_nodes / 8 {
-            self.recent.clear();
+        let Recent { rows, by_age } = &mut self.recent;
+        for oldest in by_age.drain(..by_age.len().saturating_sub(self.config.cached_nodes / 16)) {
+            rows.remove(&oldest);
         }
     }
 
@@ -104,7 +110,7 @@ impl Store {
 
     pub(super) fn put_row(&mut self, key: RowKey, row: Row) {
         if let RowKey::Object(key, part) = key {
-            self.recent.insert((key, part), row.clone());
+            self.recent.rows.remove(&(key, part));
         }
         self.dirty.put(key, row);
     }
