@@ -49,7 +49,7 @@ impl Rewrite {
         }
         let root = self.root.take().unwrap_or_else(|| Child::Leaf(Vec::new()));
         let mut level = level_of(&root, cache);
-        let mut pieces = self.change(root, changes, cache);
+        let mut pieces = self.change(root, None, changes, cache);
         while pieces.len() > 1 {
             level += 1;
             pieces = split_inner(level, pieces);
@@ -64,16 +64,30 @@ impl Rewrite {
         Ok(())
     }
 
-    fn change(&mut self, child: Child, changes: &[Change], cache: &mut NodeCache) -> Vec<(Bytes, Child)> {
+    /// What takes the place of `child`, whose neighbour is `left`.
+    fn change(
+        &mut self,
+        child: Child,
+        left: Option<&mut Child>,
+        changes: &[Change],
+        cache: &mut NodeCache,
+    ) -> Vec<(Bytes, Child)> {
         match self.open(child, cache) {
-            Child::Leaf(rows) => split_leaf(merge(rows, changes), changes),
+            Child::Leaf(rows) => {
+                let mut rows = merge(rows, changes);
+                if let (Some(Child::Leaf(left)), Some((last, _))) = (left, changes.last()) {
+                    top_up(left, &mut rows, last);
+                }
+                split_leaf(rows, changes)
+            }
             Child::Inner(level, mut children) => {
                 let before = children.len();
                 for (i, part) in split_changes(&children, changes) {
                     // Those to its left may be more or fewer by now.
                     let i = i + children.len() - before;
                     let child = std::mem::replace(&mut children[i].1, Child::Leaf(Vec::new()));
-                    let pieces = self.change(child, part, cache);
+                    let left = children[..i].last_mut().map(|(_, left)| left);
+                    let pieces = self.change(child, left, part, cache);
                     let after = i + pieces.len();
                     children.splice(i..=i, pieces);
                     (i.max(1)..after).rev().for_each(|right| join_small(&mut children, right));
@@ -147,7 +161,9 @@ impl<P: FnMut() -> Option<u64>> Sink<'_, P> {
             Child::Inner(level, children) => {
                 let last_dirty = children.iter().rposition(|(_, child)| !matches!(child, Child::Clean(_)));
                 for (i, (_, child)) in children.iter_mut().enumerate() {
-                    if !self.settle(child, keep_right && Some(i) == last_dirty) {
+                    // The leaf before the last may be topped up.
+                    let edge = Some(i) == last_dirty || (*level == 1 && Some(i + 1) == last_dirty);
+                    if !self.settle(child, keep_right && edge) {
                         return false;
                     }
                 }
@@ -249,6 +265,18 @@ fn merge(rows: Vec<Row>, changes: &[Change]) -> Vec<Row> {
 
 fn leaf_len(rows: &[Row]) -> usize {
     rows.iter().map(|(key, value)| row_len(key, value)).sum()
+}
+
+/// Fills a leaf that is written anyway with the first rows of the next, as far as the `last` change: where most leaves change,
+/// a checkpoint writes as few as hold the rows.
+fn top_up(left: &mut Vec<Row>, rows: &mut Vec<Row>, last: &Bytes) {
+    let mut used = leaf_len(left);
+    let fits = |(key, value): &&Row| {
+        used += row_len(key, value);
+        used <= ROOM && key <= last
+    };
+    let moved = rows.iter().take_while(fits).count();
+    left.extend(rows.drain(..moved));
 }
 
 fn split_leaf(rows: Vec<Row>, changes: &[Change]) -> Vec<(Bytes, Child)> {

@@ -146,3 +146,15 @@ fn the_largest_rows_fit() {
     let root = shelf.commit(None, &rows, 7);
     assert_eq!(shelf.all(root).len(), 50);
 }
+
+#[test]
+fn rows_that_come_between_others_fill_their_leaves_too() {
+    let mut shelf = Shelf::default();
+    let rows = |numbers: std::ops::Range<u32>| -> Vec<Change> {
+        numbers.map(|i| (Bytes::copy_from_slice(&i.to_be_bytes()), Some(Bytes::from(vec![1; 100])))).collect()
+    };
+    let root = shelf.commit(None, &rows(9000..9010), 12);
+    let root = shelf.commit(root, &rows(0..5000), 12);
+    assert_eq!(shelf.all(root).len(), 5010);
+    assert!(shelf.pages.len() < 5000 * 112 / 4000 + 20, "{} nodes", shelf.pages.len());
+}
