@@ -190,7 +190,7 @@ impl OsdCore {
         if self.stopped {
             return;
         }
-        let before = self.peers.incarnation(from);
+        let (before, standing) = (self.peers.incarnation(from), self.peers.standing(self.now, from));
         if !self.peers.handle_heard(self.now, from, incarnation) {
             if !self.map.osds.contains_key(&from) {
                 self.keep_early(from, incarnation, message);
@@ -205,12 +205,16 @@ impl OsdCore {
             PeerMessage::HeartbeatReply(reply) => {
                 self.need_map(reply.epoch);
                 self.peers.handle_heartbeat_reply(from, &reply, self.map.epoch);
-                self.note_beat(from);
+                self.note_beat();
             }
             PeerMessage::Pg { pg, .. } if self.pgs.contains_key(&pg) => {
                 self.with(pg, |pg, ctx| pg.handle_peer(ctx, from, incarnation, message));
             }
             PeerMessage::Pg { .. } => self.keep_early(from, incarnation, message),
+        }
+        // Most heartbeats change nothing, and a walk over all groups would hold up the request that comes next.
+        if self.peers.standing(self.now, from) != standing {
+            self.touch_shared(from);
         }
     }
 
@@ -475,7 +479,7 @@ impl OsdCore {
         for news in &beat.commits {
             self.with(news.pg, |pg, _| pg.handle_commit(from, news));
         }
-        self.note_beat(from);
+        self.note_beat();
     }
 
     fn beat(&mut self, osd: OsdId) {

@@ -27,6 +27,8 @@ const SILENCE_MS: u64 = 1000;
 const SILENCE_MAX_MS: u64 = 3000;
 /// A lost connection counts as failure when nothing was heard again after this.
 const LOST_MS: u64 = 200;
+/// A disk operation that takes longer than this makes its OSD unfit to lead or to be waited for.
+pub(crate) const SICK_MS: u64 = 1000;
 /// Between reports of the same failure.
 const REPORT_MS: u64 = 1000;
 
@@ -55,6 +57,16 @@ struct Peer {
     early: Option<(Epoch, Time)>,
     /// We granted ours: to which life, until when.
     granted: Option<(Incarnation, Time)>,
+}
+
+/// All that a heartbeat can change of what groups wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Standing {
+    failed: bool,
+    leased: bool,
+    sick: bool,
+    epoch: Epoch,
+    room: Room,
 }
 
 /// A grant of ours that a new primary must wait out, unless its holder is proven not to use it.
@@ -267,6 +279,16 @@ impl Peers {
     /// What it said that it has room for.
     pub(crate) fn room(&self, osd: OsdId) -> Room {
         self.peers.get(&osd).map_or(Room::default(), |peer| peer.room)
+    }
+
+    pub(crate) fn standing(&self, now: Time, osd: OsdId) -> Option<Standing> {
+        self.peers.get(&osd).map(|peer| Standing {
+            failed: peer.failed(now, self.silence_ms()).is_some(),
+            leased: now < peer.held_until,
+            sick: u64::from(peer.oldest_io_ms) >= SICK_MS,
+            epoch: peer.epoch,
+            room: peer.room,
+        })
     }
 
     /// The life of it that is known.

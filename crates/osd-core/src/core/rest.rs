@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use cairn_types::OsdId;
 use cairn_types::peer::PeerMessage;
 
 use super::OsdCore;
@@ -92,11 +91,9 @@ impl OsdCore {
         walks
     }
 
-    /// A heartbeat came, or the answer to one. In a calm no group waits for it.
-    pub(super) fn note_beat(&mut self, from: OsdId) {
-        if !self.is_calm() {
-            self.touch_shared(from);
-        } else if self.next_tick > Some(self.now) && self.peers.all_answered(self.rest.ticked) {
+    /// A heartbeat came, or the answer to one.
+    pub(super) fn note_beat(&mut self) {
+        if self.is_calm() && self.next_tick > Some(self.now) && self.peers.all_answered(self.rest.ticked) {
             self.put_tick(self.rest.ticked.plus_ms(REST_MS));
         }
     }

@@ -189,6 +189,13 @@ impl Log {
         open.into_iter().find(|entry| entry.op.touches_beside(object, offset, len)).map(|entry| entry.version.seq)
     }
 
+    /// Makes room for so many entries in all, once the log shows that it is in use: growing step by step would copy it often.
+    pub(crate) fn reserve(&mut self, entries: usize) {
+        if self.kept.len() > entries / 32 {
+            self.kept.reserve_exact(entries.saturating_sub(self.kept.len()));
+        }
+    }
+
     /// Adds the next entry.
     pub(crate) fn append(&mut self, logged: Logged) {
         let end = self.end();

@@ -11,6 +11,7 @@ use cairn_types::{ConfVersion, Epoch, OsdId};
 use super::{Ctx, Pg};
 use crate::Time;
 use crate::output::{CasToken, Output, PgChange, PgDecision};
+use crate::peers::SICK_MS;
 use crate::planted::{Bug, planted};
 
 /// After a refusal.
@@ -19,8 +20,6 @@ const REFUSED_MS: u64 = 500;
 const REFUSED_SHORT_MS: u64 = 10_000;
 /// After an unknown outcome.
 const UNKNOWN_MS: u64 = 100;
-/// A disk operation that takes longer than this makes its OSD unfit to lead or to be waited for.
-const SICK_MS: u64 = 1000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {

@@ -127,9 +127,8 @@ impl Pg {
         if !self.primary.as_ref().is_some_and(|primary| primary.is_active()) {
             return;
         }
-        let in_sync = self.must_persist();
         let members = self.primary.iter().flat_map(|primary| primary.members.keys().copied());
-        let outside = members.filter(|osd| !in_sync.contains(osd)).collect::<Vec<_>>();
+        let outside = members.filter(|osd| !self.in_force().any(|isr| isr.contains(osd))).collect::<Vec<_>>();
         for osd in outside {
             self.begin(ctx, osd);
             self.carry_on(ctx, osd);

@@ -42,6 +42,7 @@ impl Pg {
 
     /// Appends entries to the log, here and in the store.
     pub(super) fn append(&mut self, ctx: &mut Ctx<'_>, entries: Vec<Logged>) {
+        self.log.reserve(ctx.own.log_entries + 2 * TRIM_STEP);
         for logged in &entries {
             self.log.append(logged.clone());
             self.dups.record(&logged.entry);
