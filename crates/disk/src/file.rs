@@ -14,7 +14,7 @@ use cairn_buffer::{AlignedBuf, is_aligned};
 use rustix::fs::{Advice, FallocateFlags, FileType, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
-use crate::{Access, BLOCK, Disk, Error, Ring, check_range};
+use crate::{Access, BLOCK, Disk, Error, Ring, check_range, write_zeros};
 
 /// The kernel takes at most this many pieces in one call.
 pub(crate) const MAX_PIECES: usize = 1024;
@@ -142,6 +142,14 @@ impl Disk for FileDisk {
         synced.map_err(|errno| io_error("sync", 0, self.len, errno))
     }
 
+    fn allocate(&self, offset: u64, len: u64) -> Result<(), Error> {
+        check_range("allocate", offset, len, self.len)?;
+        match rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.fd, FallocateFlags::empty(), offset, len)) {
+            Err(Errno::OPNOTSUPP) => write_zeros(self, offset, len),
+            done => done.map_err(|errno| io_error("allocate", offset, len, errno)),
+        }
+    }
+
     fn discard(&self, offset: u64, len: u64) -> Result<(), Error> {
         check_range("discard", offset, len, self.len)?;
         if self.block_device {
@@ -265,6 +273,14 @@ mod tests {
         disk.read_at(8192, &mut buf[1..]).unwrap();
         assert!(buf[1..4097].iter().all(|b| *b == 7) && buf[4097..].iter().all(|b| *b == 0));
         disk.discard(8192, 4096).unwrap();
+    }
+
+    #[test]
+    fn what_is_allocated_takes_room() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FileDisk::open(&options(dir.path().join("disk"))).unwrap();
+        disk.allocate(4096, 512 << 10).unwrap();
+        assert!((1024..2048).contains(&rustix::fs::fstat(&disk.fd).unwrap().st_blocks));
     }
 
     #[test]

@@ -130,6 +130,15 @@ pub trait Disk: Send + Sync + 'static {
         self.sync()
     }
 
+    /// Takes room for the range from the filesystem below, without writing it where that can be done. What it reads as afterwards
+    /// is unspecified.
+    ///
+    /// # Errors
+    /// As [`Disk::write_at`].
+    fn allocate(&self, offset: u64, len: u64) -> Result<(), Error> {
+        write_zeros(self, offset, len)
+    }
+
     /// Says that the contents of the range are no longer needed. What it reads as afterwards is unspecified.
     ///
     /// # Errors
@@ -156,6 +165,10 @@ pub trait Disk: Send + Sync + 'static {
         let _ = (offset, len);
         false
     }
+}
+
+fn write_zeros(disk: &(impl Disk + ?Sized), offset: u64, len: u64) -> Result<(), Error> {
+    disk.write_at(offset, &[AlignedBuf::zeroed(len as usize).freeze()])
 }
 
 /// Checks a range against the contract.

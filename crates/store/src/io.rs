@@ -41,6 +41,13 @@ pub enum IoOp {
     },
     /// Make completed writes durable.
     Sync,
+    /// Take room for the range from the filesystem below.
+    Allocate {
+        /// Byte on the device.
+        offset: u64,
+        /// Bytes.
+        len: u64,
+    },
     /// The range is no longer needed.
     Discard {
         /// Byte on the device.
@@ -68,6 +75,7 @@ impl IoOp {
                 return Ok(buffer.freeze());
             }
             Self::Sync => disk.sync()?,
+            Self::Allocate { offset, len } => disk.allocate(*offset, *len)?,
             Self::Discard { offset, len } => disk.discard(*offset, *len)?,
         }
         Ok(Bytes::new())

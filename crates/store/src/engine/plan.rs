@@ -386,6 +386,7 @@ impl Store {
 
     fn issue_placed(&mut self, planned: u64, run: Option<(u64, Vec<Bytes>)>) {
         if let Some((start, pieces)) = run {
+            self.prewrite_placed(pieces.len() as u64);
             *self.placed.entry(planned).or_default() += 1;
             self.issue(IoOp::Write { offset: start * 4096, pieces, fua: false }, Purpose::Placed { planned });
         }

@@ -2,6 +2,8 @@
 //! next flush, and may find the filesystem full. So only blocks that were written once are given out, and zeros are
 //! written ahead of the need, one chunk at a time. Beside what is ahead of use, half of the reserve is always written:
 //! what was let in before the filesystem turned out to be full still finds its place.
+//!
+//! For what large writes use up, room is only allocated: beside them a journal commit is little, and zeros would double them.
 
 use bytes::Bytes;
 use cairn_disk::AlignedBuf;
@@ -13,6 +15,8 @@ use crate::io::{IoOp, IoResult};
 
 /// Blocks in one chunk: 1 MiB.
 const CHUNK: u64 = 256;
+/// Blocks that are allocated at once, at most.
+const ALLOCATION: u64 = 8 * CHUNK;
 /// Fewer free blocks than these are not enough to wait for a pause.
 const URGENT: u64 = 2048;
 
@@ -27,12 +31,14 @@ pub(super) struct Prewrite {
     chunk: u64,
     /// Free blocks somebody waits for.
     wanted: u64,
+    /// Blocks that large writes took, and that were not made up for yet.
+    placed: u64,
     zeros: Bytes,
 }
 
 impl Default for Prewrite {
     fn default() -> Self {
-        Self { in_flight: false, full: false, proven: false, chunk: CHUNK, wanted: 0, zeros: Bytes::new() }
+        Self { in_flight: false, full: false, proven: false, chunk: CHUNK, wanted: 0, placed: 0, zeros: Bytes::new() }
     }
 }
 
@@ -49,14 +55,25 @@ impl Store {
         if self.prewrite.in_flight || self.prewrite.full || enough || self.written_through >= end {
             return;
         }
+        self.prewrite.in_flight = true;
+        if self.prewrite.placed > 0 && self.prewrite.chunk == CHUNK {
+            let blocks = ALLOCATION.min(ahead.max(CHUNK)).min(end - self.written_through);
+            self.prewrite.placed = self.prewrite.placed.saturating_sub(blocks);
+            let allocate = IoOp::Allocate { offset: self.written_through * 4096, len: blocks * 4096 };
+            return self.issue(allocate, Purpose::Prewrite { blocks });
+        }
         if self.prewrite.zeros.is_empty() {
             self.prewrite.zeros = AlignedBuf::zeroed((CHUNK * 4096) as usize).freeze();
         }
         let blocks = self.prewrite.chunk.min(end - self.written_through);
         let zeros = self.prewrite.zeros.slice(..(blocks * 4096) as usize);
-        self.prewrite.in_flight = true;
         let write = IoOp::Write { offset: self.written_through * 4096, pieces: vec![zeros], fua: false };
         self.issue(write, Purpose::Prewrite { blocks });
+    }
+
+    /// A large write takes so many fresh blocks.
+    pub(super) fn prewrite_placed(&mut self, blocks: u64) {
+        self.prewrite.placed = (self.prewrite.placed + blocks).min(self.config.prewrite_ahead / 4096);
     }
 
     pub(super) fn prewritten(&mut self, blocks: u64, result: IoResult) {
@@ -74,7 +91,7 @@ impl Store {
             Err(error) if error.is_no_space() => {
                 self.prewrite.proven = false;
                 self.prewrite.full = blocks == 1;
-                self.prewrite.chunk = (blocks / 4).max(1);
+                self.prewrite.chunk = (blocks.min(CHUNK) / 4).max(1);
             }
             Err(error) => self.fail(Error::Disk(error)),
         }

@@ -1,7 +1,9 @@
-//! What a write costs: device flushes per acknowledged write, alone and with many at once.
+//! What a write costs: flushes, operations and bytes of the device.
 
-use super::harness::{Bench, appended, bytes, object, pg, write};
-use crate::Output;
+use cairn_disk::{BufferPool, SimDisk};
+
+use super::harness::{Bench, DISK_LEN, appended, bytes, formatted, object, pg, write};
+use crate::{IoOp, Output};
 
 /// Flushes and acknowledged writes of 4 KiB, with so many of different groups under way. The disk completes one
 /// operation at a time, and the group of writes that wait for a flush is everything that came since the last one.
@@ -57,4 +59,33 @@ fn a_checkpoint_that_nobody_waits_for_comes_in_no_burst() {
     }
     assert!(syncs > 904, "there were checkpoints: {syncs}");
     assert!(most <= 10, "{most} operations of the disk for one write");
+}
+
+/// For writes of so many blocks at these places: MiB that go to a new sparse file, and how many MiB into its area they reach.
+fn on_a_sparse_file(blocks: u32, places: impl Iterator<Item = u32>) -> (usize, u64) {
+    let mut bench = Bench::open(formatted(SimDisk::sparse(DISK_LEN, 1)), 1);
+    bench.settle();
+    let (mut written, mut last) = (0, 0);
+    for (end, at) in (0..).zip(places) {
+        bench.store.submit(appended(pg(0), end, vec![write(end + 1, object(pg(0), 0), at, bytes(end, blocks))]));
+        while let Some(io) = bench.store.poll_io() {
+            if let IoOp::Write { offset, pieces, .. } = &io.op {
+                written += pieces.iter().map(|piece| piece.len()).sum::<usize>();
+                last = last.max(*offset);
+            }
+            bench.store.handle_io(io.id, io.op.perform(&bench.disk, BufferPool::shared()));
+        }
+    }
+    let area = crate::read_superblock(&bench.disk).unwrap().unwrap().shard().area_start;
+    (written >> 20, (last - area) >> 20)
+}
+
+#[test]
+fn large_writes_fill_a_sparse_file_without_zeros_before_them() {
+    assert_eq!(on_a_sparse_file(64, (0..32).map(|segment| segment * 64)).0, 8);
+}
+
+#[test]
+fn overwrites_do_not_grow_a_sparse_file() {
+    assert!(on_a_sparse_file(1, std::iter::repeat_n(0, 600)).1 < 2);
 }
