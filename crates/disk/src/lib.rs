@@ -9,6 +9,7 @@
 
 mod faulty;
 mod file;
+mod huge_pages;
 mod ring;
 mod sim;
 
@@ -17,6 +18,7 @@ use bytes::Bytes;
 pub use cairn_buffer::{AlignedBuf, BufferPool};
 pub use faulty::{Fault, FaultKind, FaultyDisk, UnknownFault, parse_faults};
 pub use file::{FileDisk, OpenOptions};
+pub use huge_pages::prefer_huge_pages;
 pub use ring::Ring;
 pub use sim::{CrashPolicy, Injection, SimDisk};
 

@@ -2,7 +2,7 @@
 //! order left, then submits and sends it all at once. It sleeps until the next event or deadline; it never polls.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
 use cairn_osd_core::{CasOutcome, InspectToken, ListToken, OsdCore, Output, PersistToken, ReadToken, Time};
@@ -267,6 +267,9 @@ impl Shard {
     fn carry_out(&mut self, now: Time, output: Output, arrivals: &mut Vec<Arrival>) -> Result<(), Ended> {
         match output {
             Output::Persist { token, transaction } => {
+                if !transaction.append.is_empty() || !transaction.content.is_empty() {
+                    prepare_for_data();
+                }
                 let ours = self.store.submit(store_transaction(*transaction));
                 self.purposes.insert(ours, Purpose::Persist(token));
             }
@@ -275,6 +278,7 @@ impl Shard {
                 self.purposes.insert(ours, Purpose::Persist(token));
             }
             Output::Read { token, pg, object, offset, len } => {
+                prepare_for_data();
                 let ours = self.store.read(pg, object, offset, len);
                 self.purposes.insert(ours, Purpose::Read(token));
             }
@@ -408,6 +412,15 @@ impl Shard {
         }
         Ok(())
     }
+}
+
+/// An OSD that never moves data stays small.
+fn prepare_for_data() {
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        let taken = cairn_disk::prefer_huge_pages();
+        tracing::debug!(taken, "asked for huge pages");
+    });
 }
 
 /// What may be let in, after what might be before.
