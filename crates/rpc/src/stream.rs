@@ -7,7 +7,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use rustix::io::Errno;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
+use tokio::io::{AsyncRead, Interest, ReadBuf};
+use tokio::net::unix::pipe;
 use tokio::net::{TcpStream, UnixStream};
 
 use crate::Address;
@@ -22,6 +24,9 @@ const UNACKNOWLEDGED_MS: u32 = 3000;
 const QUIET: Duration = Duration::from_secs(10);
 /// Between two such questions.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
+
+/// After a send of no more bytes than these a unix socket is not expected to fill up.
+const SMALL_SEND: usize = 16 << 10;
 
 /// What every TCP socket of the data path is set to.
 ///
@@ -54,9 +59,89 @@ pub fn is_out_of_files(error: &io::Error) -> bool {
 #[derive(Debug)]
 pub enum Stream {
     /// Unix.
-    Unix(UnixStream),
+    Unix(UnixSocket),
     /// TCP, without delay.
     Tcp(TcpStream),
+}
+
+/// Watched for room only while it is short of it. tokio's own stream is always watched both ways, and a unix socket reports room
+/// whenever its peer has read: each request would wake its sender once more.
+#[derive(Debug)]
+pub struct UnixSocket(Watched);
+
+#[derive(Debug)]
+enum Watched {
+    /// tokio takes any descriptor for the end of a pipe, and watches that one way.
+    ForInput(pipe::Receiver),
+    BothWays(UnixStream),
+    /// Changing from one to the other failed.
+    Closed,
+}
+
+impl UnixSocket {
+    fn poll_read(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        match &mut self.0 {
+            Watched::ForInput(socket) => Pin::new(socket).poll_read(cx, buffer),
+            Watched::BothWays(socket) => Pin::new(socket).poll_read(cx, buffer),
+            Watched::Closed => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+        }
+    }
+
+    fn send(&mut self, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        let (sent, change) = match &self.0 {
+            Watched::ForInput(socket) => {
+                let sent = send(socket, slices);
+                let full = would_block(&sent);
+                (sent, full)
+            }
+            Watched::BothWays(socket) => {
+                let attempt = || socket.try_io(Interest::WRITABLE, || send(socket, slices));
+                let sent = when_ready(|| socket.poll_write_ready(cx), attempt)?;
+                (Ok(sent), sent <= SMALL_SEND)
+            }
+            Watched::Closed => return Err(io::ErrorKind::NotConnected.into()),
+        };
+        if change {
+            self.watch_otherwise()?;
+            // What the task waited for is forgotten: it asks again.
+            cx.waker().wake_by_ref();
+        }
+        sent
+    }
+
+    fn watch_otherwise(&mut self) -> io::Result<()> {
+        self.0 = match std::mem::replace(&mut self.0, Watched::Closed) {
+            Watched::ForInput(socket) => Watched::BothWays(UnixStream::from_std(socket.into_nonblocking_fd()?.into())?),
+            Watched::BothWays(socket) => {
+                Watched::ForInput(pipe::Receiver::from_owned_fd_unchecked(socket.into_std()?.into())?)
+            }
+            Watched::Closed => Watched::Closed,
+        };
+        Ok(())
+    }
+}
+
+/// Without SIGPIPE, by which a command would end when an OSD does.
+fn send(socket: &impl AsFd, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+    Ok(sendmsg(socket, slices, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL)?)
+}
+
+fn would_block(sent: &io::Result<usize>) -> bool {
+    sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+}
+
+/// Would block only when the task is going to be woken.
+fn when_ready(
+    mut ready: impl FnMut() -> Poll<io::Result<()>>,
+    attempt: impl Fn() -> io::Result<usize>,
+) -> io::Result<usize> {
+    loop {
+        or_block(ready())?;
+        let sent = attempt();
+        if !would_block(&sent) {
+            return sent;
+        }
+    }
 }
 
 impl Stream {
@@ -69,7 +154,7 @@ impl Stream {
             Address::Unix(path) => {
                 let stream = UnixStream::connect(path).await?;
                 tune_unix(&stream)?;
-                Self::Unix(stream)
+                Self::Unix(UnixSocket(Watched::BothWays(stream)))
             }
             Address::Tcp { host, port } => {
                 let stream = TcpStream::connect((host.as_str(), *port)).await?;
@@ -101,7 +186,7 @@ impl Read for Polled<'_, '_, '_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let mut buffer = ReadBuf::new(into);
         or_block(match self.stream {
-            Stream::Unix(stream) => Pin::new(stream).poll_read(self.cx, &mut buffer),
+            Stream::Unix(socket) => socket.poll_read(self.cx, &mut buffer),
             Stream::Tcp(stream) => Pin::new(stream).poll_read(self.cx, &mut buffer),
         })?;
         Ok(buffer.filled().len())
@@ -114,10 +199,13 @@ impl Write for Polled<'_, '_, '_> {
     }
 
     fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        or_block(match self.stream {
-            Stream::Unix(stream) => Pin::new(stream).poll_write_vectored(self.cx, slices),
-            Stream::Tcp(stream) => Pin::new(stream).poll_write_vectored(self.cx, slices),
-        })
+        match self.stream {
+            Stream::Unix(socket) => socket.send(self.cx, slices),
+            Stream::Tcp(socket) => {
+                let attempt = || socket.try_io(Interest::WRITABLE, || send(socket, slices));
+                when_ready(|| socket.poll_write_ready(self.cx), attempt)
+            }
+        }
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -133,6 +221,36 @@ mod tests {
     fn an_own_limit_is_told_from_a_silent_neighbour() {
         assert!(is_out_of_files(&Errno::MFILE.into()));
         assert!(!is_out_of_files(&io::ErrorKind::ConnectionRefused.into()));
+    }
+
+    async fn send_all(stream: &mut Stream, mut bytes: &[u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            let write = |cx: &mut Context<'_>| match stream.polled(cx).write(bytes) {
+                sent if would_block(&sent) => Poll::Pending,
+                sent => Poll::Ready(sent),
+            };
+            bytes = &bytes[std::future::poll_fn(write).await?..];
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_unix_socket_waits_for_room_only_when_full_and_its_end_is_no_signal() {
+        use tokio::io::AsyncReadExt as _;
+        use tokio::signal::unix::{SignalKind, signal};
+        let mut signals = signal(SignalKind::pipe()).unwrap();
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        let mut stream = Stream::Unix(UnixSocket(Watched::BothWays(ours)));
+        for len in [1, 4 << 20, 1] {
+            let (bytes, mut got) = (vec![7; len], vec![0; len]);
+            let both = async { tokio::try_join!(send_all(&mut stream, &bytes), theirs.read_exact(&mut got)) };
+            tokio::time::timeout(Duration::from_secs(30), both).await.unwrap().unwrap();
+            assert!(got == bytes);
+        }
+        assert!(matches!(stream, Stream::Unix(UnixSocket(Watched::ForInput(_)))));
+        drop(theirs);
+        assert_eq!(send_all(&mut stream, &[1]).await.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+        assert!(tokio::time::timeout(Duration::from_millis(100), signals.recv()).await.is_err());
     }
 
     #[tokio::test]
