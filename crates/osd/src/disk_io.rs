@@ -125,6 +125,11 @@ impl DiskIo {
         }
     }
 
+    /// Whether the loop itself performs reads and writes, so that it never waits for them.
+    pub(crate) fn is_inline(&self) -> bool {
+        matches!(self.access, Access::Inline)
+    }
+
     /// Ends a turn of the loop. Whether the next has to follow without waiting.
     pub(crate) fn end_turn(&mut self) -> std::io::Result<bool> {
         if let Access::Ring(ring) = &mut self.access {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cairn_osd_core::{CasOutcome, InspectToken, ListToken, OsdCore, Output, PersistToken, ReadToken, Time};
 use cairn_rpc::Address;
-use cairn_store::{Rejection, Store, Token, Usage};
+use cairn_store::{Io, Rejection, Store, Token, Usage};
 use cairn_types::map::ClusterMap;
 use cairn_types::peer::Room;
 use cairn_types::scrub::ScrubOutcome;
@@ -29,6 +29,9 @@ const EVENTS: usize = 256;
 
 /// Turns in a row that go on with work at hand, without a look at the sockets: a write is answered, a copy is done.
 const UNLOOKED_TURNS: u32 = 2;
+
+/// How long the store's upkeep waits for the next write, behind which it would hide.
+const UPKEEP_PATIENCE_MS: u64 = 5;
 
 /// Below this many free bytes, or this part of the device, writes are refused; what is left is for deletes, trims
 /// and the index.
@@ -78,6 +81,8 @@ pub(crate) struct Shard {
     told_room: Room,
     /// What the log says. A file that is written ahead of its use looks full at first, which is nobody's concern.
     said_room: Room,
+    /// While the upkeep waits: until when.
+    upkeep_due: Option<Time>,
     stopping: Option<Instant>,
 }
 
@@ -118,6 +123,7 @@ impl Shard {
             told_disk: (0, 0),
             told_room,
             said_room: Room::ForData,
+            upkeep_due: None,
             stopping: None,
         }
     }
@@ -150,7 +156,7 @@ impl Shard {
 
     /// Until the next deadline of anybody.
     fn wait(&self, core: Option<Time>) -> Option<Duration> {
-        let deadlines = [core, self.network.poll_timeout()];
+        let deadlines = [core, self.network.poll_timeout(), self.upkeep_due];
         let next = deadlines.into_iter().flatten().min();
         let until = next.map(|at| Duration::from_nanos(at.0.saturating_sub(now().0)));
         // A stop is waited for in small steps, and so is room for what must be said; both are rare.
@@ -182,17 +188,39 @@ impl Shard {
         if due.is_some_and(|due| due <= now) {
             self.core.handle_timeout(now);
         }
-        self.settle(now, arrivals)?;
+        if self.disk_io.is_inline() {
+            self.settle(now, arrivals, Store::poll_io)?;
+        } else {
+            self.settle(now, arrivals, Store::poll_urgent_io)?;
+            self.keep_up(now)?;
+        }
         self.acknowledge();
         self.tell(now);
         self.stopped()?;
-        let more =
-            self.disk_io.end_turn().map_err(|error| Ended::Failed(format!("the disk takes no more I/O: {error}")))?;
-        Ok(unfinished || more)
+        Ok(self.start_io()? || unfinished)
+    }
+
+    /// The store's upkeep, if possible while the disk works on a record.
+    fn keep_up(&mut self, now: Time) -> Result<(), Ended> {
+        if self.store.upkeep_may_wait() && now < *self.upkeep_due.get_or_insert(now.plus_ms(UPKEEP_PATIENCE_MS)) {
+            return Ok(());
+        }
+        self.upkeep_due = None;
+        self.start_io()?;
+        self.settle(now, Vec::new(), Store::poll_io)
+    }
+
+    fn start_io(&mut self) -> Result<bool, Ended> {
+        self.disk_io.end_turn().map_err(|error| Ended::Failed(format!("the disk takes no more I/O: {error}")))
     }
 
     /// Core and store work until neither has an order left, and everything is submitted and sent.
-    fn settle(&mut self, now: Time, mut arrivals: Vec<Arrival>) -> Result<(), Ended> {
+    fn settle(
+        &mut self,
+        now: Time,
+        mut arrivals: Vec<Arrival>,
+        poll_io: fn(&mut Store) -> Option<Io>,
+    ) -> Result<(), Ended> {
         let mut stored = self.store.poll_output();
         loop {
             for arrival in std::mem::take(&mut arrivals) {
@@ -207,7 +235,7 @@ impl Shard {
             }
             // Others can work on it while the store does.
             self.network.flush(now, &mut arrivals);
-            let batch: Vec<_> = std::iter::from_fn(|| self.store.poll_io()).collect();
+            let batch: Vec<_> = std::iter::from_fn(|| poll_io(&mut self.store)).collect();
             if let Some(figures) = self.requests.figures().filter(|_| !batch.is_empty()) {
                 figures.submitted(&batch);
             }

@@ -130,7 +130,13 @@ impl Engine {
 
     pub(crate) fn take_jobs(&mut self) -> Vec<(u64, bool)> {
         let mut jobs = Vec::new();
-        while let Some(io) = self.store.as_mut().and_then(Store::poll_io) {
+        // As in the daemon, the upkeep comes last. It waits only for what is under way, because there is no timer here.
+        let waits = !self.jobs.is_empty();
+        let next = |store: &mut Store| match store.poll_urgent_io() {
+            None if !(waits && store.upkeep_may_wait()) => store.poll_io(),
+            urgent => urgent,
+        };
+        while let Some(io) = self.store.as_mut().and_then(next) {
             self.next_job += 1;
             jobs.push((self.next_job, matches!(io.op, IoOp::Sync)));
             self.jobs.insert(self.next_job, io);

@@ -389,8 +389,30 @@ impl Store {
 
     /// The next I/O to perform. Call it until `None` after everything that was handed in.
     pub fn poll_io(&mut self) -> Option<Io> {
+        self.next_io(Self::advance)
+    }
+
+    /// The same of what answers wait for. The upkeep (effects, copies, checkpoints) is left to a later [`Store::poll_io`].
+    pub fn poll_urgent_io(&mut self) -> Option<Io> {
+        self.next_io(|store| {
+            store.advance_requests();
+            // It takes the pauses between records, in which the upkeep waits.
+            store.issue_prewrite();
+            store.issue_sync();
+        })
+    }
+
+    /// Whether the upkeep had better wait for the next record: the last one was just answered, nobody waits for anything, and
+    /// the processor will have nothing else to do while the disk takes the next.
+    #[must_use]
+    pub fn upkeep_may_wait(&self) -> bool {
+        let hurried = self.checkpoint_wanted || self.checkpoint.as_ref().is_some_and(checkpoint::Run::hurries);
+        !self.apply.is_empty() && self.group.is_none() && self.stalled.is_empty() && self.planned.is_empty() && !hurried
+    }
+
+    fn next_io(&mut self, advance: impl FnOnce(&mut Self)) -> Option<Io> {
         if self.io.is_empty() && self.failed.is_none() {
-            self.advance();
+            advance(self);
         }
         if self.failed.is_some() {
             self.io.clear();
@@ -503,13 +525,17 @@ impl Store {
     /// One round through the stages. Every stage does what it can and leaves the rest.
     fn advance(&mut self) {
         self.apply_ready();
-        self.plan_ready();
-        self.plan_notes();
-        self.build_group();
+        self.advance_requests();
         self.step_checkpoint();
         self.issue_deferred();
         self.issue_prewrite();
         self.issue_sync();
+    }
+
+    fn advance_requests(&mut self) {
+        self.plan_ready();
+        self.plan_notes();
+        self.build_group();
     }
 
     fn issue_sync(&mut self) {

@@ -321,7 +321,12 @@ impl Store {
         let unproven = if self.medium_gives_room() || self.medium_is_full() { 0 } else { self.unwritten_blocks() };
         let available = self.usage().available() / 4096 + unproven;
         if needed > 0 && needed + self.floor_blocks() > available {
-            return Err(Stop::Reject(Rejection::NoSpace { blocks: needed }));
+            // What is durable and has not taken effect may free some.
+            return Err(if self.apply.is_empty() {
+                Stop::Reject(Rejection::NoSpace { blocks: needed })
+            } else {
+                Stop::Wait
+            });
         }
         // More of a file is written if that is enough; otherwise a checkpoint gives back what was freed, and takes
         // the rows that wait.

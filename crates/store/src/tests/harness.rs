@@ -91,8 +91,9 @@ impl Bench {
 
     /// Performs one I/O, any; false when there is none.
     pub(super) fn step(&mut self) -> bool {
-        while let Some(io) = self.store.poll_io() {
-            self.waiting.push(io);
+        self.waiting.extend(std::iter::from_fn(|| self.store.poll_urgent_io()));
+        if self.waiting.is_empty() || !self.store.upkeep_may_wait() {
+            self.waiting.extend(std::iter::from_fn(|| self.store.poll_io()));
         }
         if self.waiting.is_empty() {
             return false;

@@ -434,3 +434,21 @@ fn what_was_written_ahead_is_durable_before_a_record_may_name_it() {
     let area = crate::read_superblock(&disk).unwrap().unwrap().shard().area_start;
     cairn_disk::Disk::write_at(&disk, area + (1 << 20), &[bytes(2, 1)]).unwrap();
 }
+
+#[test]
+fn room_counts_as_soon_as_a_delete_is_acknowledged() {
+    let mut bench = Bench::new(1);
+    let large = |end| appended(pg(0), end, vec![write(end + 1, object(pg(0), end), 0, bytes(end, 256))]);
+    let is_taken = |bench: &mut Bench, end| {
+        let token = bench.store.submit(large(end));
+        bench.answer(token) == Output::Persisted { token }
+    };
+    let end = (0..).find(|end| !is_taken(&mut bench, *end)).unwrap();
+    let mut delete = appended(pg(0), end, Vec::new());
+    delete.remove = vec![object(pg(0), 0), object(pg(0), 1)];
+    let token = bench.store.submit(delete);
+    while !bench.outputs.contains(&Output::Persisted { token }) {
+        assert!(bench.step());
+    }
+    assert!(is_taken(&mut bench, end));
+}
