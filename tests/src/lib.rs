@@ -17,6 +17,7 @@ mod leftovers;
 mod nbd;
 mod netns;
 mod rng;
+mod runs;
 mod shell;
 
 pub use bar::{against_bar, beside_a_client};
@@ -27,4 +28,5 @@ pub use hosts::{Hosts, SMALL_DISK, Signal};
 pub use nbd::{Copying, nbd, nbdcopy, noise, tool};
 pub use netns::{Cut, Network, address};
 pub use rng::Rng;
+pub use runs::{quantile, write_runs};
 pub use shell::{capture, cargo, device_len, find_program, output, root, run, until, wait_for};

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
+use cairn_tests::{quantile, write_runs};
 use clap::{Args, value_parser};
 use serde_json::{Value, json};
 
@@ -82,10 +83,7 @@ impl Figures {
             tsv.extend(runs.iter().map(|run| format!("{what}\t{of}\t{run}\n")));
         }
         let all: Value = self.0.iter().map(|one| json!({"what": one.what, "of": one.of, "runs": one.runs})).collect();
-        std::fs::create_dir_all(folder)
-            .and_then(|()| std::fs::write(folder.join(format!("{name}.tsv")), tsv))
-            .and_then(|()| std::fs::write(folder.join(format!("{name}.json")), format!("{all:#}\n")))
-            .with_context(|| format!("cannot write into {}", folder.display()))
+        write_runs(folder, name, &tsv, &all)
     }
 }
 
@@ -98,14 +96,6 @@ impl Series {
 
 pub(crate) fn ms_since(began: Instant) -> f64 {
     began.elapsed().as_secs_f64() * 1e3
-}
-
-/// Of at least one value.
-pub(crate) fn quantile(values: &[f64], at: f64) -> f64 {
-    let mut sorted = values.to_vec();
-    sorted.sort_by(f64::total_cmp);
-    let rank = (sorted.len() - 1) as f64 * at;
-    sorted[rank.floor() as usize].midpoint(sorted[rank.ceil() as usize])
 }
 
 fn cell(value: f64) -> String {

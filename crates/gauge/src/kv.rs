@@ -9,11 +9,12 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use cairn_proto::etcdserverpb::kv_client::KvClient;
 use cairn_proto::etcdserverpb::{PutRequest, RangeRequest};
+use cairn_tests::quantile;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::figures::{ms_since, quantile};
+use crate::figures::ms_since;
 
 /// Keys that each client writes in turn.
 const KEYS: usize = 100;

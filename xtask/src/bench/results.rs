@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
+use cairn_tests::{quantile, write_runs};
 use serde_json::{Value, json};
 
 use super::Way;
@@ -39,9 +40,8 @@ impl Results {
     pub(super) fn summarise(&self) {
         println!("\nMedians\n{}  least-most iops", heading());
         for series in &self.0 {
-            let iops = series.sorted("iops");
             let medians = line(&series.job, &name(series.way), COLUMNS.map(|column| cell(series.median(column))));
-            let spread = format!("{}-{}", cell(iops.first().copied()), cell(iops.last().copied()));
+            let spread = [0.0, 1.0].map(|at| cell(series.quantile("iops", at))).join("-");
             println!("{medians}  {spread:<15}{}", self.against_peer(series).unwrap_or_default());
         }
     }
@@ -65,23 +65,18 @@ impl Results {
         }
         let all: Value =
             self.0.iter().map(|one| json!({"job": one.job, "way": name(one.way), "runs": one.runs})).collect();
-        std::fs::create_dir_all(folder)
-            .and_then(|()| std::fs::write(folder.join("bench.tsv"), tsv))
-            .and_then(|()| std::fs::write(folder.join("bench.json"), format!("{all:#}\n")))
-            .with_context(|| format!("cannot write into {}", folder.display()))
+        write_runs(folder, "bench", &tsv, &all)
     }
 }
 
 impl Series {
-    fn sorted(&self, column: &str) -> Vec<f64> {
-        let mut all: Vec<f64> = self.runs.iter().filter_map(|run| run[column].as_f64()).collect();
-        all.sort_by(f64::total_cmp);
-        all
+    fn quantile(&self, column: &str, at: f64) -> Option<f64> {
+        let all: Vec<f64> = self.runs.iter().filter_map(|run| run[column].as_f64()).collect();
+        (!all.is_empty()).then(|| quantile(&all, at))
     }
 
     fn median(&self, column: &str) -> Option<f64> {
-        let all = self.sorted(column);
-        Some(all.get(all.len() / 2)?.midpoint(all[(all.len() - 1) / 2]))
+        self.quantile(column, 0.5)
     }
 }
 

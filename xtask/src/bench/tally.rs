@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
+use cairn_tests::{quantile, write_runs};
 use serde::Serialize;
 
 #[derive(Default)]
@@ -39,11 +40,7 @@ impl Tally {
         for Row { case, of, figure, runs } in &self.0 {
             tsv.extend(runs.iter().map(|value| format!("{case}\t{of}\t{figure}\t{value:.3}\n")));
         }
-        let json = serde_json::to_string_pretty(&self.0)?;
-        std::fs::create_dir_all(folder)
-            .and_then(|()| std::fs::write(folder.join(format!("{name}.tsv")), tsv))
-            .and_then(|()| std::fs::write(folder.join(format!("{name}.json")), json + "\n"))
-            .with_context(|| format!("cannot write into {}", folder.display()))
+        write_runs(folder, name, &tsv, &serde_json::to_value(&self.0)?)
     }
 
     fn cell(&self, row: &Row) -> String {
@@ -61,9 +58,7 @@ impl Row {
     }
 
     fn spread(&self) -> [f64; 3] {
-        let mut all = self.runs.clone();
-        all.sort_by(f64::total_cmp);
-        [all[0], all[all.len() / 2].midpoint(all[(all.len() - 1) / 2]), all[all.len() - 1]]
+        [0.0, 0.5, 1.0].map(|at| quantile(&self.runs, at))
     }
 }
 
