@@ -22,6 +22,8 @@ pub(super) struct Used {
     pub(super) written: f64,
     /// Of the largest OSD, now.
     pub(super) resident_mb: f64,
+    /// Seconds for which this machine's processors were ready and its host did not run them.
+    pub(super) stolen_s: f64,
 }
 
 pub(super) fn used(daemons: &[Process]) -> Used {
@@ -33,7 +35,15 @@ pub(super) fn used(daemons: &[Process]) -> Used {
             + cpu_s(std::process::id().into(), OF_CHILDREN),
         written: osds().map(|pid| field(pid, "io", "write_bytes:")).sum(),
         resident_mb: osds().map(|pid| field(pid, "status", "VmRSS:") * 1024.0 / 1e6).fold(0.0, f64::max),
+        stolen_s: stolen_s(),
     }
+}
+
+fn stolen_s() -> f64 {
+    const STEAL: usize = 8;
+    let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+    let ticks = stat.split_whitespace().nth(STEAL).and_then(|ticks| ticks.parse::<f64>().ok());
+    ticks.unwrap_or(0.0) / rustix::param::clock_ticks_per_second() as f64
 }
 
 /// The client under one perf, under another that watches the daemons for as long.

@@ -98,7 +98,7 @@ enum Way {
 #[derive(Clone, Copy)]
 struct Job(&'static str, u64, u32);
 
-const JOBS: [Job; 10] = [
+const JOBS: [Job; 11] = [
     Job("write", 1024, 8),
     Job("read", 1024, 8),
     Job("randread", 4, 1),
@@ -106,6 +106,7 @@ const JOBS: [Job; 10] = [
     Job("randread", 4, 64),
     Job("randwrite", 4, 1),
     Job("randwrite", 4, 16),
+    Job("randwrite", 4, 32),
     Job("randwrite", 4, 64),
     Job("randwrite", 64, 16),
     Job("randrw", 4, 32),

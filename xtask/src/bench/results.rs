@@ -8,8 +8,20 @@ use serde_json::{Value, json};
 
 use super::Way;
 
-const COLUMNS: [&str; 11] =
-    ["iops", "mb_s", "mean_us", "p50_us", "p99_us", "p999_us", "cpu_us", "syscalls", "flushes", "amplified", "osd_mb"];
+const COLUMNS: [&str; 12] = [
+    "iops",
+    "mb_s",
+    "mean_us",
+    "p50_us",
+    "p99_us",
+    "p999_us",
+    "cpu_us",
+    "syscalls",
+    "flushes",
+    "amplified",
+    "osd_mb",
+    "stolen_ms",
+];
 
 pub(super) struct Results(Vec<Series>);
 

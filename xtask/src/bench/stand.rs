@@ -80,6 +80,7 @@ impl Stand {
         figures["cpu_us"] = json!((after.cpu_s - before.cpu_s) * 1e6 / requests);
         figures["syscalls"] = json!(meter::syscalls(self.cairn.dir()).map(|calls| calls / requests));
         figures["degraded"] = json!(degraded && way != Way::Ceph);
+        figures["stolen_ms"] = json!((after.stolen_s - before.stolen_s) * 1e3 / options.seconds as f64);
         figures["osd_mb"] = json!(after.resident_mb);
         if job.0.ends_with("write") && way != Way::Bare {
             let amplified = (after.written - before.written) / (COPIES * requests * (job.1 << 10) as f64);
