@@ -139,8 +139,10 @@ impl Store {
     /// Copies when much waits, or when a checkpoint waits for it.
     pub(super) fn issue_deferred(&mut self) {
         let most = (self.config.deferred_max / BYTES_PER_WRITE).max(4);
+        // A few go together, and share a system call and an interrupt.
+        let mut slack = self.config.deferred_max / 32;
         while self.deferred.in_flight < most {
-            let Some((start, pieces)) = self.next_copy() else { break };
+            let Some((start, pieces)) = self.next_copy(std::mem::take(&mut slack)) else { break };
             self.deferred.in_flight += 1;
             self.deferred.leaving += pieces.len();
             let blocks = start..start + pieces.len() as u64;
@@ -148,10 +150,10 @@ impl Store {
         }
     }
 
-    /// What is on its way counts as gone: so one write causes one copy, and not a burst of them.
-    fn next_copy(&mut self) -> Option<(u64, Vec<Bytes>)> {
+    /// What is on its way counts as gone: so a few writes cause as many copies, and not a burst of them.
+    fn next_copy(&mut self, slack: usize) -> Option<(u64, Vec<Bytes>)> {
         let deferred = &mut self.deferred;
-        let over = deferred.bytes() > self.config.deferred_max + deferred.leaving * 4096;
+        let over = deferred.bytes() > self.config.deferred_max + slack + deferred.leaving * 4096;
         if let Some(run) = &self.checkpoint {
             let (left, spared) = (deferred.through(run.epoch()), run.spared_copies(self.ring.written));
             if (left > spared + deferred.leaving || (over && left > 0))
