@@ -45,7 +45,7 @@ impl Config {
             registered,
             requests_per_pg: 512,
             bytes_in_flight: 64 << 20,
-            log_entries: 1024,
+            log_entries: 512,
             untold_bytes: 256 << 10,
             recoveries: 8,
             recovery_window: 4,
