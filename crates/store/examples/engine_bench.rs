@@ -47,12 +47,12 @@ impl Bench {
         while let Some(io) = self.store.poll_io() {
             self.ios += 1;
             match &io.op {
-                IoOp::Write { pieces, sync, .. } => {
+                IoOp::Write { pieces, fua, .. } => {
                     self.written += pieces.iter().map(Bytes::len).sum::<usize>() as u64;
-                    self.syncs += u64::from(*sync);
+                    self.syncs += u64::from(*fua);
                 }
                 IoOp::Sync => self.syncs += 1,
-                IoOp::Read { .. } | IoOp::Discard { .. } => {}
+                IoOp::Read { .. } | IoOp::Allocate { .. } | IoOp::Discard { .. } => {}
             }
             let result = io.op.perform(&self.disk, &self.pool);
             self.store.handle_io(io.id, result);
