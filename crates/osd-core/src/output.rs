@@ -33,6 +33,8 @@ pub struct Config {
     pub page: usize,
     /// PGs that this OSD scrubs at once as their primary.
     pub scrubs: usize,
+    /// A PG's configuration stands for so long before the lead goes back to the member that placement names first.
+    pub lead_back_ms: u64,
 }
 
 impl Config {
@@ -51,6 +53,7 @@ impl Config {
             recovery_window: 4,
             page: 64,
             scrubs: 2,
+            lead_back_ms: 60_000,
         }
     }
 }

@@ -68,6 +68,8 @@ pub struct Options {
     pub writes_until: Option<u64>,
     /// Log entries that an OSD keeps; likewise.
     pub log_entries: Option<usize>,
+    /// How long a configuration stands before the lead goes back to the member that placement names first; likewise.
+    pub lead_back_ms: Option<u64>,
     /// Nothing goes wrong, data only moves: no group may have fewer copies at any moment.
     pub steady: bool,
     /// Snapshots are taken of several volumes, and of one that several hold: for them holders stand still.
@@ -91,6 +93,7 @@ impl Default for Options {
             late: 0,
             writes_until: None,
             log_entries: None,
+            lead_back_ms: None,
             steady: false,
             groups: true,
             missed_maps: true,
@@ -115,7 +118,8 @@ pub fn describe_plan(seed: u64, options: &Options) -> Vec<String> {
 /// is said.
 fn run_plan(seed: u64, options: Options, plan: Option<Vec<(u64, faults::Fault)>>) -> Report {
     // Where the times of what goes wrong are given, those of what clients notice are looked at.
-    let options = Options { missed_maps: options.missed_maps && plan.is_none(), ..options };
+    let lead_back_ms = options.lead_back_ms.or(plan.as_ref().map(|_| profile::LATE_MS));
+    let options = Options { missed_maps: options.missed_maps && plan.is_none(), lead_back_ms, ..options };
     let result = std::panic::catch_unwind(move || world::World::new(seed, options).run(seed, plan));
     result.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();

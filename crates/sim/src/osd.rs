@@ -115,6 +115,7 @@ pub(crate) struct OsdHost {
     pub(crate) logs: Logs,
     log_entries: usize,
     page: usize,
+    lead_back_ms: u64,
     persisting: BTreeMap<u64, Vec<crate::check::flush::Effect>>,
     pub(crate) stopped: bool,
     /// Why its store failed.
@@ -168,6 +169,7 @@ impl OsdHost {
             logs: Logs::default(),
             log_entries: profile.log_entries,
             page: profile.page,
+            lead_back_ms: profile.lead_back_ms,
             persisting: BTreeMap::new(),
             stopped: false,
             failure: None,
@@ -310,6 +312,7 @@ impl OsdHost {
             log_entries: self.log_entries,
             untold_bytes: 32 << 10,
             page: self.page,
+            lead_back_ms: self.lead_back_ms,
             ..Config::new(id, Incarnation(reply.incarnation), Epoch(reply.epoch))
         };
         let (epoch, pgs) = match self.medium.load() {
@@ -638,6 +641,9 @@ impl OsdHost {
                 self.moments.extend(joiners);
                 for _ in changes.iter().filter(|change| change.split_at.is_some()) {
                     bus.stats.sometimes("a group is ready to split");
+                }
+                for _ in changes.iter().filter(|change| change.primary != Some(id) && change.isr.contains(&id)) {
+                    bus.stats.sometimes("a primary hands over and stays in sync");
                 }
                 for _ in changes.iter().filter(|change| change.isr.len() == 1) {
                     bus.stats.sometimes("a group goes on without who is lost");

@@ -7,6 +7,9 @@ use crate::client::BLOCKS;
 use crate::rng::Rng;
 use crate::world::BLOCKS_PER_OBJECT;
 
+/// Later than a run ends.
+pub(crate) const LATE_MS: u64 = 3_600_000;
+
 /// See the file's head.
 #[derive(Clone, Debug)]
 pub(crate) struct Profile {
@@ -22,6 +25,8 @@ pub(crate) struct Profile {
     pub(crate) log_entries: usize,
     /// Objects that an OSD lists at once.
     pub(crate) page: usize,
+    /// How long a configuration stands before the lead goes back.
+    pub(crate) lead_back_ms: u64,
     /// Per mille of steps in which a holder takes a snapshot or deletes some.
     pub(crate) snapshots: u64,
     /// Also of volumes that several hold.
@@ -62,6 +67,7 @@ impl Profile {
         Self {
             clones,
             blocks: if clones && later.chance(500) { BLOCKS - 20 } else { BLOCKS },
+            lead_back_ms: if later.chance(250) { 1500 } else { LATE_MS },
             hot,
             hot_share: rng.between(300, 900),
             reads: rng.between(250, 550),

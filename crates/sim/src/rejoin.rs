@@ -1,5 +1,6 @@
 //! What a rejoin copies is what was written meanwhile, and little more. What was written is taken from the clients' history:
 //! the primary's own account is what is being judged. No snapshots come and go, whose joins change blocks too.
+//! And who has come back gets its share of the work again.
 
 use cairn_types::{ObjectId, PoolId, SnapId};
 
@@ -41,4 +42,19 @@ fn a_rejoin_copies_what_was_dirtied() {
     }
     println!("{dirty} blocks dirtied while somebody was away, {pushed} copied: {:.2}", pushed as f64 / dirty as f64);
     assert!(dirty > 100 && pushed * 10 <= dirty * 11, "{pushed} blocks copied for {dirty} that were dirtied");
+}
+
+#[test]
+fn who_has_come_back_leads_again_after_a_while() {
+    let options = Options { groups: false, missed_maps: false, lead_back_ms: Some(6000), ..Options::default() };
+    let mut world = World::new(1, options);
+    world.begin();
+    world.until(12 * SECOND, |_| false);
+    let id = world.osds[1].id();
+    let led = |world: &World| world.newest_map().pgs.values().filter(|config| config.primary == id).count();
+    let before = led(&world);
+    dirtied_in_absence(&mut world, 1);
+    assert!(before > 0 && led(&world) == 0, "it led {before} groups, and leads none so soon");
+    world.until(world.bus.now + 8 * SECOND, |_| false);
+    assert_eq!((led(&world), &world.failure), (before, &None));
 }

@@ -24,6 +24,7 @@ const SOMETIMES: &[&str] = &[
     "a group goes on without who is lost",
     "a group is purged",
     "a group is ready to split",
+    "a primary hands over and stays in sync",
     "a group of snapshots is begun",
     "a member installs a snapshot",
     "a metadata member stops because its disk failed",

@@ -111,6 +111,7 @@ impl World {
         let mut profile = Profile::draw(&mut rng.fork(3));
         profile.writes_until = options.writes_until.unwrap_or(profile.writes_until);
         profile.log_entries = options.log_entries.unwrap_or(profile.log_entries);
+        profile.lead_back_ms = options.lead_back_ms.unwrap_or(profile.lead_back_ms);
         profile.shared_snapshots = options.groups;
         profile.missed_maps *= u64::from(options.missed_maps);
         let osds = (0..options.osds).map(|index| OsdHost::new(index, &mut rng, options.model, &profile));

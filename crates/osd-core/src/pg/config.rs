@@ -34,6 +34,7 @@ impl Pg {
 
     fn adopt(&mut self, ctx: &mut Ctx<'_>, config: PgConfig) {
         let old = std::mem::replace(&mut self.config, config);
+        self.adopted_at = ctx.now;
         self.end_split();
         self.forget_inspection();
         self.cleared &= !self.is_member();

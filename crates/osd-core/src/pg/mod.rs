@@ -140,6 +140,8 @@ pub(crate) struct Pg {
     born: Option<Born>,
     /// In force here; the newest that a map brought.
     config: PgConfig,
+    /// Since when.
+    adopted_at: Time,
     /// `config.c` is on this disk (I1).
     durable_c: ConfVersion,
     log: log::Log,
@@ -185,6 +187,7 @@ impl Pg {
             split: split::Split::default(),
             born: None,
             config: PgConfig::default(),
+            adopted_at: Time(0),
             durable_c: ConfVersion(0),
             log: log::Log::default(),
             dups: dups::Dups::default(),

@@ -1,5 +1,5 @@
 //! What the primary asks of the metadata service: to drop members that hold everybody up, to take in those that
-//! came back, to give the lead away when its own disk is sick. One proposal per PG at a time.
+//! came back, to give the lead away when its own disk is sick, or back to who had it. One proposal per PG at a time.
 //!
 //! From the sending of a proposal until its outcome is known for certain, both configurations may be in force, and
 //! whatever is committed or answered counts with both in-sync sets (I3). An outcome that is unknown stays unknown
@@ -109,7 +109,8 @@ impl Pg {
             .or_else(|| if primary.is_active() { self.with_joined(ctx) } else { None })
             .or_else(|| self.without_lost(ctx))
             .or_else(|| if primary.is_active() { self.with_returned(ctx) } else { None })
-            .or_else(|| if primary.is_active() { self.without_surplus(ctx) } else { None });
+            .or_else(|| if primary.is_active() { self.without_surplus(ctx) } else { None })
+            .or_else(|| self.with_first_leading(ctx));
         changed.map(|config| self.as_change(config)).or_else(|| self.split_wish())
     }
 
@@ -255,6 +256,18 @@ impl Pg {
         let surplus = members.copied().filter(|osd| !up.contains(osd)).collect::<Vec<_>>();
         let leader = if surplus.contains(&self.me) { up.first().copied() } else { Some(self.me) };
         (!surplus.is_empty()).then(|| PgConfig { primary: leader, ..without(&self.config, &surplus) })
+    }
+
+    /// The lead goes back to the member that placement names first: the primary answers all reads, and an OSD that was away
+    /// would never get its share of them again. Not at once, because who has just come back may go again; and not under a scrub
+    /// or a split, which would begin anew.
+    fn with_first_leading(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
+        let first = *self.config.up.first().filter(|first| **first != self.me && self.config.isr.contains(first))?;
+        let stood = ctx.now.ms_since(self.adopted_at) >= ctx.own.lead_back_ms;
+        let allowed = !ctx.map.settings.nobalance && !ctx.map.settings.norebalance;
+        let busy = self.scrub.under_way().is_some() || ctx.map.pools.get(&self.id.pool)?.is_splitting();
+        let ready = stood && allowed && !busy && self.is_fit(ctx, first) && self.is_whole(ctx, self.primary.as_ref()?);
+        ready.then(|| PgConfig { primary: Some(first), ..self.config.clone() })
     }
 
     /// A member that has no room cannot be brought back, and takes no entries meanwhile.

@@ -113,7 +113,8 @@ impl Pg {
         undivided && self.primary.as_deref().is_some_and(|primary| self.is_whole(ctx, primary))
     }
 
-    fn is_whole(&self, ctx: &Ctx<'_>, primary: &Primary) -> bool {
+    /// It serves, and has all its copies, each in sync and heard from.
+    pub(super) fn is_whole(&self, ctx: &Ctx<'_>, primary: &Primary) -> bool {
         let PgConfig { isr, acting, backfill, .. } = &self.config;
         let in_sync = |osd: &cairn_types::OsdId| {
             *osd == self.me
