@@ -36,3 +36,6 @@ pub use superblock::Identity;
 pub use transaction::{LoadedPg, Output, ReadFailure, ReadReply, Rejection, Token, Transaction, Usage};
 pub use tree::NodeRef;
 pub use verify::{MAX_PROBLEMS, Problem, Report, verify};
+
+/// What nearly always has one element, and costs a small write no allocation.
+type Few<T> = smallvec::SmallVec<[T; 1]>;

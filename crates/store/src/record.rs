@@ -7,11 +7,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairn_disk::BufferPool;
 use cairn_types::peer::{EntryOp, LogEntry, LogPoint};
 use cairn_types::{
     ConfVersion, Epoch, Generation, ObjectId, PgId, PoolId, RequestId, SessionId, SnapId, Version, VolumeId,
 };
 
+use crate::Few;
 use crate::codec::{Malformed, Reader, Writer};
 use crate::key::Scope;
 
@@ -52,19 +54,20 @@ impl Header {
     }
 
     /// The first blocks of a record: header, transactions, padding; and the record's checksum.
-    pub(crate) fn seal(&self, transactions: &[u8]) -> (Vec<u8>, u32) {
-        let mut w = Writer::with_capacity((self.meta_len as usize).next_multiple_of(BLOCK));
+    pub(crate) fn seal(&self, transactions: &[u8], pool: &BufferPool) -> (Bytes, u32) {
+        let mut w = Writer::with_capacity(HEADER);
         w.u32(MAGIC).u16(VERSION).u16(if self.filler { 2 } else { 1 });
         w.u32(0).u16(0).u16(0).raw(&self.osd_uuid.to_be_bytes()); // checksum at 8; shard, flags
         w.u64(self.lsn).u32(self.prev_crc).u32(self.meta_len).u32(self.blocks).u32(self.transactions);
         w.u64(self.mount).u64(self.incarnation).u64(self.durable_lsn).u64(0).u64(0);
-        assert_eq!(w.bytes.len(), HEADER);
-        w.raw(transactions);
-        assert_eq!(w.bytes.len(), self.meta_len as usize);
-        let crc = checksum(&w.bytes);
-        w.bytes[8..12].copy_from_slice(&crc.to_le_bytes());
-        w.bytes.resize(w.bytes.len().next_multiple_of(BLOCK), 0);
-        (w.bytes, crc)
+        let mut blocks = pool.take(self.meta_len as usize);
+        let (meta, padding) = blocks.split_at_mut(self.meta_len as usize);
+        meta[..HEADER].copy_from_slice(&w.bytes);
+        meta[HEADER..].copy_from_slice(transactions);
+        padding.fill(0);
+        let crc = checksum(meta);
+        meta[8..12].copy_from_slice(&crc.to_le_bytes());
+        (blocks.freeze(), crc)
     }
 
     /// Reads a header whose checksum is not checked yet; `None` where there is none that could be ours.
@@ -148,7 +151,7 @@ pub(crate) struct Image {
     pub(crate) object: ObjectId,
     /// The whole object goes.
     pub(crate) remove: bool,
-    pub(crate) pieces: Vec<Piece>,
+    pub(crate) pieces: Few<Piece>,
     /// One per block with bytes, in the order of the pieces. Empty in an appended entry, which has its own.
     pub(crate) checksums: Vec<u32>,
 }
@@ -162,7 +165,7 @@ pub(crate) struct TxnImage {
     pub(crate) rewind: Option<u64>,
     pub(crate) commit: u64,
     pub(crate) restart: Option<LogPoint>,
-    pub(crate) append: Vec<(Arc<LogEntry>, Image)>,
+    pub(crate) append: Few<(Arc<LogEntry>, Image)>,
     pub(crate) direct: Vec<Image>,
     pub(crate) trim: Option<u64>,
     pub(crate) attributes: Vec<(Bytes, Option<Bytes>)>,
@@ -371,9 +374,9 @@ pub(crate) fn encode_pieces(pieces: &[Piece], w: &mut Writer) {
     }
 }
 
-fn decode_pieces(r: &mut Reader<'_>) -> Result<Vec<Piece>, Malformed> {
+fn decode_pieces(r: &mut Reader<'_>) -> Result<Few<Piece>, Malformed> {
     let count = r.count(9, "pieces")?;
-    let mut pieces = Vec::with_capacity(count);
+    let mut pieces = Few::with_capacity(count);
     for _ in 0..count {
         let (block, count) = (r.u32("block")?, r.u32("block count")?);
         let to = match r.u8("piece kind")? {
@@ -416,12 +419,12 @@ mod tests {
     #[test]
     fn headers_survive_the_trip_and_every_flip_is_noticed() {
         let header = example_header();
-        let (bytes, crc) = header.seal(b"hello");
+        let (bytes, crc) = header.seal(b"hello", BufferPool::shared());
         assert_eq!(bytes.len(), BLOCK);
         let (read, read_crc) = Header::decode(&bytes, header.osd_uuid).unwrap().unwrap();
         assert_eq!((read, read_crc), (header.clone(), crc));
         for at in 0..header.meta_len as usize {
-            let mut bad = bytes.clone();
+            let mut bad = bytes.to_vec();
             bad[at] ^= 4;
             let noticed = match Header::decode(&bad, header.osd_uuid) {
                 Ok(Some((h, crc))) => h.meta_len != header.meta_len || checksum(&bad[..h.meta_len as usize]) != crc,
@@ -446,7 +449,12 @@ mod tests {
         };
         let zero =
             LogEntry { op: EntryOp::Zero { object: object(), offset: 0, len: 4096, unmap: true }, ..entry.clone() };
-        let image = |pieces: Vec<Piece>, remove| Image { object: object(), remove, pieces, checksums: Vec::new() };
+        let image = |pieces: Vec<Piece>, remove| Image {
+            object: object(),
+            remove,
+            pieces: pieces.into(),
+            checksums: Vec::new(),
+        };
         let inline = Piece { block: 2, count: 2, to: PieceTo::Inline { at: 900, record_block: 1 } };
         let placed = Piece { block: 4, count: 1, to: PieceTo::Placed { at: 905 } };
         let lost = Piece { block: 5, count: 2, to: PieceTo::Lost { at: 906 } };
@@ -456,7 +464,7 @@ mod tests {
             rewind: Some(1),
             commit: 1,
             restart: Some(LogPoint { version: entry.version, hash: 9 }),
-            append: vec![
+            append: smallvec::smallvec![
                 (Arc::new(entry), image(vec![inline], false)),
                 (Arc::new(zero), image(vec![Piece { block: 0, count: 1, to: PieceTo::Absent }], false)),
             ],

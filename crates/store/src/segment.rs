@@ -2,6 +2,7 @@
 
 use cairn_types::{SnapId, Version};
 
+use crate::Few;
 use crate::codec::{Malformed, Reader, Writer};
 
 /// Blocks in a segment: 256 KiB.
@@ -96,17 +97,20 @@ impl Segment {
             // Codec 0 is "as it is", and then the stored length is the length; shard 0 is "not erasure coded".
             w.u8(first).u8(len).u8(0).u8(0).u16(u16::from(len)).raw(&at.to_le_bytes()[..6]);
         }
+        let (mut checksums, mut count) = ([[0; 4]; SEGMENT_BLOCKS], 0);
         for block in &self.blocks {
             if let Block::Data { checksum, .. } = block {
-                w.u32(*checksum);
+                checksums[count] = checksum.to_le_bytes();
+                count += 1;
             }
         }
+        w.raw(checksums[..count].as_flattened());
         w.bytes
     }
 
     /// Runs of blocks that lie side by side on the device: (first block, blocks, device block).
-    fn extents(&self) -> Vec<(u8, u8, u64)> {
-        let mut extents: Vec<(u8, u8, u64)> = Vec::new();
+    fn extents(&self) -> Few<(u8, u8, u64)> {
+        let mut extents: Few<(u8, u8, u64)> = Few::new();
         for (i, block) in self.blocks.iter().enumerate() {
             let Some(at) = block.at() else { continue };
             match extents.last_mut() {
@@ -165,6 +169,12 @@ impl Segment {
         r.finish()?;
         Ok(segment)
     }
+}
+
+/// The segments whose bits are set, in order.
+pub(crate) fn segments_in(mask: u64) -> impl Iterator<Item = u16> {
+    (mask.trailing_zeros() as u16..(u64::BITS - mask.leading_zeros()) as u16)
+        .filter(move |segment| mask >> segment & 1 == 1)
 }
 
 /// What is known of one object beside its blocks.

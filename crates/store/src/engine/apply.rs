@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::key::{Key, Part, RowKey};
 use crate::planted::{Bug, planted};
 use crate::record::Origin;
-use crate::segment::{ObjectInfo, Segment};
+use crate::segment::{Block, ObjectInfo, Segment, segments_in};
 
 /// One durable record.
 #[derive(Debug)]
@@ -49,7 +49,9 @@ impl Store {
         self.bound_recent();
         self.gather(planned)?;
         self.take_unapplied(planned);
-        self.free_forgotten(&planned.forgotten);
+        if !planned.forgotten.is_empty() {
+            self.free_forgotten(&planned.forgotten);
+        }
         for (_, entry, delta) in &planned.committed {
             self.merge(delta, Some(entry));
         }
@@ -137,7 +139,8 @@ impl Store {
     /// One object's change takes effect.
     fn merge(&mut self, delta: &Arc<Delta>, entry: Option<&LogEntry>) {
         let key = delta.key;
-        let first = self.above.get_mut(&key).and_then(|above| above.bottom.pop_front());
+        let first = self.above.get_mut(&key).filter(|above| !above.bottom.is_empty());
+        let first = first.map(|above| above.bottom.remove(0));
         assert!(first.is_some_and(|first| Arc::ptr_eq(&first, delta)), "effects come in the order of planning");
         let info = self.object(key).expect("gathered before the first effect");
         let mut replaced: Vec<(u32, u64)> = Vec::new();
@@ -164,7 +167,7 @@ impl Store {
                     }
                     *slot = change.to;
                 }
-                let gone = blocks.is_absent();
+                let gone = changes[0].to == Block::Absent && blocks.is_absent();
                 mask = if gone { mask & !(1 << segment) } else { mask | 1 << segment };
                 let row = if gone { Row::Gone } else { Row::Segment(changed) };
                 self.put_row(RowKey::segment(key, segment), row);
@@ -209,7 +212,7 @@ impl Store {
         let before = pg.row;
         let mut row = pg.row;
         for (seq, entry, _) in &planned.committed {
-            self.dirty.append(id, Arc::clone(entry));
+            self.dirty.append(id, entry);
             row.commit = *seq;
         }
         if let Some(point) = planned.restart {
@@ -251,9 +254,4 @@ impl Store {
             self.fail(Error::CorruptExtent { block: at });
         }
     }
-}
-
-fn segments_in(mask: u64) -> impl Iterator<Item = u16> {
-    (mask.trailing_zeros() as u16..(u64::BITS - mask.leading_zeros()) as u16)
-        .filter(move |segment| mask >> segment & 1 == 1)
 }

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cairn_types::peer::LogEntry;
 
 use super::dirty::nodes_for;
 use super::pace::Pace;
@@ -26,7 +27,7 @@ use crate::error::Error;
 use crate::io::IoOp;
 use crate::key::RowKey;
 use crate::planted::{Bug, planted};
-use crate::record::{Origin, encode_entry};
+use crate::record::{Origin, decode_entry, encode_entry};
 use crate::superblock::{Checkpoint, Superblock};
 use crate::tree::{Change, MAX_VALUE, NodeRef, Rewrite};
 
@@ -189,7 +190,7 @@ impl Store {
     /// forgotten in between cannot outlive the record that forgot it.
     fn relog_pending(&mut self, through: u64) -> usize {
         let mut relogs = Vec::new();
-        for (id, pg) in &self.pgs {
+        for (id, pg) in self.pgs.iter().collect::<BTreeMap<_, _>>() {
             let mut by_origin: BTreeMap<Origin, Planned> = BTreeMap::new();
             for ((_, origin), pending) in pg.unapplied.iter().filter(|((_, origin), _)| origin.lsn <= through) {
                 let relog = by_origin.entry(*origin).or_default();
@@ -255,7 +256,7 @@ impl Store {
         if run.slice.is_empty() {
             let due = run.due_rows(self.ring.written)?;
             for (key, row) in self.dirty.frozen_after(run.last_row.clone()).take(due) {
-                push_changes(&key, &row, &mut self.chunks, &mut run.slice);
+                push_changes(&key, row, &mut self.chunks, &mut run.slice);
                 (run.last_row, run.rows_left) = (Some(key), run.rows_left - 1);
                 if run.slice.len() >= SLICE {
                     break;
@@ -372,21 +373,17 @@ impl Store {
 }
 
 /// The index rows of a row in memory: attributes and log entries may take several.
-fn push_changes(key: &RowKey, row: &Row, chunks: &mut BTreeMap<RowKey, u16>, out: &mut Vec<Change>) {
+fn push_changes(key: &RowKey, row: Row, chunks: &mut BTreeMap<RowKey, u16>, out: &mut Vec<Change>) {
     let before = chunks.get(key).copied().unwrap_or(1);
-    let value = match row {
-        Row::Gone => None,
-        Row::Pg(row) => Some(encode_pg_row(*row)),
-        Row::Object(info) => Some(info.encode()),
-        Row::Segment(segment) => Some(segment.encode()),
-        Row::Attribute(value) => Some(with_length(value)),
-        Row::Log(entry) => {
-            let mut w = Writer::with_capacity(160);
-            encode_entry(entry, &mut w);
-            Some(with_length(&w.bytes))
-        }
+    let mut value = match row {
+        Row::Gone => Bytes::new(),
+        Row::Pg(row) => encode_pg_row(row).into(),
+        Row::Object(info) => info.encode().into(),
+        Row::Segment(segment) => segment.encode().into(),
+        Row::Attribute(value) => with_length(&value).into(),
+        Row::Log(value) => value,
     };
-    let (mut value, mut count) = (value.map_or_else(Bytes::new, Bytes::from), 0);
+    let mut count = 0;
     while !value.is_empty() {
         out.push((key.encode(count), Some(value.split_to(value.len().min(MAX_VALUE)))));
         count += 1;
@@ -413,6 +410,22 @@ pub(super) fn without_length(value: &[u8]) -> Result<&[u8], Malformed> {
     let bytes = r.blob("value")?;
     r.finish()?;
     Ok(bytes)
+}
+
+/// The value of an entry's row, in place of what `w` had.
+pub(super) fn encode_log_row(entry: &LogEntry, w: &mut Writer) {
+    w.bytes.clear();
+    let start = w.u8(ROW_VERSION).u32(0).bytes.len();
+    encode_entry(entry, w);
+    let len = (w.bytes.len() - start) as u32;
+    w.bytes[1..start].copy_from_slice(&len.to_le_bytes());
+}
+
+pub(super) fn decode_log_row(value: &[u8]) -> Result<LogEntry, Malformed> {
+    let mut r = Reader::new(without_length(value)?);
+    let entry = decode_entry(&mut r)?;
+    r.finish()?;
+    Ok(entry)
 }
 
 fn encode_pg_row(row: PgRow) -> Vec<u8> {

@@ -7,13 +7,16 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
 
+use bytes::{Bytes, BytesMut};
 use cairn_types::PgId;
 use cairn_types::peer::{EntryOp, LogEntry};
 use rustc_hash::FxHashMap;
 
 use super::Row;
+use super::checkpoint::encode_log_row;
+use crate::codec::Writer;
 use crate::key::{Key, Part, RowKey};
-use crate::segment::Segment;
+use crate::segment::{Segment, segments_in};
 use crate::tree::MAX_VALUE;
 
 /// Index nodes that one changed row may cost: its leaf, the other half of it where it splits, the node above.
@@ -24,6 +27,8 @@ const NODES_BESIDE: u64 = 16;
 const LOG_BYTES_PER_ROW: u64 = 3 << 10;
 /// Forgotten entries leave their leaves together, and only those at both ends are written.
 pub(super) const TRIM_ROWS: u64 = 2;
+/// Bytes of memory that neighbouring entries of a log share.
+const LOG_PAGE: usize = 4096;
 
 /// Nodes that a checkpoint of so many changed rows needs at most.
 pub(super) fn nodes_for(rows: u64) -> u64 {
@@ -58,7 +63,10 @@ struct LogRows {
     gone: Range<u64>,
     /// The position of the first of `entries`.
     first: u64,
-    entries: VecDeque<Arc<LogEntry>>,
+    /// Encoded while they are in the processor's cache, each with what it adds to `bytes`.
+    entries: VecDeque<(Bytes, u64)>,
+    /// Where the next ones go.
+    page: BytesMut,
     bytes: u64,
 }
 
@@ -70,7 +78,7 @@ impl LogRows {
     fn from(&self, seq: u64) -> impl Iterator<Item = (u64, Row)> {
         let gone = (self.gone.start.max(seq)..self.gone.end).map(|seq| (seq, Row::Gone));
         let entries = self.entries.iter().skip(seq.saturating_sub(self.first) as usize);
-        gone.chain((seq.max(self.first)..).zip(entries.cloned().map(Row::Log)))
+        gone.chain((seq.max(self.first)..).zip(entries.map(|(value, _)| Row::Log(value.clone()))))
     }
 }
 
@@ -78,18 +86,21 @@ impl LogRows {
 #[derive(Debug, Default)]
 struct ObjectRows {
     info: Option<Row>,
-    /// By rising number; `None` is gone.
-    segments: Vec<(u16, Option<Arc<Segment>>)>,
+    /// Which segments, a bit each.
+    changed: u64,
+    /// Those, by rising number; `None` is gone.
+    segments: Vec<Option<Arc<Segment>>>,
 }
 
 impl ObjectRows {
     fn find(&self, segment: u16) -> Result<usize, usize> {
-        self.segments.binary_search_by_key(&segment, |(number, _)| *number)
+        let at = (self.changed & ((1 << segment) - 1)).count_ones() as usize;
+        if self.changed >> segment & 1 == 1 { Ok(at) } else { Err(at) }
     }
 
     fn get(&self, part: Part) -> Option<Row> {
         let Part::Segment(number) = part else { return self.info.clone() };
-        Some(self.segments[self.find(number).ok()?].1.clone().map_or(Row::Gone, Row::Segment))
+        Some(self.segments[self.find(number).ok()?].clone().map_or(Row::Gone, Row::Segment))
     }
 
     /// Whether the row had not changed before.
@@ -98,15 +109,16 @@ impl ObjectRows {
         let segment = if let Row::Segment(segment) = row { Some(segment) } else { None };
         let found = self.find(number);
         match found {
-            Ok(at) => self.segments[at].1 = segment,
-            Err(at) => self.segments.insert(at, (number, segment)),
+            Ok(at) => self.segments[at] = segment,
+            Err(at) => self.segments.insert(at, segment),
         }
+        self.changed |= 1 << number;
         found.is_err()
     }
 
     /// In key order; `None` is before the first.
     fn after(&self, last: Option<Part>) -> impl Iterator<Item = (Part, Row)> {
-        let segments = self.segments.iter().map(|(number, _)| Part::Segment(*number));
+        let segments = segments_in(self.changed).map(Part::Segment);
         let parts = std::iter::once(Part::Info).chain(segments).filter(move |part| Some(*part) > last);
         parts.filter_map(|part| Some((part, self.get(part)?)))
     }
@@ -183,6 +195,7 @@ pub(super) struct DirtyRows {
     frozen: Generation,
     /// Of the one before: only their memory is left to give back.
     retired: Generation,
+    scratch: Writer,
 }
 
 impl DirtyRows {
@@ -208,14 +221,20 @@ impl DirtyRows {
     }
 
     /// The next entry of a log.
-    pub(super) fn append(&mut self, pg: PgId, entry: Arc<LogEntry>) {
+    pub(super) fn append(&mut self, pg: PgId, entry: &LogEntry) {
+        encode_log_row(entry, &mut self.scratch);
+        let value = &self.scratch.bytes;
         self.open.change_log(pg, |log| {
             if log.entries.is_empty() {
                 log.first = entry.version.seq;
             }
             assert_eq!(log.first + log.entries.len() as u64, entry.version.seq, "positions rise by one");
-            log.bytes += log_bytes(&entry);
-            log.entries.push_back(entry);
+            if log.page.capacity() < value.len() {
+                log.page = BytesMut::with_capacity(value.len().max(LOG_PAGE));
+            }
+            log.page.extend_from_slice(value);
+            log.bytes += log_bytes(entry);
+            log.entries.push_back((log.page.split().freeze(), log_bytes(entry)));
         });
     }
 
@@ -227,9 +246,9 @@ impl DirtyRows {
                 log.gone = if log.gone.is_empty() { oldest.start } else { log.gone.start }..seen;
             }
             while log.first < oldest.end
-                && let Some(entry) = log.entries.pop_front()
+                && let Some((_, bytes)) = log.entries.pop_front()
             {
-                log.bytes -= log_bytes(&entry);
+                log.bytes -= bytes;
                 log.first += 1;
             }
         });

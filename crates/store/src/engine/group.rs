@@ -9,12 +9,16 @@ use bytes::Bytes;
 
 use super::apply::Durable;
 use super::{Delta, LogPosition, Pending, Planned, Purpose, Store, Waiter};
+use crate::Few;
 use crate::codec::Writer;
 use crate::io::IoOp;
 use crate::planted::{Bug, planted as is_planted};
 use crate::record::{HEADER, Header, Image, Origin, Piece, PieceTo, TxnImage};
 use crate::segment::Block;
 use crate::transaction::Output;
+
+/// Bytes of a record that describe a small write, and a little more.
+const SMALL_WRITE: usize = 192;
 
 /// The record under way.
 #[derive(Debug)]
@@ -27,7 +31,6 @@ pub(super) struct Group {
 }
 
 /// A record before it has a place.
-#[derive(Default)]
 struct Draft {
     meta: Writer,
     data: Vec<Bytes>,
@@ -46,7 +49,12 @@ impl Store {
             return;
         }
         let (relogging, record_max) = (!self.relogs.is_empty(), self.record_max());
-        let mut draft = Draft { meta: Writer::with_capacity(1024), ..Draft::default() };
+        let waiting = self.planned.len();
+        let mut draft = Draft {
+            meta: Writer::with_capacity(waiting * SMALL_WRITE),
+            data: Vec::with_capacity(waiting + 1),
+            transactions: VecDeque::with_capacity(waiting),
+        };
         while draft.bytes() < record_max {
             let queue = if relogging { &mut self.relogs } else { &mut self.planned };
             let Some(planned) = queue.front() else { break };
@@ -131,12 +139,9 @@ impl Store {
         }
     }
 
-    fn write_record(&mut self, header: &Header, meta: &[u8], data: Vec<Bytes>, fua: bool) {
-        let (head, crc) = header.seal(meta);
-        let mut buffer = self.pool.take(head.len());
-        buffer[..head.len()].copy_from_slice(&head);
-        let mut pieces = vec![buffer.freeze()];
-        pieces.extend(data);
+    fn write_record(&mut self, header: &Header, meta: &[u8], mut pieces: Vec<Bytes>, fua: bool) {
+        let (head, crc) = header.seal(meta, &self.pool);
+        pieces.insert(0, head);
         let offset = self.superblock.shard().ring_start + self.ring.head;
         self.issue(IoOp::Write { offset, pieces, fua }, Purpose::Record { synced: fua });
         let bytes = u64::from(header.blocks) * 4096;
@@ -217,12 +222,8 @@ impl Store {
 
 /// The transaction as the record has it; its inline bytes go to the end of `data`.
 fn image_of(planned: &Planned, data: &mut Vec<Bytes>) -> TxnImage {
-    let mut append = Vec::with_capacity(planned.append.len());
-    for (entry, delta) in &planned.append {
-        let mut image = delta_image(delta, data);
-        image.checksums.clear();
-        append.push((Arc::clone(entry), image));
-    }
+    let append = planned.append.iter().map(|(entry, delta)| (Arc::clone(entry), delta_image(delta, data))).collect();
+    let direct = |delta: &Arc<Delta>| Image { checksums: checksums_of(delta), ..delta_image(delta, data) };
     TxnImage {
         scope: planned.scope,
         relog: planned.relog,
@@ -230,32 +231,32 @@ fn image_of(planned: &Planned, data: &mut Vec<Bytes>) -> TxnImage {
         commit: planned.commit,
         restart: planned.restart,
         append,
-        direct: planned.direct.iter().map(|delta| delta_image(delta, data)).collect(),
+        direct: planned.direct.iter().map(direct).collect(),
         trim: planned.trim,
         attributes: planned.attributes.clone(),
         dropped: planned.dropped,
     }
 }
 
+fn checksums_of(delta: &Delta) -> Vec<u32> {
+    let checksum = |to| if let Block::Data { checksum, .. } = to { Some(checksum) } else { None };
+    delta.changes.iter().filter_map(|change| checksum(change.to)).collect()
+}
+
 fn delta_image(delta: &Delta, data: &mut Vec<Bytes>) -> Image {
     let mut image =
-        Image { object: delta.key.object(), remove: delta.remove, pieces: Vec::new(), checksums: Vec::new() };
+        Image { object: delta.key.object(), remove: delta.remove, pieces: Few::new(), checksums: Vec::new() };
     for change in &delta.changes {
         let record_block = data.len() as u32;
         let to = match (change.to, change.inline, &change.data) {
             (Block::Absent, ..) => PieceTo::Absent,
             (Block::Zero, ..) => PieceTo::Zero,
             (Block::Lost { at }, ..) => PieceTo::Lost { at },
-            (Block::Data { at, checksum }, inline, bytes) => {
-                image.checksums.push(checksum);
-                match bytes {
-                    Some(bytes) if inline => {
-                        data.push(bytes.clone());
-                        PieceTo::Inline { at, record_block }
-                    }
-                    _ => PieceTo::Placed { at },
-                }
+            (Block::Data { at, .. }, true, Some(bytes)) => {
+                data.push(bytes.clone());
+                PieceTo::Inline { at, record_block }
             }
+            (Block::Data { at, .. }, ..) => PieceTo::Placed { at },
         };
         match image.pieces.last_mut() {
             Some(last) if continues(last, change.block, to) => last.count += 1,

@@ -40,8 +40,9 @@ use bytes::Bytes;
 use cairn_disk::BufferPool;
 use cairn_types::peer::{LogEntry, ObjectKey};
 use cairn_types::{ObjectId, PgId};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 
+use crate::Few;
 use crate::alloc::Allocator;
 use crate::error::Error;
 use crate::io::{Io, IoId, IoOp, IoResult};
@@ -100,7 +101,7 @@ struct Delta {
     /// The whole object goes; `changes` says which blocks that meant when it was planned.
     remove: bool,
     /// Rising block numbers.
-    changes: Vec<BlockChange>,
+    changes: Few<BlockChange>,
 }
 
 impl Delta {
@@ -117,9 +118,9 @@ impl Delta {
 #[derive(Debug, Default)]
 struct Above {
     /// Committed or direct: certain to come.
-    bottom: VecDeque<Arc<Delta>>,
-    /// Pending entries by position.
-    gated: BTreeMap<u64, Arc<Delta>>,
+    bottom: Few<Arc<Delta>>,
+    /// Pending entries by rising position.
+    gated: Few<(u64, Arc<Delta>)>,
     /// Forgotten by a planned transaction that has not taken effect: no read sees them, but their blocks are not
     /// free yet.
     leaving: Vec<Arc<Delta>>,
@@ -127,7 +128,14 @@ struct Above {
 
 impl Above {
     fn deltas(&self) -> impl Iterator<Item = &Arc<Delta>> {
-        self.bottom.iter().chain(self.gated.values())
+        self.bottom.iter().chain(self.gated.iter().map(|(_, delta)| delta))
+    }
+
+    fn gate(&mut self, seq: u64, delta: Arc<Delta>) {
+        match self.gated.binary_search_by_key(&seq, |(at, _)| *at) {
+            Ok(at) => self.gated[at].1 = delta,
+            Err(at) => self.gated.insert(at, (seq, delta)),
+        }
     }
 
     fn refers_to(&self, block: u32, at: u64) -> bool {
@@ -192,7 +200,8 @@ enum Row {
     Gone,
     Pg(PgRow),
     Attribute(Bytes),
-    Log(Arc<LogEntry>),
+    /// As the index has it.
+    Log(Bytes),
     Object(ObjectInfo),
     Segment(Arc<Segment>),
 }
@@ -207,13 +216,13 @@ struct Planned {
     rewind: Option<u64>,
     commit: u64,
     restart: Option<cairn_types::peer::LogPoint>,
-    append: Vec<(Arc<LogEntry>, Arc<Delta>)>,
+    append: Few<(Arc<LogEntry>, Arc<Delta>)>,
     direct: Vec<Arc<Delta>>,
     trim: Option<u64>,
     attributes: Vec<(Bytes, Option<Bytes>)>,
     dropped: Option<(Origin, u64)>,
     /// Entries that this commit point makes effective, in order.
-    committed: Vec<(u64, Arc<LogEntry>, Arc<Delta>)>,
+    committed: Few<(u64, Arc<LogEntry>, Arc<Delta>)>,
     /// Pending entries that are forgotten, with their positions.
     forgotten: Vec<(u64, Arc<Delta>)>,
     /// Rows of the index that its effects change, at most.
@@ -286,11 +295,11 @@ pub struct Store {
     flight: FxHashMap<IoId, Purpose>,
     outputs: VecDeque<Output>,
 
-    pgs: BTreeMap<PgId, Pg>,
+    pgs: FxHashMap<PgId, Pg>,
     runnable: BTreeSet<PgId>,
     stalled: BTreeSet<PgId>,
     /// Numbers of transactions that are not planned yet, for barriers.
-    unplanned: BTreeSet<u64>,
+    unplanned: FxHashSet<u64>,
     /// The store's own attributes that wait for everything before them: (number, token, name, value).
     notes: VecDeque<(u64, Token, Bytes, Bytes)>,
     own_attributes: BTreeMap<Bytes, Bytes>,

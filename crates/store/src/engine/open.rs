@@ -9,16 +9,15 @@ use bytes::{Bytes, BytesMut};
 use cairn_disk::{BufferPool, Disk};
 use cairn_types::peer::LogEntry;
 use cairn_types::{ObjectId, PgId, SnapId, VolumeId, block_checksum};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::checkpoint::{decode_pg_row, without_length};
+use super::checkpoint::{decode_log_row, decode_pg_row, without_length};
 use super::{Config, LogPosition, Pending, Pg, PgRow, RingState, Store};
 use crate::alloc::{Allocator, UsedMap};
-use crate::codec::{Malformed, Reader};
+use crate::codec::Malformed;
 use crate::error::Error;
 use crate::format::{read_superblock, write_superblock};
 use crate::key::{RowKey, Scope};
-use crate::record::decode_entry;
 use crate::scan::{Log, scan};
 use crate::segment::{Block, Segment};
 use crate::superblock::{Identity, Superblock};
@@ -76,7 +75,7 @@ pub fn open(disk: &dyn Disk, config: Config) -> Result<Opened, Error> {
     let lost = store.replay(disk, &log, &mut used, &nodes)?;
     store.finish_open(disk, used);
     write_superblock(disk, &store.superblock)?;
-    let ids: Vec<PgId> = store.pgs.keys().copied().collect();
+    let ids: BTreeSet<PgId> = store.pgs.keys().copied().collect();
     let mut pgs = BTreeMap::new();
     for id in ids {
         let entries = store.kept_entries(id, &mut kept);
@@ -165,15 +164,12 @@ pub(super) fn read_index(disk: &dyn Disk, superblock: &Superblock, used: &mut Us
 }
 
 fn take_chunked(content: &mut IndexContent, key: &RowKey, value: &[u8]) -> Result<(), Malformed> {
-    let bytes = without_length(value)?;
     match key {
         RowKey::Attribute(scope, _, name) => {
-            content.attributes.insert((*scope, name.clone()), Bytes::copy_from_slice(bytes));
+            content.attributes.insert((*scope, name.clone()), Bytes::copy_from_slice(without_length(value)?));
         }
         RowKey::Log(pg, seq) => {
-            let mut r = Reader::new(bytes);
-            content.log.insert((*pg, *seq), decode_entry(&mut r)?);
-            r.finish()?;
+            content.log.insert((*pg, *seq), decode_log_row(value)?);
         }
         RowKey::Pg(_) | RowKey::Object(..) => {}
     }
@@ -233,10 +229,10 @@ impl Store {
             io: VecDeque::new(),
             flight: FxHashMap::default(),
             outputs: VecDeque::new(),
-            pgs: BTreeMap::new(),
+            pgs: FxHashMap::default(),
             runnable: BTreeSet::new(),
             stalled: BTreeSet::new(),
-            unplanned: BTreeSet::new(),
+            unplanned: FxHashSet::default(),
             notes: VecDeque::new(),
             own_attributes: BTreeMap::new(),
             above: FxHashMap::default(),
@@ -298,7 +294,9 @@ impl Store {
         for seq in pg.row.kept_from..=pg.row.commit {
             let key = RowKey::Log(id, seq);
             match self.dirty.get(&key) {
-                Some(super::Row::Log(entry)) => entries.push(LogEntry::clone(&entry)),
+                Some(super::Row::Log(entry)) => {
+                    entries.push(decode_log_row(&entry).expect("it was encoded in this life"))
+                }
                 Some(_) => {}
                 None => entries.extend(kept.remove(&(id, seq))),
             }

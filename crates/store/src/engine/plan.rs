@@ -2,7 +2,6 @@
 //! the record: in place where the block has a place of its own, a fresh extent otherwise; in the record first where
 //! it is small, straight to the extent where it is long.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,8 +10,9 @@ use cairn_types::peer::{EntryOp, LogEntry, Run, RunContent};
 use cairn_types::{BLOCK_SIZE, ObjectId, PgId};
 
 use super::dirty::{TRIM_ROWS, chunks_of, log_rows, nodes_for};
-use super::view::{Wait, split};
+use super::view::{Wait, replace, split};
 use super::{BlockChange, Delta, Item, Pending, Planned, Purpose, Store};
+use crate::Few;
 use crate::io::IoOp;
 use crate::key::{Key, MAX_ATTRIBUTE_NAME};
 use crate::planted::{Bug, planted};
@@ -53,18 +53,33 @@ struct Log {
 struct Draft {
     object: ObjectId,
     remove: bool,
-    changes: Vec<BlockChange>,
+    changes: Few<BlockChange>,
 }
 
 /// A transaction's changes before their fresh blocks are chosen.
 struct Drafts {
-    appended: Vec<Draft>,
+    appended: Few<Draft>,
     direct: Vec<Draft>,
     /// Rows of the index that they change, at most.
     rows: u64,
 }
 
-type View = BTreeMap<(Key, u16), Box<Segment>>;
+/// Segments, in key order.
+#[derive(Default)]
+struct View(Few<((Key, u16), Arc<Segment>)>);
+
+impl View {
+    fn segment(&mut self, key: Key, segment: u16) -> &mut Arc<Segment> {
+        let found = self.0.binary_search_by_key(&(key, segment), |(of, _)| *of);
+        &mut self.0[found.expect("every touched segment was gathered")].1
+    }
+
+    fn object(&mut self, key: Key) -> impl Iterator<Item = (u16, &mut Arc<Segment>)> {
+        let first = self.0.partition_point(|((of, _), _)| *of < key);
+        let own = self.0[first..].iter_mut().take_while(move |((of, _), _)| *of == key);
+        own.map(|((_, segment), blocks)| (*segment, blocks))
+    }
+}
 
 /// Segments as the steps of one transaction see and change them.
 #[derive(Default)]
@@ -128,8 +143,7 @@ impl Store {
 
     /// The store's own attributes, once everything before them is planned.
     pub(super) fn plan_notes(&mut self) {
-        let first_unplanned = self.unplanned.first().copied().unwrap_or(u64::MAX);
-        while self.notes.front().is_some_and(|(number, ..)| *number < first_unplanned) {
+        while self.notes.front().is_some_and(|(number, ..)| self.unplanned.iter().all(|other| other > number)) {
             let Some((_, token, name, value)) = self.notes.pop_front() else { break };
             let id = self.number().0;
             let attributes = vec![(name, Some(value))];
@@ -146,7 +160,7 @@ impl Store {
         let rows = self.rows_of(t, &log);
         let mut scratch = self.scratch(t, &log)?;
         let mut inline = 0;
-        let mut appended = Vec::new();
+        let mut appended = Few::new();
         for logged in &t.append {
             let small = self.fits_inline(logged.data.len(), inline);
             inline += if small { logged.data.len() as u64 } else { 0 };
@@ -154,7 +168,7 @@ impl Store {
         }
         let mut direct = Vec::new();
         for (object, runs) in &t.content {
-            let mut draft = Draft { object: *object, remove: false, changes: Vec::new() };
+            let mut draft = Draft { object: *object, remove: false, changes: Few::new() };
             for run in runs {
                 let small = self.fits_inline(run.len as usize, inline);
                 inline += if small { u64::from(run.len) } else { 0 };
@@ -258,7 +272,7 @@ impl Store {
 
     /// The segments that the transaction touches, without and with the pending entries that remain.
     fn scratch(&mut self, t: &Transaction, log: &Log) -> Result<Scratch, Stop> {
-        let mut wanted: Vec<(Key, u16, bool)> = Vec::new();
+        let mut wanted: Few<(Key, u16, bool)> = Few::new();
         let mut waiting = false;
         let mut whole = Vec::new();
         for logged in &t.append {
@@ -290,16 +304,15 @@ impl Store {
         wanted.dedup();
         let mut scratch = Scratch::default();
         for (key, segment, gated) in wanted {
-            let Ok(stored) = self.segment(key, segment) else {
+            let Ok(mut blocks) = self.segment(key, segment) else {
                 waiting = true;
                 continue;
             };
-            let mut blocks = Box::new(Segment::clone(&stored));
             if let Some(above) = self.above.get(&key) {
                 above.lay_over(segment, &mut blocks, if gated { log.keep } else { log.commit });
             }
-            let map = if gated { &mut scratch.tip } else { &mut scratch.bottom };
-            map.insert((key, segment), blocks);
+            let view = if gated { &mut scratch.tip } else { &mut scratch.bottom };
+            view.0.push(((key, segment), blocks));
         }
         if waiting { Err(Stop::Wait) } else { Ok(scratch) }
     }
@@ -403,7 +416,7 @@ impl Store {
         let keep = planned.rewind.map_or(pg.planned_end, |to| to.min(pg.planned_end));
         let mut forgotten: Vec<_> = pg.pending.extract_if(keep + 1.., |_, _| true).collect();
         pg.planned_end = keep;
-        let committed: Vec<_> = pg.pending.extract_if(..=planned.commit, |_, _| true).collect();
+        let committed: Few<_> = pg.pending.extract_if(..=planned.commit, |_, _| true).collect();
         pg.planned_commit = pg.planned_commit.max(planned.commit);
         if let Some(point) = planned.restart {
             forgotten.splice(..0, std::mem::take(&mut pg.pending));
@@ -415,24 +428,26 @@ impl Store {
             pg.pending.insert(seq, pending);
             pg.planned_end = seq;
             self.pending_inline += inline_bytes(delta);
-            self.above.entry(delta.key).or_default().gated.insert(seq, Arc::clone(delta));
+            self.above.entry(delta.key).or_default().gate(seq, Arc::clone(delta));
         }
         for (seq, pending) in forgotten {
             self.pending_inline -= inline_bytes(&pending.delta);
             let above = self.above.entry(pending.delta.key).or_default();
-            above.gated.retain(|at, delta| *at != seq || !Arc::ptr_eq(delta, &pending.delta));
+            above.gated.retain(|(at, delta)| *at != seq || !Arc::ptr_eq(delta, &pending.delta));
             above.leaving.push(Arc::clone(&pending.delta));
             planned.forgotten.push((seq, pending.delta));
         }
         for (seq, pending) in committed {
             self.pending_inline -= inline_bytes(&pending.delta);
             let above = self.above.entry(pending.delta.key).or_default();
-            above.gated.remove(&seq);
-            above.bottom.push_back(Arc::clone(&pending.delta));
+            if let Some(at) = above.gated.iter().position(|(at, _)| *at == seq) {
+                above.gated.remove(at);
+            }
+            above.bottom.push(Arc::clone(&pending.delta));
             planned.committed.push((seq, pending.entry, pending.delta));
         }
         for delta in &planned.direct {
-            self.above.entry(delta.key).or_default().bottom.push_back(Arc::clone(delta));
+            self.above.entry(delta.key).or_default().bottom.push(Arc::clone(delta));
         }
     }
 }
@@ -517,7 +532,7 @@ fn encoded_estimate(t: &Transaction) -> u64 {
 
 fn draft_entry(entry: &LogEntry, data: &Bytes, small: bool, scratch: &mut Scratch) -> Draft {
     let object = entry.op.object();
-    let mut draft = Draft { object, remove: false, changes: Vec::new() };
+    let mut draft = Draft { object, remove: false, changes: Few::new() };
     let Scratch { tip, fresh, grown, .. } = scratch;
     match &entry.op {
         EntryOp::Write { offset, checksums, .. } => {
@@ -546,8 +561,8 @@ fn draft_data(
     for (i, checksum) in checksums.iter().enumerate() {
         let block = offset / BLOCK_SIZE + i as u32;
         let (segment, slot) = split(block);
-        let now = &mut view.get_mut(&(key, segment)).expect("every touched segment was gathered").blocks[slot];
-        let at = match *now {
+        let now = view.segment(key, segment);
+        let at = match now.blocks[slot] {
             Block::Data { at, .. } | Block::Lost { at } if small || planted(Bug::WriteInPlace) => at,
             _ => {
                 *fresh += 1;
@@ -555,7 +570,7 @@ fn draft_data(
             }
         };
         let to = Block::Data { at, checksum: *checksum };
-        *now = to;
+        replace(now, slot, to);
         let bytes = data.slice(i * BLOCK_SIZE as usize..(i + 1) * BLOCK_SIZE as usize);
         draft.changes.push(BlockChange { block, to, data: Some(bytes), inline: small });
     }
@@ -566,22 +581,22 @@ fn draft_state(draft: &mut Draft, run: &Run, to: Block, view: &mut View, grown: 
     let first = run.offset / BLOCK_SIZE;
     for block in first..(run.offset + run.len) / BLOCK_SIZE {
         let (segment, slot) = split(block);
-        let now = view.get_mut(&(key, segment)).expect("every touched segment was gathered");
+        let now = view.segment(key, segment);
         if to == Block::Zero && (block == first || slot == 0) {
             *grown += u64::from(now.is_absent());
         }
-        now.blocks[slot] = to;
+        replace(now, slot, to);
         draft.changes.push(BlockChange { block, to, data: None, inline: false });
     }
 }
 
 fn draft_remove(object: ObjectId, view: &mut View) -> Draft {
     let key = Key::new(object);
-    let mut changes = Vec::new();
-    for ((_, segment), blocks) in view.range_mut((key, 0)..=(key, u16::MAX)) {
-        for (slot, now) in blocks.blocks.iter_mut().enumerate().filter(|(_, now)| **now != Block::Absent) {
-            *now = Block::Absent;
-            let block = u32::from(*segment) * SEGMENT_BLOCKS as u32 + slot as u32;
+    let mut changes = Few::new();
+    for (segment, blocks) in view.object(key) {
+        let old = std::mem::take(blocks);
+        for slot in (0..SEGMENT_BLOCKS).filter(|slot| old.blocks[*slot] != Block::Absent) {
+            let block = u32::from(segment) * SEGMENT_BLOCKS as u32 + slot as u32;
             changes.push(BlockChange { block, to: Block::Absent, data: None, inline: false });
         }
     }

@@ -16,6 +16,7 @@ use cairn_types::{BLOCK_SIZE, ObjectId, PgId, block_checksum};
 
 use super::view::Wait;
 use super::{BlockChange, Delta, LogPosition, Planned, Store};
+use crate::Few;
 use crate::alloc::UsedMap;
 use crate::codec::Malformed;
 use crate::error::Error;
@@ -269,7 +270,7 @@ impl Course<'_> {
             let malformed = Malformed::Value { field, value: lsn };
             Error::Malformed { place: format!("record {lsn}"), malformed }
         };
-        let mut changes = Vec::new();
+        let mut changes = Few::new();
         let mut checksums = image.checksums.iter().copied();
         for piece in &image.pieces {
             if piece.block.saturating_add(piece.count) > MAX_SEGMENTS * SEGMENT_BLOCKS as u32 {

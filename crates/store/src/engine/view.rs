@@ -12,7 +12,7 @@ use crate::codec::Malformed;
 use crate::error::Error;
 use crate::io::IoOp;
 use crate::key::{Key, Part, RowKey};
-use crate::segment::{ObjectInfo, SEGMENT_BLOCKS, Segment};
+use crate::segment::{Block, ObjectInfo, SEGMENT_BLOCKS, Segment};
 use crate::tree::{self, Miss, Node, NodeRef};
 
 /// The question cannot be answered yet: a node is being read (or the store has failed).
@@ -118,20 +118,27 @@ impl Store {
 
 impl Above {
     /// Lays what is planned for one segment over it: what is certain, then pending entries with positions up to
-    /// `through`.
-    pub(super) fn lay_over(&self, segment: u16, blocks: &mut Segment, through: u64) {
-        let gated = self.gated.range(..=through).map(|(_, delta)| delta);
+    /// `through`. For planning: see [`replace`].
+    pub(super) fn lay_over(&self, segment: u16, blocks: &mut Arc<Segment>, through: u64) {
+        let gated = self.gated.iter().take_while(|(seq, _)| *seq <= through).map(|(_, delta)| delta);
         for delta in self.bottom.iter().chain(gated) {
             if delta.remove {
-                *blocks = Segment::default();
+                *blocks = Arc::default();
             }
             let first = u32::from(segment) * SEGMENT_BLOCKS as u32;
             let start = delta.changes.partition_point(|change| change.block < first);
-            for change in &delta.changes[start..] {
-                let Some(slot) = blocks.blocks.get_mut((change.block - first) as usize) else { break };
-                *slot = change.to;
+            for change in delta.changes[start..].iter().take_while(|change| split(change.block).0 == segment) {
+                replace(blocks, split(change.block).1, change.to);
             }
         }
+    }
+}
+
+/// Changes a block in a plan's view. Planning asks only where blocks lie, so one that stays in its place is left as it is, and an
+/// overwrite does not copy the segment.
+pub(super) fn replace(view: &mut Arc<Segment>, slot: usize, to: Block) {
+    if to.at().is_none() || view.blocks[slot].at() != to.at() {
+        Arc::make_mut(view).blocks[slot] = to;
     }
 }
 
