@@ -46,6 +46,8 @@ pub(crate) struct Outbox {
     splits: BTreeSet<PgId>,
     /// When a client asked something last.
     pub(crate) client_at: Time,
+    /// When any PG's log grew last.
+    pub(crate) appended_at: Time,
 }
 
 impl Outbox {

@@ -191,6 +191,36 @@ fn an_entry_is_answered_once_and_a_large_one_leaves_memory_when_it_is_committed(
     }
 }
 
+#[test]
+fn a_commit_point_is_not_stored_alone_while_other_groups_are_written_to() {
+    for (busy, stored_after_ms) in [(false, 250), (true, 2000)] {
+        let mut member = Member::new();
+        member.hear_map(&map(1, &[(WHOLE, whole(1)), (HALF, whole(1))]));
+        for pg in [WHOLE, HALF] {
+            member.hear(pg, 1, 1, PgMessage::QueryLog);
+            member.hear(pg, 1, 1, PgMessage::Align { at: LogPoint::default() });
+        }
+        member.hear(WHOLE, 1, 1, PgMessage::Replicate { commit: 1, entries: vec![write()] });
+        let mut end = LogPoint::default();
+        let stored = (250..).step_by(250).take(20).find(|ms| {
+            let (now, mut next) = (Time(0).plus_ms(*ms), write());
+            (next.entry.version.seq, next.entry.prev) = (end.seq() + 1, end.hash);
+            end = next.entry.point();
+            let body = PgMessage::Replicate { commit: 0, entries: busy.then_some(next).into_iter().collect() };
+            member.core.handle_peer(
+                now,
+                PRIMARY,
+                LIFE,
+                PeerMessage::Pg { pg: HALF, c: ConfVersion(1), attempt: 1, body },
+            );
+            member.core.handle_timeout(now);
+            member.settle();
+            member.stored.iter().any(|transaction| transaction.pg == WHOLE && transaction.commit == 1)
+        });
+        assert_eq!(stored, Some(stored_after_ms));
+    }
+}
+
 /// The store knows what is pending by its object and not by its group: in the half it would still hide what is there.
 #[test]
 fn what_was_not_committed_is_cut_before_there_is_a_half() {

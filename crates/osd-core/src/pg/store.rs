@@ -15,6 +15,8 @@ use crate::planted::{Bug, planted};
 
 /// After this long without a record of its own, the commit point is stored by itself.
 const IDLE_COMMIT_MS: u64 = 200;
+/// The same while other PGs are written to: one of their writes would wait for that record's flush.
+const BUSY_COMMIT_MS: u64 = 2000;
 /// Entries that are forgotten together: the write that does it waits for that.
 const TRIM_STEP: usize = 32;
 
@@ -42,6 +44,7 @@ impl Pg {
 
     /// Appends entries to the log, here and in the store.
     pub(super) fn append(&mut self, ctx: &mut Ctx<'_>, entries: Vec<Logged>) {
+        ctx.out.appended_at = ctx.now;
         self.log.reserve(ctx.own.log_entries + 2 * TRIM_STEP);
         for logged in &entries {
             self.log.append(logged.clone());
@@ -91,7 +94,9 @@ impl Pg {
 
     /// An idle PG tells the store its commit point too, so that nothing stays pending for ever.
     pub(super) fn store_idle_commit(&mut self, ctx: &mut Ctx<'_>) {
-        if self.stored_commit < self.log.commit() && ctx.now.ms_since(self.stored_at) >= IDLE_COMMIT_MS {
+        let busy = ctx.now.ms_since(ctx.out.appended_at) < IDLE_COMMIT_MS;
+        let patience = if busy { BUSY_COMMIT_MS } else { IDLE_COMMIT_MS };
+        if self.stored_commit < self.log.commit() && ctx.now.ms_since(self.stored_at) >= patience {
             let transaction = self.transaction();
             self.store(ctx, transaction, Durable::default());
         }
