@@ -42,7 +42,8 @@ pub struct OsdCore {
     out: Outbox,
     attempts: u64,
     now: Time,
-    touched: BTreeSet<PgId>,
+    /// In any order, and some more than once.
+    touched: Vec<PgId>,
     /// Groups that had a deadline after their last event: a turn costs nothing for the others.
     timed: BTreeSet<PgId>,
     /// Some group wants its configuration changed.
@@ -75,7 +76,7 @@ impl OsdCore {
             out: Outbox::default(),
             attempts: 0,
             now,
-            touched: BTreeSet::new(),
+            touched: Vec::new(),
             timed: BTreeSet::new(),
             wishing: false,
             next_tick: None,
@@ -341,12 +342,17 @@ impl OsdCore {
             if self.touched.is_empty() || self.stopped {
                 return None;
             }
-            for id in std::mem::take(&mut self.touched) {
+            self.touched.sort_unstable();
+            self.touched.dedup();
+            let round = self.touched.len();
+            for at in 0..round {
+                let id = self.touched[at];
                 self.with(id, |pg, ctx| pg.advance(ctx));
                 if let Some(pg) = self.pgs.get(&id) {
                     pg.invariants();
                 }
             }
+            self.touched.drain(..round);
             if std::mem::take(&mut self.wishing) {
                 self.propose();
             }
@@ -456,7 +462,7 @@ impl OsdCore {
         }
         self.wishing |= pg.wanted_change().is_some();
         if pg.is_touched() {
-            self.touched.insert(id);
+            self.touched.push(id);
         }
         result
     }

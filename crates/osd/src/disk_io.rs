@@ -2,7 +2,7 @@
 //! has. Syncs, bulk work in the background, and all else where it has none, go to a few threads, which hand the results back
 //! through a queue and the loop's waker. The store keeps every order that matters by itself.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::os::fd::AsRawFd as _;
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
@@ -12,6 +12,7 @@ use cairn_disk::{Access, BufferPool, Disk};
 use cairn_store::{Io, IoId, IoOp, IoResult};
 use mio::unix::SourceFd;
 use mio::{Interest, Registry, Token, Waker};
+use rustc_hash::FxHashMap;
 
 /// Threads: one may be in a flush while others read and write.
 const THREADS: usize = 4;
@@ -30,7 +31,7 @@ pub(crate) struct DiskIo {
     done: Vec<(IoId, IoResult)>,
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
-    started: BTreeMap<IoId, Instant>,
+    started: FxHashMap<IoId, Instant>,
 }
 
 struct Shared {
@@ -97,11 +98,11 @@ impl DiskIo {
             let thread = std::thread::Builder::new().name(format!("disk-{number}")).stack_size(256 << 10);
             threads.push(thread.spawn(move || shared.work())?);
         }
-        Ok(Self { access, inline: Vec::new(), done: Vec::new(), shared, threads, started: BTreeMap::new() })
+        Ok(Self { access, inline: Vec::new(), done: Vec::new(), shared, threads, started: FxHashMap::default() })
     }
 
-    /// Performs these, in any order.
-    pub(crate) fn submit(&mut self, mut batch: Vec<Io>) {
+    /// Takes these, to perform them in any order.
+    pub(crate) fn submit(&mut self, batch: &mut Vec<Io>) {
         if batch.is_empty() {
             return;
         }
@@ -140,10 +141,10 @@ impl DiskIo {
         Ok(!self.done.is_empty())
     }
 
-    fn hand_over(&self, batch: Vec<Io>) {
+    fn hand_over(&self, batch: &mut Vec<Io>) {
         let many = batch.len() > 1;
         let mut wanted = self.shared.wanted.lock().expect("no holder panics");
-        for io in batch {
+        for io in batch.drain(..) {
             if io.background { wanted.background.push_back(io) } else { wanted.urgent.push_back(io) }
         }
         drop(wanted);
@@ -151,16 +152,16 @@ impl DiskIo {
     }
 
     /// What is done since the last call.
-    pub(crate) fn take_done(&mut self) -> Vec<(IoId, IoResult)> {
-        let mut done = std::mem::take(&mut self.done);
+    pub(crate) fn take_done(&mut self) -> impl Iterator<Item = (IoId, IoResult)> {
+        let done = &mut self.done;
         done.append(&mut self.shared.done.lock().expect("no holder panics"));
         if let Access::Ring(ring) = &mut self.access {
             done.extend(std::iter::from_fn(|| ring.poll_done()).map(|(id, result)| (IoId(id), result)));
         }
-        for (id, _) in &done {
+        for (id, _) in &*done {
             self.started.remove(id);
         }
-        done
+        done.drain(..)
     }
 
     /// Operations that are not done.

@@ -46,7 +46,7 @@ const MOST_WAITING: usize = 4096;
 #[derive(Debug)]
 pub(crate) enum Arrival {
     /// A client's request.
-    Request(ConnId, Box<ClientRequest>),
+    Request(ConnId, ClientRequest),
     /// An OSD's message.
     Peer(OsdId, Incarnation, PeerMessage),
     /// The connection to an OSD broke.
@@ -69,6 +69,8 @@ pub(crate) struct Network {
     unfinished: VecDeque<usize>,
     /// Connections whose queue was empty before something was put in it.
     unsent: Vec<usize>,
+    /// Empty between reads; its memory is kept.
+    events: Vec<Event>,
     /// Who dialled, and until when it may say who it is: the first is due first.
     strangers: VecDeque<(Time, usize)>,
     /// Connections of strangers and of clients.
@@ -129,6 +131,7 @@ impl Network {
             peers: BTreeMap::new(),
             unfinished: VecDeque::new(),
             unsent: Vec::new(),
+            events: Vec::new(),
             strangers: VecDeque::new(),
             guests: 0,
             look_again: None,
@@ -357,11 +360,12 @@ impl Network {
 
     fn read(&mut self, now: Time, token: usize, may_have_ended: bool, arrivals: &mut Vec<Arrival>) {
         let Some(open) = self.connections.get_mut(&token) else { return };
-        let mut events = Vec::new();
+        let mut events = std::mem::take(&mut self.events);
         let result = open.connection.on_readable(&mut Readable::new(&mut open.socket, may_have_ended), &mut events);
-        for event in events {
+        for event in events.drain(..) {
             self.handle_event(now, token, event, arrivals);
         }
+        self.events = events;
         match result {
             Ok(Reading::Drained) => {}
             Ok(Reading::More) => self.unfinished.push_back(token),
@@ -400,7 +404,7 @@ impl Network {
                 self.peer_opened(now, token, osd, welcome.incarnation, arrivals)
             }
             (Event::Message(Message::Request(request)), Side::Client) => {
-                arrivals.push(Arrival::Request(ConnId(token as u64), Box::new(request)));
+                arrivals.push(Arrival::Request(ConnId(token as u64), request));
             }
             (Event::Message(Message::Peer(message)), Side::PeerIn(osd, incarnation)) => {
                 arrivals.push(Arrival::Peer(osd, incarnation, message));

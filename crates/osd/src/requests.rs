@@ -1,10 +1,9 @@
 //! The requests under way, for the log only: which trace is whose, and what took long.
 
-use std::collections::BTreeMap;
-
 use cairn_osd_core::{ConnId, Time};
 use cairn_types::io::{ClientReply, ClientRequest};
 use cairn_types::{PgId, TraceId};
+use rustc_hash::FxHashMap;
 
 use crate::figures::{Figures, Work};
 
@@ -25,7 +24,7 @@ struct Request {
 /// By connection and sequence; a client uses one session per connection.
 #[derive(Default)]
 pub(crate) struct Requests {
-    under_way: BTreeMap<(ConnId, u64), Request>,
+    under_way: FxHashMap<(ConnId, u64), Request>,
     figures: Option<Figures>,
 }
 
@@ -69,8 +68,7 @@ impl Requests {
 
     /// The connection is gone, and the replies with it.
     pub(crate) fn forget(&mut self, conn: ConnId) {
-        let mut rest = self.under_way.split_off(&(conn, 0));
-        self.under_way.append(&mut rest.split_off(&(ConnId(conn.0 + 1), 0)));
+        self.under_way.retain(|(of, _), _| *of != conn);
     }
 }
 

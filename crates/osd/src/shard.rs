@@ -1,7 +1,6 @@
 //! The loop: waits for readiness, takes in everything that arrived, lets core and store work until neither has an
 //! order left, then submits and sends it all at once. It sleeps until the next event or deadline; it never polls.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
 
@@ -13,6 +12,7 @@ use cairn_types::peer::Room;
 use cairn_types::scrub::ScrubOutcome;
 use cairn_types::{Epoch, Incarnation, OsdId};
 use mio::{Events, Poll};
+use rustc_hash::FxHashMap;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
@@ -73,7 +73,10 @@ pub(crate) struct Shard {
     ask: mpsc::Sender<Question>,
     /// The newest epoch that is durable here, until that is said.
     unsaid: Option<Epoch>,
-    purposes: BTreeMap<Token, Purpose>,
+    purposes: FxHashMap<Token, Purpose>,
+    /// Empty between turns; their memory is kept.
+    arrivals: Vec<Arrival>,
+    batch: Vec<Io>,
     requests: Requests,
     told: Option<Instant>,
     /// Bytes used and the age of the oldest operation, as the next report has them.
@@ -117,7 +120,9 @@ impl Shard {
             inbox,
             ask,
             unsaid: None,
-            purposes: BTreeMap::new(),
+            purposes: FxHashMap::default(),
+            arrivals: Vec::new(),
+            batch: Vec::new(),
             requests: Requests::counted(Figures::on_page()),
             told: None,
             told_disk: (0, 0),
@@ -167,7 +172,7 @@ impl Shard {
     /// One turn; whether there is more to do at once. `due` is the core's deadline from before it.
     fn turn(&mut self, events: &Events, due: Option<Time>) -> Result<bool, Ended> {
         let began = now();
-        let mut arrivals = Vec::new();
+        let mut arrivals = std::mem::take(&mut self.arrivals);
         for event in events {
             if event.token().0 != 0 {
                 self.network.handle_ready(began, event, &mut arrivals);
@@ -175,25 +180,26 @@ impl Shard {
         }
         let unfinished = self.network.handle_unfinished(began, &mut arrivals);
         self.network.handle_timeout(began, &mut arrivals);
-        let (facts, done) = (self.inbox.take(), self.disk_io.take_done());
+        let facts = self.inbox.take();
+        for (id, result) in self.disk_io.take_done() {
+            self.store.handle_io(id, result);
+        }
         // After everything that came: this thread may have stood still until it came, and a lease that ended meanwhile must
         // not be held, nor one be granted from before.
         let now = now();
         for fact in facts {
             self.handle_fact(now, fact)?;
         }
-        for (id, result) in done {
-            self.store.handle_io(id, result);
-        }
         if due.is_some_and(|due| due <= now) {
             self.core.handle_timeout(now);
         }
         if self.disk_io.is_inline() {
-            self.settle(now, arrivals, Store::poll_io)?;
+            self.settle(now, &mut arrivals, Store::poll_io)?;
         } else {
-            self.settle(now, arrivals, Store::poll_urgent_io)?;
+            self.settle(now, &mut arrivals, Store::poll_urgent_io)?;
             self.keep_up(now)?;
         }
+        self.arrivals = arrivals;
         self.acknowledge();
         self.tell(now);
         self.stopped()?;
@@ -207,7 +213,7 @@ impl Shard {
         }
         self.upkeep_due = None;
         self.start_io()?;
-        self.settle(now, Vec::new(), Store::poll_io)
+        self.settle(now, &mut Vec::new(), Store::poll_io)
     }
 
     fn start_io(&mut self) -> Result<bool, Ended> {
@@ -218,12 +224,12 @@ impl Shard {
     fn settle(
         &mut self,
         now: Time,
-        mut arrivals: Vec<Arrival>,
+        arrivals: &mut Vec<Arrival>,
         poll_io: fn(&mut Store) -> Option<Io>,
     ) -> Result<(), Ended> {
         let mut stored = self.store.poll_output();
         loop {
-            for arrival in std::mem::take(&mut arrivals) {
+            for arrival in arrivals.drain(..) {
                 self.handle_arrival(now, arrival);
             }
             while let Some(output) = stored {
@@ -231,15 +237,15 @@ impl Shard {
                 stored = self.store.poll_output();
             }
             while let Some(output) = self.core.poll_output() {
-                self.carry_out(now, output, &mut arrivals)?;
+                self.carry_out(now, output, arrivals)?;
             }
             // Others can work on it while the store does.
-            self.network.flush(now, &mut arrivals);
-            let batch: Vec<_> = std::iter::from_fn(|| poll_io(&mut self.store)).collect();
-            if let Some(figures) = self.requests.figures().filter(|_| !batch.is_empty()) {
-                figures.submitted(&batch);
+            self.network.flush(now, arrivals);
+            self.batch.extend(std::iter::from_fn(|| poll_io(&mut self.store)));
+            if let Some(figures) = self.requests.figures().filter(|_| !self.batch.is_empty()) {
+                figures.submitted(&self.batch);
             }
-            self.disk_io.submit(batch);
+            self.disk_io.submit(&mut self.batch);
             stored = self.store.poll_output();
             if stored.is_none() && arrivals.is_empty() {
                 return Ok(());
@@ -251,7 +257,7 @@ impl Shard {
         match arrival {
             Arrival::Request(conn, request) => {
                 self.requests.begin(now, conn, &request);
-                self.core.handle_client(now, conn, *request);
+                self.core.handle_client(now, conn, request);
             }
             Arrival::ClientGone(conn) => self.requests.forget(conn),
             Arrival::Peer(osd, incarnation, message) => {

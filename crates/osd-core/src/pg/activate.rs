@@ -275,6 +275,10 @@ impl Pg {
 
     /// An in-sync member whose life began anew, or that lost the thread, while this primary goes on.
     fn align_returned(&mut self, ctx: &mut Ctx<'_>) {
+        let mut members = self.primary.iter().flat_map(|primary| primary.members.values());
+        if !members.any(|member| matches!(member.step, Step::Reported(_))) {
+            return;
+        }
         for osd in self.must_persist() {
             let Some(report) = self.report_of(osd).cloned() else { continue };
             let acked = self.primary.as_ref().and_then(|p| p.members.get(&osd)).map_or(0, |member| member.acked);

@@ -171,6 +171,10 @@ impl Pg {
 
     /// Joins a little more of what is to be joined.
     pub(super) fn advance_join(&mut self, ctx: &mut Ctx<'_>) {
+        let at_rest = |join: &Join| join.walk.is_none() && join.joined.is_empty();
+        if ctx.upkeep.chores(self.id.pool).is_none() && self.primary.as_ref().is_some_and(|p| at_rest(&p.join)) {
+            return;
+        }
         let (pool, may) = (self.id.pool, self.may_join() && self.room(ctx) >= Room::ForJoins);
         let Some(primary) = &mut self.primary else { return };
         let join = &mut primary.join;

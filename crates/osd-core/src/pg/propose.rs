@@ -8,6 +8,7 @@
 use cairn_types::map::PgConfig;
 use cairn_types::{ConfVersion, Epoch, OsdId};
 
+use super::order::Primary;
 use super::{Ctx, Pg};
 use crate::Time;
 use crate::output::{CasToken, Output, PgChange, PgDecision};
@@ -101,7 +102,7 @@ impl Pg {
     }
 
     fn wish(&self, ctx: &Ctx<'_>) -> Option<PgChange> {
-        let primary = self.primary.as_ref()?;
+        let primary = self.primary.as_ref().filter(|primary| !self.is_as_placed(ctx, primary))?;
         let changed = self
             .without_failed(ctx)
             .or_else(|| self.with_another_leader(ctx))
@@ -112,6 +113,14 @@ impl Pg {
             .or_else(|| if primary.is_active() { self.without_surplus(ctx) } else { None })
             .or_else(|| self.with_first_leading(ctx));
         changed.map(|config| self.as_change(config)).or_else(|| self.split_wish())
+    }
+
+    /// Every copy is whole and where placement wants it, and all is well: as for nearly every request, nothing is to be wished for.
+    fn is_as_placed(&self, ctx: &Ctx<'_>, primary: &Primary) -> bool {
+        let PgConfig { up, isr, .. } = &self.config;
+        let placed = up.first() == Some(&self.me) && up.len() == isr.len() && up.iter().all(|osd| isr.contains(osd));
+        let well = ctx.out.oldest_io_ms(ctx.now) < SICK_MS && !primary.members.values().any(|m| m.is_stalled(ctx.now));
+        placed && well && !primary.hush.is_on() && self.is_whole(ctx, primary)
     }
 
     /// In-sync members that are down, contradict themselves, or hold everybody up.

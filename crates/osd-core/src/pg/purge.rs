@@ -37,6 +37,10 @@ pub(super) struct Purge {
 impl Pg {
     /// Removes a little more of what is deleted.
     pub(super) fn advance_purge(&mut self, ctx: &mut Ctx<'_>) {
+        let at_rest = |purge: &Purge| purge.walk.is_none() && purge.reported.is_empty();
+        if ctx.upkeep.chores(self.id.pool).is_none() && self.primary.as_ref().is_some_and(|p| at_rest(&p.purge)) {
+            return;
+        }
         let (pool, commit, held) = (self.id.pool, self.log.commit(), self.is_held());
         let (cost, bound_ms) = (self.removal_bytes(), ctx.map.settings.client_latency_ms);
         let Some(primary) = &mut self.primary else { return };
