@@ -115,7 +115,7 @@ impl Pg {
         changed.map(|config| self.as_change(config)).or_else(|| self.split_wish())
     }
 
-    /// Every copy is whole and where placement wants it, and all is well: as for nearly every request, nothing is to be wished for.
+    /// Every copy is well and where placement wants it: nothing is to be wished for, as after nearly every request.
     fn is_as_placed(&self, ctx: &Ctx<'_>, primary: &Primary) -> bool {
         let PgConfig { up, isr, .. } = &self.config;
         let placed = up.first() == Some(&self.me) && up.len() == isr.len() && up.iter().all(|osd| isr.contains(osd));

@@ -21,6 +21,7 @@ mod check;
 mod checkpoint;
 mod deferred;
 mod dirty;
+mod draft;
 mod group;
 mod inspect;
 mod open;

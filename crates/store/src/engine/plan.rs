@@ -6,23 +6,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cairn_types::io::BlockState;
-use cairn_types::peer::{EntryOp, LogEntry, Run, RunContent};
-use cairn_types::{BLOCK_SIZE, ObjectId, PgId};
+use cairn_types::peer::{EntryOp, RunContent};
+use cairn_types::{BLOCK_SIZE, PgId};
 
 use super::dirty::{TRIM_ROWS, chunks_of, log_rows, nodes_for};
-use super::view::{Wait, replace, split};
-use super::{BlockChange, Delta, Item, Pending, Planned, Purpose, Store};
+use super::draft::{Draft, PROVISIONAL, Scratch, draft_data, draft_entry, draft_remove, draft_state};
+use super::view::{Wait, split};
+use super::{Delta, Item, Pending, Planned, Purpose, Store};
 use crate::Few;
 use crate::io::IoOp;
 use crate::key::{Key, MAX_ATTRIBUTE_NAME};
 use crate::planted::{Bug, planted};
-use crate::segment::{Block, MAX_SEGMENTS, SEGMENT_BLOCKS, Segment};
+use crate::segment::{Block, MAX_SEGMENTS, SEGMENT_BLOCKS};
 use crate::transaction::{Rejection, Token, Transaction, scope_of};
 
 /// Blocks in the largest object.
 const MAX_BLOCKS: u32 = MAX_SEGMENTS * SEGMENT_BLOCKS as u32;
-/// Block numbers from here on stand for fresh blocks that are not chosen yet.
-const PROVISIONAL: u64 = 1 << 60;
 /// Transactions that wait for a record at most, in bytes of data; more stay in their queues.
 const PLANNED_RECORDS: u64 = 4;
 /// The most attribute bytes of one transaction.
@@ -49,46 +48,12 @@ struct Log {
     keep: u64,
 }
 
-/// One object's change before its fresh blocks are chosen.
-struct Draft {
-    object: ObjectId,
-    remove: bool,
-    changes: Few<BlockChange>,
-}
-
 /// A transaction's changes before their fresh blocks are chosen.
 struct Drafts {
     appended: Few<Draft>,
     direct: Vec<Draft>,
     /// Rows of the index that they change, at most.
     rows: u64,
-}
-
-/// Segments, in key order.
-#[derive(Default)]
-struct View(Few<((Key, u16), Arc<Segment>)>);
-
-impl View {
-    fn segment(&mut self, key: Key, segment: u16) -> &mut Arc<Segment> {
-        let found = self.0.binary_search_by_key(&(key, segment), |(of, _)| *of);
-        &mut self.0[found.expect("every touched segment was gathered")].1
-    }
-
-    fn object(&mut self, key: Key) -> impl Iterator<Item = (u16, &mut Arc<Segment>)> {
-        let first = self.0.partition_point(|((of, _), _)| *of < key);
-        let own = self.0[first..].iter_mut().take_while(move |((of, _), _)| *of == key);
-        own.map(|((_, segment), blocks)| (*segment, blocks))
-    }
-}
-
-/// Segments as the steps of one transaction see and change them.
-#[derive(Default)]
-struct Scratch {
-    tip: View,
-    bottom: View,
-    fresh: u64,
-    /// Segments in which nothing was, and now are zeros: new rows of the index.
-    grown: u64,
 }
 
 impl Store {
@@ -312,7 +277,7 @@ impl Store {
                 above.lay_over(segment, &mut blocks, if gated { log.keep } else { log.commit });
             }
             let view = if gated { &mut scratch.tip } else { &mut scratch.bottom };
-            view.0.push(((key, segment), blocks));
+            view.push(key, segment, blocks);
         }
         if waiting { Err(Stop::Wait) } else { Ok(scratch) }
     }
@@ -528,79 +493,6 @@ fn encoded_estimate(t: &Transaction) -> u64 {
     let attribute = |value: &Option<Bytes>| 100 + value.as_ref().map_or(0, Bytes::len) as u64;
     let attributes: u64 = t.attributes.iter().map(|(_, value)| attribute(value)).sum();
     appended + content + attributes + t.remove.len() as u64 * 160 + 4096
-}
-
-fn draft_entry(entry: &LogEntry, data: &Bytes, small: bool, scratch: &mut Scratch) -> Draft {
-    let object = entry.op.object();
-    let mut draft = Draft { object, remove: false, changes: Few::new() };
-    let Scratch { tip, fresh, grown, .. } = scratch;
-    match &entry.op {
-        EntryOp::Write { offset, checksums, .. } => {
-            draft_data(&mut draft, *offset, data, checksums, small, tip, fresh);
-        }
-        EntryOp::Zero { offset, len, unmap, .. } => {
-            let (to, content) = (if *unmap { Block::Absent } else { Block::Zero }, RunContent::Zero);
-            draft_state(&mut draft, &Run { offset: *offset, len: *len, content }, to, tip, grown);
-        }
-        EntryOp::Remove { .. } => return draft_remove(object, tip),
-    }
-    draft
-}
-
-fn draft_data(
-    draft: &mut Draft,
-    offset: u32,
-    data: &Bytes,
-    checksums: &[u32],
-    small: bool,
-    view: &mut View,
-    fresh: &mut u64,
-) {
-    let key = Key::new(draft.object);
-    draft.changes.reserve_exact(checksums.len());
-    for (i, checksum) in checksums.iter().enumerate() {
-        let block = offset / BLOCK_SIZE + i as u32;
-        let (segment, slot) = split(block);
-        let now = view.segment(key, segment);
-        let at = match now.blocks[slot] {
-            Block::Data { at, .. } | Block::Lost { at } if small || planted(Bug::WriteInPlace) => at,
-            _ => {
-                *fresh += 1;
-                PROVISIONAL + *fresh - 1
-            }
-        };
-        let to = Block::Data { at, checksum: *checksum };
-        replace(now, slot, to);
-        let bytes = data.slice(i * BLOCK_SIZE as usize..(i + 1) * BLOCK_SIZE as usize);
-        draft.changes.push(BlockChange { block, to, data: Some(bytes), inline: small });
-    }
-}
-
-fn draft_state(draft: &mut Draft, run: &Run, to: Block, view: &mut View, grown: &mut u64) {
-    let key = Key::new(draft.object);
-    let first = run.offset / BLOCK_SIZE;
-    for block in first..(run.offset + run.len) / BLOCK_SIZE {
-        let (segment, slot) = split(block);
-        let now = view.segment(key, segment);
-        if to == Block::Zero && (block == first || slot == 0) {
-            *grown += u64::from(now.is_absent());
-        }
-        replace(now, slot, to);
-        draft.changes.push(BlockChange { block, to, data: None, inline: false });
-    }
-}
-
-fn draft_remove(object: ObjectId, view: &mut View) -> Draft {
-    let key = Key::new(object);
-    let mut changes = Few::new();
-    for (segment, blocks) in view.object(key) {
-        let old = std::mem::take(blocks);
-        for slot in (0..SEGMENT_BLOCKS).filter(|slot| old.blocks[*slot] != Block::Absent) {
-            let block = u32::from(segment) * SEGMENT_BLOCKS as u32 + slot as u32;
-            changes.push(BlockChange { block, to: Block::Absent, data: None, inline: false });
-        }
-    }
-    Draft { object, remove: true, changes }
 }
 
 /// What a read says of a block.
