@@ -8,6 +8,7 @@ use bytes::Bytes;
 use cairn_types::{ObjectId, PgId, PoolId, SnapId, VolumeId};
 
 use crate::codec::{Malformed, Reader};
+use crate::segment::MAX_SEGMENTS;
 
 /// An object in key order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -192,7 +193,7 @@ impl RowKey {
                 let key = Key::decode(&mut r)?;
                 match r.u8("row part")? {
                     0 => Self::Object(key, Part::Info),
-                    _ => Self::Object(key, Part::Segment(r.u16("segment")?.swap_bytes())),
+                    _ => Self::Object(key, Part::Segment(decode_segment(&mut r)?)),
                 }
             }
             tag => return Err(Malformed::Value { field: "row tag", value: tag.into() }),
@@ -205,6 +206,13 @@ impl RowKey {
 fn encode_pg(pg: PgId, out: &mut Vec<u8>) {
     out.extend_from_slice(&pg.pool.0.to_be_bytes());
     out.extend_from_slice(&pg.index.to_be_bytes());
+}
+
+fn decode_segment(r: &mut Reader<'_>) -> Result<u16, Malformed> {
+    match r.u16("segment")?.swap_bytes() {
+        segment if u32::from(segment) < MAX_SEGMENTS => Ok(segment),
+        segment => Err(Malformed::Value { field: "segment", value: segment.into() }),
+    }
 }
 
 fn decode_pg(r: &mut Reader<'_>) -> Result<PgId, Malformed> {
@@ -234,7 +242,7 @@ mod tests {
         for i in 0..40 {
             let key = Key::new(object(1, i));
             keys.push(RowKey::Object(key, Part::Info));
-            keys.push(RowKey::segment(key, 300));
+            keys.push(RowKey::segment(key, 63));
         }
         keys.sort();
         let encoded: Vec<Bytes> = keys.iter().map(|key| key.encode(0)).collect();
@@ -242,6 +250,11 @@ mod tests {
         for (key, bytes) in keys.iter().zip(&encoded) {
             assert_eq!(&RowKey::decode(bytes).unwrap().0, key);
         }
+    }
+
+    #[test]
+    fn a_segment_beyond_the_largest_object_is_refused() {
+        assert!(RowKey::decode(&RowKey::segment(Key::new(object(1, 0)), 64).encode(0)).is_err());
     }
 
     #[test]
