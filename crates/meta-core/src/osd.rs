@@ -231,6 +231,12 @@ impl Machine {
         self.accusers(id, now_s, SUSPICION_S).count() >= self.voices_needed(id)
     }
 
+    /// Whether either says now that the other is silent.
+    pub(crate) fn have_lost_each_other(&self, one: OsdId, other: OsdId, now_s: u64) -> bool {
+        let accuses = |by, of| self.accusers(of, now_s, AT_ONCE_S).any(|accuser| accuser == by);
+        accuses(one, other) || accuses(other, one)
+    }
+
     fn accusers(&self, id: OsdId, now_s: u64, within_s: u64) -> impl Iterator<Item = OsdId> + '_ {
         let suspicions = self.notes.get(&id).into_iter().flat_map(|notes| &notes.suspicions);
         suspicions.filter(move |s| s.at_s + within_s >= now_s).map(|s| OsdId(s.reporter))

@@ -167,6 +167,7 @@ impl Machine {
         let judged = judge(&self.map, now, pool.min_size, reporter, &change)
             .and_then(|next| fills::check(self, (id, now), &next, reporter).map(|()| next));
         let judged = judged.and_then(|next| self.check_lost(now, pool.min_size, next));
+        let judged = judged.and_then(|next| self.check_heir(reporter, next, turn.now_s));
         match judged {
             Ok(next) => {
                 let now = Some((id, &next).into());
@@ -174,6 +175,18 @@ impl Machine {
                 PgOutcome { pg: change.pg, applied: true, now, refused: String::new() }
             }
             Err(refused) => PgOutcome { pg: change.pg, applied: false, now: Some((id, now).into()), refused },
+        }
+    }
+
+    /// A primary that stays in sync does not hand over to one that has lost another in-sync member: that one could not serve, or
+    /// only with a copy less. The primary cannot know it, because it hears both.
+    fn check_heir(&self, reporter: OsdId, next: PgConfig, now_s: u64) -> Result<PgConfig, String> {
+        let Some(heir) = next.primary.filter(|heir| *heir != reporter && next.isr.contains(&reporter)) else {
+            return Ok(next);
+        };
+        match next.isr.iter().find(|other| **other != reporter && self.have_lost_each_other(heir, **other, now_s)) {
+            Some(other) => Err(format!("{heir} cannot be the primary: it and {other} do not hear each other")),
+            None => Ok(next),
         }
     }
 

@@ -20,7 +20,11 @@ impl Pg {
         let config = ctx.map.pgs.get(&self.id).cloned();
         match config {
             Some(config) if config.c > self.config.c || self.is_newly_loaded(&config) => self.adopt(ctx, config),
-            Some(config) if config.c == self.config.c => self.config.up = config.up,
+            Some(config) if config.c == self.config.c => {
+                if self.config.up != config.up {
+                    (self.config.up, self.steady_since) = (config.up, ctx.now);
+                }
+            }
             // No such PG any more, or a map that has lost changes: this OSD serves nothing of it.
             _ => self.step_down(ctx),
         }
@@ -34,7 +38,7 @@ impl Pg {
 
     fn adopt(&mut self, ctx: &mut Ctx<'_>, config: PgConfig) {
         let old = std::mem::replace(&mut self.config, config);
-        self.adopted_at = ctx.now;
+        self.steady_since = ctx.now;
         self.end_split();
         self.forget_inspection();
         self.cleared &= !self.is_member();

@@ -140,8 +140,8 @@ pub(crate) struct Pg {
     born: Option<Born>,
     /// In force here; the newest that a map brought.
     config: PgConfig,
-    /// Since when.
-    adopted_at: Time,
+    /// Since then neither it nor the placement has changed, and no proposal was refused.
+    steady_since: Time,
     /// `config.c` is on this disk (I1).
     durable_c: ConfVersion,
     log: log::Log,
@@ -187,7 +187,7 @@ impl Pg {
             split: split::Split::default(),
             born: None,
             config: PgConfig::default(),
-            adopted_at: Time(0),
+            steady_since: Time(0),
             durable_c: ConfVersion(0),
             log: log::Log::default(),
             dups: dups::Dups::default(),

@@ -272,9 +272,9 @@ impl Pg {
     /// or a split, which would begin anew.
     fn with_first_leading(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
         let first = *self.config.up.first().filter(|first| **first != self.me && self.config.isr.contains(first))?;
-        let stood = ctx.now.ms_since(self.adopted_at) >= ctx.own.lead_back_ms;
+        let stood = ctx.now.ms_since(self.steady_since) >= ctx.own.lead_back_ms;
         let allowed = !ctx.map.settings.nobalance && !ctx.map.settings.norebalance;
-        let busy = self.scrub.under_way().is_some() || ctx.map.pools.get(&self.id.pool)?.is_splitting();
+        let busy = self.scrub.is_unfinished() || ctx.map.pools.get(&self.id.pool)?.is_splitting();
         let ready = stood && allowed && !busy && self.is_fit(ctx, first) && self.is_whole(ctx, self.primary.as_ref()?);
         ready.then(|| PgConfig { primary: Some(first), ..self.config.clone() })
     }
@@ -336,6 +336,7 @@ impl Pg {
             }
             Some(_) => {
                 let short = proposal.change.isr.len() < self.min_size;
+                self.steady_since = now;
                 primary.proposal = None;
                 primary.propose_after = now.plus_ms(if short { REFUSED_SHORT_MS } else { REFUSED_MS });
             }

@@ -86,6 +86,11 @@ impl Scrub {
         self.run.as_ref().map(|run| run.outcome.deep)
     }
 
+    /// One is under way, or its outcome has not arrived.
+    pub(super) fn is_unfinished(&self) -> bool {
+        self.run.is_some() || self.unreported.is_some()
+    }
+
     /// Blocks without a good copy that the last one found.
     pub(super) fn damaged(&self) -> u64 {
         self.damaged
