@@ -91,16 +91,18 @@ fn places(engine: &Engine) -> BTreeMap<u32, Vec<u64>> {
     places
 }
 
-/// Flips a bit in up to `most` copies of a block, of some of the blocks.
+/// Flips a bit in up to `most` copies of a block, of some of the blocks. A place is found by its content, which clones and layers
+/// may share: so each content is drawn once.
 fn flip(world: &World, rng: &mut Rng, most: usize, per_mille: u64) {
     let copies = survey(world);
     let map = world.newest_map();
     let mut chosen: BTreeMap<OsdId, BTreeSet<u32>> = BTreeMap::new();
+    let mut drawn = BTreeSet::new();
     for (pg, config) in &map.pgs {
         let blocks = config.isr.iter().filter_map(|osd| copies.get(&(*osd, *pg))).flat_map(BTreeMap::iter);
         for (_, copy) in blocks.collect::<BTreeMap<_, _>>() {
             let BlockCopy::Data { checksum } = copy else { continue };
-            if !rng.chance(per_mille) {
+            if !drawn.insert(*checksum) || !rng.chance(per_mille) {
                 continue;
             }
             let mut osds = config.isr.clone();
