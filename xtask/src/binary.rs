@@ -45,7 +45,9 @@ fn optimising() -> Vec<String> {
     const CONTROL: [&str; 6] = ["gauge", "meta", "meta-client", "meta-core", "meta-raft", "placement"];
     let settings = ["opt-level=3", "debug-assertions=false", "incremental=false"];
     let flags = |name| settings.map(|one| format!("--config=profile.dev.package.cairn-{name}.{one}"));
-    DATA_PATH.into_iter().chain(CONTROL).flat_map(flags).collect()
+    // The futures of the others are compiled where they are polled, which for many is the program itself.
+    let program = "--config=profile.dev.package.cairn.opt-level=2".to_owned();
+    DATA_PATH.into_iter().chain(CONTROL).flat_map(flags).chain([program]).collect()
 }
 
 /// The benches that link the product: what `CAIRN_GAUGE` names, or what cargo builds.
@@ -66,7 +68,12 @@ pub(crate) fn gauge(optimised: bool) -> Result<Command> {
 /// The simulation's program, which links no RocksDB; with `planted`, one that bugs can be planted in.
 pub(crate) fn sim(planted: bool) -> Result<Command> {
     build("cairn-sim", if planted { &["--features=cairn-sim/planted"] } else { &[] })?;
-    Ok(Command::new(std::env::current_exe().context("cannot find this program")?.with_file_name("cairn-sim")))
+    beside_us("cairn-sim").map(Command::new)
+}
+
+/// A program of the workspace, where cargo has put this one.
+pub(crate) fn beside_us(name: &str) -> Result<PathBuf> {
+    Ok(std::env::current_exe().context("cannot find this program")?.with_file_name(name))
 }
 
 /// Cargo gives dependencies the features of the whole workspace and of its tests only where both are asked for: so one small

@@ -16,8 +16,11 @@ mod faults;
 mod image;
 mod machine;
 mod mutants;
+mod queue;
 mod report;
 mod sidecars;
+mod sim;
+mod suite;
 mod tidy;
 mod vm;
 mod warm;
@@ -36,13 +39,13 @@ enum Task {
     /// Install what is missing, build, start a cluster on this machine and tell the whole story.
     Demo(demo::Options),
     /// Install what is missing and pass every test.
-    Test(ci::TestOptions),
+    Test(suite::Options),
     /// The gate: formatting, lints, tidy, licences, then `test` and `conformance`.
     Ci,
     /// Hold the tree against its own rules: allowed arrows, file headers, words that may not stand in code.
     Tidy,
     /// Run the deterministic simulation; a failure prints the command that replays it.
-    Sim(ci::SimOptions),
+    Sim(sim::Options),
     /// Plant each known bug in the code under simulation, and find it.
     Mutants(mutants::Options),
     /// Let hosts, processes, links and disks fail under clients that check every byte.
@@ -74,10 +77,10 @@ fn main() -> std::process::ExitCode {
 fn run(task: Task) -> anyhow::Result<()> {
     match task {
         Task::Demo(options) => demo::run(&options),
-        Task::Test(options) => ci::test(&options),
+        Task::Test(options) => suite::run(&options),
         Task::Ci => ci::run(),
         Task::Tidy => tidy::run(),
-        Task::Sim(options) => ci::sim(&options),
+        Task::Sim(options) => sim::run(&options),
         Task::Mutants(options) => mutants::run(&options),
         Task::Faults(options) => faults::run(&options),
         Task::Bench(options) => bench::run(&options),

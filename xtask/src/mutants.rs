@@ -10,7 +10,7 @@ use clap::Args;
 
 use crate::binary;
 
-#[derive(Args, Default)]
+#[derive(Args)]
 pub(crate) struct Options {
     /// Give up on a bug after this many seeds.
     #[arg(long, default_value_t = 10_000)]
@@ -28,13 +28,6 @@ pub(crate) struct Options {
 
 /// Where the seeds are pinned, from the root.
 const PINNED: &str = "crates/sim/planted.txt";
-
-impl Options {
-    /// What every change must pass.
-    pub(crate) fn for_ci() -> Self {
-        Self { pinned: true, ..Self::default() }
-    }
-}
 
 /// Builds once and runs the table, or the pinned seeds.
 pub(crate) fn run(options: &Options) -> Result<()> {
