@@ -8,14 +8,19 @@ use anyhow::{Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, interrupt};
 use clap::{Args, ValueEnum, value_parser};
 
-use super::meter;
+use super::meter::{self, Process};
+use super::stand::Stand;
 use super::tally::Tally;
+use super::{Medium, Way};
 
 #[derive(Args)]
 pub(super) struct Options {
     /// Which clusters, one after the other.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "storage,whole")]
     clusters: Vec<Kind>,
+    /// Measure this one too, after them.
+    #[arg(long, value_parser = ["ceph"])]
+    peer: Option<String>,
     /// Storage is measured without volumes, and again with so many.
     #[arg(long, default_value_t = 1000)]
     volumes: u32,
@@ -41,7 +46,7 @@ enum Kind {
 impl Options {
     /// For the gate.
     pub(super) fn short() -> Self {
-        Self { clusters: vec![Kind::Storage], volumes: 3, runs: 1, seconds: 1, out: None }
+        Self { clusters: vec![Kind::Storage], peer: None, volumes: 3, runs: 1, seconds: 1, out: None }
     }
 }
 
@@ -51,23 +56,28 @@ pub(super) fn run(options: &Options) -> Result<()> {
     for kind in &options.clusters {
         let storage_only = *kind == Kind::Storage;
         let mut cluster = Cluster::up(UpOptions { storage_only, ..UpOptions::default() })?;
-        watch(&cluster, if storage_only { "storage" } else { "whole" }, options, &mut tally)?;
+        watch(|| cluster.processes(), if storage_only { "storage" } else { "whole" }, options, &mut tally)?;
         if storage_only && options.volumes > 0 {
             for number in 0..options.volumes {
                 capture(&mut cluster.cairn(&["volume", "create", &format!("idle-{number}"), "--size", "1Mi"]))?;
                 interrupt::check()?;
             }
-            watch(&cluster, &format!("storage, {} volumes", options.volumes), options, &mut tally)?;
+            watch(|| cluster.processes(), &format!("storage, {} volumes", options.volumes), options, &mut tally)?;
         }
         cluster.reset()?;
+    }
+    if let Some(peer) = &options.peer {
+        let stand = Stand::of(Medium::Disk, 16, true, 3)?;
+        watch(|| stand.processes(Way::Ceph), peer, options, &mut tally)?;
+        stand.down()?;
     }
     tally.finish("idle", options.out.as_deref())
 }
 
-fn watch(cluster: &Cluster, case: &str, options: &Options, tally: &mut Tally) -> Result<()> {
+fn watch(processes: impl Fn() -> Result<Vec<Process>>, case: &str, options: &Options, tally: &mut Tally) -> Result<()> {
     let time = Duration::from_secs(options.seconds);
     std::thread::sleep(2 * time);
-    let daemons = cluster.processes()?;
+    let daemons = processes()?;
     for _ in 0..options.runs {
         interrupt::check()?;
         let before: Vec<Used> = daemons.iter().map(|(_, pid)| Used::by(*pid)).collect();
@@ -78,7 +88,7 @@ fn watch(cluster: &Cluster, case: &str, options: &Options, tally: &mut Tally) ->
             let [cpu_s, wakeups] = Used::by(*pid).a_second_since(&before);
             let mib = |name| meter::field(*pid, "smaps_rollup", name) / 1024.0;
             let values = [100.0 * cpu_s, wakeups, mib("Rss:"), mib("Pss:")];
-            if ["meta", "osd", "supervisor"].iter().any(|kind| role.starts_with(kind)) {
+            if ["meta", "mon", "osd", "supervisor"].iter().any(|kind| role.starts_with(kind)) {
                 of_storage += values[0];
             }
             for ((figure, sum), value) in all.iter_mut().zip(values) {
@@ -89,7 +99,8 @@ fn watch(cluster: &Cluster, case: &str, options: &Options, tally: &mut Tally) ->
         tally.add(case, "meta+osd+sup", &[("cpu_percent", of_storage)]);
         tally.add(case, "all", &all);
     }
-    ensure!(cluster.processes()? == daemons, "a daemon died meanwhile");
+    let lives = |(_, pid): &Process| Path::new(&format!("/proc/{pid}")).exists();
+    ensure!(processes()? == daemons && daemons.iter().all(lives), "a daemon died meanwhile");
     Ok(())
 }
 
