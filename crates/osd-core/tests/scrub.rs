@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cairn_osd_core::{Config, ConnId, OsdCore, Output, ReadFailure, Time, Transaction};
+use cairn_osd_core::{CasOutcome, Config, ConnId, OsdCore, Output, PgDecision, ReadFailure, Time, Transaction};
 use cairn_types::io::{BlockState, ClientOp, ClientReply, ClientRequest, ReadData, Refusal, ReplyBody};
 use cairn_types::map::{ClusterMap, PgConfig, VolumeFence};
 use cairn_types::peer::{EntryOp, PeerMessage, PgMessage, PgState, Run, RunContent};
@@ -114,6 +114,10 @@ struct Cluster {
     /// What members have told a scrub, where it is to come late.
     late: Option<Vec<(u32, u32, PeerMessage)>>,
     purged: bool,
+    /// Whether outcomes get no further than `outcomes`.
+    unheard: bool,
+    /// When the lead was offered to OSD 2. That is always refused.
+    offers: Vec<Time>,
 }
 
 fn map() -> ClusterMap {
@@ -154,6 +158,8 @@ impl Cluster {
             lies: BTreeSet::new(),
             late: None,
             purged: false,
+            unheard: false,
+            offers: Vec::new(),
         };
         for id in ALL {
             let config = Config { log_entries: 8, ..Config::new(OsdId(id), Incarnation(1), Epoch(1)) };
@@ -216,8 +222,15 @@ impl Cluster {
                     self.replies.insert(reply.id.seq, reply);
                 }
                 Output::ReportScrub { outcome } => {
-                    core.handle_scrub_reported(PG, outcome.order);
+                    if !self.unheard {
+                        core.handle_scrub_reported(PG, outcome.order);
+                    }
                     self.outcomes.push(*outcome);
+                }
+                Output::ProposePgs { token, changes } if changes[0].primary == Some(OsdId(2)) => {
+                    self.offers.push(self.now);
+                    let decisions = vec![PgDecision { pg: PG, applied: false, now: core.map().pgs[&PG].clone() }];
+                    core.handle_cas(self.now, token, &CasOutcome::Decided { epoch: core.map().epoch, decisions });
                 }
                 Output::ReportPurged { .. } => self.purged = true,
                 Output::AckEpoch { .. } | Output::NeedMap { .. } => {}
@@ -286,10 +299,16 @@ impl Cluster {
 
     /// A new map, which is the old one but for this volume.
     fn change_volume(&mut self, volume: VolumeId, fence: Option<VolumeFence>) {
+        self.change_map(|map| {
+            map.volumes.remove(&volume);
+            map.volumes.extend(fence.map(|fence| (volume, fence)));
+        });
+    }
+
+    fn change_map(&mut self, change: impl FnOnce(&mut ClusterMap)) {
         let mut map = ClusterMap::clone(self.cores[&1].map());
         map.epoch = map.epoch.next();
-        map.volumes.remove(&volume);
-        map.volumes.extend(fence.map(|fence| (volume, fence)));
+        change(&mut map);
         let map = Arc::new(map);
         for id in ALL {
             self.cores.get_mut(&id).unwrap().handle_map(self.now, Arc::clone(&map));
@@ -559,4 +578,19 @@ fn what_was_removed_during_a_scrub_is_no_orphan() {
     cluster.until("the end of the scrub", |cluster| cluster.outcomes.iter().any(|outcome| outcome.order == order));
     let outcome = cluster.outcomes.pop().unwrap();
     assert_eq!((outcome.objects, outcome.orphan_count), (1, 0));
+}
+
+/// The next primary would begin the scrub anew. And the metadata service is not asked twice a second for what it refuses.
+#[test]
+fn the_lead_goes_back_only_when_the_outcome_is_known_and_a_refusal_puts_it_off() {
+    let mut cluster = Cluster::new();
+    cluster.write(0, 0, block(1));
+    cluster.change_map(|map| map.pgs.get_mut(&PG).unwrap().up.rotate_left(1));
+    cluster.unheard = true;
+    cluster.scrub(false);
+    (0..900).for_each(|_| cluster.step(100));
+    assert_eq!(cluster.offers, []);
+    cluster.unheard = false;
+    (0..900).for_each(|_| cluster.step(100));
+    assert!(matches!(cluster.offers[..], [one, next] if next.ms_since(one) >= 60_000), "{:?}", cluster.offers);
 }
