@@ -14,6 +14,8 @@ use mio::unix::SourceFd;
 use mio::{Interest, Registry, Token, Waker};
 use rustc_hash::FxHashMap;
 
+use crate::spin::Spin;
+
 /// Threads: one may be in a flush while others read and write.
 const THREADS: usize = 4;
 
@@ -32,6 +34,7 @@ pub(crate) struct DiskIo {
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
     started: FxHashMap<IoId, Instant>,
+    spin: Spin,
 }
 
 struct Shared {
@@ -98,7 +101,8 @@ impl DiskIo {
             let thread = std::thread::Builder::new().name(format!("disk-{number}")).stack_size(256 << 10);
             threads.push(thread.spawn(move || shared.work())?);
         }
-        Ok(Self { access, inline: Vec::new(), done: Vec::new(), shared, threads, started: FxHashMap::default() })
+        let (started, spin) = (FxHashMap::default(), Spin::default());
+        Ok(Self { access, inline: Vec::new(), done: Vec::new(), shared, threads, started, spin })
     }
 
     /// Takes these, to perform them in any order.
@@ -107,6 +111,10 @@ impl DiskIo {
             return;
         }
         let now = Instant::now();
+        match &batch[..] {
+            [io] if self.started.is_empty() && is_quick_read(io) => self.spin.begin(io.id, now),
+            _ => self.spin.call_off(),
+        }
         // A scrub's reads wait behind everything else for as long as it takes: their age says nothing about the disk.
         let counts = |io: &&Io| !(io.background && matches!(io.op, IoOp::Read { .. }));
         self.started.extend(batch.iter().filter(counts).map(|io| (io.id, now)));
@@ -134,7 +142,7 @@ impl DiskIo {
     /// Ends a turn of the loop. Whether the next has to follow without waiting.
     pub(crate) fn end_turn(&mut self) -> std::io::Result<bool> {
         if let Access::Ring(ring) = &mut self.access {
-            return Ok(!ring.submit()?);
+            return Ok(!ring.submit()? || self.spin.goes_on(Instant::now));
         }
         let Shared { disk, pool, .. } = &*self.shared;
         self.done.extend(self.inline.drain(..).map(|io| (io.id, io.op.perform(disk.as_ref(), pool))));
@@ -160,6 +168,7 @@ impl DiskIo {
         }
         for (id, _) in &*done {
             self.started.remove(id);
+            self.spin.done(*id);
         }
         done.drain(..)
     }
@@ -181,6 +190,11 @@ fn is_bulk(io: &Io) -> bool {
     let small =
         matches!(&io.op, IoOp::Write { pieces, .. } if pieces.iter().map(|piece| piece.len()).sum::<usize>() <= BULK);
     io.background && !small
+}
+
+/// Whether somebody waits for it, and a fast disk has it in microseconds.
+fn is_quick_read(io: &Io) -> bool {
+    !io.background && matches!(io.op, IoOp::Read { len, .. } if len <= BULK)
 }
 
 impl Drop for DiskIo {

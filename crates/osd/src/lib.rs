@@ -16,6 +16,7 @@ mod net;
 mod requests;
 mod shard;
 mod socket;
+mod spin;
 mod start;
 
 pub use start::{Config, Error, run};

@@ -1,5 +1,6 @@
 //! The loop: waits for readiness, takes in everything that arrived, lets core and store work until neither has an
-//! order left, then submits and sends it all at once. It sleeps until the next event or deadline; it never polls.
+//! order left, then submits and sends it all at once. It sleeps until the next event or deadline, but for a short
+//! [`spin`](crate::spin) on a lone read.
 
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};

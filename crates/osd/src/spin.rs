@@ -1,0 +1,91 @@
+//! Whether the loop stays awake for a read. Going to sleep and being woken takes about as long as a fast disk needs for one block,
+//! so the loop spins for a read that has the disk to itself, and gives that up on a disk that is slower (decision 0122).
+
+use std::time::{Duration, Instant};
+
+use cairn_store::IoId;
+
+/// The longest spin.
+const PATIENCE: Duration = Duration::from_micros(150);
+
+/// After spins in vain, up to so many reads are slept through before the next trial.
+const MOST_SKIPPED: u32 = 1023;
+
+/// The read that is waited for, and how the last ones went.
+#[derive(Debug, Default)]
+pub(crate) struct Spin {
+    awaited: Option<(IoId, Instant)>,
+    /// Reads still to sleep through, and how many there were after the last spin in vain.
+    skip: u32,
+    skipped: u32,
+}
+
+impl Spin {
+    /// A small read has begun, and nothing else is under way.
+    pub(crate) fn begin(&mut self, id: IoId, now: Instant) {
+        match self.skip.checked_sub(1) {
+            Some(rest) => self.skip = rest,
+            None => self.awaited = Some((id, now + PATIENCE)),
+        }
+    }
+
+    /// More I/O has come: the processor is of better use to others.
+    pub(crate) fn call_off(&mut self) {
+        self.awaited = None;
+    }
+
+    /// Any operation is done.
+    pub(crate) fn done(&mut self, id: IoId) {
+        if self.awaited.take_if(|(awaited, _)| *awaited == id).is_some() {
+            self.skipped = 0;
+        }
+    }
+
+    /// Whether to look again instead of sleeping.
+    pub(crate) fn goes_on(&mut self, now: impl FnOnce() -> Instant) -> bool {
+        if self.awaited.take_if(|(_, until)| now() >= *until).is_some() {
+            self.skipped = (2 * self.skipped + 1).min(MOST_SKIPPED);
+            self.skip = self.skipped;
+        }
+        self.awaited.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// For how many of so many reads, each of which takes so long, the loop stays awake at first.
+    fn spins(spin: &mut Spin, reads: u64, takes: Duration) -> usize {
+        let began = Instant::now();
+        let spun = |id: &IoId| {
+            spin.begin(*id, began);
+            let spun = spin.goes_on(|| began);
+            assert_eq!(spin.goes_on(|| began + takes), spun && takes < PATIENCE);
+            spin.done(*id);
+            assert!(!spin.goes_on(|| began), "nothing is under way");
+            spun
+        };
+        (0..reads).map(IoId).filter(spun).count()
+    }
+
+    #[test]
+    fn a_slow_disk_is_slept_through_until_it_is_fast_again() {
+        let (mut spin, fast, slow) = (Spin::default(), PATIENCE / 2, PATIENCE * 2);
+        assert_eq!(spins(&mut spin, 100, fast), 100);
+        assert!(spins(&mut spin, 10_000, slow) < 20);
+        spins(&mut spin, MOST_SKIPPED.into(), fast);
+        assert_eq!(spins(&mut spin, 100, fast), 100);
+        spins(&mut spin, 1, slow);
+        assert_eq!(spins(&mut spin, 100, fast), 99, "one slow read is soon forgotten");
+    }
+
+    #[test]
+    fn more_work_ends_a_spin_and_says_nothing_of_the_disk() {
+        let (mut spin, now) = (Spin::default(), Instant::now());
+        spin.begin(IoId(0), now);
+        spin.call_off();
+        assert!(!spin.goes_on(|| now + PATIENCE * 2));
+        assert_eq!(spins(&mut spin, 1, Duration::ZERO), 1);
+    }
+}
