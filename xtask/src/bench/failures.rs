@@ -4,15 +4,16 @@
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use cairn_tests::{capture, interrupt};
 use clap::{Args, ValueEnum, value_parser};
 use serde_json::Value;
 
 use super::stand::{Stand, of_fio};
 use super::tally::Tally;
-use super::victim::{Paused, Victim, kill};
+use super::victim::{PATIENCE_S, Paused, Victim, kill};
 use super::{Job, Medium, Way};
 
 const LOAD: Job = Job("randwrite", 4, 16);
@@ -131,10 +132,17 @@ fn under_load<T>(victim: &Victim<'_>, options: &Options, fault: impl FnOnce() ->
     let mut fio = victim.stand.client(LOAD, victim.way)?;
     fio.args(["--time_based", "--status-interval=1", &format!("--runtime={}", options.seconds)]);
     let mut fio = fio.stdout(Stdio::piped()).spawn().context("cannot start fio")?;
-    let mut reports = reports(BufReader::new(fio.stdout.take().expect("it was piped")));
+    let end = Instant::now() + Duration::from_secs(options.seconds + PATIENCE_S);
+    let wanted = || Instant::now() < end && interrupt::check().is_ok();
+    let mut reports = reports(BufReader::new(fio.stdout.take().expect("it was piped"))).take_while(|_| wanted());
     let flowing = reports.find(|report| report["requests"].as_u64() > Some(0));
     let inflicted = flowing.context("no request was answered").and_then(|_| fault());
     let last = reports.last();
+    if !wanted() {
+        fio.kill().and_then(|()| fio.wait())?;
+        interrupt::check()?;
+        bail!("requests were not answered within {PATIENCE_S} s");
+    }
     ensure!(fio.wait()?.success(), "a request failed");
     let (inflicted, last) = (inflicted?, last.context("the load ended before the failure")?);
     victim.stand.detach(victim.way)?;

@@ -15,7 +15,7 @@ use crate::machine::{self, Package};
 const MANAGER: Package =
     Package { name: "ceph-mgr", shown_by: &["/usr/bin/ceph-mgr"], purpose: "knows when the peer is clean" };
 const JQ: Package = Package { name: "jq", shown_by: &["/usr/bin/jq"], purpose: "reads the peer's answers" };
-const PATIENCE_S: u64 = 300;
+pub(super) const PATIENCE_S: u64 = 300;
 
 pub(super) struct Victim<'a> {
     pub(super) stand: &'a Stand,
