@@ -1,5 +1,5 @@
-//! Whether the loop stays awake for a read. Going to sleep and being woken takes about as long as a fast disk needs for one block,
-//! so the loop spins for a read that has the disk to itself, and gives that up on a disk that is slower (decision 0122).
+//! Whether the loop stays awake for a read. Being woken costs a good part of what a fast disk needs for one block, so the
+//! loop spins for a read that has the disk to itself, and gives that up on a disk that is slower (decision 0122).
 
 use std::time::{Duration, Instant};
 
