@@ -3,10 +3,9 @@
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use cairn_tests::{capture, interrupt};
 use clap::{Args, ValueEnum, value_parser};
 use serde_json::Value;
@@ -129,25 +128,27 @@ fn once(case: Case, victim: &Victim<'_>, options: &Options) -> Result<Figures> {
 
 /// The fault comes once fio has said that requests are answered.
 fn under_load<T>(victim: &Victim<'_>, options: &Options, fault: impl FnOnce() -> Result<T>) -> Result<(Figures, T)> {
-    let mut fio = victim.stand.client(LOAD, victim.way)?;
+    let mut fio = at_most(options.seconds + PATIENCE_S, &victim.stand.client(LOAD, victim.way)?);
     fio.args(["--time_based", "--status-interval=1", &format!("--runtime={}", options.seconds)]);
     let mut fio = fio.stdout(Stdio::piped()).spawn().context("cannot start fio")?;
-    let end = Instant::now() + Duration::from_secs(options.seconds + PATIENCE_S);
-    let wanted = || Instant::now() < end && interrupt::check().is_ok();
-    let mut reports = reports(BufReader::new(fio.stdout.take().expect("it was piped"))).take_while(|_| wanted());
+    let mut reports = reports(BufReader::new(fio.stdout.take().expect("it was piped")));
     let flowing = reports.find(|report| report["requests"].as_u64() > Some(0));
     let inflicted = flowing.context("no request was answered").and_then(|_| fault());
     let last = reports.last();
-    if !wanted() {
-        fio.kill().and_then(|()| fio.wait())?;
-        interrupt::check()?;
-        bail!("requests were not answered within {PATIENCE_S} s");
-    }
-    ensure!(fio.wait()?.success(), "a request failed");
+    ensure!(fio.wait()?.success(), "a request failed, or was not answered within {PATIENCE_S} s");
     let (inflicted, last) = (inflicted?, last.context("the load ended before the failure")?);
     victim.stand.detach(victim.way)?;
     let of = |name: &str| last[name].as_f64().with_context(|| format!("fio told no {name}"));
     Ok((vec![("longest_ms", of("max_us")? / 1e3), ("p999_ms", of("p999_us")? / 1e3), ("iops", of("iops")?)], inflicted))
+}
+
+/// Killed after so many seconds: while fio waits for a request it prints nothing, and no gentler signal ends it.
+fn at_most(seconds: u64, client: &Command) -> Command {
+    let mut timeout = Command::new("timeout");
+    timeout.args(["--foreground", "--signal=KILL", &seconds.to_string()]);
+    timeout.arg(client.get_program()).args(client.get_args());
+    timeout.envs(client.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    timeout
 }
 
 /// What fio prints from time to time, and at its end.
@@ -164,7 +165,7 @@ fn rejoin(victim: &Victim<'_>, options: &Options) -> Result<Figures> {
     victim.until_degraded()?;
     // This generator comes to no block twice: what is written is what is dirty.
     let dirtied = (options.outage * OUTAGE_IOPS * 4096).min(options.mib << 20);
-    let mut fio = victim.stand.client(LOAD, victim.way)?;
+    let mut fio = at_most(options.outage + PATIENCE_S, &victim.stand.client(LOAD, victim.way)?);
     capture(fio.args([
         "--random_generator=lfsr",
         &format!("--rate_iops={OUTAGE_IOPS}"),
@@ -188,4 +189,17 @@ fn rebuild(victim: &Victim<'_>) -> Result<Figures> {
     victim.revive(dead)?;
     victim.place("in")?;
     Ok(vec![("clean_s", took), ("moved_mib", moved), ("mib_s", moved / took)])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_client_that_ignores_signals_is_ended() {
+        let mut client = Command::new("sh");
+        client.args(["-c", "trap '' INT TERM; echo $WORD; exec sleep 30"]).env("WORD", "heard");
+        let output = at_most(1, &client).output().unwrap();
+        assert_eq!((&output.stdout[..], output.status.code()), (&b"heard\n"[..], Some(128 + 9)));
+    }
 }
