@@ -9,6 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
+use crate::binary;
+
 /// One program to run.
 pub(crate) struct Job {
     /// Shown, and the name of its file.
@@ -34,9 +36,9 @@ impl Job {
 
     /// The same, given a processor only while nobody else wants it.
     pub(crate) fn yielding(self) -> Self {
-        let mut command = Command::new("chrt");
-        command.args(["--idle", "0"]).arg(self.command.get_program()).args(self.command.get_args());
-        command.envs(self.command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        let mut chrt = Command::new("chrt");
+        chrt.args(["--idle", "0"]);
+        let mut command = binary::under(chrt, &self.command);
         command.current_dir(self.command.get_current_dir().map_or_else(cairn_tests::root, PathBuf::from));
         Self { command, ..self }
     }

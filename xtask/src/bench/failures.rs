@@ -14,6 +14,7 @@ use super::stand::{Stand, of_fio};
 use super::tally::Tally;
 use super::victim::{PATIENCE_S, Paused, Victim, kill};
 use super::{Job, Medium, Way};
+use crate::binary;
 
 const LOAD: Job = Job("randwrite", 4, 16);
 /// While an OSD is away. Ceph keeps up with it, so that both have the same to make up for.
@@ -146,9 +147,7 @@ fn under_load<T>(victim: &Victim<'_>, options: &Options, fault: impl FnOnce() ->
 fn at_most(seconds: u64, client: &Command) -> Command {
     let mut timeout = Command::new("timeout");
     timeout.args(["--foreground", "--signal=KILL", &seconds.to_string()]);
-    timeout.arg(client.get_program()).args(client.get_args());
-    timeout.envs(client.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    timeout
+    binary::under(timeout, client)
 }
 
 /// What fio prints from time to time, and at its end.

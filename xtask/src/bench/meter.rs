@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use crate::binary;
 use crate::machine::{self, Package};
 
 const PERF: Package = Package { name: "linux-perf", shown_by: &["/usr/bin/perf"], purpose: "counts system calls" };
@@ -52,9 +53,8 @@ pub(super) fn counting_syscalls(client: &Command, daemons: &[Process], folder: &
     let pids: Vec<String> = daemons.iter().map(|(_, pid)| pid.to_string()).collect();
     let (mut perf, count) = (Command::new("perf"), ["stat", "-x,", "-e", "raw_syscalls:sys_enter", "-o"]);
     perf.args(count).arg(folder.join(COUNTS[0])).args(["-p", &pids.join(","), "--", "perf"]);
-    perf.args(count).arg(folder.join(COUNTS[1])).arg("--").arg(client.get_program()).args(client.get_args());
-    perf.envs(client.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    Ok(perf)
+    perf.args(count).arg(folder.join(COUNTS[1])).arg("--");
+    Ok(binary::under(perf, client))
 }
 
 /// Of the last such run.
