@@ -76,8 +76,6 @@ pub(crate) fn beside_us(name: &str) -> Result<PathBuf> {
     Ok(std::env::current_exe().context("cannot find this program")?.with_file_name(name))
 }
 
-/// Cargo gives dependencies the features of the whole workspace and of its tests only where both are asked for: so one small
-/// test is built too. Otherwise they would be compiled again for each program.
 /// `inner` with its arguments and environment, as `outer` runs the program that follows its own arguments.
 pub(crate) fn under(mut outer: Command, inner: &Command) -> Command {
     outer.arg(inner.get_program()).args(inner.get_args());
@@ -85,6 +83,8 @@ pub(crate) fn under(mut outer: Command, inner: &Command) -> Command {
     outer
 }
 
+/// Cargo gives dependencies the features of the whole workspace and of its tests only where both are asked for: so one small
+/// test is built too. Otherwise they would be compiled again for each program.
 fn build(program: &str, more: &[&str]) -> Result<()> {
     let args = ["build", "--workspace", "--locked", "--bin", program, "--test", "storage"];
     let status = cargo(&args).args(more).status().context("cannot start cargo")?;
