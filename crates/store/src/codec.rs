@@ -43,6 +43,12 @@ impl Writer {
         Self { bytes: Vec::with_capacity(bytes) }
     }
 
+    /// Forgets the bytes and keeps their memory.
+    pub(crate) fn clear(&mut self) -> &mut Self {
+        self.bytes.clear();
+        self
+    }
+
     #[inline]
     pub(crate) fn u8(&mut self, value: u8) -> &mut Self {
         self.bytes.push(value);
@@ -78,6 +84,14 @@ impl Writer {
     pub(crate) fn blob(&mut self, value: &[u8]) -> &mut Self {
         self.u32(u32::try_from(value.len()).expect("a blob is bounded far below 4 GiB")).raw(value)
     }
+}
+
+/// Lays the parts one after another into `out`, and zeros behind them.
+pub(crate) fn fill<'a>(mut out: &mut [u8], parts: impl IntoIterator<Item = &'a [u8]>) {
+    for part in parts {
+        out.split_off_mut(..part.len()).expect("the parts were measured before").copy_from_slice(part);
+    }
+    out.fill(0);
 }
 
 /// Takes fields off the front of a byte string.

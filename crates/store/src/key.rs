@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use cairn_types::{ObjectId, PgId, PoolId, SnapId, VolumeId};
 
-use crate::codec::{Malformed, Reader};
+use crate::codec::{Malformed, Reader, Writer};
 use crate::segment::MAX_SEGMENTS;
 
 /// An object in key order.
@@ -60,11 +60,9 @@ impl Key {
         self.pool == pg.pool.0 && low == u64::from(pg.index)
     }
 
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.pool.to_be_bytes());
-        for field in [self.place, self.volume, self.index, self.snapshot] {
-            out.extend_from_slice(&field.to_be_bytes());
-        }
+    fn encode(&self, w: &mut Writer) {
+        let fields = [self.place, self.volume, self.index, self.snapshot].map(u64::to_be_bytes);
+        w.raw(&self.pool.to_be_bytes()).raw(fields.as_flattened());
     }
 
     fn decode(r: &mut Reader<'_>) -> Result<Self, Malformed> {
@@ -126,45 +124,34 @@ impl RowKey {
 
     /// The key's bytes. Rows whose values are cut in chunks have the chunk's number at the end.
     pub(crate) fn encode(&self, chunk: u16) -> Bytes {
-        // Filled exactly, it becomes `Bytes` without a second allocation.
-        let mut out = Vec::with_capacity(match self {
-            Self::Log(..) => 19,
-            _ => Key::LEN + 4,
-        });
+        let mut w = Writer::default();
+        self.put(chunk, &mut w);
+        w.bytes.into()
+    }
+
+    /// The same, behind what `w` has.
+    pub(crate) fn put(&self, chunk: u16, w: &mut Writer) {
         match self {
-            Self::Pg(pg) => {
-                out.push(TAG_PG);
-                encode_pg(*pg, &mut out);
-            }
+            Self::Pg(pg) => encode_pg(*pg, w.u8(TAG_PG)),
             Self::Attribute(scope, len, name) => {
-                out.push(TAG_ATTRIBUTE);
-                out.push(u8::from(scope.is_some()));
+                w.u8(TAG_ATTRIBUTE).u8(u8::from(scope.is_some()));
                 if let Some(pg) = scope {
-                    encode_pg(*pg, &mut out);
+                    encode_pg(*pg, w);
                 }
-                out.extend_from_slice(&len.to_be_bytes());
-                out.extend_from_slice(name);
-                out.extend_from_slice(&chunk.to_be_bytes());
+                w.raw(&len.to_be_bytes()).raw(name).raw(&chunk.to_be_bytes());
             }
             Self::Log(pg, seq) => {
-                out.push(TAG_LOG);
-                encode_pg(*pg, &mut out);
-                out.extend_from_slice(&seq.to_be_bytes());
-                out.extend_from_slice(&chunk.to_be_bytes());
+                encode_pg(*pg, w.u8(TAG_LOG));
+                w.raw(&seq.to_be_bytes()).raw(&chunk.to_be_bytes());
             }
             Self::Object(key, part) => {
-                out.push(TAG_OBJECT);
-                key.encode(&mut out);
+                key.encode(w.u8(TAG_OBJECT));
                 match part {
-                    Part::Info => out.push(0),
-                    Part::Segment(segment) => {
-                        out.push(1);
-                        out.extend_from_slice(&segment.to_be_bytes());
-                    }
-                }
+                    Part::Info => w.u8(0),
+                    Part::Segment(segment) => w.u8(1).raw(&segment.to_be_bytes()),
+                };
             }
         }
-        Bytes::from(out)
     }
 
     /// The key and the chunk's number.
@@ -203,9 +190,8 @@ impl RowKey {
     }
 }
 
-fn encode_pg(pg: PgId, out: &mut Vec<u8>) {
-    out.extend_from_slice(&pg.pool.0.to_be_bytes());
-    out.extend_from_slice(&pg.index.to_be_bytes());
+fn encode_pg(pg: PgId, w: &mut Writer) {
+    w.raw(&pg.pool.0.to_be_bytes()).raw(&pg.index.to_be_bytes());
 }
 
 fn decode_segment(r: &mut Reader<'_>) -> Result<u16, Malformed> {

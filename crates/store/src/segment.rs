@@ -1,8 +1,10 @@
 //! Extent maps: what each 4 KiB block of an object is and where its bytes lie, in segments of 64 blocks.
 
-use cairn_types::{SnapId, Version};
+use std::ops::Range;
 
-use crate::Few;
+use cairn_types::{SnapId, Version};
+use smallvec::SmallVec;
+
 use crate::codec::{Malformed, Reader, Writer};
 
 /// Blocks in a segment: 256 KiB.
@@ -55,71 +57,124 @@ impl Block {
     }
 }
 
-/// One segment of one object.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// One segment of one object, in a third of the memory that its [`Block`]s would take and nearly as its row has it: each small
+/// write reads and changes one that the processor has not seen for long.
+#[derive(Clone, Debug)]
 pub struct Segment {
-    /// Its blocks, in order.
-    pub blocks: [Block; SEGMENT_BLOCKS],
+    /// Two bits for each block.
+    states: u128,
+    places: Places,
+    /// Of the blocks that are data; the others say nothing.
+    checksums: [u32; SEGMENT_BLOCKS],
 }
+
+/// Where the blocks lie that have a place.
+#[derive(Clone, Debug)]
+enum Places {
+    /// Side by side: the first block of the segment would lie here, modulo 2^64.
+    From(u64),
+    Apart(Box<[u64; SEGMENT_BLOCKS]>),
+}
+
+const ABSENT: u8 = 0;
+const ZERO: u8 = 1;
+const LOST: u8 = 2;
+const DATA: u8 = 3;
+/// The bit of each state that says that the block has a place.
+const PLACED: u128 = u128::MAX / 3 * 2;
+/// The states where every block is data.
+const ALL_DATA: u128 = u128::MAX;
 
 impl Default for Segment {
     fn default() -> Self {
-        Self { blocks: [Block::Absent; SEGMENT_BLOCKS] }
+        Self { states: 0, places: Places::From(0), checksums: [0; SEGMENT_BLOCKS] }
     }
 }
+
+impl PartialEq for Segment {
+    fn eq(&self, other: &Self) -> bool {
+        self.blocks().eq(other.blocks())
+    }
+}
+
+impl Eq for Segment {}
 
 impl Segment {
     /// Nothing in it: it needs no row.
     #[must_use]
     pub fn is_absent(&self) -> bool {
-        self.blocks.iter().all(|block| *block == Block::Absent)
+        self.states == 0
     }
 
-    /// The row's value: version, block states (2 bits each), extents, checksums.
+    /// The block at a slot below [`SEGMENT_BLOCKS`].
     #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::with_capacity(320);
-        w.u8(VERSION);
-        let mut states = [0u8; SEGMENT_BLOCKS / 4];
-        for (i, block) in self.blocks.iter().enumerate() {
-            let state = match block {
-                Block::Absent => 0u8,
-                Block::Zero => 1,
-                Block::Lost { .. } => 2,
-                Block::Data { .. } => 3,
-            };
-            states[i / 4] |= state << (i % 4 * 2);
+    pub fn block(&self, slot: usize) -> Block {
+        match self.state(slot) {
+            ABSENT => Block::Absent,
+            ZERO => Block::Zero,
+            LOST => Block::Lost { at: self.places.of(slot) },
+            _ => Block::Data { at: self.places.of(slot), checksum: self.checksums[slot] },
         }
-        w.raw(&states);
+    }
+
+    /// All of them, in order.
+    pub fn blocks(&self) -> impl Iterator<Item = Block> {
+        (0..SEGMENT_BLOCKS).map(|slot| self.block(slot))
+    }
+
+    /// Replaces one.
+    pub fn set(&mut self, slot: usize, block: Block) {
+        self.states &= !(3 << (2 * slot));
+        if let Some(at) = block.at() {
+            self.places.set(slot..slot + 1, at, self.states & PLACED == 0);
+        }
+        let state = match block {
+            Block::Absent => ABSENT,
+            Block::Zero => ZERO,
+            Block::Lost { .. } => LOST,
+            Block::Data { checksum, .. } => {
+                self.checksums[slot] = checksum;
+                DATA
+            }
+        };
+        self.states |= u128::from(state) << (2 * slot);
+    }
+
+    fn state(&self, slot: usize) -> u8 {
+        (self.states >> (2 * slot)) as u8 & 3
+    }
+
+    /// Adds the row's value: version, block states (2 bits each), extents, checksums.
+    pub(crate) fn encode(&self, w: &mut Writer) {
         let extents = self.extents();
-        w.u8(extents.len() as u8);
+        w.u8(VERSION).u128(self.states).u8(extents.len() as u8);
         for (first, len, at) in extents {
             // Codec 0 is "as it is", and then the stored length is the length; shard 0 is "not erasure coded".
             w.u8(first).u8(len).u8(0).u8(0).u16(u16::from(len)).raw(&at.to_le_bytes()[..6]);
         }
-        let (mut checksums, mut count) = ([[0; 4]; SEGMENT_BLOCKS], 0);
-        for block in &self.blocks {
-            if let Block::Data { checksum, .. } = block {
-                checksums[count] = checksum.to_le_bytes();
-                count += 1;
-            }
+        if self.states == ALL_DATA {
+            w.raw(self.checksums.map(u32::to_le_bytes).as_flattened());
+            return;
         }
-        w.raw(checksums[..count].as_flattened());
-        w.bytes
+        for slot in (0..SEGMENT_BLOCKS).filter(|slot| self.state(*slot) == DATA) {
+            w.u32(self.checksums[slot]);
+        }
     }
 
     /// Runs of blocks that lie side by side on the device: (first block, blocks, device block).
-    fn extents(&self) -> Few<(u8, u8, u64)> {
-        let mut extents: Few<(u8, u8, u64)> = Few::new();
-        for (i, block) in self.blocks.iter().enumerate() {
-            let Some(at) = block.at() else { continue };
+    fn extents(&self) -> SmallVec<[(u8, u8, u64); SEGMENT_BLOCKS]> {
+        let mut extents = SmallVec::new();
+        if let (ALL_DATA, Places::From(at)) = (self.states, &self.places) {
+            extents.push((0, SEGMENT_BLOCKS as u8, *at));
+            return extents;
+        }
+        for slot in (0..SEGMENT_BLOCKS).filter(|slot| self.state(*slot) >= LOST) {
+            let at = self.places.of(slot);
             match extents.last_mut() {
-                Some((first, len, start))
-                    if usize::from(*first) + usize::from(*len) == i && *start + u64::from(*len) == at =>
-                {
+                Some((first, len, start)) if usize::from(*first + *len) == slot && *start + u64::from(*len) == at => {
                     *len += 1;
                 }
-                _ => extents.push((i as u8, 1, at)),
+                _ => extents.push((slot as u8, 1, at)),
             }
         }
         extents
@@ -135,39 +190,68 @@ impl Segment {
         if version != VERSION {
             return Err(Malformed::Version { what: "segment", found: version.into(), known: VERSION.into() });
         }
-        let states = r.raw(SEGMENT_BLOCKS / 4, "block states")?;
-        let (mut places, mut placed) = ([0u64; SEGMENT_BLOCKS], 0u64);
+        let mut segment = Self { states: r.u128("block states")?, ..Self::default() };
+        let mut placed = 0;
         for _ in 0..r.u8("extent count")? {
-            let (first, len) = (r.u8("extent start")?, r.u8("extent length")?);
-            let (codec, shard, stored) = (r.u8("codec")?, r.u8("shard")?, r.u16("stored length")?);
-            if codec != 0 || shard != 0 || stored != u16::from(len) {
-                return Err(Malformed::Value { field: "extent codec", value: codec.into() });
-            }
-            let mut at = [0u8; 8];
-            at[..6].copy_from_slice(r.raw(6, "extent place")?);
-            let at = u64::from_le_bytes(at);
-            let blocks = usize::from(first)..usize::from(first) + usize::from(len);
-            let run = places.get_mut(blocks).ok_or(Malformed::Value { field: "extent length", value: len.into() })?;
-            run.iter_mut().zip(at..).for_each(|(place, at)| *place = at);
-            placed |= (((1u128 << len) - 1) << first) as u64;
+            let (slots, at) = decode_extent(&mut r)?;
+            segment.places.set(slots.clone(), at, placed == 0);
+            placed |= PLACED.unbounded_shr(128 - 2 * slots.len() as u32).unbounded_shl(2 * slots.start as u32);
         }
-        let (mut segment, mut needed) = (Self::default(), 0u64);
-        for (i, (block, at)) in segment.blocks.iter_mut().zip(places).enumerate() {
-            let state = states[i / 4] >> (i % 4 * 2) & 3;
-            needed |= u64::from(state >> 1) << i;
-            *block = match state {
-                0 => Block::Absent,
-                1 => Block::Zero,
-                2 => Block::Lost { at },
-                _ => Block::Data { at, checksum: r.u32("block checksum")? },
-            };
-        }
-        if needed != placed {
-            let block = (needed ^ placed).trailing_zeros();
+        if placed != segment.states & PLACED {
+            let block = (placed ^ segment.states & PLACED).trailing_zeros() / 2;
             return Err(Malformed::Value { field: "a block that its extent contradicts", value: block.into() });
+        }
+        if segment.states == ALL_DATA {
+            let checksums = r.raw(4 * SEGMENT_BLOCKS, "block checksum")?.as_chunks().0;
+            segment.checksums = std::array::from_fn(|slot| u32::from_le_bytes(checksums[slot]));
+        } else {
+            for slot in 0..SEGMENT_BLOCKS {
+                if segment.state(slot) == DATA {
+                    segment.checksums[slot] = r.u32("block checksum")?;
+                }
+            }
         }
         r.finish()?;
         Ok(segment)
+    }
+}
+
+/// Its slots, and the place of the first.
+fn decode_extent(r: &mut Reader<'_>) -> Result<(Range<usize>, u64), Malformed> {
+    let (first, len) = (r.u8("extent start")?, r.u8("extent length")?);
+    let (codec, shard, stored) = (r.u8("codec")?, r.u8("shard")?, r.u16("stored length")?);
+    if codec != 0 || shard != 0 || stored != u16::from(len) {
+        return Err(Malformed::Value { field: "extent codec", value: codec.into() });
+    }
+    let mut at = [0u8; 8];
+    at[..6].copy_from_slice(r.raw(6, "extent place")?);
+    let slots = usize::from(first)..usize::from(first) + usize::from(len);
+    if slots.end > SEGMENT_BLOCKS {
+        return Err(Malformed::Value { field: "extent length", value: len.into() });
+    }
+    Ok((slots, u64::from_le_bytes(at)))
+}
+
+impl Places {
+    fn of(&self, slot: usize) -> u64 {
+        match self {
+            Self::From(first) => first.wrapping_add(slot as u64),
+            Self::Apart(places) => places[slot],
+        }
+    }
+
+    /// These slots lie side by side from `at` on; `alone` where no other has a place.
+    fn set(&mut self, slots: Range<usize>, at: u64, alone: bool) {
+        let first = at.wrapping_sub(slots.start as u64);
+        match self {
+            _ if alone => *self = Self::From(first),
+            Self::From(same) if *same == first => {}
+            Self::From(_) => {
+                let place = |slot| if slots.contains(&slot) { first.wrapping_add(slot as u64) } else { self.of(slot) };
+                *self = Self::Apart(Box::new(std::array::from_fn(place)));
+            }
+            Self::Apart(places) => places[slots].iter_mut().zip(at..).for_each(|(place, at)| *place = at),
+        }
     }
 }
 
@@ -193,13 +277,10 @@ pub struct ObjectInfo {
 }
 
 impl ObjectInfo {
-    /// The row's value.
-    #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
-        let mut w = Writer::default();
+    /// Adds the row's value.
+    pub(crate) fn encode(&self, w: &mut Writer) {
         w.u8(VERSION).u64(self.version.c.0).u64(self.version.seq);
         w.u64(self.birth.0).u64(self.snap_context.0).u64(self.segments).u32(self.shared);
-        w.bytes
     }
 
     /// Reads a row's value.
@@ -226,19 +307,48 @@ impl ObjectInfo {
 
 #[cfg(test)]
 mod tests {
+    use cairn_types::id::mix;
+
     use super::*;
+
+    fn encoded(segment: &Segment) -> Vec<u8> {
+        let mut w = Writer::default();
+        segment.encode(&mut w);
+        w.bytes
+    }
+
+    #[test]
+    fn a_segment_holds_what_an_array_holds() {
+        for seed in 0..200 {
+            let (mut segment, mut array, mut random) = (Segment::default(), [Block::Absent; SEGMENT_BLOCKS], seed);
+            for _ in 0..12 {
+                random = mix(random);
+                let [first, len, kind, at, ..] = random.to_le_bytes().map(usize::from);
+                let first = if first > 127 { 0 } else { first % SEGMENT_BLOCKS };
+                for (i, slot) in (first..SEGMENT_BLOCKS).take(len % 128).enumerate() {
+                    let at = (at % 3 * 20 + i) as u64;
+                    let data = Block::Data { at, checksum: mix(random + at) as u32 };
+                    array[slot] = [Block::Absent, Block::Zero, Block::Lost { at }, data, data, data][kind % 6];
+                    segment.set(slot, array[slot]);
+                }
+                assert!(segment.blocks().eq(array), "seed {seed}");
+                assert!(Segment::decode(&encoded(&segment)).unwrap().blocks().eq(array), "seed {seed}");
+                assert_eq!(segment.is_absent(), array == [Block::Absent; SEGMENT_BLOCKS]);
+            }
+        }
+    }
 
     #[test]
     fn segments_survive_the_trip() {
         let mut segment = Segment::default();
-        segment.blocks[0] = Block::Zero;
-        segment.blocks[1] = Block::Lost { at: 77 };
+        segment.set(0, Block::Zero);
+        segment.set(1, Block::Lost { at: 77 });
         for i in 5..20u64 {
-            segment.blocks[i as usize] = Block::Data { at: 0x0102_0304_0500 + i, checksum: i as u32 };
+            segment.set(i as usize, Block::Data { at: 0x0102_0304_0500 + i, checksum: i as u32 });
         }
-        segment.blocks[63] = Block::Data { at: 9, checksum: 1 };
+        segment.set(63, Block::Data { at: 9, checksum: 1 });
         assert_eq!(segment.extents().len(), 3);
-        let bytes = segment.encode();
+        let bytes = encoded(&segment);
         assert_eq!(Segment::decode(&bytes).unwrap(), segment);
         assert!(Segment::decode(&bytes[..bytes.len() - 1]).is_err());
     }
@@ -246,18 +356,18 @@ mod tests {
     #[test]
     fn the_largest_row_is_bounded() {
         let mut segment = Segment::default();
-        for (i, block) in segment.blocks.iter_mut().enumerate() {
-            *block = Block::Data { at: i as u64 * 2, checksum: 1 };
+        for slot in 0..SEGMENT_BLOCKS {
+            segment.set(slot, Block::Data { at: slot as u64 * 2, checksum: 1 });
         }
-        assert_eq!(segment.encode().len(), 1 + 16 + 1 + 64 * 12 + 64 * 4);
-        assert!(segment.encode().len() <= crate::tree::MAX_VALUE);
+        assert_eq!(encoded(&segment).len(), 1 + 16 + 1 + 64 * 12 + 64 * 4);
+        assert!(encoded(&segment).len() <= crate::tree::MAX_VALUE);
     }
 
     #[test]
     fn an_extent_beside_its_blocks_is_refused() {
         let mut segment = Segment::default();
-        segment.blocks[0] = Block::Data { at: 1, checksum: 1 };
-        let mut bytes = segment.encode();
+        segment.set(0, Block::Data { at: 1, checksum: 1 });
+        let mut bytes = encoded(&segment);
         for first in [1, 64, 255] {
             bytes[18] = first;
             assert!(Segment::decode(&bytes).is_err());
@@ -267,8 +377,8 @@ mod tests {
     #[test]
     fn an_unknown_codec_is_refused() {
         let mut segment = Segment::default();
-        segment.blocks[0] = Block::Data { at: 1, checksum: 1 };
-        let mut bytes = segment.encode();
+        segment.set(0, Block::Data { at: 1, checksum: 1 });
+        let mut bytes = encoded(&segment);
         bytes[20] = 3;
         assert!(Segment::decode(&bytes).is_err());
     }

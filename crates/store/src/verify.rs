@@ -202,7 +202,7 @@ impl<'a> Check<'a> {
     }
 
     fn claims(&mut self, object: Key, number: u16, segment: &Segment) {
-        for (slot, block) in segment.blocks.iter().enumerate() {
+        for (slot, block) in segment.blocks().enumerate() {
             if let Some(at) = block.at()
                 && !self.indexed.mark(at)
             {
@@ -239,9 +239,9 @@ impl<'a> Check<'a> {
     /// One segment as it is now: its places, and its bytes.
     fn segment(&mut self, object: Key, number: u16, segment: &Segment, store: Option<&Store>) {
         let mut run: Vec<(u64, u32, u64)> = Vec::new();
-        for (slot, block) in segment.blocks.iter().enumerate() {
+        for (slot, block) in segment.blocks().enumerate() {
             let offset = offset_of(number, slot);
-            let (at, checksum) = match *block {
+            let (at, checksum) = match block {
                 Block::Absent | Block::Zero => continue,
                 Block::Lost { at } => {
                     self.report.bad_blocks += 1;
@@ -322,13 +322,13 @@ mod tests {
         let object = |index| ObjectId { pool: PoolId(1), volume: VolumeId(1), index, snapshot: SnapId::HEAD };
         let mut segment = Segment::default();
         let mut check = Check::new(&disk, &superblock);
-        segment.blocks[3] = Block::Data { at: 1000, checksum };
+        segment.set(3, Block::Data { at: 1000, checksum });
         check.segment(Key::new(object(1)), 0, &segment, None);
         assert!(check.report.is_clean());
         check.segment(Key::new(object(2)), 1, &segment, None);
-        segment.blocks[3] = Block::Data { at: 1 << 40, checksum };
+        segment.set(3, Block::Data { at: 1 << 40, checksum });
         check.segment(Key::new(object(3)), 0, &segment, None);
-        segment.blocks[3] = Block::Data { at: 1001, checksum: checksum ^ 1 };
+        segment.set(3, Block::Data { at: 1001, checksum: checksum ^ 1 });
         check.segment(Key::new(object(4)), 0, &segment, None);
         let named: Vec<_> = check.report.problems.iter().map(|problem| (problem.object, problem.offset)).collect();
         let expected = [(object(2), 67 * 4096), (object(3), 3 * 4096), (object(4), 3 * 4096)];

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cairn_disk::Disk;
 
 use crate::error::Error;
-use crate::tree::{NODE_SIZE, Node, NodeRef, check_children};
+use crate::tree::{NODE_SIZE, Node, NodeRef, rows_in};
 
 /// Reads one node and checks it against what its parent says.
 pub(crate) fn read_node(disk: &dyn Disk, at: NodeRef) -> Result<Node, Error> {
@@ -16,7 +16,7 @@ pub(crate) fn read_node(disk: &dyn Disk, at: NodeRef) -> Result<Node, Error> {
     }
     let place = || format!("index node {}", at.block);
     let node = Node::decode(&Bytes::from(page)).map_err(|malformed| Error::Malformed { place: place(), malformed })?;
-    if check_children(&node) {
+    if node.is_in_order() {
         return Ok(node);
     }
     let malformed = crate::Malformed::Value { field: "order of keys in a node", value: at.block };
@@ -28,7 +28,7 @@ pub(crate) enum Found<'a> {
     /// A node, at this block.
     Node(u64),
     /// A row.
-    Row(&'a Bytes, &'a Bytes),
+    Row(&'a [u8], &'a [u8]),
 }
 
 /// Visits every node and every row, rows in key order.
@@ -39,8 +39,9 @@ pub(crate) fn walk(
 ) -> Result<(), Error> {
     let Some(at) = root else { return Ok(()) };
     visit(Found::Node(at.block))?;
-    match read_node(disk, at)? {
-        Node::Leaf(rows) => rows.iter().try_for_each(|(key, value)| visit(Found::Row(key, value))),
-        Node::Inner(_, children) => children.iter().try_for_each(|(_, child)| walk(disk, Some(*child), visit)),
+    let node = read_node(disk, at)?;
+    if node.level() == 0 {
+        return rows_in(node.entries_from(0)).try_for_each(|(key, value)| visit(Found::Row(key, value)));
     }
+    (0..node.count()).try_for_each(|child| walk(disk, Some(node.child(child)), visit))
 }

@@ -116,7 +116,7 @@ impl Store {
             for change in &delta.changes {
                 let Some(at) = change.to.at() else { continue };
                 let (segment, slot) = split(change.block);
-                let now = self.gathered(delta.key, segment).blocks[slot].at();
+                let now = self.gathered(delta.key, segment).block(slot).at();
                 if now != Some(at) && !self.is_planned(delta.key, change.block, at) {
                     freed.insert(at);
                 }
@@ -148,7 +148,7 @@ impl Store {
         if delta.remove {
             for segment in segments_in(mask) {
                 let old = self.gathered(key, segment);
-                let blocks = old.blocks.iter().enumerate();
+                let blocks = old.blocks().enumerate();
                 replaced.extend(blocks.filter_map(|(slot, b)| Some((u32::from(segment) * 64 + slot as u32, b.at()?))));
                 self.put_row(RowKey::segment(key, segment), Row::Gone);
             }
@@ -161,11 +161,11 @@ impl Store {
                 self.put_row(RowKey::segment(key, segment), Row::Gone);
                 let blocks = Arc::make_mut(&mut changed);
                 for change in changes {
-                    let slot = &mut blocks.blocks[split(change.block).1];
-                    if let Some(at) = slot.at().filter(|at| change.to.at() != Some(*at)) {
+                    let slot = split(change.block).1;
+                    if let Some(at) = blocks.block(slot).at().filter(|at| change.to.at() != Some(*at)) {
                         replaced.push((change.block, at));
                     }
-                    *slot = change.to;
+                    blocks.set(slot, change.to);
                 }
                 let gone = changes[0].to == Block::Absent && blocks.is_absent();
                 mask = if gone { mask & !(1 << segment) } else { mask | 1 << segment };

@@ -18,10 +18,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cairn_types::peer::LogEntry;
+use smallvec::SmallVec;
 
 use super::dirty::nodes_for;
 use super::pace::Pace;
-use super::{LogPosition, PgRow, Planned, Purpose, Row, Store, Waiter};
+use super::slice::Slice;
+use super::{LogPosition, PgRow, Planned, Purpose, Store, Waiter};
 use crate::codec::{Malformed, Reader, Writer};
 use crate::error::Error;
 use crate::io::IoOp;
@@ -29,7 +31,7 @@ use crate::key::RowKey;
 use crate::planted::{Bug, planted};
 use crate::record::{Origin, decode_entry, encode_entry};
 use crate::superblock::{Checkpoint, Superblock};
-use crate::tree::{Change, MAX_VALUE, NodeRef, Rewrite};
+use crate::tree::{NodeRef, Rewrite};
 
 /// Rows merged in one step, at most and at least.
 const SLICE: usize = 64;
@@ -48,7 +50,7 @@ const DISCARD_MAX: u64 = 16 << 10;
 /// never used until the device is full: a thin file would grow to its whole size.
 const QUARANTINE_MAX: usize = 16 << 10;
 /// The format of rows written here.
-const ROW_VERSION: u8 = 1;
+pub(super) const ROW_VERSION: u8 = 1;
 
 /// A checkpoint under way.
 #[derive(Debug)]
@@ -62,7 +64,7 @@ pub(super) struct Run {
     copies: usize,
     rows_left: usize,
     last_row: Option<RowKey>,
-    slice: Vec<Change>,
+    slice: Slice,
     /// A slice was merged, the last one or not, and its nodes have no places yet.
     unsettled: Option<bool>,
     rewrite: Option<Rewrite>,
@@ -172,9 +174,9 @@ impl Store {
             copies: self.deferred.through(self.epoch),
             rows_left: rows,
             last_row: None,
-            slice: Vec::new(),
+            slice: Slice::default(),
             unsettled: None,
-            rewrite: Some(Rewrite::new(self.root, number)),
+            rewrite: Some(Rewrite::new(self.root, number, self.pool.clone())),
             finished: None,
             node_writes: 0,
             relogs,
@@ -256,7 +258,7 @@ impl Store {
         if run.slice.is_empty() {
             let due = run.due_rows(self.ring.written)?;
             for (key, row) in self.dirty.frozen_after(run.last_row.clone()).take(due) {
-                push_changes(&key, row, &mut self.chunks, &mut run.slice);
+                run.slice.push(&key, &row, &mut self.chunks);
                 (run.last_row, run.rows_left) = (Some(key), run.rows_left - 1);
                 if run.slice.len() >= SLICE {
                     break;
@@ -267,7 +269,8 @@ impl Store {
         if run.slice.is_empty() {
             return Some(true);
         }
-        if let Err(misses) = rewrite.apply(&run.slice, &mut self.cache) {
+        let merged = rewrite.apply(&run.slice.changes().collect::<SmallVec<[_; SLICE]>>(), &mut self.cache);
+        if let Err(misses) = merged {
             misses.into_iter().for_each(|miss| {
                 self.missed(miss);
             });
@@ -292,7 +295,7 @@ impl Store {
         nodes.sort_by_key(|(block, _)| *block);
         let mut writes = 0;
         for run in nodes.chunk_by(|a, b| a.0 + 1 == b.0) {
-            let pieces = run.iter().map(|(_, page)| self.aligned(page)).collect();
+            let pieces = run.iter().map(|(_, page)| page.clone()).collect();
             self.issue(IoOp::Write { offset: run[0].0 * 4096, pieces, fua: false }, Purpose::NodeWrite);
             writes += 1;
         }
@@ -372,37 +375,6 @@ impl Store {
     }
 }
 
-/// The index rows of a row in memory: attributes and log entries may take several.
-fn push_changes(key: &RowKey, row: Row, chunks: &mut BTreeMap<RowKey, u16>, out: &mut Vec<Change>) {
-    let before = chunks.get(key).copied().unwrap_or(1);
-    let mut value = match row {
-        Row::Gone => Bytes::new(),
-        Row::Pg(row) => encode_pg_row(row).into(),
-        Row::Object(info) => info.encode().into(),
-        Row::Segment(segment) => segment.encode().into(),
-        Row::Attribute(value) => with_length(&value).into(),
-        Row::Log(value) => value,
-    };
-    let mut count = 0;
-    while !value.is_empty() {
-        out.push((key.encode(count), Some(value.split_to(value.len().min(MAX_VALUE)))));
-        count += 1;
-    }
-    out.extend((count..before).map(|chunk| (key.encode(chunk), None)));
-    if count > 1 {
-        chunks.insert(key.clone(), count);
-    } else if before > 1 {
-        chunks.remove(key);
-    }
-}
-
-/// Version, length, bytes: the first chunk tells how many there must be.
-fn with_length(bytes: &[u8]) -> Vec<u8> {
-    let mut w = Writer::with_capacity(5 + bytes.len());
-    w.u8(ROW_VERSION).blob(bytes);
-    w.bytes
-}
-
 /// The bytes of a chunked value, all chunks joined.
 pub(super) fn without_length(value: &[u8]) -> Result<&[u8], Malformed> {
     let mut r = Reader::new(value);
@@ -414,8 +386,7 @@ pub(super) fn without_length(value: &[u8]) -> Result<&[u8], Malformed> {
 
 /// The value of an entry's row, in place of what `w` had.
 pub(super) fn encode_log_row(entry: &LogEntry, w: &mut Writer) {
-    w.bytes.clear();
-    let start = w.u8(ROW_VERSION).u32(0).bytes.len();
+    let start = w.clear().u8(ROW_VERSION).u32(0).bytes.len();
     encode_entry(entry, w);
     let len = (w.bytes.len() - start) as u32;
     w.bytes[1..start].copy_from_slice(&len.to_le_bytes());
@@ -428,10 +399,8 @@ pub(super) fn decode_log_row(value: &[u8]) -> Result<LogEntry, Malformed> {
     Ok(entry)
 }
 
-fn encode_pg_row(row: PgRow) -> Vec<u8> {
-    let mut w = Writer::default();
+pub(super) fn encode_pg_row(row: PgRow, w: &mut Writer) {
     w.u8(ROW_VERSION).u64(row.commit).u64(row.kept_from);
-    w.bytes
 }
 
 pub(super) fn decode_pg_row(value: &[u8]) -> Result<PgRow, Malformed> {

@@ -88,7 +88,7 @@ pub(super) fn draft_data(
         let block = offset / BLOCK_SIZE + i as u32;
         let (segment, slot) = split(block);
         let now = view.segment(key, segment);
-        let at = match now.blocks[slot] {
+        let at = match now.block(slot) {
             Block::Data { at, .. } | Block::Lost { at } if small || planted(Bug::WriteInPlace) => at,
             _ => {
                 *fresh += 1;
@@ -121,7 +121,7 @@ pub(super) fn draft_remove(object: ObjectId, view: &mut View) -> Draft {
     let mut changes = Few::new();
     for (segment, blocks) in view.object(key) {
         let old = std::mem::take(blocks);
-        for slot in (0..SEGMENT_BLOCKS).filter(|slot| old.blocks[*slot] != Block::Absent) {
+        for slot in (0..SEGMENT_BLOCKS).filter(|slot| old.block(*slot) != Block::Absent) {
             let block = u32::from(segment) * SEGMENT_BLOCKS as u32 + slot as u32;
             changes.push(BlockChange { block, to: Block::Absent, data: None, inline: false });
         }

@@ -31,6 +31,7 @@ mod plan;
 mod prewrite;
 mod read;
 mod replay;
+mod slice;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -45,6 +46,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::Few;
 use crate::alloc::Allocator;
+use crate::codec::Writer;
 use crate::error::Error;
 use crate::io::{Io, IoId, IoOp, IoResult};
 use crate::key::{Key, RowKey};
@@ -288,6 +290,8 @@ pub struct Store {
     config: Config,
     superblock: Superblock,
     pool: BufferPool,
+    /// Memory for bytes that one step writes and reads.
+    scratch: Writer,
     failed: Option<Error>,
 
     next_io: u64,

@@ -15,6 +15,7 @@ use super::checkpoint::{decode_log_row, decode_pg_row, without_length};
 use super::{Config, LogPosition, Pending, Pg, PgRow, RingState, Store};
 use crate::alloc::{Allocator, UsedMap};
 use crate::codec::Malformed;
+use crate::codec::Writer;
 use crate::error::Error;
 use crate::format::{read_superblock, write_superblock};
 use crate::key::{RowKey, Scope};
@@ -138,7 +139,7 @@ pub(super) fn read_index(disk: &dyn Disk, superblock: &Superblock, used: &mut Us
             }
             RowKey::Object(_, crate::key::Part::Segment(_)) => {
                 let segment = Segment::decode(value).map_err(|malformed| row_error(&row, malformed))?;
-                for at in segment.blocks.iter().filter_map(|block| block.at()) {
+                for at in segment.blocks().filter_map(Block::at) {
                     if !used.mark(at) {
                         return Err(Error::CorruptExtent { block: at });
                     }
@@ -148,7 +149,7 @@ pub(super) fn read_index(disk: &dyn Disk, superblock: &Superblock, used: &mut Us
             RowKey::Attribute(..) | RowKey::Log(..) => {
                 if chunk == 0 {
                     finish(&mut content, partial.take())?;
-                    partial = Some((row, BytesMut::from(&value[..])));
+                    partial = Some((row, BytesMut::from(value)));
                 } else if let Some((key, bytes)) = partial.as_mut().filter(|(key, _)| *key == row) {
                     bytes.extend_from_slice(value);
                     content.chunks.insert(key.clone(), chunk + 1);
@@ -245,6 +246,7 @@ impl Store {
             placed: BTreeMap::new(),
             group: None,
             apply: VecDeque::new(),
+            scratch: Writer::default(),
             want_sync: Vec::new(),
             syncing: false,
             cache: NodeCache::new(config.cached_nodes),

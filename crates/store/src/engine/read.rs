@@ -73,7 +73,7 @@ impl Store {
             };
             let from = (block - first) as usize;
             let len = (SEGMENT_BLOCKS - slot).min(blocks.len() - from);
-            blocks[from..from + len].copy_from_slice(&stored.blocks[slot..slot + len]);
+            blocks[from..from + len].iter_mut().zip(slot..).for_each(|(block, slot)| *block = stored.block(slot));
         }
         if waiting {
             return Err(Wait);
@@ -262,7 +262,7 @@ impl Store {
         let mut from = RowKey::Object(first, Part::Info).encode(0);
         loop {
             let rows = tree::rows_from(self.root, &from, &mut self.cache).map_err(|miss| self.missed(miss))?;
-            for (key, _) in &rows.rows {
+            for (key, _) in rows.iter() {
                 let Ok((RowKey::Object(key, part), _)) = RowKey::decode(key) else { return Ok((found, None)) };
                 if key != first && !inside(&key) {
                     return Ok((found, None));

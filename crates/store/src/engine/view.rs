@@ -8,7 +8,6 @@ use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
 use super::{Above, Purpose, Row, Store};
-use crate::codec::Malformed;
 use crate::error::Error;
 use crate::io::IoOp;
 use crate::key::{Key, Part, RowKey};
@@ -49,11 +48,7 @@ impl Store {
         if let Some(row) = self.dirty.get(&at).or_else(|| self.recent.rows.get(&(key, part)).cloned()) {
             return Ok(row);
         }
-        let row = match (self.stored(&at)?, part) {
-            (None, _) => Row::Gone,
-            (Some(value), Part::Info) => Row::Object(self.decoded(&at, ObjectInfo::decode(&value))?),
-            (Some(value), Part::Segment(_)) => Row::Segment(self.decoded(&at, Segment::decode(&value).map(Arc::new))?),
-        };
+        let row = self.stored(key, part)?;
         self.recent.rows.insert((key, part), row.clone());
         self.recent.by_age.push_back((key, part));
         Ok(row)
@@ -67,13 +62,16 @@ impl Store {
         }
     }
 
-    fn stored(&mut self, row: &RowKey) -> Result<Option<Bytes>, Wait> {
-        tree::get(self.root, &row.encode(0), &mut self.cache).map_err(|miss| self.missed(miss))
-    }
-
-    fn decoded<T>(&mut self, row: &RowKey, value: Result<T, Malformed>) -> Result<T, Wait> {
-        value.map_err(|malformed| {
-            self.fail(Error::Malformed { place: format!("the row {row:?}"), malformed });
+    /// As the durable index has it.
+    fn stored(&mut self, key: Key, part: Part) -> Result<Row, Wait> {
+        let at = RowKey::Object(key, part);
+        at.put(0, self.scratch.clear());
+        let found = tree::get(self.root, &self.scratch.bytes, &mut self.cache, |value| match part {
+            Part::Info => ObjectInfo::decode(value).map(Row::Object),
+            Part::Segment(_) => Segment::decode(value).map(|segment| Row::Segment(Arc::new(segment))),
+        });
+        found.map_err(|miss| self.missed(miss))?.unwrap_or(Ok(Row::Gone)).map_err(|malformed| {
+            self.fail(Error::Malformed { place: format!("the row {at:?}"), malformed });
             Wait
         })
     }
@@ -99,7 +97,7 @@ impl Store {
             }
         } else {
             match Node::decode(page) {
-                Ok(node) => self.cache.insert(at, Arc::new(node)),
+                Ok(node) => self.cache.insert(at, node),
                 Err(malformed) => {
                     self.fail(Error::Malformed { place: format!("index node {}", at.block), malformed });
                 }
@@ -137,8 +135,8 @@ impl Above {
 /// Changes a block in a plan's view. Planning asks only where blocks lie, so one that stays in its place is left as it is, and an
 /// overwrite does not copy the segment.
 pub(super) fn replace(view: &mut Arc<Segment>, slot: usize, to: Block) {
-    if to.at().is_none() || view.blocks[slot].at() != to.at() {
-        Arc::make_mut(view).blocks[slot] = to;
+    if to.at().is_none() || view.block(slot).at() != to.at() {
+        Arc::make_mut(view).set(slot, to);
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use cairn_disk::BufferPool;
 use cairn_types::peer::{EntryOp, LogPoint};
 use cairn_types::{ConfVersion, Version};
 
@@ -12,7 +13,7 @@ use crate::key::{Key, Part, RowKey};
 use crate::record::{Origin, Piece, PieceTo, TxnImage, encode_entry, encode_pieces, example_header};
 use crate::segment::{Block, Segment};
 use crate::superblock::{COPIES, REGIONS_START, example};
-use crate::tree::encode_leaf;
+use crate::tree;
 
 const DOCUMENT: &str = include_str!("../../../../docs/design/disk-format.md");
 
@@ -124,8 +125,10 @@ fn the_record_header_is_as_described() {
 
 #[test]
 fn the_node_header_is_as_described() {
-    let row = (Bytes::from_static(b"key"), Bytes::from_static(b"value"));
-    let bytes = encode_leaf(77, 12, &[row]);
+    let mut entries = Writer::default();
+    tree::put_row((b"key", b"value"), &mut entries);
+    let bytes =
+        tree::Header { level: 0, count: 1, checkpoint: 12, block: 77 }.seal(&entries.bytes, &BufferPool::new(0));
     let fields: [(&str, &[u8]); 6] = [
         ("magic", b"CIDX"),
         ("version", &[1]),
@@ -209,15 +212,17 @@ fn entries_and_pieces_are_as_described() {
 #[test]
 fn segments_and_keys_are_as_described() {
     let mut segment = Segment::default();
-    segment.blocks[1] = Block::Zero;
-    segment.blocks[2] = Block::Lost { at: 4000 };
-    segment.blocks[4] = Block::Data { at: 0x0102_0304, checksum: 7 };
-    segment.blocks[5] = Block::Data { at: 0x0102_0305, checksum: 8 };
+    segment.set(1, Block::Zero);
+    segment.set(2, Block::Lost { at: 4000 });
+    segment.set(4, Block::Data { at: 0x0102_0304, checksum: 7 });
+    segment.set(5, Block::Data { at: 0x0102_0305, checksum: 8 });
     let mut expected = vec![1, 0b10_01_00, 0b1111];
     expected.resize(17, 0);
     expected.extend([2, 2, 1, 0, 0, 1, 0, 0xa0, 0x0f, 0, 0, 0, 0]);
     expected.extend([4, 2, 0, 0, 2, 0, 4, 3, 2, 1, 0, 0, 7, 0, 0, 0, 8, 0, 0, 0]);
-    assert_eq!(segment.encode(), expected);
+    let mut w = Writer::default();
+    segment.encode(&mut w);
+    assert_eq!(w.bytes, expected);
 
     let tag = |words: &str| {
         let row = DOCUMENT.lines().find(|line| line.contains(words)).expect("the row is there");

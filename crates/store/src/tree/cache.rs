@@ -1,13 +1,13 @@
 //! Nodes kept in memory: two generations, so that what was used since the last turn of the wheel survives it.
 
-use std::sync::Arc;
+use std::collections::hash_map::Entry;
 
 use rustc_hash::FxHashMap;
 
 use super::node::{Node, NodeRef};
 
 /// By block: its checksum, and the node.
-type Generation = FxHashMap<u64, (u32, Arc<Node>)>;
+type Generation = FxHashMap<u64, (u32, Node)>;
 
 /// At most `2 * capacity` nodes.
 #[derive(Debug)]
@@ -22,16 +22,15 @@ impl NodeCache {
         Self { young: Generation::default(), old: Generation::default(), capacity: capacity.max(512) }
     }
 
-    pub(crate) fn get(&mut self, at: NodeRef) -> Option<Arc<Node>> {
-        if let Some((crc, node)) = self.young.get(&at.block) {
-            return (*crc == at.crc).then(|| Arc::clone(node));
-        }
-        let (crc, node) = self.old.remove(&at.block).filter(|(crc, _)| *crc == at.crc)?;
-        self.young.insert(at.block, (crc, Arc::clone(&node)));
-        Some(node)
+    pub(crate) fn get(&mut self, at: NodeRef) -> Option<&Node> {
+        let (crc, node) = match self.young.entry(at.block) {
+            Entry::Occupied(young) => young.into_mut(),
+            Entry::Vacant(place) => place.insert(self.old.remove(&at.block).filter(|(crc, _)| *crc == at.crc)?),
+        };
+        (*crc == at.crc).then_some(node)
     }
 
-    pub(crate) fn insert(&mut self, at: NodeRef, node: Arc<Node>) {
+    pub(crate) fn insert(&mut self, at: NodeRef, node: Node) {
         if self.young.len() >= self.capacity {
             self.old = std::mem::take(&mut self.young);
         }

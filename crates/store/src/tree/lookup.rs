@@ -2,57 +2,56 @@
 
 use bytes::Bytes;
 
-use super::node::{Node, NodeRef, Row};
+use super::node::{Node, NodeRef, Row, rows_in};
 use super::{Miss, NodeCache};
 
-/// The value of a key.
-pub(crate) fn get(root: Option<NodeRef>, key: &[u8], cache: &mut NodeCache) -> Result<Option<Bytes>, Miss> {
+/// What `read` makes of the value of a key.
+pub(crate) fn get<T>(
+    root: Option<NodeRef>,
+    key: &[u8],
+    cache: &mut NodeCache,
+    read: impl FnOnce(&[u8]) -> T,
+) -> Result<Option<T>, Miss> {
     let Some(mut at) = root else { return Ok(None) };
     loop {
-        match cache.get(at).ok_or(Miss(at))?.as_ref() {
-            Node::Inner(_, children) => at = children[Node::child_of(children, key)].1,
-            Node::Leaf(rows) => {
-                let found = rows.binary_search_by(|(k, _)| k.as_ref().cmp(key));
-                return Ok(found.ok().map(|i| rows[i].1.clone()));
-            }
+        let node = cache.get(at).ok_or(Miss(at))?;
+        if node.level() == 0 {
+            let row = rows_in(node.entries_from(node.row_of(key))).next();
+            return Ok(row.filter(|(found, _)| *found == key).map(|(_, value)| read(value)));
         }
+        at = node.child(node.child_of(key));
     }
 }
 
 /// Some rows in key order, and where to go on.
 #[derive(Debug)]
 pub(crate) struct Rows {
-    /// At or after the key that was asked for; may be empty although more follow.
-    pub(crate) rows: Vec<Row>,
+    /// The leaf, and its first row that is not below the key that was asked for.
+    from: Option<(Node, usize)>,
     /// The next question's key; `None` at the end of the index.
     pub(crate) next: Option<Bytes>,
 }
 
-/// The rows of one leaf from a key on.
-pub(crate) fn rows_from(root: Option<NodeRef>, from: &[u8], cache: &mut NodeCache) -> Result<Rows, Miss> {
-    let Some(mut at) = root else { return Ok(Rows { rows: Vec::new(), next: None }) };
-    let mut next = None;
-    loop {
-        match cache.get(at).ok_or(Miss(at))?.as_ref() {
-            Node::Inner(_, children) => {
-                let i = Node::child_of(children, from);
-                if let Some((first, _)) = children.get(i + 1) {
-                    next = Some(first.clone());
-                }
-                at = children[i].1;
-            }
-            Node::Leaf(rows) => {
-                let start = rows.partition_point(|(key, _)| key.as_ref() < from);
-                return Ok(Rows { rows: rows[start..].to_vec(), next });
-            }
-        }
+impl Rows {
+    /// May be none although more follow.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Row<'_>> {
+        self.from.iter().flat_map(|(leaf, first)| rows_in(leaf.entries_from(*first)))
     }
 }
 
-/// Whether a node's children can be its children: levels fall by one, keys rise. For walks over the whole index.
-pub(crate) fn check_children(node: &Node) -> bool {
-    match node {
-        Node::Leaf(rows) => rows.windows(2).all(|pair| pair[0].0 < pair[1].0),
-        Node::Inner(level, children) => *level > 0 && children.windows(2).all(|pair| pair[0].0 < pair[1].0),
+/// The rows of one leaf from a key on.
+pub(crate) fn rows_from(root: Option<NodeRef>, from: &[u8], cache: &mut NodeCache) -> Result<Rows, Miss> {
+    let Some(mut at) = root else { return Ok(Rows { from: None, next: None }) };
+    let mut next = None;
+    loop {
+        let node = cache.get(at).ok_or(Miss(at))?;
+        if node.level() == 0 {
+            return Ok(Rows { from: Some((node.clone(), node.row_of(from))), next });
+        }
+        let child = node.child_of(from);
+        if child + 1 < node.count() {
+            next = Some(node.shared_key(child + 1));
+        }
+        at = node.child(child);
     }
 }

@@ -6,17 +6,19 @@
 //! when it is read. There is no log of its own: the WAL is its truth, a checkpoint is one new root.
 
 mod cache;
+mod leaf;
 mod lookup;
 mod node;
 mod rewrite;
 
 pub(crate) use cache::NodeCache;
-pub(crate) use lookup::{check_children, get, rows_from};
+pub(crate) use leaf::Change;
+pub(crate) use lookup::{get, rows_from};
 pub use node::NodeRef;
 #[cfg(test)]
-pub(crate) use node::{MAX_KEY, encode_leaf};
-pub(crate) use node::{MAX_VALUE, NODE_SIZE, Node};
-pub(crate) use rewrite::{Change, Rewrite};
+pub(crate) use node::{Header, MAX_KEY, put_row};
+pub(crate) use node::{MAX_VALUE, NODE_SIZE, Node, rows_in};
+pub(crate) use rewrite::Rewrite;
 
 /// A node that must be read before the question can be answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

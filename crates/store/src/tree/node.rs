@@ -1,8 +1,12 @@
-//! One node of the index: its bytes and its entries.
+//! One node of the index: its bytes and its entries. It is searched as the device has it, and never taken apart.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
+use cairn_disk::BufferPool;
+use smallvec::SmallVec;
 
-use crate::codec::{Malformed, Reader, Writer};
+use crate::codec::{Malformed, Reader, Writer, fill};
 
 /// Bytes of a node on the device.
 pub(crate) const NODE_SIZE: usize = 4096;
@@ -29,25 +33,31 @@ pub struct NodeRef {
 }
 
 /// A row: key and value.
-pub(crate) type Row = (Bytes, Bytes);
+pub(crate) type Row<'a> = (&'a [u8], &'a [u8]);
 
-/// A node's entries, in key order. In an inner node the first key of each child is a lower bound of its keys.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Node {
-    /// Level 0.
-    Leaf(Vec<Row>),
-    /// The level, and the children.
-    Inner(u8, Vec<(Bytes, NodeRef)>),
+/// A node that is well formed; its entries are in key order. In an inner node the key of each child is a lower bound of its keys.
+#[derive(Clone, Debug)]
+pub(crate) struct Node {
+    page: Bytes,
+    level: u8,
+    /// Where in the page each entry begins, and where the last one ends.
+    starts: Arc<[u16]>,
 }
 
+/// Bytes before a row's key: its length and that of the value.
+const ROW_HEAD: usize = 4;
+/// Bytes before a child's key, and behind it.
+const CHILD_HEAD: usize = 2;
+const CHILD_TAIL: usize = 12;
+
 /// Bytes one row takes in a leaf.
-pub(crate) fn row_len(key: &[u8], value: &[u8]) -> usize {
-    4 + key.len() + value.len()
+pub(crate) fn row_len((key, value): Row<'_>) -> usize {
+    ROW_HEAD + key.len() + value.len()
 }
 
 /// Bytes one child takes in an inner node.
 pub(crate) fn child_len(key: &[u8]) -> usize {
-    2 + key.len() + 12
+    CHILD_HEAD + key.len() + CHILD_TAIL
 }
 
 /// No key is longer: the longest is that of a PG's attribute.
@@ -55,38 +65,58 @@ const _: () = assert!(1 + 1 + 8 + 2 + crate::key::MAX_ATTRIBUTE_NAME + 2 <= MAX_
 /// Three of the largest rows fit.
 const _: () = assert!(3 * (4 + MAX_KEY + MAX_VALUE) <= ROOM);
 
-pub(crate) fn encode_leaf(block: u64, checkpoint: u64, rows: &[Row]) -> Bytes {
-    let mut w = header(block, checkpoint, 0, rows.len());
-    for (key, value) in rows {
-        w.u16(key.len() as u16).u16(value.len() as u16).raw(key).raw(value);
+/// Adds a row to the entries of a leaf.
+pub(crate) fn put_row((key, value): Row<'_>, w: &mut Writer) {
+    w.u16(key.len() as u16).u16(value.len() as u16).raw(key).raw(value);
+}
+
+/// Adds a child to the entries of an inner node.
+pub(crate) fn put_child(key: &[u8], child: NodeRef, w: &mut Writer) {
+    w.u16(key.len() as u16).raw(key).u64(child.block).u32(child.crc);
+}
+
+/// The rows in the entries of a leaf that is well formed.
+pub(crate) fn rows_in(entries: &[u8]) -> impl Iterator<Item = Row<'_>> {
+    let mut r = Reader::new(entries);
+    std::iter::from_fn(move || take_row(&mut r).ok())
+}
+
+fn take_row<'a>(r: &mut Reader<'a>) -> Result<Row<'a>, Malformed> {
+    let (key_len, value_len) = (r.u16("key length")?, r.u16("value length")?);
+    Ok((r.raw(key_len.into(), "key")?, r.raw(value_len.into(), "value")?))
+}
+
+fn take_child<'a>(r: &mut Reader<'a>) -> Result<(&'a [u8], NodeRef), Malformed> {
+    let key_len = r.u16("key length")?;
+    let key = r.raw(key_len.into(), "key")?;
+    Ok((key, NodeRef { block: r.u64("child block")?, crc: r.u32("child checksum")? }))
+}
+
+/// What a node says of itself before its entries.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Header {
+    pub(crate) level: u8,
+    pub(crate) count: usize,
+    pub(crate) checkpoint: u64,
+    pub(crate) block: u64,
+}
+
+impl Header {
+    /// The node, in memory that the disk takes as it is.
+    pub(crate) fn seal(self, entries: &[u8], pool: &BufferPool) -> Bytes {
+        assert!(entries.len() <= ROOM, "a node is split before it overflows");
+        let mut page = pool.take(NODE_SIZE);
+        let fields = [&MAGIC.to_le_bytes()[..], &[VERSION, self.level], &(self.count as u16).to_le_bytes()];
+        let place = [self.checkpoint, self.block, 0].map(u64::to_le_bytes);
+        fill(&mut page, fields.into_iter().chain([place.as_flattened(), entries]));
+        page.freeze()
     }
-    finish(w)
-}
-
-pub(crate) fn encode_inner(block: u64, checkpoint: u64, level: u8, children: &[(Bytes, NodeRef)]) -> Bytes {
-    let mut w = header(block, checkpoint, level, children.len());
-    for (key, child) in children {
-        w.u16(key.len() as u16).raw(key).u64(child.block).u32(child.crc);
-    }
-    finish(w)
-}
-
-fn header(block: u64, checkpoint: u64, level: u8, count: usize) -> Writer {
-    let mut w = Writer::with_capacity(NODE_SIZE);
-    w.u32(MAGIC).u8(VERSION).u8(level).u16(count as u16).u64(checkpoint).u64(block).u64(0);
-    w
-}
-
-fn finish(mut w: Writer) -> Bytes {
-    assert!(w.bytes.len() <= NODE_SIZE, "a node is split before it overflows");
-    w.bytes.resize(NODE_SIZE, 0);
-    Bytes::from(w.bytes)
 }
 
 impl Node {
     /// Reads a node whose checksum was found right.
-    pub(crate) fn decode(bytes: &Bytes) -> Result<Self, Malformed> {
-        let mut r = Reader::new(bytes);
+    pub(crate) fn decode(page: &Bytes) -> Result<Self, Malformed> {
+        let mut r = Reader::new(page);
         let magic = r.u32("node magic")?;
         if magic != MAGIC {
             return Err(Malformed::Value { field: "node magic", value: magic.into() });
@@ -95,32 +125,68 @@ impl Node {
         if version != VERSION {
             return Err(Malformed::Version { what: "index node", found: version.into(), known: VERSION.into() });
         }
-        let level = r.u8("node level")?;
-        let count = r.u16("node count")?;
+        let (level, count) = (r.u8("node level")?, r.u16("node count")?);
         r.raw(24, "node header")?;
-        if level == 0 {
-            let mut rows = Vec::with_capacity(count.into());
-            for _ in 0..count {
-                let (klen, vlen) = (r.u16("key length")?, r.u16("value length")?);
-                let key = bytes.slice_ref(r.raw(klen.into(), "key")?);
-                rows.push((key, bytes.slice_ref(r.raw(vlen.into(), "value")?)));
-            }
-            return Ok(Self::Leaf(rows));
-        }
-        let mut children = Vec::with_capacity(count.into());
-        for _ in 0..count {
-            let klen = r.u16("key length")?;
-            let key = bytes.slice_ref(r.raw(klen.into(), "key")?);
-            children.push((key, NodeRef { block: r.u64("child block")?, crc: r.u32("child checksum")? }));
-        }
-        if children.is_empty() {
+        if level > 0 && count == 0 {
             return Err(Malformed::Value { field: "children of an inner node", value: 0 });
         }
-        Ok(Self::Inner(level, children))
+        let mut starts = SmallVec::<[u16; 128]>::from_slice(&[HEADER as u16]);
+        let mut end = HEADER;
+        for _ in 0..count {
+            end += if level == 0 { row_len(take_row(&mut r)?) } else { child_len(take_child(&mut r)?.0) };
+            starts.push(end as u16);
+        }
+        Ok(Self { page: page.clone(), level, starts: starts[..].into() })
     }
 
-    /// Which child of an inner node holds a key.
-    pub(crate) fn child_of(children: &[(Bytes, NodeRef)], key: &[u8]) -> usize {
-        children.partition_point(|(first, _)| first.as_ref() <= key).saturating_sub(1)
+    /// Leaves are at 0.
+    pub(crate) fn level(&self) -> u8 {
+        self.level
+    }
+
+    /// Rows or children.
+    pub(crate) fn count(&self) -> usize {
+        self.starts.len() - 1
+    }
+
+    /// The bytes of its entries from this one on.
+    pub(crate) fn entries_from(&self, entry: usize) -> &[u8] {
+        &self.page[usize::from(self.starts[entry])..usize::from(self.starts[self.count()])]
+    }
+
+    /// Of a row or a child.
+    pub(crate) fn key(&self, entry: usize) -> &[u8] {
+        self.key_at(self.starts[entry])
+    }
+
+    fn key_at(&self, start: u16) -> &[u8] {
+        let entry = &self.page[start.into()..];
+        let head = if self.level == 0 { ROW_HEAD } else { CHILD_HEAD };
+        &entry[head..][..u16::from_le_bytes([entry[0], entry[1]]).into()]
+    }
+
+    /// The same for whoever outlives the node.
+    pub(crate) fn shared_key(&self, entry: usize) -> Bytes {
+        self.page.slice_ref(self.key(entry))
+    }
+
+    /// Of an inner node.
+    pub(crate) fn child(&self, entry: usize) -> NodeRef {
+        take_child(&mut Reader::new(self.entries_from(entry))).expect("it was decoded before").1
+    }
+
+    /// The first row of a leaf that is not below a key.
+    pub(crate) fn row_of(&self, key: &[u8]) -> usize {
+        self.starts[..self.count()].partition_point(|start| self.key_at(*start) < key)
+    }
+
+    /// Which child of an inner node holds a key. The first takes everything below the second one's.
+    pub(crate) fn child_of(&self, key: &[u8]) -> usize {
+        self.starts[1..self.count()].partition_point(|start| self.key_at(*start) <= key)
+    }
+
+    /// Whether its keys rise. For walks over the whole index.
+    pub(crate) fn is_in_order(&self) -> bool {
+        (0..self.count()).map(|entry| self.key(entry)).is_sorted_by(|key, next| key < next)
     }
 }

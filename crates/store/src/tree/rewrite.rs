@@ -4,15 +4,15 @@
 //! then the missing ones are named. Leaves left of the newest change are final and can be written at once, inner
 //! nodes are written at the end, so that memory holds one slice and the inner nodes above what changed.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
+use cairn_disk::BufferPool;
+use smallvec::SmallVec;
 
-use super::node::{Node, NodeRef, ROOM, Row, child_len, encode_inner, encode_leaf, row_len};
+use super::leaf::{Change, Leaf};
+use super::node::{Header, Node, NodeRef, ROOM, child_len, put_child, rows_in};
 use super::{Miss, NodeCache};
-
-/// A key and its new value; `None` removes it.
-pub(crate) type Change = (Bytes, Option<Bytes>);
+use crate::Few;
+use crate::codec::Writer;
 
 /// Leaves smaller than this are joined with a neighbour that is being rewritten anyway.
 const JOIN_BELOW: usize = ROOM * 3 / 4;
@@ -20,7 +20,7 @@ const JOIN_BELOW: usize = ROOM * 3 / 4;
 #[derive(Debug)]
 enum Child {
     Clean(NodeRef),
-    Leaf(Vec<Row>),
+    Leaf(Leaf),
     Inner(u8, Vec<(Bytes, Child)>),
 }
 
@@ -29,17 +29,18 @@ enum Child {
 pub(crate) struct Rewrite {
     root: Option<Child>,
     checkpoint: u64,
+    pool: BufferPool,
     freed: Vec<u64>,
 }
 
 impl Rewrite {
-    pub(crate) fn new(root: Option<NodeRef>, checkpoint: u64) -> Self {
-        Self { root: root.map(Child::Clean), checkpoint, freed: Vec::new() }
+    pub(crate) fn new(root: Option<NodeRef>, checkpoint: u64, pool: BufferPool) -> Self {
+        Self { root: root.map(Child::Clean), checkpoint, pool, freed: Vec::new() }
     }
 
     /// Applies a slice of changes with rising keys, all above those of earlier slices; or names the nodes that
     /// must be in the cache first.
-    pub(crate) fn apply(&mut self, changes: &[Change], cache: &mut NodeCache) -> Result<(), Vec<Miss>> {
+    pub(crate) fn apply(&mut self, changes: &[Change<'_>], cache: &mut NodeCache) -> Result<(), Vec<Miss>> {
         let mut misses = Vec::new();
         if let Some(root) = &self.root {
             collect_misses(root, changes, cache, &mut misses);
@@ -47,12 +48,12 @@ impl Rewrite {
         if !misses.is_empty() {
             return Err(misses);
         }
-        let root = self.root.take().unwrap_or_else(|| Child::Leaf(Vec::new()));
+        let root = self.root.take().unwrap_or_else(|| Child::Leaf(Leaf::default()));
         let mut level = level_of(&root, cache);
         let mut pieces = self.change(root, None, changes, cache);
         while pieces.len() > 1 {
             level += 1;
-            pieces = split_inner(level, pieces);
+            pieces = split_inner(level, pieces.into_vec());
         }
         self.root = pieces.pop().map(|(_, child)| child);
         while let Some(Child::Inner(_, children)) = &mut self.root {
@@ -69,47 +70,44 @@ impl Rewrite {
         &mut self,
         child: Child,
         left: Option<&mut Child>,
-        changes: &[Change],
+        changes: &[Change<'_>],
         cache: &mut NodeCache,
-    ) -> Vec<(Bytes, Child)> {
-        match self.open(child, cache) {
-            Child::Leaf(rows) => {
-                let mut rows = merge(rows, changes);
-                if let (Some(Child::Leaf(left)), Some((last, _))) = (left, changes.last()) {
-                    top_up(left, &mut rows, last);
+    ) -> Few<(Bytes, Child)> {
+        match child {
+            Child::Leaf(leaf) => change_leaf(leaf.entries(), left, changes),
+            Child::Inner(level, children) => self.change_inner(level, children, changes, cache),
+            Child::Clean(at) => {
+                // It is free when the new tree is durable.
+                self.freed.push(at.block);
+                let node = cache.get(at).expect("all nodes on the paths of a slice are cached before it is applied");
+                if node.level() == 0 {
+                    return change_leaf(node.entries_from(0), left, changes);
                 }
-                split_leaf(rows, changes)
+                let children = (0..node.count()).map(|i| (node.shared_key(i), Child::Clean(node.child(i)))).collect();
+                self.change_inner(node.level(), children, changes, cache)
             }
-            Child::Inner(level, mut children) => {
-                let before = children.len();
-                for (i, part) in split_changes(&children, changes) {
-                    // Those to its left may be more or fewer by now.
-                    let i = i + children.len() - before;
-                    let child = std::mem::replace(&mut children[i].1, Child::Leaf(Vec::new()));
-                    let left = children[..i].last_mut().map(|(_, left)| left);
-                    let pieces = self.change(child, left, part, cache);
-                    let after = i + pieces.len();
-                    children.splice(i..=i, pieces);
-                    (i.max(1)..after).rev().for_each(|right| join_small(&mut children, right));
-                }
-                split_inner(level, children)
-            }
-            Child::Clean(_) => unreachable!("`open` never gives back a clean node"),
         }
     }
 
-    /// A node that may be changed. The old one is freed when the new tree is durable.
-    fn open(&mut self, child: Child, cache: &mut NodeCache) -> Child {
-        let Child::Clean(at) = child else { return child };
-        self.freed.push(at.block);
-        let node = cache.get(at).expect("all nodes on the paths of a slice are cached before it is applied");
-        match node.as_ref() {
-            Node::Leaf(rows) => Child::Leaf(rows.clone()),
-            Node::Inner(level, children) => {
-                let children = children.iter().map(|(key, at)| (key.clone(), Child::Clean(*at))).collect();
-                Child::Inner(*level, children)
-            }
+    fn change_inner(
+        &mut self,
+        level: u8,
+        mut children: Vec<(Bytes, Child)>,
+        changes: &[Change<'_>],
+        cache: &mut NodeCache,
+    ) -> Few<(Bytes, Child)> {
+        let before = children.len();
+        for (i, part) in split_changes(before, |i| &children[i].0, changes) {
+            // Those to its left may be more or fewer by now.
+            let i = i + children.len() - before;
+            let child = std::mem::replace(&mut children[i].1, Child::Leaf(Leaf::default()));
+            let left = children[..i].last_mut().map(|(_, left)| left);
+            let pieces = self.change(child, left, part, cache);
+            let after = i + pieces.len();
+            children.splice(i..=i, pieces);
+            (i.max(1)..after).rev().for_each(|right| join_small(&mut children, right));
         }
+        split_inner(level, children)
     }
 
     /// Nodes to write: the final leaves, and with `last` everything that is left. `place` gives a free block. False
@@ -123,7 +121,7 @@ impl Rewrite {
         let mut writes = Vec::new();
         let checkpoint = self.checkpoint;
         let Some(root) = &mut self.root else { return (writes, true) };
-        let mut sink = Sink { cache, place, checkpoint, writes: &mut writes };
+        let mut sink = Sink { cache, place, checkpoint, pool: &self.pool, writes: &mut writes };
         let whole = sink.settle(root, !last);
         (writes, whole)
     }
@@ -147,6 +145,7 @@ struct Sink<'a, P> {
     cache: &'a mut NodeCache,
     place: &'a mut P,
     checkpoint: u64,
+    pool: &'a BufferPool,
     writes: &'a mut Vec<(u64, Bytes)>,
 }
 
@@ -157,7 +156,7 @@ impl<P: FnMut() -> Option<u64>> Sink<'_, P> {
         let clean = match child {
             Child::Clean(_) => return true,
             Child::Leaf(_) if keep_right => return true,
-            Child::Leaf(rows) => self.write(|| Node::Leaf(std::mem::take(rows))),
+            Child::Leaf(leaf) => self.write(0, rows_in(leaf.entries()).count(), leaf.entries()),
             Child::Inner(level, children) => {
                 let last_dirty = children.iter().rposition(|(_, child)| !matches!(child, Child::Clean(_)));
                 for (i, (_, child)) in children.iter_mut().enumerate() {
@@ -170,11 +169,12 @@ impl<P: FnMut() -> Option<u64>> Sink<'_, P> {
                 if keep_right {
                     return true;
                 }
-                let children = children.iter().map(|(key, child)| match child {
-                    Child::Clean(at) => (key.clone(), *at),
-                    _ => unreachable!("all children were written just now"),
-                });
-                self.write(|| Node::Inner(*level, children.collect()))
+                let mut entries = Writer::with_capacity(ROOM);
+                for (key, child) in &*children {
+                    let Child::Clean(at) = child else { unreachable!("all children were written just now") };
+                    put_child(key, *at, &mut entries);
+                }
+                self.write(*level, children.len(), &entries.bytes)
             }
         };
         clean.is_some_and(|at| {
@@ -183,18 +183,12 @@ impl<P: FnMut() -> Option<u64>> Sink<'_, P> {
         })
     }
 
-    /// Takes the node only when there is a place for it.
-    fn write(&mut self, node: impl FnOnce() -> Node) -> Option<NodeRef> {
+    /// `None` when there is no place for it.
+    fn write(&mut self, level: u8, count: usize, entries: &[u8]) -> Option<NodeRef> {
         let block = (self.place)()?;
-        let node = node();
-        let page = match &node {
-            Node::Leaf(rows) => encode_leaf(block, self.checkpoint, rows),
-            Node::Inner(level, children) => encode_inner(block, self.checkpoint, *level, children),
-        };
+        let page = Header { level, count, checkpoint: self.checkpoint, block }.seal(entries, self.pool);
         let at = NodeRef { block, crc: crc32c::crc32c(&page) };
-        // Decoded from the page, so that the cache holds one allocation per node and not one per row.
-        let decoded = Node::decode(&page).expect("a node that was just encoded is well formed");
-        self.cache.insert(at, Arc::new(decoded));
+        self.cache.insert(at, Node::decode(&page).expect("a node that was just encoded is well formed"));
         self.writes.push((block, page));
         Some(at)
     }
@@ -204,110 +198,66 @@ fn level_of(child: &Child, cache: &mut NodeCache) -> u8 {
     match child {
         Child::Leaf(_) => 0,
         Child::Inner(level, _) => *level,
-        Child::Clean(at) => match cache.get(*at).as_deref() {
-            Some(Node::Inner(level, _)) => *level,
-            _ => 0,
-        },
+        Child::Clean(at) => cache.get(*at).map_or(0, Node::level),
     }
 }
 
-fn collect_misses(child: &Child, changes: &[Change], cache: &mut NodeCache, misses: &mut Vec<Miss>) {
+fn collect_misses(child: &Child, changes: &[Change<'_>], cache: &mut NodeCache, misses: &mut Vec<Miss>) {
     match child {
         Child::Leaf(_) => {}
         Child::Inner(_, children) => {
-            for (i, part) in split_changes(children, changes) {
+            for (i, part) in split_changes(children.len(), |i| &children[i].0, changes) {
                 collect_misses(&children[i].1, part, cache, misses);
             }
         }
-        Child::Clean(at) => match cache.get(*at).as_deref() {
+        Child::Clean(at) => match cache.get(*at) {
             None => misses.push(Miss(*at)),
-            Some(Node::Leaf(_)) => {}
-            Some(Node::Inner(_, children)) => {
-                for (i, part) in split_changes(children, changes) {
-                    collect_misses(&Child::Clean(children[i].1), part, cache, misses);
+            Some(node) if node.level() == 0 => {}
+            Some(node) => {
+                let node = node.clone();
+                for (i, part) in split_changes(node.count(), |i| node.key(i), changes) {
+                    collect_misses(&Child::Clean(node.child(i)), part, cache, misses);
                 }
             }
         },
     }
 }
 
-/// The children that change, in order, with their changes. The first child takes everything below the second one's key.
-fn split_changes<'c, T>(children: &[(Bytes, T)], changes: &'c [Change]) -> Vec<(usize, &'c [Change])> {
-    let mut rest = changes;
-    let mut parts = Vec::new();
+/// Which of `count` children change, in order, with their changes. The first takes everything below the second one's `bound`.
+fn split_changes<'b, 'c, 'k>(
+    count: usize,
+    bound: impl Fn(usize) -> &'b [u8],
+    mut rest: &'c [Change<'k>],
+) -> SmallVec<[(usize, &'c [Change<'k>]); 8]> {
+    let mut parts = SmallVec::new();
     while let Some((first, _)) = rest.first() {
-        let i = children[1..].partition_point(|(bound, _)| bound <= first);
-        let end = match children.get(i + 1) {
-            Some((bound, _)) => rest.partition_point(|(key, _)| key < bound),
-            None => rest.len(),
-        };
+        let (mut i, mut beyond) = (0, count);
+        while i + 1 < beyond {
+            let middle = i.midpoint(beyond);
+            if bound(middle) <= *first { i = middle } else { beyond = middle }
+        }
+        let end = if beyond < count { rest.partition_point(|(key, _)| *key < bound(beyond)) } else { rest.len() };
         parts.push((i, &rest[..end]));
         rest = &rest[end..];
     }
     parts
 }
 
-fn merge(rows: Vec<Row>, changes: &[Change]) -> Vec<Row> {
-    let mut out = Vec::with_capacity(rows.len() + changes.len());
-    let mut rows = rows.into_iter().peekable();
-    for (key, value) in changes {
-        while let Some(row) = rows.next_if(|(k, _)| k < key) {
-            out.push(row);
-        }
-        rows.next_if(|(k, _)| k == key);
-        if let Some(value) = value {
-            out.push((key.clone(), value.clone()));
-        }
+/// What takes the place of a leaf with these entries.
+fn change_leaf(entries: &[u8], left: Option<&mut Child>, changes: &[Change<'_>]) -> Few<(Bytes, Child)> {
+    let mut leaf = Leaf::merged(entries, changes);
+    let last = changes.last().map_or(&[][..], |(key, _)| key);
+    if let Some(Child::Leaf(left)) = left {
+        left.top_up(&mut leaf, last);
     }
-    out.extend(rows);
-    out
+    let bound = |leaf: &Leaf| Some(Bytes::copy_from_slice(rows_in(leaf.entries()).next()?.0));
+    leaf.split(last).into_iter().filter_map(|leaf| Some((bound(&leaf)?, Child::Leaf(leaf)))).collect()
 }
 
-fn leaf_len(rows: &[Row]) -> usize {
-    rows.iter().map(|(key, value)| row_len(key, value)).sum()
-}
-
-/// Fills a leaf that is written anyway with the first rows of the next, as far as the `last` change: where most leaves change,
-/// a checkpoint writes as few as hold the rows.
-fn top_up(left: &mut Vec<Row>, rows: &mut Vec<Row>, last: &Bytes) {
-    let mut used = leaf_len(left);
-    let fits = |(key, value): &&Row| {
-        used += row_len(key, value);
-        used <= ROOM && key <= last
-    };
-    let moved = rows.iter().take_while(fits).count();
-    left.extend(rows.drain(..moved));
-}
-
-fn split_leaf(rows: Vec<Row>, changes: &[Change]) -> Vec<(Bytes, Child)> {
-    let total = leaf_len(&rows);
-    if (1..=ROOM).contains(&total) {
-        return vec![(rows[0].0.clone(), Child::Leaf(rows))];
-    }
-    // Rows that arrive in key order at the right edge (a log) fill their leaves; others leave room on both sides.
-    let appended = rows.last().is_some_and(|(key, _)| changes.first().is_some_and(|(first, _)| first <= key))
-        && changes.last().is_some_and(|(key, _)| rows.last().is_some_and(|(last, _)| last == key));
-    let target = if appended { ROOM } else { total.div_ceil(total.div_ceil(ROOM).max(1)) };
-    let mut out: Vec<Vec<Row>> = Vec::new();
-    let mut used = usize::MAX;
-    for row in rows {
-        let len = row_len(&row.0, &row.1);
-        match out.last_mut() {
-            Some(leaf) if used < target && used + len <= ROOM => leaf.push(row),
-            _ => {
-                out.push(vec![row]);
-                used = 0;
-            }
-        }
-        used += len;
-    }
-    out.into_iter().map(|leaf| (leaf[0].0.clone(), Child::Leaf(leaf))).collect()
-}
-
-fn split_inner(level: u8, children: Vec<(Bytes, Child)>) -> Vec<(Bytes, Child)> {
+fn split_inner(level: u8, children: Vec<(Bytes, Child)>) -> Few<(Bytes, Child)> {
     let total: usize = children.iter().map(|(key, _)| child_len(key)).sum();
     if (1..=ROOM).contains(&total) {
-        return vec![(children[0].0.clone(), Child::Inner(level, children))];
+        return [(children[0].0.clone(), Child::Inner(level, children))].into();
     }
     let target = total.div_ceil(total.div_ceil(ROOM).max(1));
     let mut out: Vec<Vec<(Bytes, Child)>> = Vec::new();
@@ -329,9 +279,9 @@ fn split_inner(level: u8, children: Vec<(Bytes, Child)>) -> Vec<(Bytes, Child)> 
 /// Joins a leaf with the one before it, where both are small.
 fn join_small(children: &mut Vec<(Bytes, Child)>, at: usize) {
     if let [(_, Child::Leaf(left)), (_, Child::Leaf(right))] = &mut children[at - 1..=at]
-        && leaf_len(left) + leaf_len(right) <= JOIN_BELOW
+        && left.entries().len() + right.entries().len() <= JOIN_BELOW
     {
-        left.append(right);
+        left.join(right);
         children.remove(at);
     }
 }

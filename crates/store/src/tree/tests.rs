@@ -1,11 +1,13 @@
 //! The index against a plain map, over random batches, with every node read back from its bytes.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use bytes::Bytes;
+use cairn_disk::BufferPool;
 
-use super::{Change, MAX_KEY, MAX_VALUE, Miss, Node, NodeCache, NodeRef, Rewrite, get, rows_from};
+use super::{MAX_KEY, MAX_VALUE, Miss, Node, NodeCache, NodeRef, Rewrite, get, rows_from};
+
+type Change = (Bytes, Option<Bytes>);
 
 /// Nodes by block, as a device would hold them.
 #[derive(Default)]
@@ -18,12 +20,13 @@ impl Shelf {
     fn load(&self, cache: &mut NodeCache, miss: Miss) {
         let page = &self.pages[&miss.0.block];
         assert_eq!(crc32c::crc32c(page), miss.0.crc);
-        cache.insert(miss.0, Arc::new(Node::decode(page).unwrap()));
+        cache.insert(miss.0, Node::decode(page).unwrap());
     }
 
     fn commit(&mut self, root: Option<NodeRef>, changes: &[Change], slice: usize) -> Option<NodeRef> {
         let mut cache = NodeCache::new(4096);
-        let mut rewrite = Rewrite::new(root, 1);
+        let mut rewrite = Rewrite::new(root, 1, BufferPool::new(1 << 20));
+        let changes: Vec<_> = changes.iter().map(|(key, value)| (&key[..], value.as_deref())).collect();
         for part in changes.chunks(slice) {
             while let Err(misses) = rewrite.apply(part, &mut cache) {
                 misses.into_iter().for_each(|miss| self.load(&mut cache, miss));
@@ -65,7 +68,7 @@ impl Shelf {
             match rows_from(root, &from, &mut cache) {
                 Err(miss) => self.load(&mut cache, miss),
                 Ok(rows) => {
-                    out.extend(rows.rows);
+                    out.extend(rows.iter().map(|(key, value)| (key.to_vec().into(), value.to_vec().into())));
                     match rows.next {
                         Some(next) => from = next,
                         None => return out,
@@ -110,7 +113,7 @@ fn it_holds_what_a_map_holds() {
         let mut cache = NodeCache::new(4096);
         for (key, value) in &model {
             let found = loop {
-                match get(root, key, &mut cache) {
+                match get(root, key, &mut cache, Bytes::copy_from_slice) {
                     Ok(found) => break found,
                     Err(miss) => shelf.load(&mut cache, miss),
                 }
