@@ -76,7 +76,7 @@ impl FileDisk {
 
     fn write_all(&self, mut offset: u64, pieces: &[Bytes]) -> Result<(), Error> {
         for group in pieces.chunks(MAX_PIECES) {
-            let mut slices: Vec<IoSlice<'_>> = group.iter().map(|p| IoSlice::new(p)).collect();
+            let mut slices: smallvec::SmallVec<[IoSlice<'_>; 32]> = group.iter().map(|p| IoSlice::new(p)).collect();
             let mut rest = slices.as_mut_slice();
             while !rest.is_empty() {
                 let left: usize = rest.iter().map(|s| s.len()).sum();

@@ -26,32 +26,41 @@ pub struct Ring {
     file: OwnedFd,
     len: u64,
     flights: BTreeMap<u64, Flight>,
+    /// Of flights that have ended, for the next ones.
+    spare: Vec<Lists>,
 }
 
 /// What is left to do of one operation.
 struct Flight {
     offset: u64,
     left: usize,
-    memory: Memory,
+    kind: Kind,
+    lists: Lists,
+}
+
+enum Kind {
+    Read(AlignedBuf),
+    Write { fua: bool },
+}
+
+/// What is left of a write's bytes, and where the kernel finds those of either kind.
+#[derive(Default)]
+struct Lists {
+    pieces: Vec<Bytes>,
     vectors: Vec<libc::iovec>,
 }
 
-enum Memory {
-    Read(AlignedBuf),
-    Write { pieces: Vec<Bytes>, fua: bool },
-}
-
-// SAFETY: the pointers in `vectors` lead into `memory`, which the flight owns and which may be sent.
-unsafe impl Send for Flight {}
+// SAFETY: the pointers in `vectors` lead into memory that their flight owns and that may be sent; outside a flight there are none.
+unsafe impl Send for Lists {}
 
 impl Ring {
     pub(crate) fn new(file: OwnedFd, len: u64) -> std::io::Result<Self> {
-        Ok(Self { queues: IoUring::new(DEPTH)?, file, len, flights: BTreeMap::new() })
+        Ok(Self { queues: IoUring::new(DEPTH)?, file, len, flights: BTreeMap::new(), spare: Vec::new() })
     }
 
     /// Queues a read under an `id` that nothing under way has. `false`: not taken, ask [`crate::Disk::read_at`].
     pub fn read(&mut self, id: u64, offset: u64, len: usize, pool: &BufferPool) -> bool {
-        self.take(id, offset, len, || Memory::Read(pool.take(len)))
+        self.take(id, offset, len, &[], || Kind::Read(pool.take(len)))
     }
 
     /// The same for a write, as [`crate::Disk::write_at`] or [`crate::Disk::write_fua`] has it.
@@ -60,7 +69,7 @@ impl Ring {
         let len = pieces.iter().map(Bytes::len).sum();
         pieces.len() <= MAX_PIECES
             && pieces.iter().all(fits)
-            && self.take(id, offset, len, || Memory::Write { pieces: pieces.to_vec(), fua })
+            && self.take(id, offset, len, pieces, || Kind::Write { fua })
     }
 
     /// Hands to the kernel what is queued. `false`: it has no room for all of it now, ask again.
@@ -86,36 +95,41 @@ impl Ring {
             match flight.advance(completion.result()) {
                 Err(error) => return Some((id, Err(error))),
                 Ok(()) if flight.left > 0 => self.queue(id, flight),
-                Ok(()) => match flight.memory {
-                    Memory::Read(buffer) => return Some((id, Ok(buffer.freeze()))),
-                    Memory::Write { .. } => return Some((id, Ok(Bytes::new()))),
-                },
+                Ok(()) => {
+                    flight.lists.vectors.clear();
+                    self.spare.push(flight.lists);
+                    let read = if let Kind::Read(buffer) = flight.kind { buffer.freeze() } else { Bytes::new() };
+                    return Some((id, Ok(read)));
+                }
             }
         }
     }
 
-    fn take(&mut self, id: u64, offset: u64, len: usize, memory: impl FnOnce() -> Memory) -> bool {
+    fn take(&mut self, id: u64, offset: u64, len: usize, pieces: &[Bytes], kind: impl FnOnce() -> Kind) -> bool {
         let taken =
             self.flights.len() < DEPTH as usize && len > 0 && check_range("", offset, len as u64, self.len).is_ok();
         if taken {
-            self.queue(id, Flight { offset, left: len, memory: memory(), vectors: Vec::new() });
+            let mut lists = self.spare.pop().unwrap_or_default();
+            lists.pieces.extend_from_slice(pieces);
+            self.queue(id, Flight { offset, left: len, kind: kind(), lists });
         }
         taken
     }
 
     fn queue(&mut self, id: u64, flight: Flight) {
         assert!(!self.flights.contains_key(&id), "operation {id} is under way already");
-        let Flight { offset, left, memory, vectors } = self.flights.entry(id).or_insert(flight);
+        let Flight { offset, left, kind, lists: Lists { pieces, vectors } } = self.flights.entry(id).or_insert(flight);
         let file = types::Fd(self.file.as_raw_fd());
-        let entry = match memory {
-            Memory::Read(buffer) => {
+        vectors.clear();
+        let entry = match kind {
+            Kind::Read(buffer) => {
                 let done = buffer.len() - *left;
-                *vectors = vec![libc::iovec { iov_base: buffer[done..].as_mut_ptr().cast(), iov_len: *left }];
+                vectors.push(libc::iovec { iov_base: buffer[done..].as_mut_ptr().cast(), iov_len: *left });
                 opcode::Readv::new(file, vectors.as_ptr(), 1).offset(*offset).build()
             }
-            Memory::Write { pieces, fua } => {
+            Kind::Write { fua } => {
                 let flags = if *fua { libc::RWF_DSYNC } else { 0 };
-                *vectors = joined(pieces);
+                vectors.extend(joined(pieces));
                 opcode::Writev::new(file, vectors.as_ptr(), vectors.len() as u32)
                     .offset(*offset)
                     .rw_flags(flags)
@@ -129,19 +143,18 @@ impl Ring {
 }
 
 /// Pieces that lie side by side in memory as one: the kernel pins and maps each vector by itself.
-fn joined(pieces: &[Bytes]) -> Vec<libc::iovec> {
+fn joined(pieces: &[Bytes]) -> impl Iterator<Item = libc::iovec> {
     let runs = pieces.chunk_by(|piece, next| piece.as_ptr_range().end == next.as_ptr());
     runs.map(|run| libc::iovec {
         iov_base: run[0].as_ptr().cast_mut().cast(),
         iov_len: run.iter().map(Bytes::len).sum(),
     })
-    .collect()
 }
 
 impl Flight {
     /// Takes what the kernel returned: bytes, or an error's number below zero.
     fn advance(&mut self, result: i32) -> Result<(), Error> {
-        let op = if matches!(self.memory, Memory::Read(_)) { "read" } else { "write" };
+        let op = if matches!(self.kind, Kind::Read(_)) { "read" } else { "write" };
         let mut moved = match result {
             1.. => result as usize,
             0 => return Err(io_error(op, self.offset, self.left as u64, Errno::IO)),
@@ -149,14 +162,12 @@ impl Flight {
             _ => return Err(io_error(op, self.offset, self.left as u64, Errno::from_raw_os_error(-result))),
         };
         (self.offset, self.left) = (self.offset + moved as u64, self.left - moved);
-        if let Memory::Write { pieces, .. } = &mut self.memory {
-            pieces.retain_mut(|piece| {
-                let part = moved.min(piece.len());
-                piece.advance(part);
-                moved -= part;
-                !piece.is_empty()
-            });
-        }
+        self.lists.pieces.retain_mut(|piece| {
+            let part = moved.min(piece.len());
+            piece.advance(part);
+            moved -= part;
+            !piece.is_empty()
+        });
         Ok(())
     }
 }
@@ -219,10 +230,10 @@ mod tests {
 
     #[test]
     fn a_short_write_goes_on_where_it_ended_until_there_is_no_room() {
-        let memory = Memory::Write { pieces: vec![block(1), block(2), block(3)], fua: false };
-        let mut flight = Flight { offset: 0, left: 12288, memory, vectors: Vec::new() };
+        let lists = Lists { pieces: vec![block(1), block(2), block(3)], vectors: Vec::new() };
+        let mut flight = Flight { offset: 0, left: 12288, kind: Kind::Write { fua: false }, lists };
         flight.advance(4608).unwrap();
-        assert!(matches!(&flight.memory, Memory::Write { pieces, .. } if *pieces == [block(2).slice(512..), block(3)]));
+        assert_eq!(flight.lists.pieces, [block(2).slice(512..), block(3)]);
         assert_eq!(flight.advance(-libc::ENOSPC), Err(Error::NoSpace { offset: 4608, len: 7680 }));
     }
 }

@@ -134,7 +134,7 @@ fn frame(messages: &[Message]) -> EncodedFrame {
 }
 
 fn request(seq: u64) -> Message {
-    let (data, checksums) = (Bytes::from_static(&BLOCK), vec![block_checksum(&BLOCK)]);
+    let (data, checksums) = (Bytes::from_static(&BLOCK), vec![block_checksum(&BLOCK)].into());
     Message::Request(ClientRequest {
         id: RequestId { session: SessionId(1), seq: seq + 1 },
         acked_through: 0,
@@ -159,7 +159,7 @@ fn logged(seq: u64) -> Logged {
         acked_through: seq - 1,
         generation: Generation(1),
         snap_context: SnapId(0),
-        op: EntryOp::Write { object, offset: block * BLOCK_SIZE, checksums: vec![block_checksum(&BLOCK)] },
+        op: EntryOp::Write { object, offset: block * BLOCK_SIZE, checksums: vec![block_checksum(&BLOCK)].into() },
     };
     Logged { entry, data: Bytes::from_static(&BLOCK) }
 }

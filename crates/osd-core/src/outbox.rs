@@ -67,7 +67,7 @@ impl Outbox {
     pub(crate) fn persist(&mut self, now: Time, transaction: Transaction, durable: Durable) {
         let token = PersistToken(self.token());
         self.persists.insert(token, (now, PersistFor::Pg(transaction.pg, durable)));
-        self.push(Output::Persist { token, transaction: Box::new(transaction) });
+        self.push(Output::Persist { token, transaction });
     }
 
     pub(crate) fn persist_epoch(&mut self, now: Time, epoch: Epoch) {

@@ -98,7 +98,7 @@ pub enum Output {
         /// Comes back.
         token: PersistToken,
         /// One record.
-        transaction: Box<Transaction>,
+        transaction: Transaction,
     },
     /// Make "this OSD has seen this epoch" durable, after every transaction ordered before; then
     /// `handle_persisted(token)`.

@@ -299,7 +299,7 @@ impl World {
         match output {
             Output::Persist { token, transaction } => {
                 self.removed += transaction.remove.len();
-                disk.store(*transaction);
+                disk.store(transaction);
                 core.handle_persisted(now, token);
             }
             Output::PersistEpoch { token, .. } => core.handle_persisted(now, token),

@@ -240,7 +240,7 @@ impl Primary {
     fn write(&mut self, volume: VolumeId) {
         let data = Bytes::from(vec![7; BLOCK_SIZE as usize]);
         let object = ObjectId { snapshot: SnapId::HEAD, ..first_object(volume) };
-        self.ask(ClientOp::Write { object, offset: 0, checksums: vec![block_checksum(&data)], data });
+        self.ask(ClientOp::Write { object, offset: 0, checksums: vec![block_checksum(&data)].into(), data });
     }
 
     /// The same block is made zero, or discarded.

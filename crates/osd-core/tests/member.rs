@@ -91,7 +91,7 @@ impl Member {
         while let Some(output) = self.core.poll_output() {
             match output {
                 Output::Persist { token, transaction } => {
-                    self.stored.push(*transaction);
+                    self.stored.push(transaction);
                     match &mut self.slow {
                         Some(waiting) => waiting.push(token),
                         None => self.core.handle_persisted(Time(0), token),
@@ -169,7 +169,7 @@ fn write() -> Logged {
         acked_through: 0,
         generation: Generation(0),
         snap_context: SnapId(0),
-        op: EntryOp::Write { object, offset: 0, checksums: vec![block_checksum(&data)] },
+        op: EntryOp::Write { object, offset: 0, checksums: vec![block_checksum(&data)].into() },
     };
     Logged { entry, data }
 }

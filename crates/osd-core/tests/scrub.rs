@@ -201,7 +201,7 @@ impl Cluster {
         while let Some(output) = core.poll_output() {
             match output {
                 Output::Persist { token, transaction } => {
-                    store.take(*transaction);
+                    store.take(transaction);
                     core.handle_persisted(self.now, token);
                 }
                 Output::PersistEpoch { token, .. } => core.handle_persisted(self.now, token),
@@ -474,7 +474,7 @@ fn writes_go_on_and_are_not_taken_for_damage() {
             // Ordered, and for a moment on some of the members only.
             fill = fill.wrapping_add(1);
             let data = block(fill);
-            let checksums = vec![block_checksum(&data)];
+            let checksums = vec![block_checksum(&data)].into();
             let index = u64::from(fill % 20);
             cluster.ask(ClientOp::Write { object: object(index).at(SnapId::HEAD), offset: 4096, data, checksums });
             cluster.step(5);

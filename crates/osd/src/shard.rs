@@ -305,7 +305,7 @@ impl Shard {
                 if !transaction.append.is_empty() || !transaction.content.is_empty() {
                     prepare_for_data();
                 }
-                let ours = self.store.submit(store_transaction(*transaction));
+                let ours = self.store.submit(store_transaction(transaction));
                 self.purposes.insert(ours, Purpose::Persist(token));
             }
             Output::PersistEpoch { token, epoch } => {

@@ -305,8 +305,9 @@ impl Connection {
     fn handle(&mut self, frame: Frame, events: &mut Vec<Event>) -> Result<(), ConnectionError> {
         match (frame, &self.state) {
             (Frame::Close(reason), _) => return Err(ConnectionError::ClosedByPeer(reason)),
-            (Frame::Operations { messages, .. }, State::Open { .. }) => {
-                events.extend(messages.into_iter().map(Event::Message));
+            (Frame::Operations { mut messages, .. }, State::Open { .. }) => {
+                events.extend(messages.drain(..).map(Event::Message));
+                self.decoder.recycle(messages);
             }
             (Frame::Hello(hello), State::AwaitHello(local)) => match local.answer(&hello) {
                 Ok(welcome) => {

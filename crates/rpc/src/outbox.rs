@@ -28,6 +28,7 @@ pub enum QueueError {
 pub(crate) struct Outbox {
     pieces: VecDeque<Bytes>,
     pieces_len: usize,
+    /// From the first message on: version and shard are those of the handshake.
     open: Option<FrameBuilder>,
     limit: usize,
 }
@@ -43,7 +44,7 @@ impl Outbox {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.pieces.is_empty() && self.open.is_none()
+        self.pieces.is_empty() && self.open.as_ref().is_none_or(FrameBuilder::is_empty)
     }
 
     pub(crate) fn clear(&mut self) {
@@ -60,9 +61,8 @@ impl Outbox {
         let builder = self.open.get_or_insert_with(|| FrameBuilder::new(version, shard));
         if builder.len() >= FRAME_BYTES || builder.push(message).is_err() {
             self.seal();
-            let mut fresh = FrameBuilder::new(version, shard);
-            fresh.push(message).expect("an empty frame takes any message, or push panics");
-            self.open = Some(fresh);
+            let builder = self.open.as_mut().expect("it was there above");
+            builder.push(message).expect("an empty frame takes any message, or push panics");
         }
         Ok(())
     }
@@ -75,8 +75,9 @@ impl Outbox {
     }
 
     fn seal(&mut self) {
-        if let Some(builder) = self.open.take() {
-            self.push_frame(builder.finish());
+        if let Some(builder) = self.open.as_mut().filter(|builder| !builder.is_empty()) {
+            self.pieces_len += builder.len();
+            self.pieces.extend(builder.take());
         }
     }
 

@@ -611,7 +611,7 @@ impl OsdHost {
                 self.logs.follow(&transaction);
                 self.persisting.insert(token.0, crate::check::flush::effects(&transaction));
                 self.landed.extend(crate::scrub::landed(&transaction));
-                self.medium.submit(token.0, *transaction);
+                self.medium.submit(token.0, transaction);
             }
             Output::PersistEpoch { token, epoch } => self.medium.submit_epoch(token.0, epoch),
             Output::Read { token, pg, object, offset, len } => self.medium.read(token.0, pg, object, offset, len),

@@ -74,7 +74,7 @@ impl Bench {
                 let (object, offset) = self.place();
                 let data = Bytes::from(vec![self.random as u8; 4096]);
                 self.seq += 1;
-                let op = EntryOp::Write { object, offset, checksums: vec![block_checksum(&data)] };
+                let op = EntryOp::Write { object, offset, checksums: vec![block_checksum(&data)].into() };
                 let entry = LogEntry {
                     version: Version { c: ConfVersion(1), seq: self.seq },
                     prev: 0,

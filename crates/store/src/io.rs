@@ -4,6 +4,9 @@
 use bytes::Bytes;
 use cairn_disk::{BufferPool, Disk};
 
+/// The bytes of one write. The record of one small write, a header and a block, needs no allocation.
+pub type Pieces = smallvec::SmallVec<[Bytes; 2]>;
+
 /// Names one I/O until its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IoId(pub u64);
@@ -28,7 +31,7 @@ pub enum IoOp {
         /// Byte on the device.
         offset: u64,
         /// Each of whole blocks.
-        pieces: Vec<Bytes>,
+        pieces: Pieces,
         /// Forced unit access: these bytes are durable with the result, others need not be.
         fua: bool,
     },

@@ -30,7 +30,7 @@ pub use codec::Malformed;
 pub use engine::{Config, Opened, Store, open, write_identity};
 pub use error::Error;
 pub use format::{FormatOptions, MIN_AREA, MIN_RING, format, read_superblock};
-pub use io::{Io, IoId, IoOp, IoResult};
+pub use io::{Io, IoId, IoOp, IoResult, Pieces};
 pub use key::{Key, MAX_ATTRIBUTE_NAME, Scope};
 pub use superblock::Identity;
 pub use transaction::{LoadedPg, Output, ReadFailure, ReadReply, Rejection, Token, Transaction, Usage};

@@ -14,7 +14,7 @@ use cairn_types::{
 };
 
 use crate::Few;
-use crate::codec::{Malformed, Reader, Writer};
+use crate::codec::{Malformed, Reader, Writer, fill};
 use crate::key::Scope;
 
 /// Bytes of a block.
@@ -55,16 +55,24 @@ impl Header {
 
     /// The first blocks of a record: header, transactions, padding; and the record's checksum.
     pub(crate) fn seal(&self, transactions: &[u8], pool: &BufferPool) -> (Bytes, u32) {
-        let mut w = Writer::with_capacity(HEADER);
-        w.u32(MAGIC).u16(VERSION).u16(if self.filler { 2 } else { 1 });
-        w.u32(0).u16(0).u16(0).raw(&self.osd_uuid.to_be_bytes()); // checksum at 8; shard, flags
-        w.u64(self.lsn).u32(self.prev_crc).u32(self.meta_len).u32(self.blocks).u32(self.transactions);
-        w.u64(self.mount).u64(self.incarnation).u64(self.durable_lsn).u64(0).u64(0);
+        let kind: u16 = if self.filler { 2 } else { 1 };
+        let counts = [self.prev_crc, self.meta_len, self.blocks, self.transactions].map(u32::to_le_bytes);
+        let lives = [self.mount, self.incarnation, self.durable_lsn, 0, 0].map(u64::to_le_bytes);
         let mut blocks = pool.take(self.meta_len as usize);
-        let (meta, padding) = blocks.split_at_mut(self.meta_len as usize);
-        meta[..HEADER].copy_from_slice(&w.bytes);
-        meta[HEADER..].copy_from_slice(transactions);
-        padding.fill(0);
+        let parts: [&[u8]; 9] = [
+            &MAGIC.to_le_bytes(),
+            &VERSION.to_le_bytes(),
+            &kind.to_le_bytes(),
+            // Checksum, shard, flags.
+            &[0; 8],
+            &self.osd_uuid.to_be_bytes(),
+            &self.lsn.to_le_bytes(),
+            counts.as_flattened(),
+            lives.as_flattened(),
+            transactions,
+        ];
+        fill(&mut blocks, parts);
+        let meta = &mut blocks[..self.meta_len as usize];
         let crc = checksum(meta);
         meta[8..12].copy_from_slice(&crc.to_le_bytes());
         (blocks.freeze(), crc)
@@ -445,7 +453,7 @@ mod tests {
             acked_through: 5,
             generation: Generation(7),
             snap_context: SnapId(8),
-            op: EntryOp::Write { object: object(), offset: 8192, checksums: vec![1, 2] },
+            op: EntryOp::Write { object: object(), offset: 8192, checksums: vec![1, 2].into() },
         };
         let zero =
             LogEntry { op: EntryOp::Zero { object: object(), offset: 0, len: 4096, unmap: true }, ..entry.clone() };

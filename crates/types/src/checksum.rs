@@ -3,6 +3,9 @@
 //! It must also tell a block from the one it replaced, whatever a guest puts there, and so it is no CRC: all blocks that
 //! end in the CRC of their other bytes have one and the same CRC (decision 0104).
 
+/// One for each block of some data. Those of a small write need no allocation, wherever it is copied.
+pub type Checksums = smallvec::SmallVec<[u32; 4]>;
+
 /// The low 32 bits of XXH3 (64 bits, seed 0) over `block`. Part of the disk format and of the protocol.
 #[inline(never)] // Compiled here, where the root manifest asks for full optimisation.
 pub fn block_checksum(block: &[u8]) -> u32 {

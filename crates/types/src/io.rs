@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 
-use crate::{BLOCK_SIZE, ConfVersion, Epoch, Generation, ObjectId, PgId, RequestId, SnapId, TraceId, VolumeId};
+use crate::{
+    BLOCK_SIZE, Checksums, ConfVersion, Epoch, Generation, ObjectId, PgId, RequestId, SnapId, TraceId, VolumeId,
+};
 
 /// One request to the primary of one PG, about one object.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +53,7 @@ pub enum ClientOp {
         /// Whole blocks.
         data: Bytes,
         /// The checksum of each block of `data`, made by the client.
-        checksums: Vec<u32>,
+        checksums: Checksums,
     },
     /// Makes the range read as zeros; `unmap` also gives the space back and forgets that it was ever written.
     Zero {

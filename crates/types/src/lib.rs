@@ -16,7 +16,7 @@ pub mod scrub;
 pub mod size;
 pub mod volume;
 
-pub use checksum::block_checksum;
+pub use checksum::{Checksums, block_checksum};
 pub use id::{
     ConfVersion, Epoch, Generation, Incarnation, NodeName, ObjectId, OsdId, PgId, PoolId, RequestId, SessionId, SnapId,
     TraceId, Version, VolumeId,

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use crate::id::mix;
 use crate::scrub::{Mend, ScrubAsk, ScrubFound};
 use crate::{
-    BLOCK_SIZE, ConfVersion, Epoch, Generation, Incarnation, ObjectId, OsdId, PgId, RequestId, SessionId, SnapId,
-    Version, VolumeId,
+    BLOCK_SIZE, Checksums, ConfVersion, Epoch, Generation, Incarnation, ObjectId, OsdId, PgId, RequestId, SessionId,
+    SnapId, Version, VolumeId,
 };
 
 /// The most log entries one message carries.
@@ -70,7 +70,7 @@ pub enum EntryOp {
         /// Bytes from its start.
         offset: u32,
         /// The checksum of each block, as the client made it.
-        checksums: Vec<u32>,
+        checksums: Checksums,
     },
     /// Makes blocks explicit zeros, or absent.
     Zero {
@@ -217,7 +217,7 @@ pub enum RunContent {
         /// `len` bytes.
         data: Bytes,
         /// One per block.
-        checksums: Vec<u32>,
+        checksums: Checksums,
     },
 }
 
@@ -696,7 +696,7 @@ mod tests {
             acked_through: 1,
             generation: Generation(7),
             snap_context: SnapId(0),
-            op: EntryOp::Write { object: object(9), offset: 4096, checksums: vec![1, 2] },
+            op: EntryOp::Write { object: object(9), offset: 4096, checksums: vec![1, 2].into() },
         }
     }
 
@@ -707,7 +707,7 @@ mod tests {
         assert_ne!(entry.hash(), write(2, 0).hash());
         assert_ne!(entry.hash(), write(1, 1).hash());
         let mut other = write(1, 0);
-        other.op = EntryOp::Write { object: object(9), offset: 4096, checksums: vec![1, 3] };
+        other.op = EntryOp::Write { object: object(9), offset: 4096, checksums: vec![1, 3].into() };
         assert_ne!(entry.hash(), other.hash());
     }
 

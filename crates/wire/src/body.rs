@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use cairn_types::peer::Room;
-use cairn_types::{BLOCK_SIZE, ObjectId, PgId, PoolId, SnapId, VolumeId, block_checksum};
+use cairn_types::{BLOCK_SIZE, Checksums, ObjectId, PgId, PoolId, SnapId, VolumeId, block_checksum};
 use uuid::Uuid;
 
 use crate::WireError;
@@ -93,7 +93,7 @@ impl<'a> Fields<'a> {
         Ok(count)
     }
 
-    pub(crate) fn u32s(&mut self, count: usize) -> Result<Vec<u32>, WireError> {
+    pub(crate) fn u32s(&mut self, count: usize) -> Result<Checksums, WireError> {
         let bytes = self.bytes(count.checked_mul(4).ok_or_else(|| self.malformed())?)?;
         Ok(bytes.chunks_exact(4).map(|c| u32::from_le_bytes([c[0], c[1], c[2], c[3]])).collect())
     }

@@ -1,12 +1,12 @@
 //! Bytes into frames, in whatever pieces they arrive.
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use cairn_buffer::{AlignedBuf, BufferPool};
 
 use crate::encode::{FRAME_CLOSE, FRAME_HELLO, FRAME_OPERATIONS, FRAME_WELCOME, Head, OPERATION_HEAD};
 use crate::{
-    CloseReason, HANDSHAKE_VERSION, HEADER_LEN, Hello, MAGIC, MAX_FIELDS, MAX_FRAME_PAYLOAD, MAX_HANDSHAKE_FRAME,
-    MAX_OPERATIONS, Message, Welcome, WireError, client, peer, peer_take,
+    CloseReason, HANDSHAKE_VERSION, HEADER_LEN, Hello, KEPT_BYTES, MAGIC, MAX_FIELDS, MAX_FRAME_PAYLOAD,
+    MAX_HANDSHAKE_FRAME, MAX_OPERATIONS, Message, Welcome, WireError, client, peer, peer_take,
 };
 
 /// Fields are allocated ahead of their arrival up to this much.
@@ -47,13 +47,17 @@ pub struct Decoder {
     version: Option<u16>,
     check: PayloadCheck,
     stage: Stage,
+    /// Of the frame that is arriving.
+    fields: Vec<u8>,
+    /// Empty: for its operations.
+    spare: Vec<Message>,
 }
 
 #[derive(Debug)]
 enum Stage {
     Header { bytes: [u8; HEADER_LEN], have: usize },
-    Fields { header: Header, bytes: BytesMut },
-    Payload { header: Header, fields: BytesMut, bytes: AlignedBuf, have: usize },
+    Fields { header: Header },
+    Payload { header: Header, bytes: AlignedBuf, have: usize },
     Failed(WireError),
 }
 
@@ -76,7 +80,7 @@ impl Decoder {
     /// A decoder at the start of a connection.
     #[must_use]
     pub fn new(check: PayloadCheck) -> Self {
-        Self { version: None, check, stage: Stage::START }
+        Self { version: None, check, stage: Stage::START, fields: Vec::new(), spare: Vec::new() }
     }
 
     /// The handshake is done: frames of this version may come.
@@ -106,6 +110,13 @@ impl Decoder {
                 }
             }
         }
+    }
+
+    /// Takes back the list of a frame's operations, so that the next frame needs no new one.
+    pub fn recycle(&mut self, mut messages: Vec<Message>) {
+        messages.clear();
+        messages.shrink_to(KEPT_BYTES / size_of::<Message>());
+        self.spare = messages;
     }
 
     /// How much of a payload is still missing: worth receiving straight into [`Decoder::payload_space`].
@@ -148,40 +159,73 @@ impl Decoder {
                     return Ok(Step::Hungry);
                 }
                 let header = Header::take(&bytes, self.version)?;
-                self.stage =
-                    Stage::Fields { header, bytes: BytesMut::with_capacity(header.fields_len.min(FIELDS_AHEAD)) };
+                self.fields.reserve(header.fields_len.min(FIELDS_AHEAD));
+                self.stage = Stage::Fields { header };
                 Ok(Step::Further)
             }
-            Stage::Fields { header, mut bytes } => {
-                fill(&mut bytes, header.fields_len, input);
-                if bytes.len() < header.fields_len {
-                    self.stage = Stage::Fields { header, bytes };
+            Stage::Fields { header } => {
+                fill(&mut self.fields, header.fields_len, input);
+                if self.fields.len() < header.fields_len {
+                    self.stage = Stage::Fields { header };
                     return Ok(Step::Hungry);
                 }
-                let found = crc32c::crc32c(&bytes);
+                let found = crc32c::crc32c(&self.fields);
                 if found != header.fields_crc {
                     return Err(WireError::Corrupt { what: "frame fields", expected: header.fields_crc, found });
                 }
                 if header.payload_len == 0 {
-                    return Ok(Step::Frame(header.frame(&bytes, Bytes::new(), self.check)?));
+                    return self.frame(header, Bytes::new()).map(Step::Frame);
                 }
                 let payload = BufferPool::shared().take(header.payload_len);
-                self.stage = Stage::Payload { header, fields: bytes, bytes: payload, have: 0 };
+                self.stage = Stage::Payload { header, bytes: payload, have: 0 };
                 Ok(Step::Further)
             }
-            Stage::Payload { header, fields, mut bytes, have } => {
+            Stage::Payload { header, mut bytes, have } => {
                 let end = header.payload_len.min(have + input.len());
                 input.copy_to_slice(&mut bytes[have..end]);
                 if end < header.payload_len {
-                    self.stage = Stage::Payload { header, fields, bytes, have: end };
+                    self.stage = Stage::Payload { header, bytes, have: end };
                     return Ok(Step::Hungry);
                 }
                 let mut payload = bytes.freeze();
                 payload.truncate(end);
-                Ok(Step::Frame(header.frame(&fields, payload, self.check)?))
+                self.frame(header, payload).map(Step::Frame)
             }
             Stage::Failed(error) => Err(error),
         }
+    }
+
+    fn frame(&mut self, header: Header, payload: Bytes) -> Result<Frame, WireError> {
+        let frame = match header.kind {
+            FRAME_HELLO => Frame::Hello(Hello::take(&self.fields)?),
+            FRAME_WELCOME => Frame::Welcome(Welcome::take(&self.fields)?),
+            FRAME_CLOSE => Frame::Close(CloseReason::take(&self.fields)?),
+            _ => Frame::Operations { shard: header.shard, messages: self.operations(header.count, payload)? },
+        };
+        self.fields.clear();
+        self.fields.shrink_to(KEPT_BYTES);
+        Ok(frame)
+    }
+
+    fn operations(&mut self, count: u16, mut payload: Bytes) -> Result<Vec<Message>, WireError> {
+        const MALFORMED: WireError = WireError::Malformed { what: "operation" };
+        let mut messages = std::mem::take(&mut self.spare);
+        messages.reserve_exact(count.into());
+        let mut rest = &self.fields[..];
+        for _ in 0..count {
+            let (mut fixed, after) = rest.split_at_checked(OPERATION_HEAD).ok_or(MALFORMED)?;
+            let (kind, flags) = (fixed.get_u16_le(), fixed.get_u16_le());
+            let (body_len, payload_len) = (fixed.get_u32_le() as usize, fixed.get_u32_le() as usize);
+            let zero = fixed.get_u32_le();
+            let head = Head { kind, c: fixed.get_u64_le(), g: fixed.get_u64_le(), v: fixed.get_u64_le() };
+            let (body, after) = after.split_at_checked(body_len).ok_or(MALFORMED)?;
+            if flags != 0 || zero != 0 || payload_len > payload.len() {
+                return Err(MALFORMED);
+            }
+            messages.push(operation(head, body, payload.split_to(payload_len), self.check)?);
+            rest = after;
+        }
+        if rest.is_empty() && payload.is_empty() { Ok(messages) } else { Err(MALFORMED) }
     }
 }
 
@@ -191,7 +235,7 @@ enum Step {
     Hungry,
 }
 
-fn fill(bytes: &mut BytesMut, len: usize, input: &mut &[u8]) {
+fn fill(bytes: &mut Vec<u8>, len: usize, input: &mut &[u8]) {
     let taken = input.len().min(len - bytes.len());
     bytes.extend_from_slice(&input[..taken]);
     input.advance(taken);
@@ -250,35 +294,6 @@ impl Header {
             return Err(WireError::Malformed { what: "frame without operations" });
         }
         Ok(())
-    }
-
-    fn frame(&self, fields: &[u8], payload: Bytes, check: PayloadCheck) -> Result<Frame, WireError> {
-        Ok(match self.kind {
-            FRAME_HELLO => Frame::Hello(Hello::take(fields)?),
-            FRAME_WELCOME => Frame::Welcome(Welcome::take(fields)?),
-            FRAME_CLOSE => Frame::Close(CloseReason::take(fields)?),
-            _ => Frame::Operations { shard: self.shard, messages: self.operations(fields, payload, check)? },
-        })
-    }
-
-    fn operations(&self, fields: &[u8], mut payload: Bytes, check: PayloadCheck) -> Result<Vec<Message>, WireError> {
-        const MALFORMED: WireError = WireError::Malformed { what: "operation" };
-        let mut messages = Vec::with_capacity(usize::from(self.count));
-        let mut rest = fields;
-        for _ in 0..self.count {
-            let (mut fixed, after) = rest.split_at_checked(OPERATION_HEAD).ok_or(MALFORMED)?;
-            let (kind, flags) = (fixed.get_u16_le(), fixed.get_u16_le());
-            let (body_len, payload_len) = (fixed.get_u32_le() as usize, fixed.get_u32_le() as usize);
-            let zero = fixed.get_u32_le();
-            let head = Head { kind, c: fixed.get_u64_le(), g: fixed.get_u64_le(), v: fixed.get_u64_le() };
-            let (body, after) = after.split_at_checked(body_len).ok_or(MALFORMED)?;
-            if flags != 0 || zero != 0 || payload_len > payload.len() {
-                return Err(MALFORMED);
-            }
-            messages.push(operation(head, body, payload.split_to(payload_len), check)?);
-            rest = after;
-        }
-        if rest.is_empty() && payload.is_empty() { Ok(messages) } else { Err(MALFORMED) }
     }
 }
 

@@ -4,7 +4,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::hello::{CloseReason, Hello, Welcome};
 use crate::{
-    HANDSHAKE_VERSION, HEADER_LEN, MAGIC, MAX_FIELDS, MAX_FRAME_PAYLOAD, MAX_OPERATIONS, Message, client, peer,
+    HANDSHAKE_VERSION, HEADER_LEN, KEPT_BYTES, MAGIC, MAX_FIELDS, MAX_FRAME_PAYLOAD, MAX_OPERATIONS, Message, client,
+    peer,
 };
 
 pub(crate) const FRAME_HELLO: u8 = 1;
@@ -14,6 +15,9 @@ pub(crate) const FRAME_OPERATIONS: u8 = 4;
 
 /// Bytes of an operation's fixed fields.
 pub(crate) const OPERATION_HEAD: usize = 40;
+
+/// Bytes that a frame of a few small operations has before its payload.
+const SMALL_HEAD: usize = 512;
 
 /// What every operation says in the same place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +60,7 @@ impl EncodedFrame {
 #[error("the frame is full")]
 pub struct FrameFull;
 
-/// A frame of operations in the making.
+/// A frame of operations in the making. Its memory serves one frame after another.
 #[derive(Debug)]
 pub struct FrameBuilder {
     version: u16,
@@ -71,9 +75,7 @@ impl FrameBuilder {
     /// An empty frame of the version that the handshake chose, for one shard of the receiver.
     #[must_use]
     pub fn new(version: u16, shard: u16) -> Self {
-        let mut head = BytesMut::with_capacity(512);
-        head.resize(HEADER_LEN, 0);
-        Self { version, shard, count: 0, head, payload: Vec::new(), payload_len: 0 }
+        Self { version, shard, count: 0, head: BytesMut::new(), payload: Vec::new(), payload_len: 0 }
     }
 
     /// Nothing has been added.
@@ -97,7 +99,10 @@ impl FrameBuilder {
     /// When the message alone is larger than a frame, or its checksums do not fit its data: nobody may make such
     /// a message.
     pub fn push(&mut self, message: &Message) -> Result<(), FrameFull> {
-        let start = self.head.len();
+        if self.head.is_empty() {
+            self.head.reserve(SMALL_HEAD);
+        }
+        let start = self.head.len().max(HEADER_LEN);
         let pieces = self.payload.len();
         self.head.resize(start + OPERATION_HEAD, 0);
         let operation = put(message, &mut self.head, &mut self.payload);
@@ -129,16 +134,19 @@ impl FrameBuilder {
     /// The finished frame.
     #[must_use]
     pub fn finish(mut self) -> EncodedFrame {
-        let header = Header {
-            version: self.version,
-            kind: FRAME_OPERATIONS,
-            shard: self.shard,
-            count: self.count,
-            payload_len: self.payload_len,
-        };
-        header.write(&mut self.head);
-        self.payload.retain(|piece| !piece.is_empty());
-        EncodedFrame { head: self.head.freeze(), payload: self.payload }
+        let mut pieces = self.take();
+        EncodedFrame { head: pieces.next().expect("a frame has a head"), payload: pieces.collect() }
+    }
+
+    /// The same as pieces: the head, then the payload. The builder is empty again.
+    pub fn take(&mut self) -> impl Iterator<Item = Bytes> {
+        let (count, payload_len) = (std::mem::take(&mut self.count), std::mem::take(&mut self.payload_len));
+        let mut head =
+            if self.head.capacity() > KEPT_BYTES { std::mem::take(&mut self.head) } else { self.head.split() };
+        head.resize(head.len().max(HEADER_LEN), 0);
+        Header { version: self.version, kind: FRAME_OPERATIONS, shard: self.shard, count, payload_len }
+            .write(&mut head);
+        std::iter::once(head.freeze()).chain(self.payload.drain(..).filter(|piece| !piece.is_empty()))
     }
 }
 

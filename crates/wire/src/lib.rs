@@ -53,6 +53,9 @@ pub const PROTOCOL: VersionRange = VersionRange { min: 2, max: 2 };
 pub const HANDSHAKE_VERSION: u16 = 0;
 /// Bytes of the fixed header.
 pub const HEADER_LEN: usize = 32;
+
+/// No list of more bytes is kept for the next frame of a connection.
+const KEPT_BYTES: usize = 16 << 10;
 /// The longest frame before the handshake is done.
 pub const MAX_HANDSHAKE_FRAME: usize = 4096;
 /// The most bytes of operations' fields in a frame: the beginning of a recovery carries whole dirty maps.

@@ -19,7 +19,7 @@ use cairn_wire::{
 use proptest::collection::vec;
 use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop_oneof, proptest};
 
-fn data(blocks: Vec<u8>) -> (Bytes, Vec<u32>) {
+fn data(blocks: Vec<u8>) -> (Bytes, cairn_types::Checksums) {
     let data: Vec<u8> = blocks.iter().flat_map(|fill| vec![*fill; 4096]).collect();
     let checksums = data.chunks(4096).map(block_checksum).collect();
     (Bytes::from(data), checksums)

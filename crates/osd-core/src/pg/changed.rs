@@ -95,7 +95,7 @@ mod tests {
             acked_through: 0,
             generation: Generation(1),
             snap_context: SnapId(0),
-            op: EntryOp::Write { object, offset: 0, checksums: vec![0] },
+            op: EntryOp::Write { object, offset: 0, checksums: vec![0].into() },
         }
     }
 

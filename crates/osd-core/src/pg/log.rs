@@ -292,7 +292,7 @@ pub(crate) mod tests {
             acked_through: 0,
             generation: Generation(1),
             snap_context: SnapId(0),
-            op: EntryOp::Write { object, offset: 0, checksums: vec![1] },
+            op: EntryOp::Write { object, offset: 0, checksums: vec![1].into() },
         };
         Logged { entry, data: Bytes::from(vec![7; 4096]) }
     }

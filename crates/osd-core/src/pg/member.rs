@@ -206,7 +206,7 @@ impl Pg {
                 member.owes_since = Some(ctx.now);
             }
             while member.sent < end {
-                let mut entries = Vec::new();
+                let mut entries = Vec::with_capacity(1);
                 let mut bytes = 0;
                 for kept in self.log.after(member.sent) {
                     let Some(logged) = kept.logged() else { break };

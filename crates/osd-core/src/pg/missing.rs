@@ -263,7 +263,7 @@ pub(crate) fn cut(run: &Run, offset: u32, len: u32) -> Run {
             let block = start / BLOCK_SIZE as usize;
             RunContent::Data {
                 data: data.slice(start..start + len as usize),
-                checksums: checksums[block..block + (len / BLOCK_SIZE) as usize].to_vec(),
+                checksums: checksums[block..block + (len / BLOCK_SIZE) as usize].into(),
             }
         }
     };
@@ -297,13 +297,14 @@ mod tests {
         let mut set = BlockSet::default();
         set.insert(0, 6 * BLOCK_SIZE);
         missing.begin_blocks(vec![(object(1), set)]);
-        missing.written(&EntryOp::Write { object: object(1), offset: BLOCK_SIZE, checksums: vec![0] }, 4 << 20);
+        missing.written(&EntryOp::Write { object: object(1), offset: BLOCK_SIZE, checksums: vec![0].into() }, 4 << 20);
         let landing = missing.landing(object(1), &[run(0, 8)], |at| at == 3 * BLOCK_SIZE);
         assert_eq!(spots(&landing), vec![(0, 1), (2, 1), (4, 2)]);
-        assert!(matches!(&landing[2].content, RunContent::Data { checksums, .. } if *checksums == vec![4, 5]));
+        assert!(matches!(&landing[2].content, RunContent::Data { checksums, .. } if checksums[..] == [4, 5]));
         missing.landed(object(1), &landing);
         assert_eq!(missing.count(), 1, "the covered block stays missing until its write is committed");
-        missing.written(&EntryOp::Write { object: object(1), offset: 3 * BLOCK_SIZE, checksums: vec![0] }, 4 << 20);
+        missing
+            .written(&EntryOp::Write { object: object(1), offset: 3 * BLOCK_SIZE, checksums: vec![0].into() }, 4 << 20);
         assert!(missing.is_empty());
     }
 
@@ -312,7 +313,7 @@ mod tests {
         let mut missing = Missing::default();
         missing.begin_fill();
         assert!(missing.lacks(object(1), 0, BLOCK_SIZE));
-        missing.written(&EntryOp::Write { object: object(1), offset: BLOCK_SIZE, checksums: vec![0] }, 4 << 20);
+        missing.written(&EntryOp::Write { object: object(1), offset: BLOCK_SIZE, checksums: vec![0].into() }, 4 << 20);
         let landing = missing.landing(object(1), &[run(0, 3)], |_| false);
         assert_eq!(spots(&landing), vec![(0, 1), (2, 1)]);
         missing.landed(object(1), &landing);

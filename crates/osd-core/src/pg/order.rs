@@ -7,6 +7,7 @@ use bytes::Bytes;
 use cairn_types::io::{ClientOp, ClientRequest, Refusal, ReplyBody};
 use cairn_types::peer::{EntryOp, LogEntry, Logged, Room};
 use cairn_types::{BLOCK_SIZE, ConfVersion, Epoch, MAX_PAYLOAD, OsdId, RequestId, SnapId, Version};
+use smallvec::SmallVec;
 
 use super::activate::Phase;
 use super::dups::Seen;
@@ -51,7 +52,7 @@ pub(super) struct Primary {
     /// Requests whose turn has not come, and when each came.
     pub(super) queue: VecDeque<(ConnId, ClientRequest, Time)>,
     /// Who is answered when a position is committed.
-    pub(super) waiting: BTreeMap<u64, Vec<(ConnId, RequestId)>>,
+    pub(super) waiting: BTreeMap<u64, SmallVec<[(ConnId, RequestId); 1]>>,
     /// Payload bytes per uncommitted position, and when its request came.
     bytes: BTreeMap<u64, (usize, Time)>,
     /// Reads at the store.
@@ -98,7 +99,7 @@ impl Primary {
     }
 
     fn requests(&self) -> usize {
-        self.queue.len() + self.waiting.values().map(Vec::len).sum::<usize>() + self.reading + self.ready.len()
+        self.queue.len() + self.waiting.values().map(SmallVec::len).sum::<usize>() + self.reading + self.ready.len()
     }
 
     /// Gives up everything; gives who waits for an answer.

@@ -209,7 +209,9 @@ pub(super) fn as_runs(read: &ReadData, offset: u32) -> Vec<Run> {
                 let content = match state {
                     BlockState::Absent => RunContent::Absent,
                     BlockState::Zero => RunContent::Zero,
-                    BlockState::Data { checksum } => RunContent::Data { data: block(), checksums: vec![*checksum] },
+                    BlockState::Data { checksum } => {
+                        RunContent::Data { data: block(), checksums: vec![*checksum].into() }
+                    }
                 };
                 runs.push(Run { offset: offset + at as u32, len: BLOCK_SIZE, content });
             }

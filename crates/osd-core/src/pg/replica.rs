@@ -113,7 +113,7 @@ impl Pg {
     }
 
     /// The primary orders.
-    pub(super) fn handle_replicate(&mut self, ctx: &mut Ctx<'_>, attempt: u64, commit: u64, entries: Vec<Logged>) {
+    pub(super) fn handle_replicate(&mut self, ctx: &mut Ctx<'_>, attempt: u64, commit: u64, mut entries: Vec<Logged>) {
         if attempt != self.replica.attempt || !self.replica.aligned {
             return;
         }
@@ -121,14 +121,12 @@ impl Pg {
         if ctx.full && !self.config.isr.contains(&self.me) {
             return;
         }
-        let mut taken = Vec::new();
         let mut end = self.log.end();
-        for logged in entries {
+        entries.retain(|logged| logged.entry.version.seq > end.seq());
+        let mut taken = 0;
+        for logged in &entries {
             let seq = logged.entry.version.seq;
-            if seq <= end.seq() {
-                continue;
-            }
-            if seq != end.seq() + 1 || logged.entry.prev != end.hash || !self.may_follow(&logged, end) {
+            if seq != end.seq() + 1 || logged.entry.prev != end.hash || !self.may_follow(logged, end) {
                 self.replica.gap = true;
                 break;
             }
@@ -137,16 +135,17 @@ impl Pg {
             }
             let blind = planted(Bug::NoFenceAtReplica) || planted(Bug::NoFence);
             if seq > commit && !blind && fence::is_fenced(ctx.map, &logged.entry) {
-                self.refuse(ctx, attempt, commit, logged);
+                self.refuse(ctx, attempt, commit, logged.clone());
                 break;
             }
             end = logged.entry.point();
-            taken.push(logged);
+            taken += 1;
         }
         // What is taken is answered when it is durable; before that there is no news.
-        self.replica.ack_due |= taken.is_empty() || self.replica.gap;
-        if !taken.is_empty() {
-            self.append(ctx, taken);
+        self.replica.ack_due |= taken == 0 || self.replica.gap;
+        if taken > 0 {
+            entries.truncate(taken);
+            self.append(ctx, entries);
         }
         self.follow_commit(commit);
     }

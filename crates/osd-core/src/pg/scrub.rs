@@ -205,7 +205,7 @@ impl Pg {
 
     /// Asks everybody, when clients leave room for it.
     fn begin_step(&mut self, ctx: &mut Ctx<'_>) {
-        let (id, c, me, in_sync) = (self.id, self.config.c, self.me, self.in_sync());
+        let (id, c, me, in_sync) = (self.id, self.config.c, self.me, &self.config.isr);
         let Some(run) = self.scrub.run.as_mut().filter(|run| run.step.is_none()) else { return };
         if run.wake > ctx.now {
             return;

@@ -35,6 +35,7 @@ impl Store {
                 }
             }
             self.ring.applied = record.position;
+            self.spare = record.transactions;
             // Whoever waits because too much is under way looks again.
             self.wake();
         }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cairn_types::peer::LogEntry;
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 
 use super::dirty::nodes_for;
 use super::pace::Pace;
@@ -322,7 +322,7 @@ impl Store {
             written_through: self.synced_through,
             durable_lsn: self.ring.durable_lsn,
         };
-        let pieces = vec![Bytes::from(superblock.encode())];
+        let pieces = smallvec![Bytes::from(superblock.encode())];
         let write = IoOp::Write { offset: superblock.slot(), pieces, fua: true };
         self.syncing = true;
         run.superblock = Some(superblock);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::pins::Pins;
 use super::{Purpose, Store};
-use crate::io::IoOp;
+use crate::io::{IoOp, Pieces};
 
 /// Blocks in one write at most.
 const RUN: u64 = 256;
@@ -102,13 +102,13 @@ impl Deferred {
     }
 
     /// The next run of neighbouring blocks to write, going round; the first is of this epoch or an earlier one.
-    fn next_run(&mut self, pins: &Pins, through: u64) -> Option<(u64, Vec<Bytes>)> {
+    fn next_run(&mut self, pins: &Pins, through: u64) -> Option<(u64, Pieces)> {
         let ready = |(at, waiting): &(&u64, &Waiting)| {
             waiting.epoch <= through && waiting.writing.is_none() && !pins.contains(**at)
         };
         let after = self.blocks.range(self.cursor..).find(ready);
         let start = *after.or_else(|| self.blocks.range(..self.cursor).find(ready))?.0;
-        let mut pieces = Vec::new();
+        let mut pieces = Pieces::new();
         for at in start..start + RUN {
             match self.blocks.get_mut(&at) {
                 Some(waiting) if waiting.writing.is_none() && !pins.contains(at) => {
@@ -151,7 +151,7 @@ impl Store {
     }
 
     /// What is on its way counts as gone: so a few writes cause as many copies, and not a burst of them.
-    fn next_copy(&mut self, slack: usize) -> Option<(u64, Vec<Bytes>)> {
+    fn next_copy(&mut self, slack: usize) -> Option<(u64, Pieces)> {
         let deferred = &mut self.deferred;
         let over = deferred.bytes() > self.config.deferred_max + slack + deferred.leaving * 4096;
         if let Some(run) = &self.checkpoint {

@@ -5,20 +5,15 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::apply::Durable;
 use super::{Delta, LogPosition, Pending, Planned, Purpose, Store, Waiter};
 use crate::Few;
 use crate::codec::Writer;
-use crate::io::IoOp;
+use crate::io::{IoOp, Pieces};
 use crate::planted::{Bug, planted as is_planted};
 use crate::record::{HEADER, Header, Image, Origin, Piece, PieceTo, TxnImage};
 use crate::segment::Block;
 use crate::transaction::Output;
-
-/// Bytes of a record that describe a small write, and a little more.
-const SMALL_WRITE: usize = 192;
 
 /// The record under way.
 #[derive(Debug)]
@@ -33,7 +28,7 @@ pub(super) struct Group {
 /// A record before it has a place.
 struct Draft {
     meta: Writer,
-    data: Vec<Bytes>,
+    data: Pieces,
     transactions: VecDeque<Planned>,
 }
 
@@ -49,11 +44,11 @@ impl Store {
             return;
         }
         let (relogging, record_max) = (!self.relogs.is_empty(), self.record_max());
-        let waiting = self.planned.len();
+        self.scratch.clear();
         let mut draft = Draft {
-            meta: Writer::with_capacity(waiting * SMALL_WRITE),
-            data: Vec::with_capacity(waiting + 1),
-            transactions: VecDeque::with_capacity(waiting),
+            meta: std::mem::take(&mut self.scratch),
+            data: Pieces::with_capacity(self.planned.len() + 1),
+            transactions: std::mem::take(&mut self.spare),
         };
         while draft.bytes() < record_max {
             let queue = if relogging { &mut self.relogs } else { &mut self.planned };
@@ -100,7 +95,7 @@ impl Store {
         let tail = self.ring.len - self.ring.head;
         if bytes > tail {
             let header = self.header(true, HEADER as u32, (tail / 4096) as u32, 0);
-            self.write_record(&header, &[], Vec::new(), false);
+            self.write_record(&header, &[], Pieces::new(), false);
             writes += 1;
         }
         let alone = writes == 1 && !self.syncing && self.want_sync.is_empty();
@@ -120,6 +115,7 @@ impl Store {
         let position =
             LogPosition { lsn: header.lsn, pos: self.ring.head, crc: self.ring.prev_crc, written: self.ring.written };
         let transactions = draft.transactions;
+        self.scratch = draft.meta;
         self.group = Some(Group { writes, syncing: false, lsn: header.lsn, position, transactions });
     }
 
@@ -139,7 +135,7 @@ impl Store {
         }
     }
 
-    fn write_record(&mut self, header: &Header, meta: &[u8], mut pieces: Vec<Bytes>, fua: bool) {
+    fn write_record(&mut self, header: &Header, meta: &[u8], mut pieces: Pieces, fua: bool) {
         let (head, crc) = header.seal(meta, &self.pool);
         pieces.insert(0, head);
         let offset = self.superblock.shard().ring_start + self.ring.head;
@@ -221,7 +217,7 @@ impl Store {
 }
 
 /// The transaction as the record has it; its inline bytes go to the end of `data`.
-fn image_of(planned: &Planned, data: &mut Vec<Bytes>) -> TxnImage {
+fn image_of(planned: &Planned, data: &mut Pieces) -> TxnImage {
     let append = planned.append.iter().map(|(entry, delta)| (Arc::clone(entry), delta_image(delta, data))).collect();
     let direct = |delta: &Arc<Delta>| Image { checksums: checksums_of(delta), ..delta_image(delta, data) };
     TxnImage {
@@ -243,7 +239,7 @@ fn checksums_of(delta: &Delta) -> Vec<u32> {
     delta.changes.iter().filter_map(|change| checksum(change.to)).collect()
 }
 
-fn delta_image(delta: &Delta, data: &mut Vec<Bytes>) -> Image {
+fn delta_image(delta: &Delta, data: &mut Pieces) -> Image {
     let mut image =
         Image { object: delta.key.object(), remove: delta.remove, pieces: Few::new(), checksums: Vec::new() };
     for change in &delta.changes {

@@ -191,7 +191,7 @@ impl Default for PgRow {
 
 #[derive(Debug)]
 enum Item {
-    Write { number: u64, token: Token, transaction: Box<Transaction> },
+    Write { number: u64, token: Token, transaction: Transaction },
     Read { token: Token, object: ObjectId, offset: u32, len: u32 },
     Inspect { token: Token, object: ObjectId, offset: u32, len: u32, deep: bool },
     List { token: Token, pg: PgId, pg_count: u32, after: Option<Key>, limit: usize },
@@ -321,6 +321,8 @@ pub struct Store {
     placed: BTreeMap<u64, u32>,
     group: Option<group::Group>,
     apply: VecDeque<apply::Durable>,
+    /// The emptied list of a record that took effect, for the next one.
+    spare: VecDeque<Planned>,
     want_sync: Vec<Waiter>,
     syncing: bool,
 
@@ -358,7 +360,7 @@ impl Store {
         let (number, token) = self.number();
         let pg = transaction.pg;
         self.unplanned.insert(number);
-        let item = Item::Write { number, token, transaction: Box::new(transaction) };
+        let item = Item::Write { number, token, transaction };
         self.pgs.entry(pg).or_default().queue.push_back(item);
         self.runnable.insert(pg);
         token

@@ -247,6 +247,7 @@ impl Store {
             group: None,
             apply: VecDeque::new(),
             scratch: Writer::default(),
+            spare: VecDeque::new(),
             want_sync: Vec::new(),
             syncing: false,
             cache: NodeCache::new(config.cached_nodes),

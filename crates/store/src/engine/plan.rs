@@ -8,13 +8,14 @@ use bytes::Bytes;
 use cairn_types::io::BlockState;
 use cairn_types::peer::{EntryOp, RunContent};
 use cairn_types::{BLOCK_SIZE, PgId};
+use smallvec::{SmallVec, smallvec};
 
 use super::dirty::{TRIM_ROWS, chunks_of, log_rows, nodes_for};
 use super::draft::{Draft, PROVISIONAL, Scratch, draft_data, draft_entry, draft_remove, draft_state};
 use super::view::{Wait, split};
 use super::{Delta, Item, Pending, Planned, Purpose, Store};
 use crate::Few;
-use crate::io::IoOp;
+use crate::io::{IoOp, Pieces};
 use crate::key::{Key, MAX_ATTRIBUTE_NAME};
 use crate::planted::{Bug, planted};
 use crate::segment::{Block, MAX_SEGMENTS, SEGMENT_BLOCKS};
@@ -62,7 +63,7 @@ impl Store {
         while self.planned_bytes < bound && self.failed.is_none() {
             let Some(pg) = self.runnable.pop_first() else { break };
             while let Some(item) = self.pgs.get_mut(&pg).and_then(|pg| pg.queue.pop_front()) {
-                if let Err(item) = self.plan_item(item) {
+                if self.plan_item(&item).is_err() {
                     self.pgs.entry(pg).or_default().queue.push_front(item);
                     self.stalled.insert(pg);
                     break;
@@ -75,35 +76,24 @@ impl Store {
         }
     }
 
-    fn plan_item(&mut self, item: Item) -> Result<(), Item> {
+    fn plan_item(&mut self, item: &Item) -> Result<(), Wait> {
         self.bound_recent();
-        match item {
-            Item::Write { number, token, transaction } => match self.plan_transaction(token, &transaction) {
-                Err(Stop::Wait) => return Err(Item::Write { number, token, transaction }),
-                stop => {
-                    self.unplanned.remove(&number);
-                    if let Err(Stop::Reject(reason)) = stop {
-                        self.reject(token, reason);
-                    }
+        match *item {
+            Item::Write { number, token, ref transaction } => {
+                match self.plan_transaction(token, transaction) {
+                    Err(Stop::Wait) => return Err(Wait),
+                    Err(Stop::Reject(reason)) => self.reject(token, reason),
+                    Ok(()) => {}
                 }
-            },
-            Item::Read { token, object, offset, len } => {
-                if self.start_read(token, object, offset, len).is_err() {
-                    return Err(Item::Read { token, object, offset, len });
-                }
+                self.unplanned.remove(&number);
+                Ok(())
             }
+            Item::Read { token, object, offset, len } => self.start_read(token, object, offset, len),
             Item::Inspect { token, object, offset, len, deep } => {
-                if self.start_inspection(token, object, offset, len, deep).is_err() {
-                    return Err(Item::Inspect { token, object, offset, len, deep });
-                }
+                self.start_inspection(token, object, offset, len, deep)
             }
-            Item::List { token, pg, pg_count, after, limit } => {
-                if self.start_list(token, pg, pg_count, after, limit).is_err() {
-                    return Err(Item::List { token, pg, pg_count, after, limit });
-                }
-            }
+            Item::List { token, pg, pg_count, after, limit } => self.start_list(token, pg, pg_count, after, limit),
         }
-        Ok(())
     }
 
     /// The store's own attributes, once everything before them is planned.
@@ -352,14 +342,14 @@ impl Store {
                 *at = places[(*at - PROVISIONAL) as usize];
             }
         }
-        let mut run: Option<(u64, Vec<Bytes>)> = None;
+        let mut run: Option<(u64, Pieces)> = None;
         for change in changes.iter().filter(|change| !change.inline) {
             let (Some(at), Some(data)) = (change.to.at(), &change.data) else { continue };
             match &mut run {
                 Some((start, pieces)) if *start + pieces.len() as u64 == at => pieces.push(data.clone()),
                 _ => {
                     self.issue_placed(planned, run.take());
-                    run = Some((at, vec![data.clone()]));
+                    run = Some((at, smallvec![data.clone()]));
                 }
             }
         }
@@ -367,7 +357,7 @@ impl Store {
         Arc::new(Delta { key: Key::new(draft.object), remove: draft.remove, changes })
     }
 
-    fn issue_placed(&mut self, planned: u64, run: Option<(u64, Vec<Bytes>)>) {
+    fn issue_placed(&mut self, planned: u64, run: Option<(u64, Pieces)>) {
         if let Some((start, pieces)) = run {
             self.prewrite_placed(pieces.len() as u64);
             *self.placed.entry(planned).or_default() += 1;
@@ -381,7 +371,7 @@ impl Store {
         let keep = planned.rewind.map_or(pg.planned_end, |to| to.min(pg.planned_end));
         let mut forgotten: Vec<_> = pg.pending.extract_if(keep + 1.., |_, _| true).collect();
         pg.planned_end = keep;
-        let committed: Few<_> = pg.pending.extract_if(..=planned.commit, |_, _| true).collect();
+        let committed: SmallVec<[_; 8]> = pg.pending.extract_if(..=planned.commit, |_, _| true).collect();
         pg.planned_commit = pg.planned_commit.max(planned.commit);
         if let Some(point) = planned.restart {
             forgotten.splice(..0, std::mem::take(&mut pg.pending));

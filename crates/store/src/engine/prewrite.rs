@@ -67,7 +67,7 @@ impl Store {
         }
         let blocks = self.prewrite.chunk.min(end - self.written_through);
         let zeros = self.prewrite.zeros.slice(..(blocks * 4096) as usize);
-        let write = IoOp::Write { offset: self.written_through * 4096, pieces: vec![zeros], fua: false };
+        let write = IoOp::Write { offset: self.written_through * 4096, pieces: smallvec::smallvec![zeros], fua: false };
         self.issue(write, Purpose::Prewrite { blocks });
     }
 

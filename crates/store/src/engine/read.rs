@@ -11,6 +11,7 @@ use super::pins::RUN;
 use super::plan::state_of;
 use super::view::{Wait, split};
 use super::{Purpose, Store};
+use crate::Few;
 use crate::io::{IoOp, IoResult};
 use crate::key::{Key, Part, RowKey};
 use crate::segment::{Block, MAX_SEGMENTS, SEGMENT_BLOCKS};
@@ -23,8 +24,8 @@ pub(super) struct ReadRun {
     token: Token,
     object: ObjectId,
     first: u32,
-    blocks: Vec<Block>,
-    data: Vec<Option<Bytes>>,
+    blocks: Few<Block>,
+    data: Few<Option<Bytes>>,
     /// In place of `data`, where one read from the medium brought everything.
     whole: Option<Bytes>,
     left: u32,
@@ -36,8 +37,8 @@ pub(super) struct ReadRun {
 /// What an object's blocks are at this moment, with the bytes that are in memory.
 pub(super) struct Seen {
     first: u32,
-    pub(super) blocks: Vec<Block>,
-    data: Vec<Option<Bytes>>,
+    pub(super) blocks: Few<Block>,
+    data: Few<Option<Bytes>>,
 }
 
 impl Seen {
@@ -59,8 +60,8 @@ impl Store {
         let key = Key::new(object);
         let first = offset / BLOCK_SIZE;
         let count = (len / BLOCK_SIZE).min((MAX_SEGMENTS * SEGMENT_BLOCKS as u32).saturating_sub(first));
-        let mut blocks = vec![Block::Absent; count as usize];
-        let mut data: Vec<Option<Bytes>> = vec![None; count as usize];
+        let mut blocks = Few::from_elem(Block::Absent, count as usize);
+        let mut data = Few::from_elem(None, count as usize);
         let mut waiting = false;
         for block in first..first + count {
             let (segment, slot) = split(block);
@@ -102,7 +103,7 @@ impl Store {
     pub(super) fn read_from_medium(&mut self, mut run: ReadRun) {
         let id = self.number().0;
         let missing = |i: usize| run.data[i].is_none().then(|| run.blocks[i].readable_at()).flatten();
-        let mut reads: Vec<(usize, Range<u64>)> = Vec::new();
+        let mut reads: Few<(usize, Range<u64>)> = Few::new();
         for i in 0..run.blocks.len() {
             let Some(at) = missing(i) else { continue };
             match reads.last_mut() {

@@ -181,7 +181,7 @@ fn entries_and_pieces_are_as_described() {
     let codes = listed("operation u8: ", ";");
     let o = object(pg(0), 0);
     let ops = [
-        ("write", EntryOp::Write { object: o, offset: 0, checksums: vec![1, 2] }, 28 + 4 + 4 + 8),
+        ("write", EntryOp::Write { object: o, offset: 0, checksums: vec![1, 2].into() }, 28 + 4 + 4 + 8),
         ("zero", EntryOp::Zero { object: o, offset: 0, len: 4096, unmap: false }, 28 + 8),
         ("unmap", EntryOp::Zero { object: o, offset: 0, len: 4096, unmap: true }, 28 + 8),
         ("remove", EntryOp::Remove { object: o }, 28),

@@ -212,7 +212,7 @@ pub(super) fn bytes(fill: u64, blocks: u32) -> Bytes {
     Bytes::from(data)
 }
 
-pub(super) fn checksums(data: &[u8]) -> Vec<u32> {
+pub(super) fn checksums(data: &[u8]) -> cairn_types::Checksums {
     data.chunks(4096).map(block_checksum).collect()
 }
 
