@@ -10,10 +10,12 @@ mod stand;
 mod tally;
 mod victim;
 
+use std::fs::File;
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum, value_parser};
 
 use crate::binary;
@@ -50,6 +52,9 @@ pub(crate) struct Options {
     /// Count system calls too, with perf; that slows them a little.
     #[arg(long)]
     syscalls: bool,
+    /// Keep idle processors from sleeping meanwhile: under a hypervisor, waking one is most of the tail.
+    #[arg(long)]
+    awake: bool,
     /// Write every run to bench.tsv and bench.json in this folder.
     #[arg(long)]
     out: Option<PathBuf>,
@@ -155,6 +160,7 @@ pub(crate) fn short() -> Result<()> {
         seconds: 1,
         mib: 64,
         syscalls: false,
+        awake: false,
         out: None,
     })
 }
@@ -167,12 +173,14 @@ fn measure(options: &Options) -> Result<()> {
     }
     let ways: Vec<Way> = options.ways.iter().copied().chain(options.peer.as_ref().map(|_| Way::Ceph)).collect();
     let mut results = Results::begin();
+    let awake = options.awake.then(keep_awake).transpose()?;
     for job in JOBS.into_iter().filter(|job| options.jobs.is_empty() || options.jobs.contains(&job.name())) {
         for way in (0..options.runs).flat_map(|run| ways.iter().cycle().skip(run as usize).take(ways.len())) {
             cairn_tests::interrupt::check()?;
             results.add(job.name(), *way, stand.run(job, *way, options)?);
         }
     }
+    drop(awake);
     results.summarise();
     for way in [Way::Library].into_iter().chain(options.peer.as_ref().map(|_| Way::Ceph)) {
         let percent = meter::idle_percent(&stand.processes(way)?, Duration::from_secs(options.seconds));
@@ -180,4 +188,14 @@ fn measure(options: &Options) -> Result<()> {
     }
     options.out.iter().try_for_each(|folder| results.write(folder))?;
     stand.down()
+}
+
+/// Asks the kernel to let no processor take any time to wake (`admin-guide/pm/cpuidle`), until the file is closed.
+fn keep_awake() -> Result<File> {
+    const LIMIT: &str = "/dev/cpu_dma_latency";
+    let asked = File::options().write(true).open(LIMIT).and_then(|mut file| {
+        file.write_all(&0i32.to_ne_bytes())?;
+        Ok(file)
+    });
+    asked.with_context(|| format!("--awake cannot write to {LIMIT}; run as root outside a container, or leave it out"))
 }
