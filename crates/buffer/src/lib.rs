@@ -15,6 +15,9 @@ const BLOCK: usize = 4096;
 /// Idle bytes that [`BufferPool::shared`] keeps.
 const SHARED: usize = 24 << 20;
 
+/// A size that none of so many requests was for is not kept any more.
+const STALE: u64 = 1 << 14;
+
 /// Whole blocks of memory, aligned to a block.
 pub struct AlignedBuf {
     start: NonNull<u8>,
@@ -144,6 +147,10 @@ impl Shelf {
     fn take(&self, capacity: usize) -> Option<Memory> {
         let free = &mut *self.free.lock().expect("no panic happens under this lock");
         free.asked += 1;
+        if free.asked.is_multiple_of(STALE) {
+            let stale = free.by_size.extract_if(.., |_, stack| stack.asked_last + STALE < free.asked);
+            free.bytes -= stale.map(|(size, stack)| size * stack.idle.len()).sum::<usize>();
+        }
         let stack = free.by_size.entry(capacity).or_default();
         stack.asked_last = free.asked;
         let memory = stack.idle.pop()?;
@@ -191,6 +198,16 @@ impl BufferPool {
             }
         }
     }
+
+    /// The same bytes in memory of their own.
+    #[must_use]
+    pub fn copy(&self, data: &[u8]) -> Bytes {
+        let mut buffer = self.take(data.len());
+        buffer[..data.len()].copy_from_slice(data);
+        let mut bytes = buffer.freeze();
+        bytes.truncate(data.len());
+        bytes
+    }
 }
 
 impl std::fmt::Debug for BufferPool {
@@ -232,6 +249,14 @@ mod tests {
         let many: Vec<_> = (0..4).map(|_| pool.take(4096)).collect();
         drop(many);
         assert_eq!(pool.shelf.free.lock().unwrap().bytes, 8192);
+    }
+
+    #[test]
+    fn large_buffers_go_when_only_small_ones_are_asked_for() {
+        let pool = BufferPool::new(4 << 20);
+        drop(pool.take(1 << 20));
+        (0..2 * STALE).for_each(|_| drop(pool.take(4096)));
+        assert_eq!(pool.shelf.free.lock().unwrap().bytes, 4096);
     }
 
     #[test]
