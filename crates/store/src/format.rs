@@ -21,7 +21,7 @@ const FIRST_BLOCKS: u64 = 1024;
 pub struct FormatOptions {
     /// The identity to write; random, made by the caller.
     pub osd_uuid: Uuid,
-    /// Bytes of the log; `None` for 1/128 of the device, at least 16 MiB and at most 1 GiB.
+    /// Bytes of the log; `None` for 1/64 of the device, at least 16 MiB and at most 1 GiB.
     pub ring_len: Option<u64>,
     /// Even when there is a superblock already.
     pub force: bool,
@@ -33,7 +33,7 @@ pub struct FormatOptions {
 /// When the device is too small, formatted already, or not blank; or when it fails.
 pub fn format(disk: &dyn Disk, options: &FormatOptions) -> Result<(), Error> {
     let device_len = disk.len();
-    let ring_len = options.ring_len.unwrap_or((device_len / 128).clamp(16 << 20, 1 << 30)) / 4096 * 4096;
+    let ring_len = options.ring_len.unwrap_or((device_len / 64).clamp(16 << 20, 1 << 30)) / 4096 * 4096;
     let ring_len = ring_len.max(MIN_RING);
     let area_start = REGIONS_START + ring_len;
     let needed = area_start + MIN_AREA;

@@ -21,7 +21,7 @@ use cairn_types::peer::LogEntry;
 use smallvec::{SmallVec, smallvec};
 
 use super::dirty::nodes_for;
-use super::pace::Pace;
+use super::pace::{self, Pace};
 use super::slice::Slice;
 use super::{LogPosition, PgRow, Planned, Purpose, Store, Waiter};
 use crate::codec::{Malformed, Reader, Writer};
@@ -132,7 +132,7 @@ impl Store {
         let held = self.pins.blocks() + self.deferred.bytes() / 4096;
         let urgent = self.checkpoint_wanted || self.quarantine.len() >= QUARANTINE_MAX + held;
         if self.checkpoint.is_none()
-            && (urgent || self.ring.used > self.ring.len / 2 || self.dirty.open_size() > ROWS_MAX)
+            && (urgent || pace::is_due(self.ring.used, self.ring.len) || self.dirty.open_size() > ROWS_MAX)
         {
             self.freeze();
         }

@@ -1,6 +1,11 @@
 //! How far a checkpoint may come that nobody waits for. It keeps step with the log, so that each write bears an equal share
 //! of it and none meets a burst; it is done before the log is full.
 
+/// Whether a log of `len` bytes is due for a checkpoint.
+pub(super) fn is_due(used: u64, len: u64) -> bool {
+    used > len * 3 / 8
+}
+
 /// In bytes that were written to the log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
@@ -9,10 +14,10 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// From `written` on, for a checkpoint that gives back `used` bytes of the log. One that begins with half of the log
-    /// ends at 11/16, and records wait from 12/16 on.
+    /// From `written` on, for a checkpoint that gives back `used` bytes of the log. One that begins when it is due ends at
+    /// 11/16 of the log, shortly before the next is due; records wait from 12/16 on.
     pub(super) fn new(written: u64, used: u64) -> Self {
-        let span = (used * 3 / 8).max(1);
+        let span = (used * 5 / 6).max(1);
         Self { done_at: written + span, span }
     }
 

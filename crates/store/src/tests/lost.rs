@@ -59,7 +59,7 @@ fn overwritten<'a>(disk: &SimDisk, past: &'a [SimDisk], spot: Spot) -> Vec<(u64,
 #[test]
 fn a_lost_write_is_refused_in_words_or_named_block_by_block() {
     let mut seen: BTreeMap<Spot, (u32, u32, u64)> = BTreeMap::new();
-    for seed in 0..seeds(120) / 20 {
+    for seed in 0..seeds(120) / 10 {
         let (disk, models, past) = history(seed);
         let mut rng = Rng(seed << 24);
         for spot in SPOTS {
