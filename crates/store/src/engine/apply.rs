@@ -181,14 +181,7 @@ impl Store {
             }
         }
         self.forget_above(key);
-        for change in delta.changes.iter().filter(|change| change.inline) {
-            if let (Some(at), Some(data)) = (change.to.at(), &change.data) {
-                // It may wait for long, and a slice would keep all that came in the same frame.
-                let mut own = self.pool.take(data.len());
-                own.copy_from_slice(data);
-                self.deferred.put(at, own.freeze(), self.epoch);
-            }
-        }
+        self.defer(delta);
     }
 
     fn put_info(&mut self, delta: &Delta, old: Option<ObjectInfo>, segments: u64, entry: Option<&LogEntry>) {

@@ -1,5 +1,7 @@
 //! Committed bytes that are only in the log, on their way to their places. Only the newest version of a block is
-//! copied; a block that a read has pinned waits for it. Each block has memory of its own, so that as much is held as is counted.
+//! copied; a block that a read has pinned waits for it. Each block that waits has memory of its own, so that as much is held as is counted.
+//!
+//! Waiting pays when a block is written again, or its neighbours are. A write far from all recent ones goes at once instead.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -7,7 +9,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::pins::Pins;
-use super::{Purpose, Store};
+use super::{Delta, Purpose, Store};
 use crate::io::{IoOp, Pieces};
 
 /// Blocks in one write at most.
@@ -15,6 +17,9 @@ const RUN: u64 = 256;
 /// Writes in flight at most: one for so many bytes that may wait, so that a checkpoint has them copied before the log is
 /// full, but no fewer than four.
 const BYTES_PER_WRITE: usize = 16 << 10;
+
+/// Blocks that are near one another.
+const REGION: u64 = 16;
 
 #[derive(Debug)]
 struct Waiting {
@@ -34,9 +39,28 @@ pub(super) struct Deferred {
     in_flight: usize,
     leaving: usize,
     cursor: u64,
+    /// Regions that were written lately, each in the slot of its number. None while the log is replayed, when all must wait.
+    lately: Vec<u64>,
 }
 
 impl Deferred {
+    /// From now on blocks may go at once; so many bytes may wait.
+    pub(super) fn begin(&mut self, bytes: usize) {
+        self.lately = vec![u64::MAX; bytes.div_ceil(4096)];
+    }
+
+    /// Takes note of a write to these places. Whether none came near the first of late.
+    fn is_lone(&mut self, first: u64, last: u64) -> bool {
+        let slots = self.lately.len() as u64;
+        if slots == 0 {
+            return false;
+        }
+        let is_recent = |at: u64| self.lately[(at / REGION % slots) as usize] == at / REGION;
+        let lone = !is_recent(first) && !is_recent(first.saturating_sub(REGION));
+        self.lately[(last / REGION % slots) as usize] = last / REGION;
+        lone
+    }
+
     pub(super) fn put(&mut self, at: u64, data: Bytes, epoch: u64) {
         *self.epochs.entry(epoch).or_default() += 1;
         match self.blocks.get_mut(&at) {
@@ -108,6 +132,13 @@ impl Deferred {
         };
         let after = self.blocks.range(self.cursor..).find(ready);
         let start = *after.or_else(|| self.blocks.range(..self.cursor).find(ready))?.0;
+        let pieces = self.take_run(start, pins);
+        self.cursor = start + pieces.len() as u64;
+        Some((start, pieces))
+    }
+
+    /// The blocks from this one on that may be written now.
+    fn take_run(&mut self, start: u64, pins: &Pins) -> Pieces {
         let mut pieces = Pieces::new();
         for at in start..start + RUN {
             match self.blocks.get_mut(&at) {
@@ -118,8 +149,7 @@ impl Deferred {
                 _ => break,
             }
         }
-        self.cursor = start + pieces.len() as u64;
-        Some((start, pieces))
+        pieces
     }
 
     fn written(&mut self, at: u64) {
@@ -136,18 +166,45 @@ impl Deferred {
 }
 
 impl Store {
+    /// Takes the bytes that the record carries of a change that has taken effect.
+    pub(super) fn defer(&mut self, delta: &Delta) {
+        let inline = delta.changes.iter().filter(|change| change.inline);
+        let blocks = inline.filter_map(|change| Some((change.to.at()?, change.data.as_ref()?)));
+        let places = blocks.clone().map(|(at, _)| at);
+        let (Some(first), Some(last)) = (places.clone().next(), places.clone().next_back()) else { return };
+        let is_free = |at| !self.deferred.contains(at) && !self.pins.contains(at);
+        let one_write = places.zip(first..).all(|(at, next)| at == next && at - first < RUN && is_free(at));
+        let at_once = self.deferred.is_lone(first, last) && one_write && self.may_copy();
+        for (at, data) in blocks {
+            // One that waits may do so for long, and a slice would keep all that came in the same frame.
+            let data = if at_once { data.clone() } else { self.pool.copy(data) };
+            self.deferred.put(at, data, self.epoch);
+        }
+        if at_once {
+            let pieces = self.deferred.take_run(first, &self.pins);
+            self.issue_copy(first, pieces);
+        }
+    }
+
     /// Copies when much waits, or when a checkpoint waits for it.
     pub(super) fn issue_deferred(&mut self) {
-        let most = (self.config.deferred_max / BYTES_PER_WRITE).max(4);
         // A few go together, and share a system call and an interrupt.
         let mut slack = self.config.deferred_max / 32;
-        while self.deferred.in_flight < most {
+        while self.may_copy() {
             let Some((start, pieces)) = self.next_copy(std::mem::take(&mut slack)) else { break };
-            self.deferred.in_flight += 1;
-            self.deferred.leaving += pieces.len();
-            let blocks = start..start + pieces.len() as u64;
-            self.issue(IoOp::Write { offset: start * 4096, pieces, fua: false }, Purpose::Deferred { blocks });
+            self.issue_copy(start, pieces);
         }
+    }
+
+    fn may_copy(&self) -> bool {
+        self.deferred.in_flight < (self.config.deferred_max / BYTES_PER_WRITE).max(4)
+    }
+
+    fn issue_copy(&mut self, start: u64, pieces: Pieces) {
+        self.deferred.in_flight += 1;
+        self.deferred.leaving += pieces.len();
+        let blocks = start..start + pieces.len() as u64;
+        self.issue(IoOp::Write { offset: start * 4096, pieces, fua: false }, Purpose::Deferred { blocks });
     }
 
     /// What is on its way counts as gone: so a few writes cause as many copies, and not a burst of them.

@@ -193,9 +193,7 @@ impl Store {
         if data.is_empty() || (data.as_ptr() as usize).is_multiple_of(BLOCK_SIZE as usize) {
             return data.clone();
         }
-        let mut buffer = self.pool.take(data.len());
-        buffer[..data.len()].copy_from_slice(data);
-        buffer.freeze().slice(..data.len())
+        self.pool.copy(data)
     }
 
     fn check_order(&self, t: &Transaction) -> Result<Log, Stop> {

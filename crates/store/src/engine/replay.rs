@@ -82,6 +82,7 @@ impl Store {
             let dropped = Some((from, log.next_lsn - 1));
             self.planned.push_back(Planned { id, scope: Some(pg), commit, dropped, ..Planned::default() });
         }
+        self.deferred.begin(self.config.deferred_max);
         Ok(course.lost)
     }
 

@@ -97,7 +97,7 @@ fn the_superblock_is_as_described() {
 #[test]
 fn the_record_header_is_as_described() {
     let h = example_header();
-    let (bytes, crc) = h.seal(b"hello", cairn_disk::BufferPool::shared());
+    let (bytes, crc) = h.seal(b"hello", BufferPool::shared());
     let le = |n: u64| n.to_le_bytes();
     let fields: [(&str, &[u8]); 15] = [
         ("magic", b"CWAL"),

@@ -16,7 +16,8 @@ pub(super) struct Leaf {
 impl Leaf {
     /// The entries of a leaf, after changes with rising keys.
     pub(super) fn merged(mut old: &[u8], changes: &[Change<'_>]) -> Self {
-        let mut w = Writer::with_capacity(ROOM);
+        let added = changes.iter().filter_map(|(key, value)| Some(row_len((key, (*value)?))));
+        let mut w = Writer::with_capacity(ROOM.max(old.len() + added.sum::<usize>()));
         for (key, value) in changes {
             let below = len_while(old, |(other, _)| other < *key);
             w.raw(&old[..below]);
