@@ -169,7 +169,7 @@ impl Store {
         self.checkpoint = Some(Run {
             epoch: self.epoch,
             position,
-            pace: Some(Pace::new(self.ring.written, self.ring.used)),
+            pace: Some(Pace::new(self.ring.written, self.ring.used, self.ring.len)),
             rows,
             copies: self.deferred.through(self.epoch),
             rows_left: rows,
