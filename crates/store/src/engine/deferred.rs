@@ -49,14 +49,14 @@ impl Deferred {
         self.lately = vec![u64::MAX; bytes.div_ceil(4096)];
     }
 
-    /// Takes note of a write to these places. Whether none came near the first of late.
+    /// Takes note of a write to these places. Whether none came near them of late.
     fn is_lone(&mut self, first: u64, last: u64) -> bool {
         let slots = self.lately.len() as u64;
         if slots == 0 {
             return false;
         }
         let is_recent = |at: u64| self.lately[(at / REGION % slots) as usize] == at / REGION;
-        let lone = !is_recent(first) && !is_recent(first.saturating_sub(REGION));
+        let lone = ![first.saturating_sub(REGION), first, last].into_iter().any(is_recent);
         self.lately[(last / REGION % slots) as usize] = last / REGION;
         lone
     }

@@ -61,8 +61,8 @@ fn a_checkpoint_that_nobody_waits_for_comes_in_no_burst() {
     assert!(most <= 10, "{most} operations of the disk for one write");
 }
 
-/// For small overwrites of these blocks, one after the other: writes to their places, and the most that one of them causes.
-fn copies(blocks: impl Iterator<Item = u32>) -> (usize, usize) {
+/// For overwrites of so many blocks at these, one after the other: writes to their places, and the most that one of them causes.
+fn copies(len: u32, blocks: impl Iterator<Item = u32>) -> (usize, usize) {
     let mut bench = Bench::new(1);
     let o = object(pg(0), 0);
     bench.store.submit(appended(pg(0), 0, vec![write(1, o, 0, bytes(0, 1024))]));
@@ -71,7 +71,7 @@ fn copies(blocks: impl Iterator<Item = u32>) -> (usize, usize) {
     let area = crate::read_superblock(&bench.disk).unwrap().unwrap().shard().area_start;
     let (mut all, mut most) = (0, 0);
     for (end, at) in (1..).zip(blocks) {
-        bench.store.submit(appended(pg(0), end, vec![write(end + 1, o, at, bytes(end, 1))]));
+        bench.store.submit(appended(pg(0), end, vec![write(end + 1, o, at, bytes(end, len))]));
         let before = all;
         while let Some(io) = bench.store.poll_io() {
             all += usize::from(matches!(io.op, IoOp::Write { offset, .. } if offset >= area));
@@ -84,9 +84,11 @@ fn copies(blocks: impl Iterator<Item = u32>) -> (usize, usize) {
 
 #[test]
 fn a_lone_block_goes_to_its_place_at_once_and_others_wait_for_company() {
-    assert_eq!(copies((0..21).map(|far| far * 48)), (20, 1), "all but the last, which is not committed");
-    assert_eq!(copies(std::iter::repeat_n(7, 60)), (1, 1));
-    assert_eq!(copies(0..60), (2, 1), "the first, and a run of all that may wait");
+    assert_eq!(copies(1, (0..21).map(|far| far * 48)), (20, 1), "all but the last, which is not committed");
+    for at in 0..16 {
+        assert_eq!(copies(2, std::iter::repeat_n(at, 20)), (1, 1), "again and again at {at}");
+    }
+    assert_eq!(copies(1, 0..60), (2, 1), "the first, and a run of all that may wait");
 }
 
 /// For writes of so many blocks at these places: MiB that go to a new sparse file, and how many MiB into its area they reach.
