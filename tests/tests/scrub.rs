@@ -11,7 +11,7 @@ use cairn_tests::{Cluster, UpOptions, capture, nbd, nbdcopy, noise, run, until};
 use serde_json::Value;
 
 const BLOCK: usize = 4096;
-/// The superblocks and the log come before; the log is the 128th part, at least 16 MiB.
+/// The superblocks and the log come before; the log is the 64th part, at least 16 MiB.
 const LOG: u64 = 1 << 20;
 const VOLUME_MIB: usize = 48;
 
@@ -25,7 +25,7 @@ fn places(device: &Path, content: &[u8]) -> Result<BTreeMap<usize, u64>> {
         content.chunks(BLOCK).enumerate().map(|(number, block)| (&block[..16], number)).collect();
     let file = File::open(device)?;
     let len = file.metadata()?.len();
-    let first = LOG + (len / 128).max(16 << 20);
+    let first = LOG + (len / 64).max(16 << 20);
     let (mut places, mut buffer) = (BTreeMap::new(), vec![0; 1 << 20]);
     for at in (first..len).step_by(buffer.len()) {
         let read = file.read_at(&mut buffer, at)?;
