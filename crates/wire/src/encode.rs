@@ -84,7 +84,7 @@ impl FrameBuilder {
         self.count == 0
     }
 
-    /// Bytes it will have on the wire.
+    /// Bytes it will have on the wire; none before the first operation.
     #[must_use]
     pub fn len(&self) -> usize {
         self.head.len() + self.payload_len
@@ -101,6 +101,7 @@ impl FrameBuilder {
     pub fn push(&mut self, message: &Message) -> Result<(), FrameFull> {
         if self.head.is_empty() {
             self.head.reserve(SMALL_HEAD);
+            self.payload.shrink_to(KEPT_BYTES / size_of::<Bytes>());
         }
         let start = self.head.len().max(HEADER_LEN);
         let pieces = self.payload.len();

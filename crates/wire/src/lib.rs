@@ -54,7 +54,7 @@ pub const HANDSHAKE_VERSION: u16 = 0;
 /// Bytes of the fixed header.
 pub const HEADER_LEN: usize = 32;
 
-/// No list of more bytes is kept for the next frame of a connection.
+/// No list of more bytes serves the next frame of a connection.
 const KEPT_BYTES: usize = 16 << 10;
 /// The longest frame before the handshake is done.
 pub const MAX_HANDSHAKE_FRAME: usize = 4096;
