@@ -50,7 +50,8 @@ struct Lists {
     vectors: Vec<libc::iovec>,
 }
 
-// SAFETY: the pointers in `vectors` lead into memory that their flight owns and that may be sent; outside a flight there are none.
+// SAFETY: the pointers in `vectors` lead into memory that their flight owns and that may be sent; outside a flight there
+// are none.
 unsafe impl Send for Lists {}
 
 impl Ring {

@@ -1,5 +1,6 @@
 //! Committed bytes that are only in the log, on their way to their places. Only the newest version of a block is
-//! copied; a block that a read has pinned waits for it. Each block that waits has memory of its own, so that as much is held as is counted.
+//! copied; a block that a read has pinned waits for it. Each block that waits has memory of its own, so that as
+//! much is held as is counted.
 //!
 //! Waiting pays when a block is written again, or its neighbours are. A write far from all recent ones goes at once instead.
 

@@ -14,9 +14,9 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// From `written` on, for a checkpoint that gives back `used` of the log's `len` bytes. One that begins when it is due ends at
-    /// 11/16 of the log, shortly before the next is due. After a start it may begin later, and still ends before 12/16, from
-    /// where on records wait.
+    /// From `written` on, for a checkpoint that gives back `used` of the log's `len` bytes. One that begins when it is due
+    /// ends at 11/16 of the log, shortly before the next is due. After a start it may begin later, and still ends before 12/16,
+    /// from where on records wait.
     pub(super) fn new(written: u64, used: u64, len: u64) -> Self {
         let span = (used * 5 / 6).min((len * 23 / 32).saturating_sub(used)).max(1);
         Self { done_at: written + span, span }

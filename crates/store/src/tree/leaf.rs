@@ -35,8 +35,8 @@ impl Leaf {
         &self.entries
     }
 
-    /// Fills a leaf that is written anyway with the first rows of the next, as far as the `last` change: where most leaves change,
-    /// a checkpoint writes as few as hold the rows.
+    /// Fills a leaf that is written anyway with the first rows of the next, as far as the `last` change: where most leaves
+    /// change, a checkpoint writes as few as hold the rows.
     pub(super) fn top_up(&mut self, next: &mut Self, last: &[u8]) {
         let mut used = self.entries.len();
         let moved = len_while(&next.entries, |row| {
