@@ -26,6 +26,16 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
     number.checked_mul(factor).ok_or_else(|| format!("`{text}` is more than 2^64 bytes"))
 }
 
+/// The same for the bytes of a request, where `4k` and `1M` are binary, as fio reads them.
+///
+/// # Errors
+/// As [`parse`].
+pub(crate) fn parse_block(text: &str) -> Result<u64, String> {
+    let binary = |unit: char| Some(format!("{}{}i", text.strip_suffix(unit)?, unit.to_ascii_uppercase()));
+    let as_fio = "kKmM".chars().find_map(binary).and_then(|text| parse(&text).ok());
+    as_fio.map_or_else(|| parse(text), Ok)
+}
+
 /// Bytes for people: the largest binary unit that keeps three digits.
 pub(crate) fn show(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
@@ -55,6 +65,13 @@ mod tests {
         for wrong in ["", "Gi", "10Xi", "-1", "1.5Gi", "99999999Ti"] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
+    }
+
+    #[test]
+    fn blocks_read_as_in_fio() {
+        assert_eq!(["4k", "4K", "4Ki", "4096"].map(|text| parse_block(text).unwrap()), [4096; 4]);
+        assert_eq!(["1m", "1M"].map(|text| parse_block(text).unwrap()), [1 << 20; 2]);
+        assert!(parse_block("xk").unwrap_err().contains("`xk`"));
     }
 
     #[test]

@@ -25,8 +25,8 @@ pub(crate) struct Bench {
     /// What is asked.
     #[arg(long, value_enum, default_value = "randwrite")]
     rw: Pattern,
-    /// Bytes of each request.
-    #[arg(long, default_value = "4Ki", value_parser = size::parse)]
+    /// Bytes of each request; 4k is 4096, as in fio.
+    #[arg(long, default_value = "4Ki", value_parser = size::parse_block)]
     bs: u64,
     /// Requests at once.
     #[arg(long, default_value_t = 16, value_parser = value_parser!(u16).range(1..=256))]
