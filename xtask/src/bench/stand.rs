@@ -67,9 +67,12 @@ impl Stand {
             client = meter::counting_syscalls(&client, &daemons, self.cairn.dir())?;
         }
         let flushes = || self.cairn.counted(["cairn_osd_disk_operations_total{", "flush"]);
-        let (flushed, before) = (flushes()?, meter::used(&daemons));
-        let (printed, degraded) = self.watched(&mut client)?;
+        let recovery = || self.cairn.counted(["cairn_osd_recovery_bytes_total"]);
+        let (flushed, recovered, before) = (flushes()?, recovery()?, meter::used(&daemons));
+        let printed = capture(&mut client)?;
         let (after, flushed) = (meter::used(&daemons), flushes()? - flushed);
+        // Two copies would flatter us. Asked only now: a page of metrics takes as long as the tail that is measured.
+        let degraded = self.is_degraded()? || recovery()? > recovered;
         self.detach(way)?;
         let died = daemons.iter().find(|(_, pid)| !PathBuf::from(format!("/proc/{pid}")).exists());
         ensure!(died.is_none(), "{died:?} died during the run");
@@ -98,22 +101,6 @@ impl Stand {
             Ok((role.to_owned(), std::fs::read_to_string(self.ceph.join(format!("{role}.pid")))?.trim().parse()?))
         };
         ["mon", "osd-0", "osd-1", "osd-2"].into_iter().map(daemon).collect()
-    }
-
-    /// What the client prints, and whether an OSD of ours was seen out of sync meanwhile: two copies would flatter us.
-    fn watched(&self, client: &mut Command) -> Result<(String, bool)> {
-        let (done, printed) = std::sync::mpsc::channel();
-        std::thread::scope(|scope| {
-            scope.spawn(move || done.send(capture(client)));
-            let mut degraded = false;
-            loop {
-                let ended = printed.recv_timeout(std::time::Duration::from_secs(1));
-                degraded |= self.is_degraded()?;
-                if let Ok(printed) = ended {
-                    return Ok((printed?, degraded));
-                }
-            }
-        })
     }
 
     fn is_degraded(&self) -> Result<bool> {
