@@ -25,6 +25,10 @@ const ATTEMPT: Duration = Duration::from_secs(2);
 /// (5 s): an OSD is not lost with the members that it happened to talk to.
 const REPORT_ATTEMPT: Duration = Duration::from_millis(1250);
 
+/// A member that was not heard for so long is pinged. An OSD hears the answers to its reports, and needs no ping between them.
+const QUIET: Duration = Duration::from_secs(1);
+const QUIET_FOR_OSD: Duration = Duration::from_secs(4);
+
 /// An attach waits for the fence: every OSD concerned must acknowledge the epoch.
 const ATTACH_PATIENCE: Duration = Duration::from_secs(30);
 const ATTACH_ATTEMPT: Duration = Duration::from_secs(12);
@@ -110,8 +114,19 @@ impl MetaClient {
     /// # Errors
     /// When an address is not of that form, or none is given.
     pub fn new<S: AsRef<str>>(endpoints: &[S]) -> Result<Self, MetaError> {
-        let endpoints = Endpoints::new(endpoints)?;
-        Ok(Self { endpoints, mutations: Arc::new(Mutations::new()), request_id: None })
+        Endpoints::new(endpoints, QUIET).map(Self::at)
+    }
+
+    /// The same for one who calls [`Self::report_osd`] every few seconds, and so finds out by that whether its member lives.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn for_osd<S: AsRef<str>>(endpoints: &[S]) -> Result<Self, MetaError> {
+        Endpoints::new(endpoints, QUIET_FOR_OSD).map(Self::at)
+    }
+
+    fn at(endpoints: Endpoints) -> Self {
+        Self { endpoints, mutations: Arc::new(Mutations::new()), request_id: None }
     }
 
     /// The same client, whose calls carry this request id into the logs of the service.
@@ -162,13 +177,16 @@ impl MetaClient {
         list_network_fences(meta::ListNetworkFencesRequest) -> meta::ListNetworkFencesReply;
     }
 
-    /// An OSD's heartbeat, which also acknowledges the epoch it has persisted.
+    /// An OSD's heartbeat, which also acknowledges the epoch it has persisted. Only the leader can take it, so this client
+    /// goes there, with its watch of the map.
     ///
     /// # Errors
     /// When no member answers in time.
     pub async fn report_osd(&self, request: meta::ReportOsdRequest) -> Result<meta::ReportOsdReply, MetaError> {
         let call = |mut stub: Stub, request| async move { stub.report_osd(request).await };
-        Ok(self.attempt(PATIENCE, REPORT_ATTEMPT, || request, call).await?)
+        let reply = self.attempt(PATIENCE, REPORT_ATTEMPT, || request, call).await?;
+        self.endpoints.note_report(&reply.leader);
+        Ok(reply)
     }
 
     calls! { mutate(MEMBER_PATIENCE, MEMBER_ATTEMPT)

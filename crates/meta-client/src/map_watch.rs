@@ -37,9 +37,10 @@ async fn follow(endpoints: Endpoints, sender: &watch::Sender<Arc<ClusterMap>>) {
     let mut pause = FIRST_PAUSE;
     loop {
         let before = sender.borrow().epoch;
-        let (at, stub) = endpoints.current();
+        let (address, (at, stub)) = (endpoints.asked(), endpoints.current());
         let why = tokio::select! {
             why = one_stream(stub.clone(), sender) => why,
+            () = follow_reports(&endpoints, &address, sender) => continue,
             never = follow_members(stub, &endpoints) => match never {},
         };
         endpoints.pass_over(at);
@@ -49,6 +50,17 @@ async fn follow(endpoints: Endpoints, sender: &watch::Sender<Arc<ClusterMap>>) {
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(LONGEST_PAUSE);
+    }
+}
+
+/// Returns when the stream is to go where this client's reports go, which show that a member lives. Not before the first map:
+/// after a power cut the leader would have to make all of them.
+async fn follow_reports(endpoints: &Endpoints, address: &str, sender: &watch::Sender<Arc<ClusterMap>>) {
+    loop {
+        endpoints.reports_leave(address).await;
+        if sender.borrow().epoch.0 > 0 {
+            return;
+        }
     }
 }
 

@@ -1,6 +1,8 @@
-//! The wall clock, in the two units in which it is written down. Nothing is decided by it.
+//! The wall clock, in the two units in which it is written down, and the host's uptime. Nothing is decided by them.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rustix::time::{ClockId, clock_gettime};
 
 fn since_1970() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
@@ -14,4 +16,9 @@ pub(crate) fn now_s() -> u64 {
 /// Milliseconds since 1970.
 pub(crate) fn now_ms() -> u64 {
     u64::try_from(since_1970().as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The clock by which the OSDs of this host rest.
+pub(crate) fn uptime() -> Duration {
+    clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
 }

@@ -19,9 +19,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::clock;
 use crate::figures::{Counts, count};
 use crate::gateway::{Asker, Call, CallError, Gateway, Leadership, Node, Progress, Proposal, Read};
 use crate::own_session::{Name, OwnSessions};
+use crate::park;
 use crate::peers::{End, Peers};
 use crate::ticker::Ticker;
 use cairn_proto::meta::command_reply::Result as Answer;
@@ -140,8 +142,8 @@ impl<A: Audience> Driver<A> {
     }
 
     /// Until it is told to stop, or cannot go on. A member that never comes back writes that down.
-    pub(crate) async fn run(mut self, shutdown: CancellationToken) -> Result<(), NodeError> {
-        let ended = self.turn_after_turn(shutdown).await;
+    pub(crate) fn run(mut self, shutdown: &CancellationToken) -> Result<(), NodeError> {
+        let ended = self.turn_after_turn(shutdown);
         match &ended {
             Err(NodeError::Removed { .. }) => self.node.store_mut().update_member(|file| file.removed = true)?,
             Err(NodeError::LostMemory { .. }) => self.node.store_mut().update_member(|file| file.lost_memory = true)?,
@@ -151,22 +153,27 @@ impl<A: Audience> Driver<A> {
         ended
     }
 
-    async fn turn_after_turn(&mut self, shutdown: CancellationToken) -> Result<(), NodeError> {
-        let mut ticker = Ticker::new(self.heartbeat, Instant::now());
+    fn turn_after_turn(&mut self, shutdown: &CancellationToken) -> Result<(), NodeError> {
+        let mut ticker = Ticker::new(self.heartbeat, Instant::now(), clock::uptime());
         let (mut messages, mut calls) = (Vec::with_capacity(TURN), Vec::with_capacity(TURN));
         self.peers.in_joint(self.node.is_joint());
         self.audience.replaced(&self.node);
         self.drain()?;
         loop {
-            let due = ticker.after(self.node.ticks_to_spare(ticker.margin()));
-            tokio::select! {
-                biased;
-                () = shutdown.cancelled() => return Ok(()),
-                _ = self.from_peers.recv_many(&mut messages, TURN) => {}
-                _ = self.calls.recv_many(&mut calls, TURN) => {}
-                () = tokio::time::sleep_until(due) => {}
+            let due = ticker.after(self.node.ticks_to_spare(ticker.margin()), self.node.role().leading);
+            park::until(due.into_std(), async {
+                tokio::select! {
+                    biased;
+                    () = shutdown.cancelled() => {}
+                    _ = self.from_peers.recv_many(&mut messages, TURN) => {}
+                    _ = self.calls.recv_many(&mut calls, TURN) => {}
+                }
+            });
+            if shutdown.is_cancelled() {
+                return Ok(());
             }
-            for _ in 0..ticker.take(Instant::now(), self.node.role().leading) {
+            let ticks = ticker.take(Instant::now(), self.node.role().leading);
+            for _ in 0..ticks {
                 self.tick()?;
             }
             // Whatever else waits by now shares the sync.
@@ -187,6 +194,9 @@ impl<A: Audience> Driver<A> {
                 self.take(call)?;
             }
             self.drain()?;
+            if ticks > 0 {
+                self.peers.note_beat();
+            }
         }
     }
 

@@ -157,6 +157,7 @@ pub(crate) struct Gateway {
     reads: Arc<Semaphore>,
     asides: Arc<Semaphore>,
     turn: Arc<Semaphore>,
+    began: Instant,
 }
 
 impl Gateway {
@@ -167,7 +168,7 @@ impl Gateway {
     ) -> Self {
         let [proposals, reads, asides, turn] =
             [MAX_PROPOSALS, MAX_READS, MAX_ASIDES, 1].map(|permits| Arc::new(Semaphore::new(permits)));
-        Self { calls, leadership, progress, proposals, reads, asides, turn }
+        Self { calls, leadership, progress, proposals, reads, asides, turn, began: Instant::now() }
     }
 
     /// Who leads now.
@@ -371,7 +372,9 @@ impl Gateway {
     async fn stalled(&self, patience: Duration) {
         let asked = || tokio::time::timeout(patience / 2, self.look(|_| ()));
         loop {
-            tokio::time::sleep(patience).await;
+            // All who watch ask at the same moment, and share one wake-up.
+            let round = self.began.elapsed().div_duration_f64(patience).floor() + 1.0;
+            tokio::time::sleep_until(self.began + patience.mul_f64(round)).await;
             if asked().await.is_err() && asked().await.is_err() {
                 return;
             }

@@ -36,8 +36,9 @@ use members::Pace;
 /// [`NEWS_PAUSE`] apart. Those that complete a fence go at once.
 const NEWS_GATHER: Duration = Duration::from_millis(3);
 const NEWS_PAUSE: Duration = Duration::from_millis(50);
-/// Between looks for silent OSDs, ended leases and what else is due.
-const LOOK: Duration = Duration::from_millis(500);
+/// Between looks for silent OSDs, ended leases and what else is due: at least, and at most.
+const LOOK_SOONEST: Duration = Duration::from_millis(400);
+const LOOK_LATEST: Duration = Duration::from_millis(600);
 /// A snapshot that is not complete after so long is given up.
 const TAKING: Duration = Duration::from_secs(30);
 /// So is one whose holders stand still.
@@ -100,7 +101,8 @@ impl Leader {
     pub(crate) async fn hear_osd(&self, report: ReportOsdRequest) -> Result<ReportOsdReply, CallError> {
         let here = || self.hear_osd_here(report);
         self.ask(here, |mut leader: RaftClient<Channel>| async move {
-            leader.report_osd(report).await.map(|r| r.into_inner())
+            let reply = leader.report_osd(report).await?.into_inner();
+            Ok(ReportOsdReply { leader: self.peers.address(self.gateway.leadership().role.leader), ..reply })
         })
         .await
     }
@@ -132,7 +134,7 @@ impl Leader {
                 self.hurry.notify_one();
             }
         }
-        Ok(Some(ReportOsdReply { epoch: epoch.0, dead: false, scrubs }))
+        Ok(Some(ReportOsdReply { epoch: epoch.0, scrubs, ..ReportOsdReply::default() }))
     }
 
     /// Asks here if this member leads, else the leader, again while leadership changes.
@@ -188,10 +190,8 @@ impl Leader {
 
     /// Turns what is remembered into commands, until shutdown.
     pub(crate) async fn run(self, osd_silence: Duration, shutdown: CancellationToken) {
-        let origin = Instant::now();
         let work = async {
-            let looks = self.look_around(osd_silence, origin);
-            tokio::join!(self.follow_leadership(), self.tell_news(), looks, self.stay_awake(origin));
+            tokio::join!(self.follow_leadership(), self.tell_news(), self.look_around(osd_silence), self.stay_awake());
         };
         tokio::select! {
             () = shutdown.cancelled() => {}
@@ -261,20 +261,26 @@ impl Leader {
     }
 
     /// However long the other work takes: only a pause of the whole process is one.
-    async fn stay_awake(&self, origin: Instant) {
+    async fn stay_awake(&self) {
         loop {
-            self.next_look(origin).await;
+            self.next_look().await;
             self.notice_pause(Instant::now());
         }
     }
 
-    /// Only a leader looks. All who count from the same origin share one wake-up.
-    async fn next_look(&self, origin: Instant) {
+    /// Only a leader looks. It shares the wake-up of its heartbeats, unless they are late.
+    async fn next_look(&self) {
         if !self.gateway.leadership().surely {
             let _ = self.gateway.leaderships().wait_for(|leadership| leadership.surely).await;
             self.notice_pause(Instant::now());
         }
-        tokio::time::sleep_until(origin + LOOK.mul_f64(origin.elapsed().div_duration_f64(LOOK).floor() + 1.0)).await;
+        let since = Instant::now();
+        let beat = async {
+            while since.elapsed() < LOOK_SOONEST {
+                self.peers.next_beat().await;
+            }
+        };
+        let _ = tokio::time::timeout(LOOK_LATEST, beat).await;
     }
 
     /// This process itself was paused: what it did not hear meanwhile says nothing. Another member may have led since, and
@@ -287,12 +293,12 @@ impl Leader {
         }
     }
 
-    async fn look_around(&self, osd_silence: Duration, origin: Instant) {
+    async fn look_around(&self, osd_silence: Duration) {
         let mut tended = Tended::default();
         let mut taking = BTreeMap::new();
         let mut seen = Seen::default();
         loop {
-            self.next_look(origin).await;
+            self.next_look().await;
             if !self.gateway.leadership().surely {
                 continue;
             }

@@ -25,6 +25,7 @@ mod leases;
 mod liveness;
 mod membership;
 mod own_session;
+mod park;
 mod peers;
 mod raft_log;
 pub mod restore;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use cairn_proto::meta::{MemberRecord, MembersRecord};
 use cairn_proto::meta_raft::raft_client::RaftClient;
 use cairn_proto::meta_raft::{Hello, PeerFrame, PeerMessage};
+use hyper_util::client::legacy::connect::HttpConnector;
 use prost::Message;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinSet;
@@ -32,6 +33,10 @@ const FRAME_BYTES: usize = 1 << 20;
 /// Frames on their way into the stream.
 const FRAMES: usize = 4;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// What was sent and is not acknowledged after this long ends a connection. A stream speaks every second, so the kernel finds
+/// a cut without pings; they are for a process that stands still.
+const UNACKNOWLEDGED: Duration = Duration::from_secs(4);
+const PING_EVERY: Duration = Duration::from_secs(30);
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_LAST: Duration = Duration::from_millis(1000);
 /// A stream that has nothing to say says so, at the first tick after this long.
@@ -83,6 +88,7 @@ pub(crate) struct Peers {
     me: u64,
     state: Mutex<State>,
     changed: Notify,
+    beat: Notify,
     /// Without a word for this long a member counts as not reachable.
     patience: Duration,
 }
@@ -112,7 +118,7 @@ impl Peers {
     pub(crate) fn new(identity: Identity, beginning: BTreeMap<u64, String>, patience: Duration) -> Self {
         let me = identity.id;
         let state = State { identity, links: BTreeMap::new(), fresh: Vec::new(), beginning };
-        let peers = Self { me, state: Mutex::new(state), changed: Notify::new(), patience };
+        let peers = Self { me, state: Mutex::new(state), changed: Notify::new(), beat: Notify::new(), patience };
         peers.settle(&mut peers.state());
         peers
     }
@@ -172,10 +178,9 @@ impl Peers {
         };
         let endpoint = endpoint
             .connect_timeout(CONNECT_TIMEOUT)
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(Duration::from_secs(4))
-            .keep_alive_timeout(Duration::from_secs(2));
-        let (channel, end) = (endpoint.connect_lazy(), CancellationToken::new());
+            .http2_keep_alive_interval(PING_EVERY)
+            .keep_alive_timeout(UNACKNOWLEDGED);
+        let (channel, end) = (endpoint.connect_with_connector_lazy(connector()), CancellationToken::new());
         let (sender, queue) = mpsc::channel(QUEUE);
         state.fresh.push(NewLink { to, channel: channel.clone(), address: address.clone(), queue, end: end.clone() });
         let link = Link {
@@ -212,9 +217,24 @@ impl Peers {
         }
     }
 
+    /// The driver has queued what its ticks had to say.
+    pub(crate) fn note_beat(&self) {
+        self.beat.notify_waiters();
+    }
+
+    /// Returns at the next such moment, for which the links' thread wakes anyway.
+    pub(crate) async fn next_beat(&self) {
+        self.beat.notified().await;
+    }
+
     /// A connection to a member, for calls.
     pub(crate) fn channel(&self, member: u64) -> Option<Channel> {
         self.state().links.get(&member).map(|link| link.channel.clone())
+    }
+
+    /// Where another member is reached; empty where that is not known.
+    pub(crate) fn address(&self, member: u64) -> String {
+        self.state().links.get(&member).map(|link| link.address.clone()).unwrap_or_default()
     }
 
     /// It answered.
@@ -351,6 +371,15 @@ impl Peers {
         }
         Ok(())
     }
+}
+
+fn connector() -> HttpConnector {
+    let mut connector = HttpConnector::new();
+    connector.set_nodelay(true);
+    // It is shared among the addresses of a name.
+    connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    connector.set_tcp_user_timeout(Some(UNACKNOWLEDGED));
+    connector
 }
 
 /// Why somebody is not listened to.

@@ -411,7 +411,7 @@ impl Member {
         };
         let router = Server::builder()
             .max_concurrent_streams(STREAMS)
-            .http2_keepalive_interval(Some(Duration::from_secs(10)))
+            .http2_keepalive_interval(Some(Duration::from_secs(30)))
             .http2_keepalive_timeout(Some(Duration::from_secs(5)))
             .add_service(RaftServer::new(raft).max_decoding_message_size(MAX_FRAME_BYTES))
             .add_service(MetaServer::new(meta).max_decoding_message_size(MAX_REQUEST_BYTES))
@@ -451,10 +451,9 @@ fn spawn_driver(
 ) -> Result<oneshot::Receiver<std::thread::Result<Result<(), NodeError>>>, Error> {
     let (done, ended) = oneshot::channel();
     let cannot = |e: std::io::Error| Error::Driver { id, what: format!("cannot be started: {e}") };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(cannot)?;
     let work = move || {
         // raft panics where it finds what must not be; the member then ends, in words.
-        let run = std::panic::AssertUnwindSafe(|| runtime.block_on(driver.run(stop)));
+        let run = std::panic::AssertUnwindSafe(|| driver.run(&stop));
         let _ = done.send(std::panic::catch_unwind(run));
     };
     std::thread::Builder::new().name("meta-driver".to_owned()).spawn(work).map_err(cannot)?;

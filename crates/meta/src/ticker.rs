@@ -1,4 +1,6 @@
 //! When the driver wakes for raft's ticks, and how many have passed by then. Raft counts the same time as if each had woken it.
+//!
+//! Ticks are counted from the host's start, so that a leader beats when the OSDs beside it wake too (decision 0124).
 
 use std::time::Duration;
 
@@ -10,14 +12,21 @@ const MARGIN: Duration = Duration::from_millis(500);
 /// See the file's head.
 pub(crate) struct Ticker {
     tick: Duration,
-    /// Ticks are handed out through here.
-    counted: Instant,
-    spared: u32,
+    booted: Instant,
+    /// Ticks are handed out through this one.
+    counted: u64,
+    spared: u64,
 }
 
 impl Ticker {
-    pub(crate) fn new(tick: Duration, now: Instant) -> Self {
-        Self { tick, counted: now, spared: 1 }
+    pub(crate) fn new(tick: Duration, now: Instant, uptime: Duration) -> Self {
+        let ticker = Self { tick, booted: now.checked_sub(uptime).unwrap_or(now), counted: 0, spared: 1 };
+        Self { counted: ticker.number(now), ..ticker }
+    }
+
+    /// Of the last tick.
+    fn number(&self, now: Instant) -> u64 {
+        ((now - self.booted).as_nanos() / self.tick.as_nanos()) as u64
     }
 
     /// [`MARGIN`] in ticks.
@@ -25,24 +34,23 @@ impl Ticker {
         MARGIN.as_nanos().div_ceil(self.tick.as_nanos()) as usize
     }
 
-    /// When so many will have passed.
-    pub(crate) fn after(&mut self, ticks: usize) -> Instant {
-        self.spared = ticks as u32;
-        self.counted + self.tick * self.spared
+    /// When so many will have passed; for a leader, the next multiple of so many.
+    pub(crate) fn after(&mut self, ticks: usize, leading: bool) -> Instant {
+        let ticks = ticks as u64;
+        self.spared = if leading { ticks - self.counted % ticks } else { ticks };
+        self.booted + Duration::from_nanos(self.tick.as_nanos() as u64 * (self.counted + self.spared))
     }
 
     /// Those that have passed. A follower takes them before it hears anything, for they were silence until then. A leader that
     /// is woken early takes none: they would cost a heartbeat.
-    pub(crate) fn take(&mut self, now: Instant, leading: bool) -> u32 {
-        let passed = (now - self.counted).div_duration_f64(self.tick) as u32;
-        if passed > self.spared {
-            // After a pause of the process no more time went by than was waited for.
-            self.counted = now;
-            return self.spared;
+    pub(crate) fn take(&mut self, now: Instant, leading: bool) -> u64 {
+        let passed = self.number(now) - self.counted;
+        if leading && passed < self.spared {
+            return 0;
         }
-        let taken = if leading && passed < self.spared { 0 } else { passed };
-        self.counted += self.tick * taken;
-        taken
+        self.counted += passed;
+        // After a pause of the process no more time went by than was waited for.
+        passed.min(self.spared)
     }
 }
 
@@ -50,14 +58,26 @@ impl Ticker {
 mod tests {
     use super::*;
 
+    const TICK: Duration = Duration::from_millis(100);
+
     #[test]
     fn no_tick_is_lost_but_those_of_a_pause() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut ticker = Ticker::new(Duration::from_millis(100), start);
-        assert_eq!(ticker.after(5), at(500));
+        let mut ticker = Ticker::new(TICK, start, Duration::ZERO);
+        assert_eq!(ticker.after(5, true), at(500));
         assert_eq!([250, 501].map(|ms| ticker.take(at(ms), true)), [0, 5]);
         assert_eq!([750, 790, 810, 9000].map(|ms| ticker.take(at(ms), false)), [2, 0, 1, 5]);
-        assert_eq!(ticker.after(1), at(9100));
+        assert_eq!(ticker.after(1, false), at(9100));
+    }
+
+    #[test]
+    fn a_leader_falls_into_step_with_its_host_and_a_follower_waits_as_long_as_it_may() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut ticker = Ticker::new(TICK, start, Duration::from_millis(7_330));
+        assert_eq!([false, true].map(|leading| ticker.after(5, leading)), [at(470), at(170)]);
+        assert_eq!(ticker.take(at(170), true), 2);
+        assert_eq!(ticker.after(5, true), at(670));
     }
 }

@@ -1,11 +1,21 @@
 //! The metadata client against real members: one goes, and neither calls nor the map's followers notice more than a pause.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use cairn_meta_client::{MetaClient, MetaError};
-use cairn_proto::meta::{CreateVolumeRequest, DeleteVolumeRequest, ListVolumesRequest, VolumeRef, volume_ref};
+use cairn_proto::meta::{
+    CreateVolumeRequest, DeleteVolumeRequest, ListVolumesRequest, ReportOsdRequest, VolumeRef, volume_ref,
+};
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpListener, TcpStream};
+use tokio_stream::StreamExt;
+use tokio_util::io::ReaderStream;
 use tonic::Code;
 
 use crate::cluster::{osd, pool};
-use crate::support::{Cluster, PATIENCE};
+use crate::support::{Cluster, PATIENCE, retry};
 
 fn volume(name: &str) -> CreateVolumeRequest {
     CreateVolumeRequest { name: name.into(), size: 4096, ..CreateVolumeRequest::default() }
@@ -38,6 +48,46 @@ async fn calls_and_the_map_survive_the_loss_of_any_member() {
     assert_eq!(*code, Code::NotFound);
     assert!(message.contains("`nowhere`") && message.ends_with(remedy.as_str()), "{message} / {remedy}");
     assert_eq!(reason, "NOT_FOUND");
+    cluster.stop_all().await;
+}
+
+/// A way to a member for one connection, and how many bytes the member has sent through it.
+async fn counting_way(to: SocketAddr) -> (SocketAddr, Arc<AtomicUsize>) {
+    let (listener, sent) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::<AtomicUsize>::default());
+    let way = (listener.local_addr().unwrap(), Arc::clone(&sent));
+    tokio::spawn(async move {
+        let (mut questions, mut client) = listener.accept().await.unwrap().0.into_split();
+        let (answers, mut member) = TcpStream::connect(to).await.unwrap().into_split();
+        tokio::spawn(async move { tokio::io::copy(&mut questions, &mut member).await });
+        let mut answers = ReaderStream::new(answers);
+        while let Some(Ok(bytes)) = answers.next().await {
+            sent.fetch_add(bytes.len(), Ordering::Relaxed);
+            let _ = client.write_all(&bytes).await;
+        }
+    });
+    way
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_osd_takes_its_reports_and_its_watch_to_the_leader() {
+    let mut cluster = Cluster::start(3).await;
+    let follower = (cluster.leader().await + 1) % 3;
+    let (way, sent) = counting_way(cluster.addresses[follower]).await;
+    let client = MetaClient::for_osd(&[way.to_string()]).unwrap();
+    let own = client.register_osd(osd(1, 1)).await.unwrap();
+    let mut map = client.watch_map();
+    let report = ReportOsdRequest { id: own.id, incarnation: own.incarnation, ..ReportOsdRequest::default() };
+    let mut others = 1;
+    retry("the follower has no part in a report and a new map", async || {
+        let before = sent.load(Ordering::Relaxed);
+        client.report_osd(report).await.unwrap();
+        others += 1;
+        let epoch = client.register_osd(osd(2, others)).await.unwrap().epoch;
+        let heard = tokio::time::timeout(PATIENCE, map.wait_for(|map| map.epoch.0 >= epoch));
+        heard.await.expect("the map is followed").unwrap();
+        (sent.load(Ordering::Relaxed) == before).then_some(())
+    })
+    .await;
     cluster.stop_all().await;
 }
 
