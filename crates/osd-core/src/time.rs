@@ -1,5 +1,5 @@
 //! Time as the driver gives it: nanoseconds of a clock that never goes back and does not stop in suspend
-//! (CLOCK_BOOTTIME). Its zero means nothing.
+//! (CLOCK_BOOTTIME). Its zero is the same for all on one host.
 
 use std::fmt;
 
@@ -12,6 +12,12 @@ impl Time {
     #[must_use]
     pub fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms.saturating_mul(1_000_000)))
+    }
+
+    /// The next multiple of this many milliseconds. Those of one host who wait for it wake together, and find warm caches.
+    #[must_use]
+    pub fn next_whole_ms(self, ms: u64) -> Self {
+        Self((self.0 + 1).next_multiple_of(ms * 1_000_000))
     }
 
     /// Milliseconds since an earlier instant; 0 when it is not earlier.

@@ -503,6 +503,13 @@ fn at_rest_each_beats_once_a_second_and_a_read_waits_for_nobody() {
 }
 
 #[test]
+fn at_rest_all_of_one_host_beat_on_the_second() {
+    let mut world = World::at_rest();
+    world.until(|world| !world.under_way.is_empty());
+    assert_eq!(world.now.0 % 1_000_000_000, 0, "{:?}", world.now);
+}
+
+#[test]
 fn who_falls_silent_at_rest_is_missed_before_its_lease_ends() {
     for steps in 0..12 {
         let mut world = World::at_rest();

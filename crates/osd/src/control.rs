@@ -14,10 +14,12 @@ use mio::Waker;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use crate::shard;
+
 /// How often an OSD reports; and after a report that had no news either way. With an attempt that is lost at a silent member,
 /// that is still less than the silence which the metadata service allows.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
-const IDLE_REPORT_EVERY: Duration = Duration::from_secs(2);
+const REPORT_MS: u64 = 1000;
+const IDLE_REPORT_MS: u64 = 2000;
 
 /// Questions that may wait; the core asks few, and each at most once at a time.
 pub(crate) const MOST_QUESTIONS: usize = 4096;
@@ -235,7 +237,7 @@ impl Control {
         let mut last = None;
         loop {
             let report = *reports.borrow_and_update();
-            let (same, mut pause) = (last.replace(report) == Some(report), REPORT_EVERY);
+            let (same, mut pause) = (last.replace(report) == Some(report), REPORT_MS);
             let request = meta::ReportOsdRequest {
                 id: self.osd.0,
                 incarnation: self.incarnation.0,
@@ -246,13 +248,14 @@ impl Control {
             match self.client.report_osd(request).await {
                 Ok(reply) if reply.dead => self.inbox.put(Fact::Dead),
                 Ok(reply) if !reply.scrubs.is_empty() => self.inbox.put(Fact::Scrub(reply.scrubs)),
-                Ok(_) if same => pause = IDLE_REPORT_EVERY,
+                Ok(_) if same => pause = IDLE_REPORT_MS,
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%error, "the report did not reach the metadata service"),
             }
+            let now = shard::now();
             tokio::select! {
                 changed = reports.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(Duration::from_nanos(now.next_whole_ms(pause).0 - now.0)) => {}
             }
         }
     }

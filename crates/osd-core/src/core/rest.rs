@@ -1,4 +1,4 @@
-//! The tick. An OSD that has had nothing to do for a while ticks once a second instead of four times.
+//! The tick. An OSD that has had nothing to do for a while ticks once a second instead of four times, on the second.
 //!
 //! Each rest is earned anew: the tick is put off only when everybody has answered the last one. Anything but a heartbeat ends
 //! it. Leases outlast a rest, so the first read after one waits for nobody (`docs/decisions/0114-resting.md`).
@@ -94,7 +94,8 @@ impl OsdCore {
     /// A heartbeat came, or the answer to one.
     pub(super) fn note_beat(&mut self) {
         if self.is_calm() && self.next_tick > Some(self.now) && self.peers.all_answered(self.rest.ticked) {
-            self.put_tick(self.rest.ticked.plus_ms(REST_MS));
+            let ticked = self.rest.ticked;
+            self.put_tick(ticked.next_whole_ms(REST_MS).max(ticked.plus_ms(HEARTBEAT_MS)));
         }
     }
 
