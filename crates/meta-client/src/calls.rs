@@ -25,10 +25,6 @@ const ATTEMPT: Duration = Duration::from_secs(2);
 /// (5 s): an OSD is not lost with the members that it happened to talk to.
 const REPORT_ATTEMPT: Duration = Duration::from_millis(1250);
 
-/// A member that was not heard for so long is pinged. An OSD hears the answers to its reports, and needs no ping between them.
-const QUIET: Duration = Duration::from_secs(1);
-const QUIET_FOR_OSD: Duration = Duration::from_secs(4);
-
 /// An attach waits for the fence: every OSD concerned must acknowledge the epoch.
 const ATTACH_PATIENCE: Duration = Duration::from_secs(30);
 const ATTACH_ATTEMPT: Duration = Duration::from_secs(12);
@@ -114,19 +110,8 @@ impl MetaClient {
     /// # Errors
     /// When an address is not of that form, or none is given.
     pub fn new<S: AsRef<str>>(endpoints: &[S]) -> Result<Self, MetaError> {
-        Endpoints::new(endpoints, QUIET).map(Self::at)
-    }
-
-    /// The same for one who calls [`Self::report_osd`] every few seconds, and so finds out by that whether its member lives.
-    ///
-    /// # Errors
-    /// As [`Self::new`].
-    pub fn for_osd<S: AsRef<str>>(endpoints: &[S]) -> Result<Self, MetaError> {
-        Endpoints::new(endpoints, QUIET_FOR_OSD).map(Self::at)
-    }
-
-    fn at(endpoints: Endpoints) -> Self {
-        Self { endpoints, mutations: Arc::new(Mutations::new()), request_id: None }
+        let endpoints = Endpoints::new(endpoints)?;
+        Ok(Self { endpoints, mutations: Arc::new(Mutations::new()), request_id: None })
     }
 
     /// The same client, whose calls carry this request id into the logs of the service.

@@ -14,11 +14,11 @@ use crate::MetaError;
 /// A member that does not accept a connection within this time is passed over.
 const CONNECT: Duration = Duration::from_secs(1);
 
-/// A member that is pinged must answer as soon.
-const PONG: Duration = Duration::from_secs(1);
+/// A member that is asked for a sign of life this often must give one as soon.
+const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-/// A leader that was preferred and left again may be out of this client's reach: it is not tried again sooner.
-const PREFER_AGAIN: Duration = Duration::from_secs(60);
+/// A leader that had to be left, and still leads, may be out of this client's reach: it is not tried again sooner.
+const SHUN: Duration = Duration::from_secs(60);
 
 /// The largest answer taken: a full map of a large cluster.
 const LARGEST_ANSWER: usize = 64 << 20;
@@ -29,12 +29,17 @@ pub(crate) struct Endpoints {
     seeds: Arc<Vec<String>>,
     members: Arc<RwLock<Arc<Vec<Member>>>>,
     current: Arc<AtomicUsize>,
-    /// Who was preferred last, and when.
-    preferred: Arc<Mutex<Option<(String, Instant)>>>,
-    /// Wakes after each report that was answered.
+    leader: Arc<Mutex<Leader>>,
+    /// Wakes when the member that is asked has answered a report.
     reported: Arc<Notify>,
-    /// A member is pinged that was not heard for so long.
-    quiet: Duration,
+}
+
+/// Who took the last report in the end.
+#[derive(Default)]
+struct Leader {
+    address: String,
+    /// Since when reports reach it through another member.
+    left: Option<Instant>,
 }
 
 #[derive(Clone)]
@@ -45,9 +50,9 @@ struct Member {
 
 impl Endpoints {
     /// `host:port` each; nothing is dialled yet.
-    pub(crate) fn new<S: AsRef<str>>(addresses: &[S], quiet: Duration) -> Result<Self, MetaError> {
+    pub(crate) fn new<S: AsRef<str>>(addresses: &[S]) -> Result<Self, MetaError> {
         let members: Result<Vec<Member>, MetaError> =
-            addresses.iter().map(|address| Member::new(address.as_ref(), quiet)).collect();
+            addresses.iter().map(|address| Member::new(address.as_ref())).collect();
         let members = members?;
         if members.is_empty() {
             return Err(MetaError::BadEndpoint(String::new()));
@@ -57,7 +62,7 @@ impl Endpoints {
         let seeds = Arc::new(members.iter().map(|member| member.address.clone()).collect());
         let members = Arc::new(RwLock::new(Arc::new(members)));
         let current = Arc::new(AtomicUsize::new(start));
-        Ok(Self { seeds, members, current, preferred: Arc::default(), reported: Arc::default(), quiet })
+        Ok(Self { seeds, members, current, leader: Arc::default(), reported: Arc::default() })
     }
 
     fn members(&self) -> Arc<Vec<Member>> {
@@ -78,25 +83,28 @@ impl Endpoints {
         let _ = self.current.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// A report was answered. `leader` is where it was passed on to, and is asked from now on; empty: it was not passed on.
-    pub(crate) fn note_report(&self, leader: &str) {
-        if let Some(at) = self.members().iter().position(|member| member.address == leader) {
-            let mut preferred = self.preferred.lock().unwrap_or_else(PoisonError::into_inner);
-            if preferred.as_ref().is_none_or(|(last, when)| last != leader || when.elapsed() >= PREFER_AGAIN) {
-                *preferred = Some((leader.to_owned(), Instant::now()));
-                self.current.store(at, Ordering::Relaxed);
-            }
-        }
-        self.reported.notify_waiters();
-    }
-
     /// The address of the member to ask now.
     pub(crate) fn asked(&self) -> String {
         let members = self.members();
         members[self.current.load(Ordering::Relaxed) % members.len()].address.clone()
     }
 
-    /// Returns when reports go to another member than this.
+    /// A report was answered. Whom it was passed on to is asked from now on; empty: it was not passed on.
+    pub(crate) fn note_report(&self, passed_to: &str) {
+        let mut leader = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
+        if passed_to.is_empty() {
+            *leader = Leader { address: self.asked(), left: None };
+        } else if let Some(at) = self.members().iter().position(|member| member.address == passed_to)
+            && (leader.address != passed_to || leader.left.get_or_insert_with(Instant::now).elapsed() >= SHUN)
+        {
+            *leader = Leader { address: passed_to.to_owned(), left: None };
+            // It has not shown yet that it can be reached.
+            return self.current.store(at, Ordering::Relaxed);
+        }
+        self.reported.notify_waiters();
+    }
+
+    /// Returns when another member than this answers the reports.
     pub(crate) async fn reports_leave(&self, address: &str) {
         loop {
             self.reported.notified().await;
@@ -119,8 +127,8 @@ impl Endpoints {
             return;
         }
         let known = |address: &String| before.iter().find(|member| member.address == *address).cloned();
-        let member = |address| known(address).or_else(|| Member::new(address, self.quiet).ok());
-        let members: Vec<Member> = addresses.iter().filter_map(member).collect();
+        let members: Vec<Member> =
+            addresses.iter().filter_map(|address| known(address).or_else(|| Member::new(address).ok())).collect();
         let asked = self.asked();
         let at = members.iter().position(|member| member.address == asked).unwrap_or(0);
         *self.members.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(members);
@@ -134,7 +142,7 @@ impl Endpoints {
 }
 
 impl Member {
-    fn new(address: &str, quiet: Duration) -> Result<Self, MetaError> {
+    fn new(address: &str) -> Result<Self, MetaError> {
         let wrong = || MetaError::BadEndpoint(address.to_owned());
         let (host, port) = address.rsplit_once(':').ok_or_else(wrong)?;
         if host.is_empty() || port.parse::<u16>().is_err() {
@@ -144,9 +152,10 @@ impl Member {
         let channel = endpoint
             .connect_timeout(CONNECT)
             .tcp_nodelay(true)
-            // A member that was paused or cut off is noticed without traffic of ours.
-            .http2_keep_alive_interval(quiet)
-            .keep_alive_timeout(PONG)
+            // A member that was paused or cut off is noticed without traffic of ours, well before the metadata service
+            // gives up an OSD whose reports go through that member.
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE)
             .connect_lazy();
         Ok(Self { address: address.to_owned(), channel })
     }
@@ -158,15 +167,15 @@ mod tests {
 
     #[tokio::test]
     async fn only_host_and_port_is_an_endpoint() {
-        assert!(Endpoints::new(&["127.0.0.1:7401"], PONG).is_ok());
+        assert!(Endpoints::new(&["127.0.0.1:7401"]).is_ok());
         for wrong in ["", "localhost", ":7401", "h:x", "h:99999"] {
-            assert!(Endpoints::new(&[wrong], PONG).is_err(), "{wrong}");
+            assert!(Endpoints::new(&[wrong]).is_err(), "{wrong}");
         }
     }
 
     #[tokio::test]
     async fn a_member_is_passed_over_once_however_many_saw_it_fail() {
-        let endpoints = Endpoints::new(&["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"], PONG).unwrap();
+        let endpoints = Endpoints::new(&["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]).unwrap();
         let (at, _) = endpoints.current();
         endpoints.pass_over(at);
         endpoints.pass_over(at);
@@ -175,7 +184,7 @@ mod tests {
 
     #[tokio::test]
     async fn members_are_learnt_and_the_seeds_stay() {
-        let endpoints = Endpoints::new(&["127.0.0.1:1", "127.0.0.1:2"], PONG).unwrap();
+        let endpoints = Endpoints::new(&["127.0.0.1:1", "127.0.0.1:2"]).unwrap();
         let before = endpoints.asked();
         endpoints.learn(vec!["127.0.0.1:3".to_owned(), "127.0.0.1:2".to_owned()]);
         assert_eq!(endpoints.names(), "127.0.0.1:3, 127.0.0.1:2, 127.0.0.1:1");
@@ -184,15 +193,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_leader_that_is_out_of_reach_is_not_tried_with_every_report() {
-        let endpoints = Endpoints::new(&["h:1", "h:2", "h:3"], PONG).unwrap();
-        let after = |leader| {
-            endpoints.note_report(leader);
+        let endpoints = Endpoints::new(&["h:1", "h:2", "h:3"]).unwrap();
+        let after = |passed_to| {
+            endpoints.note_report(passed_to);
             endpoints.asked()
         };
         assert_eq!(["h:1", "", "unknown:1"].map(after), ["h:1"; 3]);
-        endpoints.pass_over(0);
-        assert_eq!(after("h:1"), "h:2");
-        tokio::time::sleep(PREFER_AGAIN).await;
-        assert_eq!(["h:1", "h:3"].map(after), ["h:1", "h:3"], "a new one is tried at once");
+        for _ in 0..2 {
+            tokio::time::sleep(SHUN).await;
+            endpoints.pass_over(0);
+            assert_eq!(["h:1", "h:1"].map(after), ["h:2"; 2], "however long it was asked before");
+            tokio::time::sleep(SHUN).await;
+            assert_eq!(after("h:1"), "h:1");
+        }
+        assert_eq!(after("h:3"), "h:3", "a new one is tried at once");
     }
 }

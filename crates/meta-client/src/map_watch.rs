@@ -53,7 +53,7 @@ async fn follow(endpoints: Endpoints, sender: &watch::Sender<Arc<ClusterMap>>) {
     }
 }
 
-/// Returns when the stream is to go where this client's reports go, which show that a member lives. Not before the first map:
+/// Returns when the stream is to go where this client's reports go, whose answers spare it pings. Not before the first map:
 /// after a power cut the leader would have to make all of them.
 async fn follow_reports(endpoints: &Endpoints, address: &str, sender: &watch::Sender<Arc<ClusterMap>>) {
     loop {

@@ -154,7 +154,8 @@ impl<A: Audience> Driver<A> {
     }
 
     fn turn_after_turn(&mut self, shutdown: &CancellationToken) -> Result<(), NodeError> {
-        let mut ticker = Ticker::new(self.heartbeat, Instant::now(), clock::uptime());
+        let mut ticker =
+            Ticker::new(self.node.store().member().member, self.heartbeat, Instant::now(), clock::uptime());
         let (mut messages, mut calls) = (Vec::with_capacity(TURN), Vec::with_capacity(TURN));
         self.peers.in_joint(self.node.is_joint());
         self.audience.replaced(&self.node);

@@ -1,6 +1,7 @@
 //! When the driver wakes for raft's ticks, and how many have passed by then. Raft counts the same time as if each had woken it.
 //!
 //! Ticks are counted from the host's start, so that a leader beats when the OSDs beside it wake too (decision 0124).
+//! Each member's come early by a part of its own: two that stood for election at the same instant would split the vote.
 
 use std::time::Duration;
 
@@ -13,20 +14,24 @@ const MARGIN: Duration = Duration::from_millis(500);
 pub(crate) struct Ticker {
     tick: Duration,
     booted: Instant,
+    /// Less than a tick.
+    early: Duration,
     /// Ticks are handed out through this one.
     counted: u64,
     spared: u64,
 }
 
 impl Ticker {
-    pub(crate) fn new(tick: Duration, now: Instant, uptime: Duration) -> Self {
-        let ticker = Self { tick, booted: now.checked_sub(uptime).unwrap_or(now), counted: 0, spared: 1 };
+    pub(crate) fn new(member: u64, tick: Duration, now: Instant, uptime: Duration) -> Self {
+        // Steps of 5/13 keep neighbouring numbers far apart.
+        let early = tick * (member % 13 * 5 % 13) as u32 / 13;
+        let ticker = Self { tick, booted: now.checked_sub(uptime).unwrap_or(now), early, counted: 0, spared: 1 };
         Self { counted: ticker.number(now), ..ticker }
     }
 
     /// Of the last tick.
     fn number(&self, now: Instant) -> u64 {
-        ((now - self.booted).as_nanos() / self.tick.as_nanos()) as u64
+        ((now - self.booted + self.early).as_nanos() / self.tick.as_nanos()) as u64
     }
 
     /// [`MARGIN`] in ticks.
@@ -34,11 +39,12 @@ impl Ticker {
         MARGIN.as_nanos().div_ceil(self.tick.as_nanos()) as usize
     }
 
-    /// When so many will have passed; for a leader, the next multiple of so many.
+    /// When so many will have passed; for a leader, the next multiple of so many, and not early.
     pub(crate) fn after(&mut self, ticks: usize, leading: bool) -> Instant {
         let ticks = ticks as u64;
         self.spared = if leading { ticks - self.counted % ticks } else { ticks };
-        self.booted + Duration::from_nanos(self.tick.as_nanos() as u64 * (self.counted + self.spared))
+        let due = self.booted + Duration::from_nanos(self.tick.as_nanos() as u64 * (self.counted + self.spared));
+        if leading { due } else { due - self.early }
     }
 
     /// Those that have passed. A follower takes them before it hears anything, for they were silence until then. A leader that
@@ -64,7 +70,7 @@ mod tests {
     fn no_tick_is_lost_but_those_of_a_pause() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut ticker = Ticker::new(TICK, start, Duration::ZERO);
+        let mut ticker = Ticker::new(0, TICK, start, Duration::ZERO);
         assert_eq!(ticker.after(5, true), at(500));
         assert_eq!([250, 501].map(|ms| ticker.take(at(ms), true)), [0, 5]);
         assert_eq!([750, 790, 810, 9000].map(|ms| ticker.take(at(ms), false)), [2, 0, 1, 5]);
@@ -75,9 +81,23 @@ mod tests {
     fn a_leader_falls_into_step_with_its_host_and_a_follower_waits_as_long_as_it_may() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let mut ticker = Ticker::new(TICK, start, Duration::from_millis(7_330));
+        let mut ticker = Ticker::new(0, TICK, start, Duration::from_millis(7_330));
         assert_eq!([false, true].map(|leading| ticker.after(5, leading)), [at(470), at(170)]);
         assert_eq!(ticker.take(at(170), true), 2);
         assert_eq!(ticker.after(5, true), at(670));
+    }
+
+    #[test]
+    fn members_of_one_host_tick_apart_and_any_of_them_beats_in_step() {
+        let start = Instant::now();
+        let mut tickers = [1, 2, 3].map(|member| Ticker::new(member, TICK, start, Duration::ZERO));
+        let mut dues = tickers.each_mut().map(|ticker| ticker.after(1, false));
+        for (ticker, due) in tickers.iter_mut().zip(dues) {
+            assert_eq!([due - TICK / 100, due].map(|now| ticker.take(now, false)), [0, 1]);
+            assert_eq!(ticker.after(5, true), start + 5 * TICK);
+            assert_eq!(ticker.take(start + 5 * TICK, true), 4);
+        }
+        dues.sort();
+        assert!(dues.windows(2).all(|pair| pair[1] - pair[0] > TICK / 5), "{dues:?}");
     }
 }

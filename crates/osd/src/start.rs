@@ -111,7 +111,7 @@ pub async fn run(mut config: Config, shutdown: CancellationToken) -> Result<(), 
     };
     // Before anybody hears of this life: whoever dials it at once would be told that nobody is there.
     let listeners = listen(addresses)?;
-    let client = MetaClient::for_osd(&config.meta)?;
+    let client = MetaClient::new(&config.meta)?;
     let registered = tokio::select! {
         registered = register(&config, &client, disk.as_ref(), opened) => registered?,
         () = shutdown.cancelled() => return Ok(()),

@@ -73,7 +73,7 @@ async fn an_osd_takes_its_reports_and_its_watch_to_the_leader() {
     let mut cluster = Cluster::start(3).await;
     let follower = (cluster.leader().await + 1) % 3;
     let (way, sent) = counting_way(cluster.addresses[follower]).await;
-    let client = MetaClient::for_osd(&[way.to_string()]).unwrap();
+    let client = MetaClient::new(&[way.to_string()]).unwrap();
     let own = client.register_osd(osd(1, 1)).await.unwrap();
     let mut map = client.watch_map();
     let report = ReportOsdRequest { id: own.id, incarnation: own.incarnation, ..ReportOsdRequest::default() };
