@@ -44,11 +44,9 @@ mod tests {
         assert!(Instant::now() >= soon);
         assert_eq!(until(soon, async { 1 }), Some(1));
         let late = soon + Duration::from_secs(60);
-        std::thread::spawn(move || {
-            std::thread::sleep(Duration::from_millis(20));
-            tell.send(2)
-        });
-        assert_eq!(until(late, told), Some(Ok(2)));
+        // Told only once it has been found waiting: nothing but a wake-up ends that in time.
+        let both = async { tokio::join!(biased; told, async { std::thread::spawn(move || tell.send(2)) }).0 };
+        assert_eq!(until(late, both), Some(Ok(2)));
         assert!(Instant::now() < late);
     }
 }
