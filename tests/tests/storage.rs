@@ -54,6 +54,37 @@ fn everything_dies_at_once_and_nothing_acknowledged_is_lost() -> Result<()> {
     cluster.reset()
 }
 
+/// A WAL record of format version 9 with a valid checksum, as an OSD file stored on a volume could contain.
+fn foreign_record() -> Vec<u8> {
+    let mut block = vec![0; 4096];
+    block[..8].copy_from_slice(b"CWAL\x09\0\x01\0");
+    (block[44], block[48]) = (96, 1);
+    let step = |crc: u32, _| (crc >> 1) ^ (0x82f6_3b78 * (crc & 1));
+    let crc32c = !block[..96].iter().fold(!0, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), step));
+    block[8..12].copy_from_slice(&crc32c.to_le_bytes());
+    block
+}
+
+#[test]
+fn osds_restart_with_wal_records_stored_in_a_volume() -> Result<()> {
+    let mut cluster = storage()?;
+    let folder = tempfile::tempdir()?;
+    let (written, read) = (folder.path().join("written"), folder.path().join("read"));
+    let data = foreign_record().repeat((48 << 20) / 4096);
+    std::fs::write(&written, &data)?;
+    run(&mut cluster.cairn(&["volume", "create", "v", "--size", "48Mi"]))?;
+    // Writes of at most 64 KiB are the ones that go through the WAL ring, and 48 MiB of them wrap it.
+    let mut copy = tool("nbdcopy")?;
+    copy.args(["--request-size=32768", "--connections=1", "--requests=4"]).arg(&written).arg(nbd(&cluster, "v")?);
+    run(copy.stdin(Stdio::null()))?;
+    run(&mut cluster.cairn(&["down"]))?;
+    cluster.start(true)?;
+    healthy(&cluster)?;
+    nbdcopy(&nbd(&cluster, "v")?, &read.to_string_lossy())?;
+    assert!(std::fs::read(&read)? == data, "the volume has the same bytes");
+    cluster.reset()
+}
+
 #[test]
 fn a_block_device_outlives_its_attach_daemon() -> Result<()> {
     let mut cluster = storage()?;

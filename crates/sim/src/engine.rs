@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use cairn_disk::{BufferPool, CrashPolicy, Disk as _, Injection, SimDisk};
 use cairn_osd_core::{LoadedPg, ReadFailure, Transaction};
+use cairn_store::superblock::REGIONS_START;
 use cairn_store::{Config, FormatOptions, Io, IoOp, Output, Store, Token};
 use cairn_types::io::ReadData;
 use cairn_types::peer::{ObjectKey, Room};
@@ -137,6 +138,7 @@ impl Engine {
             urgent => urgent,
         };
         while let Some(io) = self.store.as_mut().and_then(next) {
+            assert!(!puts_lookalike_in_ring(&io.op), "volume data that looks like a record is written to the ring");
             self.next_job += 1;
             jobs.push((self.next_job, matches!(io.op, IoOp::Sync)));
             self.jobs.insert(self.next_job, io);
@@ -253,6 +255,10 @@ impl Engine {
             let token = self.store().submit(transaction);
             self.asked.insert(token, Asked::Garble);
         }
+    }
+
+    pub(crate) fn imitator(&self) -> Option<cairn_store::Imitator> {
+        self.store.as_ref().map(Store::imitator)
     }
 
     /// As the disk is now.
@@ -459,6 +465,13 @@ impl Engine {
             }
         }
     }
+}
+
+/// Whether this writes a record in which a block other than the first starts like a header.
+fn puts_lookalike_in_ring(op: &IoOp) -> bool {
+    let IoOp::Write { offset, pieces, .. } = op else { return false };
+    let blocks = pieces.iter().flat_map(|piece| piece.chunks(BLOCK_SIZE as usize));
+    (REGIONS_START..REGIONS_START + RING).contains(offset) && blocks.skip(1).any(|block| block.starts_with(b"CWAL"))
 }
 
 /// Whether this writes blocks of data to their places, and nothing else.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use cairn_store::Imitator;
 use cairn_types::{BLOCK_SIZE, VolumeId};
 
 use crate::bus::Nanos;
@@ -37,6 +38,8 @@ pub(crate) type Block = (VolumeId, u64);
 pub(crate) struct History {
     pub(crate) blocks: BTreeMap<Block, Vec<BlockOp>>,
     last_value: u64,
+    /// Set in runs whose clients write imitations of an OSD's structures.
+    pub(crate) imitator: Option<Imitator>,
 }
 
 impl History {
@@ -44,6 +47,14 @@ impl History {
     pub(crate) fn fresh_value(&mut self) -> u64 {
         self.last_value += 1;
         self.last_value
+    }
+
+    /// The block that a client writes for a value. With an imitator, every second one is an imitation.
+    pub(crate) fn payload(&self, value: u64) -> Bytes {
+        match &self.imitator {
+            Some(imitator) if value.is_multiple_of(2) => imitator.block(value / 2, value),
+            _ => block_of(value),
+        }
     }
 
     /// An operation begins; gives where it is noted.
@@ -86,8 +97,11 @@ pub(crate) fn block_of(value: u64) -> Bytes {
     Bytes::from(value.to_le_bytes().repeat(BLOCK_SIZE as usize / 8))
 }
 
-/// The value a block is full of; `None` when it is full of several.
+/// The value a block is full of; `None` when it is full of several. An imitation has its value after its prefix.
 pub(crate) fn value_of(block: &[u8]) -> Option<u64> {
+    let imitates = [b"CWAL", b"CIDX", b"CAIR"].iter().any(|magic| block.starts_with(*magic));
+    // A real structure ends in zeros, which no imitation does.
+    let block = if imitates && !block.ends_with(&[0; 8]) { &block[Imitator::PREFIX..] } else { block };
     let first = &block[..8];
     let whole = block[8..] == block[..block.len() - 8];
     whole.then(|| u64::from_le_bytes(first.try_into().expect("8 bytes")))

@@ -173,6 +173,14 @@ impl Medium {
         }
     }
 
+    /// An imitator of the store's structures, while a real store is open.
+    pub(crate) fn imitator(&self) -> Option<cairn_store::Imitator> {
+        match self {
+            Self::Model(_) => None,
+            Self::Engine(engine) => engine.imitator(),
+        }
+    }
+
     /// As it is now.
     pub(crate) fn image(&self) -> Image {
         match self {

@@ -37,6 +37,8 @@ use crate::rebalance;
 use crate::rng::Rng;
 use crate::{Options, Report};
 
+/// Clients write imitations in the seeds that are multiples of this. No random number is drawn for it.
+const IMITATE_EVERY: u64 = 8;
 const PULSE: Nanos = 200 * MS;
 /// Between looks of the checkers at what an OSD says of its groups.
 const LOOK: Nanos = 2 * MS;
@@ -95,6 +97,8 @@ pub(crate) struct World {
     /// What waits for its moment.
     pub(crate) traps: Vec<(Moment, usize, Fault)>,
     setup_done: bool,
+    /// Clients write blocks that imitate the structures of each OSD in turn.
+    imitates: bool,
     primaries: BTreeMap<PgId, OsdId>,
     /// When each snapshot was taken, as far as its holder said so.
     pub(crate) taken: BTreeMap<(VolumeId, SnapId), Nanos>,
@@ -143,6 +147,7 @@ impl World {
             given_up: None,
             traps: Vec::new(),
             setup_done: false,
+            imitates: false,
             primaries: BTreeMap::new(),
             taken: BTreeMap::new(),
             groups: Groups::default(),
@@ -160,6 +165,7 @@ impl World {
         let start = plan::START;
         let end = start + self.options.safety;
         let drawn = plan.is_none();
+        self.imitates = drawn && seed.is_multiple_of(IMITATE_EVERY);
         let plan = match plan {
             Some(plan) => plan.into_iter().map(|(at, fault)| (start + at, fault)).collect(),
             None => plan::of_seed(seed, &self.options),
@@ -284,6 +290,10 @@ impl World {
             Event::Resume(node) => self.resume(node),
             Event::Doom => self.doom(),
             Event::Work { client } => {
+                if self.imitates {
+                    let osd = &self.osds[(self.bus.stats.begun % self.osds.len() as u64) as usize];
+                    self.history.imitator = osd.medium.imitator();
+                }
                 self.clients[client].handle_work(&mut self.bus, &mut self.history, &self.directory);
             }
             Event::Refused { .. } | Event::Reset { .. } | Event::Timer { .. } | Event::Disk { .. } => {}

@@ -27,6 +27,8 @@ mod walk;
 mod tests;
 
 pub use codec::Malformed;
+#[doc(hidden)]
+pub use engine::Imitator;
 pub use engine::{Config, Opened, Store, open, write_identity};
 pub use error::Error;
 pub use format::{FormatOptions, MIN_AREA, MIN_RING, format, read_superblock};

@@ -80,6 +80,16 @@ impl Header {
 
     /// Reads a header whose checksum is not checked yet; `None` where there is none that could be ours.
     pub(crate) fn decode(bytes: &[u8], osd_uuid: u128) -> Result<Option<(Self, u32)>, Malformed> {
+        let Some(Unchecked { header, crc, version, kind }) = Self::parse(bytes, osd_uuid)? else { return Ok(None) };
+        if version != VERSION {
+            return Err(Malformed::Version { what: "WAL record", found: version.into(), known: VERSION.into() });
+        }
+        let sane = (1..=2).contains(&kind) && u64::from(header.blocks) >= header.meta_blocks();
+        Ok(sane.then_some((header, crc)))
+    }
+
+    /// Reads the fields of a header of any version; `None` without the magic and this OSD's uuid.
+    pub(crate) fn parse(bytes: &[u8], osd_uuid: u128) -> Result<Option<Unchecked>, Malformed> {
         let mut r = Reader::new(bytes);
         if r.u32("magic")? != MAGIC {
             return Ok(None);
@@ -99,15 +109,23 @@ impl Header {
             incarnation: r.u64("incarnation")?,
             durable_lsn: r.u64("durable lsn")?,
         };
-        if version != VERSION {
-            return Err(Malformed::Version { what: "WAL record", found: version.into(), known: VERSION.into() });
-        }
-        let sane = uuid == osd_uuid
-            && (1..=2).contains(&kind)
-            && header.meta_len as usize >= HEADER
-            && u64::from(header.blocks) >= header.meta_blocks();
-        Ok(sane.then_some((header, crc)))
+        let ours = uuid == osd_uuid && header.meta_len as usize >= HEADER;
+        Ok(ours.then_some(Unchecked { header, crc, version, kind }))
     }
+}
+
+/// A header whose version, kind and checksum are not checked yet.
+pub(crate) struct Unchecked {
+    pub(crate) header: Header,
+    pub(crate) crc: u32,
+    version: u16,
+    kind: u16,
+}
+
+/// Whether a block starts like a record. The writer puts no such block in the ring except real headers: stale blocks
+/// stay in the ring, and a guest can forge every other field of a header.
+pub(crate) fn looks_like_header(block: &[u8]) -> bool {
+    block.starts_with(&MAGIC.to_le_bytes())
 }
 
 /// crc32c of header and transactions, with the checksum's own field as zero.

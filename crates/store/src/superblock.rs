@@ -196,7 +196,7 @@ fn decode_shard(r: &mut Reader<'_>, device_len: u64) -> Result<ShardLayout, Malf
 }
 
 /// crc32c of the block with its own field as zero.
-fn checksum(block: &[u8]) -> u32 {
+pub(crate) fn checksum(block: &[u8]) -> u32 {
     let crc = crc32c::crc32c(&block[..12]);
     let crc = crc32c::crc32c_append(crc, &[0; 4]);
     crc32c::crc32c_append(crc, &block[16..])

@@ -8,7 +8,7 @@ use cairn_types::{BLOCK_SIZE, SnapId, TraceId};
 
 use super::{BLOCKS, ClientHost, Flattens, Holding, Running, STATES};
 use crate::bus::{Bus, Event, MS, SECOND};
-use crate::history::{History, block_of, value_of};
+use crate::history::{History, value_of};
 use crate::osd::Directory;
 use crate::plan::READER;
 use crate::profile::Profile;
@@ -84,7 +84,7 @@ impl ClientHost {
                 let mut data = Vec::new();
                 for value in &mut values {
                     *value = history.fresh_value();
-                    data.extend_from_slice(&block_of(*value));
+                    data.extend_from_slice(&history.payload(*value));
                 }
                 Op::Write { offset, data: Bytes::from(data) }
             }

@@ -12,10 +12,34 @@ use super::view::{replace, split};
 use crate::Few;
 use crate::key::Key;
 use crate::planted::{Bug, planted};
+use crate::record::looks_like_header;
 use crate::segment::{Block, SEGMENT_BLOCKS, Segment};
 
 /// Block numbers from here on stand for fresh blocks that are not chosen yet.
 pub(super) const PROVISIONAL: u64 = 1 << 60;
+
+/// How the blocks of a write reach the device.
+#[derive(Clone, Copy)]
+pub(super) enum Route {
+    /// Straight to fresh blocks.
+    Placed,
+    /// Through the ring, except for blocks that look like a record header: those go straight to fresh blocks.
+    Inline,
+    /// Through the ring without exception, as release 0.1.0 writes.
+    #[cfg(test)]
+    AllInline,
+}
+
+impl Route {
+    fn inlines(self, block: &[u8]) -> bool {
+        match self {
+            Self::Placed => false,
+            Self::Inline => !looks_like_header(block),
+            #[cfg(test)]
+            Self::AllInline => true,
+        }
+    }
+}
 
 /// One object's change before its fresh blocks are chosen.
 pub(super) struct Draft {
@@ -56,13 +80,13 @@ pub(super) struct Scratch {
     pub(super) grown: u64,
 }
 
-pub(super) fn draft_entry(entry: &LogEntry, data: &Bytes, small: bool, scratch: &mut Scratch) -> Draft {
+pub(super) fn draft_entry(entry: &LogEntry, data: &Bytes, route: Route, scratch: &mut Scratch) -> Draft {
     let object = entry.op.object();
     let mut draft = Draft { object, remove: false, changes: Few::new() };
     let Scratch { tip, fresh, grown, .. } = scratch;
     match &entry.op {
         EntryOp::Write { offset, checksums, .. } => {
-            draft_data(&mut draft, *offset, data, checksums, small, tip, fresh);
+            draft_data(&mut draft, *offset, data, checksums, route, tip, fresh);
         }
         EntryOp::Zero { offset, len, unmap, .. } => {
             let (to, content) = (if *unmap { Block::Absent } else { Block::Zero }, RunContent::Zero);
@@ -78,7 +102,7 @@ pub(super) fn draft_data(
     offset: u32,
     data: &Bytes,
     checksums: &[u32],
-    small: bool,
+    route: Route,
     view: &mut View,
     fresh: &mut u64,
 ) {
@@ -88,8 +112,10 @@ pub(super) fn draft_data(
         let block = offset / BLOCK_SIZE + i as u32;
         let (segment, slot) = split(block);
         let now = view.segment(key, segment);
+        let bytes = data.slice(i * BLOCK_SIZE as usize..(i + 1) * BLOCK_SIZE as usize);
+        let inline = route.inlines(&bytes);
         let at = match now.block(slot) {
-            Block::Data { at, .. } | Block::Lost { at } if small || planted(Bug::WriteInPlace) => at,
+            Block::Data { at, .. } | Block::Lost { at } if inline || planted(Bug::WriteInPlace) => at,
             _ => {
                 *fresh += 1;
                 PROVISIONAL + *fresh - 1
@@ -97,8 +123,7 @@ pub(super) fn draft_data(
         };
         let to = Block::Data { at, checksum: *checksum };
         replace(now, slot, to);
-        let bytes = data.slice(i * BLOCK_SIZE as usize..(i + 1) * BLOCK_SIZE as usize);
-        draft.changes.push(BlockChange { block, to, data: Some(bytes), inline: small });
+        draft.changes.push(BlockChange { block, to, data: Some(bytes), inline });
     }
 }
 

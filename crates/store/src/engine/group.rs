@@ -11,9 +11,13 @@ use crate::Few;
 use crate::codec::Writer;
 use crate::io::{IoOp, Pieces};
 use crate::planted::{Bug, planted as is_planted};
-use crate::record::{HEADER, Header, Image, Origin, Piece, PieceTo, TxnImage};
+use crate::record::{HEADER, Header, Image, Origin, Piece, PieceTo, TxnImage, looks_like_header};
 use crate::segment::Block;
 use crate::transaction::Output;
+
+/// Distinct positions in a block to which empty transactions (22 bytes each) can move a transaction. Each occurrence of
+/// the record magic in the transaction rules out at most one.
+const SHIFTS: usize = 2048;
 
 /// The record under way.
 #[derive(Debug)]
@@ -35,6 +39,25 @@ struct Draft {
 impl Draft {
     fn bytes(&self) -> u64 {
         ((HEADER + self.meta.bytes.len()).next_multiple_of(4096) + self.data.len() * 4096) as u64
+    }
+
+    /// Keeps the transaction that was encoded from `start` on from beginning a block with the record magic. It lists
+    /// checksums, which a guest can choose. Empty transactions before it move it off the block boundary.
+    fn shift_lookalikes(&mut self, start: usize) {
+        let encoded = &self.meta.bytes[start..];
+        let is_clean = |shift: usize| {
+            let at = HEADER + start + shift;
+            let mut boundaries = (at.next_multiple_of(4096) - at..encoded.len()).step_by(4096);
+            !boundaries.any(|boundary| looks_like_header(&encoded[boundary..]))
+        };
+        if is_clean(0) {
+            return;
+        }
+        let mut empty = Writer::default();
+        TxnImage::default().encode(&mut empty);
+        let count = (1..SHIFTS).find(|count| is_clean(count * empty.bytes.len())).unwrap_or(0);
+        self.meta.bytes.splice(start..start, empty.bytes.repeat(count));
+        self.transactions.extend(std::iter::repeat_with(Planned::default).take(count));
     }
 }
 
@@ -60,20 +83,25 @@ impl Store {
             let Some(planned) = queue.pop_front() else { break };
             // The record's first data block follows header and transactions, whose length is known only at the
             // end: block numbers in pieces count from the first data block.
+            let start = draft.meta.bytes.len();
             image_of(&planned, &mut draft.data).encode(&mut draft.meta);
+            draft.shift_lookalikes(start);
             draft.transactions.push_back(planned);
         }
         let reserve = if relogging { 0 } else { self.ring.len / 4 };
         if !self.has_ring_room(draft.bytes(), reserve) {
             self.checkpoint_wanted = true;
             let queue = if relogging { &mut self.relogs } else { &mut self.planned };
+            // The empty transactions of `shift_lookalikes` have no id and were never in the queue.
+            draft.transactions.retain(|planned| planned.id != 0);
             while let Some(planned) = draft.transactions.pop_back() {
                 queue.push_front(planned);
             }
             return;
         }
         if !relogging {
-            let planned = draft.transactions.iter().map(|planned| planned.inline_bytes() + 4096);
+            let queued = draft.transactions.iter().filter(|planned| planned.id != 0);
+            let planned = queued.map(|planned| planned.inline_bytes() + 4096);
             self.planned_bytes = self.planned_bytes.saturating_sub(planned.sum());
         }
         self.write_group(draft);
@@ -119,7 +147,7 @@ impl Store {
         self.group = Some(Group { writes, syncing: false, lsn: header.lsn, position, transactions });
     }
 
-    fn header(&self, filler: bool, meta_len: u32, blocks: u32, transactions: u32) -> Header {
+    pub(super) fn header(&self, filler: bool, meta_len: u32, blocks: u32, transactions: u32) -> Header {
         let identity = &self.superblock.identity;
         Header {
             filler,

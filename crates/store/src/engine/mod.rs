@@ -23,6 +23,7 @@ mod deferred;
 mod dirty;
 mod draft;
 mod group;
+mod imitate;
 mod inspect;
 mod open;
 mod pace;
@@ -56,6 +57,7 @@ use crate::superblock::{Identity, Superblock};
 use crate::transaction::{Output, Rejection, Token, Transaction, Usage};
 use crate::tree::{NodeCache, NodeRef};
 
+pub use imitate::Imitator;
 pub use open::{Opened, open, write_identity};
 
 /// Bounds of the engine.
@@ -293,6 +295,9 @@ pub struct Store {
     /// Memory for bytes that one step writes and reads.
     scratch: Writer,
     failed: Option<Error>,
+    /// Writes the ring as release 0.1.0 does, for tests of the reader.
+    #[cfg(test)]
+    pub(crate) inlines_lookalikes: bool,
 
     next_io: u64,
     next_number: u64,

@@ -225,6 +225,8 @@ impl Store {
             config,
             pool: BufferPool::shared().clone(),
             failed: None,
+            #[cfg(test)]
+            inlines_lookalikes: false,
             next_io: 1,
             next_number: 1,
             io: VecDeque::new(),

@@ -11,7 +11,7 @@ use cairn_types::{BLOCK_SIZE, PgId};
 use smallvec::{SmallVec, smallvec};
 
 use super::dirty::{TRIM_ROWS, chunks_of, log_rows, nodes_for};
-use super::draft::{Draft, PROVISIONAL, Scratch, draft_data, draft_entry, draft_remove, draft_state};
+use super::draft::{Draft, PROVISIONAL, Route, Scratch, draft_data, draft_entry, draft_remove, draft_state};
 use super::view::{Wait, split};
 use super::{Delta, Item, Pending, Planned, Purpose, Store};
 use crate::Few;
@@ -119,7 +119,7 @@ impl Store {
         for logged in &t.append {
             let small = self.fits_inline(logged.data.len(), inline);
             inline += if small { logged.data.len() as u64 } else { 0 };
-            appended.push(draft_entry(&logged.entry, &self.aligned(&logged.data), small, &mut scratch));
+            appended.push(draft_entry(&logged.entry, &self.aligned(&logged.data), self.route(small), &mut scratch));
         }
         let mut direct = Vec::new();
         for (object, runs) in &t.content {
@@ -130,7 +130,8 @@ impl Store {
                 match &run.content {
                     RunContent::Data { data, checksums } => {
                         let (view, fresh) = (&mut scratch.bottom, &mut scratch.fresh);
-                        draft_data(&mut draft, run.offset, &self.aligned(data), checksums, small, view, fresh);
+                        let route = self.route(small);
+                        draft_data(&mut draft, run.offset, &self.aligned(data), checksums, route, view, fresh);
                     }
                     RunContent::Absent => {
                         draft_state(&mut draft, run, Block::Absent, &mut scratch.bottom, &mut scratch.grown);
@@ -176,6 +177,15 @@ impl Store {
         (len <= self.config.inline_max as u64 || self.is_short_of_room())
             && inline + len <= self.record_max() / 2
             && self.pending_inline + inline + len <= self.ring.len / 8
+    }
+
+    fn route(&self, small: bool) -> Route {
+        match small {
+            #[cfg(test)]
+            true if self.inlines_lookalikes => Route::AllInline,
+            true => Route::Inline,
+            false => Route::Placed,
+        }
     }
 
     fn is_short_of_room(&self) -> bool {

@@ -303,9 +303,10 @@ impl Course<'_> {
                 };
                 let checksum = checksum.ok_or_else(|| malformed("checksums"))?;
                 let bytes = data.as_ref().map(|data| data.slice(i as usize * 4096..(i as usize + 1) * 4096));
+                // Equal counts too: placed blocks are fresh, so an overlay in the same transaction is a later entry.
                 let newer = !planted(Bug::DropOverlaid)
                     && self.whole
-                    && self.overlaid.get(&at).is_some_and(|order| *order > step.order);
+                    && self.overlaid.get(&at).is_some_and(|order| *order >= step.order);
                 let checked = inline || (lsn > self.durable_lsn && !newer && !planted(Bug::TrustUnflushed));
                 let good = bytes.as_ref().is_some_and(|bytes| block_checksum(bytes) == checksum);
                 if checked && !good {

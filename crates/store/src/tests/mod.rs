@@ -6,6 +6,7 @@ mod crash;
 mod format;
 mod harness;
 mod inspect;
+mod lookalike;
 mod lost;
 mod model;
 #[cfg(feature = "planted")]

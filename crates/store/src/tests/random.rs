@@ -4,9 +4,9 @@ use bytes::Bytes;
 use cairn_types::peer::{EntryOp, LogPoint, Logged, Run, RunContent};
 use cairn_types::{BLOCK_SIZE, ConfVersion, ObjectId, PgId, SnapId, Version, VolumeId};
 
-use super::harness::{Rng, appended, bytes, data_run, entry, object, object_of, write, zero};
+use super::harness::{Rng, appended, bytes, checksums, data_run, entry, object, object_of, write, zero};
 use super::model::{Cell, PgModel};
-use crate::Transaction;
+use crate::{Imitator, Transaction};
 
 const BLOCKS: u64 = 150;
 /// A layer is joined in parts of so many blocks.
@@ -78,6 +78,27 @@ pub(super) fn transaction(rng: &mut Rng, pg: PgId, model: &PgModel) -> Transacti
         t.attributes.push((name, value));
     }
     t
+}
+
+/// Replaces about one block of data in four with an imitation of a record, an index node or a superblock. The choice
+/// depends on the data alone and draws no random number.
+pub(super) fn imitate(t: &mut Transaction, imitator: &Imitator) {
+    let entries = t.append.iter_mut().filter_map(|logged| match &mut logged.entry.op {
+        EntryOp::Write { checksums, .. } => Some((&mut logged.data, checksums)),
+        _ => None,
+    });
+    let runs = t.content.iter_mut().flat_map(|(_, runs)| runs).filter_map(|run| match &mut run.content {
+        RunContent::Data { data, checksums } => Some((data, checksums)),
+        _ => None,
+    });
+    for (data, sums) in entries.chain(runs) {
+        let mut blocks = data.to_vec();
+        for (block, sum) in blocks.chunks_mut(4096).zip(sums.iter()).filter(|(_, sum)| **sum % 4 == 0) {
+            block.copy_from_slice(&imitator.block((sum / 4).into(), (*sum).into()));
+        }
+        *sums = checksums(&blocks);
+        *data = blocks.into();
+    }
 }
 
 /// The next entries with which a deleted snapshot's layer goes, as `osd-core` orders them (`pg/join.rs`): a slice's runs

@@ -9,7 +9,7 @@ use cairn_types::{ObjectId, PgId, SnapId};
 
 use super::harness::{Bench, Rng, pg};
 use super::model::{Cell, PgModel, expected};
-use super::random::{any_object, objects, transaction};
+use super::random::{any_object, imitate, objects, transaction};
 use crate::{Output, Token, Transaction, verify};
 
 /// Each write kept or lost, in any order.
@@ -91,7 +91,8 @@ impl World {
     /// Submits one transaction somewhere and lets some I/O happen.
     pub(super) fn operate(&mut self) {
         let id = pg(self.rng.below(self.pgs.len() as u64) as u32);
-        let t = transaction(&mut self.rng, id, &self.pgs[&id].now);
+        let mut t = transaction(&mut self.rng, id, &self.pgs[&id].now);
+        imitate(&mut t, &self.bench.store.imitator());
         self.submit(t);
         if self.rng.chance(self.checkpoints) {
             self.bench.store.request_checkpoint();

@@ -15,9 +15,9 @@ pub(crate) use cache::NodeCache;
 pub(crate) use leaf::Change;
 pub(crate) use lookup::{get, rows_from};
 pub use node::NodeRef;
+pub(crate) use node::{Header, MAX_VALUE, NODE_SIZE, Node, rows_in};
 #[cfg(test)]
-pub(crate) use node::{Header, MAX_KEY, put_row};
-pub(crate) use node::{MAX_VALUE, NODE_SIZE, Node, rows_in};
+pub(crate) use node::{MAX_KEY, put_row};
 pub(crate) use rewrite::Rewrite;
 
 /// A node that must be read before the question can be answered.
