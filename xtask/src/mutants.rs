@@ -27,7 +27,7 @@ pub(crate) struct Options {
 }
 
 /// Where the seeds are pinned, from the root.
-const PINNED: &str = "crates/sim/planted.txt";
+const PINNED: &str = "crates/testing/sim/planted.txt";
 
 /// Builds once and runs the table, or the pinned seeds.
 pub(crate) fn run(options: &Options) -> Result<()> {

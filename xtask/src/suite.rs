@@ -20,7 +20,7 @@ const SEEDS: &str = "1000";
 const SEEDS_BAR: Duration = Duration::from_secs(5 * 60);
 
 /// The packages whose tests only compute.
-const SIMULATED: [&str; 2] = ["crates/sim", "crates/store"];
+const SIMULATED: [&str; 2] = ["crates/testing/sim", "crates/storage/store"];
 /// The package of the stories, each of which starts a cluster of its own, and how many of them run at a time.
 const STORIES: &str = "tests";
 const STORIES_AT_ONCE: usize = 2;
@@ -91,7 +91,7 @@ fn simulation() -> Result<[Job; 2]> {
 
 /// The API server's tests once more, with the metadata service where they had etcd.
 fn apiserver_on_meta(programs: &[Program]) -> Result<Job> {
-    let real = programs.iter().find(|program| program.package == "crates/apiserver" && program.name == "real");
+    let real = programs.iter().find(|program| program.package == "crates/orchestrator/apiserver" && program.name == "real");
     let mut job = real.context("cargo names no test of the API server called real")?.job();
     job.name += " on the metadata service";
     job.command.env("STAND_META", cairn_tests::binary()?);

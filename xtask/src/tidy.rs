@@ -87,10 +87,21 @@ fn room(package: &str) -> String {
     package.strip_prefix("cairn-").unwrap_or(package).to_owned()
 }
 
+/// The crate that a file below `crates/GROUP/` belongs to, by its name in the table. Empty for any other file.
+fn crate_of(path: &str) -> String {
+    match path.split('/').collect::<Vec<_>>()[..] {
+        ["crates", "cairn", ..] => "cairn".to_owned(),
+        ["crates", "meta", "server", ..] => "meta".to_owned(),
+        ["crates", "meta", name, ..] => format!("meta-{name}"),
+        ["crates", _, name, ..] => name.to_owned(),
+        _ => String::new(),
+    }
+}
+
 fn source(root: &Path, file: &Path, offences: &mut Vec<String>) -> Result<()> {
     let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
     let shown = file.strip_prefix(root).unwrap_or(file).display().to_string();
-    let room = shown.strip_prefix("crates/").and_then(|rest| rest.split('/').next()).unwrap_or_default().to_owned();
+    let room = crate_of(&shown);
     if !text.starts_with("//!") {
         offences.push(format!("{shown}: does not open with `//!`, what this room is for"));
     }
@@ -159,6 +170,15 @@ mod tests {
         assert_eq!(allowed["osd"], ["store", "types"].map(str::to_owned).into());
         assert!(allowed["types"].is_empty());
         assert_eq!(allowed.len(), 2);
+    }
+
+    #[test]
+    fn a_file_belongs_to_its_crate() {
+        assert_eq!(crate_of("crates/storage/osd-core/src/lib.rs"), "osd-core");
+        assert_eq!(crate_of("crates/meta/raft/src/lib.rs"), "meta-raft");
+        assert_eq!(crate_of("crates/meta/server/src/lib.rs"), "meta");
+        assert_eq!(crate_of("crates/cairn/src/main.rs"), "cairn");
+        assert_eq!(crate_of("csi/src/lib.rs"), "");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The suites that link the product, which xtask does not: `crates/gauge` is built and given their flags as they are.
+//! The suites that link the product, which xtask does not: `crates/testing/gauge` is built and given their flags as they are.
 
 use anyhow::Result;
 use clap::Args;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 const SECRETIVE: [&str; 4] = ["csi.v1", "reclaimspace", "fence", "volumegroup"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../proto");
+    let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
     let mut files = Vec::new();
     collect(&root, &mut files)?;
     files.sort();

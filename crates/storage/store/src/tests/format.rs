@@ -15,7 +15,7 @@ use crate::segment::{Block, Segment};
 use crate::superblock::{COPIES, REGIONS_START, example};
 use crate::tree;
 
-const DOCUMENT: &str = include_str!("../../../../docs/design/disk-format.md");
+const DOCUMENT: &str = include_str!("../../../../../docs/design/disk-format.md");
 
 /// The rows `| offset | size | field | .. |` below a heading. They must follow on one another without gaps.
 fn table(heading: &str) -> BTreeMap<String, (usize, usize)> {

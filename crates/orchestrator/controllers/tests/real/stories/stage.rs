@@ -20,7 +20,7 @@ use crate::stand::Stand;
 
 /// For so long no story may get on. One alone may wait longer: a controller that starts slowly dies of the others' writes.
 const PATIENCE: Duration = Duration::from_secs(120);
-const DEFINITIONS: &str = include_str!("../../../../../tests/tests/group_kinds.yaml");
+const DEFINITIONS: &str = include_str!("../../../../../../tests/tests/group_kinds.yaml");
 
 /// The cluster as one story sees it. Objects are `KIND/NAME`; `KIND` alone is all of them, `KIND?LABELS` some.
 #[derive(Clone)]

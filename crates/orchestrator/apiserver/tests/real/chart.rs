@@ -45,7 +45,7 @@ async fn the_rendered_chart_is_valid_and_is_taken() {
     for files in [&["cairn", "snapshots-and-groups", "volume-attributes-classes"][..], &["one-node", "snapshots"]] {
         let stand = Stand::start().await;
         for file in files {
-            let path = format!("{}/../../deploy/kubernetes/{file}.yaml", env!("CARGO_MANIFEST_DIR"));
+            let path = format!("{}/../../../deploy/kubernetes/{file}.yaml", env!("CARGO_MANIFEST_DIR"));
             let text = std::fs::read_to_string(path).expect("rendered");
             let documents =
                 serde_yaml_ng::Deserializer::from_str(&text).map(|one| Value::deserialize(one).expect("YAML"));

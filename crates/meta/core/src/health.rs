@@ -284,7 +284,7 @@ mod tests {
     /// The page and the program name the same codes.
     #[test]
     fn every_code_has_its_section_and_every_section_its_code() {
-        let page = include_str!("../../../docs/operating/health.md");
+        let page = include_str!("../../../../docs/operating/health.md");
         let sections: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("## ")).collect();
         let codes: Vec<&str> = CODES.iter().map(|(code, _)| *code).collect();
         assert_eq!(sections, codes);
@@ -294,7 +294,7 @@ mod tests {
             include_str!("network_fence.rs"),
             include_str!("rules.rs"),
             include_str!("scrub.rs"),
-            include_str!("../../meta/src/doors/meta.rs"),
+            include_str!("../../server/src/doors/meta.rs"),
         ];
         let mut raised: Vec<&str> = Vec::new();
         // Put together here, so that this test does not find its own words.
