@@ -91,7 +91,8 @@ fn simulation() -> Result<[Job; 2]> {
 
 /// The API server's tests once more, with the metadata service where they had etcd.
 fn apiserver_on_meta(programs: &[Program]) -> Result<Job> {
-    let real = programs.iter().find(|program| program.package == "crates/orchestrator/apiserver" && program.name == "real");
+    let real =
+        programs.iter().find(|program| program.package == "crates/orchestrator/apiserver" && program.name == "real");
     let mut job = real.context("cargo names no test of the API server called real")?.job();
     job.name += " on the metadata service";
     job.command.env("STAND_META", cairn_tests::binary()?);

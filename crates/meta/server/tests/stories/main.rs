@@ -7,6 +7,7 @@ mod etcdctl;
 mod fences;
 mod gather;
 mod health;
+mod kill;
 mod members;
 mod osds;
 mod placement;

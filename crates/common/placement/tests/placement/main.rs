@@ -1,0 +1,4 @@
+//! Integration tests of placement.
+
+mod balance;
+mod properties;

@@ -1,0 +1,5 @@
+//! Integration tests of the attach daemon, on real block devices and sockets.
+
+mod handover;
+mod nbd_socket;
+mod support;

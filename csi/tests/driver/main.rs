@@ -1,0 +1,5 @@
+//! Integration tests of the CSI driver.
+
+mod controller;
+mod node;
+mod support;
