@@ -3,6 +3,7 @@
 use cairn_proto::csi::VolumeCapability;
 use cairn_proto::csi::volume_capability::access_mode::Mode;
 use cairn_proto::csi::volume_capability::{AccessMode, AccessType, BlockVolume, MountVolume};
+use k8s_openapi::api::core::v1::PersistentVolume;
 
 /// Whether a claim or volume is a raw block device; the other mode, and the default, is a filesystem.
 pub(crate) fn is_block(volume_mode: Option<&str>) -> bool {
@@ -60,6 +61,17 @@ fn csi_mode(mode: &str, fine: bool) -> Option<Mode> {
         ("ReadOnlyMany", _) => Some(Mode::MultiNodeReaderOnly),
         ("ReadWriteMany", _) => Some(Mode::MultiNodeMultiWriter),
         _ => None,
+    }
+}
+
+/// What the driver must be asked for to use a volume as it is.
+pub(crate) fn shape_of(volume: &PersistentVolume) -> Shape {
+    let spec = volume.spec.clone().unwrap_or_default();
+    Shape {
+        modes: spec.access_modes.unwrap_or_default(),
+        block: is_block(spec.volume_mode.as_deref()),
+        fs_type: spec.csi.and_then(|csi| csi.fs_type).unwrap_or_default(),
+        mount_flags: spec.mount_options.unwrap_or_default(),
     }
 }
 

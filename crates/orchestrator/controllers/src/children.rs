@@ -16,9 +16,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
+use crate::key::Key;
 use crate::owned;
 use crate::reconcile::{Context, Obstacle};
-use crate::route::Key;
 
 /// Who must look when this object changes.
 pub(crate) fn owner_key(meta: &ObjectMeta) -> Option<Key> {

@@ -1,14 +1,13 @@
 //! Which existing volume fits a claim: the smallest that does.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::ResourceExt;
 
 use crate::access::is_block;
 use crate::quantity;
+use crate::selector::{reaches, selects};
 
 /// The bytes a claim asks for.
 pub(crate) fn requested(claim: &PersistentVolumeClaim) -> u64 {
@@ -79,49 +78,6 @@ pub(crate) fn best<'a>(
         volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none()) && misfit(claim, volume, node).is_none()
     };
     reserved.or_else(|| volumes.iter().filter(free).min_by_key(|volume| (capacity(volume), volume.name_any())))
-}
-
-/// One requirement of a label or node selector.
-fn holds(operator: &str, values: &[String], actual: Option<&String>) -> bool {
-    match (operator, actual) {
-        ("In", actual) => actual.is_some_and(|value| values.contains(value)),
-        ("NotIn", actual) => actual.is_none_or(|value| !values.contains(value)),
-        ("Exists", actual) => actual.is_some(),
-        ("DoesNotExist", actual) => actual.is_none(),
-        ("Gt" | "Lt", Some(actual)) => {
-            let (Ok(actual), Some(Ok(bound))) = (actual.parse::<i64>(), values.first().map(|v| v.parse::<i64>()))
-            else {
-                return false;
-            };
-            if operator == "Gt" { actual > bound } else { actual < bound }
-        }
-        _ => false,
-    }
-}
-
-/// Whether a label selector selects an object with these labels.
-fn selects(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
-    let equal = selector.match_labels.iter().flatten().all(|(key, value)| labels.get(key) == Some(value));
-    equal
-        && selector.match_expressions.iter().flatten().all(|requirement| {
-            let values = requirement.values.as_deref().unwrap_or_default();
-            holds(&requirement.operator, values, labels.get(&requirement.key))
-        })
-}
-
-/// Whether a term of a node selector selects a node.
-pub(crate) fn reaches(term: &k8s_openapi::api::core::v1::NodeSelectorTerm, node: &Node) -> bool {
-    let labels = node.labels();
-    let name = node.metadata.name.as_ref();
-    let by_label = term.match_expressions.iter().flatten().all(|requirement| {
-        let values = requirement.values.as_deref().unwrap_or_default();
-        holds(&requirement.operator, values, labels.get(&requirement.key))
-    });
-    let by_field = term.match_fields.iter().flatten().all(|requirement| {
-        let values = requirement.values.as_deref().unwrap_or_default();
-        requirement.key == "metadata.name" && holds(&requirement.operator, values, name)
-    });
-    by_label && by_field
 }
 
 #[cfg(test)]

@@ -1,11 +1,10 @@
 //! What every controller has at hand, and how the outcome of its step is told: settled, later, or failed with an event.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, OnceLock};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use cairn_events::{Heartbeat, Recorder, Severity, reference};
-use cairn_metrics::Outcomes;
 use k8s_openapi::NamespaceResourceScope;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, Resource};
@@ -13,10 +12,9 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::balance::Pool;
+use crate::balance::pool::Pool;
 use crate::csi::{Csi, CsiError};
 use crate::queue::Verdict;
-use crate::route::Key;
 use crate::world::World;
 
 /// A cause that persists is said again no sooner than this.
@@ -78,58 +76,6 @@ impl Context {
         }
     }
 
-    /// Looks at one object.
-    pub(crate) async fn look(&self, key: &Key) -> Verdict {
-        let began = Instant::now();
-        let result = match key {
-            Key::Claim(namespace, name) => crate::claim::look(self, namespace, name).await,
-            Key::Volume(name) => crate::volume::look(self, name).await,
-            Key::Attachment(name) => crate::attach::look(self, name).await,
-            Key::Node(name) => match crate::node::look(self, name).await {
-                Ok(verdict) => crate::attach::look_at_node(self, name).await.map(|other| sooner(verdict, other)),
-                failed => failed,
-            },
-            Key::Pod(namespace, name) => {
-                let claims = crate::ephemeral::look(self, namespace, name).await;
-                claims.and(crate::pod::look(self, namespace, name).await)
-            }
-            Key::Namespace(name) => crate::namespace::look(self, name).await,
-            Key::ReplicaSet(namespace, name) => crate::workload::look_at_replica_set(self, namespace, name).await,
-            Key::Deployment(namespace, name) => crate::workload::look_at_deployment(self, namespace, name).await,
-            Key::Service(namespace, name) => crate::endpoints::look(self, namespace, name).await,
-            Key::Balancers => crate::balance::look(self).await,
-            Key::Snapshot(..) | Key::Content(_) if self.csi.is_external() => Ok(Verdict::Settled),
-            Key::Snapshot(namespace, name) => crate::snapshot::look(self, namespace, name).await,
-            Key::Content(name) => crate::snapshot::look_at_content(self, name).await,
-            Key::Job(namespace, name) => crate::job::look(self, namespace, name).await,
-            Key::CronJob(namespace, name) => crate::cron_job::look(self, namespace, name).await,
-            Key::DaemonSet(namespace, name) => crate::daemon_set::look(self, namespace, name).await,
-            Key::StatefulSet(namespace, name) => crate::stateful::look(self, namespace, name).await,
-            Key::Budget(namespace, name) => crate::budget::look(self, namespace, name).await,
-        };
-        if let Some(looks) = looks() {
-            let ended = match &result {
-                Ok(_) => "ok",
-                Err(obstacle) if obstacle.is_gone() => "gone",
-                Err(obstacle) if obstacle.is_conflict() => "conflict",
-                Err(_) => "failed",
-            };
-            looks.done(key.kind(), ended, began.elapsed());
-        }
-        match result {
-            Ok(verdict) => verdict,
-            Err(obstacle) if obstacle.is_gone() => Verdict::Settled,
-            Err(obstacle) if obstacle.is_conflict() => {
-                tracing::debug!(?key, %obstacle, "somebody else wrote first");
-                Verdict::After(Duration::from_millis(20))
-            }
-            Err(obstacle) => {
-                tracing::info!(?key, %obstacle, "it is tried again");
-                Verdict::Failed
-            }
-        }
-    }
-
     /// An event about an object: at once if the cause is new, otherwise counted from time to time.
     pub(crate) async fn say<K>(&self, about: &K, severity: Severity, reason: &str, message: &str)
     where
@@ -161,20 +107,6 @@ impl Context {
     /// The kind's interface over the whole cluster.
     pub(crate) fn cluster<K: Resource<DynamicType = ()>>(&self) -> Api<K> {
         Api::all(self.client.clone())
-    }
-}
-
-/// What is counted for the metrics page, if the process has one.
-fn looks() -> Option<&'static Outcomes> {
-    static LOOKS: OnceLock<Option<Outcomes>> = OnceLock::new();
-    LOOKS.get_or_init(|| Outcomes::on_page("controllers_looks", "Looks at an object, by kind and outcome")).as_ref()
-}
-
-fn sooner(one: Verdict, other: Verdict) -> Verdict {
-    match (one, other) {
-        (Verdict::After(a), Verdict::After(b)) => Verdict::After(a.min(b)),
-        (Verdict::Settled, other) | (other, Verdict::Settled) => other,
-        (failed, _) => failed,
     }
 }
 

@@ -8,81 +8,11 @@ use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAtta
 use kube::ResourceExt;
 
 use crate::children::owner_key;
+use crate::claim::source::{Origin, origin, waiting_for};
+use crate::key::{Key, Routed};
+use crate::snapshot::kinds::{VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent};
 use crate::world::{World, claims_of, node_of};
 use crate::{budget, endpoints};
-
-/// An object that a controller looks after.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Key {
-    /// A claim: namespace and name.
-    Claim(String, String),
-    /// A persistent volume.
-    Volume(String),
-    /// A volume attachment.
-    Attachment(String),
-    /// A node: its attachments and its life.
-    Node(String),
-    /// A pod: namespace and name.
-    Pod(String, String),
-    /// A namespace.
-    Namespace(String),
-    /// A ReplicaSet: namespace and name.
-    ReplicaSet(String, String),
-    /// A Deployment: namespace and name.
-    Deployment(String, String),
-    /// A Service, for its EndpointSlices: namespace and name.
-    Service(String, String),
-    /// Every Service of type LoadBalancer, for its address.
-    Balancers,
-    /// A snapshot: namespace and name.
-    Snapshot(String, String),
-    /// A snapshot's content.
-    Content(String),
-    /// A job: namespace and name.
-    Job(String, String),
-    /// A cron job: namespace and name.
-    CronJob(String, String),
-    /// A daemon set: namespace and name.
-    DaemonSet(String, String),
-    /// A StatefulSet: namespace and name.
-    StatefulSet(String, String),
-    /// A PodDisruptionBudget: namespace and name.
-    Budget(String, String),
-}
-
-impl Key {
-    /// What kind of object it names.
-    pub(crate) fn kind(&self) -> &'static str {
-        match self {
-            Self::Claim(..) => "claim",
-            Self::Volume(_) => "volume",
-            Self::Attachment(_) => "attachment",
-            Self::Node(_) => "node",
-            Self::Pod(..) => "pod",
-            Self::Namespace(_) => "namespace",
-            Self::ReplicaSet(..) => "replicaset",
-            Self::Deployment(..) => "deployment",
-            Self::Service(..) => "service",
-            Self::Balancers => "load balancers",
-            Self::Snapshot(..) => "snapshot",
-            Self::Content(_) => "snapshot content",
-            Self::Job(..) => "job",
-            Self::CronJob(..) => "cronjob",
-            Self::DaemonSet(..) => "daemonset",
-            Self::StatefulSet(..) => "statefulset",
-            Self::Budget(..) => "poddisruptionbudget",
-        }
-    }
-}
-
-/// A kind whose changes concern others.
-pub(crate) trait Routed {
-    /// What must be looked at when this object came, changed or went.
-    fn concerns(&self, world: &World) -> Vec<Key>;
-
-    /// Everything that may depend on objects of this kind: looked at after a gap in the watch.
-    fn all(world: &World) -> Vec<Key>;
-}
 
 fn claim_key(claim: &PersistentVolumeClaim) -> Key {
     Key::Claim(claim.namespace().unwrap_or_default(), claim.name_any())
@@ -147,7 +77,7 @@ fn open_claims(world: &World) -> Vec<Key> {
 impl Routed for PersistentVolumeClaim {
     fn concerns(&self, world: &World) -> Vec<Key> {
         let mut keys = vec![claim_key(self)];
-        keys.extend(crate::snapshot::touched_by(self, world));
+        keys.extend(touched_by(self, world));
         keys.extend(self.spec.as_ref().and_then(|spec| spec.volume_name.clone()).map(Key::Volume));
         let namespace = self.namespace().unwrap_or_default();
         let uid = self.metadata.uid.as_ref();
@@ -357,5 +287,76 @@ impl Routed for StatefulSet {
 
     fn all(world: &World) -> Vec<Key> {
         all_stateful_sets(world)
+    }
+}
+
+fn snapshot_key(snapshot: &VolumeSnapshot) -> Key {
+    Key::Snapshot(snapshot.namespace().unwrap_or_default(), snapshot.name_any())
+}
+
+fn all_snapshots(world: &World) -> Vec<Key> {
+    world.snapshots.state().iter().map(|snapshot| snapshot_key(snapshot)).collect()
+}
+
+fn all_contents(world: &World) -> Vec<Key> {
+    world.contents.state().iter().map(|content| Key::Content(content.name_any())).collect()
+}
+
+/// A claim changed: snapshots that wait for its volume, and what it is made of or what is made of it.
+fn touched_by(claim: &PersistentVolumeClaim, world: &World) -> Vec<Key> {
+    let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
+    let of_it = |snapshot: &VolumeSnapshot| {
+        snapshot.metadata.namespace == claim.metadata.namespace
+            && snapshot.spec.source.persistent_volume_claim_name.as_ref() == Some(&name)
+            && !snapshot.is_taken()
+    };
+    let snapshots = world.snapshots.state();
+    let mut keys: Vec<Key> =
+        snapshots.iter().filter(|snapshot| of_it(snapshot)).map(|snapshot| snapshot_key(snapshot)).collect();
+    keys.extend(match origin(claim) {
+        Ok(Some(Origin::Claim(source))) => Some(Key::Claim(namespace.clone(), source)),
+        Ok(Some(Origin::Snapshot(source))) => Some(Key::Snapshot(namespace.clone(), source)),
+        _ => None,
+    });
+    keys.extend(waiting_for(world, &namespace, &Origin::Claim(name)));
+    keys
+}
+
+impl Routed for VolumeSnapshot {
+    fn concerns(&self, world: &World) -> Vec<Key> {
+        let namespace = self.namespace().unwrap_or_default();
+        let mut keys = vec![snapshot_key(self), Key::Content(self.content_name())];
+        // The claim may wait to be deleted until it is taken.
+        let source = self.spec.source.persistent_volume_claim_name.clone();
+        keys.extend(source.map(|claim| Key::Claim(namespace.clone(), claim)));
+        keys.extend(waiting_for(world, &namespace, &Origin::Snapshot(self.name_any())));
+        keys
+    }
+
+    fn all(world: &World) -> Vec<Key> {
+        [all_snapshots(world), all_contents(world), PersistentVolumeClaim::all(world)].concat()
+    }
+}
+
+impl Routed for VolumeSnapshotContent {
+    fn concerns(&self, _: &World) -> Vec<Key> {
+        let reference = self.spec.volume_snapshot_ref.clone();
+        let snapshot = Key::Snapshot(reference.namespace.unwrap_or_default(), reference.name.unwrap_or_default());
+        vec![Key::Content(self.name_any()), snapshot]
+    }
+
+    fn all(world: &World) -> Vec<Key> {
+        [all_snapshots(world), all_contents(world)].concat()
+    }
+}
+
+impl Routed for VolumeSnapshotClass {
+    fn concerns(&self, world: &World) -> Vec<Key> {
+        let open = world.snapshots.state();
+        open.iter().filter(|snapshot| !snapshot.is_ready()).map(|snapshot| snapshot_key(snapshot)).collect()
+    }
+
+    fn all(world: &World) -> Vec<Key> {
+        all_snapshots(world)
     }
 }

@@ -8,11 +8,10 @@ use kube::{Client, Config as ClientConfig};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::balance::Pool;
+use crate::balance::pool::Pool;
 use crate::csi::Csi;
 use crate::queue::Queue;
 use crate::reconcile::Context;
-use crate::world::World;
 
 /// How the controllers are started.
 #[derive(Clone, Debug)]
@@ -50,7 +49,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let queue = Arc::new(Queue::new());
     let mut watches = JoinSet::new();
     watches.spawn(crate::accounts::run(client.clone(), authority));
-    let world = World::follow(&client, &queue, &mut watches);
+    let world = crate::watch::start(&client, &queue, &mut watches);
     tokio::select! {
         () = world.complete() => {}
         () = shutdown.cancelled() => return Ok(()),
@@ -76,7 +75,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         };
         let (context, queue) = (Arc::clone(&context), Arc::clone(&queue));
         looks.spawn(async move {
-            let verdict = context.look(&key).await;
+            let verdict = crate::dispatch::look(&context, &key).await;
             queue.done(&key, verdict);
         });
     }

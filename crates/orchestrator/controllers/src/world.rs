@@ -3,10 +3,8 @@
 //! A store lags behind what was just written. Decisions made from it must come to nothing when they were made before;
 //! what cannot be taken back is checked with the server first.
 
-use cairn_events::WatchBackoff;
 use std::sync::Arc;
 
-use futures::StreamExt;
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::coordination::v1::Lease;
@@ -14,16 +12,10 @@ use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVo
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAttachment};
-use kube::runtime::reflector::{self, ObjectRef, Store};
-use kube::runtime::watcher::{self, Event};
-use kube::runtime::{WatchStreamExt, watcher as watch};
-use kube::{Api, Client, Resource, ResourceExt};
-use serde::de::DeserializeOwned;
-use tokio::task::JoinSet;
+use kube::ResourceExt;
+use kube::runtime::reflector::{ObjectRef, Store};
 
-use crate::queue::Queue;
-use crate::route::{Key, Routed};
-use crate::snapshot::{VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent};
+use crate::snapshot::kinds::{VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent};
 
 /// Where nodes renew their leases.
 pub(crate) const NODE_LEASES: &str = "kube-node-lease";
@@ -56,79 +48,6 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Starts the watches; each change adds what it concerns to the queue.
-    pub(crate) fn follow(client: &Client, queue: &Arc<Queue<Key>>, tasks: &mut JoinSet<()>) -> Self {
-        let (claims, claims_writer) = reflector::store();
-        let (volumes, volumes_writer) = reflector::store();
-        let (classes, classes_writer) = reflector::store();
-        let (attachments, attachments_writer) = reflector::store();
-        let (pods, pods_writer) = reflector::store();
-        let (nodes, nodes_writer) = reflector::store();
-        let (namespaces, namespaces_writer) = reflector::store();
-        let (drivers, drivers_writer) = reflector::store();
-        let (csi_nodes, csi_nodes_writer) = reflector::store();
-        let (leases, leases_writer) = reflector::store();
-        let (replica_sets, replica_sets_writer) = reflector::store();
-        let (deployments, deployments_writer) = reflector::store();
-        let (services, services_writer) = reflector::store();
-        let (slices, slices_writer) = reflector::store();
-        let (snapshots, snapshots_writer) = reflector::store();
-        let (contents, contents_writer) = reflector::store();
-        let (snapshot_classes, snapshot_classes_writer) = reflector::store();
-        let (jobs, jobs_writer) = reflector::store();
-        let (cron_jobs, cron_jobs_writer) = reflector::store();
-        let (daemon_sets, daemon_sets_writer) = reflector::store();
-        let (stateful_sets, stateful_sets_writer) = reflector::store();
-        let (budgets, budgets_writer) = reflector::store();
-        let world = Self {
-            claims,
-            volumes,
-            classes,
-            attachments,
-            pods,
-            nodes,
-            namespaces,
-            drivers,
-            csi_nodes,
-            leases,
-            replica_sets,
-            deployments,
-            services,
-            slices,
-            snapshots,
-            contents,
-            snapshot_classes,
-            jobs,
-            cron_jobs,
-            daemon_sets,
-            stateful_sets,
-            budgets,
-        };
-        follow(Api::all(client.clone()), claims_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), volumes_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), classes_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), attachments_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), pods_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), nodes_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), namespaces_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), drivers_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), csi_nodes_writer, &world, queue, tasks);
-        follow(Api::namespaced(client.clone(), NODE_LEASES), leases_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), replica_sets_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), deployments_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), services_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), slices_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), snapshots_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), contents_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), snapshot_classes_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), jobs_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), cron_jobs_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), daemon_sets_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), stateful_sets_writer, &world, queue, tasks);
-        follow(Api::all(client.clone()), budgets_writer, &world, queue, tasks);
-        world
-    }
-
     /// Waits until every store was filled once: a decision from half a world could delete what it does not see.
     pub(crate) async fn complete(&self) {
         let stores = (
@@ -165,6 +84,16 @@ impl World {
 
     pub(crate) fn node(&self, name: &str) -> Option<Arc<Node>> {
         self.nodes.get(&ObjectRef::new(name))
+    }
+
+    /// A snapshot by its name.
+    pub(crate) fn snapshot(&self, namespace: &str, name: &str) -> Option<Arc<VolumeSnapshot>> {
+        self.snapshots.get(&ObjectRef::new(name).within(namespace))
+    }
+
+    /// A snapshot's content by its name.
+    pub(crate) fn content(&self, name: &str) -> Option<Arc<VolumeSnapshotContent>> {
+        self.contents.get(&ObjectRef::new(name))
     }
 
     /// Whether everything in a namespace is on its way out: nothing new is made there.
@@ -210,48 +139,4 @@ pub(crate) fn has_ended(pod: &Pod) -> bool {
 /// The node a pod was placed on.
 pub(crate) fn node_of(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.node_name.as_deref().filter(|name| !name.is_empty())
-}
-
-fn follow<K>(
-    api: Api<K>,
-    mut writer: reflector::store::Writer<K>,
-    world: &World,
-    queue: &Arc<Queue<Key>>,
-    tasks: &mut JoinSet<()>,
-) where
-    K: Resource<DynamicType = ()>
-        + reflector::Lookup<DynamicType = ()>
-        + Routed
-        + Clone
-        + DeserializeOwned
-        + std::fmt::Debug
-        + Send
-        + Sync
-        + 'static,
-{
-    let (world, queue) = (world.clone(), Arc::clone(queue));
-    tasks.spawn(async move {
-        let stream = watch(api, watcher::Config::default()).backoff(WatchBackoff::default());
-        let mut stream = std::pin::pin!(stream);
-        while let Some(event) = stream.next().await {
-            let event = match event {
-                Ok(event) => event,
-                Err(error) => {
-                    let kind = <K as Resource>::kind(&());
-                    tracing::debug!(%error, %kind, "the watch broke off; it is tried again");
-                    continue;
-                }
-            };
-            // The store first: what is routed is decided from it.
-            writer.apply_watcher_event(&event);
-            match &event {
-                Event::Apply(object) | Event::InitApply(object) | Event::Delete(object) => {
-                    object.concerns(&world).into_iter().for_each(|key| queue.add(key));
-                }
-                Event::Init => {}
-                // After a gap: what vanished meanwhile had no event of its own.
-                Event::InitDone => K::all(&world).into_iter().for_each(|key| queue.add(key)),
-            }
-        }
-    });
 }

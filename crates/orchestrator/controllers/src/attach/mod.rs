@@ -7,41 +7,24 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cairn_events::Severity;
-use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-use crate::access::{Shape, is_block};
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look, Obstacle};
 use crate::world::{claims_of, has_ended, node_of};
 
 pub(crate) use publish::look;
 
-/// How a volume is known to node status and kubelets.
-fn unique_name(driver: &str, handle: &str) -> String {
-    format!("kubernetes.io/csi/{driver}^{handle}")
-}
-
 /// The name of the attachment of one volume to one node; agents compute the same.
 fn attachment_name(handle: &str, driver: &str, node: &str) -> String {
     let digest = Sha256::digest(format!("{handle}{driver}{node}"));
     let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("csi-{hex}")
-}
-
-/// What the driver must be asked for to use a volume as it is.
-pub(crate) fn shape_of(volume: &PersistentVolume) -> Shape {
-    let spec = volume.spec.clone().unwrap_or_default();
-    Shape {
-        modes: spec.access_modes.unwrap_or_default(),
-        block: is_block(spec.volume_mode.as_deref()),
-        fs_type: spec.csi.and_then(|csi| csi.fs_type).unwrap_or_default(),
-        mount_flags: spec.mount_options.unwrap_or_default(),
-    }
 }
 
 /// Looks at what a node's pods want attached, and at what is.

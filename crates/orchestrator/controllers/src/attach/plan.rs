@@ -12,7 +12,6 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttachment;
 use kube::ResourceExt;
 
-use super::unique_name;
 use crate::access::is_shared;
 
 /// A node in use says so with its next report; it is looked at again after this.
@@ -144,6 +143,11 @@ fn report(facts: &Facts<'_>) -> Option<Vec<String>> {
         status.and_then(|s| s.volumes_attached.as_ref()).into_iter().flatten().map(|one| one.name.clone()).collect();
     says.sort();
     (is != says).then_some(is)
+}
+
+/// How a volume is known to node status and kubelets.
+fn unique_name(driver: &str, handle: &str) -> String {
+    format!("kubernetes.io/csi/{driver}^{handle}")
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use kube::runtime::reflector::ObjectRef;
 use kube::{Api, ResourceExt};
 use serde_json::{Value, json};
 
-use super::shape_of;
+use crate::access::shape_of;
 use crate::csi::{CsiError, Driver};
 use crate::queue::Verdict;
 use crate::reconcile::{

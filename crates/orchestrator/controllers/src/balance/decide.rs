@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Node, Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 
-use super::pool::Pool;
+use crate::balance::pool::Pool;
 use crate::endpoints::service_of;
 
 /// On a Service: the node that answers for its address.

@@ -4,7 +4,7 @@
 //! together, so that no two looks choose the same address.
 
 mod decide;
-mod pool;
+pub(crate) mod pool;
 
 use std::sync::Arc;
 
@@ -17,7 +17,6 @@ use serde_json::json;
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look, Obstacle, patch_status};
 use decide::{ANSWERED_BY, Scene, Step, place, steps};
-pub use pool::Pool;
 
 /// Looks at every Service.
 pub(crate) async fn look(context: &Context) -> Look {

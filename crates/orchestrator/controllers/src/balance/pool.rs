@@ -17,12 +17,12 @@ struct Range(Ipv4Addr, Ipv4Addr);
 
 impl Pool {
     /// Whether an address is one of them.
-    pub(super) fn has(&self, address: Ipv4Addr) -> bool {
+    pub(crate) fn has(&self, address: Ipv4Addr) -> bool {
         self.0.iter().any(|range| (range.0..=range.1).contains(&address))
     }
 
     /// Each of them, in order.
-    pub(super) fn addresses(&self) -> impl Iterator<Item = Ipv4Addr> {
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = Ipv4Addr> {
         self.0.iter().flat_map(|range| (u32::from(range.0)..=u32::from(range.1)).map(Ipv4Addr::from))
     }
 }

@@ -12,7 +12,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 use crate::owned;
-use crate::workload::resolve;
+use crate::percent::resolve;
 use crate::world::has_ended;
 
 /// An evicted pod that is not seen to go for this long was not deleted.

@@ -13,9 +13,9 @@ use kube::ResourceExt;
 use kube::core::Selector;
 use kube::runtime::reflector::ObjectRef;
 
+use crate::key::{Key, Routed};
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look};
-use crate::route::{Key, Routed};
 use crate::world::World;
 use crate::{children, owned};
 use decide::{Size, decide};

@@ -9,10 +9,11 @@ use kube::ResourceExt;
 use serde_json::{Value, json};
 
 use super::decide::Step;
-use super::{BIND_COMPLETED, BOUND_BY_CONTROLLER, PROTECTION, PROVISIONER, PROVISIONER_BETA, SELECTED_NODE};
+use super::names::{BIND_COMPLETED, PROTECTION, PROVISIONER, PROVISIONER_BETA, SELECTED_NODE};
 use super::{attributes, expand, provision};
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look, Obstacle, patch, patch_status, with_finalizer, without_finalizers};
+use crate::volume::names::{BOUND_BY_CONTROLLER, PROVISIONED_BY};
 
 /// Whoever waits for something that no watch shows is looked at again after this.
 const SECOND_LOOK: Duration = Duration::from_secs(60);
@@ -149,7 +150,7 @@ fn claim_side(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Optio
     if named.is_none() {
         annotations[BOUND_BY_CONTROLLER] = json!("yes");
     }
-    if let Some(driver) = volume.annotations().get(super::PROVISIONED_BY) {
+    if let Some(driver) = volume.annotations().get(PROVISIONED_BY) {
         annotations[PROVISIONER] = json!(driver);
     }
     Some(json!({"metadata": {"annotations": annotations}, "spec": {"volumeName": volume.name_any()}}))

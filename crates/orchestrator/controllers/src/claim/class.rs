@@ -6,6 +6,8 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::ResourceExt;
 
+use super::names::SELECTED_NODE;
+
 /// Marks the class of claims that name none.
 const DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 const DEFAULT_BETA: &str = "storageclass.beta.kubernetes.io/is-default-class";
@@ -66,5 +68,5 @@ pub(super) fn at_work<'a>(
     let Class::Known(class) = of(claim, classes) else { return None };
     let open = claim.spec.as_ref()?.volume_name.as_deref().unwrap_or_default().is_empty();
     let late = class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer");
-    (open && (!late || claim.annotations().contains_key(super::SELECTED_NODE))).then_some(class)
+    (open && (!late || claim.annotations().contains_key(SELECTED_NODE))).then_some(class)
 }

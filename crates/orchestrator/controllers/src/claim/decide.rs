@@ -7,15 +7,13 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::ResourceExt;
 
+use super::attributes;
 use super::class::{self, Class};
+use super::names::{BIND_COMPLETED, PROTECTION, PROVISIONER};
 use super::source::{self, Origin};
-use super::{BIND_COMPLETED, PROVISIONER, attributes};
 use crate::csi::NO_DRIVER;
 use crate::matching::{best, capacity, is_for, misfit, requested};
 use crate::quantity;
-
-/// Held by a claim until no pod uses it.
-pub(crate) const PROTECTION: &str = "kubernetes.io/pvc-protection";
 
 /// The picture from which a step is decided.
 #[derive(Clone, Copy)]

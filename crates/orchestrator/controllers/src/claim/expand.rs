@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use crate::attach::shape_of;
+use crate::access::shape_of;
 use crate::matching::capacity;
 use crate::quantity;
 use crate::reconcile::{Context, Obstacle, patch, patch_status};

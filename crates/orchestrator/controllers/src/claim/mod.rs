@@ -5,25 +5,13 @@ mod attributes;
 mod class;
 mod decide;
 mod expand;
+mod names;
 mod provision;
 pub(crate) mod source;
 
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look};
-
-pub(crate) use decide::PROTECTION;
-
-/// Names the driver that shall make the volume: what an external provisioner looks for.
-const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
-const PROVISIONER_BETA: &str = "volume.beta.kubernetes.io/storage-provisioner";
-/// The node from which the volume must be reachable, as the scheduler chose it.
-const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// Both sides agreed once: from now on a missing volume is a lost one.
-const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// The controller and not the user tied the two.
-pub(crate) const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// Who made a volume.
-pub(crate) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+use names::SELECTED_NODE;
 
 /// Looks at a claim: takes steps until nothing is left to do now.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {

@@ -16,13 +16,14 @@ use kube::runtime::reflector::ObjectRef;
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{PROVISIONED_BY, SELECTED_NODE, attributes, class, source};
+use super::names::SELECTED_NODE;
+use super::{attributes, class, source};
 use crate::access::{Shape, is_block};
 use crate::csi::{CsiError, Driver};
 use crate::matching::requested;
 use crate::quantity;
 use crate::reconcile::{Context, Obstacle, patch};
-use crate::volume::{PROTECTION, PROVISIONER_FINALIZER};
+use crate::volume::names::{PROTECTION, PROVISIONED_BY, PROVISIONER_FINALIZER};
 
 /// Parameters with this prefix are for the provisioner and not for the driver.
 const RESERVED: &str = "csi.storage.k8s.io/";

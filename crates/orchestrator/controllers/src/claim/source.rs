@@ -10,14 +10,15 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 
-use super::{PROTECTION, class};
+use super::class;
+use super::names::PROTECTION;
 use crate::access::is_block;
 use crate::csi::Driver;
+use crate::key::Key;
 use crate::matching::requested;
 use crate::quantity;
 use crate::reconcile::has_finalizer;
-use crate::route::Key;
-use crate::snapshot::{GROUP, VolumeSnapshot, VolumeSnapshotContent, taken_of};
+use crate::snapshot::kinds::{GROUP, VolumeSnapshot, VolumeSnapshotContent};
 use crate::world::World;
 
 /// Allows a volume of one mode to be made of a snapshot of the other.
@@ -89,6 +90,18 @@ pub(crate) fn made_of(world: &World, namespace: &str, source: &Origin, deleted: 
 /// Whether a claim was there when its source was deleted. Only then is it still made: later ones would keep it for ever.
 fn came_before(claim: &PersistentVolumeClaim, deleted: &Time) -> bool {
     claim.metadata.creation_timestamp.as_ref().is_none_or(|made| made.0 <= deleted.0)
+}
+
+/// Snapshots that are just being taken of a claim's volume.
+fn taken_of(world: &World, namespace: &str, claim: &str) -> Vec<String> {
+    let begun = |snapshot: &Arc<VolumeSnapshot>| {
+        snapshot.metadata.namespace.as_deref() == Some(namespace)
+            && snapshot.spec.source.persistent_volume_claim_name.as_deref() == Some(claim)
+            && snapshot.metadata.deletion_timestamp.is_none()
+            && snapshot.bound_to().is_some()
+            && !snapshot.is_taken()
+    };
+    world.snapshots.state().iter().filter(|snapshot| begun(snapshot)).map(|snapshot| snapshot.name_any()).collect()
 }
 
 /// What is just being made of the volume of a claim that is being deleted.

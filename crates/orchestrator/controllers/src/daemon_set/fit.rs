@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{Node, PodSpec, Toleration};
 use kube::ResourceExt;
 
 use crate::evict::tolerates;
-use crate::matching::reaches;
+use crate::selector::reaches;
 
 /// What a daemon set's pods put up with by themselves: they serve the node, and stay for as long as it has trouble
 /// (Kubernetes: taints and tolerations for DaemonSets).

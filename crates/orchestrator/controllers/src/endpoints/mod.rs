@@ -11,9 +11,9 @@ use kube::ResourceExt;
 use kube::api::{DeleteParams, PostParams};
 use kube::runtime::reflector::ObjectRef;
 
+use crate::key::{Key, Routed};
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look, Obstacle};
-use crate::route::{Key, Routed};
 use crate::world::World;
 use decide::{MANAGED_BY, MANAGER, SERVICE_NAME, selects, slices};
 

@@ -5,7 +5,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::DynamicObject;
 use serde_json::{Value, json};
 
-use super::{CLASS, CONTENT, GROUP, LATER, WISH, api, fail, hold, is_of, text, whose};
+use super::objects::{CLASS, CONTENT, GROUP, LATER, WISH, api, fail, hold, is_of, text, whose};
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look, Obstacle, has_finalizer, patch_status, with_finalizer, without_finalizers};
 

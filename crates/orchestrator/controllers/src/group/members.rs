@@ -6,11 +6,12 @@ use kube::api::{DeleteParams, DynamicObject, ListParams};
 use kube::{Resource, ResourceExt};
 use serde_json::{Value, json};
 
-use super::{CONTENT, GROUP, WISH, api, make, resource, text};
+use super::objects::{CONTENT, GROUP, WISH, api, make, resource, text};
 use crate::children::digest;
+use crate::owned;
 use crate::reconcile::{Context, Obstacle};
+use crate::snapshot::kinds;
 use crate::world::World;
-use crate::{owned, snapshot};
 
 const MEMBER: &str = "VolumeSnapshot";
 const MEMBER_CONTENT: &str = "VolumeSnapshotContent";
@@ -21,14 +22,14 @@ pub(super) async fn complete(
     wish: &DynamicObject,
     content: &DynamicObject,
 ) -> Result<Option<String>, Obstacle> {
-    let snapshots = api(context, snapshot::GROUP, MEMBER, &wish.namespace().unwrap_or_default());
-    let contents = api(context, snapshot::GROUP, MEMBER_CONTENT, "");
+    let snapshots = api(context, kinds::GROUP, MEMBER, &wish.namespace().unwrap_or_default());
+    let contents = api(context, kinds::GROUP, MEMBER_CONTENT, "");
     for taken in content.data["status"]["volumeSnapshotInfoList"].as_array().map_or(&[][..], Vec::as_slice) {
         // The content remembers the name, should the claim go meanwhile.
         let part = make(&contents, &part(&context.world, wish, content, taken)).await?;
         let name = text(&part.data["spec"]["volumeSnapshotRef"]["name"]);
         let spec = json!({"spec": {"source": {"volumeSnapshotContentName": part.name_any()}}});
-        let mut member = DynamicObject::new(name, &resource(snapshot::GROUP, MEMBER)).data(spec);
+        let mut member = DynamicObject::new(name, &resource(kinds::GROUP, MEMBER)).data(spec);
         member.owner_references_mut().extend(wish.controller_owner_ref(&resource(GROUP, WISH)));
         if !owned::is_of(&make(&snapshots, &member).await?.metadata, &wish.metadata) {
             return Ok(Some(name.to_owned()));
@@ -47,7 +48,7 @@ fn part(world: &World, wish: &DynamicObject, content: &DynamicObject, taken: &Va
     let own = digest(text(&taken["snapshotHandle"]));
     let name = format!("snapcontent-{}-{own}", wish.uid().unwrap_or_default());
     let claim = source.claim_ref.and_then(|claim| claim.name).unwrap_or(own);
-    let mut part = DynamicObject::new(&name, &resource(snapshot::GROUP, MEMBER_CONTENT)).data(json!({"spec": {
+    let mut part = DynamicObject::new(&name, &resource(kinds::GROUP, MEMBER_CONTENT)).data(json!({"spec": {
         "driver": driver, "deletionPolicy": "Retain", "sourceVolumeMode": source.volume_mode,
         "source": {"snapshotHandle": taken["snapshotHandle"]},
         "volumeSnapshotRef": {"name": format!("{}-{claim}", wish.name_any()), "namespace": wish.namespace()},
@@ -58,7 +59,7 @@ fn part(world: &World, wish: &DynamicObject, content: &DynamicObject, taken: &Va
 
 /// Deletes them. Whether all are gone.
 pub(super) async fn remove(context: &Context, wish: &DynamicObject) -> Result<bool, Obstacle> {
-    let snapshots = api(context, snapshot::GROUP, MEMBER, &wish.namespace().unwrap_or_default());
+    let snapshots = api(context, kinds::GROUP, MEMBER, &wish.namespace().unwrap_or_default());
     let mut members = snapshots.list(&ListParams::default()).await?.items;
     members.retain(|member| owned::is_of(&member.metadata, &wish.metadata));
     for member in &members {

@@ -6,6 +6,7 @@
 
 mod content;
 mod members;
+mod objects;
 mod wish;
 
 use std::sync::Arc;
@@ -13,22 +14,13 @@ use std::time::Duration;
 
 use cairn_events::WatchBackoff;
 use futures::StreamExt;
-use k8s_openapi::jiff::Timestamp;
-use kube::api::{ApiResource, DynamicObject, GroupVersionKind, PostParams};
+use kube::ResourceExt;
 use kube::runtime::{WatchStreamExt, watcher};
-use kube::{Api, ResourceExt};
-use serde_json::{Value, json};
 
 use crate::garbage::{self, Kind};
 use crate::queue::{Queue, Verdict};
-use crate::reconcile::{Context, Look, Obstacle, patch, patch_status};
-
-const GROUP: &str = "groupsnapshot.storage.k8s.io";
-const WISH: &str = "VolumeGroupSnapshot";
-const CONTENT: &str = "VolumeGroupSnapshotContent";
-const CLASS: &str = "VolumeGroupSnapshotClass";
-/// What these watches do not show is looked for again after this.
-const LATER: Verdict = Verdict::After(Duration::from_secs(1));
+use crate::reconcile::Context;
+use objects::{CLASS, CONTENT, GROUP, WISH, api, resource, whose};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
@@ -79,51 +71,4 @@ async fn work(context: &Context, queue: &Queue<Key>) {
         });
         queue.done(&key, verdict);
     }
-}
-
-fn resource(group: &str, kind: &str) -> ApiResource {
-    ApiResource::from_gvk(&GroupVersionKind::gvk(group, "v1", kind))
-}
-
-/// A kind's interface in a namespace; without one, over the whole cluster.
-fn api(context: &Context, group: &str, kind: &str, namespace: &str) -> Api<DynamicObject> {
-    match namespace {
-        "" => Api::all_with(context.client.clone(), &resource(group, kind)),
-        _ => Api::namespaced_with(context.client.clone(), namespace, &resource(group, kind)),
-    }
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-/// A part of a content's reference to its group.
-fn whose<'a>(content: &'a DynamicObject, part: &str) -> &'a str {
-    text(&content.data["spec"]["volumeGroupSnapshotRef"][part])
-}
-
-fn is_of(content: &DynamicObject, wish: &DynamicObject) -> bool {
-    wish.metadata.uid.as_deref() == Some(whose(content, "uid"))
-}
-
-/// Makes an object, or gives the one that has its name.
-async fn make(api: &Api<DynamicObject>, new: &DynamicObject) -> Result<DynamicObject, Obstacle> {
-    match api.create(&PostParams::default(), new).await {
-        Err(kube::Error::Api(status)) if status.code == 409 => Ok(api.get(&new.name_any()).await?),
-        made => Ok(made?),
-    }
-}
-
-async fn hold(api: &Api<DynamicObject>, object: &DynamicObject, finalizers: Vec<String>) -> Look {
-    patch(api, object, json!({"metadata": {"finalizers": finalizers}})).await?;
-    Ok(Verdict::Settled)
-}
-
-/// Says in the status what is wrong, once for each cause.
-async fn fail(api: &Api<DynamicObject>, object: &DynamicObject, message: &str) -> Look {
-    if object.data["status"]["error"]["message"] != message {
-        let error = json!({"message": message, "time": Timestamp::now()});
-        patch_status(api, object, json!({"status": {"readyToUse": false, "error": error}})).await?;
-    }
-    Ok(Verdict::Failed)
 }

@@ -9,7 +9,8 @@ use kube::core::Selector;
 use kube::{Api, ResourceExt};
 use serde_json::{Value, json};
 
-use super::{CLASS, CONTENT, GROUP, LATER, WISH, api, fail, hold, is_of, make, members, resource, text, whose};
+use super::members;
+use super::objects::{CLASS, CONTENT, GROUP, LATER, WISH, api, fail, hold, is_of, make, resource, text, whose};
 use crate::owned;
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look, has_finalizer, patch, patch_status, with_finalizer, without_finalizers};

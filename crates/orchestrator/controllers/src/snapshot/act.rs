@@ -9,10 +9,10 @@ use kube::{Api, ResourceExt};
 use serde_json::{Value, json};
 
 use super::decide::Step;
-use super::kinds::{VolumeSnapshot, VolumeSnapshotContent};
-use super::{BEING_DELETED, CONTENT_FINALIZER, FINALIZERS};
+use super::names::{BEING_DELETED, CONTENT_FINALIZER, FINALIZERS};
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look, Obstacle, patch, patch_status, without_finalizers};
+use crate::snapshot::kinds::{VolumeSnapshot, VolumeSnapshotContent};
 
 /// What should come by a watch is looked for again after this.
 const SECOND_LOOK: Duration = Duration::from_secs(60);

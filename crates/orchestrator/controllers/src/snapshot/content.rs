@@ -10,13 +10,13 @@ use kube::api::{Api, ResourceExt};
 use kube::runtime::reflector::ObjectRef;
 use serde_json::{Value, json};
 
-use super::CONTENT_FINALIZER;
-use super::kinds::{VolumeSnapshot, VolumeSnapshotContent};
+use super::names::CONTENT_FINALIZER;
 use crate::csi::Driver;
 use crate::queue::Verdict;
 use crate::reconcile::{
     Context, Look, Obstacle, has_finalizer, patch, patch_status, with_finalizer, without_finalizers,
 };
+use crate::snapshot::kinds::{VolumeSnapshot, VolumeSnapshotContent};
 
 /// A driver that is still at work on a snapshot is asked again after this.
 const NOT_READY: Duration = Duration::from_secs(1);

@@ -7,9 +7,9 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use super::kinds::{VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent};
-use super::{BEING_DELETED, DEFAULT_CLASS, FINALIZERS};
+use super::names::{BEING_DELETED, DEFAULT_CLASS, FINALIZERS};
 use crate::quantity;
+use crate::snapshot::kinds::{SnapshotError, VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent};
 
 /// The picture from which a step is decided.
 #[derive(Clone, Copy)]
@@ -149,7 +149,7 @@ fn told(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Option<Va
     if let (None, Some(size)) = (&says.restore_size, size) {
         change["restoreSize"] = json!(quantity::quantity(size));
     }
-    let message = |error: Option<super::kinds::SnapshotError>| error.and_then(|error| error.message);
+    let message = |error: Option<SnapshotError>| error.and_then(|error| error.message);
     let (said, known) = (message(says.error), message(knows.error));
     if said != known {
         change["error"] = match known {

@@ -10,34 +10,14 @@
 mod act;
 mod content;
 mod decide;
-mod kinds;
-mod route;
-
-use std::sync::Arc;
-
-use kube::ResourceExt;
-use kube::runtime::reflector::ObjectRef;
+pub(crate) mod kinds;
+mod names;
 
 pub(crate) use content::look as look_at_content;
-pub(crate) use kinds::{GROUP, VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent};
-pub(crate) use route::touched_by;
 
 use crate::claim::source::{Origin, made_of};
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look};
-use crate::world::World;
-
-/// Held by a snapshot until no claim is being made of it, and until its content is gone if that goes with it.
-const FINALIZERS: [&str; 2] = [
-    "snapshot.storage.kubernetes.io/volumesnapshot-as-source-protection",
-    "snapshot.storage.kubernetes.io/volumesnapshot-bound-protection",
-];
-/// Held by a content until its driver has deleted what it stands for.
-const CONTENT_FINALIZER: &str = "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection";
-/// Tells a content, and the sidecar of its driver, that its snapshot is being deleted.
-const BEING_DELETED: &str = "snapshot.storage.kubernetes.io/volumesnapshot-being-deleted";
-/// Marks the class of snapshots that name none.
-const DEFAULT_CLASS: &str = "snapshot.storage.kubernetes.io/is-default-class";
 
 /// Looks at a snapshot and takes the next step.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
@@ -61,28 +41,4 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
         restores: &restores,
     };
     act::take(context, &snapshot, content.as_deref(), decide::decide(&facts)).await
-}
-
-/// Snapshots that are just being taken of a claim's volume.
-pub(crate) fn taken_of(world: &World, namespace: &str, claim: &str) -> Vec<String> {
-    let begun = |snapshot: &Arc<VolumeSnapshot>| {
-        snapshot.metadata.namespace.as_deref() == Some(namespace)
-            && snapshot.spec.source.persistent_volume_claim_name.as_deref() == Some(claim)
-            && snapshot.metadata.deletion_timestamp.is_none()
-            && snapshot.bound_to().is_some()
-            && !snapshot.is_taken()
-    };
-    world.snapshots.state().iter().filter(|snapshot| begun(snapshot)).map(|snapshot| snapshot.name_any()).collect()
-}
-
-impl World {
-    /// A snapshot by its name.
-    pub(crate) fn snapshot(&self, namespace: &str, name: &str) -> Option<Arc<VolumeSnapshot>> {
-        self.snapshots.get(&ObjectRef::new(name).within(namespace))
-    }
-
-    /// A snapshot's content by its name.
-    pub(crate) fn content(&self, name: &str) -> Option<Arc<VolumeSnapshotContent>> {
-        self.contents.get(&ObjectRef::new(name))
-    }
 }

@@ -10,8 +10,7 @@ use kube::{Api, ResourceExt};
 use serde_json::json;
 
 use super::decide::Step;
-use super::{PROTECTION, PROVISIONER_FINALIZER};
-use crate::claim::BOUND_BY_CONTROLLER;
+use super::names::{BOUND_BY_CONTROLLER, PROTECTION, PROVISIONER_FINALIZER};
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look, Obstacle, patch, patch_status, with_finalizer, without_finalizers};
 

@@ -3,8 +3,7 @@
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;
 
-use super::{PROTECTION, PROVISIONER_FINALIZER};
-use crate::claim::{BOUND_BY_CONTROLLER, PROVISIONED_BY};
+use super::names::{BOUND_BY_CONTROLLER, PROTECTION, PROVISIONED_BY, PROVISIONER_FINALIZER};
 
 /// The picture from which a step is decided.
 #[derive(Clone, Copy, Debug)]

@@ -2,6 +2,7 @@
 
 mod act;
 mod decide;
+pub(crate) mod names;
 
 use std::sync::Arc;
 
@@ -9,11 +10,6 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 
 use crate::queue::Verdict;
 use crate::reconcile::{Context, Look};
-
-/// Held by a volume while a claim is bound to it.
-pub(crate) const PROTECTION: &str = "kubernetes.io/pv-protection";
-/// Held by a volume until the driver has deleted what it stands for.
-pub(crate) const PROVISIONER_FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 
 /// Looks at a volume and takes the next step.
 pub(crate) async fn look(context: &Context, name: &str) -> Look {

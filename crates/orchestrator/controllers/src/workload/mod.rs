@@ -13,28 +13,20 @@ mod replica_set;
 mod replicas;
 mod revision;
 mod rollout;
+mod suffix;
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 use kube::runtime::reflector::ObjectRef;
-use sha2::{Digest, Sha256};
 
+use crate::key::{Key, Routed};
 use crate::owned;
-use crate::route::{Key, Routed};
 use crate::world::World;
 
 pub(crate) use deployment::look as look_at_deployment;
 pub(crate) use replica_set::look as look_at_replica_set;
-pub(crate) use rollout::resolve;
-
-/// Some letters that stand for a text: for names that are made of what they name. Without vowels, so that no words come out.
-fn letters(text: &str, count: usize) -> String {
-    const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
-    let digest = Sha256::digest(text);
-    digest.iter().take(count).map(|byte| char::from(ALPHABET[usize::from(*byte) % ALPHABET.len()])).collect()
-}
 
 fn set_key(set: &ReplicaSet) -> Key {
     Key::ReplicaSet(set.namespace().unwrap_or_default(), set.name_any())

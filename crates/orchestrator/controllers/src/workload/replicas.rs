@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Pod, PodCondition};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
-use super::letters;
+use super::suffix::letters;
 use crate::children;
 use crate::world::{has_ended, node_of};
 

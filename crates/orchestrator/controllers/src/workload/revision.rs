@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 
-use super::letters;
+use super::suffix::letters;
 use crate::owned;
 
 /// By this label the pods of one template are told from those of the others.

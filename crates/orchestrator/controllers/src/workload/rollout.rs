@@ -1,7 +1,8 @@
 //! How many pods each ReplicaSet of a Deployment may have, so that the new ones replace the old ones within the limits. Pure.
 
 use k8s_openapi::api::apps::v1::DeploymentSpec;
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+
+use crate::percent::resolve;
 
 /// A ReplicaSet in numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,17 +39,6 @@ impl Limits {
         let unavailable = if surge == 0 { unavailable.max(1) } else { unavailable };
         Self { replicas, surge, unavailable: unavailable.min(replicas), recreate: false }
     }
-}
-
-/// A number, or a part of `of`; a quarter where nothing is said.
-pub(crate) fn resolve(given: Option<&IntOrString>, of: i32, up: bool) -> i32 {
-    let percent = match given {
-        Some(IntOrString::Int(number)) => return (*number).max(0),
-        Some(IntOrString::String(text)) => text.trim_end_matches('%').parse::<i64>().unwrap_or(0).max(0),
-        None => 25,
-    };
-    let hundredths = i64::from(of) * percent;
-    i32::try_from(if up { (hundredths + 99) / 100 } else { hundredths / 100 }).unwrap_or(i32::MAX)
 }
 
 /// The next sizes of all sets, in the order of `sets`, which is that of their age. `new` is the place of the set that all pods

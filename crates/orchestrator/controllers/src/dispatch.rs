@@ -1,0 +1,77 @@
+//! Dispatches a key from the work queue to the controller for its kind.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use cairn_metrics::Outcomes;
+use tokio::time::Instant;
+
+use crate::key::Key;
+use crate::queue::Verdict;
+use crate::reconcile::Context;
+
+/// Runs the controller for `key` once, records the outcome, and says when to run it again.
+pub(crate) async fn look(context: &Context, key: &Key) -> Verdict {
+    let began = Instant::now();
+    let result = match key {
+        Key::Claim(namespace, name) => crate::claim::look(context, namespace, name).await,
+        Key::Volume(name) => crate::volume::look(context, name).await,
+        Key::Attachment(name) => crate::attach::look(context, name).await,
+        Key::Node(name) => match crate::node::look(context, name).await {
+            Ok(verdict) => crate::attach::look_at_node(context, name).await.map(|other| sooner(verdict, other)),
+            failed => failed,
+        },
+        Key::Pod(namespace, name) => {
+            let claims = crate::ephemeral::look(context, namespace, name).await;
+            claims.and(crate::pod::look(context, namespace, name).await)
+        }
+        Key::Namespace(name) => crate::namespace::look(context, name).await,
+        Key::ReplicaSet(namespace, name) => crate::workload::look_at_replica_set(context, namespace, name).await,
+        Key::Deployment(namespace, name) => crate::workload::look_at_deployment(context, namespace, name).await,
+        Key::Service(namespace, name) => crate::endpoints::look(context, namespace, name).await,
+        Key::Balancers => crate::balance::look(context).await,
+        Key::Snapshot(..) | Key::Content(_) if context.csi.is_external() => Ok(Verdict::Settled),
+        Key::Snapshot(namespace, name) => crate::snapshot::look(context, namespace, name).await,
+        Key::Content(name) => crate::snapshot::look_at_content(context, name).await,
+        Key::Job(namespace, name) => crate::job::look(context, namespace, name).await,
+        Key::CronJob(namespace, name) => crate::cron_job::look(context, namespace, name).await,
+        Key::DaemonSet(namespace, name) => crate::daemon_set::look(context, namespace, name).await,
+        Key::StatefulSet(namespace, name) => crate::stateful::look(context, namespace, name).await,
+        Key::Budget(namespace, name) => crate::budget::look(context, namespace, name).await,
+    };
+    if let Some(looks) = looks() {
+        let ended = match &result {
+            Ok(_) => "ok",
+            Err(obstacle) if obstacle.is_gone() => "gone",
+            Err(obstacle) if obstacle.is_conflict() => "conflict",
+            Err(_) => "failed",
+        };
+        looks.done(key.kind(), ended, began.elapsed());
+    }
+    match result {
+        Ok(verdict) => verdict,
+        Err(obstacle) if obstacle.is_gone() => Verdict::Settled,
+        Err(obstacle) if obstacle.is_conflict() => {
+            tracing::debug!(?key, %obstacle, "somebody else wrote first");
+            Verdict::After(Duration::from_millis(20))
+        }
+        Err(obstacle) => {
+            tracing::info!(?key, %obstacle, "it is tried again");
+            Verdict::Failed
+        }
+    }
+}
+
+/// What is counted for the metrics page, if the process has one.
+fn looks() -> Option<&'static Outcomes> {
+    static LOOKS: OnceLock<Option<Outcomes>> = OnceLock::new();
+    LOOKS.get_or_init(|| Outcomes::on_page("controllers_looks", "Looks at an object, by kind and outcome")).as_ref()
+}
+
+fn sooner(one: Verdict, other: Verdict) -> Verdict {
+    match (one, other) {
+        (Verdict::After(a), Verdict::After(b)) => Verdict::After(a.min(b)),
+        (Verdict::Settled, other) | (other, Verdict::Settled) => other,
+        (failed, _) => failed,
+    }
+}

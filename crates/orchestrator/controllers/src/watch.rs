@@ -1,0 +1,132 @@
+//! The watches that fill the stores of `World` and add the keys that each change affects to the work queue.
+
+use std::sync::Arc;
+
+use cairn_events::WatchBackoff;
+use futures::StreamExt;
+use kube::runtime::watcher::{self, Event};
+use kube::runtime::{WatchStreamExt, reflector, watcher as watch};
+use kube::{Api, Client, Resource};
+use serde::de::DeserializeOwned;
+use tokio::task::JoinSet;
+
+use crate::key::{Key, Routed};
+use crate::queue::Queue;
+use crate::world::{NODE_LEASES, World};
+
+/// Starts the watches; each change adds what it concerns to the queue.
+pub(crate) fn start(client: &Client, queue: &Arc<Queue<Key>>, tasks: &mut JoinSet<()>) -> World {
+    let (claims, claims_writer) = reflector::store();
+    let (volumes, volumes_writer) = reflector::store();
+    let (classes, classes_writer) = reflector::store();
+    let (attachments, attachments_writer) = reflector::store();
+    let (pods, pods_writer) = reflector::store();
+    let (nodes, nodes_writer) = reflector::store();
+    let (namespaces, namespaces_writer) = reflector::store();
+    let (drivers, drivers_writer) = reflector::store();
+    let (csi_nodes, csi_nodes_writer) = reflector::store();
+    let (leases, leases_writer) = reflector::store();
+    let (replica_sets, replica_sets_writer) = reflector::store();
+    let (deployments, deployments_writer) = reflector::store();
+    let (services, services_writer) = reflector::store();
+    let (slices, slices_writer) = reflector::store();
+    let (snapshots, snapshots_writer) = reflector::store();
+    let (contents, contents_writer) = reflector::store();
+    let (snapshot_classes, snapshot_classes_writer) = reflector::store();
+    let (jobs, jobs_writer) = reflector::store();
+    let (cron_jobs, cron_jobs_writer) = reflector::store();
+    let (daemon_sets, daemon_sets_writer) = reflector::store();
+    let (stateful_sets, stateful_sets_writer) = reflector::store();
+    let (budgets, budgets_writer) = reflector::store();
+    let world = World {
+        claims,
+        volumes,
+        classes,
+        attachments,
+        pods,
+        nodes,
+        namespaces,
+        drivers,
+        csi_nodes,
+        leases,
+        replica_sets,
+        deployments,
+        services,
+        slices,
+        snapshots,
+        contents,
+        snapshot_classes,
+        jobs,
+        cron_jobs,
+        daemon_sets,
+        stateful_sets,
+        budgets,
+    };
+    follow(Api::all(client.clone()), claims_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), volumes_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), classes_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), attachments_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), pods_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), nodes_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), namespaces_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), drivers_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), csi_nodes_writer, &world, queue, tasks);
+    follow(Api::namespaced(client.clone(), NODE_LEASES), leases_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), replica_sets_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), deployments_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), services_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), slices_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), snapshots_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), contents_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), snapshot_classes_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), jobs_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), cron_jobs_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), daemon_sets_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), stateful_sets_writer, &world, queue, tasks);
+    follow(Api::all(client.clone()), budgets_writer, &world, queue, tasks);
+    world
+}
+
+fn follow<K>(
+    api: Api<K>,
+    mut writer: reflector::store::Writer<K>,
+    world: &World,
+    queue: &Arc<Queue<Key>>,
+    tasks: &mut JoinSet<()>,
+) where
+    K: Resource<DynamicType = ()>
+        + reflector::Lookup<DynamicType = ()>
+        + Routed
+        + Clone
+        + DeserializeOwned
+        + std::fmt::Debug
+        + Send
+        + Sync
+        + 'static,
+{
+    let (world, queue) = (world.clone(), Arc::clone(queue));
+    tasks.spawn(async move {
+        let stream = watch(api, watcher::Config::default()).backoff(WatchBackoff::default());
+        let mut stream = std::pin::pin!(stream);
+        while let Some(event) = stream.next().await {
+            let event = match event {
+                Ok(event) => event,
+                Err(error) => {
+                    let kind = <K as Resource>::kind(&());
+                    tracing::debug!(%error, %kind, "the watch broke off; it is tried again");
+                    continue;
+                }
+            };
+            // The store first: what is routed is decided from it.
+            writer.apply_watcher_event(&event);
+            match &event {
+                Event::Apply(object) | Event::InitApply(object) | Event::Delete(object) => {
+                    object.concerns(&world).into_iter().for_each(|key| queue.add(key));
+                }
+                Event::Init => {}
+                // After a gap: what vanished meanwhile had no event of its own.
+                Event::InitDone => K::all(&world).into_iter().for_each(|key| queue.add(key)),
+            }
+        }
+    });
+}
