@@ -6,38 +6,44 @@ use std::time::Duration;
 use cairn_metrics::Outcomes;
 use tokio::time::Instant;
 
-use crate::key::Key;
-use crate::queue::Verdict;
-use crate::reconcile::Context;
+use crate::base::key::Key;
+use crate::base::queue::Verdict;
+use crate::base::reconcile::Context;
 
 /// Runs the controller for `key` once, records the outcome, and says when to run it again.
 pub(crate) async fn look(context: &Context, key: &Key) -> Verdict {
     let began = Instant::now();
     let result = match key {
-        Key::Claim(namespace, name) => crate::claim::look(context, namespace, name).await,
-        Key::Volume(name) => crate::volume::look(context, name).await,
-        Key::Attachment(name) => crate::attach::look(context, name).await,
-        Key::Node(name) => match crate::node::look(context, name).await {
-            Ok(verdict) => crate::attach::look_at_node(context, name).await.map(|other| sooner(verdict, other)),
+        Key::Claim(namespace, name) => crate::storage::claim::look(context, namespace, name).await,
+        Key::Volume(name) => crate::storage::volume::look(context, name).await,
+        Key::Attachment(name) => crate::storage::attach::look(context, name).await,
+        Key::Node(name) => match crate::cluster::node::look(context, name).await {
+            Ok(verdict) => {
+                crate::storage::attach::look_at_node(context, name).await.map(|other| sooner(verdict, other))
+            }
             failed => failed,
         },
         Key::Pod(namespace, name) => {
-            let claims = crate::ephemeral::look(context, namespace, name).await;
-            claims.and(crate::pod::look(context, namespace, name).await)
+            let claims = crate::storage::ephemeral::look(context, namespace, name).await;
+            claims.and(crate::cluster::pod::look(context, namespace, name).await)
         }
-        Key::Namespace(name) => crate::namespace::look(context, name).await,
-        Key::ReplicaSet(namespace, name) => crate::workload::look_at_replica_set(context, namespace, name).await,
-        Key::Deployment(namespace, name) => crate::workload::look_at_deployment(context, namespace, name).await,
-        Key::Service(namespace, name) => crate::endpoints::look(context, namespace, name).await,
-        Key::Balancers => crate::balance::look(context).await,
+        Key::Namespace(name) => crate::cluster::namespace::look(context, name).await,
+        Key::ReplicaSet(namespace, name) => {
+            crate::workloads::deployments::look_at_replica_set(context, namespace, name).await
+        }
+        Key::Deployment(namespace, name) => {
+            crate::workloads::deployments::look_at_deployment(context, namespace, name).await
+        }
+        Key::Service(namespace, name) => crate::network::endpoints::look(context, namespace, name).await,
+        Key::Balancers => crate::network::balance::look(context).await,
         Key::Snapshot(..) | Key::Content(_) if context.csi.is_external() => Ok(Verdict::Settled),
-        Key::Snapshot(namespace, name) => crate::snapshot::look(context, namespace, name).await,
-        Key::Content(name) => crate::snapshot::look_at_content(context, name).await,
-        Key::Job(namespace, name) => crate::job::look(context, namespace, name).await,
-        Key::CronJob(namespace, name) => crate::cron_job::look(context, namespace, name).await,
-        Key::DaemonSet(namespace, name) => crate::daemon_set::look(context, namespace, name).await,
-        Key::StatefulSet(namespace, name) => crate::stateful::look(context, namespace, name).await,
-        Key::Budget(namespace, name) => crate::budget::look(context, namespace, name).await,
+        Key::Snapshot(namespace, name) => crate::storage::snapshot::look(context, namespace, name).await,
+        Key::Content(name) => crate::storage::snapshot::look_at_content(context, name).await,
+        Key::Job(namespace, name) => crate::workloads::job::look(context, namespace, name).await,
+        Key::CronJob(namespace, name) => crate::workloads::cron_job::look(context, namespace, name).await,
+        Key::DaemonSet(namespace, name) => crate::workloads::daemon_set::look(context, namespace, name).await,
+        Key::StatefulSet(namespace, name) => crate::workloads::stateful::look(context, namespace, name).await,
+        Key::Budget(namespace, name) => crate::workloads::budget::look(context, namespace, name).await,
     };
     if let Some(looks) = looks() {
         let ended = match &result {

@@ -7,12 +7,13 @@ use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVo
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, StorageClass, VolumeAttachment};
 use kube::ResourceExt;
 
-use crate::children::owner_key;
-use crate::claim::source::{Origin, origin, waiting_for};
-use crate::key::{Key, Routed};
-use crate::snapshot::kinds::{VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent};
-use crate::world::{World, claims_of, node_of};
-use crate::{budget, endpoints};
+use crate::base::children::owner_key;
+use crate::base::key::{Key, Routed};
+use crate::base::snapshot_kinds::{VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent};
+use crate::base::world::{World, claims_of, node_of};
+use crate::network::endpoints;
+use crate::storage::claim::source::{Origin, origin, waiting_for};
+use crate::workloads::budget;
 
 fn claim_key(claim: &PersistentVolumeClaim) -> Key {
     Key::Claim(claim.namespace().unwrap_or_default(), claim.name_any())
@@ -25,7 +26,7 @@ fn pod_key(pod: &Pod) -> Key {
 /// The StatefulSet that a pod's name is made from, whether there is one or not.
 fn stateful_set_key(pod: &Pod) -> Option<Key> {
     let name = pod.name_any();
-    let (set, _) = crate::stateful::split(&name)?;
+    let (set, _) = crate::workloads::stateful::split(&name)?;
     Some(Key::StatefulSet(pod.namespace().unwrap_or_default(), set.to_owned()))
 }
 
@@ -154,12 +155,12 @@ impl Routed for Pod {
     fn concerns(&self, world: &World) -> Vec<Key> {
         let namespace = self.namespace().unwrap_or_default();
         let mut keys = vec![pod_key(self)];
-        keys.extend(crate::workload::sets_of(self, world));
+        keys.extend(crate::workloads::deployments::sets_of(self, world));
         keys.extend(endpoints::services_of(world, self));
         keys.extend(budget::within(world, &namespace));
         keys.extend(owner_key(&self.metadata));
         keys.extend(stateful_set_key(self));
-        if crate::owned::controller(&self.metadata).is_none() {
+        if crate::base::owned::controller(&self.metadata).is_none() {
             keys.extend(all_daemon_sets(world));
         }
         keys.extend(node_of(self).map(|node| Key::Node(node.to_owned())));
@@ -178,7 +179,8 @@ impl Routed for Pod {
 
     fn all(world: &World) -> Vec<Key> {
         let pods = world.pods.state().iter().map(|pod| pod_key(pod)).collect();
-        let selecting = [crate::workload::all_sets(world), endpoints::all_services(world), all_jobs(world)].concat();
+        let selecting =
+            [crate::workloads::deployments::all_sets(world), endpoints::all_services(world), all_jobs(world)].concat();
         let sets = [all_daemon_sets(world), all_stateful_sets(world), budget::all_budgets(world)].concat();
         [all_claims(world), all_nodes(world), pods, selecting, sets].concat()
     }
@@ -189,7 +191,7 @@ impl Routed for Node {
         let name = self.name_any();
         let mut keys = vec![Key::Node(name.clone()), Key::Balancers];
         keys.extend(all_daemon_sets(world));
-        if world.node(&name).is_none_or(|node| crate::evict::drives_out(&node)) {
+        if world.node(&name).is_none_or(|node| crate::cluster::evict::drives_out(&node)) {
             let here = world.pods.state().into_iter().filter(|pod| node_of(pod) == Some(name.as_str()));
             keys.extend(here.map(|pod| pod_key(&pod)));
         }

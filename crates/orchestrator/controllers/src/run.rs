@@ -8,10 +8,10 @@ use kube::{Client, Config as ClientConfig};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::balance::pool::Pool;
-use crate::csi::Csi;
-use crate::queue::Queue;
-use crate::reconcile::Context;
+use crate::base::address_pool::Pool;
+use crate::base::csi::Csi;
+use crate::base::queue::Queue;
+use crate::base::reconcile::Context;
 
 /// How the controllers are started.
 #[derive(Clone, Debug)]
@@ -44,21 +44,21 @@ const LOOKS: usize = 32;
 /// When they cannot start; later trouble is logged, told by events, and tried again.
 pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
     let credentials = credentials(&config).await?;
-    let authority = crate::accounts::pem(credentials.root_cert.as_deref().unwrap_or_default());
+    let authority = crate::cluster::accounts::pem(credentials.root_cert.as_deref().unwrap_or_default());
     let client = Client::try_from(credentials)?;
     let queue = Arc::new(Queue::new());
     let mut watches = JoinSet::new();
-    watches.spawn(crate::accounts::run(client.clone(), authority));
+    watches.spawn(crate::cluster::accounts::run(client.clone(), authority));
     let world = crate::watch::start(&client, &queue, &mut watches);
     tokio::select! {
         () = world.complete() => {}
         () = shutdown.cancelled() => return Ok(()),
     }
     let context = Arc::new(Context::new(client, world, Csi::new(config.csi_socket), config.load_balancer_pool));
-    watches.spawn(crate::garbage::run(context.client.clone()));
-    watches.spawn(crate::quota::run(context.client.clone()));
+    watches.spawn(crate::cluster::garbage::run(context.client.clone()));
+    watches.spawn(crate::cluster::quota::run(context.client.clone()));
     if !context.csi.is_external() {
-        watches.spawn(crate::group::run(Arc::clone(&context)));
+        watches.spawn(crate::storage::group::run(Arc::clone(&context)));
     }
     tracing::info!("the controllers see the whole cluster");
     let mut looks: JoinSet<()> = JoinSet::new();

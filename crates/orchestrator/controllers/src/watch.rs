@@ -10,9 +10,9 @@ use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 
-use crate::key::{Key, Routed};
-use crate::queue::Queue;
-use crate::world::{NODE_LEASES, World};
+use crate::base::key::{Key, Routed};
+use crate::base::queue::Queue;
+use crate::base::world::{NODE_LEASES, World};
 
 /// Starts the watches; each change adds what it concerns to the queue.
 pub(crate) fn start(client: &Client, queue: &Arc<Queue<Key>>, tasks: &mut JoinSet<()>) -> World {

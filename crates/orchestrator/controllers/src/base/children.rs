@@ -1,0 +1,136 @@
+//! What an object has made, pods most of all: how it is found, made and removed. Whose it is says `owned`.
+//!
+//! Their names follow from what is there. A decision that is taken twice, because the store lags behind what was just
+//! written, makes the same name again, and that comes to nothing.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use cairn_events::Severity;
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::api::{DeleteParams, PostParams, Preconditions};
+use kube::{Resource, ResourceExt};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use sha2::{Digest, Sha256};
+
+use crate::base::key::Key;
+use crate::base::owned;
+use crate::base::reconcile::{Context, Obstacle};
+
+/// Who must look when this object changes.
+pub(crate) fn owner_key(meta: &ObjectMeta) -> Option<Key> {
+    let owner = owned::controller(meta)?;
+    let (namespace, name) = (meta.namespace.clone().unwrap_or_default(), owner.name.clone());
+    match owner.kind.as_str() {
+        "Job" => Some(Key::Job(namespace, name)),
+        "CronJob" => Some(Key::CronJob(namespace, name)),
+        "DaemonSet" => Some(Key::DaemonSet(namespace, name)),
+        _ => None,
+    }
+}
+
+/// Those of `all` that `owner` controls, by name.
+pub(crate) fn of<K: Resource>(owner: &ObjectMeta, all: Vec<Arc<K>>) -> Vec<Arc<K>> {
+    let mut children: Vec<Arc<K>> = all.into_iter().filter(|one| owned::is_of(one.meta(), owner)).collect();
+    children.sort_by_key(|one| one.meta().name.clone());
+    children
+}
+
+/// Ten digits that stand for a text.
+pub(crate) fn digest(text: &str) -> String {
+    Sha256::digest(text).iter().take(5).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A pod after a template, controlled by `owner`.
+pub(crate) fn pod<O: Resource<DynamicType = ()>>(owner: &O, template: &PodTemplateSpec, name: String) -> Pod {
+    let given = template.metadata.clone().unwrap_or_default();
+    let metadata = ObjectMeta {
+        name: Some(name),
+        namespace: owner.meta().namespace.clone(),
+        labels: given.labels,
+        annotations: given.annotations,
+        finalizers: given.finalizers,
+        owner_references: Some(vec![owned::reference(owner)]),
+        ..ObjectMeta::default()
+    };
+    Pod { metadata, spec: template.spec.clone(), status: None }
+}
+
+/// Makes something for its owner, and says so. False if the name is taken.
+pub(crate) async fn make<O, K>(context: &Context, owner: &O, new: &K) -> Result<bool, Obstacle>
+where
+    O: Resource<DynamicType = ()>,
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + Serialize + DeserializeOwned,
+{
+    let what = format!("{} {}", K::kind(&()).to_lowercase(), new.name_any());
+    let api = context.within::<K>(new.meta().namespace.as_deref().unwrap_or_default());
+    match api.create(&PostParams::default(), new).await {
+        Ok(_) => {
+            context.say(owner, Severity::Normal, "SuccessfulCreate", &format!("Created {what}")).await;
+            Ok(true)
+        }
+        Err(kube::Error::Api(status)) if status.code == 409 => Ok(false),
+        Err(error) => {
+            let why = match &error {
+                kube::Error::Api(status) => status.message.clone(),
+                other => other.to_string(),
+            };
+            context.say(owner, Severity::Warning, "FailedCreate", &format!("Error creating {what}: {why}")).await;
+            Err(error.into())
+        }
+    }
+}
+
+/// Deletes exactly this object, within its own grace if none is given; with a grace of 0 a pod's node is not asked. False if
+/// it is gone already, and perhaps another one has its name.
+pub(crate) async fn remove<K>(context: &Context, old: &K, grace: Option<u32>) -> Result<bool, Obstacle>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
+{
+    let exactly = Preconditions { uid: old.uid(), resource_version: None };
+    let params =
+        DeleteParams { grace_period_seconds: grace, preconditions: Some(exactly), ..DeleteParams::background() };
+    let api = context.within::<K>(old.meta().namespace.as_deref().unwrap_or_default());
+    match api.delete(&old.name_any(), &params).await {
+        Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(false),
+        Err(error) => Err(error.into()),
+        Ok(_) => Ok(true),
+    }
+}
+
+/// Deletes some of what `owner` made, and says so.
+pub(crate) async fn remove_all<O, K>(context: &Context, owner: &O, old: &[Arc<K>]) -> Result<(), Obstacle>
+where
+    O: Resource<DynamicType = ()>,
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
+{
+    for one in old {
+        if remove(context, one.as_ref(), None).await? {
+            let message = format!("Deleted {} {}", K::kind(&()).to_lowercase(), one.name_any());
+            context.say(owner, Severity::Normal, "SuccessfulDelete", &message).await;
+        }
+    }
+    Ok(())
+}
+
+/// Writes an object's status; refused with a conflict if somebody wrote in between.
+pub(crate) async fn tell<K>(context: &Context, object: &K) -> Result<(), Obstacle>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + Serialize + DeserializeOwned,
+{
+    let api = context.within::<K>(object.meta().namespace.as_deref().unwrap_or_default());
+    api.replace_status(&object.name_any(), &PostParams::default(), object).await?;
+    Ok(())
+}
+
+/// Whether the server still has the object as it was when a decision was made: what cannot be taken back needs that.
+pub(crate) async fn is_current<K>(context: &Context, object: &K) -> Result<bool, Obstacle>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
+{
+    let api = context.within::<K>(object.meta().namespace.as_deref().unwrap_or_default());
+    Ok(api.get(&object.name_any()).await?.meta().resource_version == object.meta().resource_version)
+}

@@ -1,0 +1,170 @@
+//! What every controller has at hand, and how the outcome of its step is told: settled, later, or failed with an event.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use cairn_events::{Heartbeat, Recorder, Severity, reference};
+use k8s_openapi::NamespaceResourceScope;
+use kube::api::{Patch, PatchParams};
+use kube::{Api, Client, Resource};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use crate::base::address_pool::Pool;
+use crate::base::csi::{Csi, CsiError};
+use crate::base::queue::Verdict;
+use crate::base::world::World;
+
+/// A cause that persists is said again no sooner than this.
+const SAY_AGAIN: Duration = Duration::from_secs(30);
+
+/// What every controller has at hand.
+pub(crate) struct Context {
+    pub(crate) client: Client,
+    pub(crate) world: World,
+    pub(crate) csi: Csi,
+    /// Addresses for load balancers.
+    pub(crate) pool: Option<Pool>,
+    /// Of each node, by its name.
+    pub(crate) heartbeats: Mutex<BTreeMap<String, Heartbeat>>,
+    /// Held by the node that is choosing what is attached to it.
+    pub(crate) attaching: tokio::sync::Mutex<()>,
+    recorder: Recorder,
+    said: Mutex<BTreeMap<String, (String, Instant)>>,
+}
+
+/// Why a step could not be taken. It is taken again, later.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Obstacle {
+    /// The API server refused or could not be reached.
+    #[error(transparent)]
+    Api(#[from] kube::Error),
+    /// The CSI driver refused or could not be reached; its user was told by an event.
+    #[error("{}: {}", .0.call, .0.message)]
+    Csi(#[from] CsiError),
+}
+
+impl Obstacle {
+    /// Somebody else wrote first: the next look decides anew, at once.
+    pub(crate) fn is_conflict(&self) -> bool {
+        matches!(self, Self::Api(kube::Error::Api(status)) if status.code == 409)
+    }
+
+    /// The object is gone.
+    pub(crate) fn is_gone(&self) -> bool {
+        matches!(self, Self::Api(kube::Error::Api(status)) if status.code == 404)
+    }
+}
+
+/// What a controller's look at an object gives.
+pub(crate) type Look = Result<Verdict, Obstacle>;
+
+impl Context {
+    pub(crate) fn new(client: Client, world: World, csi: Csi, pool: Option<Pool>) -> Self {
+        let recorder = Recorder::new(client.clone(), "cairn-controllers", None);
+        Self {
+            client,
+            world,
+            csi,
+            pool,
+            heartbeats: Mutex::default(),
+            attaching: tokio::sync::Mutex::new(()),
+            recorder,
+            said: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    /// An event about an object: at once if the cause is new, otherwise counted from time to time.
+    pub(crate) async fn say<K>(&self, about: &K, severity: Severity, reason: &str, message: &str)
+    where
+        K: Resource<DynamicType = ()>,
+    {
+        let about = reference(about);
+        let cause = format!("{reason}: {message}");
+        {
+            let mut said = self.said.lock().expect("nothing panics while it holds what was said");
+            let object = format!("{:?}/{:?}/{reason}", about.kind, about.uid);
+            let now = Instant::now();
+            said.retain(|_, (_, at)| now.duration_since(*at) < SAY_AGAIN);
+            if said.get(&object).is_some_and(|(last, _)| *last == cause) {
+                return;
+            }
+            said.insert(object, (cause, now));
+        }
+        self.recorder.record(&about, severity, reason, message).await;
+    }
+
+    /// The kind's interface in one namespace.
+    pub(crate) fn within<K>(&self, namespace: &str) -> Api<K>
+    where
+        K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
+    {
+        Api::namespaced(self.client.clone(), namespace)
+    }
+
+    /// The kind's interface over the whole cluster.
+    pub(crate) fn cluster<K: Resource<DynamicType = ()>>(&self) -> Api<K> {
+        Api::all(self.client.clone())
+    }
+}
+
+/// A merge patch on an object as it was read: refused with a conflict if somebody wrote in between.
+pub(crate) async fn patch<K>(api: &Api<K>, object: &K, change: Value) -> Result<K, Obstacle>
+where
+    K: Resource + Clone + DeserializeOwned + std::fmt::Debug,
+{
+    let name = object.meta().name.clone().unwrap_or_default();
+    Ok(api.patch(&name, &PatchParams::default(), &Patch::Merge(guarded(object, change))).await?)
+}
+
+/// The same on its status.
+pub(crate) async fn patch_status<K>(api: &Api<K>, object: &K, change: Value) -> Result<K, Obstacle>
+where
+    K: Resource + Clone + DeserializeOwned + std::fmt::Debug,
+{
+    let name = object.meta().name.clone().unwrap_or_default();
+    Ok(api.patch_status(&name, &PatchParams::default(), &Patch::Merge(guarded(object, change))).await?)
+}
+
+fn guarded<K: Resource>(object: &K, mut change: Value) -> Value {
+    if let Some(version) = &object.meta().resource_version {
+        change["metadata"]["resourceVersion"] = Value::String(version.clone());
+    }
+    change
+}
+
+/// The finalizers of an object with one more.
+pub(crate) fn with_finalizer<K: Resource>(object: &K, finalizer: &str) -> Vec<String> {
+    let mut all = object.meta().finalizers.clone().unwrap_or_default();
+    if !all.iter().any(|one| one == finalizer) {
+        all.push(finalizer.to_owned());
+    }
+    all
+}
+
+/// The finalizers of an object without some.
+pub(crate) fn without_finalizers<K: Resource>(object: &K, gone: &[&str]) -> Vec<String> {
+    let all = object.meta().finalizers.iter().flatten();
+    all.filter(|one| !gone.contains(&one.as_str())).cloned().collect()
+}
+
+/// Whether an object has a finalizer.
+pub(crate) fn has_finalizer<K: Resource>(object: &K, finalizer: &str) -> bool {
+    object.meta().finalizers.iter().flatten().any(|one| one == finalizer)
+}
+
+/// What every test of a decision shares: typed objects from JSON.
+#[cfg(test)]
+pub(crate) mod given {
+    use std::sync::Arc;
+
+    use serde::de::DeserializeOwned;
+    use serde_json::Value;
+
+    /// An object from its manifest.
+    pub(crate) fn object<K: DeserializeOwned>(manifest: Value) -> Arc<K> {
+        Arc::new(serde_json::from_value(manifest).expect("the manifest is one of this kind"))
+    }
+}

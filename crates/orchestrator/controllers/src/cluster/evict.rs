@@ -1,0 +1,263 @@
+//! Pods that must leave their node, because it fell silent or is not ready, or because of another taint that drives them
+//! out: when the time is over that they tolerate this, they are deleted, and whoever made them makes others elsewhere.
+//!
+//! A silent node neither hears that a pod shall end nor can say that it has, so the pod's grace is not waited for: the
+//! volumes it had are detached from the node, and detaching fences them there, even if it is alive behind a cut cable. What
+//! still runs there is taken down by its agent when it is back.
+
+use std::time::Duration;
+
+use cairn_events::Severity;
+use k8s_openapi::api::core::v1::{Node, Pod, Taint, Toleration};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use kube::ResourceExt;
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
+
+use crate::base::children;
+use crate::base::queue::Verdict;
+use crate::base::reconcile::{Context, Look};
+use crate::base::world::has_ended;
+
+/// While no node at all is ready, it is looked again after this.
+const NOBODY_READY: Duration = Duration::from_secs(30);
+
+/// How long after the first node the others may take to come back from an outage of all.
+const STRAGGLERS: SignedDuration = SignedDuration::from_secs(30);
+
+/// What becomes of a pod where it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fate {
+    Stays,
+    /// It is looked at again after this time.
+    Waits(Duration),
+    /// It is deleted, with its grace.
+    Leaves,
+    /// It was deleted, and its node will never say that it ended.
+    IsLost,
+}
+
+/// Looks at a pod whose node exists.
+pub(crate) async fn look(context: &Context, pod: &Pod, node: &Node) -> Look {
+    let pods = context.within::<Pod>(&pod.namespace().unwrap_or_default());
+    let name = pod.name_any();
+    if readiness(node).0 == "Unknown" {
+        // That may be a former leader's word, from before an outage, or the node has just spoken again.
+        let left = crate::cluster::node::term_left(context, &node.name_any()).await?;
+        if !left.is_zero() {
+            return Ok(Verdict::After(left));
+        }
+    }
+    if says_ready_in_vain(pod, node) {
+        let now = Timestamp::now();
+        let condition = json!({"type": "Ready", "status": "False", "reason": "NodeStatusUnknown",
+            "message": "the node's agent stopped renewing its lease", "lastTransitionTime": now});
+        let version = pod.resource_version();
+        let change = json!({"metadata": {"resourceVersion": version}, "status": {"conditions": [condition]}});
+        pods.patch_status(&name, &PatchParams::default(), &Patch::Strategic(change)).await?;
+    }
+    // Where no node is ready, the fault is more likely between them and us, and there is nowhere to go.
+    let elsewhere = context.world.nodes.state().iter().any(|other| is_refuge(other, node, Timestamp::now()));
+    let seen = fate(pod, node, elsewhere, Timestamp::now());
+    let grace = match seen {
+        Fate::Stays => return Ok(Verdict::Settled),
+        Fate::Waits(time) => return Ok(Verdict::After(time)),
+        Fate::Leaves => None,
+        Fate::IsLost => Some(0),
+    };
+    let live = context.cluster::<Node>().get(&node.name_any()).await?;
+    if fate(pod, &live, elsewhere, Timestamp::now()) != seen {
+        return Ok(Verdict::After(Duration::from_secs(1)));
+    }
+    let message = match seen {
+        Fate::Leaves => format!("node {} is not there for it any more: it leaves", node.name_any()),
+        _ => format!("node {} is silent and its time is over: it is removed", node.name_any()),
+    };
+    tracing::info!(pod = name, "{message}");
+    context.say(pod, Severity::Warning, "Evicted", &message).await;
+    children::remove(context, pod, grace).await?;
+    Ok(Verdict::Settled)
+}
+
+/// Whether a node's pods must be looked at when it changes.
+pub(crate) fn drives_out(node: &Node) -> bool {
+    readiness(node).0 == "Unknown" || expelling(node).next().is_some()
+}
+
+/// Whether `other` shows that the fault is with `node`. One that has only just come back from the same outage does not.
+fn is_refuge(other: &Node, node: &Node, now: Timestamp) -> bool {
+    let (status, since) = readiness(other);
+    let outage = expelling(node).filter(|taint| taint.key.starts_with("node.kubernetes.io/"));
+    let began = outage.filter_map(|taint| Some(taint.time_added.as_ref()?.0)).min();
+    let just_back =
+        since.zip(began).is_some_and(|(since, began)| since > began && now.duration_since(since) < STRAGGLERS);
+    status == "True" && !just_back
+}
+
+/// The taints that drive out pods.
+fn expelling(node: &Node) -> impl Iterator<Item = &Taint> {
+    let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    taints.filter(|taint| taint.effect == "NoExecute")
+}
+
+/// The node's Ready condition, and since when it is so.
+fn readiness(node: &Node) -> (&str, Option<Timestamp>) {
+    let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let ready = conditions.into_iter().find(|one| one.type_ == "Ready");
+    ready.map_or(("", None), |one| (one.status.as_str(), one.last_transition_time.as_ref().map(|time| time.0)))
+}
+
+/// Whether a pod's Ready is only what its node said before it fell silent.
+fn says_ready_in_vain(pod: &Pod, node: &Node) -> bool {
+    let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let ready = conditions.into_iter().find(|one| one.type_ == "Ready" && one.status == "True");
+    readiness(node).0 == "Unknown" && ready.is_some()
+}
+
+fn fate(pod: &Pod, node: &Node, elsewhere: bool, now: Timestamp) -> Fate {
+    let silent = readiness(node).0 == "Unknown";
+    let (at, then) = match &pod.metadata.deletion_timestamp {
+        Some(_) if !silent => return Fate::Stays,
+        Some(end) => (deadline(pod, node).map_or(end.0, |at| at.min(end.0)), Fate::IsLost),
+        None if has_ended(pod) => return Fate::Stays,
+        None => match deadline(pod, node) {
+            None => return Fate::Stays,
+            Some(at) => (at, Fate::Leaves),
+        },
+    };
+    let left = Duration::try_from(at.duration_since(now)).unwrap_or_default();
+    match (left.is_zero(), elsewhere) {
+        (false, _) => Fate::Waits(left),
+        (true, false) => Fate::Waits(NOBODY_READY),
+        (true, true) => then,
+    }
+}
+
+/// When a pod has to leave its node; `None`: never.
+fn deadline(pod: &Pod, node: &Node) -> Option<Timestamp> {
+    let tolerations: Vec<&Toleration> = pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten()).collect();
+    let ends = expelling(node).filter_map(|taint| {
+        // The node controller fills it in at once, and then this is decided.
+        let since = taint.time_added.as_ref()?.0;
+        match tolerations.iter().find(|one| tolerates(one, taint)) {
+            None => Some(since),
+            Some(one) => {
+                let time = SignedDuration::from_secs(one.toleration_seconds?.max(0));
+                Some(since.checked_add(time).unwrap_or(Timestamp::MAX))
+            }
+        }
+    });
+    ends.min()
+}
+
+/// Whether a toleration is one for this taint. Without a key it is for all of them, without an effect for every effect.
+pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
+    let text = |value: &Option<String>| value.clone().unwrap_or_default();
+    let (key, effect) = (text(&toleration.key), text(&toleration.effect));
+    let exists = toleration.operator.as_deref() == Some("Exists");
+    (key == taint.key || (key.is_empty() && exists))
+        && (effect.is_empty() || effect == taint.effect)
+        && (exists || text(&toleration.value) == text(&taint.value))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use k8s_openapi::api::core::v1::PodStatus;
+    use serde_json::Value;
+
+    use super::*;
+    use crate::base::reconcile::given::object;
+
+    const SILENT: &str = "2026-01-01T00:00:00Z";
+
+    fn node(ready: &str) -> Arc<Node> {
+        object(json!({"metadata": {"name": "n"}, "spec": {"taints": [
+                {"key": "node.kubernetes.io/unreachable", "effect": "NoSchedule"},
+                {"key": "node.kubernetes.io/unreachable", "effect": "NoExecute", "timeAdded": SILENT}]},
+            "status": {"conditions": [{"type": "Ready", "status": ready, "lastTransitionTime": SILENT}]}}))
+    }
+
+    fn pod(tolerations: Value, more: Value) -> Arc<Pod> {
+        let mut metadata = json!({"name": "p"});
+        for (key, value) in more.as_object().into_iter().flatten() {
+            metadata[key] = value.clone();
+        }
+        object(json!({"metadata": metadata, "spec": {"containers": [], "tolerations": tolerations}}))
+    }
+
+    fn after(seconds: i64) -> Timestamp {
+        let start: Timestamp = SILENT.parse().unwrap();
+        start.checked_add(SignedDuration::from_secs(seconds)).unwrap()
+    }
+
+    #[test]
+    fn a_pod_leaves_when_what_it_tolerates_is_over() {
+        let for_long = |seconds: Value| {
+            json!([{"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute",
+                "tolerationSeconds": seconds}])
+        };
+        let usual = pod(for_long(json!(300)), json!({}));
+        assert_eq!(fate(&usual, &node("Unknown"), true, after(100)), Fate::Waits(Duration::from_secs(200)));
+        assert_eq!(fate(&usual, &node("Unknown"), true, after(301)), Fate::Leaves);
+        assert_eq!(fate(&usual, &node("Unknown"), false, after(301)), Fate::Waits(NOBODY_READY));
+        assert_eq!(fate(&pod(for_long(json!(null)), json!({})), &node("Unknown"), true, after(9999)), Fate::Stays);
+        assert_eq!(fate(&pod(json!([]), json!({})), &node("Unknown"), true, after(1)), Fate::Leaves);
+    }
+
+    #[test]
+    fn the_first_node_that_is_back_drives_nobody_from_the_second() {
+        let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": after(600)});
+        let first: Arc<Node> = object(json!({"metadata": {"name": "m"}, "status": {"conditions": [ready]}}));
+        assert!(!is_refuge(&first, &node("Unknown"), after(601)));
+        assert!(is_refuge(&first, &node("Unknown"), after(631)));
+    }
+
+    #[test]
+    fn nobody_waits_for_the_word_of_a_silent_node() {
+        let deleted = pod(json!([]), json!({"deletionTimestamp": "2026-01-01T00:05:30Z"}));
+        assert_eq!(fate(&deleted, &node("Unknown"), true, after(300)), Fate::IsLost);
+        let patient = pod(json!([{"operator": "Exists"}]), json!({"deletionTimestamp": "2026-01-01T00:05:30Z"}));
+        assert_eq!(fate(&patient, &node("Unknown"), true, after(300)), Fate::Waits(Duration::from_secs(30)));
+        assert_eq!(fate(&patient, &node("Unknown"), true, after(331)), Fate::IsLost);
+        assert_eq!(fate(&deleted, &node("False"), true, after(331)), Fate::Stays, "its agent lives and ends it");
+        let mut failed = Pod::clone(&deleted);
+        failed.status = Some(PodStatus { phase: Some("Failed".to_owned()), ..PodStatus::default() });
+        assert_eq!(fate(&failed, &node("Unknown"), true, after(331)), Fate::IsLost, "its successor may need its name");
+        failed.metadata.deletion_timestamp = None;
+        assert_eq!(fate(&failed, &node("Unknown"), true, after(331)), Fate::Stays);
+    }
+
+    #[test]
+    fn a_taint_that_is_not_tolerated_drives_out_at_once() {
+        let broken = |since: Value| -> Arc<Node> {
+            let taint = json!({"key": "broken", "effect": "NoExecute", "timeAdded": since});
+            object(json!({"metadata": {"name": "n"}, "spec": {"taints": [taint]},
+                "status": {"conditions": [{"type": "Ready", "status": "True"}]}}))
+        };
+        let plain = pod(json!([]), json!({}));
+        assert_eq!(fate(&plain, &broken(json!(SILENT)), true, after(0)), Fate::Leaves);
+        assert_eq!(fate(&plain, &broken(json!(null)), true, after(0)), Fate::Stays, "nobody has said since when");
+        let hardy = pod(json!([{"operator": "Exists"}]), json!({}));
+        assert_eq!(fate(&hardy, &broken(json!(SILENT)), true, after(9999)), Fate::Stays);
+        assert!(drives_out(&broken(json!(SILENT))) && drives_out(&node("Unknown")));
+        assert!(!drives_out(&object::<Node>(json!({"metadata": {"name": "n"}}))));
+    }
+
+    #[test]
+    fn ready_is_taken_back_once() {
+        let with = |status: &str, at: &str| -> Arc<Pod> {
+            let condition = json!({"type": "Ready", "status": status, "lastTransitionTime": at});
+            object(json!({"metadata": {"name": "p"}, "status": {"conditions": [condition]}}))
+        };
+        let before = with("True", "2025-12-31T23:00:00Z");
+        assert!(says_ready_in_vain(&before, &node("Unknown")));
+        assert!(!says_ready_in_vain(&before, &node("True")));
+        assert!(!says_ready_in_vain(&with("False", SILENT), &node("Unknown")));
+        assert!(
+            says_ready_in_vain(&with("True", "2026-01-01T00:00:09Z"), &node("Unknown")),
+            "its node's clock was ahead"
+        );
+    }
+}

@@ -1,0 +1,254 @@
+//! What a claim's volume is to begin with: the bytes of another claim's volume, or of a snapshot. The rules are those of
+//! external-provisioner, and so are the sentences where it has some that say enough.
+
+use std::sync::Arc;
+
+use cairn_proto::csi::volume_content_source::{SnapshotSource, Type, VolumeSource};
+use cairn_proto::csi::{CreateVolumeRequest, VolumeContentSource};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::ResourceExt;
+
+use super::class;
+use super::names::PROTECTION;
+use crate::base::csi::Driver;
+use crate::base::key::Key;
+use crate::base::reconcile::has_finalizer;
+use crate::base::snapshot_kinds::{GROUP, VolumeSnapshot, VolumeSnapshotContent};
+use crate::base::world::World;
+use crate::storage::access::is_block;
+use crate::storage::matching::requested;
+use crate::storage::quantity;
+
+/// Allows a volume of one mode to be made of a snapshot of the other.
+const MODE_MAY_CHANGE: &str = "snapshot.storage.kubernetes.io/allow-volume-mode-change";
+
+/// Where the bytes come from; always in the claim's own namespace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The volume of this claim.
+    Claim(String),
+    /// This VolumeSnapshot.
+    Snapshot(String),
+    /// Something of this kind, which only a populator of its own knows.
+    Foreign(String),
+}
+
+/// What the claim names as its source, in either of the two spellings; an error if nobody can make sense of it.
+pub(crate) fn origin(claim: &PersistentVolumeClaim) -> Result<Option<Origin>, String> {
+    let Some(spec) = claim.spec.as_ref() else { return Ok(None) };
+    let (group, kind, name) = match (&spec.data_source, &spec.data_source_ref) {
+        (Some(source), _) => (&source.api_group, &source.kind, &source.name),
+        (None, Some(source)) if source.namespace.as_deref().unwrap_or_default().is_empty() => {
+            (&source.api_group, &source.kind, &source.name)
+        }
+        (None, Some(_)) => {
+            let why = "dataSourceRef namespace specified but the CrossNamespaceVolumeDataSource feature is disabled";
+            return Err(why.to_owned());
+        }
+        (None, None) => return Ok(None),
+    };
+    let group = group.as_deref().unwrap_or_default();
+    match kind.as_str() {
+        "PersistentVolumeClaim" if group.is_empty() => Ok(Some(Origin::Claim(name.clone()))),
+        "VolumeSnapshot" if group == GROUP => Ok(Some(Origin::Snapshot(name.clone()))),
+        "VolumeSnapshot" => {
+            Err(format!("the PVC source does not belong to the right APIGroup. Expected {GROUP}, Got {group}"))
+        }
+        other => Ok(Some(Origin::Foreign(other.to_owned()))),
+    }
+}
+
+/// Claims without a volume whose volumes are to be made of this.
+fn open(world: &World, namespace: &str, source: &Origin) -> Vec<Arc<PersistentVolumeClaim>> {
+    let waits = |claim: &Arc<PersistentVolumeClaim>| {
+        claim.metadata.namespace.as_deref() == Some(namespace)
+            && claim.spec.as_ref().is_some_and(|spec| spec.volume_name.as_deref().unwrap_or_default().is_empty())
+            && origin(claim).ok().flatten().as_ref() == Some(source)
+    };
+    world.claims.state().into_iter().filter(waits).collect()
+}
+
+/// Their keys: they are looked at again when their source changed.
+pub(crate) fn waiting_for(world: &World, namespace: &str, source: &Origin) -> Vec<Key> {
+    let claims = open(world, namespace, source);
+    claims.iter().map(|claim| Key::Claim(namespace.to_owned(), claim.name_any())).collect()
+}
+
+/// Those of them whose volume may be under way since before `deleted`, when their source was: until it is there the source
+/// stays.
+pub(crate) fn made_of(world: &World, namespace: &str, source: &Origin, deleted: &Time) -> Vec<String> {
+    let begun = |claim: &PersistentVolumeClaim| {
+        (claim.metadata.deletion_timestamp.is_none() || has_finalizer(claim, PROTECTION))
+            && class::at_work(claim, &world.classes.state()).is_some()
+            && came_before(claim, deleted)
+    };
+    open(world, namespace, source).iter().filter(|claim| begun(claim)).map(|claim| claim.name_any()).collect()
+}
+
+/// Whether a claim was there when its source was deleted. Only then is it still made: later ones would keep it for ever.
+fn came_before(claim: &PersistentVolumeClaim, deleted: &Time) -> bool {
+    claim.metadata.creation_timestamp.as_ref().is_none_or(|made| made.0 <= deleted.0)
+}
+
+/// Snapshots that are just being taken of a claim's volume.
+fn taken_of(world: &World, namespace: &str, claim: &str) -> Vec<String> {
+    let begun = |snapshot: &Arc<VolumeSnapshot>| {
+        snapshot.metadata.namespace.as_deref() == Some(namespace)
+            && snapshot.spec.source.persistent_volume_claim_name.as_deref() == Some(claim)
+            && snapshot.metadata.deletion_timestamp.is_none()
+            && snapshot.bound_to().is_some()
+            && !snapshot.is_taken()
+    };
+    world.snapshots.state().iter().filter(|snapshot| begun(snapshot)).map(|snapshot| snapshot.name_any()).collect()
+}
+
+/// What is just being made of the volume of a claim that is being deleted.
+pub(super) fn takers(world: &World, claim: &PersistentVolumeClaim) -> Vec<String> {
+    let Some(deleted) = &claim.metadata.deletion_timestamp else { return Vec::new() };
+    let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
+    // Nothing is made of a claim without a volume; such claims would else hold each other, or themselves.
+    if claim.spec.as_ref().is_none_or(|spec| spec.volume_name.as_deref().unwrap_or_default().is_empty()) {
+        return Vec::new();
+    }
+    let snapshots = taken_of(world, &namespace, &name);
+    let clones = made_of(world, &namespace, &Origin::Claim(name), deleted);
+    let snapshots = snapshots.into_iter().map(|name| format!("VolumeSnapshot {name}"));
+    snapshots.chain(clones.into_iter().map(|name| format!("PVC {name}"))).collect()
+}
+
+/// A request for a volume, with what it is to be filled with.
+pub(super) fn fill(
+    world: &World,
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    driver: &Driver,
+    wanted: CreateVolumeRequest,
+) -> Result<CreateVolumeRequest, String> {
+    let namespace = claim.namespace().unwrap_or_default();
+    let (kind, name, found) = match origin(claim)? {
+        None | Some(Origin::Foreign(_)) => return Ok(wanted),
+        Some(Origin::Claim(_)) if !driver.clones => {
+            let why =
+                "CSI driver does not support clone operations: controller CLONE_VOLUME capability is not reported";
+            return Err(why.to_owned());
+        }
+        Some(Origin::Snapshot(_)) if !driver.snapshots => {
+            let why = "CSI driver does not support snapshot restore: controller CREATE_DELETE_SNAPSHOT capability is not \
+                reported";
+            return Err(why.to_owned());
+        }
+        Some(Origin::Claim(name)) => {
+            let (source, volume) = (world.claim(&namespace, &name), world.volume_of(&namespace, &name));
+            let found = clone_of(claim, class, &name, source.as_deref(), volume.as_deref());
+            ("PersistentVolumeClaim", name, found.map(|volume_id| Type::Volume(VolumeSource { volume_id })))
+        }
+        Some(Origin::Snapshot(name)) => {
+            let snapshot = world.snapshot(&namespace, &name);
+            let content = snapshot.as_ref().and_then(|snapshot| world.content(snapshot.bound_to()?));
+            let found = restored_from(claim, class, &name, snapshot.as_deref(), content.as_deref());
+            ("VolumeSnapshot", name, found.map(|snapshot_id| Type::Snapshot(SnapshotSource { snapshot_id })))
+        }
+    };
+    let source =
+        found.map_err(|why| format!("error getting handle for DataSource Type {kind} by Name {name}: {why}"))?;
+    Ok(CreateVolumeRequest { volume_content_source: Some(VolumeContentSource { r#type: Some(source) }), ..wanted })
+}
+
+/// The id of the volume that the claim's is to be a clone of, or why it cannot be one.
+fn clone_of(
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    name: &str,
+    source: Option<&PersistentVolumeClaim>,
+    volume: Option<&PersistentVolume>,
+) -> Result<String, String> {
+    let source = source.ok_or_else(|| format!("there is no PVC {name} in this namespace"))?;
+    let phase = source.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
+    if phase != "Bound" {
+        return Err(format!("the PVC DataSource {name} must have a status of Bound.  Got {phase}"));
+    }
+    if source.metadata.deletion_timestamp.as_ref().is_some_and(|deleted| !came_before(claim, deleted)) {
+        return Err(format!("the PVC DataSource {name} is currently being deleted"));
+    }
+    let (asked, has) = (requested(claim), requested(source));
+    if asked < has {
+        return Err(format!(
+            "error, new PVC request must be greater than or equal in size to the specified PVC data source, requested \
+             {asked} but source is {has}"
+        ));
+    }
+    let volume = volume.and_then(|volume| volume.spec.as_ref());
+    let csi = volume.and_then(|volume| volume.csi.as_ref()).filter(|csi| csi.driver == class.provisioner);
+    let (Some(volume), Some(csi)) = (volume, csi) else {
+        return Err(format!(
+            "claim in dataSource not bound or invalid: its volume must be one of driver {}",
+            class.provisioner
+        ));
+    };
+    let mode = |block: bool| if block { "Block" } else { "Filesystem" };
+    let wants = is_block(claim.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref()));
+    let holds = is_block(volume.volume_mode.as_deref());
+    if wants != holds {
+        return Err(format!(
+            "the source PVC and destination PVCs must have the same volume mode for cloning.  Source is {}, but new PVC \
+             requested {}",
+            mode(holds),
+            mode(wants)
+        ));
+    }
+    Ok(csi.volume_handle.clone())
+}
+
+/// The id of the snapshot that the claim's volume is to be made of, or why it cannot be.
+fn restored_from(
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    name: &str,
+    snapshot: Option<&VolumeSnapshot>,
+    content: Option<&VolumeSnapshotContent>,
+) -> Result<String, String> {
+    let snapshot = snapshot.ok_or_else(|| format!("there is no VolumeSnapshot {name} in this namespace"))?;
+    if snapshot.metadata.deletion_timestamp.as_ref().is_some_and(|deleted| !came_before(claim, deleted)) {
+        return Err(format!("snapshot {name} is being deleted"));
+    }
+    let Some(bound_to) = snapshot.bound_to() else { return Err(format!("snapshot {name} not bound")) };
+    let content = content.ok_or_else(|| format!("error getting snapshotcontent {bound_to} for snapshot {name}"))?;
+    if !content.is_of(snapshot) {
+        return Err(format!("snapshotcontent {bound_to} for snapshot {name} is bound to a different snapshot"));
+    }
+    if content.spec.driver != class.provisioner {
+        return Err(format!(
+            "snapshotcontent {bound_to} for snapshot {name} is not handled by CSI driver of StorageClass {}",
+            class.name_any()
+        ));
+    }
+    if !snapshot.is_ready() {
+        return Err(format!("snapshot {name} is not Ready"));
+    }
+    let handle = content.handle().ok_or_else(|| format!("snapshot handle {name} is not available"))?;
+    let size = snapshot.status.as_ref().and_then(|status| status.restore_size.as_ref()).and_then(quantity::bytes);
+    let (asked, least) = (requested(claim), size.unwrap_or(0));
+    if asked < least {
+        return Err(format!(
+            "requested volume size {asked} is less than the size {least} for the source snapshot {name}"
+        ));
+    }
+    let held = content.spec.source_volume_mode.as_deref();
+    let wants = claim.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref());
+    let may_change = content.annotations().get(MODE_MAY_CHANGE).is_some_and(|value| value == "true");
+    if held.is_some_and(|held| is_block(Some(held)) != is_block(wants)) && !may_change {
+        return Err(format!(
+            "requested volume {}/{} modifies the mode of the source volume but does not have permission to do so. \
+             {MODE_MAY_CHANGE} annotation is not present on snapshotcontent {bound_to}",
+            claim.namespace().unwrap_or_default(),
+            claim.name_any()
+        ));
+    }
+    Ok(handle.to_owned())
+}
+
+#[cfg(test)]
+#[path = "source_tests.rs"]
+mod tests;

@@ -1,0 +1,94 @@
+//! VolumeGroupSnapshotContents of our driver: taken or found, and deleted, by CSI.
+
+use cairn_proto::csi;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::DynamicObject;
+use serde_json::{Value, json};
+
+use super::objects::{CLASS, CONTENT, GROUP, LATER, WISH, api, fail, hold, is_of, text, whose};
+use crate::base::queue::Verdict;
+use crate::base::reconcile::{
+    Context, Look, Obstacle, has_finalizer, patch_status, with_finalizer, without_finalizers,
+};
+
+const FINALIZER: &str = "groupsnapshot.storage.kubernetes.io/volumegroupsnapshotcontent-bound-protection";
+
+/// Looks at a content and takes the next step.
+pub(super) async fn look(context: &Context, name: &str) -> Look {
+    let contents = api(context, GROUP, CONTENT, "");
+    let Some(content) = contents.get_opt(name).await? else { return Ok(Verdict::Settled) };
+    if content.data["spec"]["driver"] != context.csi.driver().await?.name {
+        return Ok(Verdict::Settled);
+    }
+    match (content.metadata.deletion_timestamp.is_some(), has_finalizer(&content, FINALIZER)) {
+        (true, false) => Ok(Verdict::Settled),
+        (true, true) if is_wanted(context, &content).await? => Ok(LATER),
+        (true, true) => {
+            if content.data["spec"]["deletionPolicy"] == "Delete" {
+                delete(context, &content).await?;
+            }
+            hold(&contents, &content, without_finalizers(&content, &[FINALIZER])).await
+        }
+        (false, false) => hold(&contents, &content, with_finalizer(&content, FINALIZER)).await,
+        (false, true) if content.data["status"]["readyToUse"] == true => Ok(Verdict::Settled),
+        (false, true) => match ask(context, &content).await {
+            Err(Obstacle::Csi(error)) => fail(&contents, &content, &error.message).await,
+            status => patch_status(&contents, &content, json!({"status": status?})).await.map(|_| LATER),
+        },
+    }
+}
+
+async fn is_wanted(context: &Context, content: &DynamicObject) -> Result<bool, Obstacle> {
+    let wish = api(context, GROUP, WISH, whose(content, "namespace")).get_opt(whose(content, "name")).await?;
+    Ok(wish.is_some_and(|wish| is_of(content, &wish) && wish.metadata.deletion_timestamp.is_none()))
+}
+
+/// The content's status by the driver's word. The group's uid is in the name: a repeated call finds what the first took.
+async fn ask(context: &Context, content: &DynamicObject) -> Result<Value, Obstacle> {
+    let spec = &content.data["spec"];
+    let ids = |list: &Value| serde_json::from_value::<Vec<String>>(list.clone()).unwrap_or_default();
+    if let Some(known) = spec["source"].get("groupSnapshotHandles") {
+        let group = text(&known["volumeGroupSnapshotHandle"]).to_owned();
+        return Ok(status(&context.csi.find_group(group, ids(&known["volumeSnapshotHandles"])).await?));
+    }
+    let class = match text(&spec["volumeGroupSnapshotClassName"]) {
+        "" => None,
+        name => api(context, GROUP, CLASS, "").get_opt(name).await?,
+    };
+    let parameters = class.and_then(|class| serde_json::from_value(class.data["parameters"].clone()).ok());
+    let wanted = csi::CreateVolumeGroupSnapshotRequest {
+        name: format!("groupsnapshot-{}", whose(content, "uid")),
+        source_volume_ids: ids(&spec["source"]["volumeHandles"]),
+        parameters: parameters.unwrap_or_default(),
+        ..Default::default()
+    };
+    Ok(status(&context.csi.take_group(wanted).await?))
+}
+
+fn status(taken: &csi::VolumeGroupSnapshot) -> Value {
+    let member = |one: &csi::Snapshot| {
+        json!({"snapshotHandle": one.snapshot_id, "volumeHandle": one.source_volume_id, "readyToUse": one.ready_to_use,
+            "restoreSize": one.size_bytes})
+    };
+    json!({
+        "volumeGroupSnapshotHandle": taken.group_snapshot_id,
+        "creationTime": taken.creation_time.and_then(|at| Timestamp::from_second(at.seconds).ok()),
+        "readyToUse": taken.ready_to_use,
+        "volumeSnapshotInfoList": taken.snapshots.iter().map(member).collect::<Vec<_>>(),
+        "error": null,
+    })
+}
+
+/// Where the driver's answer was lost, the same call says the ids.
+async fn delete(context: &Context, content: &DynamicObject) -> Result<(), Obstacle> {
+    let mut known = content.data["status"].clone();
+    if known["volumeGroupSnapshotHandle"].is_null() {
+        known = match ask(context, content).await {
+            Err(Obstacle::Csi(error)) if error.is_final() => return Ok(()),
+            status => status?,
+        };
+    }
+    let members = known["volumeSnapshotInfoList"].as_array().into_iter().flatten();
+    let ids = members.map(|one| text(&one["snapshotHandle"]).to_owned()).collect();
+    Ok(context.csi.delete_group(text(&known["volumeGroupSnapshotHandle"]).to_owned(), ids).await?)
+}

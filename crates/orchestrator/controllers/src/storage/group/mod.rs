@@ -1,0 +1,74 @@
+//! VolumeGroupSnapshots: snapshots of all claims with some labels, of one moment. At work while their definitions are
+//! installed.
+//!
+//! `wish` makes a content that names the volumes, `content` has the driver take them, `members` makes a VolumeSnapshot of
+//! each, from which claims are made as from any other. These objects are few: each look reads them from the server.
+
+mod content;
+mod members;
+mod objects;
+mod wish;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use cairn_events::WatchBackoff;
+use futures::StreamExt;
+use kube::ResourceExt;
+use kube::runtime::{WatchStreamExt, watcher};
+
+use crate::base::queue::{Queue, Verdict};
+use crate::base::reconcile::Context;
+use crate::cluster::garbage::{self, Kind};
+use objects::{CLASS, CONTENT, GROUP, WISH, api, resource, whose};
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Key {
+    /// Namespace and name.
+    Wish(String, String),
+    Content(String),
+}
+
+/// Works until it is dropped.
+pub(crate) async fn run(context: Arc<Context>) {
+    garbage::with_kinds(&context.client, |_, kinds| serve(&context, kinds)).await;
+}
+
+async fn serve(context: &Context, kinds: Vec<Kind>) {
+    let is_served = |name: &str| kinds.iter().any(|kind| kind.resource == resource(GROUP, name));
+    if !(is_served(WISH) && is_served(CONTENT) && is_served(CLASS)) {
+        return std::future::pending().await;
+    }
+    let queue = Queue::new();
+    tokio::join!(follow(context, &queue, WISH), follow(context, &queue, CONTENT), work(context, &queue));
+}
+
+async fn follow(context: &Context, queue: &Queue<Key>, kind: &str) {
+    let events = watcher(api(context, GROUP, kind, ""), watcher::Config::default()).backoff(WatchBackoff::default());
+    let mut objects = std::pin::pin!(events.touched_objects());
+    while let Some(object) = objects.next().await {
+        match object {
+            Ok(wish) if kind == WISH => queue.add(Key::Wish(wish.namespace().unwrap_or_default(), wish.name_any())),
+            Ok(content) => {
+                queue.add(Key::Content(content.name_any()));
+                queue.add(Key::Wish(whose(&content, "namespace").to_owned(), whose(&content, "name").to_owned()));
+            }
+            Err(error) => tracing::debug!(%error, kind, "the watch broke off; it is tried again"),
+        }
+    }
+}
+
+async fn work(context: &Context, queue: &Queue<Key>) {
+    loop {
+        let key = queue.next().await;
+        let result = match &key {
+            Key::Wish(namespace, name) => wish::look(context, namespace, name).await,
+            Key::Content(name) => content::look(context, name).await,
+        };
+        let verdict = result.unwrap_or_else(|obstacle| {
+            tracing::info!(?key, %obstacle, "it is tried again");
+            if obstacle.is_conflict() { Verdict::After(Duration::from_millis(20)) } else { Verdict::Failed }
+        });
+        queue.done(&key, verdict);
+    }
+}

@@ -1,0 +1,153 @@
+//! Takes the step that was decided for a snapshot.
+
+use std::time::Duration;
+
+use cairn_events::Severity;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ApiResource, DeleteParams, DynamicObject, PostParams};
+use kube::{Api, ResourceExt};
+use serde_json::{Value, json};
+
+use super::decide::Step;
+use super::names::{BEING_DELETED, CONTENT_FINALIZER, FINALIZERS};
+use crate::base::queue::Verdict;
+use crate::base::reconcile::{Context, Look, Obstacle, patch, patch_status, without_finalizers};
+use crate::base::snapshot_kinds::{VolumeSnapshot, VolumeSnapshotContent};
+
+/// What should come by a watch is looked for again after this.
+const SECOND_LOOK: Duration = Duration::from_secs(60);
+/// What a watch is about to bring.
+const SOON: Duration = Duration::from_millis(50);
+
+/// Takes a step. `content`: the one from which it was decided.
+pub(super) async fn take(
+    context: &Context,
+    snapshot: &VolumeSnapshot,
+    content: Option<&VolumeSnapshotContent>,
+    step: Step,
+) -> Look {
+    let snapshots = context.within::<VolumeSnapshot>(&snapshot.namespace().unwrap_or_default());
+    let contents = context.cluster::<VolumeSnapshotContent>();
+    match (step, content) {
+        (Step::Protect, _) => {
+            let mut finalizers = without_finalizers(snapshot, &FINALIZERS);
+            finalizers.extend(FINALIZERS.map(str::to_owned));
+            patch(&snapshots, snapshot, json!({"metadata": {"finalizers": finalizers}})).await?;
+        }
+        (Step::SetClass(name), _) => {
+            patch(&snapshots, snapshot, json!({"spec": {"volumeSnapshotClassName": name}})).await?;
+        }
+        (Step::Make(spec), _) => make(context, snapshot, spec).await?,
+        (Step::Tell(status), _) => tell(context, &snapshots, snapshot, status).await?,
+        (Step::Lose(name), _) => {
+            if contents.get_opt(&name).await?.is_some() {
+                return Ok(Verdict::After(SOON));
+            }
+            let message = format!("VolumeSnapshotContent is missing: there is none named {name}");
+            fail(context, &snapshots, snapshot, "SnapshotContentMissing", &message).await?;
+            return Ok(Verdict::After(SECOND_LOOK));
+        }
+        (Step::Fail { reason, message }, _) => {
+            fail(context, &snapshots, snapshot, reason, &message).await?;
+            return Ok(Verdict::After(SECOND_LOOK));
+        }
+        (Step::Hold(message), _) => {
+            context.say(snapshot, Severity::Warning, "SnapshotDeletePending", &message).await;
+            return Ok(Verdict::After(SECOND_LOOK));
+        }
+        (Step::Tie, Some(content)) => {
+            let mut spec = json!({"volumeSnapshotRef": {"uid": snapshot.metadata.uid}});
+            if let Some(class) = &snapshot.spec.volume_snapshot_class_name {
+                spec["volumeSnapshotClassName"] = json!(class);
+            }
+            patch(&contents, content, json!({"spec": spec})).await?;
+        }
+        (Step::Mark, Some(content)) => {
+            patch(&contents, content, json!({"metadata": {"annotations": {BEING_DELETED: "yes"}}})).await?;
+        }
+        (Step::DeleteContent, Some(content)) => {
+            contents.delete(&content.name_any(), &DeleteParams::default()).await?;
+        }
+        (Step::LetGo, _) => return let_go(&snapshots, &contents, snapshot).await,
+        (Step::Rest | Step::Tie | Step::Mark | Step::DeleteContent, _) => {}
+    }
+    Ok(Verdict::Settled)
+}
+
+/// The content carries the snapshot's uid in its name, so that a repeated step finds what the first one made.
+async fn make(context: &Context, snapshot: &VolumeSnapshot, spec: Value) -> Result<(), Obstacle> {
+    let kind = ApiResource::erase::<VolumeSnapshotContent>(&());
+    let mut content = DynamicObject::new(&snapshot.content_name(), &kind).data(json!({"spec": spec}));
+    content.metadata.finalizers = Some(vec![CONTENT_FINALIZER.to_owned()]);
+    let contents: Api<DynamicObject> = Api::all_with(context.client.clone(), &kind);
+    match contents.create(&PostParams::default(), &content).await {
+        Err(kube::Error::Api(status)) if status.code == 409 => {}
+        other => drop(other?),
+    }
+    let message = format!("Waiting for a snapshot {} to be created by the CSI driver.", shown(snapshot));
+    context.say(snapshot, Severity::Normal, "CreatingSnapshot", &message).await;
+    let status = json!({"boundVolumeSnapshotContentName": snapshot.content_name(), "readyToUse": false, "error": null});
+    let snapshots = context.within::<VolumeSnapshot>(&snapshot.namespace().unwrap_or_default());
+    patch_status(&snapshots, snapshot, json!({"status": status})).await.map(drop)
+}
+
+fn shown(snapshot: &VolumeSnapshot) -> String {
+    format!("{}/{}", snapshot.namespace().unwrap_or_default(), snapshot.name_any())
+}
+
+async fn tell(
+    context: &Context,
+    snapshots: &Api<VolumeSnapshot>,
+    snapshot: &VolumeSnapshot,
+    status: Value,
+) -> Result<(), Obstacle> {
+    if let Some(error) = status["error"]["message"].as_str() {
+        context.say(snapshot, Severity::Warning, "SnapshotCreationFailed", error).await;
+    }
+    let now = patch_status(snapshots, snapshot, json!({"status": status})).await?;
+    if now.is_taken() && !snapshot.is_taken() {
+        let message = format!("Snapshot {} was successfully created by the CSI driver.", shown(snapshot));
+        context.say(snapshot, Severity::Normal, "SnapshotCreated", &message).await;
+    }
+    if now.is_ready() && !snapshot.is_ready() {
+        let message = format!("Snapshot {} is ready to use.", shown(snapshot));
+        context.say(snapshot, Severity::Normal, "SnapshotReady", &message).await;
+    }
+    Ok(())
+}
+
+/// The same message is written once: each write brings the snapshot back by its watch.
+async fn fail(
+    context: &Context,
+    snapshots: &Api<VolumeSnapshot>,
+    snapshot: &VolumeSnapshot,
+    reason: &str,
+    message: &str,
+) -> Result<(), Obstacle> {
+    let said = snapshot.status.as_ref().and_then(|status| status.error.as_ref()?.message.as_deref());
+    if said != Some(message) {
+        let error = json!({"message": message, "time": Timestamp::now()});
+        let change = json!({"status": {"readyToUse": false, "error": error}});
+        patch_status(snapshots, snapshot, change).await?;
+    }
+    context.say(snapshot, Severity::Warning, reason, message).await;
+    Ok(())
+}
+
+/// The store may not know of a content that was made a moment ago: the server is asked before the hold is lifted.
+async fn let_go(
+    snapshots: &Api<VolumeSnapshot>,
+    contents: &Api<VolumeSnapshotContent>,
+    snapshot: &VolumeSnapshot,
+) -> Look {
+    let content = contents.get_opt(&snapshot.content_name()).await?;
+    let unseen = content.filter(|content| content.is_of(snapshot)).is_some_and(|content| {
+        content.spec.deletion_policy == "Delete" || !content.annotations().contains_key(BEING_DELETED)
+    });
+    if unseen {
+        return Ok(Verdict::After(SOON));
+    }
+    let finalizers = without_finalizers(snapshot, &FINALIZERS);
+    patch(snapshots, snapshot, json!({"metadata": {"finalizers": finalizers}})).await?;
+    Ok(Verdict::Settled)
+}

@@ -1,0 +1,348 @@
+//! VolumeSnapshotContents of our driver: taken, checked until they are ready, and deleted, by CSI.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use cairn_events::Severity;
+use cairn_proto::csi;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{Api, ResourceExt};
+use kube::runtime::reflector::ObjectRef;
+use serde_json::{Value, json};
+
+use super::names::CONTENT_FINALIZER;
+use crate::base::csi::Driver;
+use crate::base::queue::Verdict;
+use crate::base::reconcile::{
+    Context, Look, Obstacle, has_finalizer, patch, patch_status, with_finalizer, without_finalizers,
+};
+use crate::base::snapshot_kinds::{VolumeSnapshot, VolumeSnapshotContent};
+
+/// A driver that is still at work on a snapshot is asked again after this.
+const NOT_READY: Duration = Duration::from_secs(1);
+/// What should come by a watch is looked for again after this.
+const SECOND_LOOK: Duration = Duration::from_secs(60);
+/// Parameters with this prefix are for the controllers and not for the driver.
+const RESERVED: &str = "csi.storage.k8s.io/";
+
+/// The next step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Step {
+    /// Nothing is left to do, or not by us.
+    Rest,
+    /// Ask the driver who it is, then decide again.
+    MeetDriver,
+    /// Keep it until the driver has deleted what it stands for.
+    Protect,
+    /// Have the driver take the snapshot.
+    Take,
+    /// Ask the driver for a snapshot that it is said to have.
+    Check,
+    /// Somebody must do something first, and this is what.
+    Wait(&'static str, String),
+    /// Have the driver delete the snapshot, then let go.
+    Delete,
+    /// What it stands for is kept.
+    LetGo,
+}
+
+/// Decides. `snapshot`: the one that the content is bound to, if it is there.
+fn decide(content: &VolumeSnapshotContent, snapshot: Option<&VolumeSnapshot>, driver: Option<&Driver>) -> Step {
+    let deleting = content.metadata.deletion_timestamp.is_some();
+    let protected = has_finalizer(content, CONTENT_FINALIZER);
+    if deleting && !protected {
+        return Step::Rest;
+    }
+    let Some(driver) = driver else { return Step::MeetDriver };
+    let theirs = &content.spec.driver;
+    if *theirs != driver.name {
+        let message = format!(
+            "Waiting for the external snapshotter of driver '{theirs}'; this cluster runs '{}'. Start the other, or use a \
+             snapshot class whose driver is '{}'",
+            driver.name, driver.name
+        );
+        return if content.is_ready() || deleting { Step::Rest } else { Step::Wait("ExternalSnapshotting", message) };
+    }
+    if deleting {
+        return match snapshot.filter(|snapshot| snapshot.metadata.deletion_timestamp.is_none()) {
+            Some(snapshot) => {
+                let (namespace, name) = (snapshot.namespace().unwrap_or_default(), snapshot.name_any());
+                Step::Wait("InUse", format!("deleted when VolumeSnapshot {namespace}/{name} is, which is bound to it"))
+            }
+            None if content.spec.deletion_policy == "Delete" => Step::Delete,
+            None => Step::LetGo,
+        };
+    }
+    match content.spec.source.snapshot_handle {
+        _ if !protected => Step::Protect,
+        _ if content.is_ready() => Step::Rest,
+        Some(_) => Step::Check,
+        None => Step::Take,
+    }
+}
+
+/// Looks at a content and takes the next step.
+pub(crate) async fn look(context: &Context, name: &str) -> Look {
+    let Some(content) = context.world.content(name) else { return Ok(Verdict::Settled) };
+    let content = content.as_ref();
+    let reference = &content.spec.volume_snapshot_ref;
+    let (namespace, named) = (reference.namespace.clone().unwrap_or_default(), reference.name.clone());
+    let snapshot = context.world.snapshot(&namespace, &named.unwrap_or_default());
+    let snapshot = snapshot.filter(|snapshot| content.is_of(snapshot));
+    let contents = context.cluster::<VolumeSnapshotContent>();
+    match decide(content, snapshot.as_deref(), context.csi.known_driver()) {
+        Step::Rest => {}
+        Step::MeetDriver => {
+            context.csi.driver().await?;
+            return Ok(Verdict::After(Duration::ZERO));
+        }
+        Step::Protect => {
+            let change = json!({"metadata": {"finalizers": with_finalizer(content, CONTENT_FINALIZER)}});
+            patch(&contents, content, change).await?;
+        }
+        Step::Take => return take(context, &contents, content).await,
+        Step::Check => return check(context, &contents, content).await,
+        Step::Wait(reason, message) => {
+            context.say(content, Severity::Normal, reason, &message).await;
+            return Ok(Verdict::After(SECOND_LOOK));
+        }
+        Step::Delete => return delete(context, &contents, content).await,
+        Step::LetGo => let_go(&contents, content).await?,
+    }
+    Ok(Verdict::Settled)
+}
+
+/// What the driver is asked for, or why it cannot be asked. The snapshot's uid is in the name: a repeated call finds what the
+/// first one took.
+fn wanted(
+    content: &VolumeSnapshotContent,
+    parameters: BTreeMap<String, String>,
+) -> Result<csi::CreateSnapshotRequest, String> {
+    if let Some(unknown) = parameters.keys().find(|name| name.starts_with(RESERVED)) {
+        return Err(format!("the parameter {unknown} is not supported; remove it from the snapshot class"));
+    }
+    let uid = content.spec.volume_snapshot_ref.uid.as_deref().unwrap_or_default();
+    Ok(csi::CreateSnapshotRequest {
+        source_volume_id: content.spec.source.volume_handle.clone().unwrap_or_default(),
+        name: format!("snapshot-{uid}"),
+        parameters: parameters.into_iter().collect::<HashMap<String, String>>(),
+        ..csi::CreateSnapshotRequest::default()
+    })
+}
+
+/// The parameters of its class. One that is gone meanwhile had its say when the content was made.
+fn parameters(context: &Context, content: &VolumeSnapshotContent) -> BTreeMap<String, String> {
+    let class = content.spec.volume_snapshot_class_name.as_deref();
+    let class = class.and_then(|name| context.world.snapshot_classes.get(&ObjectRef::new(name)));
+    class.and_then(|class| class.parameters.clone()).unwrap_or_default()
+}
+
+async fn take(context: &Context, contents: &Api<VolumeSnapshotContent>, content: &VolumeSnapshotContent) -> Look {
+    const REASON: &str = "SnapshotCreationFailed";
+    let able = context.csi.known_driver().is_some_and(|driver| driver.snapshots);
+    let asked = match able {
+        true => wanted(content, parameters(context, content)),
+        false => Err(format!("the driver {} cannot take snapshots", content.spec.driver)),
+    };
+    let asked = match asked {
+        Ok(asked) => asked,
+        Err(why) => {
+            fail(context, contents, content, REASON, &format!("Failed to create snapshot: {why}")).await?;
+            return Ok(Verdict::After(SECOND_LOOK));
+        }
+    };
+    match context.csi.take_snapshot(asked).await {
+        Ok(taken) => tell(contents, content, &taken).await,
+        Err(error) => {
+            let volume = content.spec.source.volume_handle.as_deref().unwrap_or_default();
+            let message =
+                format!("Failed to create snapshot: failed to take snapshot of the volume {volume}: {}", error.message);
+            fail(context, contents, content, REASON, &message).await?;
+            Err(error.into())
+        }
+    }
+}
+
+/// A snapshot that was there before its object. A driver that cannot say how it is has it ready.
+async fn check(context: &Context, contents: &Api<VolumeSnapshotContent>, content: &VolumeSnapshotContent) -> Look {
+    const REASON: &str = "SnapshotContentCheckandUpdateFailed";
+    let handle = content.handle().unwrap_or_default();
+    if !context.csi.driver().await?.lists_snapshots {
+        let taken = csi::Snapshot { snapshot_id: handle.to_owned(), ready_to_use: true, ..csi::Snapshot::default() };
+        return tell(contents, content, &taken).await;
+    }
+    match context.csi.find_snapshot(handle).await {
+        Ok(Some(found)) => tell(contents, content, &found).await,
+        Ok(None) => {
+            let message = format!(
+                "Failed to check and update snapshot content: the driver has no snapshot with id {handle}, or it is not \
+                 ready yet"
+            );
+            fail(context, contents, content, REASON, &message).await?;
+            Ok(Verdict::After(SECOND_LOOK))
+        }
+        Err(error) => {
+            let message = format!("Failed to check and update snapshot content: {}", error.message);
+            fail(context, contents, content, REASON, &message).await?;
+            Err(error.into())
+        }
+    }
+}
+
+async fn tell(contents: &Api<VolumeSnapshotContent>, content: &VolumeSnapshotContent, taken: &csi::Snapshot) -> Look {
+    // Where the driver names no moment it is the one of its first answer.
+    let known = content.status.as_ref().and_then(|status| status.creation_time);
+    let now = || i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
+    let status = status(taken, known.unwrap_or_else(now));
+    patch_status(contents, content, json!({"status": status})).await?;
+    Ok(if taken.ready_to_use { Verdict::Settled } else { Verdict::After(NOT_READY) })
+}
+
+/// What a content says of its snapshot; `otherwise` is its moment in nanoseconds where the driver names none, and a size of
+/// 0 is an unknown one.
+fn status(taken: &csi::Snapshot, otherwise: i64) -> Value {
+    let at = taken.creation_time.as_ref();
+    let nanos = at.map(|at| at.seconds.saturating_mul(1_000_000_000).saturating_add(i64::from(at.nanos)));
+    let mut status = json!({
+        "snapshotHandle": taken.snapshot_id,
+        "creationTime": nanos.unwrap_or(otherwise),
+        "readyToUse": taken.ready_to_use,
+        "error": null,
+    });
+    if taken.size_bytes > 0 {
+        status["restoreSize"] = json!(taken.size_bytes);
+    }
+    status
+}
+
+/// The same message is written once: each write brings the content back by its watch.
+async fn fail(
+    context: &Context,
+    contents: &Api<VolumeSnapshotContent>,
+    content: &VolumeSnapshotContent,
+    reason: &str,
+    message: &str,
+) -> Result<(), Obstacle> {
+    let said = content.status.as_ref().and_then(|status| status.error.as_ref()?.message.as_deref());
+    if said != Some(message) {
+        let error = json!({"message": message, "time": Timestamp::now()});
+        patch_status(contents, content, json!({"status": {"readyToUse": false, "error": error}})).await?;
+    }
+    context.say(content, Severity::Warning, reason, message).await;
+    Ok(())
+}
+
+/// What is bound at the server is not what was decided about.
+async fn is_wanted(context: &Context, content: &VolumeSnapshotContent) -> Result<bool, Obstacle> {
+    let reference = &content.spec.volume_snapshot_ref;
+    let snapshots = context.within::<VolumeSnapshot>(reference.namespace.as_deref().unwrap_or_default());
+    let snapshot = snapshots.get_opt(reference.name.as_deref().unwrap_or_default()).await?;
+    Ok(snapshot.is_some_and(|snapshot| content.is_of(&snapshot) && snapshot.metadata.deletion_timestamp.is_none()))
+}
+
+async fn delete(context: &Context, contents: &Api<VolumeSnapshotContent>, content: &VolumeSnapshotContent) -> Look {
+    if is_wanted(context, content).await? {
+        return Ok(Verdict::After(NOT_READY));
+    }
+    let deleted = match content.handle() {
+        Some(handle) => context.csi.delete_snapshot(handle).await,
+        None => delete_unseen(context, content).await,
+    };
+    if let Err(error) = deleted {
+        let message = format!("Failed to delete snapshot: {}", error.message);
+        context.say(content, Severity::Warning, "SnapshotDeleteError", &message).await;
+        return Err(error.into());
+    }
+    let_go(contents, content).await?;
+    Ok(Verdict::Settled)
+}
+
+/// The driver may have taken it, and its answer was lost: the same call says its id. Nothing stays behind unseen.
+async fn delete_unseen(context: &Context, content: &VolumeSnapshotContent) -> Result<(), crate::base::csi::CsiError> {
+    let Ok(asked) = wanted(content, parameters(context, content)) else { return Ok(()) };
+    match context.csi.take_snapshot(asked).await {
+        Ok(taken) => context.csi.delete_snapshot(&taken.snapshot_id).await,
+        Err(error) if error.is_final() => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+async fn let_go(contents: &Api<VolumeSnapshotContent>, content: &VolumeSnapshotContent) -> Result<(), Obstacle> {
+    let finalizers = without_finalizers(content, &[CONTENT_FINALIZER]);
+    patch(contents, content, json!({"metadata": {"finalizers": finalizers}})).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::base::reconcile::given::object;
+
+    fn content(source: Value, change: impl FnOnce(&mut Value)) -> Arc<VolumeSnapshotContent> {
+        let mut manifest = json!({
+            "metadata": {"name": "c", "finalizers": [CONTENT_FINALIZER]},
+            "spec": {"source": source, "driver": "d", "deletionPolicy": "Delete",
+                "volumeSnapshotRef": {"namespace": "ns", "name": "s", "uid": "u"}},
+        });
+        change(&mut manifest);
+        object(manifest)
+    }
+
+    fn snapshot(deleted: Value) -> Arc<VolumeSnapshot> {
+        object(json!({"metadata": {"name": "s", "namespace": "ns", "uid": "u", "deletionTimestamp": deleted},
+            "spec": {"source": {"persistentVolumeClaimName": "data"}}}))
+    }
+
+    fn step(content: &VolumeSnapshotContent, snapshot: Option<&VolumeSnapshot>) -> Step {
+        let driver = Driver { name: "d".to_owned(), ..Driver::default() };
+        decide(content, snapshot, Some(&driver))
+    }
+
+    #[test]
+    fn a_content_is_taken_or_found() {
+        let taken = || json!({"volumeHandle": "1"});
+        let there = snapshot(Value::Null);
+        assert_eq!(step(&content(taken(), |_| {}), Some(&there)), Step::Take);
+        assert_eq!(step(&content(json!({"snapshotHandle": "7"}), |_| {}), None), Step::Check);
+        assert_eq!(decide(&content(taken(), |_| {}), Some(&there), None), Step::MeetDriver);
+        let bare = content(taken(), |content| content["metadata"]["finalizers"] = json!([]));
+        assert_eq!(step(&bare, Some(&there)), Step::Protect);
+        let ready = content(taken(), |content| content["status"] = json!({"readyToUse": true}));
+        assert_eq!(step(&ready, Some(&there)), Step::Rest);
+        let foreign = content(taken(), |content| content["spec"]["driver"] = json!("other"));
+        assert!(matches!(step(&foreign, Some(&there)), Step::Wait("ExternalSnapshotting", _)));
+    }
+
+    #[test]
+    fn a_deleted_content_waits_for_its_snapshot_and_the_policy_decides() {
+        let now = json!("2026-01-01T00:00:00Z");
+        let deleted = |policy: &str| {
+            content(json!({"volumeHandle": "1"}), |content| {
+                content["metadata"]["deletionTimestamp"] = now.clone();
+                content["spec"]["deletionPolicy"] = json!(policy);
+            })
+        };
+        assert!(matches!(step(&deleted("Delete"), Some(&snapshot(Value::Null))), Step::Wait("InUse", _)));
+        assert_eq!(step(&deleted("Delete"), Some(&snapshot(now.clone()))), Step::Delete);
+        assert_eq!(step(&deleted("Delete"), None), Step::Delete);
+        assert_eq!(step(&deleted("Retain"), None), Step::LetGo);
+    }
+
+    #[test]
+    fn a_content_becomes_a_request_and_the_answer_its_status() {
+        let of_volume = content(json!({"volumeHandle": "1"}), |_| {});
+        let asked = wanted(&of_volume, BTreeMap::new()).unwrap();
+        assert_eq!((asked.name.as_str(), asked.source_volume_id.as_str()), ("snapshot-u", "1"));
+        let secret = [("csi.storage.k8s.io/snapshotter-secret-name".to_owned(), "s".to_owned())].into();
+        assert!(wanted(&of_volume, secret).unwrap_err().contains("snapshotter-secret-name is not supported"));
+        let taken =
+            csi::Snapshot { snapshot_id: "7".into(), size_bytes: 1 << 30, ready_to_use: true, ..Default::default() };
+        let says = status(&taken, 5_000_000_000);
+        assert_eq!(
+            says,
+            json!({"snapshotHandle": "7", "creationTime": 5_000_000_000i64, "readyToUse": true, "error": null,
+                "restoreSize": 1 << 30})
+        );
+    }
+}

@@ -1,0 +1,114 @@
+//! Deployments keep ReplicaSets, ReplicaSets keep pods.
+//!
+//! - `replica_set` keeps the number of pods, which `replicas` counts and chooses from.
+//! - `deployment` keeps a ReplicaSet for each template there was; `rollout` says how many pods each may have, `progress`
+//!   tells how far it is, `revision` numbers them.
+//!
+//! Whose an object is stands in its controlling owner reference. One without an owner that the selector matches is taken
+//! in, and one that no longer matches is let go: `owned` has the rules for both kinds.
+
+mod deployment;
+mod progress;
+mod replica_set;
+mod replicas;
+mod revision;
+mod rollout;
+mod suffix;
+
+use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::ResourceExt;
+use kube::runtime::reflector::ObjectRef;
+
+use crate::base::key::{Key, Routed};
+use crate::base::owned;
+use crate::base::world::World;
+
+pub(crate) use deployment::look as look_at_deployment;
+pub(crate) use replica_set::look as look_at_replica_set;
+
+fn set_key(set: &ReplicaSet) -> Key {
+    Key::ReplicaSet(set.namespace().unwrap_or_default(), set.name_any())
+}
+
+fn deployment_key(deployment: &Deployment) -> Key {
+    Key::Deployment(deployment.namespace().unwrap_or_default(), deployment.name_any())
+}
+
+/// What a pod concerns: its ReplicaSet, or those that may take it in.
+pub(crate) fn sets_of(pod: &Pod, world: &World) -> Vec<Key> {
+    match owned::controller(&pod.metadata) {
+        Some(owner) if owner.kind == "ReplicaSet" => {
+            let namespace = pod.namespace().unwrap_or_default();
+            let set = world.replica_sets.get(&ObjectRef::new(&owner.name).within(&namespace));
+            let mut keys = vec![Key::ReplicaSet(namespace.clone(), owner.name.clone())];
+            // A Deployment may wait for its old pods to end, which no longer count for their set.
+            if let Some(deployment) = set.as_ref().and_then(|set| owned::controller(&set.metadata))
+                && pod.metadata.deletion_timestamp.is_some()
+            {
+                keys.push(Key::Deployment(namespace, deployment.name.clone()));
+            }
+            keys
+        }
+        Some(_) => Vec::new(),
+        None => {
+            let sets = world.replica_sets.state().into_iter();
+            let takes = |set: &ReplicaSet| {
+                let selector = set.spec.as_ref().and_then(|spec| owned::selector(&spec.selector));
+                may_take(&set.metadata, selector.as_ref(), &pod.metadata)
+            };
+            sets.filter(|set| takes(set)).map(|set| set_key(&set)).collect()
+        }
+    }
+}
+
+fn may_take(owner: &ObjectMeta, selector: Option<&kube::core::Selector>, object: &ObjectMeta) -> bool {
+    owner.namespace == object.namespace && selector.is_some_and(|selector| owned::matches(selector, object))
+}
+
+/// Every ReplicaSet, for a gap in the watch of pods.
+pub(crate) fn all_sets(world: &World) -> Vec<Key> {
+    world.replica_sets.state().iter().map(|set| set_key(set)).collect()
+}
+
+fn all_deployments(world: &World) -> Vec<Key> {
+    world.deployments.state().iter().map(|deployment| deployment_key(deployment)).collect()
+}
+
+impl Routed for ReplicaSet {
+    fn concerns(&self, world: &World) -> Vec<Key> {
+        let mut keys = vec![set_key(self)];
+        match owned::controller(&self.metadata) {
+            Some(owner) if owner.kind == "Deployment" => {
+                keys.push(Key::Deployment(self.namespace().unwrap_or_default(), owner.name.clone()));
+            }
+            Some(_) => {}
+            None => {
+                let takes = |deployment: &Deployment| {
+                    let selector = deployment.spec.as_ref().and_then(|spec| owned::selector(&spec.selector));
+                    may_take(&deployment.metadata, selector.as_ref(), &self.metadata)
+                };
+                let all = world.deployments.state().into_iter();
+                keys.extend(all.filter(|one| takes(one)).map(|one| deployment_key(&one)));
+            }
+        }
+        keys
+    }
+
+    fn all(world: &World) -> Vec<Key> {
+        [all_sets(world), all_deployments(world)].concat()
+    }
+}
+
+impl Routed for Deployment {
+    fn concerns(&self, world: &World) -> Vec<Key> {
+        let mut keys = crate::workloads::budget::within(world, &self.namespace().unwrap_or_default());
+        keys.push(deployment_key(self));
+        keys
+    }
+
+    fn all(world: &World) -> Vec<Key> {
+        all_deployments(world)
+    }
+}

@@ -1,0 +1,189 @@
+//! Which pods of a set are to be made and which are to go now: a pure function.
+//!
+//! Ordered sets take one step at a time: the next pod is made when all before it are available, and the last goes
+//! first. Parallel ones make and remove all at once. Updates replace one pod after the other in both, the last first,
+//! and none below the partition.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetStatus};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt;
+
+use super::template::{REVISION, split};
+use crate::base::world::has_ended;
+
+/// The picture from which the plan is made.
+pub(super) struct Facts<'a> {
+    pub(super) set: &'a StatefulSet,
+    /// The set's own.
+    pub(super) pods: &'a [Arc<Pod>],
+    /// The revision that pods below the partition have.
+    pub(super) current: &'a str,
+    /// The revision of the template as it is now.
+    pub(super) update: &'a str,
+    pub(super) now: Timestamp,
+}
+
+/// What is to be done.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Plan {
+    /// Ordinals, and whether the pod is made from the newest revision.
+    pub(super) create: Vec<(i32, bool)>,
+    /// Ordinals.
+    pub(super) delete: Vec<i32>,
+    /// When a pod becomes available by time alone.
+    pub(super) look_again: Option<Duration>,
+}
+
+/// What of a set's specification the plan follows.
+struct Shape {
+    ordinals: Range<i32>,
+    ordered: bool,
+    rolling: bool,
+    partition: i32,
+    min_ready: Duration,
+}
+
+impl Shape {
+    fn of(set: &StatefulSet) -> Self {
+        let spec = set.spec.clone().unwrap_or_default();
+        let start = spec.ordinals.and_then(|ordinals| ordinals.start).unwrap_or(0);
+        let strategy = spec.update_strategy.unwrap_or_default();
+        let partition = strategy.rolling_update.and_then(|rolling| rolling.partition).unwrap_or(0);
+        Self {
+            ordinals: start..start.saturating_add(spec.replicas.unwrap_or(1)),
+            ordered: spec.pod_management_policy.as_deref() != Some("Parallel"),
+            rolling: strategy.type_.as_deref() != Some("OnDelete"),
+            partition: start.saturating_add(partition),
+            min_ready: Duration::from_secs(spec.min_ready_seconds.unwrap_or(0).unsigned_abs().into()),
+        }
+    }
+}
+
+fn is_going(pod: &Pod) -> bool {
+    pod.metadata.deletion_timestamp.is_some()
+}
+
+fn revision(pod: &Pod) -> &str {
+    pod.labels().get(REVISION).map_or("", String::as_str)
+}
+
+/// Since when a pod is ready.
+fn ready_since(pod: &Pod) -> Option<Timestamp> {
+    let status = pod.status.as_ref().filter(|status| status.phase.as_deref() == Some("Running"))?;
+    let ready = status.conditions.iter().flatten().find(|one| one.type_ == "Ready" && one.status == "True")?;
+    Some(ready.last_transition_time.as_ref().map_or(Timestamp::MIN, |time| time.0))
+}
+
+/// How long until a ready pod counts as available; `None` for one that is not ready.
+fn available_in(pod: &Pod, min_ready: Duration, now: Timestamp) -> Option<Duration> {
+    let since = ready_since(pod).filter(|_| !is_going(pod))?;
+    Some(min_ready.saturating_sub(Duration::try_from(now.duration_since(since)).unwrap_or_default()))
+}
+
+/// The pods by their ordinals.
+pub(super) fn numbered(pods: &[Arc<Pod>]) -> BTreeMap<i32, &Arc<Pod>> {
+    pods.iter().filter_map(|pod| Some((split(&pod.name_any())?.1, pod))).collect()
+}
+
+/// Makes the plan.
+pub(super) fn plan(facts: &Facts<'_>) -> Plan {
+    let (shape, pods) = (Shape::of(facts.set), numbered(facts.pods));
+    let mut plan = Plan::default();
+    for ordinal in shape.ordinals.clone() {
+        if !fill(facts, &shape, &pods, ordinal, &mut plan) && shape.ordered {
+            return plan;
+        }
+    }
+    for (ordinal, pod) in pods.iter().rev().filter(|(ordinal, _)| !shape.ordinals.contains(*ordinal)) {
+        if !is_going(pod) {
+            plan.delete.push(*ordinal);
+        }
+        if shape.ordered {
+            return plan;
+        }
+    }
+    if shape.rolling {
+        update(facts, &shape, &pods, &mut plan);
+    }
+    plan
+}
+
+/// Sees to one ordinal; true when its pod is available.
+fn fill(facts: &Facts<'_>, shape: &Shape, pods: &BTreeMap<i32, &Arc<Pod>>, ordinal: i32, plan: &mut Plan) -> bool {
+    let Some(pod) = pods.get(&ordinal) else {
+        plan.create.push((ordinal, !shape.rolling || ordinal >= shape.partition));
+        return false;
+    };
+    if is_going(pod) {
+        return false;
+    }
+    match available_in(pod, shape.min_ready, facts.now) {
+        _ if has_ended(pod) => plan.delete.push(ordinal),
+        Some(wait) if wait.is_zero() => return true,
+        Some(wait) => plan.look_again = Some(plan.look_again.map_or(wait, |other| other.min(wait))),
+        None if shape.ordered && is_stuck(facts, shape, pods, ordinal) => plan.delete.push(ordinal),
+        None => {}
+    }
+    false
+}
+
+/// Whether a pod of an old template keeps an ordered set waiting for good: all others are well, it is not, and the
+/// update that may mend it would wait for it. (Kubernetes leaves it to a person to delete such a pod.)
+fn is_stuck(facts: &Facts<'_>, shape: &Shape, pods: &BTreeMap<i32, &Arc<Pod>>, ordinal: i32) -> bool {
+    let outdated = shape.rolling && ordinal >= shape.partition && revision(pods[&ordinal]) != facts.update;
+    let well = |pod: &Pod| available_in(pod, shape.min_ready, facts.now) == Some(Duration::ZERO);
+    outdated && pods.iter().all(|(other, pod)| *other == ordinal || well(pod))
+}
+
+/// Replaces the last pod that has an old revision, if all after it are available.
+fn update(facts: &Facts<'_>, shape: &Shape, pods: &BTreeMap<i32, &Arc<Pod>>, plan: &mut Plan) {
+    for ordinal in shape.ordinals.clone().rev().take_while(|ordinal| *ordinal >= shape.partition) {
+        let Some(pod) = pods.get(&ordinal).filter(|pod| !is_going(pod)) else { return };
+        if revision(pod) != facts.update {
+            if !plan.delete.contains(&ordinal) {
+                plan.delete.push(ordinal);
+            }
+            return;
+        }
+        if available_in(pod, shape.min_ready, facts.now) != Some(Duration::ZERO) {
+            return;
+        }
+    }
+}
+
+/// What the set's status should say.
+pub(super) fn status(facts: &Facts<'_>) -> StatefulSetStatus {
+    let shape = Shape::of(facts.set);
+    let count = |wanted: &dyn Fn(&Pod) -> bool| {
+        i32::try_from(facts.pods.iter().filter(|pod| wanted(pod)).count()).unwrap_or(i32::MAX)
+    };
+    let before = facts.set.status.clone().unwrap_or_default();
+    let replicas = count(&|_| true);
+    let ready = count(&|pod| ready_since(pod).is_some());
+    let updated = count(&|pod| !is_going(pod) && revision(pod) == facts.update);
+    let wanted = i32::try_from(shape.ordinals.len()).unwrap_or(i32::MAX);
+    let complete = [replicas, ready, updated] == [wanted; 3];
+    let current = if complete { facts.update } else { facts.current };
+    StatefulSetStatus {
+        observed_generation: facts.set.metadata.generation,
+        replicas,
+        ready_replicas: Some(ready),
+        available_replicas: Some(count(&|pod| available_in(pod, shape.min_ready, facts.now) == Some(Duration::ZERO))),
+        current_replicas: Some(count(&|pod| !is_going(pod) && revision(pod) == current)),
+        updated_replicas: Some(updated),
+        current_revision: Some(current.to_owned()),
+        update_revision: Some(facts.update.to_owned()),
+        collision_count: Some(0),
+        conditions: before.conditions,
+    }
+}
+
+#[cfg(test)]
+#[path = "plan_tests.rs"]
+mod tests;
