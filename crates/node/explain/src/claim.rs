@@ -1,12 +1,13 @@
 //! A claim: its class, whether it has a volume and why not, and that volume.
 
+use cairn_quantity::bytes;
 use serde_json::{Value, json};
 
 use crate::chain::Link;
 use crate::facts::{Facts, Kind};
 use crate::leaving::{leaving, users};
 use crate::object::{full_name, text};
-use crate::provision::{bytes, class_of, permit};
+use crate::provision::{class_of, permit};
 use crate::start::start_controllers;
 use crate::{pod, volume};
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use cairn_proto::meta::PoolStatus;
+use cairn_quantity::bytes;
 use cairn_types::map::Pool;
 use serde_json::Value;
 
@@ -119,26 +120,6 @@ fn room(pool: &Pool, status: &PoolStatus, more: u64, new: bool) -> Option<String
     })
 }
 
-/// Whole bytes as people write sizes: `10Gi`, `500M`, `1048576`. Rarer notations are none here.
-pub(crate) fn bytes(text: &str) -> Option<u64> {
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (digits, unit) = text.split_at(end);
-    let factor: u64 = match unit {
-        "" => 1,
-        "Ki" => 1 << 10,
-        "Mi" => 1 << 20,
-        "Gi" => GIB,
-        "Ti" => 1 << 40,
-        "Pi" => 1 << 50,
-        "k" => 1_000,
-        "M" => 1_000_000,
-        "G" => 1_000_000_000,
-        "T" => 1_000_000_000_000,
-        _ => return None,
-    };
-    digits.parse::<u64>().ok()?.checked_mul(factor)
-}
-
 /// Bytes in the largest unit that keeps them whole.
 pub(crate) fn human(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
@@ -153,7 +134,7 @@ mod tests {
     #[test]
     fn sizes_are_read_and_shown() {
         assert_eq!((bytes("10Gi"), bytes("500M"), bytes("7")), (Some(10 * GIB), Some(500_000_000), Some(7)));
-        assert_eq!((bytes(""), bytes("1.5Gi"), bytes("99999999999Ti")), (None, None, None));
+        assert_eq!((bytes(""), bytes("1.5Gi"), bytes("99999999999Ti")), (None, Some(1536 << 20), None));
         assert_eq!((human(3 * GIB), human(1536 << 20), human(0)), ("3 GiB".into(), "1536 MiB".into(), "0 B".into()));
     }
 }

@@ -31,7 +31,7 @@ mod subnet;
 mod time;
 
 use api::Api;
-use cairn_quota::quantity;
+use cairn_quantity as quantity;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -7,10 +7,9 @@
 #![forbid(unsafe_code)]
 
 mod pod;
-pub mod quantity;
 
+pub use cairn_quantity::Quantity;
 pub use pod::{covers, total};
-pub use quantity::Quantity;
 
 use serde_json::Value;
 use std::collections::BTreeMap;

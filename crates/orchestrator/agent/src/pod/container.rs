@@ -113,8 +113,9 @@ fn resources(pod: &Pod, container: &Container, node_memory: i64) -> cri::LinuxCo
         own.and_then(|list| list.get(name)).and_then(quantity::milli).and_then(|milli| i64::try_from(milli).ok())
     };
     let bytes = |name: &str, limit: bool| milli(name, limit).map_or(0, |milli| milli / 1000);
-    let shares = milli("cpu", false).map_or(CPU_SHARES_MIN, |milli| (milli * 1024 / 1000).max(CPU_SHARES_MIN));
-    let quota = milli("cpu", true).map(|milli| (milli * CPU_PERIOD_US / 1000).max(CPU_QUOTA_MIN_US));
+    let shares =
+        milli("cpu", false).map_or(CPU_SHARES_MIN, |milli| (milli.saturating_mul(1024) / 1000).max(CPU_SHARES_MIN));
+    let quota = milli("cpu", true).map(|milli| (milli.saturating_mul(CPU_PERIOD_US) / 1000).max(CPU_QUOTA_MIN_US));
     cri::LinuxContainerResources {
         cpu_period: quota.map_or(0, |_| CPU_PERIOD_US),
         cpu_quota: quota.unwrap_or(0),
