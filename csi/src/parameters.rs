@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use cairn_types::map::{FailureDomain, UnknownFailureDomain};
+use cairn_units::{LargestUnit, parse_seconds, parse_size};
 
 /// What may be written in a StorageClass.
 const KNOWN: &str = "pool, replicas, failureDomain, deviceClass, deleteRetention";
@@ -108,7 +109,7 @@ impl Changes {
                 _ if lifted && name == "burst" => parsed.burst_s = Some(0),
                 "iops" => parsed.iops = Some(value.parse().map_err(|_| wrong("a number of operations a second"))?),
                 "bandwidth" => {
-                    parsed.bandwidth = Some(bytes(value).ok_or_else(|| wrong("bytes a second (50Mi)"))?);
+                    parsed.bandwidth = Some(parse_size(value).map_err(|_| wrong("bytes a second (50Mi)"))?);
                 }
                 "burst" => parsed.burst_s = Some(value.parse().map_err(|_| wrong("a number of seconds"))?),
                 name if parsed.placement.take(name, value)? => {}
@@ -119,24 +120,6 @@ impl Changes {
         }
         Ok(parsed)
     }
-}
-
-/// A quantity of bytes as Kubernetes writes whole ones.
-fn bytes(text: &str) -> Option<u64> {
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let factor: u64 = match &text[end..] {
-        "" => 1,
-        "k" => 1_000,
-        "M" => 1_000_000,
-        "G" => 1_000_000_000,
-        "T" => 1_000_000_000_000,
-        "Ki" => 1 << 10,
-        "Mi" => 1 << 20,
-        "Gi" => 1 << 30,
-        "Ti" => 1 << 40,
-        _ => return None,
-    };
-    text[..end].parse::<u64>().ok()?.checked_mul(factor)
 }
 
 impl Parameters {
@@ -174,21 +157,7 @@ impl Parameters {
 
 /// Seconds: `24h`, `7d`, `90s`; `0` needs no unit.
 fn period(value: &str) -> Result<u64, ParameterError> {
-    let unit = |suffix| match suffix {
-        "s" => Some(1),
-        "m" => Some(60),
-        "h" => Some(3600),
-        "d" => Some(86_400),
-        _ => None,
-    };
-    let end = value.find(|c: char| !c.is_ascii_digit()).unwrap_or(value.len());
-    let (number, suffix) = value.split_at(end);
-    let seconds = match (number.parse::<u64>().ok(), suffix) {
-        (Some(0), "") => Some(0),
-        (Some(number), suffix) => unit(suffix).and_then(|unit| number.checked_mul(unit)),
-        (None, _) => None,
-    };
-    seconds.ok_or_else(|| ParameterError::Retention(value.to_owned()))
+    parse_seconds(value, LargestUnit::Day).ok_or_else(|| ParameterError::Retention(value.to_owned()))
 }
 
 fn replicas(value: &str) -> Result<u32, ParameterError> {

@@ -7,6 +7,7 @@ use cairn_meta_client::MetaClient;
 use cairn_proto::meta;
 use cairn_types::map::{ClusterMap, PgConfig};
 use cairn_types::{OsdId, PgId, PoolId};
+use cairn_units::{LargestUnit, parse_seconds};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -118,18 +119,7 @@ fn parse_pg(text: &str) -> Result<PgId, String> {
 /// # Errors
 /// A sentence that shows what would be right.
 pub(crate) fn parse_period(text: &str) -> Result<u64, String> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = match &text[digits.len()..] {
-        "w" => 7 * 24 * 3600,
-        "d" => 24 * 3600,
-        "h" => 3600,
-        "m" => 60,
-        "s" => 1,
-        "" if digits == "0" => 1,
-        _ => 0,
-    };
-    let seconds = digits.parse::<u64>().ok().and_then(|count| count.checked_mul(unit)).filter(|_| unit > 0);
-    seconds.ok_or_else(|| format!("`{text}` is not a period; write 12h, 1d or 4w"))
+    parse_seconds(text, LargestUnit::Week).ok_or_else(|| format!("`{text}` is not a period; write 12h, 1d or 4w"))
 }
 
 // ------------------------------------------------------------------------------------------------------------ scrub

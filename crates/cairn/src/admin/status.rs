@@ -1,6 +1,7 @@
 //! `cairn status` and `cairn health`.
 
 use cairn_proto::meta;
+use cairn_units::{LargestUnit, parse_seconds};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
@@ -108,16 +109,7 @@ pub(crate) enum HealthVerb {
 /// Seconds of `30s`, `5m`, `1h`, `7d`.
 fn duration(text: &str) -> Result<u64, String> {
     let wrong = || format!("`{text}` is no duration; write 30m, 1h or 7d");
-    let split = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;
-    let (number, unit) = text.split_at(split);
-    let seconds = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86_400,
-        _ => return Err(wrong()),
-    };
-    number.parse::<u64>().ok().filter(|n| *n > 0).and_then(|n| n.checked_mul(seconds)).ok_or_else(wrong)
+    parse_seconds(text, LargestUnit::Day).filter(|seconds| *seconds > 0).ok_or_else(wrong)
 }
 
 /// What is wrong, and what to do about it. The exit code says whether anything is.
