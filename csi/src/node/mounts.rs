@@ -3,31 +3,13 @@
 use std::ffi::CString;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
+pub(super) use cairn_mountinfo::{Mount, read as table};
 use rustix::mount::{MountFlags, UnmountFlags};
 
 use crate::filesystem::Filesystem;
-
-/// One line of this process's mount table.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Mount {
-    pub(super) point: PathBuf,
-    /// What was mounted: a device, for filesystems on one.
-    pub(super) source: PathBuf,
-    pub(super) filesystem: String,
-    /// This mount, or the whole filesystem, takes no writes.
-    pub(super) read_only: bool,
-    /// The filesystem takes no writes though this mount would let them pass: the kernel stopped them after an error.
-    pub(super) forced_read_only: bool,
-}
-
-/// The whole table, in the order of mounting.
-pub(super) fn table() -> io::Result<Vec<Mount>> {
-    let text = std::fs::read("/proc/self/mountinfo")?;
-    Ok(String::from_utf8_lossy(&text).lines().filter_map(parse).collect())
-}
 
 /// What is visible at a path; the topmost, where several are stacked.
 pub(super) fn at(point: &Path) -> io::Result<Option<Mount>> {
@@ -38,32 +20,6 @@ pub(super) fn at(point: &Path) -> io::Result<Option<Mount>> {
         Ok(point) => point,
     };
     Ok(table()?.into_iter().rfind(|mount| mount.point == point))
-}
-
-/// proc(5): `id parent major:minor root point options [optional...] - type source super-options`.
-fn parse(line: &str) -> Option<Mount> {
-    let (left, right) = line.split_once(" - ")?;
-    let mut left = left.split(' ').skip(4);
-    let (point, options) = (left.next()?, left.next()?);
-    let mut right = right.split(' ');
-    let (filesystem, source, of_super) = (right.next()?, right.next()?, right.next().unwrap_or_default());
-    let has = |options: &str, word: &str| options.split(',').any(|option| option == word);
-    let (here, everywhere) = (has(options, "ro"), has(of_super, "ro"));
-    // Who mounts read-only sets both; an error sets the filesystem's alone, or one of the newer words.
-    let stopped = has(of_super, "emergency_ro") || has(of_super, "shutdown");
-    Some(Mount {
-        point: plain(point).into(),
-        source: plain(source).into(),
-        filesystem: filesystem.to_owned(),
-        read_only: here || everywhere,
-        forced_read_only: (everywhere && !here) || stopped,
-    })
-}
-
-/// The kernel writes space, tab, newline and backslash as three octal digits.
-fn plain(field: &str) -> String {
-    let codes = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
-    codes.iter().fold(field.to_owned(), |text, (code, plain)| text.replace(code, plain))
 }
 
 /// Mounts a filesystem. Options that the kernel has flags for become flags, the others are the filesystem's own.
@@ -172,24 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_the_table_is_read_whole() {
-        let line = "98 29 7:3 / /pods/a\\040b rw,noatime shared:5 master:2 - ext4 /dev/loop3 ro,errors=continue";
-        let expected = Mount {
-            point: "/pods/a b".into(),
-            source: "/dev/loop3".into(),
-            filesystem: "ext4".into(),
-            read_only: true,
-            forced_read_only: true,
-        };
-        assert_eq!(parse(line), Some(expected));
-        let forced = |options: &str, of_super: &str| {
-            let line = format!("98 29 7:3 / /pods/a {options} shared:5 - ext4 /dev/loop3 {of_super}");
-            parse(&line).unwrap().forced_read_only
-        };
-        assert!(!forced("rw", "rw,errors=remount-ro") && !forced("ro", "rw"), "published read-only");
-        assert!(!forced("ro", "ro"), "attached read-only");
-        assert!(forced("rw", "ro") && forced("rw", "rw,emergency_ro") && forced("ro", "rw,shutdown"));
-        assert_eq!(parse("nonsense"), None);
+    fn the_mount_at_a_path_is_found() {
         assert!(at(Path::new("/proc")).unwrap().is_some_and(|mount| mount.filesystem == "proc"));
         assert_eq!(at(Path::new("/no/such/path")).unwrap(), None);
     }

@@ -7,8 +7,8 @@ use rustix::mount::UnmountFlags;
 /// Mount points at or below `root`, the deepest first.
 #[must_use]
 pub(crate) fn beneath(root: &Path) -> Vec<PathBuf> {
-    let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let mut points: Vec<PathBuf> = table.lines().filter_map(mount_point).filter(|p| p.starts_with(root)).collect();
+    let mounts = cairn_mountinfo::read().unwrap_or_default().into_iter();
+    let mut points: Vec<PathBuf> = mounts.map(|mount| mount.point).filter(|p| p.starts_with(root)).collect();
     points.sort();
     points.reverse();
     points
@@ -16,8 +16,8 @@ pub(crate) fn beneath(root: &Path) -> Vec<PathBuf> {
 
 /// Where filesystems on this device are mounted.
 pub(crate) fn of(device: &str) -> Vec<PathBuf> {
-    let table = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    table.lines().filter(|line| source(line) == Some(device)).filter_map(mount_point).collect()
+    let mounts = cairn_mountinfo::read().unwrap_or_default().into_iter();
+    mounts.filter(|mount| mount.source == Path::new(device)).map(|mount| mount.point).collect()
 }
 
 /// Unmounts; a filesystem whose device is gone is detached by force. A FUSE connection is aborted by that, so that
@@ -31,36 +31,9 @@ pub(crate) fn unmount(point: &Path) {
     }
 }
 
-/// The second field after the optional ones of a mountinfo line (proc(5)), as it stands: a device's has no escapes.
-fn source(line: &str) -> Option<&str> {
-    line.split_once(" - ")?.1.split(' ').nth(1)
-}
-
-/// The fifth field of a mountinfo line, with its octal escapes undone (proc(5)).
-fn mount_point(line: &str) -> Option<PathBuf> {
-    let field = line.split(' ').nth(4)?;
-    let mut path = String::with_capacity(field.len());
-    let mut rest = field;
-    while let Some(at) = rest.find('\\') {
-        path.push_str(&rest[..at]);
-        let code = rest.get(at + 1..at + 4)?;
-        path.push(char::from(u8::from_str_radix(code, 8).ok()?));
-        rest = &rest[at + 4..];
-    }
-    path.push_str(rest);
-    Some(PathBuf::from(path))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_line_is_read_though_a_name_has_a_space() {
-        let line = r"36 35 98:0 / /mnt/a\040b rw,noatime shared:1 - ext4 /dev/loop0 rw";
-        assert_eq!(mount_point(line).unwrap(), Path::new("/mnt/a b"));
-        assert_eq!(source(line), Some("/dev/loop0"));
-    }
 
     #[test]
     fn the_root_is_always_there() {

@@ -1,23 +1,20 @@
 //! What is mounted where, and taking it away again. The only room that calls mount(2) and umount(2).
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt as _;
 use std::path::{Path, PathBuf};
 
 use rustix::mount::{MountFlags, UnmountFlags};
 
 /// Mount points at or beneath `path`, deepest first.
 pub(crate) fn beneath(path: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let table = std::fs::read("/proc/self/mountinfo")?;
-    let mut found: Vec<PathBuf> = points(&table).filter(|point| point.starts_with(path)).collect();
+    let points = cairn_mountinfo::read()?.into_iter().map(|mount| mount.point);
+    let mut found: Vec<PathBuf> = points.filter(|point| point.starts_with(path)).collect();
     found.sort_by_key(|point| std::cmp::Reverse(point.components().count()));
     Ok(found)
 }
 
 /// Whether something is mounted exactly here.
 pub(crate) fn is_mounted(path: &Path) -> std::io::Result<bool> {
-    let table = std::fs::read("/proc/self/mountinfo")?;
-    Ok(points(&table).any(|point| point == path))
+    Ok(cairn_mountinfo::read()?.iter().any(|mount| mount.point == path))
 }
 
 /// A tmpfs, for secrets and for emptyDir in memory.
@@ -56,44 +53,9 @@ pub(crate) fn remove_tree(path: &Path) -> std::io::Result<()> {
     }
 }
 
-/// The mount points of a mountinfo table (proc_pid_mountinfo(5)): its fifth column.
-fn points(table: &[u8]) -> impl Iterator<Item = PathBuf> {
-    table
-        .split(|&byte| byte == b'\n')
-        .filter_map(|line| line.split(|&byte| byte == b' ').nth(4))
-        .map(|field| PathBuf::from(unescape(field)))
-}
-
-/// Space, tab, newline and backslash are written as three octal digits.
-fn unescape(field: &[u8]) -> OsString {
-    let mut out = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let Some((&byte, tail)) = rest.split_first() {
-        let octal = tail.get(..3).filter(|_| byte == b'\\').and_then(|digits| std::str::from_utf8(digits).ok());
-        match octal.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(value) => {
-                out.push(value);
-                rest = &tail[3..];
-            }
-            None => {
-                out.push(byte);
-                rest = tail;
-            }
-        }
-    }
-    OsString::from_vec(out)
-}
-
 #[cfg(test)]
 mod tests {
-    use super::{beneath, detach, is_mounted, mount_tmpfs, points, remove_tree};
-    use std::path::PathBuf;
-
-    #[test]
-    fn escaped_names_are_read() {
-        let table = b"22 1 0:20 / /a\\040b rw - tmpfs tmpfs rw\n23 1 0:21 / /c rw - ext4 /dev/x rw\n";
-        assert_eq!(points(table).collect::<Vec<_>>(), [PathBuf::from("/a b"), PathBuf::from("/c")]);
-    }
+    use super::{beneath, detach, is_mounted, mount_tmpfs, remove_tree};
 
     #[test]
     fn a_tree_with_a_mount_in_it_is_left_alone() {

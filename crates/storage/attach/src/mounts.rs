@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use cairn_mountinfo::Mount;
 use rustix::mount::{UnmountFlags, unmount};
 
 use crate::exporter::ExportError;
@@ -52,7 +53,7 @@ pub(crate) fn users(device: &Path) -> Vec<String> {
             let table = std::fs::read(process.join("mountinfo")).unwrap_or_default();
             // Threads of newer kernels are in the first namespace, and see nothing of it.
             namespaces.extend((!table.is_empty()).then_some(namespace));
-            let points = points(&String::from_utf8_lossy(&table), device);
+            let points = points(cairn_mountinfo::parse(&table), device);
             let fresh = points.into_iter().filter(|point| shown.insert(point.clone()));
             users.extend(fresh.map(|point| format!("mounted at {} for {who}", point.display())));
         }
@@ -93,25 +94,12 @@ pub(crate) fn unmount_all(device: &Path) -> Result<(), ExportError> {
 
 /// Mount points of filesystems on this device, innermost last.
 fn mounted_from(device: &Path) -> io::Result<Vec<PathBuf>> {
-    let table = std::fs::read("/proc/self/mountinfo")?;
-    Ok(points(&String::from_utf8_lossy(&table), device))
+    Ok(points(cairn_mountinfo::read()?, device))
 }
 
-/// proc(5): `id parent major:minor root mount-point options [optional...] - type source super-options`.
-fn points(table: &str, device: &Path) -> Vec<PathBuf> {
-    let point = |line: &str| {
-        let (left, right) = line.split_once(" - ")?;
-        let source = right.split(' ').nth(1)?;
-        let point = left.split(' ').nth(4)?;
-        (Path::new(&plain(source)) == device).then(|| PathBuf::from(plain(point)))
-    };
-    table.lines().filter_map(point).collect()
-}
-
-/// The kernel writes space, tab, newline and backslash as three octal digits.
-fn plain(field: &str) -> String {
-    let pairs = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
-    pairs.iter().fold(field.to_owned(), |text, (code, plain)| text.replace(code, plain))
+/// The mount points of those of `mounts` whose source is `device`.
+fn points(mounts: Vec<Mount>, device: &Path) -> Vec<PathBuf> {
+    mounts.into_iter().filter(|mount| mount.source == device).map(|mount| mount.point).collect()
 }
 
 #[cfg(test)]
@@ -146,7 +134,7 @@ mod tests {
                      31 29 7:3 / /var/lib/a\\040b rw shared:5 - ext4 /dev/loop3 rw\n\
                      32 29 7:3 / /pods/x rw - ext4 /dev/loop3 rw\n\
                      33 29 7:33 / /other rw - ext4 /dev/loop33 rw\n";
-        let found = points(table, Path::new("/dev/loop3"));
+        let found = points(cairn_mountinfo::parse(table.as_bytes()), Path::new("/dev/loop3"));
         assert_eq!(found, [PathBuf::from("/var/lib/a b"), PathBuf::from("/pods/x")]);
     }
 }
