@@ -2,6 +2,10 @@
 //!
 //! The certificate has been verified by then; this only reads names out of it.
 
+use x509_parser::certificate::X509CertificateParser;
+use x509_parser::nom::Parser as _;
+use x509_parser::x509::{AttributeTypeAndValue, X509Name};
+
 /// A verified client.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct User {
@@ -13,56 +17,35 @@ pub(crate) struct User {
     pub(crate) groups: Vec<String>,
 }
 
-const COMMON_NAME: &[u8] = &[0x55, 0x04, 0x03];
-const ORGANIZATION: &[u8] = &[0x55, 0x04, 0x0a];
-
 /// The subject of a DER certificate; `None` if it has no common name.
 pub(crate) fn subject(certificate: &[u8]) -> Option<User> {
-    let (_, certificate, _) = element(certificate)?;
-    let (_, mut fields, _) = element(certificate)?;
-    // version [0] is optional; then serial, algorithm, issuer, validity, subject.
-    let (tag, _, rest) = element(fields)?;
-    if tag == 0xa0 {
-        fields = rest;
-    }
-    for _ in 0..4 {
-        (_, _, fields) = element(fields)?;
-    }
-    let (_, mut names, _) = element(fields)?;
-    let mut user = User::default();
-    while !names.is_empty() {
-        let (_, set, rest) = element(names)?;
-        names = rest;
-        let (_, pair, _) = element(set)?;
-        let (_, oid, value) = element(pair)?;
-        let (_, text, _) = element(value)?;
-        let text = String::from_utf8_lossy(text).into_owned();
-        match oid {
-            COMMON_NAME => user.name = text,
-            ORGANIZATION => user.groups.push(text),
-            _ => {}
-        }
-    }
-    (!user.name.is_empty()).then_some(user)
+    let (_, certificate) = X509CertificateParser::new().with_deep_parse_extensions(false).parse(certificate).ok()?;
+    user(certificate.subject())
 }
 
-/// Tag, contents and what follows.
-fn element(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (&tag, rest) = der.split_first()?;
-    let (&first, rest) = rest.split_first()?;
-    let (length, rest) = if first < 0x80 {
-        (usize::from(first), rest)
-    } else {
-        let (bytes, rest) = rest.split_at_checked(usize::from(first & 0x7f)).filter(|(bytes, _)| bytes.len() <= 4)?;
-        (bytes.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)), rest)
-    };
-    let (contents, after) = rest.split_at_checked(length)?;
-    Some((tag, contents, after))
+/// Of several common names the last one counts.
+fn user(subject: &X509Name<'_>) -> Option<User> {
+    let text = |attribute: &AttributeTypeAndValue<'_>| String::from_utf8_lossy(attribute.as_slice()).into_owned();
+    let name = subject.iter_common_name().last().map(text).filter(|name| !name.is_empty())?;
+    Some(User { name, groups: subject.iter_organization().map(text).collect(), ..User::default() })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{User, subject};
+    use x509_parser::prelude::{FromDer as _, X509Name};
+
+    use super::{User, subject, user};
+
+    #[test]
+    fn every_organization_of_a_multi_valued_name_is_a_group() {
+        // O=a+O=b, CN=u
+        let groups = b"\x31\x14\x30\x08\x06\x03\x55\x04\x0a\x13\x01a\x30\x08\x06\x03\x55\x04\x0a\x13\x01b";
+        let common_name = b"\x31\x0a\x30\x08\x06\x03\x55\x04\x03\x13\x01u";
+        let read = |parts: &[&[u8]]| user(&X509Name::from_der(&parts.concat()).expect("a name").1);
+        let expect = User { name: "u".into(), groups: vec!["a".into(), "b".into()], ..User::default() };
+        assert_eq!(read(&[b"\x30\x22", groups, common_name]), Some(expect));
+        assert_eq!(read(&[b"\x30\x16", groups]), None, "no common name");
+    }
 
     #[test]
     fn names_are_read() {
