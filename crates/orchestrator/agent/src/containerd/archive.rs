@@ -3,61 +3,56 @@
 //! Only what images need: directories, files, symbolic links. Owner is root and every time is zero, so that equal
 //! contents give equal digests.
 
-const BLOCK: usize = 512;
-/// ustar's limit for a name without the prefix field; our names are short.
-const NAME_MAX: usize = 100;
+use tar::{Builder, EntryType, Header};
 
 /// An archive being written.
-#[derive(Debug, Default)]
 pub(crate) struct Archive {
-    bytes: Vec<u8>,
+    builder: Builder<Vec<u8>>,
+}
+
+impl Default for Archive {
+    fn default() -> Self {
+        Self { builder: Builder::new(Vec::new()) }
+    }
 }
 
 impl Archive {
     pub(crate) fn directory(&mut self, name: &str, mode: u32) {
-        self.header(name, mode, 0, b'5', "");
+        self.append(Header::new_ustar(), EntryType::Directory, name, mode, &[]);
     }
 
     pub(crate) fn file(&mut self, name: &str, mode: u32, contents: &[u8]) {
-        self.header(name, mode, contents.len(), b'0', "");
-        self.bytes.extend_from_slice(contents);
-        self.bytes.resize(self.bytes.len().next_multiple_of(BLOCK), 0);
+        self.append(Header::new_ustar(), EntryType::Regular, name, mode, contents);
     }
 
     pub(crate) fn symlink(&mut self, name: &str, target: &str) {
-        self.header(name, 0o777, 0, b'2', target);
+        let mut header = Header::new_ustar();
+        header.set_link_name(target).expect("link targets are short");
+        self.append(header, EntryType::Symlink, name, 0o777, &[]);
     }
 
     /// The finished archive, with the two zero blocks that end it.
-    pub(crate) fn finish(mut self) -> Vec<u8> {
-        self.bytes.resize(self.bytes.len() + 2 * BLOCK, 0);
-        self.bytes
+    pub(crate) fn finish(self) -> Vec<u8> {
+        self.builder.into_inner().expect("writing to memory does not fail")
     }
 
-    fn header(&mut self, name: &str, mode: u32, size: usize, kind: u8, target: &str) {
-        assert!(name.len() <= NAME_MAX && target.len() <= NAME_MAX, "archive names are short: {name} -> {target}");
-        let mut block = [0u8; BLOCK];
-        put(&mut block, 0, name.as_bytes());
-        put(&mut block, 100, format!("{mode:07o}\0").as_bytes());
-        put(&mut block, 108, b"0000000\0");
-        put(&mut block, 116, b"0000000\0");
-        put(&mut block, 124, format!("{size:011o}\0").as_bytes());
-        put(&mut block, 136, b"00000000000\0");
-        // The checksum is taken with its own field full of spaces.
-        put(&mut block, 148, b"        ");
-        block[156] = kind;
-        put(&mut block, 157, target.as_bytes());
-        put(&mut block, 257, b"ustar\x0000");
-        put(&mut block, 265, b"root");
-        put(&mut block, 297, b"root");
-        let sum: u32 = block.iter().map(|&byte| u32::from(byte)).sum();
-        put(&mut block, 148, format!("{sum:06o}\0 ").as_bytes());
-        self.bytes.extend_from_slice(&block);
+    fn append(&mut self, mut header: Header, kind: EntryType, name: &str, mode: u32, contents: &[u8]) {
+        header.set_path(name).expect("archive names are short and relative");
+        header.set_entry_type(kind);
+        header.set_mode(mode);
+        header.set_size(contents.len() as u64);
+        header.set_mtime(0);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_username("root").and_then(|()| header.set_groupname("root")).expect("ustar has owner names");
+        header.set_cksum();
+        // `tar` writes seven digits and a NUL. Cairn 0.1.0 wrote six digits, a NUL and a space; keeping that form keeps
+        // the digests of the images, so that an upgrade does not replace them under running containers.
+        let checksum = &mut header.as_old_mut().cksum;
+        checksum.rotate_left(1);
+        checksum[7] = b' ';
+        self.builder.append(&header, contents).expect("writing to memory does not fail");
     }
-}
-
-fn put(block: &mut [u8; BLOCK], at: usize, field: &[u8]) {
-    block[at..at + field.len()].copy_from_slice(field);
 }
 
 #[cfg(test)]
