@@ -1,15 +1,18 @@
 # The image that the chart runs, where there is a container engine:
 #
-#   docker build --file deploy/Dockerfile --tag REGISTRY/cairn:0.1.0 .
+#   docker build --file deploy/Dockerfile --build-arg CAIRN_COMMIT=$(git rev-parse --short=12 HEAD) \
+#       --tag REGISTRY/cairn:0.1.0 .
 #
 # `cargo xtask image` makes one without an engine.
 FROM rust:1.95-bookworm AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends clang libclang-dev && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
+# What `cairn --version` prints; the build context has no git directory.
+ARG CAIRN_COMMIT
 # RocksDB alone takes minutes; a second build finds it in the cache.
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/usr/local/cargo/build \
-    cargo build --locked --package cairn && strip --strip-debug -o /cairn target/debug/cairn
+    cargo build --locked --release --package cairn && strip --strip-debug -o /cairn target/release/cairn
 
 # The same Debian as above: the binary wants its C library.
 FROM debian:bookworm-slim

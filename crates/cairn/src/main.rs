@@ -3,20 +3,23 @@
 #![forbid(unsafe_code)]
 
 mod admin;
+mod example;
 mod explain;
 mod failure;
 mod form;
 mod kube;
 mod locate;
+mod manual;
 mod output;
 mod ready;
 mod roles;
 mod size;
+mod systemd;
 mod up;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::admin::{
     Gc, GroupVerb, HealthVerb, MetaVerb, NodeVerb, OsdVerb, PgVerb, PoolVerb, SnapshotVerb, Target, TrashVerb,
@@ -33,7 +36,7 @@ pub(crate) const DEFAULT_DIR: &str = "/var/lib/cairn";
 #[derive(Parser)]
 #[command(
     name = "cairn",
-    version,
+    version = env!("CAIRN_VERSION"),
     about = "Distributed block storage for clusters",
     max_term_width = 100,
     after_help = "Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 cluster not reachable, 4 not found, \
@@ -161,6 +164,12 @@ enum Verb {
     Locate(locate::Locate),
     /// Why a claim, a pod, a volume or a node does not work: the first broken link of what it depends on, and the remedy.
     Explain(explain::Explain),
+    /// Print example manifests: `cairn example claim pod | kubectl apply -f -`.
+    Example(example::Example),
+    /// Print a shell's completion script.
+    Completion(manual::Completion),
+    /// Print the man page, or write the pages of all commands.
+    Man(manual::Man),
     #[command(flatten)]
     Kube(kube::Verb),
     #[command(flatten)]
@@ -223,6 +232,9 @@ async fn command(verb: Verb) -> Outcome {
         Verb::Locate(flags) => locate::run(flags).await,
         Verb::Ready { daemon } => ready::run(daemon).await,
         Verb::Explain(asked) => explain::run(asked).await,
+        Verb::Example(options) => example::run(&options),
+        Verb::Completion(options) => manual::completion(&options, Cli::command()),
+        Verb::Man(options) => manual::man(&options, Cli::command()),
         Verb::Kube(verb) => kube::run(verb).await,
         Verb::Osd { .. } | Verb::Meta { .. } | Verb::Role(_) | Verb::Supervise(_) => unreachable!("handled by `run`"),
     }
@@ -230,13 +242,18 @@ async fn command(verb: Verb) -> Outcome {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]
     fn the_command_line_is_consistent() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_version_names_the_release_and_the_commit() {
+        let version = Cli::command().render_version();
+        let commit = version.strip_prefix(concat!("cairn ", env!("CARGO_PKG_VERSION"), " (commit "));
+        assert!(commit.is_some_and(|commit| commit.len() > "1234567)".len()), "{version}");
     }
 
     #[test]

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::admin::Metadata;
 use crate::failure::{Code, Failure, Outcome};
 use crate::kube::Scope;
+use crate::systemd::{self, Unit};
 use crate::{form, kube as verbs, size};
 
 /// What `up` applies when the orchestrator serves: the driver and the default classes.
@@ -159,14 +160,24 @@ pub(crate) fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().to_lowercase()
 }
 
-/// Its own process group and no terminal: it outlives this command.
+/// Through the systemd unit if that is set up for this cluster. Otherwise in its own process group and without a
+/// terminal, so that it outlives this command.
 pub(crate) fn start_supervisor(layout: &Layout) -> Outcome {
     use std::os::unix::process::CommandExt;
+    let binary = std::env::current_exe().map_err(Failure::while_("cannot find this binary"))?;
+    match systemd::unit(&binary, layout.root()) {
+        Unit::Ours => return systemd::start(),
+        Unit::OtherDirectory => eprintln!(
+            "warning: this cluster will not start at boot, because cairn.service runs another directory; to change \
+             that, set Environment=CAIRN_DIR={} with `systemctl edit cairn`",
+            layout.root().display()
+        ),
+        Unit::Absent => {}
+    }
     let log_file = layout.log().join("supervisor.log");
     let log = std::fs::OpenOptions::new().create(true).append(true).open(&log_file);
     let log = log.map_err(Failure::while_(format!("cannot write {}", log_file.display())))?;
     let errors = log.try_clone().map_err(Failure::while_("cannot share the log"))?;
-    let binary = std::env::current_exe().map_err(Failure::while_("cannot find this binary"))?;
     Command::new(binary)
         .arg("supervise")
         .arg("--dir")
