@@ -10,8 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-use crate::leftovers;
-use crate::shell;
+use crate::{binary, leftovers, shell};
 
 /// A running cluster. Dropping it takes everything away.
 pub struct Cluster {
@@ -321,19 +320,6 @@ impl Drop for Cluster {
             let _ = self.cairn(&["reset", "--yes"]).status();
         }
     }
-}
-
-/// The finished binary: what `CAIRN_BIN` names, or what cargo built last.
-///
-/// # Errors
-/// When there is none.
-pub fn binary() -> Result<PathBuf> {
-    if let Some(named) = std::env::var_os("CAIRN_BIN") {
-        return Ok(named.into());
-    }
-    let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| shell::root().join("target"), PathBuf::from);
-    let binary = target.join("debug/cairn");
-    binary.exists().then_some(binary).context("there is no target/debug/cairn; run `cargo build`, or set CAIRN_BIN")
 }
 
 fn resident_kib(pid: u64) -> u64 {

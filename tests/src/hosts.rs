@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::leftovers;
 use crate::netns::{Cut, Network, address};
-use crate::{cluster, interrupt, shell};
+use crate::{interrupt, shell};
 
 /// The cluster. Dropping it takes everything away.
 pub struct Hosts {
@@ -50,7 +50,7 @@ impl Hosts {
         sweep();
         let root = PathBuf::from(format!("{PLACE}{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed)));
         let names = (b'a'..).take(count).map(|letter| char::from(letter).to_string()).collect();
-        let (binary, network) = (cluster::binary()?, Network::of(count)?);
+        let (binary, network) = (crate::binary()?, Network::of(count)?);
         std::fs::create_dir_all(&root).with_context(|| format!("cannot make {}", root.display()))?;
         Ok(Self { root, binary, network, names, mounts: Vec::new(), gone: false })
     }
@@ -386,7 +386,7 @@ fn kill(signal: Signal, pids: &[u64]) -> Result<()> {
 
 /// What a run that was killed itself left: its hosts are stopped and deleted.
 fn sweep() {
-    let Ok(binary) = cluster::binary() else { return };
+    let Ok(binary) = crate::binary() else { return };
     for entry in std::fs::read_dir("/var/tmp").into_iter().flatten().flatten() {
         let root = entry.path();
         let Some(rest) = root.to_str().and_then(|path| path.strip_prefix(PLACE)) else { continue };

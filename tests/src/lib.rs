@@ -5,7 +5,8 @@
 
 #![forbid(unsafe_code)]
 
-mod bar;
+mod binary;
+mod client;
 mod cluster;
 mod fio;
 mod fsx;
@@ -19,9 +20,11 @@ mod netns;
 mod rng;
 mod runs;
 mod shell;
+mod target;
 
-pub use bar::{against_bar, beside_a_client};
-pub use cluster::{Cluster, UpOptions, binary};
+pub use binary::{binary, choose_binary, chosen_binary};
+pub use client::beside_a_client;
+pub use cluster::{Cluster, UpOptions};
 pub use fio::Verifier;
 pub use fsx::Fsx;
 pub use hosts::{Hosts, SMALL_DISK, Signal};
@@ -29,4 +32,5 @@ pub use nbd::{Copying, nbd, nbdcopy, noise, tool};
 pub use netns::{Cut, Network, address};
 pub use rng::Rng;
 pub use runs::{quantile, write_runs};
-pub use shell::{capture, cargo, device_len, find_program, output, root, run, until, wait_for};
+pub use shell::{capture, cargo, device_len, find_program, in_checkout, output, root, run, until, wait_for};
+pub use target::{Verdict, against_target};

@@ -1,5 +1,6 @@
 //! Running other programs: one place that prints what is run, and turns a failure into one sentence.
 
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -17,8 +18,16 @@ pub fn root() -> PathBuf {
 /// A cargo command in the checkout.
 #[must_use]
 pub fn cargo(args: &[&str]) -> Command {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.current_dir(root()).args(args);
+    let mut command = in_checkout(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    command.args(args);
+    command
+}
+
+/// Cargo, or a program that calls it, in the checkout.
+#[must_use]
+pub fn in_checkout(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    command.current_dir(root());
     // Set by `cargo run` for us; a cargo below must look for itself.
     // Some build scripts watch them, and would be run again with all that depends on them.
     for (name, _) in std::env::vars_os() {

@@ -1,93 +1,104 @@
-//! The programs that the runs here are about: built, with one set of features for all dependencies, and found.
+//! Builds and finds the programs that the tasks run.
 
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use cairn_tests::cargo;
+use cairn_tests::{capture, cargo};
 
-/// Builds the workspace with all its tests.
-pub(crate) fn build_all() -> Result<()> {
-    cairn_tests::run(&mut cargo(&["build", "--workspace", "--all-targets", "--locked"]))
+/// A cargo profile.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Profile {
+    /// Quick to compile; for tests.
+    Dev,
+    /// What is shipped and measured.
+    Release,
 }
 
-/// What `CAIRN_BIN` names, or what cargo builds.
-pub(crate) fn cairn() -> Result<PathBuf> {
-    if std::env::var_os("CAIRN_BIN").is_none() {
-        build("cairn", &[])?;
+impl Profile {
+    /// From a `--release` flag.
+    pub(crate) fn of(release: bool) -> Self {
+        if release { Self::Release } else { Self::Dev }
     }
-    cairn_tests::binary()
 }
 
-/// The same with what is measured compiled as for a release. A whole release build would compile RocksDB again.
-pub(crate) fn optimised_cairn() -> Result<PathBuf> {
-    if std::env::var_os("CAIRN_BIN").is_none() {
-        build("cairn", &optimising().iter().map(String::as_str).collect::<Vec<_>>())?;
+/// Builds `cairn` and makes it the binary that the harness runs. Nothing is built where `CAIRN_BIN` names a binary, or
+/// where an earlier call has chosen one.
+pub(crate) fn cairn(profile: Profile) -> Result<PathBuf> {
+    if let Some(chosen) = cairn_tests::chosen_binary() {
+        return Ok(chosen);
     }
-    cairn_tests::binary()
+    println!("Building cairn. A first build takes minutes, and cargo is silent while `cairn-meta` compiles RocksDB.");
+    let mut build = match profile {
+        Profile::Dev => dev_build(&["--bin=cairn"]),
+        Profile::Release => release_build(&["--package=cairn"]),
+    };
+    let binary = executable(&mut build, "cairn")?;
+    cairn_tests::choose_binary(&binary);
+    Ok(binary)
 }
 
-fn optimising() -> Vec<String> {
-    const DATA_PATH: [&str; 12] = [
-        "attach",
-        "bench",
-        "buffer",
-        "client",
-        "client-core",
-        "disk",
-        "nbd",
-        "osd",
-        "osd-core",
-        "rpc",
-        "store",
-        "wire",
-    ];
-    const CONTROL: [&str; 6] = ["gauge", "meta", "meta-client", "meta-core", "meta-raft", "placement"];
-    let settings = ["opt-level=3", "debug-assertions=false", "incremental=false"];
-    let flags = |name| settings.map(|one| format!("--config=profile.dev.package.cairn-{name}.{one}"));
-    // The futures of the others are compiled where they are polled, which for many is the program itself.
-    let program = "--config=profile.dev.package.cairn.opt-level=2".to_owned();
-    DATA_PATH.into_iter().chain(CONTROL).flat_map(flags).chain([program]).collect()
-}
-
-/// The benches that link the product: what `CAIRN_GAUGE` names, or what cargo builds.
-pub(crate) fn gauge(optimised: bool) -> Result<Command> {
+/// The benchmarks that link the product: what `CAIRN_GAUGE` names, or what cargo builds.
+pub(crate) fn gauge(profile: Profile) -> Result<Command> {
     if let Some(named) = std::env::var_os("CAIRN_GAUGE") {
         return Ok(Command::new(named));
     }
-    let mut build =
-        cargo(&["build", "--workspace", "--locked", "--bench=gauge", "--message-format=json-render-diagnostics"]);
-    build.args(if optimised { optimising() } else { Vec::new() }).stderr(std::process::Stdio::inherit());
-    let program = |line: &str| {
-        let built = serde_json::from_str::<serde_json::Value>(line).ok()?;
-        built["executable"].as_str().filter(|_| built["target"]["name"] == "gauge").map(Command::new)
+    let mut build = match profile {
+        Profile::Dev => dev_build(&["--bench=gauge"]),
+        Profile::Release => release_build(&["--package=cairn", "--package=cairn-gauge", "--bench=gauge"]),
     };
-    cairn_tests::capture(&mut build)?.lines().find_map(program).context("cargo names no bench called gauge")
+    executable(&mut build, "gauge").map(Command::new)
 }
 
-/// The simulation's program, which links no RocksDB; with `planted`, one that bugs can be planted in.
+/// The simulation; with `planted`, a build in which bugs can be injected.
 pub(crate) fn sim(planted: bool) -> Result<Command> {
-    build("cairn-sim", if planted { &["--features=cairn-sim/planted"] } else { &[] })?;
-    beside_us("cairn-sim").map(Command::new)
-}
-
-/// A program of the workspace, where cargo has put this one.
-pub(crate) fn beside_us(name: &str) -> Result<PathBuf> {
-    Ok(std::env::current_exe().context("cannot find this program")?.with_file_name(name))
+    let mut build = dev_build(&["--bin=cairn-sim"]);
+    executable(build.args(planted.then_some("--features=cairn-sim/planted")), "cairn-sim").map(Command::new)
 }
 
 /// `inner` with its arguments and environment, as `outer` runs the program that follows its own arguments.
 pub(crate) fn under(mut outer: Command, inner: &Command) -> Command {
     outer.arg(inner.get_program()).args(inner.get_args());
-    outer.envs(inner.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    for (name, value) in inner.get_envs() {
+        match value {
+            Some(value) => outer.env(name, value),
+            None => outer.env_remove(name),
+        };
+    }
+    if let Some(dir) = inner.get_current_dir() {
+        outer.current_dir(dir);
+    }
     outer
 }
 
-/// Cargo gives dependencies the features of the whole workspace and of its tests only where both are asked for: so one small
-/// test is built too. Otherwise they would be compiled again for each program.
-fn build(program: &str, more: &[&str]) -> Result<()> {
-    let args = ["build", "--workspace", "--locked", "--bin", program, "--test", "storage"];
-    let status = cargo(&args).args(more).status().context("cannot start cargo")?;
-    ensure!(status.success(), "{program} could not be built");
-    Ok(())
+/// The abbreviated commit of the checkout, with `-dirty` if tracked files are changed. None without git.
+pub(crate) fn commit() -> Option<String> {
+    let mut git = Command::new("git");
+    git.args(["describe", "--always", "--dirty", "--abbrev=12", "--exclude=*"]).current_dir(cairn_tests::root());
+    capture(&mut git).ok().map(|commit| commit.trim().to_owned())
+}
+
+/// Cargo gives dependencies the features of the whole workspace and its tests only when both are asked for, so one
+/// small test is built too. Otherwise the demo and the tests would each compile the dependencies.
+fn dev_build(targets: &[&str]) -> Command {
+    cargo(&[&["build", "--locked", "--workspace", "--test=protocol"], targets].concat())
+}
+
+fn release_build(targets: &[&str]) -> Command {
+    let mut build = cargo(&[&["build", "--locked", "--release"], targets].concat());
+    if std::env::var_os("CAIRN_COMMIT").is_none() {
+        build.envs(commit().map(|commit| ("CAIRN_COMMIT", commit)));
+    }
+    build
+}
+
+/// Runs a build with cargo's progress on the terminal, and returns the program of this name.
+fn executable(build: &mut Command, name: &str) -> Result<PathBuf> {
+    let output = cairn_tests::output(build.arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit()))?;
+    ensure!(output.status.success(), "{name} could not be built; cargo's messages above say why");
+    let program = |line: &str| {
+        let built = serde_json::from_str::<serde_json::Value>(line).ok()?;
+        built["executable"].as_str().filter(|_| built["target"]["name"] == name).map(PathBuf::from)
+    };
+    String::from_utf8_lossy(&output.stdout).lines().find_map(program).with_context(|| format!("cargo built no {name}"))
 }

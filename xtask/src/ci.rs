@@ -1,16 +1,13 @@
 //! The gate: which checks run, in which order, with their times.
 
-use std::process::Command;
 use std::time::Instant;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use cairn_tests::cargo;
 
+use crate::background::Job;
 use crate::machine::{self, Need};
-use crate::{chart, conformance, suite, tidy};
-
-/// The version of cargo-deny that the gate is written for.
-const CARGO_DENY: &str = "0.20.2";
+use crate::{chart, suite, tidy, tools};
 
 /// Everything a change must pass before it lands.
 pub(crate) fn run() -> Result<()> {
@@ -21,11 +18,8 @@ pub(crate) fn run() -> Result<()> {
     stage(&mut times, "tidy", tidy::run)?;
     stage(&mut times, "deny", deny)?;
     stage(&mut times, "chart", || chart::run(&chart::Options::default()))?;
-    stage(&mut times, "clippy", || {
-        cairn_tests::run(&mut cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"]))
-    })?;
-    stage(&mut times, "test", || suite::run(&suite::Options::default()))?;
-    stage(&mut times, "conformance", || conformance::run(&conformance::Options::default()))?;
+    let clippy = cargo(&["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"]);
+    stage(&mut times, "test, clippy", || suite::run(&suite::Options::default(), vec![Job::new("clippy", clippy)]))?;
     println!("\nstage            s");
     for (name, seconds) in &times {
         println!("{name:<12} {seconds:>6}");
@@ -34,33 +28,15 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// Licences, sources and banned crates. Advisories only where their database can be reached.
+/// Licences, sources and banned crates. Advisories need a database that is not in a package registry.
 fn deny() -> Result<()> {
-    let has = Command::new("cargo-deny").arg("--version").output().is_ok_and(|output| output.status.success());
-    if !has {
-        println!("cargo-deny is missing; building it once with cargo install");
-        // The dev profile: it runs for a second, so its own speed does not matter.
-        cairn_tests::run(&mut cargo(&[
-            "install",
-            "--locked",
-            "--quiet",
-            "--debug",
-            "--version",
-            CARGO_DENY,
-            "cargo-deny",
-        ]))
-        .context("cargo-deny could not be installed from the registry")?;
-    }
-    cairn_tests::run(&mut cargo(&["deny", "check", "--hide-inclusion-graph", "bans", "licenses", "sources"]))
+    cairn_tests::run(tools::DENY.command()?.args(["check", "--hide-inclusion-graph", "bans", "licenses", "sources"]))
 }
 
-fn stage(times: &mut Vec<(String, u64)>, name: &str, action: impl FnOnce() -> Result<()>) -> Result<()> {
+fn stage(times: &mut Vec<(&'static str, u64)>, name: &'static str, action: impl FnOnce() -> Result<()>) -> Result<()> {
     println!("\n---- {name}");
     let start = Instant::now();
-    let result = action();
-    times.push((name.to_owned(), start.elapsed().as_secs()));
-    if let Err(error) = result {
-        bail!("stage `{name}` failed: {error:#}");
-    }
+    action().with_context(|| format!("stage `{name}` failed"))?;
+    times.push((name, start.elapsed().as_secs()));
     Ok(())
 }

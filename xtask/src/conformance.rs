@@ -16,7 +16,7 @@ use clap::Args;
 use rustix::thread::{CapabilitySet, capabilities};
 use serde_json::Value;
 
-use crate::binary;
+use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
 
 /// The version that this is written for, and the Go that it wants.
@@ -77,7 +77,7 @@ pub(crate) fn growth(cluster: &Cluster, suite: &Path) -> Result<()> {
 fn with(suite: &Path) -> Result<()> {
     machine::prepare(Need::Run)?;
     machine::check_host()?;
-    binary::cairn()?;
+    binary::cairn(Profile::Dev)?;
     let mut cluster = Cluster::up(UpOptions { storage_only: true, ..UpOptions::default() })?;
     let grows = capabilities(None)?.effective.contains(CapabilitySet::SYS_RESOURCE);
     let mut results = Vec::new();

@@ -12,7 +12,7 @@ use cairn_tests::{Cluster, UpOptions, until};
 use clap::Args;
 use serde_json::Value;
 
-use crate::binary;
+use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
 use crate::report::Report;
 
@@ -27,6 +27,9 @@ pub(crate) struct Options {
     /// Tell the story with `cairn` alone, as where kubectl is missing.
     #[arg(long)]
     without_kubectl: bool,
+    /// Use the release build, which takes longer to compile.
+    #[arg(long)]
+    release: bool,
     /// Where the JSON goes.
     #[arg(long, default_value = "target/demo.json")]
     json: PathBuf,
@@ -34,7 +37,7 @@ pub(crate) struct Options {
 
 impl Options {
     pub(crate) fn for_ci() -> Self {
-        Self { ci: true, keep: false, without_kubectl: false, json: "target/demo.json".into() }
+        Self { ci: true, keep: false, without_kubectl: false, release: false, json: "target/demo.json".into() }
     }
 }
 
@@ -51,15 +54,15 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         println!("written to {}", options.json.display());
     }
     outcome?;
-    if !report.held() {
-        bail!("a step of the demonstration did not hold");
+    if !report.passed() {
+        bail!("a step of the demo failed");
     }
     Ok(())
 }
 
 fn tell(options: &Options, report: &mut Report) -> Result<()> {
     report.step("build the binary", None, || {
-        binary::cairn()?;
+        binary::cairn(Profile::of(options.release))?;
         Ok(((), String::new()))
     })?;
     let mut cluster = report.step("nothing -> HEALTHY", secs(5), || {

@@ -8,7 +8,7 @@ use cairn_tests::image::{self, IMAGE};
 use cairn_tests::{Cluster, UpOptions, capture, until};
 use clap::Args;
 
-use crate::binary;
+use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
 
 /// Where the archive stays.
@@ -39,7 +39,7 @@ spec:
 /// Makes it, and runs a metadata member of it.
 pub(crate) fn run(options: &Options) -> Result<()> {
     machine::prepare(Need::Test)?;
-    let binary = binary::cairn()?;
+    let binary = binary::cairn(Profile::Release)?;
     let archive = cairn_tests::root().join(ARCHIVE);
     let made = image::build(&binary, &archive.with_extension("new"))?;
     std::fs::rename(&made, &archive).context("cannot put the image in its place")?;

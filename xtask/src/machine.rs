@@ -13,7 +13,7 @@ pub(crate) struct Package {
 }
 
 const BUILD: &[Package] = &[
-    Package { name: "build-essential", shown_by: &["/usr/bin/g++"], purpose: "compiles RocksDB" },
+    Package { name: "build-essential", shown_by: &["/usr/bin/g++"], purpose: "the linker, and the C++ library" },
     Package {
         name: "libclang-dev",
         shown_by: &[
@@ -23,7 +23,7 @@ const BUILD: &[Package] = &[
         ],
         purpose: "bindings of RocksDB",
     },
-    Package { name: "clang", shown_by: &["/usr/bin/clang"], purpose: "the headers that libclang reads" },
+    Package { name: "clang", shown_by: &["/usr/bin/clang"], purpose: "compiles RocksDB" },
 ];
 
 const RUN: &[Package] = &[
@@ -52,6 +52,8 @@ const TEST: &[Package] = &[
     Package { name: "libnbd-bin", shown_by: &["/usr/bin/nbdinfo"], purpose: "drives the NBD server" },
     Package { name: "btrfs-progs", shown_by: &["/usr/bin/btrfs", "/sbin/mkfs.btrfs"], purpose: "btrfs on volumes" },
     Package { name: "xfsprogs", shown_by: &["/usr/sbin/mkfs.xfs", "/sbin/mkfs.xfs"], purpose: "xfs on volumes" },
+    Package { name: "man-db", shown_by: &["/usr/bin/man"], purpose: "renders the package's man pages" },
+    Package { name: "systemd", shown_by: &["/usr/bin/systemd-analyze"], purpose: "checks the package's unit" },
     Package { name: "qemu-utils", shown_by: &["/usr/bin/qemu-img"], purpose: "drives the NBD server" },
 ];
 
@@ -61,6 +63,8 @@ pub(crate) const GO: Package = Package { name: "golang-go", shown_by: &["/usr/bi
 /// What a task needs beyond the compiler.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need {
+    /// Only to build.
+    Build,
     /// To build and run a cluster.
     Run,
     /// To run a cluster and the tests.
@@ -69,13 +73,14 @@ pub(crate) enum Need {
 
 /// Makes sure that every needed package is installed; installs what is missing through apt-get.
 pub(crate) fn prepare(need: Need) -> Result<()> {
-    let mut wanted: Vec<&Package> = BUILD.iter().chain(RUN).collect();
+    let mut wanted: Vec<&Package> = BUILD.iter().collect();
+    if need != Need::Build {
+        wanted.extend(RUN);
+    }
     if need == Need::Test {
         wanted.extend(TEST);
     }
-    install(&wanted)?;
-    crate::warm::start();
-    Ok(())
+    install(&wanted)
 }
 
 /// Installs those of these packages that are missing, saying so.

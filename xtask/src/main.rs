@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod background;
 mod bench;
 mod binary;
 mod chart;
@@ -16,16 +17,19 @@ mod faults;
 mod image;
 mod machine;
 mod mutants;
-mod queue;
+mod package;
 mod report;
 mod sidecars;
 mod sim;
 mod suite;
 mod tidy;
+mod tools;
 mod vm;
-mod warm;
 
 use clap::{Parser, Subcommand};
+
+use crate::binary::Profile;
+use crate::machine::Need;
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Automation of the Cairn project", max_term_width = 100)]
@@ -38,9 +42,15 @@ struct Cli {
 enum Task {
     /// Install what is missing, build, start a cluster on this machine and tell the whole story.
     Demo(demo::Options),
-    /// Install what is missing and pass every test.
+    /// Install what is missing, build the binary and print its path.
+    Build {
+        /// The build that is shipped and measured.
+        #[arg(long)]
+        release: bool,
+    },
+    /// Install what is missing and run every kind of test in a short form; with --full, at full length.
     Test(suite::Options),
-    /// The gate: formatting, lints, tidy, licences, then `test` and `conformance`.
+    /// The gate: formatting, tidy, licences, the chart, then `test` with clippy beside it.
     Ci,
     /// Hold the tree against its own rules: allowed arrows, file headers, words that may not stand in code.
     Tidy,
@@ -58,6 +68,8 @@ enum Task {
     Sidecars(sidecars::Options),
     /// Make the image that Kubernetes runs, and run it.
     Image(image::Options),
+    /// Make the Debian package, and check it.
+    Package(package::Options),
     /// Lint the Helm chart, and hold the plain manifests against what it renders.
     Chart(chart::Options),
     /// See volumes as devices of the kernel's nbd and ublk drivers, in an emulated machine under Debian's own kernel.
@@ -77,7 +89,8 @@ fn main() -> std::process::ExitCode {
 fn run(task: Task) -> anyhow::Result<()> {
     match task {
         Task::Demo(options) => demo::run(&options),
-        Task::Test(options) => suite::run(&options),
+        Task::Test(options) => suite::run(&options, Vec::new()),
+        Task::Build { release } => build(Profile::of(release)),
         Task::Ci => ci::run(),
         Task::Tidy => tidy::run(),
         Task::Sim(options) => sim::run(&options),
@@ -87,7 +100,14 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Conformance(options) => conformance::run(&options),
         Task::Sidecars(options) => sidecars::run(&options),
         Task::Image(options) => image::run(&options),
+        Task::Package(options) => package::run(&options),
         Task::Chart(options) => chart::run(&options),
         Task::Vm(options) => vm::run(&options),
     }
+}
+
+fn build(profile: Profile) -> anyhow::Result<()> {
+    machine::prepare(Need::Build)?;
+    println!("{}", binary::cairn(profile)?.display());
+    Ok(())
 }

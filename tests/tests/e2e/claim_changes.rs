@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use cairn_tests::{Cluster, UpOptions, Verifier, against_bar, capture, run, until};
+use cairn_tests::{Cluster, UpOptions, Verifier, against_target, capture, run, until};
 use serde_json::{Value, json};
 
 fn change(cluster: &Cluster, claim: &str, spec: &Value) -> Result<()> {
@@ -49,7 +49,7 @@ fn a_filesystem_grows_under_fio_and_outlives_the_daemons_of_its_node() -> Result
     let began = Instant::now();
     grow(&cluster, "data", "2Gi")?;
     ensure!(mib()? > 1900, "df does not show it");
-    against_bar("1 GiB -> 2 GiB under fio --verify, until df shows it", began.elapsed(), Duration::from_secs(10))?;
+    against_target("1 GiB -> 2 GiB under fio --verify, until df shows it", began.elapsed(), Duration::from_secs(10))?;
 
     for role in ["attach", "csi", "agent"] {
         cluster.kill(role)?;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use cairn_proto::csi;
-use cairn_tests::{Cluster, UpOptions, against_bar, beside_a_client, capture, nbd, run, tool, until};
+use cairn_tests::{Cluster, UpOptions, against_target, beside_a_client, capture, nbd, run, tool, until};
 use csi::controller_client::ControllerClient;
 use csi::volume_capability::access_mode::Mode;
 use csi::volume_capability::{AccessMode, AccessType, BlockVolume};
@@ -34,7 +34,7 @@ fn timed(what: &str, bar_ms: u64, mut round: impl FnMut(String) -> Result<String
     }
     took.sort_unstable();
     let what = format!("{what} ({:.1?} to {:.1?})", took[0], took[ROUNDS - 1]);
-    against_bar(&what, took[ROUNDS / 2], Duration::from_millis(bar_ms)).map(|()| made)
+    against_target(&what, took[ROUNDS / 2], Duration::from_millis(bar_ms)).map(|()| made)
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn snapshots_and_clones_cost_the_same_at_any_size() -> Result<()> {
     }
     let stored = until("all to be counted", 60, || Ok(Some(stored()?).filter(|stored| *stored >= written)))?;
     let extra = (stored / written - 1.0) * 100.0;
-    println!("figure: space of index, snapshots and clones together: {extra:.2} % of the data (bar 1 %)");
+    println!("figure: space of index, snapshots and clones together: {extra:.2} % of the data (target 1 %)");
     ensure!(extra < 1.0, "{stored} bytes are stored, {written} were written");
     cluster.reset()
 }

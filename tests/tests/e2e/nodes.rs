@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use cairn_tests::{Hosts, Signal, address, against_bar, capture, output, until};
+use cairn_tests::{Hosts, Signal, address, against_target, capture, output, until};
 use serde_json::Value;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
@@ -293,7 +293,7 @@ impl Site {
         self.hosts.network().plug(victim, false)?;
         self.hosts.signal_all(victim, signal);
         self.writes(|found| found != victim)?;
-        against_bar(figure, began.elapsed(), FAILOVER_BAR)?;
+        against_target(figure, began.elapsed(), FAILOVER_BAR)?;
         ensure!(self.lines()?.contains(&durable), "lost some of\n{durable}");
         for _ in 0..20 {
             page(self.hosts.network().outside("busybox"), BALANCED)?;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use cairn_tests::{Cluster, UpOptions, against_bar, run};
+use cairn_tests::{Cluster, UpOptions, Verdict, against_target, run};
 use futures::future::try_join_all;
 use futures::stream::{self, LocalBoxStream};
 use futures::{AsyncBufReadExt, StreamExt, TryStreamExt};
@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 const HERE: &str = "/api/v1/namespaces/default";
 const CLAIMS: &str = "persistentvolumeclaims";
-const MEMORY_BAR_MIB: f64 = 150.0;
+const MEMORY_TARGET_MIB: f64 = 150.0;
 const BURST: usize = 100;
 const OBJECTS: usize = 10_000;
 const WRITERS: usize = 64;
@@ -40,7 +40,9 @@ fn what_the_orchestrator_costs() -> Result<()> {
         pods(&client).await?;
         run(&mut cluster.kube(&["delete", "pods", "--all"]))?;
         let idle = memory(&cluster, "idle")?;
-        ensure!(idle <= MEMORY_BAR_MIB * 10.0, "more than ten times the bar");
+        let verdict = Verdict::of(idle, MEMORY_TARGET_MIB);
+        println!("figure: summed RSS when idle: {idle:.1} MiB (target {MEMORY_TARGET_MIB} MiB, {verdict})");
+        ensure!(verdict != Verdict::Failed, "more than ten times the target");
         claims(&client).await?;
         watchers(&client).await?;
         objects(&client).await?;
@@ -67,7 +69,7 @@ fn memory(cluster: &Cluster, when: &str) -> Result<f64> {
         let one = of(role)?;
         (rss, pss) = (rss + one.0, pss + one.1);
     }
-    println!("figure: these four, {when}: RSS {rss:.1} MiB, PSS {pss:.1} MiB (bar {MEMORY_BAR_MIB} MiB when idle)");
+    println!("figure: these four, {when}: RSS {rss:.1} MiB, PSS {pss:.1} MiB");
     ["meta-1", "csi", "containerd"].into_iter().try_for_each(|role| of(role).map(drop))?;
     Ok(rss)
 }
@@ -96,7 +98,7 @@ async fn claims(client: &Client) -> Result<()> {
     median("a claim until Bound", 15, 200, async |round| bind([format!("single-{round}")].into()).await).await?;
     let began = Instant::now();
     bind((0..BURST).map(|number| format!("burst-{number}")).collect()).await?;
-    against_bar(&format!("{BURST} claims at once until all are Bound"), began.elapsed(), Duration::from_secs(5))
+    against_target(&format!("{BURST} claims at once until all are Bound"), began.elapsed(), Duration::from_secs(5))
 }
 
 async fn watchers(client: &Client) -> Result<()> {
@@ -119,7 +121,7 @@ async fn objects(client: &Client) -> Result<()> {
     writes.buffer_unordered(WRITERS).try_collect::<()>().await?;
     let rate = OBJECTS as f64 / began.elapsed().as_secs_f64();
     let what = format!("{OBJECTS} creates by {WRITERS} clients, {rate:.0} a second");
-    against_bar(&what, began.elapsed(), Duration::from_secs(20))?;
+    against_target(&what, began.elapsed(), Duration::from_secs(20))?;
     let mut list = String::new();
     median(&format!("a list of {OBJECTS} objects"), 3, 1000, async |_| {
         list = client.request_text(http::Request::get(format!("{HERE}/configmaps")).body(Vec::new())?).await?;
@@ -139,7 +141,7 @@ async fn median(what: &str, rounds: usize, bar_ms: u64, mut round: impl AsyncFnM
     }
     took.sort_unstable();
     let what = format!("{what}, p50 of {rounds} ({:.1?} to {:.1?})", took[0], took[rounds - 1]);
-    against_bar(&what, took[rounds / 2], Duration::from_millis(bar_ms))
+    against_target(&what, took[rounds / 2], Duration::from_millis(bar_ms))
 }
 
 fn claim(name: &str) -> Value {

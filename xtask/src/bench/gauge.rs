@@ -3,7 +3,7 @@
 use anyhow::Result;
 use clap::Args;
 
-use crate::binary;
+use crate::binary::{self, Profile};
 use crate::machine::{self, Need, Package};
 
 const RBD: Package = Package {
@@ -27,22 +27,22 @@ impl Flags {
         if self.flags.iter().any(|flag| flag.starts_with("--peer")) {
             machine::install(&super::stand::CEPH.iter().chain([&RBD]).collect::<Vec<_>>())?;
         }
-        let (cairn, mut gauge) = (binary::optimised_cairn()?, binary::gauge(true)?);
+        let (cairn, mut gauge) = (binary::cairn(Profile::Release)?, binary::gauge(Profile::Release)?);
         cairn_tests::run(gauge.env("CAIRN_BIN", cairn).arg("control").args(&self.flags))
     }
 
     pub(super) fn scale(&self) -> Result<()> {
-        cairn_tests::run(binary::gauge(true)?.arg("scale").args(&self.flags))
+        cairn_tests::run(binary::gauge(Profile::Release)?.arg("scale").args(&self.flags))
     }
 
     pub(super) fn micro(&self) -> Result<()> {
-        cairn_tests::run(binary::gauge(true)?.env("DIVAN_MIN_TIME", "0.5").arg("--bench").args(&self.flags))
+        cairn_tests::run(binary::gauge(Profile::Release)?.env("DIVAN_MIN_TIME", "0.5").arg("--bench").args(&self.flags))
     }
 }
 
 /// For the gate. The other two suites run tiny under `cargo test`.
 pub(super) fn short() -> Result<()> {
     cairn_tests::run(
-        binary::gauge(false)?.env("CAIRN_BIN", cairn_tests::binary()?).args(["control", "--runs=1", "--ms=100"]),
+        binary::gauge(Profile::Dev)?.env("CAIRN_BIN", cairn_tests::binary()?).args(["control", "--runs=1", "--ms=100"]),
     )
 }

@@ -18,7 +18,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand, ValueEnum, value_parser};
 
-use crate::binary;
+use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
 use results::Results;
 use stand::Stand;
@@ -131,7 +131,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let prepare = || {
         machine::prepare(Need::Test)?;
         machine::check_host()?;
-        binary::optimised_cairn()
+        binary::cairn(Profile::Release)
     };
     match &options.suite {
         None => prepare().and_then(|_| measure(options)),

@@ -14,7 +14,7 @@ use cairn_tests::history::{History, Observer};
 use cairn_tests::{Hosts, Rng, Verifier, capture, interrupt};
 use clap::Args;
 
-use crate::binary;
+use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
 use draw::{Fault, Stage};
 use report::{Line, Report};
@@ -33,12 +33,15 @@ pub(crate) struct Options {
     /// Print the report as JSON.
     #[arg(long)]
     json: bool,
+    /// Use the release build, as published figures do.
+    #[arg(long)]
+    release: bool,
 }
 
 impl Options {
-    /// What every change must pass: four minutes in all.
-    pub(crate) fn for_ci() -> Self {
-        Self { minutes: 3.0, seed: None, only: Vec::new(), json: false }
+    /// The short form has each kind of fault once; the full form goes on for three minutes.
+    pub(crate) fn for_suite(full: bool) -> Self {
+        Self { minutes: if full { 3.0 } else { 0.0 }, seed: None, only: Vec::new(), json: false, release: false }
     }
 }
 
@@ -75,7 +78,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     machine::prepare(Need::Test)?;
     machine::check_host()?;
     interrupt::install()?;
-    binary::cairn()?;
+    binary::cairn(Profile::of(options.release))?;
     let seed = options.seed.unwrap_or_else(|| {
         SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |since| since.as_nanos() as u64 % 1_000_000)
     });

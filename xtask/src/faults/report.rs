@@ -36,7 +36,7 @@ impl Line {
     /// As it is printed while the run goes on.
     pub(crate) fn sentence(&self) -> String {
         format!(
-            "{:>7.1} s  {:<12} {:<24} for {:>4.1} s, healthy {:>4.1} s later; longest wait {:>6.3} s (bar {:.2} s{})",
+            "{:>7.1} s  {:<12} {:<24} for {:>4.1} s, healthy {:>4.1} s later; longest wait {:>6.3} s (target {:.2} s{})",
             self.at.as_secs_f64(),
             self.kind,
             self.on,
@@ -44,7 +44,7 @@ impl Line {
             self.healthy.as_secs_f64(),
             self.stall.as_secs_f64(),
             self.bar.as_secs_f64(),
-            if self.stall > self.bar { ", MISSED" } else { "" }
+            if self.stall > self.bar { ", OVER TARGET" } else { "" }
         )
     }
 }
@@ -92,8 +92,8 @@ impl Report {
             return Ok(());
         }
         println!(
-            "\n{:<12} {:>5} {:>9} {:>9} {:>9} {:>7} {:>9}",
-            "fault", "times", "stall s", "median s", "p99.9 s", "bar s", "healthy s"
+            "\n{:<12} {:>5} {:>9} {:>9} {:>9} {:>8} {:>9}",
+            "fault", "times", "stall s", "median s", "p99.9 s", "target s", "healthy s"
         );
         for (kind, lines) in self.kinds() {
             let mut stalls: Vec<Duration> = lines.iter().map(|line| line.stall).collect();
@@ -101,14 +101,14 @@ impl Report {
             let worst = |of: fn(&Line) -> Duration| lines.iter().map(|line| of(line)).max().unwrap_or_default();
             let (stall, bar) = (worst(|line| line.stall), worst(|line| line.bar));
             println!(
-                "{kind:<12} {:>5} {:>9.3} {:>9.3} {:>9.3} {:>7.2} {:>9.1}{}",
+                "{kind:<12} {:>5} {:>9.3} {:>9.3} {:>9.3} {:>8.2} {:>9.1}{}",
                 lines.len(),
                 stall.as_secs_f64(),
                 stalls[stalls.len() / 2].as_secs_f64(),
                 worst(|line| line.p999).as_secs_f64(),
                 bar.as_secs_f64(),
                 worst(|line| line.healthy).as_secs_f64(),
-                if stall > bar { "  over its bar" } else { "" }
+                if lines.iter().any(|line| line.stall > line.bar) { "  OVER TARGET" } else { "" }
             );
         }
         println!(
@@ -136,7 +136,7 @@ impl Report {
                     "kind": line.kind, "on": line.on, "at_s": line.at.as_secs_f64(), "held_s": line.held.as_secs_f64(),
                     "healthy_s": line.healthy.as_secs_f64(), "requests": line.requests,
                     "p999_s": line.p999.as_secs_f64(), "stall_s": line.stall.as_secs_f64(),
-                    "bar_s": line.bar.as_secs_f64(),
+                    "bar_s": line.bar.as_secs_f64(), "over_target": line.stall > line.bar,
                 })
             })
             .collect();

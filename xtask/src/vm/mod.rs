@@ -19,7 +19,7 @@ use anyhow::{Context, Result, bail};
 use cairn_tests::interrupt;
 use clap::Args;
 
-use crate::binary;
+use crate::binary::{self, Profile};
 use crate::machine::{self, Need, Package};
 
 const QEMU: Package = Package {
@@ -61,7 +61,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let story = if let Some(line) = &options.run {
         image::Story::Line(line)
     } else {
-        cairn = binary::cairn()?;
+        cairn = binary::cairn(Profile::Dev)?;
         image::Story::Devices(&cairn)
     };
     let folder = Folder::make()?;

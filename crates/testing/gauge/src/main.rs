@@ -20,6 +20,13 @@ fn main() -> Result<()> {
     match args().next().as_deref() {
         Some("control") => control::run(&control::Options::parse_from(args())),
         Some("scale") => scale::run(&scale::Options::parse_from(args())),
+        // How cargo-nextest lists tests. It asks a second time for the ignored ones.
+        _ if args().any(|arg| arg == "terse") => {
+            if args().all(|arg| arg != "--ignored") {
+                println!("tiny_benchmarks: test");
+            }
+            Ok(())
+        }
         _ if args().any(|arg| arg == "--bench" || arg == "--list") => {
             divan::main();
             Ok(())

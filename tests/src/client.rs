@@ -1,5 +1,4 @@
-//! Times that are held against their bars. Correctness decides and machines are noisy: a time is printed, and fails only
-//! beyond ten times its bar.
+//! A verifying client that runs beside other work, and whose latency is compared with its target.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,22 +6,12 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 
 use crate::history::History;
-use crate::{Cluster, capture, run};
+use crate::{Cluster, against_target, capture, run};
 
 /// What 99 of 100 requests of a client may take beside background work.
-const CLIENT_BAR: Duration = Duration::from_millis(20);
+const CLIENT_TARGET: Duration = Duration::from_millis(20);
 /// What is unanswered for so long is lost.
 const ANSWERS: Duration = Duration::from_secs(120);
-
-/// Prints a figure.
-///
-/// # Errors
-/// Beyond ten times its bar.
-pub fn against_bar(what: &str, took: Duration, bar: Duration) -> Result<()> {
-    println!("figure: {what}: {took:.1?} (bar {bar:?})");
-    ensure!(took <= bar * 10, "{what}: {took:.1?}, more than ten times the bar of {bar:?}");
-    Ok(())
-}
 
 /// Does something while a client reads and writes a volume of its own.
 ///
@@ -38,6 +27,6 @@ pub fn beside_a_client(cluster: &Cluster, what: &str, work: impl FnOnce() -> Res
     client.stop(ANSWERS)?;
     ensure!(client.wrong().is_empty(), "{:?}", client.wrong().first());
     ensure!(latency.requests > 0, "no request was answered while {what}");
-    against_bar(&format!("p99 of {} requests while {what}", latency.requests), latency.p99, CLIENT_BAR)?;
+    against_target(&format!("p99 of {} requests while {what}", latency.requests), latency.p99, CLIENT_TARGET)?;
     run(&mut cluster.cairn(&["volume", "detach", "client"]))
 }
