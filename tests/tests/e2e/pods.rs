@@ -140,7 +140,8 @@ fn make_the_node_short(cluster: &Cluster) -> Result<PathBuf> {
     let limit = PathBuf::from(format!("/sys/fs/cgroup{limit}"));
     fs::write(&limit, "400M")?;
     kubectl(cluster, "wait -f examples/pressure.yaml --for=condition=Ready --timeout=90s")?;
-    for (pod, mib) in [("careful", 40), ("fills-disk", 22), ("fills-memory", 245)] {
+    // The disk is a tmpfs, so its files count as memory too. Memory must stay short if `fills-disk` is evicted first.
+    for (pod, mib) in [("careful", 40), ("fills-disk", 22), ("fills-memory", 270)] {
         cluster.in_pod(pod, &format!("fallocate -l {mib}M /scratch/large"))?;
     }
     says(cluster, "top pod careful --containers", "main")?;
