@@ -83,7 +83,8 @@ fn real_processes(tests: &Tests, options: &Options) -> Result<()> {
 }
 
 fn simulations(tests: &Tests, full: bool) -> Result<[Job; 3]> {
-    let xtask = std::env::current_exe()?;
+    // Not by its path: building the workspace replaces this program's file.
+    let xtask = format!("/proc/{}/exe", std::process::id());
     let task = |args: &[&str]| {
         let mut command = Command::new(&xtask);
         command.args(args);

@@ -53,7 +53,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let missing: Vec<&str> = needed.filter(|name| !folder.join(name).is_file()).collect();
     ensure!(missing.is_empty(), "{} lacks {}; see docs/operating/sidecars.md", folder.display(), missing.join(", "));
     machine::check_host()?;
-    binary::cairn(Profile::Dev)?;
+    binary::cairn(binary::Profile::Dev)?;
     cairn_tests::interrupt::install()?;
     let mut cluster = Cluster::up(UpOptions { external_csi: true, ..UpOptions::default() })?;
     ensure!(cluster.has_kubectl(), "this needs kubectl: install it, or name it in KUBECTL");
