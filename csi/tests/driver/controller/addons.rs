@@ -1,4 +1,4 @@
-//! What CSI-Addons asks of the controller half. Space that is given back needs OSDs: `tests/tests/csi_addons.rs`.
+//! What CSI-Addons asks of the controller half. Space that is given back needs OSDs: `tests/tests/e2e/csi_addons.rs`.
 
 use std::time::{Duration, Instant};
 
