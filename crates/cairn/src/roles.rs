@@ -6,8 +6,9 @@ mod orchestrator;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use cairn_types::NodeName;
+use cairn_proto::meta::{AnnounceRequest, DaemonKind};
 use cairn_types::map::Location;
+use cairn_types::{ClusterVersion, NodeName};
 use clap::{Args, Subcommand, ValueEnum};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
@@ -182,7 +183,7 @@ pub(crate) struct Csi {
     /// This node's name; for the node half.
     #[arg(long, default_value = "")]
     node: String,
-    /// The metadata members; for the controller half.
+    /// The metadata members. The controller half needs them; the node half announces its build to them.
     #[arg(long, value_delimiter = ',')]
     meta: Vec<String>,
     /// The attach daemon's unix socket; for the node half.
@@ -330,15 +331,29 @@ fn stop_on_signals(stop: CancellationToken) -> std::io::Result<tokio::task::Join
     }))
 }
 
+/// Tells the members which build this daemon runs, until the process ends.
+fn announce(meta: &[String], kind: DaemonKind, host: &str, address: &str) {
+    let daemon = AnnounceRequest {
+        kind: kind.into(),
+        host: host.to_owned(),
+        address: address.to_owned(),
+        build: env!("CAIRN_VERSION").to_owned(),
+        supported_version: ClusterVersion::NEWEST.0,
+    };
+    tokio::spawn(cairn_meta_client::announce(meta.to_vec(), daemon));
+}
+
 async fn meta(flags: MetaDaemon, stop: CancellationToken) -> Result<(), cairn_meta::Error> {
     let mut config = cairn_meta::Config::new(flags.id, flags.dir, flags.listen, flags.members);
     config.insecure_listen = flags.insecure_listen;
     (config.join, config.replace, config.advertise) = (flags.join, flags.replace, flags.advertise);
     config.peers = flags.peers;
+    config.build = env!("CAIRN_VERSION").to_owned();
     cairn_meta::run(config, stop).await
 }
 
 async fn osd(flags: OsdDaemon, stop: CancellationToken) -> Result<(), cairn_osd::Error> {
+    announce(&flags.meta, DaemonKind::Osd, &flags.host, flags.listen.first().map_or("", String::as_str));
     let config = cairn_osd::Config {
         device: flags.device,
         size: flags.size,
@@ -372,6 +387,7 @@ fn keeper(flags: Keeper) -> Outcome {
 }
 
 async fn attach(flags: Attach, stop: CancellationToken) -> Result<(), cairn_attach::Error> {
+    announce(&flags.meta, DaemonKind::Attach, &flags.node, "");
     let config = cairn_attach::Config {
         node: NodeName(flags.node.clone()),
         socket: flags.socket,
@@ -385,6 +401,7 @@ async fn attach(flags: Attach, stop: CancellationToken) -> Result<(), cairn_atta
 }
 
 async fn csi(flags: Csi, stop: CancellationToken) -> Result<(), cairn_csi::Error> {
+    announce(&flags.meta, DaemonKind::Csi, &flags.node, "");
     let config = cairn_csi::Config {
         endpoint: flags.endpoint,
         node: flags.node,

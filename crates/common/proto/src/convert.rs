@@ -11,7 +11,8 @@ use cairn_types::map::{
 use cairn_types::peer::LogPoint;
 use cairn_types::volume::{AttachMode, Attachment, Volume, VolumeLimits, VolumeSpec};
 use cairn_types::{
-    ConfVersion, Epoch, Generation, Incarnation, NodeName, OsdId, PgId, PoolId, SessionId, SnapId, Version, VolumeId,
+    ClusterVersion, ConfVersion, Epoch, Generation, Incarnation, NodeName, OsdId, PgId, PoolId, SessionId, SnapId,
+    Version, VolumeId,
 };
 use uuid::Uuid;
 
@@ -20,6 +21,16 @@ use crate::meta;
 /// Why a message is not what it claims to be.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConvertError {
+    /// An enum value that a later release added. Reading it as a default could do the wrong thing.
+    #[error(
+        "{what} has the value {value}, which this build does not know; upgrade this program to the cluster's release"
+    )]
+    UnknownValue {
+        /// The field.
+        what: &'static str,
+        /// Its number.
+        value: i32,
+    },
     /// A field without which the message means nothing.
     #[error("{0} is missing")]
     Missing(&'static str),
@@ -452,6 +463,7 @@ impl From<&ClusterMap> for meta::MapUpdate {
             pgs: map.pgs.iter().map(|(id, pg)| (*id, pg).into()).collect(),
             volumes: map.volumes.iter().map(|(id, fence)| (*id, fence).into()).collect(),
             settings: Some((&map.settings).into()),
+            cluster_version: map.cluster_version.to_wire(),
             ..Self::default()
         }
     }
@@ -491,6 +503,10 @@ pub fn apply_update(map: &mut ClusterMap, update: meta::MapUpdate) -> Result<boo
     let osds: Vec<Osd> = update.osds.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?;
     let pools: Vec<Pool> = update.pools.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?;
     let pgs: Vec<(PgId, PgConfig)> = update.pgs.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?;
+    let mut marks = update.volumes.iter().flat_map(|fence| &fence.snapshots);
+    if let Some(mark) = marks.find(|mark| meta::SnapshotPhase::try_from(mark.phase).is_err()) {
+        return Err(ConvertError::UnknownValue { what: "a snapshot's phase", value: mark.phase });
+    }
 
     if update.full {
         *map = ClusterMap::default();
@@ -498,6 +514,8 @@ pub fn apply_update(map: &mut ClusterMap, update: meta::MapUpdate) -> Result<boo
     map.epoch = epoch;
     map.cluster = cluster;
     map.min_protocol = min_protocol;
+    // A member of an older release leaves the field out, and the version never goes down.
+    map.cluster_version = map.cluster_version.max(ClusterVersion::from_wire(update.cluster_version));
     for id in update.removed_osds {
         map.osds.remove(&OsdId(id));
     }
@@ -611,6 +629,16 @@ mod tests {
         assert!(map.volumes.is_empty());
         assert_eq!(map.pgs.len(), 2, "what a delta does not name stays");
         assert_eq!(apply_update(&mut map, update), Ok(false), "an epoch never comes back (I7)");
+    }
+
+    #[test]
+    fn an_unknown_snapshot_phase_is_not_read_as_a_default() {
+        let snapshots = vec![meta::SnapshotMark { id: 1, phase: 99 }];
+        let volumes = vec![meta::VolumeFence { volume: 7, snapshots, ..Default::default() }];
+        let cluster = uuid_to(Uuid::from_u128(1));
+        let update = meta::MapUpdate { epoch: 1, full: true, cluster, volumes, ..Default::default() };
+        let error = ClusterMap::try_from(update).unwrap_err().to_string();
+        assert!(error.contains("value 99") && error.contains("upgrade this program"), "{error}");
     }
 
     #[test]

@@ -7,6 +7,10 @@
 
 pub mod convert;
 
+/// The gRPC header in which a client of the metadata service gives the newest cluster version that its build supports.
+/// Release 0.1.0 does not send it.
+pub const VERSION_HEADER: &str = "cairn-supported-version";
+
 macro_rules! generated {
     ($(#[$doc:meta])* $name:ident, $package:literal) => {
         $(#[$doc])*

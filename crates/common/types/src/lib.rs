@@ -14,6 +14,7 @@ pub mod peer;
 mod planted;
 pub mod scrub;
 pub mod size;
+pub mod version;
 pub mod volume;
 
 pub use checksum::{Checksums, block_checksum};
@@ -22,3 +23,4 @@ pub use id::{
     TraceId, Version, VolumeId,
 };
 pub use size::{BLOCK_SIZE, BLOCKS_PER_OBJECT, Bytes4k, MAX_PAYLOAD, OBJECT_SIZE};
+pub use version::{ClusterVersion, Feature, NotFinalized, UnsupportedFormat};

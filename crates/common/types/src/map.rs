@@ -9,7 +9,9 @@ use uuid::Uuid;
 
 use crate::peer::LogPoint;
 use crate::volume::VolumeLimits;
-use crate::{ConfVersion, Epoch, Generation, Incarnation, OsdId, PgId, PoolId, SnapId, VolumeId};
+use crate::{
+    ClusterVersion, ConfVersion, Epoch, Feature, Generation, Incarnation, OsdId, PgId, PoolId, SnapId, VolumeId,
+};
 
 /// Everything an OSD or a client must know to find data and to refuse what is stale.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -30,6 +32,9 @@ pub struct ClusterMap {
     pub volumes: BTreeMap<VolumeId, VolumeFence>,
     /// What the administrator set for the whole cluster.
     pub settings: Settings,
+    /// Gates new formats and behaviour; see [`Self::allows`].
+    #[serde(default)]
+    pub cluster_version: ClusterVersion,
 }
 
 /// How data may move, for the whole cluster. The flags are for maintenance: each stops something the cluster does by
@@ -324,6 +329,12 @@ impl VolumeFence {
 }
 
 impl ClusterMap {
+    /// Whether the upgrade that enables `feature` is finalized.
+    #[must_use]
+    pub fn allows(&self, feature: Feature) -> bool {
+        self.cluster_version.allows(feature)
+    }
+
     /// The configuration of the PG that an object lies in, with its id.
     ///
     /// `None` when the pool is unknown at this epoch.

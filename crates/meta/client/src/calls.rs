@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use cairn_proto::meta;
 use cairn_types::map::ClusterMap;
-use cairn_types::{ConfVersion, Epoch, Generation, Incarnation, OsdId, PgId, SnapId, VolumeId};
+use cairn_types::{ClusterVersion, ConfVersion, Epoch, Generation, Incarnation, OsdId, PgId, SnapId, VolumeId};
 use tokio::time::Instant;
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Status};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
 
-use crate::endpoints::Endpoints;
+use crate::endpoints::{Endpoints, stub};
 use crate::error::{MetaError, is_explained, is_session_expired, is_transient};
 use crate::map_watch::{self, MapWatch};
 use crate::mutations::Mutations;
@@ -88,7 +89,7 @@ macro_rules! calls {
     };
 }
 
-type Stub = meta::meta_client::MetaClient<tonic::transport::Channel>;
+type Stub = meta::meta_client::MetaClient<Channel>;
 
 /// How attempts ended.
 struct Failed {
@@ -363,10 +364,33 @@ impl MetaClient {
         Ok(self.attempt(PATIENCE, ATTEMPT, || meta::BackupRequest {}, call).await?)
     }
 
-    /// Tries until there is a final answer or `patience` is over. `make` is called for each attempt.
+    /// A call that release 0.1.0 does not have: members that still run it are passed over.
+    pub(crate) async fn call_upgraded<Q: Clone, P, F>(
+        &self,
+        timeout: Duration,
+        per_attempt: Duration,
+        request: Q,
+        call: impl Fn(Channel, Request<Q>) -> F,
+    ) -> Result<P, MetaError>
+    where
+        F: Future<Output = Result<tonic::Response<P>, Status>>,
+    {
+        for _ in 0..self.endpoints.len() {
+            match self.attempt_on_channel(timeout, per_attempt, || request.clone(), &call).await {
+                Err(failed) if failed.error.code() == Code::Unimplemented => {
+                    self.endpoints.pass_over(self.endpoints.current_channel().0);
+                }
+                result => return Ok(result?),
+            }
+        }
+        let remedy = "upgrade the members first: `cairn upgrade host` on their hosts, or `helm upgrade`".to_owned();
+        let message = format!("every metadata member that answers runs release 0.1.0; {remedy}");
+        Err(MetaError::Refused { code: Code::Unimplemented, message, remedy, reason: String::new() })
+    }
+
     async fn attempt<Q, P, F>(
         &self,
-        patience: Duration,
+        timeout: Duration,
         per_attempt: Duration,
         make: impl Fn() -> Q,
         call: impl Fn(Stub, Request<Q>) -> F,
@@ -374,13 +398,27 @@ impl MetaClient {
     where
         F: Future<Output = Result<tonic::Response<P>, Status>>,
     {
+        self.attempt_on_channel(timeout, per_attempt, make, |channel, request| call(stub(channel), request)).await
+    }
+
+    /// Tries until there is a final answer or `patience` is over. `make` is called for each attempt.
+    async fn attempt_on_channel<Q, P, F>(
+        &self,
+        patience: Duration,
+        per_attempt: Duration,
+        make: impl Fn() -> Q,
+        call: impl Fn(Channel, Request<Q>) -> F,
+    ) -> Result<P, Failed>
+    where
+        F: Future<Output = Result<tonic::Response<P>, Status>>,
+    {
         let start = Instant::now();
         let mut pause = FIRST_PAUSE;
         for attempts in 1.. {
-            let (at, stub) = self.endpoints.current();
+            let (at, channel) = self.endpoints.current_channel();
             let request = self.labelled(make());
             // The timeout is ours as well as the wire's: a channel that is being dialled counts too.
-            let outcome = tokio::time::timeout(per_attempt, call(stub, request)).await;
+            let outcome = tokio::time::timeout(per_attempt, call(channel, request)).await;
             let status = match outcome {
                 Ok(Ok(reply)) => return Ok(reply.into_inner()),
                 Ok(Err(status)) if !is_transient(&status) => {
@@ -411,6 +449,7 @@ impl MetaClient {
 
     fn labelled<Q>(&self, message: Q) -> Request<Q> {
         let mut request = Request::new(message);
+        request.metadata_mut().insert(cairn_proto::VERSION_HEADER, ClusterVersion::NEWEST.0.into());
         if let Some(id) = self.request_id.as_deref()
             && let Ok(value) = MetadataValue::try_from(id)
         {

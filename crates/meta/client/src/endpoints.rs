@@ -71,10 +71,20 @@ impl Endpoints {
 
     /// The member to ask now, with its number for [`Self::pass_over`].
     pub(crate) fn current(&self) -> (usize, Stub<Channel>) {
+        let (at, channel) = self.current_channel();
+        (at, stub(channel))
+    }
+
+    /// The same, for any of the members' services.
+    pub(crate) fn current_channel(&self) -> (usize, Channel) {
         let members = self.members();
         let at = self.current.load(Ordering::Relaxed) % members.len();
-        let stub = Stub::new(members[at].channel.clone()).max_decoding_message_size(LARGEST_ANSWER);
-        (at, stub)
+        (at, members[at].channel.clone())
+    }
+
+    /// How many addresses are known.
+    pub(crate) fn len(&self) -> usize {
+        self.members().len()
     }
 
     /// This member failed; the next one is asked from now on, unless somebody moved on already.
@@ -139,6 +149,10 @@ impl Endpoints {
     pub(crate) fn names(&self) -> String {
         self.members().iter().map(|member| member.address.as_str()).collect::<Vec<_>>().join(", ")
     }
+}
+
+pub(crate) fn stub(channel: Channel) -> Stub<Channel> {
+    Stub::new(channel).max_decoding_message_size(LARGEST_ANSWER)
 }
 
 impl Member {

@@ -11,7 +11,9 @@ mod endpoints;
 mod error;
 mod map_watch;
 mod mutations;
+mod upgrade;
 
 pub use calls::MetaClient;
 pub use error::MetaError;
 pub use map_watch::MapWatch;
+pub use upgrade::announce;

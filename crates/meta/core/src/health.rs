@@ -9,6 +9,7 @@ use crate::capacity::{self, FULL_PERCENT, NEARFULL_PERCENT};
 use crate::machine::Machine;
 use crate::pg::is_up;
 use crate::query::{is_active, is_degraded, pgs_of};
+use crate::refusal::Refusal;
 
 /// The most lines of detail of one check.
 const DETAILS: usize = 20;
@@ -42,7 +43,17 @@ pub const CODES: &[(&str, &str)] = &[
     ("POOL_TOO_FEW_DOMAINS", "a pool cannot place all its copies"),
     ("POOL_TOO_FEW_PGS", "a pool has far fewer placement groups than it would be given today"),
     ("SLOW_OPS", "disk operations take long"),
+    ("UPGRADE_MIXED_VERSIONS", "daemons run different builds"),
+    ("UPGRADE_NOT_FINALIZED", "an upgrade is not finalized, so its new features are off"),
 ];
+
+/// Whether this build has a check with this code.
+///
+/// # Errors
+/// Lists the codes.
+pub fn check_code(code: &str) -> Result<(), Refusal> {
+    crate::mutes::check_code(code, &CODES.iter().map(|(known, _)| *known).collect::<Vec<_>>())
+}
 
 const WARN: &str = "WARN";
 const ERROR: &str = "ERROR";

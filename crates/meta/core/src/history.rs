@@ -22,7 +22,7 @@ pub(crate) struct Touched {
     pub(crate) pools: BTreeSet<PoolId>,
     pub(crate) pgs: BTreeSet<PgId>,
     pub(crate) volumes: BTreeSet<VolumeId>,
-    /// Every update carries the settings: this only makes an epoch of a change of theirs.
+    /// Every update carries the settings and the cluster version, so this only starts a new epoch when they change.
     pub(crate) settings: bool,
 }
 
@@ -54,6 +54,7 @@ impl Touched {
             removed_osds: self.osds.iter().filter(|id| !map.osds.contains_key(id)).map(|id| id.0).collect(),
             removed_pools: self.pools.iter().filter(|id| !map.pools.contains_key(id)).map(|id| id.0).collect(),
             settings: Some((&map.settings).into()),
+            cluster_version: map.cluster_version.to_wire(),
             removed_volumes: self.volumes.iter().filter(|id| gone(id)).map(|id| id.0).collect(),
         }
     }

@@ -51,11 +51,13 @@ mod snapshot;
 mod split;
 mod state;
 pub mod trash;
+pub mod upgrade;
+pub mod version;
 mod volume;
 mod volume_group;
 mod writes;
 
-pub use machine::{Applied, Event, Machine, STATE_FORMAT, SUPPORTED_CLUSTER_VERSION};
+pub use machine::{Applied, Event, Machine};
 pub use query::{FencePending, fence_pending};
 pub use refusal::{Corrupt, Failure, Refusal};
 pub use session::{REPLIES, SESSIONS};

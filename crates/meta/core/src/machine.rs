@@ -13,12 +13,11 @@ use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::command_reply::Result as Answer;
 use cairn_proto::meta::{
     ClusterRecord, Command, CommandReply, ErrorCode, InitCluster, InitClusterReply, KvRecord, MapUpdate, MembersRecord,
-    MutesRecord, NetworkFencesRecord, NodeRecord, OsdRecord, Pg, Pool, PoolRules, RaiseClusterVersion,
-    RaiseClusterVersionReply, Suspicion, Volume, VolumeRecord,
+    MutesRecord, NetworkFencesRecord, NodeRecord, OsdRecord, Pg, Pool, PoolRules, Suspicion, Volume, VolumeRecord,
 };
 use cairn_proto::mvccpb;
 use cairn_types::map::{ClusterMap, Osd, PgConfig};
-use cairn_types::{Epoch, OsdId, PgId, PoolId, VolumeId};
+use cairn_types::{ClusterVersion, Epoch, OsdId, PgId, PoolId, VolumeId};
 use prost::Message;
 use uuid::Uuid;
 
@@ -31,12 +30,7 @@ use crate::refusal::{Corrupt, Failure, Outcome, Refusal};
 use crate::scrub::Scrubs;
 use crate::session::{Admission, Sessions};
 use crate::state::{Batch, Overlay, StateRead};
-use crate::volume;
-
-/// The layout of the state that this code reads and writes.
-pub const STATE_FORMAT: u32 = 1;
-/// The newest cluster version whose commands this code understands.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = 1;
+use crate::{version, volume};
 
 /// What applying one command gives.
 #[derive(Clone, Debug, PartialEq)]
@@ -167,19 +161,20 @@ impl Machine {
     pub fn open(state: &dyn StateRead) -> Result<Self, Corrupt> {
         let cluster: Option<ClusterRecord> = record::load(state, keys::CLUSTER)?;
         let cluster = cluster.unwrap_or(ClusterRecord {
-            format: STATE_FORMAT,
-            cluster_version: 1,
+            format: ClusterVersion::FIRST.0,
+            cluster_version: ClusterVersion::FIRST.0,
             next_pool: 1,
             next_volume: 1,
             ..Default::default()
         });
-        if cluster.format != STATE_FORMAT {
-            let found = format!("format {}", cluster.format);
-            return Err(Corrupt::new(name_of(keys::CLUSTER), format!("state format {STATE_FORMAT}"), found));
+        let cluster_version = version::of_cluster(&cluster);
+        if cluster.format == 0 || cluster_version > ClusterVersion::NEWEST {
+            let expected = format!("state format 1 to {}", ClusterVersion::NEWEST);
+            return Err(Corrupt::new(name_of(keys::CLUSTER), expected, format!("format {}", cluster.format)));
         }
         let kv = crate::kv::standing(state)?;
         let mut machine = Self {
-            map: ClusterMap { epoch: Epoch(cluster.epoch), ..ClusterMap::default() },
+            map: ClusterMap { epoch: Epoch(cluster.epoch), cluster_version, ..ClusterMap::default() },
             cluster,
             notes: BTreeMap::new(),
             tallies: BTreeMap::new(),
@@ -266,6 +261,11 @@ impl Machine {
                 return Ok(refuse(index, refusal));
             }
         };
+        if command.version > ClusterVersion::NEWEST.0 {
+            // Members of a newer build carry it out, so a refusal here would make the states differ.
+            let expected = format!("cluster version {} at most", ClusterVersion::NEWEST);
+            return Err(Corrupt::new(format!("log entry {index}"), expected, format!("version {}", command.version)));
+        }
         let session: Option<keys::Session> = match command.session.len() {
             0 => None,
             _ => match command.session.as_ref().try_into() {
@@ -317,7 +317,7 @@ impl Machine {
     }
 
     fn perform(&mut self, turn: &mut Turn<'_>, command: Command) -> Outcome<Answer> {
-        self.check_version(command.version)?;
+        self.check_version(&command)?;
         let payload = command.payload.ok_or_else(|| {
             Refusal::new(ErrorCode::UnsupportedVersion, "the command carries nothing that this version knows")
         })?;
@@ -331,7 +331,7 @@ impl Machine {
         }
         Ok(match payload {
             Payload::InitCluster(_) => unreachable!("answered above"),
-            Payload::RaiseClusterVersion(r) => Answer::RaiseClusterVersion(self.raise_cluster_version(r)?),
+            Payload::RaiseClusterVersion(r) => Answer::RaiseClusterVersion(self.raise_cluster_version(turn, r)?),
             Payload::BeginMembers(r) => Answer::BeginMembers(self.begin_members(turn, r)?),
             Payload::ChangeMember(r) => Answer::ChangeMember(self.change_member(turn, &r)?),
             Payload::MuteHealth(r) => Answer::MuteHealth(self.mute_health(turn, &r)?),
@@ -384,16 +384,6 @@ impl Machine {
         })
     }
 
-    fn check_version(&self, version: u32) -> Result<(), Refusal> {
-        let allowed = self.cluster.cluster_version;
-        if version == 0 || version > allowed.min(SUPPORTED_CLUSTER_VERSION) {
-            let message = format!("the command has version {version}, and this cluster carries out 1 to {allowed}");
-            return Err(Refusal::new(ErrorCode::UnsupportedVersion, message)
-                .remedy("upgrade every metadata member first; the cluster version then rises by itself"));
-        }
-        Ok(())
-    }
-
     fn init_cluster(&mut self, turn: &mut Turn<'_>, request: &InitCluster) -> Outcome<InitClusterReply> {
         if self.cluster().is_none() {
             let cluster = uuid_from("the cluster's uuid", &request.cluster)?;
@@ -406,20 +396,11 @@ impl Machine {
             self.cluster.min_protocol = min_protocol.into();
             self.map.cluster = cluster;
             self.map.min_protocol = min_protocol;
+            self.reach(ClusterVersion::from_wire(request.cluster_version));
             self.raise_epoch();
             turn.events.push(Event::Map(self.map_full()));
         }
         Ok(InitClusterReply { cluster: self.cluster.cluster.clone() })
-    }
-
-    fn raise_cluster_version(&mut self, request: RaiseClusterVersion) -> Outcome<RaiseClusterVersionReply> {
-        if request.version > SUPPORTED_CLUSTER_VERSION {
-            let message =
-                format!("cluster version {} is unknown; the newest is {SUPPORTED_CLUSTER_VERSION}", request.version);
-            return Err(Refusal::new(ErrorCode::UnsupportedVersion, message).into());
-        }
-        self.cluster.cluster_version = self.cluster.cluster_version.max(request.version);
-        Ok(RaiseClusterVersionReply { version: self.cluster.cluster_version })
     }
 
     fn raise_epoch(&mut self) {
@@ -446,12 +427,6 @@ impl Machine {
     #[must_use]
     pub fn cluster(&self) -> Option<Uuid> {
         Some(self.map.cluster).filter(|id| !id.is_nil())
-    }
-
-    /// The version up to which commands are carried out.
-    #[must_use]
-    pub fn cluster_version(&self) -> u32 {
-        self.cluster.cluster_version
     }
 
     /// The cluster map.

@@ -55,7 +55,7 @@ pub fn dry_run(
             }
         };
         let command = Command {
-            version: machine.cluster_version(),
+            version: machine.version().0,
             now_s: machine.clock_s(),
             payload: Some(payload),
             ..Command::default()

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cairn_meta_core::{Batch, MemoryState, StateRead};
 use cairn_proto::meta_raft::{Record, SnapshotManifest};
+use cairn_types::ClusterVersion;
 use raft::eraftpb::{ConfState, Entry, HardState};
 
 use crate::membership;
@@ -82,6 +83,7 @@ pub struct MemoryStore {
     install: Option<Install>,
     syncs: u64,
     sync_fails: bool,
+    required_version: ClusterVersion,
 }
 
 impl MemoryStore {
@@ -293,6 +295,15 @@ impl Store for MemoryStore {
         };
         self.durable = self.now.clone();
         self.syncs += 1;
+        Ok(())
+    }
+
+    fn required_version(&self) -> ClusterVersion {
+        self.required_version
+    }
+
+    fn set_required_version(&mut self, version: ClusterVersion) -> Result<(), StoreError> {
+        self.required_version = version;
         Ok(())
     }
 

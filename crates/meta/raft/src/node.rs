@@ -13,11 +13,15 @@
 mod members;
 mod ready;
 mod transfers;
+mod version;
+#[cfg(test)]
+mod version_tests;
 
 use std::collections::VecDeque;
 
 use cairn_meta_core::{Applied, Machine, StateRead};
 use cairn_proto::meta_raft::{PeerMessage, peer_message::Body};
+use cairn_types::ClusterVersion;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{RawNode, Ready, StateRole};
@@ -52,6 +56,8 @@ pub struct NodeConfig {
     pub keep_entries: u64,
     /// Bytes of one piece of a snapshot, about.
     pub chunk_bytes: usize,
+    /// The newest cluster version that it applies. Tests lower it to stand for an older build.
+    pub supported_version: ClusterVersion,
 }
 
 impl NodeConfig {
@@ -67,6 +73,7 @@ impl NodeConfig {
             checkpoint_bytes: 64 << 20,
             keep_entries: 2_000,
             chunk_bytes: 256 << 10,
+            supported_version: ClusterVersion::NEWEST,
         }
     }
 }
@@ -127,6 +134,19 @@ pub enum NodeError {
         raft: String,
         /// As the state machine has them.
         written: String,
+    },
+    /// It met something of a newer cluster version, and has neither stored nor applied it.
+    #[error(
+        "{what} needs cluster version {needed}, and this build supports versions up to {supported}; start this member \
+         with the release that the other members run"
+    )]
+    Version {
+        /// A log entry, a snapshot or the directory.
+        what: String,
+        /// Its version.
+        needed: ClusterVersion,
+        /// This build's newest.
+        supported: ClusterVersion,
     },
     /// The log holds an entry of a kind that this version does not write.
     #[error("log entry {index} is of a kind this version does not know; start this member with a newer version")]
@@ -231,6 +251,7 @@ impl<S: Store> Node<S> {
     /// # Errors
     /// When the store's contents cannot be used.
     pub fn open(config: NodeConfig, store: S, logger: slog::Logger) -> Result<Self, NodeError> {
+        version::check_store(&config, &store)?;
         let machine = Machine::open(store.state())?;
         let raw = RawNode::new(&raft_config(&config, &store), LogView::new(store), &logger)
             .map_err(|e| NodeError::Raft(e.to_string()))?;
@@ -255,6 +276,7 @@ impl<S: Store> Node<S> {
             ticks_joint: 0,
             config,
         };
+        node.accept(node.machine.version(), String::new)?;
         node.notice_members();
         node.settle_timeout();
         if node.voters() == [node.config.id] {
@@ -308,6 +330,9 @@ impl<S: Store> Node<S> {
         self.assert_idle();
         match message.body {
             Some(Body::Raft(bytes)) => match Message::parse_from_bytes(&bytes) {
+                // The proposer repeats it, by when this member may have caught up with the cluster version.
+                Ok(message)
+                    if message.get_msg_type() == MessageType::MsgPropose && !self.may_forward(&message.entries) => {}
                 Ok(message) if message.from == from => self.handle_raft(message)?,
                 _ => slog::warn!(self.logger, "dropped a message that cannot be read"; "from" => from),
             },
@@ -332,6 +357,9 @@ impl<S: Store> Node<S> {
     /// [`NotTaken`].
     pub fn propose(&mut self, ticket: Ticket, command: Vec<u8>) -> Result<(), NotTaken> {
         self.assert_idle();
+        if !self.may_propose(&command) {
+            return Err(NotTaken);
+        }
         let result = self.raw.propose(self.context(ticket), command).map_err(|_| NotTaken);
         self.settle_timeout();
         result
@@ -369,7 +397,7 @@ impl<S: Store> Node<S> {
                     if !self.raw.has_ready() {
                         return Ok(None);
                     }
-                    self.begin_ready();
+                    self.begin_ready()?;
                 }
                 Stage::Begun { ready, mut entries } => match entries.pop_front() {
                     Some(entry) => {

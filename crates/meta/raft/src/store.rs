@@ -10,6 +10,7 @@
 
 use cairn_meta_core::{Batch, StateRead};
 use cairn_proto::meta_raft::{Record, SnapshotManifest};
+use cairn_types::ClusterVersion;
 use raft::eraftpb::{ConfState, Entry, HardState};
 
 /// A place in the log.
@@ -52,6 +53,18 @@ pub enum StoreError {
         found: u32,
         /// The newest known here.
         known: u32,
+    },
+    /// A finalized upgrade has made the directory too new for this build.
+    #[error(
+        "{place} requires cluster version {required}, and this build supports versions up to {}; run the newer release \
+         of Cairn that wrote it, or a later one",
+        ClusterVersion::NEWEST
+    )]
+    NewerCluster {
+        /// Which file says so.
+        place: String,
+        /// What it says.
+        required: ClusterVersion,
     },
     /// The log was to be cut where no checkpoint stands for what would be lost.
     #[error("the log cannot be truncated through {asked}: the newest verified checkpoint stands at {checkpoint}")]
@@ -169,6 +182,14 @@ pub trait Store {
     /// # Errors
     /// When the disk fails.
     fn finish_install(&mut self, hard_state: &HardState, conf_state: &ConfState) -> Result<(), StoreError>;
+
+    /// The cluster version that a build must support to open this store.
+    fn required_version(&self) -> ClusterVersion;
+    /// Sets it, durably.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    fn set_required_version(&mut self, version: ClusterVersion) -> Result<(), StoreError>;
 
     /// Bytes on disk, about.
     fn bytes(&self) -> u64;

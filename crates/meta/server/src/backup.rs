@@ -14,14 +14,18 @@ use std::io::{BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use cairn_meta_core::{Machine, STATE_FORMAT, StateRead, members};
+use cairn_meta_core::{Machine, StateRead, members};
 use cairn_meta_raft::{Position, StoreError, digest_records, piece_of};
 use cairn_proto::meta::{BackupHead, BackupPiece, BackupRecord, BackupTail};
+use cairn_types::{ClusterVersion, UnsupportedFormat};
 use prost::Message;
 
 use crate::disk::sync_dir;
 
 const MAGIC: &[u8; 8] = b"CAIRNMB1";
+/// The layout of the records. It does not follow the cluster version, so the CLI of release 0.1.0 can still take a backup
+/// of a newer cluster. It cannot restore one, because it checks the format in the cluster's own record.
+const STATE_FORMAT: u32 = 1;
 const PIECE_BYTES: usize = 256 << 10;
 /// A frame holds one record at least, and a record is never larger than a command.
 const LARGEST_FRAME: u32 = 64 << 20;
@@ -49,13 +53,8 @@ pub enum BackupError {
         what: String,
     },
     /// Written by another version.
-    #[error("{} was written by another version of Cairn ({what}); use that version", file.display())]
-    OtherVersion {
-        /// Which file.
-        file: PathBuf,
-        /// Which.
-        what: String,
-    },
+    #[error(transparent)]
+    OtherVersion(#[from] UnsupportedFormat),
 }
 
 /// Sends the pieces of a backup.
@@ -74,7 +73,7 @@ pub(crate) fn pieces<E: From<StoreError>>(
         term: at.term,
         cluster: machine.cluster().map(|c| Bytes::copy_from_slice(c.as_bytes())).unwrap_or_default(),
         state_format: STATE_FORMAT,
-        cluster_version: machine.cluster_version(),
+        cluster_version: machine.version().0,
         epoch: machine.map().epoch.0,
         revision: machine.kv_revision(),
         made_at_s: crate::clock::now_s(),
@@ -166,7 +165,8 @@ impl Writer {
         self.out.flush().map_err(failed)?;
         self.out.get_ref().sync_all().map_err(failed)?;
         let bytes = self.out.get_ref().metadata().map_err(failed)?.len();
-        read(&self.beside, &mut |_| {})?;
+        // Copying the records needs no knowledge of them, so any cluster version will do.
+        read_up_to(&self.beside, ClusterVersion(u32::MAX), &mut |_| {})?;
         std::fs::rename(&self.beside, &self.file).map_err(failed)?;
         let dir = self.file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
         sync_dir(dir).map_err(|error| failed(std::io::Error::other(error.to_string())))?;
@@ -209,14 +209,21 @@ impl Count for BackupTail {
 /// # Errors
 /// When it is damaged, or cannot be read.
 pub fn read(file: &Path, visit: &mut dyn FnMut(BackupRecord)) -> Result<(BackupHead, BackupTail), BackupError> {
+    read_up_to(file, ClusterVersion::NEWEST, visit)
+}
+
+fn read_up_to(
+    file: &Path,
+    restorable: ClusterVersion,
+    visit: &mut dyn FnMut(BackupRecord),
+) -> Result<(BackupHead, BackupTail), BackupError> {
     let failed = |cause| BackupError::Io { file: file.to_owned(), cause };
     let damaged = |what: &str| BackupError::Damaged { file: file.to_owned(), what: what.to_owned() };
     let mut input = BufReader::new(File::open(file).map_err(failed)?);
     let mut magic = [0; 8];
     input.read_exact(&mut magic).map_err(|_| damaged("it is too short"))?;
-    if magic[..7] == MAGIC[..7] && magic != *MAGIC {
-        let what = format!("format {}", char::from(magic[7]).escape_default());
-        return Err(BackupError::OtherVersion { file: file.to_owned(), what });
+    if let Some(format) = char::from(magic[7]).to_digit(36).filter(|_| magic[..7] == MAGIC[..7]) {
+        UnsupportedFormat::check(format, 1..=1, || file.display().to_string())?;
     }
     if magic != *MAGIC {
         return Err(damaged("it does not begin as one"));
@@ -228,10 +235,9 @@ pub fn read(file: &Path, visit: &mut dyn FnMut(BackupRecord)) -> Result<(BackupH
         match (kind, &head) {
             (HEAD, None) => {
                 let decoded = BackupHead::decode(body.as_slice()).map_err(unreadable)?;
-                if decoded.state_format != STATE_FORMAT {
-                    let what = format!("state format {}", decoded.state_format);
-                    return Err(BackupError::OtherVersion { file: file.to_owned(), what });
-                }
+                let what = || format!("the state in {}", file.display());
+                UnsupportedFormat::check(decoded.state_format, STATE_FORMAT..=STATE_FORMAT, what)?;
+                UnsupportedFormat::check(decoded.cluster_version, ClusterVersion::FIRST.0..=restorable.0, what)?;
                 head = Some(decoded);
             }
             (PIECE, Some(_)) => {
@@ -303,6 +309,29 @@ mod tests {
         assert!(Writer::create(&file).is_err(), "a backup is never overwritten");
         let names: Vec<_> = std::fs::read_dir(dir.path()).unwrap().collect();
         assert_eq!(names.len(), 1, "nothing unfinished is left");
+    }
+
+    #[test]
+    fn a_backup_of_a_newer_cluster_is_written_but_not_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, newest) = (dir.path().join("backup"), ClusterVersion::NEWEST.0);
+        let mut writer = Writer::create(&file).unwrap();
+        let head =
+            Some(BackupHead { state_format: STATE_FORMAT, cluster_version: newest + 1, ..BackupHead::default() });
+        writer.take(BackupPiece { head, records: vec![BackupRecord::default()], last: true }).unwrap();
+        writer.finish().unwrap();
+        let error = read(&file, &mut |_| panic!("no record is handed on")).unwrap_err().to_string();
+        assert!(
+            error.contains(&format!("version {}, and this build supports versions 1 to {newest}; run", newest + 1)),
+            "{error}"
+        );
+        std::fs::write(&file, b"CAIRNMB2").unwrap();
+        assert!(
+            read(&file, &mut |_| {})
+                .unwrap_err()
+                .to_string()
+                .contains("version 2, and this build supports version 1; run")
+        );
     }
 
     #[test]

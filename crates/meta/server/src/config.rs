@@ -4,6 +4,8 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cairn_types::ClusterVersion;
+
 /// One metadata member.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -35,6 +37,10 @@ pub struct Config {
     pub osd_silence: Duration,
     /// Log entries after which a checkpoint is made and the log truncated.
     pub checkpoint_entries: u64,
+    /// The name of this build, for `cairn upgrade status`.
+    pub build: String,
+    /// The newest cluster version that it supports. Tests lower it to stand for an older build.
+    pub supported_version: ClusterVersion,
 }
 
 impl Config {
@@ -55,6 +61,8 @@ impl Config {
             election: Duration::from_millis(1000),
             osd_silence: Duration::from_secs(5),
             checkpoint_entries: 20_000,
+            build: env!("CARGO_PKG_VERSION").to_owned(),
+            supported_version: ClusterVersion::NEWEST,
         }
     }
 

@@ -35,9 +35,10 @@ const PEER_INPUTS: usize = 1024;
 const TURN: usize = 512;
 /// Ticks without a leader after which waiting calls are told so. Longer than an election.
 const LEADERLESS_TICKS: u32 = 30;
-/// Ticks without a leader after which the others' word that there is one counts. An election long: where the leader is
-/// gone, the others have noticed by then.
+/// Ticks without a leader after which this member believes another's report that there is one.
 const CUT_OFF_TICKS: u32 = 10;
+/// Reports from the first of those ticks do not count: their sender may have heard the dead leader a little later.
+const STALE_REPORT_TICKS: u32 = 5;
 /// Ticks after which a proposal that was not seen is proposed again.
 const AGAIN_TICKS: u32 = 20;
 /// Ticks between looks for what can be given back.
@@ -284,6 +285,12 @@ impl<A: Audience> Driver<A> {
                 let _ = done.send(());
             }
             Call::TransferLeader(to) => self.node.transfer_leader(to),
+            Call::RequireVersion(version, done) => {
+                let required = self.node.require_version(version)?;
+                // The links must know before anything of that version can be queued for them.
+                self.publish();
+                let _ = done.send(required);
+            }
         }
         Ok(())
     }
@@ -364,7 +371,10 @@ impl<A: Audience> Driver<A> {
 
     /// The leader that others follow and that this member does not hear; 0: there is none, as far as is known.
     fn cut_off_from(&self) -> u64 {
-        if self.leaderless_ticks < CUT_OFF_TICKS { 0 } else { self.peers.leader_of_others() }
+        if self.leaderless_ticks < CUT_OFF_TICKS {
+            return 0;
+        }
+        self.peers.leader_of_others(self.heartbeat.saturating_mul(self.leaderless_ticks - STALE_REPORT_TICKS))
     }
 
     fn give_up(&mut self, ticket: Ticket, error: CallError) {
@@ -486,6 +496,8 @@ fn progress_of(node: &Node) -> Progress {
         committed: node.committed(),
         checkpoint: node.store().checkpoint().map_or(0, |m| m.index),
         synced: node.store().synced(),
+        version: node.machine().version(),
+        required: node.required_version(),
     }
 }
 

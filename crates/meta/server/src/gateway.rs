@@ -4,10 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_meta_core::{Failure, Machine, Refusal, StateRead};
+use cairn_meta_core::{Failure, Machine, Refusal, StateRead, version};
 use cairn_meta_raft::{Position, Role, StoreError};
 use cairn_proto::meta::command_reply::Result as Answer;
 use cairn_proto::meta::{Command, CommandError};
+use cairn_types::{ClusterVersion, Feature};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
@@ -110,6 +111,10 @@ pub(crate) struct Progress {
     pub(crate) checkpoint: u64,
     /// The last log batch that was synced.
     pub(crate) synced: u64,
+    /// The cluster version, as applied here.
+    pub(crate) version: ClusterVersion,
+    /// The version that this member's directory requires; ahead of `version` during a finalize.
+    pub(crate) required: ClusterVersion,
 }
 
 /// In whose name a command is proposed, and so how often, and how long.
@@ -145,6 +150,7 @@ pub(crate) enum Call {
     Local(Box<dyn FnOnce(&Node) + Send>),
     UpdateMember(Box<dyn FnOnce(&mut MemberFile) + Send>, oneshot::Sender<()>),
     TransferLeader(u64),
+    RequireVersion(ClusterVersion, oneshot::Sender<ClusterVersion>),
 }
 
 /// A handle of the member; cheap to clone.
@@ -220,12 +226,30 @@ impl Gateway {
         if bytes > MAX_COMMAND_BYTES {
             return Err(CallError::TooLarge { bytes });
         }
+        if let Some(feature) = command.payload.as_ref().and_then(version::feature_of) {
+            self.require_feature(feature).await?;
+        }
         let (reply, answer) = oneshot::channel();
         let proposal = Proposal { command, asker, deadline: Instant::now() + DEADLINE, reply };
         match self.ask(Call::Propose(Box::new(proposal)), answer).await?? {
             Answer::Error(error) => Err(CallError::Refused(error)),
             answer => Ok(answer),
         }
+    }
+
+    /// This member may lag behind a finalize, so a quorum is asked before the feature is refused.
+    async fn require_feature(&self, feature: Feature) -> Result<(), CallError> {
+        if self.progress().version.allows(feature) {
+            return Ok(());
+        }
+        self.query(move |machine, _| Ok(machine.version().require(feature).map_err(Refusal::from)?)).await
+    }
+
+    /// Sets the cluster version that this member's directory requires; what it requires now. `version` must be one that
+    /// this build supports.
+    pub(crate) async fn require_version(&self, version: ClusterVersion) -> Result<ClusterVersion, CallError> {
+        let (done, answer) = oneshot::channel();
+        self.ask(Call::RequireVersion(version, done), answer).await
     }
 
     /// The driver keeps the deadlines; this one is for the case that the driver itself hangs in its disk.

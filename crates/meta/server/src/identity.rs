@@ -5,18 +5,17 @@
 
 use std::collections::BTreeMap;
 
+use cairn_meta_core::upgrade::{self, Build};
 use cairn_proto::meta::MembersRecord;
 use cairn_proto::meta_raft::Hello;
+use cairn_types::{ClusterVersion, UnsupportedFormat};
 use uuid::Uuid;
 
-/// The version of what members say to each other, and of what they make of it: builds that differ in it refuse each other in
-/// words. It must be raised
-///
-/// - whenever the messages between members change, and
-/// - until the first release, also with every change after which two builds would not carry out the same log to the same
-///   bytes: a new command, a new field of one or of a record, another rule in `meta-core`. Otherwise they would grow apart
-///   unseen. Later that is what the cluster version is for, which rises when every member supports it.
+/// The version of the messages between members that release 0.1.0 speaks. It is sent until an upgrade is finalized.
 pub const PEER_FORMAT: u32 = 6;
+/// Sent once the sender's directory requires a cluster version above the first, so that release 0.1.0 refuses it. Later
+/// releases compare `Hello.supported_version`, and need no new format.
+const FINALIZED_PEER_FORMAT: u32 = 7;
 
 /// What a member says of itself, and remembers of the others.
 #[derive(Clone, Debug)]
@@ -37,6 +36,9 @@ pub(crate) struct Identity {
     pub(crate) members: MembersRecord,
     /// Two configurations are in force: who leaves is still needed.
     pub(crate) joint: bool,
+    pub(crate) build: Build,
+    /// The cluster version that this member's directory requires, and that its peers must support.
+    pub(crate) required: ClusterVersion,
 }
 
 /// What a hello means.
@@ -58,7 +60,7 @@ impl Identity {
     /// `synced`: how many log batches this member has synced.
     pub(crate) fn hello(&self, to: u64, synced: u64) -> Hello {
         Hello {
-            format: PEER_FORMAT,
+            format: if self.required == ClusterVersion::FIRST { PEER_FORMAT } else { FINALIZED_PEER_FORMAT },
             cluster: if self.cluster.is_nil() { Vec::new() } else { self.cluster.as_bytes().to_vec() }.into(),
             from: self.id,
             to,
@@ -67,6 +69,8 @@ impl Identity {
             address: self.address.clone(),
             lineage: self.members.lineage.clone(),
             synced,
+            supported_version: self.build.supported.to_wire(),
+            build: self.build.name.clone(),
         }
     }
 
@@ -119,12 +123,9 @@ impl Identity {
 
     fn objection(&self, hello: &Hello) -> Option<String> {
         let (me, peer) = (self.id, hello.from);
-        if hello.format != PEER_FORMAT {
-            return Some(format!(
-                "member {peer} speaks version {} of the members' messages, and member {me} version {PEER_FORMAT}; run \
-                 the same version on all members",
-                hello.format
-            ));
+        let greeting = || format!("the greeting of member {peer}");
+        if let Err(error) = UnsupportedFormat::check(hello.format, PEER_FORMAT..=FINALIZED_PEER_FORMAT, greeting) {
+            return Some(error.to_string());
         }
         if hello.to != me || peer == me || peer == 0 {
             return Some(format!(
@@ -154,6 +155,9 @@ impl Identity {
                  backup: they do not continue each other; stop the members that are not wanted any more"
             ));
         }
+        if let Some(reason) = too_old(hello, self.required) {
+            return Some(reason);
+        }
         // Nobody but those it began with can be met before the members are known.
         if self.cluster.is_nil() && !self.genesis.contains(&peer) {
             return Some(format!("member {peer} is none of {}, with which this cluster began", list(&self.genesis)));
@@ -180,22 +184,34 @@ impl Identity {
     }
 }
 
+/// Why the sender of `hello` must not hear from a member whose directory requires `required`.
+pub(crate) fn too_old(hello: &Hello, required: ClusterVersion) -> Option<String> {
+    let supported = ClusterVersion::from_wire(hello.supported_version);
+    if supported >= required {
+        return None;
+    }
+    let refusal = upgrade::admit(&format!("member {}", hello.from), supported, required).err()?;
+    Some(format!("{}; {}", refusal.message, refusal.remedy))
+}
+
 fn list(voters: &[u64]) -> String {
     voters.iter().map(u64::to_string).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use cairn_proto::meta::MemberRecord;
 
     use super::*;
 
-    fn identity(id: u64) -> Identity {
+    pub(crate) fn identity(id: u64) -> Identity {
         let directory = Uuid::from_u128(u128::from(id));
         let address = format!("127.0.0.1:740{id}");
         let (cluster, peers, synced) = (Uuid::from_u128(77), BTreeMap::new(), BTreeMap::new());
         let members = MembersRecord::default();
-        Identity { id, address, genesis: vec![1, 2, 3], directory, cluster, peers, synced, members, joint: false }
+        let build = Build { name: "test".into(), supported: ClusterVersion::NEWEST };
+        let (genesis, required) = (vec![1, 2, 3], ClusterVersion::FIRST);
+        Identity { id, address, genesis, directory, cluster, peers, synced, members, joint: false, build, required }
     }
 
     fn refusal(me: &Identity, hello: &Hello) -> String {
@@ -257,10 +273,23 @@ mod tests {
         assert!(refusal(&one, &identity(2).hello(3, 0)).contains("addresses"));
         let stranger = Identity { cluster: Uuid::nil(), ..identity(1) };
         assert!(refusal(&stranger, &identity(9).hello(1, 0)).contains("none of 1,2,3"));
-        for format in [PEER_FORMAT - 1, PEER_FORMAT + 1] {
+        for format in [PEER_FORMAT - 1, FINALIZED_PEER_FORMAT + 1] {
             let other_build = Hello { format, ..identity(2).hello(1, 0) };
-            assert!(refusal(&one, &other_build).contains("same version"));
+            let expected = format!("format version {format}, and this build supports versions 6 to 7; ");
+            assert!(refusal(&one, &other_build).contains(&expected));
         }
+    }
+
+    #[test]
+    fn the_first_release_is_a_peer_until_the_directory_requires_more() {
+        let first_release = Hello { supported_version: 0, build: String::new(), ..identity(2).hello(1, 0) };
+        let mut one = identity(1);
+        assert!(matches!(one.judge(&first_release), Verdict::Met { .. }));
+        assert_eq!(one.hello(2, 0).format, 6);
+        one.required = ClusterVersion::NEWEST;
+        assert!(refusal(&one, &first_release).contains("member 2 supports cluster versions up to 1"));
+        assert_eq!(one.hello(2, 0).format, 7);
+        assert!(matches!(one.judge(&identity(2).hello(1, 0)), Verdict::Met { .. }), "a new member starts at version 1");
     }
 
     #[test]

@@ -11,6 +11,7 @@ use cairn_meta_raft::StoreError;
 use cairn_proto::meta::change_member_request::Change;
 use cairn_proto::meta::meta_client::MetaClient;
 use cairn_proto::meta::{AddMember, ChangeMemberReply, ChangeMemberRequest, ErrorCode};
+use cairn_types::ClusterVersion;
 use tokio::time::Instant;
 use tonic::Code;
 use tonic::transport::Endpoint;
@@ -66,7 +67,7 @@ pub(crate) async fn join(config: &Config) -> Result<(u64, Beginning), JoinError>
         directory: directory.as_bytes().to_vec().into(),
         ..AddMember::default()
     };
-    let reply = ask(&config.join, &add).await?;
+    let reply = ask(&config.join, &add, config.supported_version).await?;
     let id = reply.member.as_ref().map_or(0, |member| member.id);
     if config.id != 0 && config.id != id {
         return Err(JoinError::OtherId { found: id, wanted: config.id });
@@ -89,7 +90,7 @@ fn may_pass(status: &tonic::Status) -> bool {
     }
 }
 
-async fn ask(members: &[String], add: &AddMember) -> Result<ChangeMemberReply, JoinError> {
+async fn ask(members: &[String], add: &AddMember, supported: ClusterVersion) -> Result<ChangeMemberReply, JoinError> {
     let began = Instant::now();
     let (mut last, mut refused) = (String::new(), false);
     while began.elapsed() < PATIENCE {
@@ -99,7 +100,8 @@ async fn ask(members: &[String], add: &AddMember) -> Result<ChangeMemberReply, J
                 Err(error) => return Err(JoinError::Refused(format!("`{address}` is no address: {error}"))),
             };
             let change = Some(Change::Add(add.clone()));
-            let request = ChangeMemberRequest { change, ..ChangeMemberRequest::default() };
+            let mut request = tonic::Request::new(ChangeMemberRequest { change, ..ChangeMemberRequest::default() });
+            request.metadata_mut().insert(cairn_proto::VERSION_HEADER, supported.0.into());
             match MetaClient::new(endpoint.connect_lazy()).change_member(request).await {
                 Ok(reply) => return Ok(reply.into_inner()),
                 Err(status) if may_pass(&status) => {

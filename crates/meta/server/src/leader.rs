@@ -47,8 +47,6 @@ const HALTING: Duration = Duration::from_secs(5);
 const ASK: Duration = Duration::from_secs(2);
 /// The data-path protocol that every OSD of a new cluster must speak.
 const MIN_PROTOCOL: u32 = 2;
-/// Commands of this version carry what the first release knows.
-pub(crate) const COMMAND_VERSION: u32 = 1;
 
 /// A handle of the leader's memory, wherever the leader is.
 #[derive(Clone)]
@@ -220,8 +218,17 @@ impl Leader {
     async fn begin_cluster(&self) {
         let cluster = self.gateway.local(|machine, _| machine.cluster()).await;
         if cluster == Ok(None) {
+            // The newest version, unless a member that has greeted runs an older build.
+            let version = self.peers.builds().values().map(|build| build.supported).min().unwrap_or_default();
+            if self.gateway.require_version(version).await.is_err() {
+                return;
+            }
             let name = Uuid::new_v4().as_bytes().to_vec().into();
-            let payload = Payload::InitCluster(InitCluster { cluster: name, min_protocol: MIN_PROTOCOL });
+            let payload = Payload::InitCluster(InitCluster {
+                cluster: name,
+                min_protocol: MIN_PROTOCOL,
+                cluster_version: version.to_wire(),
+            });
             self.tell("name the cluster", payload).await;
         }
         let known = self.gateway.local(|machine, _| !machine.members().members.is_empty()).await;
@@ -391,7 +398,7 @@ fn patience(phase: SnapPhase) -> Option<Duration> {
 /// A command with this payload and the present time; without a session.
 pub(crate) fn command(payload: Payload, request_id: String) -> Command {
     Command {
-        version: COMMAND_VERSION,
+        version: cairn_meta_core::version::needed_by(&payload).0,
         request_id,
         now_s: clock::now_s(),
         payload: Some(payload),

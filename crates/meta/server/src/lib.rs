@@ -8,6 +8,7 @@
 
 #![forbid(unsafe_code)]
 
+mod announcements;
 pub mod backup;
 mod clock;
 mod config;
@@ -32,6 +33,7 @@ pub mod restore;
 mod server;
 mod tend;
 mod ticker;
+mod upgrade;
 
 pub use config::{Config, ConfigError};
 pub use identity::PEER_FORMAT;

@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use cairn_meta_core::upgrade::Build;
 use cairn_proto::meta::{MemberRecord, MembersRecord};
 use cairn_proto::meta_raft::raft_client::RaftClient;
 use cairn_proto::meta_raft::{Hello, PeerFrame, PeerMessage};
+use cairn_types::ClusterVersion;
 use hyper_util::client::legacy::connect::HttpConnector;
 use prost::Message;
 use tokio::sync::{Notify, mpsc};
@@ -23,7 +25,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::clock;
 use crate::driver::FromPeer;
 use crate::gateway::Gateway;
-use crate::identity::{Identity, Verdict};
+use crate::identity::{Identity, Verdict, too_old};
 
 /// Messages that wait for one peer.
 const QUEUE: usize = 4096;
@@ -45,8 +47,12 @@ const QUIET: Duration = Duration::from_millis(800);
 const LATELY: Duration = Duration::from_millis(1500);
 /// The largest frame that is accepted: an entry may be as large as a command, and a frame holds one at least.
 pub(crate) const MAX_FRAME_BYTES: usize = 16 << 20;
+/// A member counts as reachable for this many election timeouts after it was last heard.
+pub(crate) const REACHABLE_ELECTIONS: u32 = 4;
 /// Members that are known by their greeting only.
 const MOST_UNKNOWN: usize = 8;
+/// How much of the name of a peer's build is kept.
+const MAX_BUILD_CHARS: usize = 256;
 
 /// The way to one other member.
 struct Link {
@@ -62,6 +68,10 @@ struct Link {
     leader: u64,
     /// Its clock minus ours, as its last word from the queue's end told.
     skew_ms: i64,
+    /// As of its last greeting.
+    build: Option<Build>,
+    /// The cluster version that its directory requires, as it last said.
+    required: ClusterVersion,
     /// Ends its task; dropped with the link.
     _end: tokio_util::sync::DropGuard,
 }
@@ -192,6 +202,8 @@ impl Peers {
             applied: 0,
             leader: 0,
             skew_ms: 0,
+            build: None,
+            required: ClusterVersion::FIRST,
             _end: end.drop_guard(),
         };
         state.links.insert(to, link);
@@ -252,18 +264,40 @@ impl Peers {
         if let Some(link) = state.links.get_mut(&member) {
             link.heard = Some(Instant::now());
             (link.applied, link.leader) = (frame.applied, frame.leader);
+            link.required = ClusterVersion::from_wire(frame.required_version);
             if frame.now_ms != 0 {
                 link.skew_ms = frame.now_ms as i64 - clock::now_ms() as i64;
             }
         }
     }
 
-    /// The member that another one follows, which said so lately; 0: nobody did.
-    pub(crate) fn leader_of_others(&self) -> u64 {
-        let lately = |link: &&Link| link.heard.is_some_and(|at| at.elapsed() < LATELY);
+    /// The leader that another member has lately said it hears, counting only frames of the last `within`; 0: none.
+    pub(crate) fn leader_of_others(&self, within: Duration) -> u64 {
+        let lately = |link: &&Link| link.heard.is_some_and(|at| at.elapsed() < LATELY.min(within));
         let state = self.state();
         let leaders = state.links.values().filter(lately).map(|link| link.leader);
         leaders.filter(|leader| *leader != self.me).max().unwrap_or(0)
+    }
+
+    /// `leader`, if this member still hears it; otherwise 0. raft names a dead leader for up to two election timeouts.
+    fn if_heard(&self, leader: u64) -> u64 {
+        let election = self.patience / REACHABLE_ELECTIONS;
+        let heard = |link: &Link| link.heard.is_some_and(|at| at.elapsed() < election);
+        if leader == self.me || self.state().links.get(&leader).is_some_and(heard) { leader } else { 0 }
+    }
+
+    /// The builds of the members that are reachable, and of this one.
+    pub(crate) fn builds(&self) -> BTreeMap<u64, Build> {
+        let state = self.state();
+        let reachable =
+            state.links.iter().filter(|(_, link)| link.heard.is_some_and(|at| at.elapsed() < self.patience));
+        let others = reachable.filter_map(|(id, link)| Some((*id, link.build.clone()?)));
+        others.chain([(self.me, state.identity.build.clone())]).collect()
+    }
+
+    /// The highest cluster version that another member's directory requires.
+    pub(crate) fn highest_required(&self) -> ClusterVersion {
+        self.state().links.values().map(|link| link.required).max().unwrap_or_default()
     }
 
     /// Which of the others have carried out the log through `index`.
@@ -311,7 +345,14 @@ impl Peers {
 
     /// What this member says of itself.
     pub(crate) fn hello(&self, to: u64, gateway: &Gateway) -> Hello {
-        self.state().identity.hello(to, gateway.progress().synced)
+        self.current(gateway).identity.hello(to, gateway.progress().synced)
+    }
+
+    /// The state, with the version that the directory requires now.
+    fn current(&self, gateway: &Gateway) -> MutexGuard<'_, State> {
+        let mut state = self.state();
+        state.identity.required = gateway.progress().required;
+        state
     }
 
     /// How many log batches each of the others had synced, as last heard.
@@ -341,7 +382,7 @@ impl Peers {
 
     /// Whether the words of a peer are acceptable. Whom it meets for the first time it writes down.
     pub(crate) async fn admit(&self, hello: &Hello, gateway: &Gateway) -> Result<(), Refused> {
-        let verdict = self.state().identity.judge(hello);
+        let verdict = self.current(gateway).identity.judge(hello);
         match verdict {
             Verdict::Known => {}
             Verdict::Refused(words) => return Err(weather(words)),
@@ -368,6 +409,10 @@ impl Peers {
         let (from, room) = (hello.from, state.links.len() < MOST_UNKNOWN + crate::gateway::MOST_MEMBERS);
         if room && !state.links.contains_key(&from) && !hello.address.is_empty() {
             self.open(&mut state, from, hello.address.clone());
+        }
+        if let Some(link) = state.links.get_mut(&from) {
+            let name = hello.build.chars().filter(|c| !c.is_control()).take(MAX_BUILD_CHARS).collect();
+            link.build = Some(Build { name, supported: ClusterVersion::from_wire(hello.supported_version) });
         }
         Ok(())
     }
@@ -484,12 +529,13 @@ async fn stream(
         return Err(Refused { words: welcome.refused, end });
     }
     // What the other is not is for it to hear, not for this member.
-    let admitted = peers.admit(&welcome.hello.unwrap_or_default(), gateway).await;
+    let hello = welcome.hello.unwrap_or_default();
+    let admitted = peers.admit(&hello, gateway).await;
     admitted.map_err(|refused| weather(refused.words))?;
     peers.heard_from(to);
     *pause = RETRY_FIRST;
     let (frames, receiver) = mpsc::channel(FRAMES);
-    let first = PeerFrame { hello: Some(peers.hello(to, gateway)), ..said_now(gateway) };
+    let first = PeerFrame { hello: Some(peers.hello(to, gateway)), ..said_now(peers, gateway) };
     frames.send(first).await.map_err(|_| weather("the stream ended"))?;
     let sending = client.send(ReceiverStream::new(receiver));
     tokio::pin!(sending);
@@ -499,8 +545,12 @@ async fn stream(
             ended = &mut sending => {
                 return Err(weather(ended.err().map_or("the stream ended".to_owned(), |s| s.message().to_owned())));
             }
-            frame = next_frame(queue, gateway) => {
+            frame = next_frame(peers, queue, gateway) => {
                 let Some(frame) = frame else { return Ok(()) };
+                // A finalize may have begun since the greeting.
+                if let Some(reason) = too_old(&hello, gateway.progress().required) {
+                    return Err(weather(reason));
+                }
                 tokio::select! {
                     ended = &mut sending => {
                         let words = ended.err().map_or("the stream ended".to_owned(), |s| s.message().to_owned());
@@ -514,7 +564,7 @@ async fn stream(
 }
 
 /// What waits in the queue, as one frame. `None`: the member ends.
-async fn next_frame(queue: &mut mpsc::Receiver<PeerMessage>, gateway: &Gateway) -> Option<PeerFrame> {
+async fn next_frame(peers: &Peers, queue: &mut mpsc::Receiver<PeerMessage>, gateway: &Gateway) -> Option<PeerFrame> {
     let first = queue.recv().await?;
     let mut bytes = first.encoded_len();
     let mut messages = vec![first];
@@ -524,12 +574,54 @@ async fn next_frame(queue: &mut mpsc::Receiver<PeerMessage>, gateway: &Gateway) 
         messages.push(message);
     }
     messages.retain(|message| message.body.is_some());
-    Some(PeerFrame { messages, ..said_now(gateway) })
+    Some(PeerFrame { messages, ..said_now(peers, gateway) })
 }
 
 /// What every frame says of this member.
-fn said_now(gateway: &Gateway) -> PeerFrame {
-    let (progress, leader) = (gateway.progress(), gateway.leadership().role.leader);
+fn said_now(peers: &Peers, gateway: &Gateway) -> PeerFrame {
+    let (progress, leader) = (gateway.progress(), peers.if_heard(gateway.leadership().role.leader));
     let (applied, synced) = (progress.applied.index, progress.synced);
-    PeerFrame { now_ms: clock::now_ms(), applied, leader, synced, ..PeerFrame::default() }
+    let required_version = progress.required.to_wire();
+    PeerFrame { now_ms: clock::now_ms(), applied, leader, synced, required_version, ..PeerFrame::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ELECTION: Duration = Duration::from_secs(1);
+
+    fn member(id: u64) -> Peers {
+        let addresses = (1..=3).map(|id| (id, format!("127.0.0.1:{id}"))).collect();
+        Peers::new(crate::identity::tests::identity(id), addresses, ELECTION * REACHABLE_ELECTIONS)
+    }
+
+    /// Member 1 has led until now. Member 2 misses it after one election timeout, and member 3 would only after two.
+    /// Returns whom member 2 takes for the others' leader one more election timeout later.
+    async fn verdict(third_still_hears_it: bool) -> u64 {
+        let (second, third) = (member(2), member(3));
+        third.hear(1, &PeerFrame::default());
+        for tick in 1..=20 {
+            tokio::time::advance(ELECTION / 10).await;
+            if third_still_hears_it {
+                third.hear(1, &PeerFrame::default());
+            }
+            // The frame after these is late.
+            if tick == 9 || tick == 17 && third_still_hears_it {
+                second.hear(3, &PeerFrame { leader: third.if_heard(1), ..PeerFrame::default() });
+            }
+        }
+        assert_eq!(third.if_heard(1), u64::from(third_still_hears_it), "what member 3 says from now on");
+        second.leader_of_others(ELECTION / 2)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_dead_leader_is_not_taken_for_a_cut() {
+        assert_eq!(verdict(false).await, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_leader_that_another_member_hears_is() {
+        assert_eq!(verdict(true).await, 1);
+    }
 }

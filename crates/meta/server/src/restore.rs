@@ -137,8 +137,9 @@ fn fill(options: &Options, dir: &Path) -> Result<cairn_proto::meta::BackupHead, 
     }
     filling.finish(at).map_err(|error| directory(error.into()))?;
     // Opened as the member itself will open it: what cannot be read is told now.
-    let store = RocksStore::open(dir, options.id, &beginning).map_err(directory)?;
-    Machine::open(store.state())?;
+    let mut store = RocksStore::open(dir, options.id, &beginning).map_err(directory)?;
+    let version = Machine::open(store.state())?.version();
+    store.set_required_version(version).map_err(|error| directory(error.into()))?;
     let failure: Option<StoreError> = store.view().failure();
     failure.map_or(Ok(head), |failure| Err(directory(failure.into())))
 }

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cairn_meta_core::upgrade::Build;
 use cairn_meta_core::{Event, kv};
 use cairn_meta_raft::{NodeConfig, NodeError, StoreError};
 use cairn_proto::etcdserverpb::auth_server::AuthServer;
@@ -16,6 +17,7 @@ use cairn_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use cairn_proto::etcdserverpb::watch_server::WatchServer;
 use cairn_proto::meta::MembersRecord;
 use cairn_proto::meta::meta_server::MetaServer;
+use cairn_proto::meta::upgrade_server::UpgradeServer;
 use cairn_proto::meta_raft::raft_server::RaftServer;
 use futures::future::BoxFuture;
 use tokio::net::TcpListener;
@@ -26,6 +28,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use uuid::Uuid;
 
+use crate::announcements::Announcements;
 use crate::config::{Config, ConfigError};
 use crate::disk::{self, Beginning, MemberFile, OpenError, RocksStore};
 use crate::doors::Headers;
@@ -34,6 +37,7 @@ use crate::doors::kv::KvDoor;
 use crate::doors::lease::LeaseDoor;
 use crate::doors::meta::MetaDoor;
 use crate::doors::raft::RaftDoor;
+use crate::doors::upgrade::UpgradeService;
 use crate::doors::watch::WatchDoor;
 use crate::driver::{Audience, Driver, FromPeer, Inlets};
 use crate::figures::MemberFigures;
@@ -47,6 +51,7 @@ use crate::leases::Leases;
 use crate::own_session::random;
 use crate::peers::{self, MAX_FRAME_BYTES, Peers};
 use crate::raft_log;
+use crate::upgrade::Upgrader;
 
 /// Requests that one client connection may have under way.
 const STREAMS: u32 = 1024;
@@ -189,8 +194,10 @@ async fn start_and_serve(config: Config, listener: TcpListener, shutdown: Cancel
         synced: file.synced.clone(),
         members: MembersRecord::default(),
         joint: false,
+        build: Build { name: config.build.clone(), supported: config.supported_version },
+        required: file.required_version,
     };
-    let peers = Peers::new(identity, addresses, config.election * 4);
+    let peers = Peers::new(identity, addresses, config.election * peers::REACHABLE_ELECTIONS);
     let node = cairn_meta_raft::Node::open(node_config(&config), store, raft_log::logger());
     let node = node.map_err(|cause| Error::Node { id, cause })?;
     // Before anybody greets: whoever is judged while nothing is known here could be taken for another.
@@ -235,6 +242,7 @@ fn node_config(config: &Config) -> NodeConfig {
         election_ticks: config.election_ticks(),
         checkpoint_entries: config.checkpoint_entries,
         keep_entries: (config.checkpoint_entries / 10).max(1),
+        supported_version: config.supported_version,
         ..NodeConfig::new(config.id, random())
     }
 }
@@ -394,7 +402,17 @@ impl Member {
         };
         let cluster =
             ClusterDoor { gateway: gateway.clone(), headers, peers: Arc::clone(&self.peers), leader: leader.clone() };
+        let upgrader = Upgrader {
+            me: self.config.id,
+            supported: self.config.supported_version,
+            gateway: gateway.clone(),
+            peers: Arc::clone(&self.peers),
+            announcements: Announcements::default(),
+        };
+        let upgrade =
+            UpgradeService { upgrader: upgrader.clone(), addresses: self.addresses.clone(), stop: stop.clone() };
         let meta = MetaDoor {
+            upgrader,
             me: self.config.id,
             gateway: gateway.clone(),
             leader: leader.clone(),
@@ -407,6 +425,7 @@ impl Member {
             gateway,
             leader,
             driver: self.to_driver.clone(),
+            supported: self.config.supported_version,
             stop: stop.clone(),
         };
         let router = Server::builder()
@@ -415,6 +434,7 @@ impl Member {
             .http2_keepalive_timeout(Some(Duration::from_secs(5)))
             .add_service(RaftServer::new(raft).max_decoding_message_size(MAX_FRAME_BYTES))
             .add_service(MetaServer::new(meta).max_decoding_message_size(MAX_REQUEST_BYTES))
+            .add_service(UpgradeServer::new(upgrade))
             .add_service(KvServer::new(kv).max_decoding_message_size(MAX_REQUEST_BYTES))
             .add_service(WatchServer::new(watch))
             .add_service(LeaseServer::new(lease))

@@ -68,7 +68,9 @@ async fn clients(address: &str, options: &Options, figures: &mut Figures) -> Res
         figures.p50("a change until it is in a client's map", 5, round).await?;
     }
     let report = async |id| {
-        stub.clone().report_osd(ReportOsdRequest { id, incarnation: 1, ..Default::default() }).await.map(drop)
+        let mut report = tonic::Request::new(ReportOsdRequest { id, incarnation: 1, ..Default::default() });
+        report.metadata_mut().insert(cairn_proto::VERSION_HEADER, cairn_types::ClusterVersion::NEWEST.0.into());
+        stub.clone().report_osd(report).await.map(drop)
     };
     for _ in 0..options.runs.count {
         figures

@@ -97,7 +97,7 @@ impl Engine {
         }
     }
 
-    fn store(&mut self) -> &mut Store {
+    pub(crate) fn store(&mut self) -> &mut Store {
         self.store.as_mut().expect("a living process has opened its store")
     }
 

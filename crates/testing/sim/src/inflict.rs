@@ -168,7 +168,7 @@ impl World {
 
     /// A disk is gone for good and not yet replaced in every in-sync set: another failure now could leave a group with
     /// one copy, which only a person may call the truth.
-    fn is_precarious(&mut self) -> bool {
+    pub(crate) fn is_precarious(&mut self) -> bool {
         if self.bus.now < self.doubtful {
             return true;
         }

@@ -36,6 +36,7 @@ mod scrub;
 #[cfg(test)]
 mod stories;
 mod tenant;
+mod upgrade;
 mod world;
 
 pub use check::{Check, Violation};

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use cairn_meta_core::{Event as MetaEvent, query};
-use cairn_meta_raft::{MemoryStore, Node as Raft, NodeConfig, NodeError, Output};
+use cairn_meta_core::{Event as MetaEvent, Machine, query, version};
+use cairn_meta_raft::{MemoryStore, Node as Raft, NodeConfig, NodeError, Output, Store, membership};
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::{Command, DownEvidence, InitCluster, Parent, ReportDownRequest, SnapshotRef, snapshot_ref};
 use cairn_types::map::ClusterMap;
-use cairn_types::{Epoch, OsdId, PoolId, SnapId};
+use cairn_types::{ClusterVersion, Epoch, OsdId, PoolId, SnapId};
 use prost::Message as _;
 
 use crate::bus::{Body, Bus, Event, MS, Nanos, Node, SECOND};
@@ -40,6 +40,10 @@ pub(crate) struct MetaHost {
     doom: Option<(u32, Nanos)>,
     /// A sync of its disk fails: it stops, and is back after so long.
     failing: Option<Nanos>,
+    /// The newest cluster version of its build. It is changed only while the member is down.
+    pub(crate) supported: ClusterVersion,
+    /// The version that it gives a new cluster.
+    pub(crate) initial_version: ClusterVersion,
 }
 
 impl MetaHost {
@@ -59,6 +63,8 @@ impl MetaHost {
             timer: 0,
             doom: None,
             failing: None,
+            supported: ClusterVersion::NEWEST,
+            initial_version: ClusterVersion::FIRST,
         }
     }
 
@@ -72,6 +78,19 @@ impl MetaHost {
 
     pub(crate) fn leads(&self) -> bool {
         self.raft.as_ref().is_some_and(Raft::leads_surely)
+    }
+
+    pub(crate) fn machine(&self) -> Option<&Machine> {
+        self.raft.as_ref().map(Raft::machine)
+    }
+
+    pub(crate) fn required_version(&self) -> ClusterVersion {
+        self.raft.as_ref().map(Raft::store).or(self.disk.as_ref()).map(Store::required_version).expect("it has a disk")
+    }
+
+    /// The member must be alive.
+    pub(crate) fn require_version(&mut self, version: ClusterVersion) -> ClusterVersion {
+        self.raft.as_mut().expect("alive").require_version(version).expect("its build supports the version")
     }
 
     /// What the leader knows, also what makes no new epoch: how far each OSD has heard.
@@ -105,6 +124,7 @@ impl MetaHost {
         let config = NodeConfig {
             checkpoint_entries: 400,
             keep_entries: 60,
+            supported_version: self.supported,
             ..NodeConfig::new(self.index as u64 + 1, bus.rng.next())
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -180,7 +200,9 @@ impl MetaHost {
         let ticked = raft.handle_tick();
         let (Some(()), Some(raft)) = (self.check(bus, ticked), &self.raft) else { return };
         if raft.leads_surely() && raft.machine().cluster().is_none() {
-            let payload = Payload::InitCluster(InitCluster { cluster: vec![7; 16].into(), min_protocol: 1 });
+            let cluster_version = self.require_version(self.initial_version).to_wire();
+            let payload =
+                Payload::InitCluster(InitCluster { cluster: vec![7; 16].into(), min_protocol: 1, cluster_version });
             self.propose(bus, payload);
         }
         self.report_silent(bus);
@@ -190,12 +212,22 @@ impl MetaHost {
 
     fn propose(&mut self, bus: &Bus, payload: Payload) {
         let now_s = 1_700_000_000 + bus.now / SECOND;
-        let command = Command { version: 1, now_s, payload: Some(payload), ..Command::default() };
+        let command =
+            Command { version: version::needed_by(&payload).0, now_s, payload: Some(payload), ..Command::default() };
         self.tickets += 1;
         if let Some(raft) = &mut self.raft {
             // Not taken: the next tick tries again.
-            let _ = raft.propose(self.tickets, command.encode_to_vec());
+            let _ = match membership::conf_change(&command) {
+                Some(change) => raft.propose_change(self.tickets, &change, command.encode_to_vec()),
+                None => raft.propose(self.tickets, command.encode_to_vec()),
+            };
         }
+    }
+
+    /// Proposes a command whose answer nobody waits for.
+    pub(crate) fn propose_now(&mut self, bus: &mut Bus, payload: Payload) {
+        self.propose(bus, payload);
+        self.drain(bus);
     }
 
     fn report_silent(&mut self, bus: &mut Bus) {

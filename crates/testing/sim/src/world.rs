@@ -35,6 +35,7 @@ use crate::plan::{self, ALONE, Plan, SHARED};
 use crate::profile::Profile;
 use crate::rebalance;
 use crate::rng::Rng;
+use crate::upgrade::Upgrade;
 use crate::{Options, Report};
 
 /// Clients write imitations in the seeds that are multiples of this. No random number is drawn for it.
@@ -105,6 +106,7 @@ pub(crate) struct World {
     pub(crate) groups: Groups,
     pub(crate) clones: Clones,
     pub(crate) states: States,
+    pub(crate) upgrade: Option<Upgrade>,
     pub(crate) failure: Option<Violation>,
     pub(crate) healed: bool,
 }
@@ -153,6 +155,7 @@ impl World {
             groups: Groups::default(),
             clones: Clones::default(),
             states: States::default(),
+            upgrade: None,
             failure: None,
             healed: false,
             options,
@@ -161,10 +164,13 @@ impl World {
 
     /// The whole run.
     pub(crate) fn run(mut self, seed: u64, plan: Option<Plan>) -> Report {
+        let drawn = plan.is_none();
+        if drawn {
+            self.draw_upgrade(seed);
+        }
         self.begin();
         let start = plan::START;
         let end = start + self.options.safety;
-        let drawn = plan.is_none();
         self.imitates = drawn && seed.is_multiple_of(IMITATE_EVERY);
         let plan = match plan {
             Some(plan) => plan.into_iter().map(|(at, fault)| (start + at, fault)).collect(),
@@ -186,6 +192,7 @@ impl World {
             self.make_up_faults();
         }
         self.heal();
+        self.finish_upgrade();
         self.demand_whole();
         if drawn {
             self.make_up_operations();
@@ -306,6 +313,7 @@ impl World {
             return;
         }
         match to {
+            Node::Meta(index) if matches!(from, Node::Meta(sender) if !self.members_may_talk(sender, index)) => {}
             Node::Meta(index) => {
                 self.metas[index].handle_body(&mut self.bus, from, body);
                 self.tend_halting();
@@ -372,6 +380,7 @@ impl World {
                 self.set_up();
                 self.tend_groups();
                 self.tend_clones();
+                self.tend_upgrade();
                 self.tell_lineage();
                 self.bus.after(PULSE, Event::Timer { at, life, serial });
             }

@@ -8,3 +8,4 @@ mod moving;
 mod moving_model;
 mod scrubs;
 mod stories;
+mod versions;

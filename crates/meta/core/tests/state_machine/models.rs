@@ -466,14 +466,22 @@ proptest! {
     #[test]
     fn no_bytes_make_it_panic(junk in vec(any::<u8>(), 0..200), cut in 0usize..100) {
         let mut cluster = Cluster::new();
-        cluster.apply(&junk);
+        apply_any(&mut cluster, &junk);
         let request = CreateVolumeRequest { name: "v".into(), size: 1, ..Default::default() };
         let sound = Command { version: 1, payload: Some(Payload::CreateVolume(request)), ..Default::default() };
         let mut bent = sound.encode_to_vec();
         bent.truncate(cut);
         bent.extend(&junk);
-        cluster.apply(&bent);
+        apply_any(&mut cluster, &bent);
         prop_assert_eq!(cluster.machine.map().epoch.0, 1);
+    }
+}
+
+/// A command that claims a newer version stops the member; all other bytes get an answer.
+fn apply_any(cluster: &mut Cluster, bytes: &[u8]) {
+    match Command::decode(bytes).is_ok_and(|command| command.version > cairn_types::ClusterVersion::NEWEST.0) {
+        true => assert!(cluster.machine.apply(&cluster.state, cluster.index + 1, bytes).is_err()),
+        false => drop(cluster.apply(bytes)),
     }
 }
 
@@ -486,6 +494,7 @@ fn sessions_are_bounded_and_the_forgotten_are_told() {
             0 => Payload::InitCluster(cairn_proto::meta::InitCluster {
                 cluster: Bytes::from_static(b"0123456789abcdef"),
                 min_protocol: 1,
+                cluster_version: 0,
             }),
             _ => Payload::KvPut(put(b"k", b"v", 0)),
         };
@@ -522,7 +531,11 @@ fn what_came_too_early_is_not_remembered() {
     };
     let early = Payload::KvPut(put(b"k", b"v", 0));
     assert!(matches!(run(1, b"0123456789abcdef", early.clone()), Answer::Error(_)));
-    let init = cairn_proto::meta::InitCluster { cluster: Bytes::from_static(b"0123456789abcdef"), min_protocol: 1 };
+    let init = cairn_proto::meta::InitCluster {
+        cluster: Bytes::from_static(b"0123456789abcdef"),
+        min_protocol: 1,
+        cluster_version: 0,
+    };
     run(2, b"", Payload::InitCluster(init));
     assert!(matches!(run(3, b"0123456789abcdef", early), Answer::KvPut(_)));
 }
@@ -535,7 +548,7 @@ fn commands_of_the_future_and_of_nobody_are_refused_in_words() {
     let mut cluster = Cluster::new();
     cluster.version = 2;
     let error = cluster.run(Payload::KvPut(put(b"k", b"v", 0))).unwrap_err();
-    assert_eq!(error.message, "the command has version 2, and this cluster carries out 1 to 1");
+    assert_eq!(error.message, "cannot use this command: that needs cluster version 2, and the cluster is at version 1");
     assert_eq!(error.code(), ErrorCode::UnsupportedVersion);
     let unknown = Command { version: 1, ..Default::default() };
     let reply = cluster.apply(&unknown.encode_to_vec()).reply;
@@ -566,5 +579,11 @@ fn a_state_of_another_format_is_not_opened() {
     };
     cluster.state.write(&batch);
     let error = Machine::open(&cluster.state).unwrap_err();
-    assert_eq!(error.to_string(), "the metadata state is damaged at `m`: expected state format 1, found format 99");
+    assert_eq!(
+        error.to_string(),
+        format!(
+            "the metadata state is damaged at `m`: expected state format 1 to {}, found format 99",
+            cairn_types::ClusterVersion::NEWEST
+        )
+    );
 }

@@ -455,7 +455,11 @@ fn payload(cluster: &Cluster, line: &Line<'_>) -> Option<Payload> {
     };
     let name = line.word(1);
     Some(match line.word(0) {
-        "init" => Payload::InitCluster(InitCluster { cluster: bytes("another cluster!"), min_protocol: 1 }),
+        "init" => Payload::InitCluster(InitCluster {
+            cluster: bytes("another cluster!"),
+            min_protocol: 1,
+            cluster_version: 0,
+        }),
         "report" => Payload::OsdReports(OsdReports {
             reports: vec![ReportOsdRequest {
                 id: cluster.osd(name),

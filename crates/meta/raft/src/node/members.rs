@@ -33,6 +33,9 @@ impl<S: Store> Node<S> {
     /// [`NotTaken`].
     pub fn propose_change(&mut self, ticket: Ticket, change: &ConfChangeV2, command: Vec<u8>) -> Result<(), NotTaken> {
         self.assert_idle();
+        if !self.may_propose(&command) {
+            return Err(NotTaken);
+        }
         let change = ConfChangeV2 { context: command.into(), ..change.clone() };
         let result = self.raw.propose_conf_change(self.context(ticket), change).map_err(|_| NotTaken);
         self.settle_timeout();

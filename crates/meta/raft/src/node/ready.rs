@@ -12,14 +12,17 @@ use crate::membership;
 use crate::store::{Position, Store};
 
 impl<S: Store> Node<S> {
-    pub(super) fn begin_ready(&mut self) {
+    pub(super) fn begin_ready(&mut self) -> Result<(), NodeError> {
         let mut ready = self.raw.ready();
+        self.accept_entries(ready.entries())?;
+        self.accept_entries(ready.committed_entries())?;
         for state in ready.take_read_states() {
             self.reads.confirm(&state.request_ctx, state.index);
         }
         self.send(ready.take_messages());
         let entries = ready.take_committed_entries().into();
         self.stage = Stage::Begun { ready: Box::new(ready), entries };
+        Ok(())
     }
 
     pub(super) fn persist(&mut self, mut ready: Ready) -> Result<(), NodeError> {

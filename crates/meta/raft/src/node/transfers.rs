@@ -133,6 +133,7 @@ impl<S: Store> Node<S> {
     }
 
     pub(super) fn handle_chunk(&mut self, from: u64, chunk: &Chunk) -> Result<(), NodeError> {
+        self.accept_records(from, &chunk.records)?;
         let Some(incoming) = self.incoming.as_mut().filter(|i| i.accepts(from, chunk)) else { return Ok(()) };
         if chunk.gone {
             self.incoming = None;

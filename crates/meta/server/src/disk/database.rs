@@ -34,6 +34,8 @@ pub(crate) const INSTALL: &[u8] = b"install";
 
 /// The version of every record of `default` and `log`.
 const RECORD_FORMAT: u8 = 2;
+/// The table format that release 0.1.0 writes. Pinned, so that a newer RocksDB's default cannot prevent a rollback.
+const TABLE_FORMAT: i32 = 7;
 const CRC_BYTES: usize = 4;
 const BLOCK_CACHE_BYTES: usize = 4 << 20;
 const WAL_BYTES: u64 = 32 << 20;
@@ -79,6 +81,7 @@ fn families() -> Vec<ColumnFamilyDescriptor> {
     let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);
     let of = |name: &str, memtable_bytes: usize| {
         let mut blocks = BlockBasedOptions::default();
+        blocks.set_format_version(TABLE_FORMAT);
         blocks.set_block_cache(&cache);
         blocks.set_bloom_filter(10.0, false);
         blocks.set_block_size(8 << 10);

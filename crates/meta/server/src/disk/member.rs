@@ -6,6 +6,7 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use cairn_meta_raft::StoreError;
+use cairn_types::ClusterVersion;
 use uuid::Uuid;
 
 use super::{io, replace_file, sync_dir};
@@ -13,8 +14,10 @@ use super::{io, replace_file, sync_dir};
 const NAME: &str = "MEMBER";
 const JOINING: &str = "JOINING";
 const TITLE: &str = "cairn metadata member, format";
-/// The version of the whole directory.
-const FORMAT: u32 = 3;
+/// The version of the whole directory. Format 4 adds the line `cluster-version`.
+const FORMAT: u32 = 4;
+/// What release 0.1.0 reads. It is written for as long as the directory requires only cluster version 1.
+const FIRST_RELEASE: u32 = 3;
 /// The oldest one that is read: it lacks what others had synced.
 const OLDEST: u32 = 2;
 
@@ -42,6 +45,8 @@ pub struct MemberFile {
     pub removed: bool,
     /// Its number is another directory's, and it knows it.
     pub lost_memory: bool,
+    /// The cluster version that a build must support to open the directory.
+    pub required_version: ClusterVersion,
 }
 
 impl MemberFile {
@@ -73,6 +78,7 @@ impl MemberFile {
             addresses: BTreeMap::new(),
             removed: false,
             lost_memory: false,
+            required_version: ClusterVersion::FIRST,
         }
     }
 
@@ -91,10 +97,14 @@ impl MemberFile {
     }
 
     fn text(&self) -> String {
+        let format = if self.required_version == ClusterVersion::FIRST { FIRST_RELEASE } else { FORMAT };
         let mut text = format!(
-            "{TITLE} {FORMAT}\nmember {}\ndirectory {}\ncluster {}\nstate {}\n",
+            "{TITLE} {format}\nmember {}\ndirectory {}\ncluster {}\nstate {}\n",
             self.member, self.directory, self.cluster, self.state
         );
+        if format == FORMAT {
+            let _ = writeln!(text, "cluster-version {}", self.required_version);
+        }
         for (peer, directory) in &self.peers {
             let _ = writeln!(text, "peer {peer} {directory}");
         }
@@ -140,6 +150,10 @@ impl MemberFile {
         let mut file = Self { path: path.clone(), ..Self::new(Path::new(""), 0) };
         for line in body.lines().skip(1) {
             file.read_line(line).ok_or_else(|| corrupt("a field with its value", line))?;
+            // Before the next line, which a later release may have added.
+            if file.required_version > ClusterVersion::NEWEST {
+                return Err(StoreError::NewerCluster { place, required: file.required_version });
+            }
         }
         Ok(file)
     }
@@ -164,6 +178,7 @@ impl MemberFile {
                 let (member, address) = value.split_once(' ')?;
                 self.addresses.insert(member.parse().ok()?, address.to_owned());
             }
+            "cluster-version" => self.required_version = ClusterVersion::from_wire(value.parse().ok()?),
             "removed" => self.removed = value.parse().ok()?,
             "lost-memory" => self.lost_memory = value.parse().ok()?,
             _ => return None,
@@ -254,8 +269,27 @@ mod tests {
         std::fs::write(dir.path().join(NAME), text).unwrap();
         let error = MemberFile::load(dir.path()).unwrap_err().to_string();
         assert!(error.contains("MEMBER is damaged"), "{error}");
-        std::fs::write(dir.path().join(NAME), file.text().replace("format 3", "format 4")).unwrap();
+        std::fs::write(dir.path().join(NAME), file.text().replace("format 3", "format 5")).unwrap();
         let error = MemberFile::load(dir.path()).unwrap_err().to_string();
-        assert!(error.contains("has format 4") && error.contains("newer version"), "{error}");
+        assert!(error.contains("has format 5") && error.contains("newer version"), "{error}");
+    }
+
+    #[test]
+    fn the_format_follows_the_required_cluster_version() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut file = MemberFile::new(dir.path(), 2);
+        assert!(file.text().starts_with("cairn metadata member, format 3\n") && !file.text().contains("version"));
+        file.required_version = ClusterVersion::NEWEST;
+        file.save().unwrap();
+        assert!(file.text().starts_with("cairn metadata member, format 4\n"));
+        assert_eq!(MemberFile::load(dir.path()).unwrap().as_ref(), Some(&file));
+        file.required_version.0 += 1;
+        file.save().unwrap();
+        let error = MemberFile::load(dir.path()).unwrap_err().to_string();
+        let (newer, own) = (file.required_version, ClusterVersion::NEWEST);
+        assert!(
+            error.contains(&format!("version {newer}, and this build supports versions up to {own}; run")),
+            "{error}"
+        );
     }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use cairn_meta_core::{Batch, StateRead};
 use cairn_meta_raft::{Piece, Position, Store, StoreError, Terms, membership, piece_of, position_of};
 use cairn_proto::meta_raft::{Record, SnapshotManifest};
+use cairn_types::ClusterVersion;
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Entry, HardState};
@@ -531,6 +532,14 @@ impl Store for RocksStore {
         self.applied = at;
         self.witness.record(Testimony { batch: batch_number, last: at })?;
         self.tidy()
+    }
+
+    fn required_version(&self) -> ClusterVersion {
+        self.member.required_version
+    }
+
+    fn set_required_version(&mut self, version: ClusterVersion) -> Result<(), StoreError> {
+        self.update_member(|file| file.required_version = version)
     }
 
     fn bytes(&self) -> u64 {

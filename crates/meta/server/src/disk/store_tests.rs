@@ -203,6 +203,26 @@ fn entries_of_a_newer_format_are_refused_in_words() {
     assert!(error.contains("log entry 2") && error.contains("format 9"), "{error}");
 }
 
+#[test]
+fn a_checkpoint_of_a_newer_format_is_refused_and_kept() {
+    let rig = OnDisk { dirs: vec![tempfile::tempdir().unwrap()] };
+    let mut store = rig.open();
+    store.append(&entries(1..=3), None, true).unwrap();
+    store.apply(Position { term: 1, index: 1 }, &Batch::default()).unwrap();
+    make_checkpoint(&mut store);
+    let mut manifest = store.checkpoint().unwrap().clone();
+    drop(store);
+    let folders = std::fs::read_dir(rig.dirs[0].path()).unwrap();
+    let file = folders.map(|folder| folder.unwrap().path().join("SNAPSHOT")).find(|file| file.exists()).unwrap();
+    manifest.format = 9;
+    let mut bytes = prost::Message::encode_to_vec(&manifest);
+    bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+    std::fs::write(&file, &bytes).unwrap();
+    let error = RocksStore::open(rig.dirs[0].path(), 2, &three()).err().unwrap().to_string();
+    assert!(error.contains("has format 9, and this program knows formats up to 1; start it"), "{error}");
+    assert_eq!(std::fs::read(&file).unwrap(), bytes);
+}
+
 fn copy_of(dir: &Path) -> TempDir {
     let copy = tempfile::tempdir_in(dir.parent().unwrap()).unwrap();
     copy_all(dir, copy.path());

@@ -7,8 +7,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cairn_meta_core::{Failure, FencePending, Refusal, fence_pending, health, members, moves, query, scrub};
+use cairn_meta_core::{Failure, FencePending, Refusal, fence_pending, health, members, moves, query, scrub, upgrade};
 use cairn_meta_raft::StoreError;
+use cairn_proto::meta::change_member_request::Change;
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::command_reply::Result as Answer;
 use cairn_proto::meta::meta_server::Meta;
@@ -23,9 +24,9 @@ use cairn_proto::meta::{
     DeleteVolumeGroupReply, DeleteVolumeGroupRequest, DeleteVolumeReply, DeleteVolumeRequest, DetachReply,
     DetachRequest, DownEvidence, EnterPoolReply, EnterPoolRequest, ErrorCode, GetSnapshotGroupReply,
     GetSnapshotGroupRequest, GetSnapshotReply, GetSnapshotRequest, GetVolumeGroupReply, GetVolumeGroupRequest,
-    GetVolumeReply, GetVolumeRequest, HealthCheck, HealthReply, HealthRequest, ListNetworkFencesReply,
-    ListNetworkFencesRequest, ListNodesReply, ListNodesRequest, ListPgsReply, ListPgsRequest, ListPoolsReply,
-    ListPoolsRequest, ListSnapshotGroupsReply, ListSnapshotGroupsRequest, ListSnapshotsReply, ListSnapshotsRequest,
+    GetVolumeReply, GetVolumeRequest, HealthReply, HealthRequest, ListNetworkFencesReply, ListNetworkFencesRequest,
+    ListNodesReply, ListNodesRequest, ListPgsReply, ListPgsRequest, ListPoolsReply, ListPoolsRequest,
+    ListSnapshotGroupsReply, ListSnapshotGroupsRequest, ListSnapshotsReply, ListSnapshotsRequest,
     ListVolumeGroupsReply, ListVolumeGroupsRequest, ListVolumesReply, ListVolumesRequest, MapUpdate, Member,
     MemberRecord, MoveVolumeReply, MoveVolumeRequest, Mutation, MuteHealthReply, MuteHealthRequest, OrderScrubReply,
     OrderScrubRequest, PublishVolumeReply, PublishVolumeRequest, PurgeOrphansReply, PurgeOrphansRequest,
@@ -48,10 +49,11 @@ use super::errors::{explained, status};
 use super::kv::mixed_up;
 use super::request_id;
 use super::snapshots::{named_group, named_snapshot};
-use crate::clock;
+use super::upgrade::supported_by;
 use crate::gateway::Gateway;
 use crate::leader::{Leader, command};
 use crate::peers::Peers;
+use crate::upgrade::Upgrader;
 
 /// Map updates on their way into one stream; a slow client then gets one larger step.
 const UPDATES: usize = 4;
@@ -68,6 +70,7 @@ pub(crate) struct MetaDoor {
     pub(crate) gateway: Gateway,
     pub(crate) leader: Leader,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) upgrader: Upgrader,
     pub(crate) epochs: watch::Receiver<u64>,
     pub(crate) stop: CancellationToken,
 }
@@ -138,35 +141,6 @@ impl MetaDoor {
             }
         }
     }
-
-    fn clocks_differ(&self) -> Option<HealthCheck> {
-        let skewed = self.peers.skews().into_iter().filter(|(_, ms)| ms.unsigned_abs() > SKEW.as_millis() as u64);
-        let details: Vec<String> = skewed
-            .map(|(id, ms)| {
-                format!("the clock of member {id} is {:+.1} s off that of member {}", ms as f64 / 1e3, self.me)
-            })
-            .collect();
-        let summary =
-            format!("the clocks of {} metadata members differ by more than {} s", details.len(), SKEW.as_secs());
-        let remedy = "let chrony or another NTP client run on every host";
-        (!details.is_empty()).then(|| health::check("META_CLOCK_SKEW", false, summary, remedy, details))
-    }
-
-    fn members_down(&self) -> Option<HealthCheck> {
-        let members = self.peers.members();
-        let is_silent = |m: &&MemberRecord| !self.peers.is_reachable(m.id);
-        let silent: Vec<String> =
-            members.iter().filter(is_silent).map(|m| format!("member {} at {}", m.id, m.address)).collect();
-        if silent.is_empty() {
-            return None;
-        }
-        let summary = format!("{} of {} metadata members not reachable", silent.len(), members.len());
-        // One that only learns is no part of what decides.
-        let silent_voters = members.iter().filter(is_silent).filter(|m| !m.learner).count();
-        let severe = silent_voters * 2 >= self.peers.count();
-        let remedy = "start them again; one whose disk is lost is replaced: cairn meta replace ID ADDRESS";
-        Some(health::check("META_DOWN", severe, summary, remedy, silent))
-    }
 }
 
 /// What a fence waits for, in words: OSDs that are up and have not heard of it, or groups of which nobody has.
@@ -213,9 +187,6 @@ impl From<StoreError> for Unsent {
     }
 }
 
-/// Clocks further apart than this are worth a word: times in records and leases of the key-value half are theirs.
-const SKEW: Duration = Duration::from_secs(2);
-
 #[tonic::async_trait]
 impl Meta for MetaDoor {
     async fn status(&self, request: Request<StatusRequest>) -> Reply<StatusReply> {
@@ -229,9 +200,11 @@ impl Meta for MetaDoor {
             // Who leads is told also where a record cannot be read.
             let deletions = query::deletions(machine, state, DELETIONS).unwrap_or_default();
             let cluster = machine.cluster().map(|id| id.to_string()).unwrap_or_default();
-            (cluster, machine.map().epoch.0, machine.cluster_version(), query::usage(machine), deletions)
+            let versions = (machine.version().0, machine.version_steps().to_vec());
+            (cluster, machine.map().epoch.0, versions, query::usage(machine), deletions)
         });
-        let (cluster_id, epoch, cluster_version, usage, (deleting, deletions)) = seen.await.map_err(status)?;
+        let (cluster_id, epoch, (cluster_version, version_steps), usage, (deleting, deletions)) =
+            seen.await.map_err(status)?;
         let (role, progress) = (self.gateway.leadership().role, self.gateway.progress());
         let following = self.gateway.look(cairn_meta_raft::Node::following).await.map_err(status)?;
         let settled = self.leader.has_settled().await.map_err(status)?;
@@ -253,25 +226,26 @@ impl Meta for MetaDoor {
             settled,
             deleting,
             deletions,
+            version_steps,
         }))
     }
 
     async fn health(&self, _request: Request<HealthRequest>) -> Reply<HealthReply> {
-        let mut ours: Vec<HealthCheck> = self.members_down().into_iter().chain(self.clocks_differ()).collect();
-        let checks = self.gateway.read(move |machine, _| {
-            let mut checks = health::health(machine).checks;
-            checks.append(&mut ours);
-            health::mute(machine, &mut checks, clock::now_s());
-            checks
-        });
-        Ok(Response::new(health::summed_up(checks.await.map_err(status)?)))
+        self.all_checks().await.map(Response::new).map_err(status)
     }
 
     async fn mute_health(&self, request: Request<MuteHealthRequest>) -> Reply<MuteHealthReply> {
+        health::check_code(&request.get_ref().code).map_err(|refusal| status(refusal.into()))?;
         Ok(Response::new(mutate!(self, request, MuteHealth)))
     }
 
     async fn change_member(&self, request: Request<ChangeMemberRequest>) -> Reply<ChangeMemberReply> {
+        // Only the member that joins names its directory; an administrator's CLI may be of any release.
+        if matches!(&request.get_ref().change, Some(Change::Add(add)) if !add.directory.is_empty()) {
+            let admitted =
+                upgrade::admit("the joining member", supported_by(&request), self.gateway.progress().required);
+            admitted.map_err(|refusal| status(refusal.into()))?;
+        }
         let id = request_id(&request);
         let mut request = request.into_inner();
         let mutation = request.mutation.get_or_insert_default();
@@ -359,10 +333,20 @@ impl Meta for MetaDoor {
     }
 
     async fn register_osd(&self, request: Request<RegisterOsdRequest>) -> Reply<RegisterOsdReply> {
+        let supported = supported_by(&request);
+        if supported < self.upgrader.supported {
+            let admitted =
+                self.gateway.query(move |machine, _| Ok(upgrade::admit("this OSD", supported, machine.version())?));
+            admitted.await.map_err(status)?;
+        }
         Ok(Response::new(mutate!(self, request, RegisterOsd)))
     }
 
     async fn report_osd(&self, request: Request<ReportOsdRequest>) -> Reply<ReportOsdReply> {
+        if supported_by(&request) < self.gateway.progress().version {
+            // It registered while the upgrade was being finalized. It stops, and its next registration says why.
+            return Ok(Response::new(ReportOsdReply { dead: true, ..ReportOsdReply::default() }));
+        }
         self.leader.hear_osd(request.into_inner()).await.map(Response::new).map_err(status)
     }
 

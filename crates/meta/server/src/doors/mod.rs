@@ -3,11 +3,13 @@
 
 pub(crate) mod cluster;
 pub(crate) mod errors;
+mod health;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod meta;
 pub(crate) mod raft;
 mod snapshots;
+pub(crate) mod upgrade;
 pub(crate) mod watch;
 
 use cairn_proto::etcdserverpb::ResponseHeader;

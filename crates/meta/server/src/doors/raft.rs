@@ -2,9 +2,13 @@
 
 use std::sync::Arc;
 
+use cairn_meta_core::upgrade;
 use cairn_proto::meta::{ChangeMemberReply, ChangeMemberRequest, ReportOsdReply, ReportOsdRequest};
 use cairn_proto::meta_raft::raft_server::Raft;
-use cairn_proto::meta_raft::{Hello, LeaseQuestion, LeaseTimes, PeerFrame, SendReply, Welcome};
+use cairn_proto::meta_raft::{
+    Hello, LeaseQuestion, LeaseTimes, PeerFrame, RequireVersionReply, RequireVersionRequest, SendReply, Welcome,
+};
+use cairn_types::ClusterVersion;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
@@ -20,6 +24,8 @@ pub(crate) struct RaftDoor {
     pub(crate) gateway: Gateway,
     pub(crate) leader: Leader,
     pub(crate) driver: mpsc::Sender<FromPeer>,
+    /// The newest cluster version that this build supports.
+    pub(crate) supported: ClusterVersion,
     pub(crate) stop: CancellationToken,
 }
 
@@ -67,6 +73,20 @@ impl Raft for RaftDoor {
             }
         }
         Ok(Response::new(SendReply {}))
+    }
+
+    async fn require_version(
+        &self,
+        request: Request<RequireVersionRequest>,
+    ) -> Result<Response<RequireVersionReply>, Status> {
+        let RequireVersionRequest { hello, version } = request.into_inner();
+        // Not as a caller: its frames may have overtaken this greeting.
+        let admitted = self.peers.admit(&hello.unwrap_or_default(), &self.gateway).await;
+        admitted.map_err(|refused| Status::failed_precondition(refused.words))?;
+        let version = ClusterVersion::from_wire(version);
+        upgrade::admit("this member", self.supported, version).map_err(|refusal| errors::status(refusal.into()))?;
+        let required = self.gateway.require_version(version).await.map_err(errors::status)?;
+        Ok(Response::new(RequireVersionReply { version: required.0 }))
     }
 
     async fn ask_leases(&self, request: Request<LeaseQuestion>) -> Result<Response<LeaseTimes>, Status> {

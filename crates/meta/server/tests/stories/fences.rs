@@ -1,20 +1,18 @@
 //! What waits until the OSDs have heard who may write no more: network fences, and snapshots of a volume that several hold.
 
-use cairn_proto::meta::meta_client::MetaClient;
 use cairn_proto::meta::{
     AttachMode, AttachReply, AttachRequest, ChangeNetworkFencesRequest, CreateSnapshotRequest, CreateVolumeRequest,
     DetachRequest, ListNetworkFencesRequest, ListSnapshotsRequest, RegisterNodeRequest, RegisterOsdReply,
     ReportDrainedRequest, ReportOsdRequest, SnapshotPhase, VolumeRef, volume_ref,
 };
-use tonic::transport::Channel;
 
 use crate::cluster::{osd, pool};
-use crate::support::{Cluster, PATIENCE, retry};
+use crate::support::{Cluster, PATIENCE, Stub, retry};
 
 /// A volume on one OSD, which hears of an epoch only when it is told to, and two nodes, at 10.0.0.1 and 10.0.0.2.
 struct Setting {
     cluster: Cluster,
-    meta: MetaClient<Channel>,
+    meta: Stub,
     osd: RegisterOsdReply,
 }
 

@@ -11,4 +11,6 @@ mod kill;
 mod members;
 mod osds;
 mod placement;
+mod replay;
 mod support;
+mod upgrade;

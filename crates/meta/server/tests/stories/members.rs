@@ -300,6 +300,7 @@ async fn strangers_who_call_leave_a_bounded_trace() {
     for from in 2..40u64 {
         let hello = cairn_proto::meta_raft::Hello {
             format: cairn_meta::PEER_FORMAT,
+            supported_version: cairn_types::ClusterVersion::NEWEST.0,
             cluster: uuid::Uuid::parse_str(&cluster_id).unwrap().as_bytes().to_vec().into(),
             from,
             to: 1,

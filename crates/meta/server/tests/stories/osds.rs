@@ -4,25 +4,23 @@ use std::time::Duration;
 
 use cairn_meta::Config;
 use cairn_proto::convert::apply_update;
-use cairn_proto::meta::meta_client::MetaClient;
 use cairn_proto::meta::{
     AttachMode, AttachRequest, CreateVolumeRequest, DownEvidence, HealthRequest, MapUpdate, RegisterNodeRequest,
     ReportDownRequest, ReportOsdRequest, VolumeRef, WatchMapRequest, volume_ref,
 };
 use cairn_types::OsdId;
 use cairn_types::map::ClusterMap;
-use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use crate::cluster::{osd, pool};
-use crate::support::{Cluster, PATIENCE, retry, ticket};
+use crate::support::{Cluster, PATIENCE, Stub, retry, ticket};
 
 async fn next(updates: &mut Streaming<MapUpdate>) -> MapUpdate {
     let next = tokio::time::timeout(PATIENCE, updates.message());
     next.await.expect("an update in time").unwrap().expect("the stream goes on")
 }
 
-async fn acked(meta: &mut MetaClient<Channel>, id: u32, incarnation: u64) -> u64 {
+async fn acked(meta: &mut Stub, id: u32, incarnation: u64) -> u64 {
     let request = ReportOsdRequest { id, incarnation, ..ReportOsdRequest::default() };
     meta.report_osd(request).await.unwrap().into_inner().epoch
 }

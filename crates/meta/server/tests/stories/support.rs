@@ -15,10 +15,25 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
 /// Nothing in a test takes longer, on a busy machine either.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+
+/// The generated client, calling as this build does.
+pub(crate) type Stub = MetaClient<InterceptedService<Channel, NewestVersion>>;
+
+#[derive(Clone)]
+pub(crate) struct NewestVersion;
+
+impl Interceptor for NewestVersion {
+    fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+        request.metadata_mut().insert(cairn_proto::VERSION_HEADER, cairn_types::ClusterVersion::NEWEST.0.into());
+        Ok(request)
+    }
+}
 
 /// One member that runs.
 struct Running {
@@ -31,7 +46,8 @@ pub(crate) struct Cluster {
     dir: TempDir,
     pub(crate) addresses: Vec<SocketAddr>,
     running: Vec<Option<Running>>,
-    tune: fn(&mut Config),
+    /// Applies to the members that start from now on.
+    pub(crate) tune: fn(&mut Config),
     /// With how many it began; later ones joined.
     began_with: usize,
     /// Whom each later one replaces; 0: nobody.
@@ -154,7 +170,13 @@ impl Cluster {
         LeaseClient::new(self.channel(at))
     }
 
-    pub(crate) fn meta(&self, at: usize) -> MetaClient<Channel> {
+    pub(crate) fn meta(&self, at: usize) -> Stub {
+        let channel = Endpoint::from_shared(format!("http://{}", self.addresses[at])).unwrap().connect_lazy();
+        MetaClient::with_interceptor(channel, NewestVersion)
+    }
+
+    /// Without the version header, as release 0.1.0 calls.
+    pub(crate) fn meta_of_first_release(&self, at: usize) -> MetaClient<Channel> {
         MetaClient::new(Endpoint::from_shared(format!("http://{}", self.addresses[at])).unwrap().connect_lazy())
     }
 

@@ -40,6 +40,8 @@ pub enum Check {
     Client,
     /// A store on a disk that keeps its promises works.
     Store,
+    /// Every member can be rolled back until a finalize begins, and none is left behind by it.
+    Versions,
     /// No assertion of the code itself fails.
     Assertion,
 }
@@ -63,6 +65,7 @@ impl Check {
             Self::Copies => "copies kept",
             Self::Client => "client",
             Self::Store => "store",
+            Self::Versions => "versions",
             Self::Assertion => "assertion",
         }
     }

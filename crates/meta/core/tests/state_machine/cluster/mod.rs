@@ -53,7 +53,8 @@ impl Cluster {
 
     pub(crate) fn new() -> Self {
         let mut cluster = Self::nameless();
-        let init = InitCluster { cluster: Bytes::from_static(b"0123456789abcdef"), min_protocol: 1 };
+        let init =
+            InitCluster { cluster: Bytes::from_static(b"0123456789abcdef"), min_protocol: 1, cluster_version: 0 };
         cluster.run(Payload::InitCluster(init)).unwrap();
         cluster
     }

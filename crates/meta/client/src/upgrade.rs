@@ -1,0 +1,112 @@
+//! The `Upgrade` service: announcing a daemon's build to every member, and the administrator's calls.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use cairn_proto::meta::upgrade_client::UpgradeClient;
+use cairn_proto::meta::{
+    AbortFinalizeReply, AbortFinalizeRequest, AnnounceRequest, FinalizeReply, FinalizeRequest, StatusRequest,
+    UpgradeStatusReply, UpgradeStatusRequest,
+};
+use cairn_types::{ClusterVersion, Feature, NotFinalized};
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+use tonic::Code;
+use tonic::transport::Endpoint;
+
+use crate::{MetaClient, MetaError};
+
+/// How long a call keeps trying, and how long one member may take.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const STATUS_ATTEMPT: Duration = Duration::from_secs(2);
+const FINALIZE_ATTEMPT: Duration = Duration::from_secs(20);
+
+/// Pauses before a member is dialled again. The longest bounds how long a restarted member misses an announcement.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Finds a member whose host vanished. The stream itself is silent, so it costs an idle daemon nothing.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(10);
+
+impl MetaClient {
+    /// Which build each daemon runs.
+    ///
+    /// # Errors
+    /// [`MetaError`]; the code is `Unimplemented` when every member that answers runs release 0.1.0.
+    pub async fn upgrade_status(&self) -> Result<UpgradeStatusReply, MetaError> {
+        let call = |channel, request| async move { UpgradeClient::new(channel).get_upgrade_status(request).await };
+        self.call_upgraded(CALL_TIMEOUT, STATUS_ATTEMPT, UpgradeStatusRequest {}, call).await
+    }
+
+    /// Raises the cluster version to the newest that the members support. There is no rollback afterwards.
+    ///
+    /// # Errors
+    /// As [`Self::upgrade_status`]; refused while a daemon is behind.
+    pub async fn finalize_upgrade(&self, request: FinalizeRequest) -> Result<FinalizeReply, MetaError> {
+        let call = |channel, request| async move { UpgradeClient::new(channel).finalize(request).await };
+        self.call_upgraded(CALL_TIMEOUT, FINALIZE_ATTEMPT, request, call).await
+    }
+
+    /// Undoes a finalize that failed part way.
+    ///
+    /// # Errors
+    /// As [`Self::upgrade_status`]; refused when the finalize has taken effect.
+    pub async fn abort_finalize(&self) -> Result<AbortFinalizeReply, MetaError> {
+        let call = |channel, request| async move { UpgradeClient::new(channel).abort_finalize(request).await };
+        self.call_upgraded(CALL_TIMEOUT, FINALIZE_ATTEMPT, AbortFinalizeRequest {}, call).await
+    }
+
+    /// Call this before sending a request field that belongs to `feature`: an older member would drop the field and
+    /// carry out the rest of the request.
+    ///
+    /// # Errors
+    /// [`MetaError`]; refused with `FailedPrecondition` when the upgrade that enables `feature` is not finalized.
+    pub async fn require_feature(&self, feature: Feature) -> Result<(), MetaError> {
+        let status = self.status(StatusRequest { confirmed: true }).await?;
+        ClusterVersion::from_wire(status.cluster_version).require(feature).map_err(|error| MetaError::Refused {
+            code: Code::FailedPrecondition,
+            message: error.to_string(),
+            remedy: NotFinalized::REMEDY.to_owned(),
+            reason: "UNSUPPORTED_VERSION".to_owned(),
+        })
+    }
+}
+
+/// Tells every member which build this daemon runs, for as long as the future is polled. `seeds` are `host:port` of
+/// some members; the others are learnt from them.
+pub async fn announce(seeds: Vec<String>, daemon: AnnounceRequest) -> Infallible {
+    let (learn, mut members) = watch::channel(Vec::new());
+    let mut tasks = JoinSet::new();
+    let mut streams: BTreeMap<String, AbortHandle> = BTreeMap::new();
+    loop {
+        let wanted: Vec<String> = seeds.iter().chain(members.borrow_and_update().iter()).cloned().collect();
+        streams.extract_if(.., |address, _| !wanted.contains(address)).for_each(|(_, task)| task.abort());
+        for address in wanted {
+            let stream = announce_to(address.clone(), daemon.clone(), learn.clone());
+            streams.entry(address).or_insert_with(|| tasks.spawn(stream));
+        }
+        while tasks.try_join_next().is_some() {}
+        // `learn` is still held here, so the channel stays open.
+        let _ = members.changed().await;
+    }
+}
+
+async fn announce_to(address: String, daemon: AnnounceRequest, learn: watch::Sender<Vec<String>>) {
+    // A malformed address is reported by the daemon's own client.
+    let Ok(endpoint) = Endpoint::from_shared(format!("http://{address}")) else { return };
+    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_keepalive(Some(TCP_KEEPALIVE));
+    let mut client = UpgradeClient::new(endpoint.connect_lazy());
+    let mut pause = FIRST_PAUSE;
+    loop {
+        if let Ok(reply) = client.announce(daemon.clone()).await {
+            let mut replies = reply.into_inner();
+            while let Ok(Some(reply)) = replies.message().await {
+                pause = FIRST_PAUSE;
+                learn.send_replace(reply.members);
+            }
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(LONGEST_PAUSE);
+    }
+}

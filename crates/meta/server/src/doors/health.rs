@@ -1,0 +1,58 @@
+//! The health reply: the state machine's checks, and those that only a running member can make.
+
+use std::time::Duration;
+
+use cairn_meta_core::{health, upgrade};
+use cairn_proto::meta::{HealthCheck, HealthReply, MemberRecord};
+
+use super::meta::MetaDoor;
+use crate::clock;
+use crate::gateway::CallError;
+
+/// Clocks further apart than this are worth a word: times in records and leases of the key-value half are theirs.
+const SKEW: Duration = Duration::from_secs(2);
+
+impl MetaDoor {
+    pub(super) async fn all_checks(&self) -> Result<HealthReply, CallError> {
+        let mut ours: Vec<HealthCheck> = self.members_down().into_iter().chain(self.clocks_differ()).collect();
+        let reports = self.upgrader.reports();
+        let target = reports.target();
+        let checks = self.gateway.read(move |machine, _| {
+            let mut checks = health::health(machine).checks;
+            checks.append(&mut ours);
+            checks.extend(upgrade::checks(machine, &upgrade::survey(machine, &reports, target), target));
+            health::mute(machine, &mut checks, clock::now_s());
+            checks
+        });
+        Ok(health::summed_up(checks.await?))
+    }
+
+    fn clocks_differ(&self) -> Option<HealthCheck> {
+        let skewed = self.peers.skews().into_iter().filter(|(_, ms)| ms.unsigned_abs() > SKEW.as_millis() as u64);
+        let details: Vec<String> = skewed
+            .map(|(id, ms)| {
+                format!("the clock of member {id} is {:+.1} s off that of member {}", ms as f64 / 1e3, self.me)
+            })
+            .collect();
+        let summary =
+            format!("the clocks of {} metadata members differ by more than {} s", details.len(), SKEW.as_secs());
+        let remedy = "let chrony or another NTP client run on every host";
+        (!details.is_empty()).then(|| health::check("META_CLOCK_SKEW", false, summary, remedy, details))
+    }
+
+    fn members_down(&self) -> Option<HealthCheck> {
+        let members = self.peers.members();
+        let is_silent = |m: &&MemberRecord| !self.peers.is_reachable(m.id);
+        let silent: Vec<String> =
+            members.iter().filter(is_silent).map(|m| format!("member {} at {}", m.id, m.address)).collect();
+        if silent.is_empty() {
+            return None;
+        }
+        let summary = format!("{} of {} metadata members not reachable", silent.len(), members.len());
+        // One that only learns is no part of what decides.
+        let silent_voters = members.iter().filter(is_silent).filter(|m| !m.learner).count();
+        let severe = silent_voters * 2 >= self.peers.count();
+        let remedy = "start them again; one whose disk is lost is replaced: cairn meta replace ID ADDRESS";
+        Some(health::check("META_DOWN", severe, summary, remedy, silent))
+    }
+}
