@@ -24,12 +24,46 @@ pub(crate) enum Unit {
 }
 
 pub(crate) fn unit(binary: &Path, dir: &Path) -> Unit {
+    properties().map_or(Unit::Absent, |properties| classify(&properties, binary, dir))
+}
+
+/// Whether the supervisor with this pid is the unit's main process.
+///
+/// # Errors
+/// When it is, and the unit would start the next one from another file than `binary`.
+pub(crate) fn runs_supervisor(pid: u32, binary: &Path) -> Result<bool, Failure> {
+    properties().map_or(Ok(false), |properties| is_main_process(&properties, pid, binary))
+}
+
+fn properties() -> Option<String> {
     if !Path::new(BOOTED).exists() {
-        return Unit::Absent;
+        return None;
     }
-    let shown =
-        Command::new("systemctl").args(["show", "--property=UnitFileState,ExecStart,Environment", UNIT]).output();
-    shown.map_or(Unit::Absent, |shown| classify(&String::from_utf8_lossy(&shown.stdout), binary, dir))
+    let shown = Command::new("systemctl")
+        .args(["show", "--property=UnitFileState,ExecStart,Environment,MainPID", UNIT])
+        .output();
+    Some(String::from_utf8_lossy(&shown.ok()?.stdout).into_owned())
+}
+
+fn property<'a>(properties: &'a str, name: &str) -> &'a str {
+    properties.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default()
+}
+
+fn is_main_process(properties: &str, pid: u32, binary: &Path) -> Result<bool, Failure> {
+    if property(properties, "MainPID=").parse() != Ok(pid) {
+        return Ok(false);
+    }
+    let command = property(properties, "ExecStart=").strip_prefix("{ path=").unwrap_or_default();
+    let program = command.split(" ;").next().unwrap_or_default();
+    if Path::new(program) == binary || std::fs::canonicalize(program).is_ok_and(|program| program == binary) {
+        return Ok(true);
+    }
+    let message = format!(
+        "{UNIT} runs this host's supervisor from {program}, not from {}; install the release there first, then pass \
+         --binary {program}",
+        binary.display()
+    );
+    Err(Failure::new(Code::Failed, message))
 }
 
 pub(crate) fn start() -> Outcome {
@@ -43,7 +77,7 @@ pub(crate) fn start() -> Outcome {
 }
 
 fn classify(properties: &str, binary: &Path, dir: &Path) -> Unit {
-    let property = |name: &str| properties.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+    let property = |name| property(properties, name);
     let runs_binary = property("ExecStart=").starts_with(&format!("{{ path={} ;", binary.display()));
     if property("UnitFileState=") != "enabled" || !runs_binary {
         return Unit::Absent;
@@ -80,5 +114,14 @@ mod tests {
         assert_eq!(of("enabled", environment, "/root/.cargo/bin/cairn", "/srv/cairn"), Unit::Absent);
         assert_eq!(of("disabled", environment, binary, "/srv/cairn"), Unit::Absent);
         assert_eq!(classify("UnitFileState=\n", Path::new(binary), Path::new("/srv/cairn")), Unit::Absent);
+    }
+
+    #[test]
+    fn a_supervisor_of_the_unit_restarts_only_on_the_binary_of_the_unit() {
+        let properties = "MainPID=41\nExecStart={ path=/usr/bin/cairn ; argv[]=/usr/bin/cairn supervise ; pid=41 }\n";
+        assert!(is_main_process(properties, 41, Path::new("/usr/bin/cairn")).unwrap());
+        assert!(!is_main_process(properties, 42, Path::new("/opt/cairn")).unwrap());
+        let refusal = is_main_process(properties, 41, Path::new("/opt/cairn")).unwrap_err().message;
+        assert!(refusal.contains("--binary /usr/bin/cairn"), "{refusal}");
     }
 }

@@ -4,9 +4,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use cairn_host::logs::LogMark;
 use cairn_host::orchestrator::Orchestrator;
-use cairn_host::supervisor::State;
-use cairn_host::{Cluster, ClusterOptions, Layout, pki, reset};
+use cairn_host::supervisor::{State, StateError};
+use cairn_host::{Cluster, ClusterOptions, Layout, pki, reset, roles};
+use cairn_proto::meta::HealthCheck;
 use clap::Args;
 use kube::Api;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +30,12 @@ const MANIFESTS: &str = concat!(
 
 /// How long each phase of `up` may take before it is a failure.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The health warnings that mean that the cluster has not finished starting.
+const STARTUP_WARNINGS: [&str; 5] = ["NO_OSDS", "NO_POOLS", "META_DOWN", "OSD_DOWN", "PG_DEGRADED"];
+
+/// Between two checks for a daemon that refuses its data.
+const REFUSAL_POLL: Duration = Duration::from_millis(50);
 
 #[derive(Args)]
 pub(crate) struct Up {
@@ -104,12 +112,12 @@ pub(crate) async fn up(options: Up) -> Outcome {
         }
     };
     let layout = Layout::at(&options.dir).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
-    if let Some(supervisor) = State::load(&layout).and_then(|state| state.live_supervisor()) {
+    if let Some(supervisor) = State::running_supervisor(&layout)? {
         let message =
             format!("this cluster is running already (supervisor pid {}); `cairn down` stops it", supervisor.pid);
         return Err(Failure::new(Code::Failed, message));
     }
-    let known = Cluster::load(&layout).ok().flatten();
+    let known = Cluster::load(&layout)?;
     if known.map_or(!options.storage_only, |cluster| cluster.orchestrator.is_some()) {
         cairn_host::runtime::check().map_err(|why| Failure::new(Code::Failed, why))?;
     }
@@ -121,12 +129,15 @@ pub(crate) async fn up(options: Up) -> Outcome {
     if cluster.network.is_some() {
         return form::resume(&layout, &cluster).await;
     }
-    start_supervisor(&layout)?;
     let metadata = Metadata::of_cluster(&cluster)?;
-    storage(&layout, &metadata, &cluster, &say).await.map_err(|failure| with_log(failure, &layout))?;
-    if let Some(part) = &cluster.orchestrator {
-        orchestrator(&layout, &cluster, part, &say).await.map_err(|failure| with_log(failure, &layout))?;
-    }
+    let ready = async {
+        storage(&layout, &metadata, &cluster, &say).await?;
+        match &cluster.orchestrator {
+            Some(part) => orchestrator(&layout, &cluster, part, &say).await,
+            None => Ok(()),
+        }
+    };
+    start_and_wait(&layout, &cluster, ready).await.map_err(|failure| with_log(failure, &layout))?;
     println!("HEALTHY after {:.2} s", start.elapsed().as_secs_f64());
     if !options.quiet {
         next_steps(&layout, &cluster);
@@ -160,12 +171,46 @@ pub(crate) fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().to_lowercase()
 }
 
+/// Starts the supervisor and waits for `ready`. Fails as soon as a daemon exits because of an unsupported version,
+/// which no restart cures.
+pub(crate) async fn start_and_wait(
+    layout: &Layout,
+    cluster: &Cluster,
+    ready: impl Future<Output = Outcome>,
+) -> Outcome {
+    let names = roles::all(layout, cluster).into_iter().map(|role| role.name);
+    let logs: Vec<(LogMark, String)> = names.map(|name| (LogMark::at_end(layout, &name), name)).collect();
+    // The supervisor would refuse this file too, but only in its log.
+    State::load(layout)?;
+    start_supervisor_from(layout, &std::env::current_exe().map_err(Failure::while_("cannot find this binary"))?)?;
+    let refusal = async {
+        loop {
+            tokio::time::sleep(REFUSAL_POLL).await;
+            let Ok(Some(state)) = State::load(layout) else { continue };
+            for (log, name) in logs.iter().filter(|(_, name)| state.live_process(name).is_none()) {
+                if let Some(error) = log.last_error().filter(|error| is_version_refusal(error)) {
+                    let message = format!("{name} does not start: {error}; `cairn down` stops the other daemons");
+                    return Failure::new(Code::Failed, message);
+                }
+            }
+        }
+    };
+    tokio::select! {
+        outcome = ready => outcome,
+        failure = refusal => Err(failure),
+    }
+}
+
+/// All failures of a daemon have exit code 1, so only the text tells.
+fn is_version_refusal(error: &str) -> bool {
+    ["this build supports", "newer release", "newer version"].iter().any(|phrase| error.contains(phrase))
+}
+
 /// Through the systemd unit if that is set up for this cluster. Otherwise in its own process group and without a
 /// terminal, so that it outlives this command.
-pub(crate) fn start_supervisor(layout: &Layout) -> Outcome {
+pub(crate) fn start_supervisor_from(layout: &Layout, binary: &Path) -> Outcome {
     use std::os::unix::process::CommandExt;
-    let binary = std::env::current_exe().map_err(Failure::while_("cannot find this binary"))?;
-    match systemd::unit(&binary, layout.root()) {
+    match systemd::unit(binary, layout.root()) {
         Unit::Ours => return systemd::start(),
         Unit::OtherDirectory => eprintln!(
             "warning: this cluster will not start at boot, because cairn.service runs another directory; to change \
@@ -207,15 +252,22 @@ async fn storage(layout: &Layout, metadata: &Metadata, cluster: &Cluster, say: &
     if metadata.create_default_pool(osds as u32).await? {
         say("storage: made pool `default`; its copies lie on different OSDs of this one host (failure domain osd)");
     }
-    wait("the placement groups to become active", async || {
-        metadata.health().await.ok().filter(|health| health.status == "OK").map(|_| ())
+    let health = wait("the placement groups to become active", async || {
+        metadata.health().await.ok().filter(|health| !health.checks.iter().any(delays_startup))
     })
     .await?;
+    for check in health.checks.iter().filter(|check| check.severity == "WARN" && !check.muted) {
+        eprintln!("warning: {}: {}; {}", check.code, check.summary, check.remedy);
+    }
     say("storage: every placement group is active and clean");
     // Or else who attaches a volume at once would be told that nobody answers.
     let socket = layout.socket("attach");
     wait("the attach daemon to answer", async || tokio::net::UnixStream::connect(&socket).await.ok()).await?;
     Ok(())
+}
+
+fn delays_startup(check: &HealthCheck) -> bool {
+    !check.muted && (check.severity == "ERROR" || STARTUP_WARNINGS.contains(&check.code.as_str()))
 }
 
 /// Waits until this host is a node that takes pods with volumes.
@@ -270,7 +322,7 @@ pub(crate) async fn wait<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>)
 }
 
 pub(crate) fn with_log(failure: Failure, layout: &Layout) -> Failure {
-    let hint = format!("the logs in {} say more; `cairn reset` takes the cluster away", layout.log().display());
+    let hint = format!("the logs in {} say more", layout.log().display());
     Failure::new(failure.code, format!("{failure}; {hint}"))
 }
 
@@ -284,7 +336,7 @@ fn next_steps(layout: &Layout, cluster: &Cluster) {
         println!("  kubectl get nodes          (or: cairn get nodes)");
     }
     let measured = cluster.own_members.first().map_or_else(|| "csi".to_owned(), |id| format!("meta-{id}"));
-    let page = cairn_host::roles::metrics_socket(layout, &measured);
+    let page = roles::metrics_socket(layout, &measured);
     println!("  curl --unix-socket {} http://localhost/metrics      (every role has such a page)", page.display());
     println!("  cairn down --dir {dir}       stops it, and keeps its data");
     println!("  cairn reset --dir {dir} --yes");
@@ -349,4 +401,39 @@ pub(crate) fn existing(dir: &Path) -> Result<Layout, Failure> {
         return Err(Failure::new(Code::NotFound, message));
     }
     Layout::at(dir).map_err(|error| Failure::new(Code::Failed, error.to_string()))
+}
+
+impl From<StateError> for Failure {
+    fn from(error: StateError) -> Self {
+        Self::new(Code::Failed, error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cairn_types::UnsupportedFormat;
+
+    use super::*;
+
+    #[test]
+    fn only_errors_and_startup_warnings_are_waited_for() {
+        let check = |code: &str, severity: &str| HealthCheck {
+            code: code.into(),
+            severity: severity.into(),
+            ..HealthCheck::default()
+        };
+        assert!(delays_startup(&check("PG_DEGRADED", "WARN")) && delays_startup(&check("PG_AVAILABILITY", "ERROR")));
+        assert!(
+            !delays_startup(&check("UPGRADE_NOT_FINALIZED", "WARN")) && !delays_startup(&check("OSDMAP_FLAGS", "WARN"))
+        );
+        assert!(!delays_startup(&HealthCheck { muted: true, ..check("OSD_DOWN", "WARN") }));
+    }
+
+    #[test]
+    fn an_unsupported_format_is_told_from_other_errors() {
+        for found in [1, 3] {
+            assert!(is_version_refusal(&UnsupportedFormat::check(found, 2..=2, String::new).unwrap_err().to_string()));
+        }
+        assert!(!is_version_refusal("cannot listen on 127.0.0.1:7400: address in use"));
+    }
 }

@@ -37,7 +37,7 @@ impl Here {
             return Ok(None);
         }
         let layout = up::existing(&target.dir)?;
-        let Some(supervisor) = State::load(&layout).and_then(|state| state.live_supervisor()) else {
+        let Some(supervisor) = State::running_supervisor(&layout)? else {
             return Ok(None);
         };
         let alone = Cluster::lock(&layout)?;
@@ -76,7 +76,7 @@ impl Here {
         self.tell()?;
         let role = format!("meta-{old}");
         up::wait(&format!("{role} to stop"), async || {
-            let state = State::load(&self.layout)?;
+            let state = State::load(&self.layout).ok()??;
             (!state.processes.contains_key(&role)).then_some(())
         })
         .await?;

@@ -10,6 +10,7 @@ mod meta;
 mod meta_here;
 pub(crate) mod moving;
 mod node;
+mod ok_to_stop;
 mod osd;
 mod pg;
 mod pool;

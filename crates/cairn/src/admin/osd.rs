@@ -11,7 +11,7 @@ use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
 use super::moving::{self, Deed, Way, osd_number, weight as parse_weight};
-use super::{Target, lost, verify};
+use super::{Target, lost, ok_to_stop, verify};
 use crate::failure::{Code, Failure, Outcome};
 use crate::form::{OsdCreate, create_osd, forget_disk};
 use crate::output::{self, Format};
@@ -43,6 +43,14 @@ pub(crate) enum OsdVerb {
         /// table or json.
         #[arg(short, long, default_value = "table")]
         output: Format,
+    },
+    /// Check that every PG keeps min_size in-sync copies if these OSDs stop together. Exit code 1 if not.
+    OkToStop {
+        /// Which ones: 3 or osd-3.
+        #[arg(value_parser = osd_number, required = true)]
+        ids: Vec<u32>,
+        #[command(flatten)]
+        target: Target,
     },
     /// Move everything off an OSD; it stays in use until others have all of it.
     Drain {
@@ -219,6 +227,7 @@ pub(crate) async fn run(verb: OsdVerb) -> Outcome {
             }
         }
         OsdVerb::Scrub { id, how, target } => return super::pg::scrub_osd(id, &how, &target).await,
+        OsdVerb::OkToStop { ids, target } => return ok_to_stop::run(ids, &target).await,
         OsdVerb::Verify { path, output } => return verify::run(&path, output),
         OsdVerb::Set { name: None, target, .. } => {
             return moving::change_settings(ChangeSettingsRequest::default(), &target).await;
@@ -271,6 +280,7 @@ async fn move_data(verb: OsdVerb) -> Outcome {
         | OsdVerb::Tree(_)
         | OsdVerb::Scrub { .. }
         | OsdVerb::Verify { .. }
+        | OsdVerb::OkToStop { .. }
         | OsdVerb::Lost { .. }
         | OsdVerb::Set { .. }
         | OsdVerb::Unset { .. } => unreachable!("done by `run`"),

@@ -100,7 +100,7 @@ fn plan(options: &Options, target: &Target) -> Result<Vec<One>, Failure> {
         return Err(Failure::new(Code::NotFound, message));
     }
     let layout = Layout::at(&target.dir).map_err(|error| failed(error.to_string()))?;
-    if let Some(supervisor) = State::load(&layout).and_then(|state| state.live_supervisor()) {
+    if let Some(supervisor) = State::running_supervisor(&layout)? {
         let message = format!("this cluster is running (supervisor pid {}); stop it first: cairn down", supervisor.pid);
         return Err(failed(message));
     }

@@ -56,7 +56,7 @@ pub(crate) async fn create(options: OsdCreate) -> Outcome {
     let layout = up::existing(&options.target.dir)?;
     let _alone = Cluster::lock(&layout).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
     let mut cluster = up::described(&layout)?;
-    let supervisor = State::load(&layout).and_then(|state| state.live_supervisor());
+    let supervisor = State::running_supervisor(&layout)?;
     let supervisor = supervisor.ok_or_else(|| {
         Failure::new(Code::Unreachable, "the cluster does not run on this host; `cairn up` starts it")
     })?;
@@ -241,8 +241,9 @@ pub(crate) fn forget(dir: &Path, osd: &Osd) -> Result<Option<OsdDisk>, Failure> 
     let was = |disk: &OsdDisk| disk.uuid.map_or(osd.addresses.contains(&disk.listen), |uuid| uuid == osd.uuid);
     let Some(at) = cluster.disks.iter().position(was) else { return Ok(None) };
     let disk = cluster.disks.remove(at);
+    let supervisor = State::running_supervisor(&layout)?;
     cluster.save(&layout).map_err(|error| failed(&error))?;
-    if let Some(supervisor) = State::load(&layout).and_then(|state| state.live_supervisor()) {
+    if let Some(supervisor) = supervisor {
         supervisor.signal(Signal::HUP);
     }
     Ok(Some(disk))

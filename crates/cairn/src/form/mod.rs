@@ -152,8 +152,11 @@ fn check_node(node: &Orchestrator) -> Outcome {
 
 /// What a host says of itself once its processes run.
 async fn settle(layout: &Layout, cluster: &Cluster) -> Outcome {
-    up::start_supervisor(layout)?;
-    up::wait("the supervisor to start", async || State::load(layout).and_then(|state| state.live_supervisor())).await?;
+    up::start_and_wait(layout, cluster, wait_for_host(layout, cluster)).await
+}
+
+async fn wait_for_host(layout: &Layout, cluster: &Cluster) -> Outcome {
+    up::wait("the supervisor to start", async || State::running_supervisor(layout).ok()?).await?;
     for member in cluster.members.iter().filter(|member| cluster.own_members.contains(&member.id)) {
         up::wait(&format!("metadata member {} to listen", member.id), async || answers(&member.address).await).await?;
     }

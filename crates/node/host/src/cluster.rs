@@ -5,16 +5,20 @@
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
+use cairn_types::UnsupportedFormat;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use crate::format::{self, ParseError};
 use crate::orchestrator::Orchestrator;
 use crate::{Layout, roles};
 
-/// The format of `cluster.json`.
+/// The format of `cluster.json` that this build writes, and those that it reads.
 const FORMAT: u32 = 3;
+const SUPPORTED: RangeInclusive<u32> = 3..=FORMAT;
 
 /// What the administrator asks for when a whole cluster shall stand on this host.
 #[derive(Clone, Debug)]
@@ -127,7 +131,10 @@ pub enum ClusterError {
     /// The file cannot be read or written.
     #[error("cannot use {0}: {1}")]
     File(PathBuf, std::io::Error),
-    /// The file is not ours, or from another version.
+    /// Another release wrote the file.
+    #[error(transparent)]
+    Unsupported(UnsupportedFormat),
+    /// The file is damaged.
     #[error(
         "{0} is not a cluster description this version reads ({1}); the data beside it is untouched: put back a copy of the \
          file, or run the version that wrote it; a cluster that `cairn up` made is described anew by `cairn up` with the same \
@@ -229,12 +236,11 @@ impl Cluster {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(ClusterError::File(file, error)),
         };
-        let unreadable = |why: String| ClusterError::Unreadable(file.clone(), why);
-        let value: serde_json::Value = serde_json::from_str(&text).map_err(|error| unreadable(error.to_string()))?;
-        if value["format"] != FORMAT {
-            return Err(unreadable(format!("format {}, known is {FORMAT}", value["format"])));
+        match format::parse(text.as_bytes(), SUPPORTED, file.display()) {
+            Ok(cluster) => Ok(Some(cluster)),
+            Err(ParseError::Unsupported(error)) => Err(ClusterError::Unsupported(error)),
+            Err(ParseError::Malformed(error)) => Err(ClusterError::Unreadable(file, error.to_string())),
         }
-        serde_json::from_value(value).map(Some).map_err(|error| unreadable(error.to_string()))
     }
 
     /// Waits until nobody else changes the file; nobody does until what this returns is dropped.
@@ -473,13 +479,25 @@ mod tests {
     fn a_file_that_cannot_be_read_is_named_with_what_loses_nothing() {
         let folder = tempfile::tempdir().unwrap();
         let layout = layout(&folder);
-        std::fs::write(layout.cluster_file(), r#"{"format": 1, "meta_ports": [1]}"#).unwrap();
-        assert!(Cluster::load(&layout).unwrap_err().to_string().contains("format 1, known is 3"));
         std::fs::write(layout.cluster_file(), "").unwrap();
         let error = Cluster::load(&layout).unwrap_err().to_string();
         assert!(
             error.contains("put back a copy") && !error.contains("reset"),
             "its data is worth more than it: {error}"
         );
+    }
+
+    #[tokio::test]
+    async fn a_file_of_another_format_is_neither_replaced_nor_deleted() {
+        let folder = tempfile::tempdir().unwrap();
+        let layout = layout(&folder);
+        std::fs::write(layout.cluster_file(), r#"{"format": 1, "meta_ports": [1]}"#).unwrap();
+        let older = Cluster::load(&layout).unwrap_err().to_string();
+        assert!(older.contains("format version 1, and this build supports version 3"), "{older}");
+        let newer = r#"{"format": 99, "members": {}}"#;
+        std::fs::write(layout.cluster_file(), newer).unwrap();
+        format::assert_names_versions(Cluster::load_or_create(&layout, &options()).unwrap_err(), FORMAT);
+        format::assert_names_versions(crate::reset::reset(&layout).await.unwrap_err(), FORMAT);
+        assert_eq!(std::fs::read_to_string(layout.cluster_file()).unwrap(), newer);
     }
 }

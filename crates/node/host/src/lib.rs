@@ -6,9 +6,12 @@
 
 #![forbid(unsafe_code)]
 
+pub mod availability;
 pub mod cluster;
+mod format;
 pub mod join;
 pub mod layout;
+pub mod logs;
 mod members;
 mod mounts;
 pub mod orchestrator;
@@ -19,7 +22,9 @@ pub mod relay;
 pub mod reset;
 pub mod roles;
 pub mod runtime;
+mod state;
 pub mod supervisor;
+pub mod upgrade;
 mod witness;
 
 pub use cluster::{Cluster, ClusterOptions};

@@ -1,5 +1,6 @@
 //! Processes by identity: a pid alone may have been given to another process since, a pid with its start time not.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,6 +14,16 @@ pub struct ProcessId {
     pub pid: u32,
     /// When it started, in clock ticks since boot (proc(5), field 22 of stat).
     pub start_ticks: u64,
+}
+
+/// A file by device and inode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FileId(u64, u64);
+
+impl FileId {
+    pub(crate) fn of(path: &Path) -> std::io::Result<Self> {
+        std::fs::metadata(path).map(|metadata| Self(metadata.dev(), metadata.ino()))
+    }
 }
 
 impl ProcessId {
@@ -33,6 +44,11 @@ impl ProcessId {
     #[must_use]
     pub fn is_alive(self) -> bool {
         Self::of(self.pid) == Some(self)
+    }
+
+    /// The file that it runs, even if that has been deleted or replaced since.
+    pub(crate) fn executable(self) -> Option<FileId> {
+        FileId::of(Path::new(&format!("/proc/{}/exe", self.pid))).ok().filter(|_| self.is_alive())
     }
 
     /// Sends a signal, unless the process is gone. Whether it was sent.

@@ -6,7 +6,8 @@ use std::time::Duration;
 use cairn_agent::containerd;
 use rustix::process::Signal;
 
-use crate::supervisor::State;
+use crate::cluster::ClusterError;
+use crate::state::{State, StateError};
 use crate::{Cluster, Layout, mounts, quiesce, runtime};
 
 /// How long an orderly stop may take.
@@ -21,6 +22,12 @@ pub enum ResetError {
     /// The supervisor did not end.
     #[error("the supervisor (pid {0}) did not stop within {limit} s; look into log/supervisor.log", limit = PATIENCE.as_secs())]
     StillRunning(u32),
+    /// It is not known what runs.
+    #[error(transparent)]
+    State(#[from] StateError),
+    /// Another release describes the cluster, and may have made things that this one would leave behind.
+    #[error(transparent)]
+    Unsupported(cairn_types::UnsupportedFormat),
     /// Files are left.
     #[error("cannot delete {0}: {1}")]
     Files(PathBuf, std::io::Error),
@@ -49,7 +56,7 @@ pub async fn down(layout: &Layout) -> Result<bool, ResetError> {
 }
 
 async fn stop(layout: &Layout) -> Result<bool, ResetError> {
-    let Some(state) = State::load(layout) else { return Ok(false) };
+    let Some(state) = State::load(layout)? else { return Ok(false) };
     let ran = if let Some(supervisor) = state.live_supervisor() {
         supervisor.signal(Signal::TERM);
         if !supervisor.gone_within(PATIENCE).await {
@@ -89,6 +96,9 @@ async fn remove_devices(layout: &Layout) -> Result<(), cairn_attach::Error> {
 /// # Errors
 /// When something is left; the sentence says what.
 pub async fn reset(layout: &Layout) -> Result<(), ResetError> {
+    if let Err(ClusterError::Unsupported(error)) = Cluster::load(layout) {
+        return Err(ResetError::Unsupported(error));
+    }
     stop(layout).await?;
     let mut left = Vec::new();
     if let Ok(Some(cluster)) = Cluster::load(layout)

@@ -80,6 +80,11 @@ pub(crate) fn osd_socket(layout: &Layout, slot: u32) -> String {
     format!("unix:{}", layout.socket(&format!("osd-{slot}")).display())
 }
 
+/// The name of a metadata member's role.
+pub(crate) fn member_name(id: u64) -> String {
+    format!("meta-{id}")
+}
+
 fn meta(layout: &Layout, cluster: &Cluster, member: &Member) -> Role {
     let mut args = Args::of("meta")
         .with("--dir", layout.meta(member.id).display())
@@ -93,7 +98,7 @@ fn meta(layout: &Layout, cluster: &Cluster, member: &Member) -> Role {
         let others = cluster.members.iter().filter(|other| other.address != member.address);
         args = args.with("--join", others.map(|other| other.address.as_str()).collect::<Vec<_>>().join(","));
     }
-    args.measured_role(layout, format!("meta-{}", member.id), RoleKind::Meta)
+    args.measured_role(layout, member_name(member.id), RoleKind::Meta)
 }
 
 fn osd(layout: &Layout, cluster: &Cluster, disk: &OsdDisk) -> Role {

@@ -11,7 +11,6 @@ use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
@@ -19,36 +18,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::process::ProcessId;
 use crate::roles::{self, Role, RoleKind};
+use crate::state::FORMAT;
+pub use crate::state::{Running, State, StateError};
 use crate::witness::Witness;
 use crate::{Cluster, Layout, join, members, process, quiesce, runtime};
-
-/// What runs, as the state file says.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct State {
-    /// Of this file.
-    pub format: u32,
-    /// The start of the machine since which these processes have their numbers.
-    #[serde(default)]
-    pub boot: String,
-    /// The supervisor itself.
-    pub supervisor: Option<ProcessId>,
-    /// By role name.
-    pub processes: BTreeMap<String, Running>,
-}
-
-/// One role's present life.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Running {
-    /// Absent between two lives.
-    pub process: Option<ProcessId>,
-    /// How often it was started again.
-    pub restarts: u32,
-    /// How its last life ended.
-    pub last_exit: Option<String>,
-}
-
-/// The format of the state file.
-const FORMAT: u32 = 1;
 
 /// A process that lived this long is started again after the shortest pause.
 const SETTLED: Duration = Duration::from_secs(10);
@@ -74,6 +47,9 @@ pub enum SuperviseError {
     /// Another one runs already.
     #[error("this cluster is running already (supervisor pid {0}); `cairn down` stops it")]
     AlreadyRunning(u32),
+    /// The previous supervisor's state file cannot be read.
+    #[error(transparent)]
+    PreviousState(#[from] StateError),
     /// The state file cannot be written.
     #[error("cannot write {0}: {1}")]
     State(PathBuf, std::io::Error),
@@ -83,24 +59,6 @@ pub enum SuperviseError {
     /// The container runtime cannot be prepared.
     #[error("cannot prepare the container runtime: {0}")]
     Containerd(String),
-}
-
-impl State {
-    /// Reads the state file; nothing when there is none that can be read, or the machine was started since.
-    #[must_use]
-    pub fn load(layout: &Layout) -> Option<Self> {
-        let text = std::fs::read_to_string(layout.state_file()).ok()?;
-        let state: Self = serde_json::from_str(&text).ok()?;
-        // An earlier version did not write it.
-        let present = state.boot.is_empty() || state.boot == process::boot();
-        (state.format == FORMAT && present).then_some(state)
-    }
-
-    /// The supervisor, if it lives.
-    #[must_use]
-    pub fn live_supervisor(&self) -> Option<ProcessId> {
-        self.supervisor.filter(|process| process.is_alive())
-    }
 }
 
 /// Runs the cluster until `shutdown` (or a signal), then stops everything in the reverse order of its start.
@@ -113,7 +71,7 @@ pub async fn supervise(
     binary: PathBuf,
     shutdown: CancellationToken,
 ) -> Result<(), SuperviseError> {
-    let left = State::load(&layout).unwrap_or_default();
+    let left = State::load(&layout)?.unwrap_or_default();
     if let Some(other) = left.live_supervisor() {
         return Err(SuperviseError::AlreadyRunning(other.pid));
     }
@@ -381,10 +339,11 @@ struct Keep {
 impl Keep {
     async fn run(self) {
         let mut pause = self.pause;
-        let unknown = Running { process: None, restarts: 0, last_exit: None };
-        let mut running = self.board.known(&self.name).unwrap_or(unknown);
+        let mut running = self.board.known(&self.name).unwrap_or_default();
         while !self.stop.is_cancelled() {
             let born = tokio::time::Instant::now();
+            // An adopted process that runs another binary ends because of an upgrade, and needs no backoff.
+            let upgraded = running.process.is_some_and(|process| process.executable() != ProcessId::own().executable());
             match running.process {
                 Some(process) => self.rest_of_life(process, &mut running).await,
                 None => match self.spawn() {
@@ -403,13 +362,14 @@ impl Keep {
                 pause = self.pause;
             }
             let why = running.last_exit.as_deref().unwrap_or("unknown");
-            tracing::warn!(role = self.name, why, pause_ms = pause.as_millis() as u64, "ended; starting it again");
+            let delay = if upgraded { Duration::ZERO } else { pause };
+            tracing::warn!(role = self.name, why, pause_ms = delay.as_millis() as u64, "ended; starting it again");
             self.report_exit().await;
             tokio::select! {
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(delay) => {}
                 () = self.stop.cancelled() => return,
             }
-            if !settled {
+            if !settled && !upgraded {
                 pause = (pause * 2).min(LONGEST_PAUSE);
             }
             running.restarts += 1;
@@ -517,7 +477,7 @@ mod tests {
         earlier.kill().unwrap();
         earlier.wait().unwrap();
         let next = loop {
-            let running = State::load(&layout).and_then(|state| state.processes.get("csi").cloned()).unwrap();
+            let running = State::load(&layout).unwrap().unwrap().processes["csi"].clone();
             if running.process.is_some() && running.process != process {
                 break running;
             }
@@ -535,9 +495,27 @@ mod tests {
         let layout = Layout::at(&folder.path().join("c")).unwrap();
         let board = Board::new(&layout, BTreeMap::new());
         board.write().unwrap();
-        assert_eq!(State::load(&layout).unwrap().live_supervisor(), Some(ProcessId::own()));
+        assert_eq!(State::running_supervisor(&layout).unwrap(), Some(ProcessId::own()));
         board.state.lock().unwrap().boot = "another".to_owned();
         board.write().unwrap();
-        assert_eq!(State::load(&layout), None);
+        assert_eq!(State::load(&layout).unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn a_state_file_of_another_format_stops_a_second_supervisor_and_a_reset() {
+        let folder = tempfile::tempdir().unwrap();
+        let layout = Layout::at(&folder.path().join("c")).unwrap();
+        let newer = format!(r#"{{"format": 99, "boot": "{}", "processes": []}}"#, process::boot());
+        std::fs::write(layout.state_file(), &newer).unwrap();
+        let address = [127, 0, 0, 1].into();
+        let network = crate::cluster::Network { address, base_port: 0, insecure_listen: false, door: false };
+        let cluster = Cluster::of_host("a".into(), ("z".into(), "r".into()), Vec::new(), network);
+        let stopped = CancellationToken::new();
+        stopped.cancel();
+        let error = supervise(layout.clone(), cluster, PathBuf::new(), stopped).await.unwrap_err();
+        crate::format::assert_names_versions(error, FORMAT);
+        crate::format::assert_names_versions(crate::reset::down(&layout).await.unwrap_err(), FORMAT);
+        crate::format::assert_names_versions(crate::reset::reset(&layout).await.unwrap_err(), FORMAT);
+        assert_eq!(std::fs::read_to_string(layout.state_file()).unwrap(), newer);
     }
 }

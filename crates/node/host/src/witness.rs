@@ -40,7 +40,7 @@ impl Witness {
 }
 
 /// Whether surely nobody listens there. A process that stands still does.
-async fn is_left(address: &str) -> bool {
+pub(crate) async fn is_left(address: &str) -> bool {
     let connected = async {
         match (address.strip_prefix("unix:"), address.strip_prefix("tcp:")) {
             (Some(path), _) => UnixStream::connect(path).await.map(drop),

@@ -81,7 +81,15 @@ async fn receive(
     desk: &tokio::sync::Mutex<Layout>,
 ) -> std::io::Result<String> {
     let mut stream = acceptor.accept(stream).await?;
-    let question: Question = protocol::read(&mut stream).await?;
+    let question: Question = match protocol::read(&mut stream, "the join request").await? {
+        Ok(question) => question,
+        Err(unsupported) => {
+            let refused =
+                format!("on the first host: {unsupported}; or join with the release that the first host runs");
+            protocol::write(&mut stream, &Answer { format: FORMAT, welcome: None, refused }).await?;
+            return Err(std::io::Error::other(unsupported));
+        }
+    };
     let who = question.newcomer.clone();
     let outcome = answer(&*desk.lock().await, &question);
     let said = match &outcome {
@@ -97,10 +105,6 @@ async fn receive(
 }
 
 fn answer(layout: &Layout, question: &Question) -> Result<Welcome, String> {
-    if question.format != FORMAT {
-        let ours = env!("CARGO_PKG_VERSION");
-        return Err(format!("this cluster runs cairn {ours}, which speaks join format {FORMAT}; use the same version"));
-    }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let cluster = Cluster::load(layout).map_err(|error| error.to_string())?.ok_or("the cluster is being reset")?;
     let admit = |list: &mut Invitations| {

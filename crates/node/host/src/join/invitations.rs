@@ -2,16 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use base64::Engine;
+use cairn_types::UnsupportedFormat;
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::protocol::Newcomer;
+use crate::format::{self, ParseError};
 use crate::orchestrator::Networks;
 use crate::{Layout, pki};
+
+/// The formats that this build reads. Format 1 is written without a `format` field.
+const SUPPORTED: RangeInclusive<u32> = 1..=1;
 
 /// The list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +73,9 @@ pub enum InvitationError {
     /// It cannot be a node.
     #[error("{0}")]
     NoSeat(String),
+    /// Another release wrote the file.
+    #[error(transparent)]
+    Unsupported(UnsupportedFormat),
     /// The file.
     #[error("cannot use {0}: {1}; moved away, it is made anew by `cairn token create`, which then knows no host")]
     File(PathBuf, String),
@@ -84,7 +93,10 @@ impl Invitations {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Self::default()),
             Err(error) => return Err(InvitationError::File(file, error.to_string())),
         };
-        serde_json::from_str(&text).map_err(|error| InvitationError::File(file, error.to_string()))
+        format::parse(text.as_bytes(), SUPPORTED, file.display()).map_err(|error| match error {
+            ParseError::Unsupported(error) => InvitationError::Unsupported(error),
+            ParseError::Malformed(error) => InvitationError::File(file.clone(), error.to_string()),
+        })
     }
 
     /// Writes it: beside it, then renamed, so that a reader never sees half of it.
@@ -254,5 +266,15 @@ mod tests {
         assert_eq!(Invitations::load(&layout).unwrap(), list);
         assert_eq!(std::fs::metadata(layout.invitations()).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(!std::fs::read_to_string(layout.invitations()).unwrap().contains("canary"));
+    }
+
+    #[test]
+    fn a_list_of_another_format_is_not_rewritten() {
+        let folder = tempfile::tempdir().unwrap();
+        let layout = Layout::at(&folder.path().join("c")).unwrap();
+        let newer = r#"{"format": 99, "open": {}, "hosts": {}, "revoked": ["a"]}"#;
+        std::fs::write(layout.invitations(), newer).unwrap();
+        format::assert_names_versions(Invitations::change(&layout, |list| Ok(list.forget("a"))).unwrap_err(), 1);
+        assert_eq!(std::fs::read_to_string(layout.invitations()).unwrap(), newer);
     }
 }

@@ -38,6 +38,9 @@ pub enum KnockError {
          was told to it; make a new token with `cairn token create` on the first host"
     )]
     Impostor(std::net::SocketAddr),
+    /// The first host runs another release.
+    #[error(transparent)]
+    Unsupported(#[from] cairn_types::UnsupportedFormat),
     /// The cluster does not want it.
     #[error("the cluster refused: {0}")]
     Refused(String),
@@ -58,7 +61,7 @@ pub async fn knock(token: &Token, newcomer: &Newcomer) -> Result<Welcome, KnockE
         let question = Question { format: FORMAT, secret: token.secret.to_vec(), newcomer: newcomer.clone() };
         let failed = |error: std::io::Error| unreachable(error.to_string());
         protocol::write(&mut stream, &question).await.map_err(failed)?;
-        let answer: Answer = protocol::read(&mut stream).await.map_err(failed)?;
+        let answer: Answer = protocol::read(&mut stream, "the first host's join reply").await.map_err(failed)??;
         answer.welcome.ok_or(KnockError::Refused(answer.refused))
     };
     match tokio::time::timeout(PATIENCE, visit).await {
@@ -205,5 +208,20 @@ mod tests {
         let door = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
         let error = knock(&Token { door, authority: [0; 32], secret: [0; 16] }, &newcomer()).await.unwrap_err();
         assert!(error.to_string().contains(&door.to_string()), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_request_of_another_format_is_refused_with_both_versions() {
+        let folder = tempfile::tempdir().unwrap();
+        let (layout, token, stop) = first_host(&folder, "a").await;
+        let before = Invitations::load(&layout).unwrap();
+        let stream = TcpStream::connect(token.door).await.unwrap();
+        let connector = TlsConnector::from(Arc::new(client_config(&token)));
+        let mut stream = connector.connect(ServerName::try_from(DOOR_NAME).unwrap(), stream).await.unwrap();
+        protocol::write(&mut stream, &serde_json::json!({"format": 99, "host": "b"})).await.unwrap();
+        let answer: Answer = protocol::read(&mut stream, "the reply").await.unwrap().unwrap();
+        crate::format::assert_names_versions(answer.refused, FORMAT);
+        assert_eq!((answer.welcome, Invitations::load(&layout).unwrap()), (None, before));
+        stop.cancel();
     }
 }

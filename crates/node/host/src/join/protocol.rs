@@ -1,18 +1,22 @@
 //! What is said at the door, inside TLS: one question, one answer, each a length and JSON.
 
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
+use cairn_types::UnsupportedFormat;
 use ipnet::Ipv4Net;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::cluster::{Member, Network};
+use crate::format::{self, ParseError};
 use crate::orchestrator::{Networks, Orchestrator};
 use crate::pki::Credentials;
 
-/// Of both messages.
+/// The format of both messages that this build writes, and those that it reads.
 pub(super) const FORMAT: u32 = 2;
+const SUPPORTED: RangeInclusive<u32> = 2..=FORMAT;
 
 /// The name in the door's certificate: the same for every cluster, whatever its address.
 pub(super) const DOOR_NAME: &str = "cairn-join";
@@ -85,14 +89,22 @@ pub(super) async fn write<T: Serialize>(stream: &mut (impl AsyncWriteExt + Unpin
     stream.flush().await
 }
 
-pub(super) async fn read<T: DeserializeOwned>(stream: &mut (impl AsyncReadExt + Unpin)) -> std::io::Result<T> {
+/// `what` names the message if its format is not supported.
+pub(super) async fn read<T: DeserializeOwned>(
+    stream: &mut (impl AsyncReadExt + Unpin),
+    what: &str,
+) -> std::io::Result<Result<T, UnsupportedFormat>> {
     let len = stream.read_u32_le().await? as usize;
     if len > LONGEST {
         return Err(std::io::Error::other(format!("a message of {len} bytes; at most {LONGEST} are taken")));
     }
     let mut text = vec![0; len];
     stream.read_exact(&mut text).await?;
-    serde_json::from_slice(&text).map_err(std::io::Error::other)
+    match format::parse(&text, SUPPORTED, what) {
+        Ok(message) => Ok(Ok(message)),
+        Err(ParseError::Unsupported(error)) => Ok(Err(error)),
+        Err(ParseError::Malformed(error)) => Err(std::io::Error::other(error)),
+    }
 }
 
 #[cfg(test)]
@@ -102,7 +114,16 @@ mod tests {
     #[tokio::test]
     async fn a_length_beyond_the_bound_is_refused_before_it_is_believed() {
         let mut bytes = &u32::MAX.to_le_bytes()[..];
-        let error = read::<Answer>(&mut bytes).await.err().unwrap();
+        let error = read::<Answer>(&mut bytes, "the reply").await.err().unwrap();
         assert!(error.to_string().contains("at most"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn a_reply_of_another_format_is_not_used_although_it_parses() {
+        let mut bytes = Vec::new();
+        let welcome = Some(Welcome { members: Vec::new(), authority: String::new(), seat: None });
+        write(&mut bytes, &Answer { format: 99, welcome, refused: String::new() }).await.unwrap();
+        let error = read::<Answer>(&mut &bytes[..], "the reply").await.unwrap().err().unwrap();
+        format::assert_names_versions(error, FORMAT);
     }
 }

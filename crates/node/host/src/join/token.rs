@@ -2,14 +2,20 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use cairn_types::UnsupportedFormat;
 use sha2::{Digest, Sha256};
 
-/// What a token begins with: the word, and its format.
-const PREFIX: &str = "cairn-join-1-";
+/// A token is this prefix, its format version, a hyphen and its body.
+const PREFIX: &str = "cairn-join-";
+
+/// The format that this build writes, and those that it reads.
+const FORMAT: u32 = 1;
+const SUPPORTED: RangeInclusive<u32> = 1..=FORMAT;
 
 /// Bytes of the hash, of the secret, and of the sum over all that is before it.
 const HASH: usize = 32;
@@ -33,6 +39,9 @@ pub enum TokenError {
     /// Something else altogether.
     #[error("this is no join token: one begins with `{PREFIX}`; `cairn token create` on the first host prints one")]
     NotOne,
+    /// Another release made it.
+    #[error(transparent)]
+    Unsupported(#[from] UnsupportedFormat),
     /// A part is missing or changed.
     #[error("the join token is damaged; copy the whole of it, as `cairn token create` on the first host prints it")]
     Damaged,
@@ -42,7 +51,7 @@ impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut bytes = [&self.authority[..], &self.secret[..], self.door.to_string().as_bytes()].concat();
         bytes.extend_from_slice(&sum(&bytes));
-        write!(f, "{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+        write!(f, "{PREFIX}{FORMAT}-{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 }
 
@@ -57,7 +66,10 @@ impl FromStr for Token {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let word = text.trim().strip_prefix(PREFIX).ok_or(TokenError::NotOne)?;
+        let rest = text.trim().strip_prefix(PREFIX).ok_or(TokenError::NotOne)?;
+        let (format, word) = rest.split_once('-').ok_or(TokenError::Damaged)?;
+        let format = format.parse().map_err(|_| TokenError::Damaged)?;
+        UnsupportedFormat::check(format, SUPPORTED, || "the join token".to_owned())?;
         let bytes = URL_SAFE_NO_PAD.decode(word).map_err(|_| TokenError::Damaged)?;
         let at = bytes.len().checked_sub(SUM).filter(|at| *at > HASH + SECRET).ok_or(TokenError::Damaged)?;
         let (body, theirs) = bytes.split_at(at);
@@ -111,5 +123,11 @@ mod tests {
     #[test]
     fn its_secret_is_not_shown_in_logs() {
         assert_eq!(format!("{:?}", token()), "Token(10.0.0.1:7401)");
+    }
+
+    #[test]
+    fn a_token_of_another_format_names_both_versions() {
+        assert!(token().to_string().starts_with("cairn-join-1-"));
+        crate::format::assert_names_versions("cairn-join-99-any.body".parse::<Token>().unwrap_err(), FORMAT);
     }
 }
