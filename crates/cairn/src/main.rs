@@ -16,6 +16,7 @@ mod roles;
 mod size;
 mod systemd;
 mod up;
+mod upgrade;
 
 use std::process::ExitCode;
 
@@ -64,6 +65,13 @@ enum Verb {
     Down(up::Down),
     /// Stop a cluster of this host and delete everything of it.
     Reset(up::Reset),
+    /// Rolling upgrades: status, host, finalize.
+    Upgrade {
+        #[command(subcommand)]
+        verb: upgrade::UpgradeVerb,
+        #[command(flatten)]
+        target: Target,
+    },
     /// Members, leader, use of space.
     Status {
         /// Wait until the cluster answers.
@@ -215,6 +223,7 @@ async fn command(verb: Verb) -> Outcome {
         Verb::Token { verb } => form::token(verb).await,
         Verb::Down(options) => up::down(options).await,
         Verb::Reset(options) => up::take_away(options).await,
+        Verb::Upgrade { verb, target } => upgrade::run(verb, &target).await,
         Verb::Status { wait, target } => admin::status(&target, wait).await,
         Verb::Health { verb, target } => admin::health(verb, &target).await,
         Verb::Volume { verb, target } => admin::volume(verb, &target).await,

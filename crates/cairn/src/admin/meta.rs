@@ -241,22 +241,7 @@ fn next_step(reply: &meta::ChangeMemberReply, dry_run: bool, target: &Target) {
 }
 
 async fn backup(file: &std::path::Path, target: &Target) -> Outcome {
-    let failed = |error: cairn_meta::backup::BackupError| Failure::new(Code::Failed, error.to_string());
-    let mut writer = cairn_meta::backup::Writer::create(file).map_err(failed)?;
-    let metadata = target.connect()?;
-    let mut pieces = metadata.0.backup().await?;
-    let (mut index, mut last) = (0, false);
-    loop {
-        let next = tokio::time::timeout(SILENCE, pieces.message()).await;
-        let next = next.map_err(|_| Failure::new(Code::Failed, "the backup broke off: the member fell silent"))?;
-        let Some(piece) = next.map_err(Failure::while_("the backup broke off"))? else { break };
-        index = piece.head.as_ref().map_or(index, |head| head.index);
-        last = writer.take(piece).map_err(failed)?;
-    }
-    if !last {
-        return Err(Failure::new(Code::Failed, "the backup broke off; nothing was written; try again"));
-    }
-    let (bytes, records) = writer.finish().map_err(failed)?;
+    let (bytes, records, index) = target.connect()?.write_backup(file).await?;
     if target.output == Format::Json {
         output::json(&json!({"file": file, "bytes": bytes, "records": records, "index": index}));
     } else {
@@ -267,6 +252,26 @@ async fn backup(file: &std::path::Path, target: &Target) -> Outcome {
 }
 
 impl Metadata {
+    /// Writes a metadata backup; its bytes, its records, and the last log entry in it.
+    pub(crate) async fn write_backup(&self, file: &std::path::Path) -> Result<(u64, u64, u64), Failure> {
+        let failed = |error: cairn_meta::backup::BackupError| Failure::new(Code::Failed, error.to_string());
+        let mut writer = cairn_meta::backup::Writer::create(file).map_err(failed)?;
+        let mut pieces = self.0.backup().await?;
+        let (mut index, mut last) = (0, false);
+        loop {
+            let next = tokio::time::timeout(SILENCE, pieces.message()).await;
+            let next = next.map_err(|_| Failure::new(Code::Failed, "the backup broke off: the member fell silent"))?;
+            let Some(piece) = next.map_err(Failure::while_("the backup broke off"))? else { break };
+            index = piece.head.as_ref().map_or(index, |head| head.index);
+            last = writer.take(piece).map_err(failed)?;
+        }
+        if !last {
+            return Err(Failure::new(Code::Failed, "the backup broke off; nothing was written; try again"));
+        }
+        let (bytes, records) = writer.finish().map_err(failed)?;
+        Ok((bytes, records, index))
+    }
+
     /// The leader's own words, if it can be asked: it alone knows how far the others are.
     pub(super) async fn at_leader(&self) -> Result<meta::StatusReply, Failure> {
         let status = self.status().await?;
