@@ -1,6 +1,8 @@
 //! Everything that can come of a call, and the one table of the gRPC codes that CSI wants for it.
 
 use cairn_meta_client::MetaError;
+use cairn_types::NotFinalized;
+use cairn_types::handle::{ForeignHandle, HandleError};
 use tonic::{Code, Status};
 
 use crate::capability::CapabilityError;
@@ -32,8 +34,18 @@ pub(crate) enum CsiError {
     NoVolume(String),
     #[error("there is no snapshot with id `{}`", .0.escape_debug())]
     NoSnapshot(String),
+    #[error(
+        "{0}; nothing was changed; connect the driver to that cluster, or copy the data here (`cairn volume import`) and use \
+         the handle that `cairn volume info` or `cairn snapshot info` shows"
+    )]
+    Foreign(ForeignHandle),
+    /// For calls that remove something: their callers may take `NOT_FOUND` for success.
+    #[error("{foreign}; {remedy}")]
+    ForeignKept { foreign: ForeignHandle, remedy: &'static str },
+    #[error(transparent)]
+    NotFinalized(NotFinalized),
     #[error("snapshot `{snapshot}` was taken with group `{group}`, and goes with it; delete the group")]
-    Grouped { snapshot: String, group: u64 },
+    Grouped { snapshot: String, group: String },
     #[error("there is no group of snapshots with id `{}`", .0.escape_debug())]
     NoGroup(String),
     #[error("there is no group of volumes with id `{}`", .0.escape_debug())]
@@ -41,7 +53,7 @@ pub(crate) enum CsiError {
     #[error("this process is not the driver's {0} half; ask one that is")]
     OtherHalf(&'static str),
     #[error("snapshot_ids are not those of group `{group}`, which are {}; name all of them", theirs.join(", "))]
-    NotTheGroup { group: u64, theirs: Vec<String> },
+    NotTheGroup { group: String, theirs: Vec<String> },
     #[error("there is a volume `{name}` already, and {differs}; choose another name, or ask for the same")]
     Taken { name: String, differs: String },
     #[error("`{}` is not a page token of this driver; start again without one", .0.escape_debug())]
@@ -62,6 +74,14 @@ pub(crate) enum CsiError {
 }
 
 impl CsiError {
+    /// In a call that removes something, gives the rejection of another cluster's handle its own code and remedy.
+    pub(crate) fn with_remedy(self, remedy: &'static str) -> Self {
+        match self {
+            Self::Foreign(foreign) => Self::ForeignKept { foreign, remedy },
+            other => other,
+        }
+    }
+
     /// The code that the specification has for it.
     pub(crate) fn code(&self) -> Code {
         match self {
@@ -76,6 +96,8 @@ impl CsiError {
             // The code by which a scheduler tries another node.
             Self::Topology(TopologyError::Nowhere { .. }) => Code::ResourceExhausted,
             Self::NoVolume(_) | Self::NoSnapshot(_) | Self::NoGroup(_) | Self::NoVolumeGroup(_) => Code::NotFound,
+            Self::Foreign(_) => Code::NotFound,
+            Self::ForeignKept { .. } | Self::NotFinalized(_) => Code::FailedPrecondition,
             Self::OtherHalf(_) => Code::Unimplemented,
             Self::Taken { .. } => Code::AlreadyExists,
             Self::PageToken(_) => Code::Aborted,
@@ -93,6 +115,15 @@ impl CsiError {
             Self::Reclaim(error) => error.code(),
             Self::Move(error) => error.code(),
             Self::Metadata(error) => error.code(),
+        }
+    }
+}
+
+impl From<HandleError> for CsiError {
+    fn from(error: HandleError) -> Self {
+        match error {
+            HandleError::Foreign(foreign) => Self::Foreign(foreign),
+            HandleError::NotFinalized(error) => Self::NotFinalized(error),
         }
     }
 }

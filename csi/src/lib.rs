@@ -16,6 +16,7 @@ mod controller;
 mod error;
 mod fields;
 mod filesystem;
+mod handles;
 mod identity;
 mod node;
 mod parameters;
@@ -27,6 +28,7 @@ mod space;
 mod topology;
 mod turns;
 
+pub use handles::handle_scope;
 pub use run::{Config, Error, Mode, run};
 
 /// The driver's name, as StorageClasses and CSIDriver objects spell it.

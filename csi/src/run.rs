@@ -50,8 +50,8 @@ pub struct Config {
     pub endpoint: PathBuf,
     /// This node's name, as `attach` registered it.
     pub node: String,
-    /// `host:port` of the metadata members; for the controller half. The node half needs none, and then does not say what
-    /// volumes take up.
+    /// `host:port` of the metadata members; for the controller half. The node half can do without: it then relies on the
+    /// controller's check of handles, and does not say what volumes take up.
     pub meta: Vec<String>,
     /// The socket of the node's attach daemon; for the node half.
     pub attach: PathBuf,

@@ -20,6 +20,11 @@ pub(crate) struct Turn {
 }
 
 impl Turns {
+    /// Locks a volume. The key is its number, so both spellings of its handle share one lock.
+    pub(crate) async fn volume(&self, number: u64) -> Turn {
+        self.take(&number.to_string()).await
+    }
+
     /// Waits for the turn of this key.
     pub(crate) async fn take(&self, key: &str) -> Turn {
         let turn = {

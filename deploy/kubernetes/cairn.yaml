@@ -560,10 +560,13 @@ spec:
             - --endpoint=/csi/csi.sock
             - --node=$(NODE_NAME)
             - --attach=/run/cairn/attach.sock
+            - --meta=$(CAIRN_META)
             - --metrics=127.0.0.1:7490
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: CAIRN_META
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-1.cairn-meta:7400,cairn-meta-2.cairn-meta:7400"
           livenessProbe:
             httpGet: {path: /healthz, port: healthz}
             initialDelaySeconds: 10

@@ -3,6 +3,7 @@
 use cairn_meta_client::{MetaClient, MetaError};
 use cairn_proto::csi::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
 use cairn_proto::{csi, meta};
+use cairn_types::handle::HandleScope;
 use cairn_types::volume::AttachMode;
 use cairn_types::{SnapId, VolumeId};
 use tonic::Code;
@@ -13,16 +14,21 @@ use super::snapshots;
 use crate::capability::{Access, Capability};
 use crate::capacity::Bounds;
 use crate::error::CsiError;
-use crate::fields::{ATTACH_MODE, checked_name, known, number, present};
+use crate::fields::{ATTACH_MODE, CLUSTER_ID, checked_name, present};
+use crate::handles::{Handles, volume_handle};
 use crate::parameters::{Changes, Parameters};
 use crate::topology::{self, TopologyError};
 use crate::turns::Turns;
 
 pub(super) type Outcome<T> = Result<T, CsiError>;
 
+const FOREIGN_VOLUME_REMEDY: &str = "nothing was deleted, and the data may still exist in that cluster; to remove only the \
+    PersistentVolume, set its persistentVolumeReclaimPolicy to Retain and delete it";
+
 /// One call's view: the metadata service under its request id.
 pub(super) struct Calls {
     pub(super) meta: MetaClient,
+    pub(super) handles: Handles,
     pub(super) turns: Turns,
     pub(super) passes: Passes,
 }
@@ -42,7 +48,7 @@ impl Calls {
             && bounds.fits(existing.size)
         {
             self.release(name, source.as_ref()).await?;
-            return Ok(csi::CreateVolumeResponse { volume: Some(shown_with(&existing, source)) });
+            return self.created(&existing, source).await;
         }
         let content = self.content(name, source.as_ref()).await?;
         let made = self.make(name, wanted, changes, (bounds, least), content.as_ref()).await;
@@ -51,7 +57,16 @@ impl Calls {
         let volume = made?;
         released?;
         tracing::info!(volume = volume.id, pool = volume.pool_name, size = volume.size, "created");
-        Ok(csi::CreateVolumeResponse { volume: Some(shown_with(&volume, source)) })
+        self.created(&volume, source).await
+    }
+
+    async fn created(
+        &self,
+        volume: &meta::Volume,
+        content_source: Option<csi::VolumeContentSource>,
+    ) -> Outcome<csi::CreateVolumeResponse> {
+        let volume = csi::Volume { content_source, ..shown(&self.handles.scope().await?, volume) };
+        Ok(csi::CreateVolumeResponse { volume: Some(volume) })
     }
 
     /// Where it must be reached from; what is merely preferred binds nobody.
@@ -112,14 +127,16 @@ impl Calls {
         let Some(parent) = found.as_ref().and_then(|volume| volume.parents.first()) else { return Ok(None) };
         let same = match source {
             Source::Volume(VolumeSource { volume_id }) => self.lies_under(volume_id, parent.volume).await?,
-            Source::Snapshot(SnapshotSource { snapshot_id }) => parent.snapshot.to_string() == *snapshot_id,
+            Source::Snapshot(SnapshotSource { snapshot_id }) => {
+                self.handles.number(snapshot_id).await? == Some(parent.snapshot)
+            }
         };
         Ok(found.filter(|_| same))
     }
 
     /// Whether clones of a volume know it by this number. One that has moved to another pool got a new one with that.
     async fn lies_under(&self, text: &str, data: u64) -> Outcome<bool> {
-        let Some(id) = number(text) else { return Ok(false) };
+        let Some(id) = self.handles.number(text).await?.map(VolumeId) else { return Ok(false) };
         match self.meta.volume(id).await {
             Ok(volume) => Ok(volume.data_id().0 == data),
             Err(error) if error.is_not_found() => Ok(id.0 == data),
@@ -156,9 +173,10 @@ impl Calls {
 
     pub(super) async fn delete_volume(&self, request: csi::DeleteVolumeRequest) -> Outcome<csi::DeleteVolumeResponse> {
         let text = present("volume_id", &request.volume_id)?;
-        let _turn = self.turns.take(text).await;
+        let number = self.handles.number(text).await.map_err(|error| error.with_remedy(FOREIGN_VOLUME_REMEDY))?;
         // An id that is none was never given out: whatever it meant is gone.
-        if let Some(volume) = number(text) {
+        if let Some(volume) = number.map(VolumeId) {
+            let _turn = self.turns.volume(volume.0).await;
             self.end_reclaim(volume).await?;
             let request = meta::DeleteVolumeRequest { volume: Some(by_id(volume)), ..Default::default() };
             match self.meta.delete_volume(request).await {
@@ -176,8 +194,9 @@ impl Calls {
         let text = present("volume_id", &request.volume_id)?;
         let node = present("node_id", &request.node_id)?.to_owned();
         let capability = Capability::parse(request.volume_capability.as_ref())?;
-        let volume = known(text)?;
-        let _turn = self.turns.take(text).await;
+        let handle = volume_handle(text)?;
+        let volume = VolumeId(self.handles.resolve(handle).await?);
+        let _turn = self.turns.volume(volume.0).await;
         let mode = capability.attach_mode(request.readonly);
         let (word, in_meta) = match mode {
             AttachMode::Exclusive => ("exclusive", meta::AttachMode::Exclusive),
@@ -188,7 +207,8 @@ impl Calls {
             meta::PublishVolumeRequest { mutation: None, volume: Some(by_id(volume)), node, mode: in_meta.into() };
         self.meta.publish_volume(publish).await?;
         self.end_reclaim(volume).await?;
-        let publish_context = [(ATTACH_MODE.to_owned(), word.to_owned())].into();
+        let cluster = handle.cluster.map(|cluster| (CLUSTER_ID.to_owned(), cluster.to_string()));
+        let publish_context = [(ATTACH_MODE.to_owned(), word.to_owned())].into_iter().chain(cluster).collect();
         Ok(csi::ControllerPublishVolumeResponse { publish_context })
     }
 
@@ -197,8 +217,16 @@ impl Calls {
         request: csi::ControllerUnpublishVolumeRequest,
     ) -> Outcome<csi::ControllerUnpublishVolumeResponse> {
         let text = present("volume_id", &request.volume_id)?;
-        let _turn = self.turns.take(text).await;
-        if let Some(volume) = number(text) {
+        let number = match self.handles.number(text).await {
+            // This cluster never published it. The attacher retries every error, so its VolumeAttachment would stay for ever.
+            Err(CsiError::Foreign(foreign)) => {
+                tracing::warn!(%foreign, "nothing to unpublish for another cluster's volume");
+                None
+            }
+            number => number?,
+        };
+        if let Some(volume) = number.map(VolumeId) {
+            let _turn = self.turns.volume(volume.0).await;
             let volume = Some(by_id(volume));
             let request = meta::UnpublishVolumeRequest { mutation: None, volume, node: request.node_id };
             match self.meta.unpublish_volume(request).await {
@@ -217,7 +245,7 @@ impl Calls {
         if request.volume_capabilities.is_empty() {
             return Err(crate::capability::CapabilityError::Missing.into());
         }
-        self.volume(known(volume)?).await?;
+        self.volume(self.handles.volume(volume).await?).await?;
         let refused = |message: String| csi::ValidateVolumeCapabilitiesResponse { confirmed: None, message };
         if let Err(error) = Capability::parse_all(&request.volume_capabilities) {
             return Ok(refused(error.to_string()));
@@ -247,8 +275,9 @@ impl Calls {
             _ => error.into(),
         })?;
         let pools = self.meta.list_pools(meta::ListPoolsRequest {}).await?.pools;
+        let scope = self.handles.scope().await?;
         let entry = |volume: &meta::Volume| csi::list_volumes_response::Entry {
-            volume: Some(shown(volume)),
+            volume: Some(shown(&scope, volume)),
             status: Some(csi::list_volumes_response::VolumeStatus {
                 published_node_ids: volume.published_nodes.clone(),
                 volume_condition: Some(pools::condition(&pools, volume.pool)),
@@ -262,13 +291,15 @@ impl Calls {
         &self,
         request: csi::ControllerGetVolumeRequest,
     ) -> Outcome<csi::ControllerGetVolumeResponse> {
-        let volume = self.volume(known(present("volume_id", &request.volume_id)?)?).await?;
+        let id = self.handles.volume(present("volume_id", &request.volume_id)?).await?;
+        let volume = self.volume(id).await?;
+        let scope = self.handles.scope().await?;
         let pools = self.meta.list_pools(meta::ListPoolsRequest {}).await?.pools;
         let status = csi::controller_get_volume_response::VolumeStatus {
             published_node_ids: volume.published_nodes.clone(),
             volume_condition: Some(pools::condition(&pools, volume.pool)),
         };
-        Ok(csi::ControllerGetVolumeResponse { volume: Some(shown(&volume)), status: Some(status) })
+        Ok(csi::ControllerGetVolumeResponse { volume: Some(shown(&scope, &volume)), status: Some(status) })
     }
 
     pub(super) async fn capacity(&self, request: csi::GetCapacityRequest) -> Outcome<csi::GetCapacityResponse> {
@@ -302,8 +333,8 @@ impl Calls {
         let range = request.capacity_range.as_ref().ok_or(CsiError::Missing("capacity_range"))?;
         let bounds = Bounds::of(Some(range))?;
         let access = request.volume_capability.as_ref().map(|given| Capability::parse(Some(given))).transpose()?;
-        let id = known(text)?;
-        let _turn = self.turns.take(text).await;
+        let id = self.handles.volume(text).await?;
+        let _turn = self.turns.volume(id.0).await;
         let mut volume = self.volume(id).await?;
         let size = bounds.grown(volume.size)?;
         if size > volume.size {
@@ -323,8 +354,8 @@ impl Calls {
     ) -> Outcome<csi::ControllerModifyVolumeResponse> {
         let text = present("volume_id", &request.volume_id)?;
         let Changes { iops, bandwidth, burst_s, placement } = Changes::parse(&request.mutable_parameters)?;
-        let id = known(text)?;
-        let turn = self.turns.take(text).await;
+        let id = self.handles.volume(text).await?;
+        let turn = self.turns.volume(id.0).await;
         // Chosen first: a class that no pool fits changes no limit either.
         let mut pool = None;
         if !placement.is_silent() {
@@ -347,7 +378,7 @@ impl Calls {
 
     pub(super) async fn volume(&self, id: VolumeId) -> Outcome<meta::Volume> {
         self.meta.volume(id).await.map_err(|error: MetaError| match error.is_not_found() {
-            true => CsiError::NoVolume(id.0.to_string()),
+            true => self.handles.no_volume(id),
             false => error.into(),
         })
     }
@@ -374,14 +405,10 @@ fn source_of(wanted: &meta::CreateVolumeRequest) -> Option<u64> {
     }
 }
 
-fn shown_with(volume: &meta::Volume, content_source: Option<csi::VolumeContentSource>) -> csi::Volume {
-    csi::Volume { content_source, ..shown(volume) }
-}
-
-pub(super) fn shown(volume: &meta::Volume) -> csi::Volume {
+pub(super) fn shown(scope: &HandleScope, volume: &meta::Volume) -> csi::Volume {
     csi::Volume {
         capacity_bytes: signed(volume.size),
-        volume_id: volume.id.to_string(),
+        volume_id: scope.volume(volume.id).to_string(),
         volume_context: [("pool".to_owned(), volume.pool_name.clone())].into(),
         content_source: None,
         // Everywhere.

@@ -9,6 +9,7 @@ use cairn_proto::csi::{
     GroupControllerGetCapabilitiesRequest, GroupControllerGetCapabilitiesResponse, GroupControllerServiceCapability,
 };
 use cairn_proto::{csi, meta};
+use cairn_types::handle::HandleScope;
 use cairn_types::id::mix;
 use tonic::{Request, Response, Status};
 
@@ -17,11 +18,14 @@ use super::snapshots::{at, of_volume, shown};
 use super::{ControllerService, forward};
 use crate::call;
 use crate::error::CsiError;
-use crate::fields::{checked_name, counted, known, present};
+use crate::fields::{checked_name, present};
 use crate::parameters::Parameters;
 
 /// The longest name that the metadata service takes for a group.
 const NAME: usize = 100;
+
+const FOREIGN_GROUP_REMEDY: &str = "nothing was deleted, and the data may still exist in that cluster; to remove only the \
+    VolumeGroupSnapshotContent, set its deletionPolicy to Retain and delete it";
 
 /// Serves `csi.v1.GroupController`.
 pub(crate) struct GroupService(ControllerService);
@@ -80,8 +84,7 @@ impl Calls {
             return Err(CsiError::Missing("source_volume_ids"));
         }
         Parameters::check_snapshot(&request.parameters)?;
-        let ids = request.source_volume_ids.iter().map(|id| known(present("source_volume_ids", id)?));
-        let ids = ids.collect::<Outcome<Vec<_>>>()?;
+        let ids = self.handles.volumes("source_volume_ids", &request.source_volume_ids).await?;
         let name = fitting(name);
         let _turn = self.turns.take(&format!("group {name}")).await;
         let volumes = ids.iter().copied().map(of_volume).collect();
@@ -92,7 +95,7 @@ impl Calls {
         }
         let group = taken?.group.ok_or(CsiError::Unreadable("group of snapshots"))?;
         tracing::info!(group = group.id, snapshots = group.snapshots.len(), "taken");
-        Ok(CreateVolumeGroupSnapshotResponse { group_snapshot: Some(whole(&group)) })
+        Ok(CreateVolumeGroupSnapshotResponse { group_snapshot: Some(whole(&self.handles.scope().await?, &group)) })
     }
 
     async fn delete_group(
@@ -101,8 +104,8 @@ impl Calls {
     ) -> Outcome<DeleteVolumeGroupSnapshotResponse> {
         let text = present("group_snapshot_id", &request.group_snapshot_id)?;
         // One that is not there is gone, whatever its snapshots were.
-        if let Some(group) = self.group(text).await? {
-            check_members(&group, &request.snapshot_ids)?;
+        let found = self.group(text, &request.snapshot_ids).await;
+        if let Some(group) = found.map_err(|error| error.with_remedy(FOREIGN_GROUP_REMEDY))? {
             let group = Some(by_id(group.id));
             let request = meta::DeleteSnapshotGroupRequest { mutation: None, group };
             self.meta.delete_snapshot_group(request).await?;
@@ -113,41 +116,41 @@ impl Calls {
     async fn get_group(&self, request: GetVolumeGroupSnapshotRequest) -> Outcome<GetVolumeGroupSnapshotResponse> {
         let text = present("group_snapshot_id", &request.group_snapshot_id)?;
         let missing = || CsiError::NoGroup(text.chars().take(128).collect());
-        let group = self.group(text).await?.ok_or_else(missing)?;
-        check_members(&group, &request.snapshot_ids)?;
-        Ok(GetVolumeGroupSnapshotResponse { group_snapshot: Some(whole(&group)) })
+        let group = self.group(text, &request.snapshot_ids).await?.ok_or_else(missing)?;
+        Ok(GetVolumeGroupSnapshotResponse { group_snapshot: Some(whole(&self.handles.scope().await?, &group)) })
     }
 
-    async fn group(&self, text: &str) -> Outcome<Option<meta::SnapshotGroup>> {
-        let Some(id) = counted(text) else { return Ok(None) };
-        let request = meta::GetSnapshotGroupRequest { group: Some(by_id(id)) };
-        match self.meta.get_snapshot_group(request).await {
-            Ok(reply) => Ok(Some(reply.group.ok_or(CsiError::Unreadable("group of snapshots"))?)),
-            Err(error) if error.is_not_found() => Ok(None),
-            Err(error) => Err(error.into()),
+    /// The group, if it exists. `members` must name exactly its snapshots, in any order and in either spelling.
+    async fn group(&self, text: &str, members: &[String]) -> Outcome<Option<meta::SnapshotGroup>> {
+        let id = self.handles.number(text).await?;
+        let mut given = Vec::with_capacity(members.len());
+        for member in members {
+            given.push(self.handles.number(member).await?);
         }
+        let Some(id) = id else { return Ok(None) };
+        let request = meta::GetSnapshotGroupRequest { group: Some(by_id(id)) };
+        let group = match self.meta.get_snapshot_group(request).await {
+            Ok(reply) => reply.group.ok_or(CsiError::Unreadable("group of snapshots"))?,
+            Err(error) if error.is_not_found() => return Ok(None),
+            Err(error) => return Err(error.into()),
+        };
+        if given.is_empty() {
+            return Err(CsiError::Missing("snapshot_ids"));
+        }
+        let mut actual: Vec<_> = group.snapshots.iter().map(|snapshot| Some(snapshot.id)).collect();
+        actual.sort_unstable();
+        given.sort_unstable();
+        if given != actual {
+            let scope = self.handles.scope().await?;
+            let theirs = group.snapshots.iter().map(|snapshot| scope.snapshot(snapshot.id).to_string()).collect();
+            return Err(CsiError::NotTheGroup { group: text.to_owned(), theirs });
+        }
+        Ok(Some(group))
     }
 }
 
 fn by_id(id: u64) -> meta::SnapshotGroupRef {
     meta::SnapshotGroupRef { by: Some(meta::snapshot_group_ref::By::Id(id)) }
-}
-
-/// The caller means the snapshots that the group has.
-fn check_members(group: &meta::SnapshotGroup, given: &[String]) -> Outcome<()> {
-    if given.is_empty() {
-        return Err(CsiError::Missing("snapshot_ids"));
-    }
-    let theirs: Vec<String> = group.snapshots.iter().map(|snapshot| snapshot.id.to_string()).collect();
-    let sorted = |ids: &[String]| {
-        let mut ids = ids.to_vec();
-        ids.sort_unstable();
-        ids
-    };
-    match sorted(&theirs) == sorted(given) {
-        true => Ok(()),
-        false => Err(CsiError::NotTheGroup { group: group.id, theirs }),
-    }
 }
 
 /// The name under which a group is found again.
@@ -161,10 +164,10 @@ fn fitting(name: &str) -> String {
     format!("{}.{hash:016x}", &name[..start])
 }
 
-fn whole(group: &meta::SnapshotGroup) -> csi::VolumeGroupSnapshot {
-    let snapshots: Vec<csi::Snapshot> = group.snapshots.iter().map(shown).collect();
+fn whole(scope: &HandleScope, group: &meta::SnapshotGroup) -> csi::VolumeGroupSnapshot {
+    let snapshots: Vec<csi::Snapshot> = group.snapshots.iter().map(|snapshot| shown(scope, snapshot)).collect();
     csi::VolumeGroupSnapshot {
-        group_snapshot_id: group.id.to_string(),
+        group_snapshot_id: scope.snapshot(group.id).to_string(),
         creation_time: Some(at(group.created_at_s)),
         ready_to_use: snapshots.iter().all(|snapshot| snapshot.ready_to_use),
         snapshots,

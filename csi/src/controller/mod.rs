@@ -36,6 +36,7 @@ pub(crate) use reclaim::ReclaimError;
 pub(crate) use snapshots::find as find_snapshot;
 
 use crate::call;
+use crate::handles::Handles;
 use crate::turns::Turns;
 use calls::Calls;
 use passes::Passes;
@@ -55,7 +56,7 @@ impl ControllerService {
 
     fn calls(&self, request_id: &str) -> Calls {
         let meta = self.meta.with_request_id(request_id);
-        Calls { meta, turns: self.turns.clone(), passes: self.passes.clone() }
+        Calls { handles: Handles::new(meta.clone()), meta, turns: self.turns.clone(), passes: self.passes.clone() }
     }
 }
 

@@ -11,6 +11,7 @@ use cairn_proto::csi_addons::reclaimspace::reclaim_space_controller_server::Recl
 use cairn_proto::csi_addons::reclaimspace::{ControllerReclaimSpaceRequest, ControllerReclaimSpaceResponse};
 use cairn_proto::meta;
 use cairn_transfer::TransferError;
+use cairn_types::handle::Handle;
 use cairn_types::volume::AttachMode;
 use cairn_types::{SnapId, VolumeId};
 use tonic::{Code, Request, Response, Status};
@@ -20,7 +21,7 @@ use super::passes::Found;
 use super::snapshots::of_volume;
 use super::{ControllerService, forward};
 use crate::error::CsiError;
-use crate::fields::{known, present};
+use crate::fields::present;
 use crate::{call, space};
 
 /// As whom the driver holds a volume.
@@ -61,11 +62,11 @@ impl ReclaimSpaceController for ControllerService {
         &self,
         request: Request<ControllerReclaimSpaceRequest>,
     ) -> Result<Response<ControllerReclaimSpaceResponse>, Status> {
-        let volume = known(&request.get_ref().volume_id);
+        let handle = Handle::parse(&request.get_ref().volume_id);
         let answer = forward!(self, request, reclaim, volume_id);
         // The future of a caller who hung up ends before this line.
-        if let (Ok(volume), Ok(_)) = (volume, &answer) {
-            self.passes.heard(volume);
+        if let (Some(handle), Ok(_)) = (handle, &answer) {
+            self.passes.heard(VolumeId(handle.number));
         }
         answer
     }
@@ -73,7 +74,7 @@ impl ReclaimSpaceController for ControllerService {
 
 impl Calls {
     async fn reclaim(&self, request: ControllerReclaimSpaceRequest) -> Outcome<ControllerReclaimSpaceResponse> {
-        let id = known(present("volume_id", &request.volume_id)?)?;
+        let id = self.handles.volume(present("volume_id", &request.volume_id)?).await?;
         // Not the volume's own turn: nobody shall wait for this.
         let pass = match self.passes.begin(id) {
             Found::Free(pass) => pass,

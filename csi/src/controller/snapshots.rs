@@ -3,6 +3,7 @@
 use cairn_meta_client::MetaClient;
 use cairn_proto::csi::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
 use cairn_proto::{csi, meta};
+use cairn_types::handle::HandleScope;
 use cairn_types::id::mix;
 use cairn_types::{SnapId, VolumeId};
 use tonic::Code;
@@ -10,8 +11,12 @@ use tonic::Code;
 use super::calls::{Calls, Outcome, signed};
 use crate::capacity::CapacityError;
 use crate::error::CsiError;
-use crate::fields::{checked_name, counted, known, present};
+use crate::fields::{checked_name, present};
+use crate::handles::Handles;
 use crate::parameters::Parameters;
+
+const FOREIGN_SNAPSHOT_REMEDY: &str = "nothing was deleted, and the data may still exist in that cluster; to remove only the \
+    VolumeSnapshotContent, set its deletionPolicy to Retain and delete it";
 
 pub(super) fn by_id(snapshot: SnapId) -> meta::SnapshotRef {
     meta::SnapshotRef { by: Some(meta::snapshot_ref::By::Id(snapshot.0)) }
@@ -38,7 +43,7 @@ impl Calls {
             }
             Some(Some(Source::Volume(VolumeSource { volume_id }))) => {
                 let text = present("volume_content_source.volume.volume_id", volume_id)?;
-                Ok(Some(self.take(&passing_name(name), known(text)?).await?))
+                Ok(Some(self.take(&passing_name(name), self.handles.volume(text).await?).await?))
             }
         }
     }
@@ -65,14 +70,14 @@ impl Calls {
             taken = self.meta.create_snapshot(request).await;
         }
         let reply = taken.map_err(|error| match error.is_not_found() {
-            true => CsiError::NoVolume(volume.0.to_string()),
+            true => self.handles.no_volume(volume),
             false => error.into(),
         })?;
         reply.snapshot.ok_or(CsiError::Unreadable("snapshot"))
     }
 
     async fn snapshot(&self, text: &str) -> Outcome<meta::Snapshot> {
-        find(&self.meta, text).await?.snapshot.ok_or(CsiError::Unreadable("snapshot"))
+        find(&self.meta, &self.handles, text).await?.snapshot.ok_or(CsiError::Unreadable("snapshot"))
     }
 
     pub(super) async fn create_snapshot(
@@ -82,11 +87,11 @@ impl Calls {
         let name = checked_name(&request.name)?;
         let volume = present("source_volume_id", &request.source_volume_id)?;
         Parameters::check_snapshot(&request.parameters)?;
-        let volume = known(volume)?;
+        let volume = self.handles.volume(volume).await?;
         let _turn = self.turns.take(&format!("snapshot {name}")).await;
         let snapshot = self.take(name, volume).await?;
         tracing::info!(snapshot = snapshot.id, volume = volume.0, "taken");
-        Ok(csi::CreateSnapshotResponse { snapshot: Some(shown(&snapshot)) })
+        Ok(csi::CreateSnapshotResponse { snapshot: Some(shown(&self.handles.scope().await?, &snapshot)) })
     }
 
     pub(super) async fn delete_snapshot(
@@ -94,8 +99,9 @@ impl Calls {
         request: csi::DeleteSnapshotRequest,
     ) -> Outcome<csi::DeleteSnapshotResponse> {
         let text = present("snapshot_id", &request.snapshot_id)?;
+        let number = self.handles.number(text).await.map_err(|error| error.with_remedy(FOREIGN_SNAPSHOT_REMEDY))?;
         // An id that is none was never given out: whatever it meant is gone.
-        if let Some(id) = counted(text) {
+        if let Some(id) = number {
             self.check_alone(text).await?;
             let request = meta::DeleteSnapshotRequest { mutation: None, snapshot: Some(by_id(SnapId(id))) };
             match self.meta.delete_snapshot(request).await {
@@ -110,7 +116,8 @@ impl Calls {
     async fn check_alone(&self, text: &str) -> Outcome<()> {
         match self.snapshot(text).await {
             Ok(snapshot) if snapshot.group != 0 => {
-                Err(CsiError::Grouped { snapshot: text.to_owned(), group: snapshot.group })
+                let group = self.handles.scope().await?.snapshot(snapshot.group).to_string();
+                Err(CsiError::Grouped { snapshot: text.to_owned(), group })
             }
             Ok(_) | Err(CsiError::NoSnapshot(_)) => Ok(()),
             Err(error) => Err(error),
@@ -119,7 +126,7 @@ impl Calls {
 
     pub(super) async fn get_snapshot(&self, request: csi::GetSnapshotRequest) -> Outcome<csi::GetSnapshotResponse> {
         let snapshot = self.snapshot(present("snapshot_id", &request.snapshot_id)?).await?;
-        Ok(csi::GetSnapshotResponse { snapshot: Some(shown(&snapshot)) })
+        Ok(csi::GetSnapshotResponse { snapshot: Some(shown(&self.handles.scope().await?, &snapshot)) })
     }
 
     pub(super) async fn list_snapshots(
@@ -128,27 +135,20 @@ impl Calls {
     ) -> Outcome<csi::ListSnapshotsResponse> {
         let page_size = u32::try_from(request.max_entries)
             .map_err(|_| CsiError::Capacity(CapacityError::Negative(request.max_entries.into())))?;
-        let entry = |snapshot: &meta::Snapshot| csi::list_snapshots_response::Entry { snapshot: Some(shown(snapshot)) };
-        let ready = |snapshot: &&meta::Snapshot| snapshot.phase() == meta::SnapshotPhase::Ready;
+        let source = self.handles.number(&request.source_volume_id).await?;
         if !request.snapshot_id.is_empty() {
             let found = match self.snapshot(&request.snapshot_id).await {
                 Ok(snapshot) => Some(snapshot),
                 Err(CsiError::NoSnapshot(_)) => None,
                 Err(error) => return Err(error),
             };
-            let of_source = |snapshot: &&meta::Snapshot| {
-                request.source_volume_id.is_empty() || request.source_volume_id == snapshot.volume.to_string()
-            };
-            let entries = found.iter().filter(ready).filter(of_source).map(entry).collect();
-            return Ok(csi::ListSnapshotsResponse { entries, next_token: String::new() });
+            let found = found.filter(|snapshot| request.source_volume_id.is_empty() || source == Some(snapshot.volume));
+            return self.page(found.as_slice(), String::new()).await;
         }
-        let volume = match request.source_volume_id.as_str() {
-            "" => None,
-            text => match counted(text) {
-                Some(id) => Some(of_volume(VolumeId(id))),
-                None => return Ok(csi::ListSnapshotsResponse::default()),
-            },
-        };
+        if source.is_none() && !request.source_volume_id.is_empty() {
+            return Ok(csi::ListSnapshotsResponse::default());
+        }
+        let volume = source.map(VolumeId).map(of_volume);
         let page_token = request.starting_token.clone();
         let list = meta::ListSnapshotsRequest { page_size, page_token, volume };
         let reply = self.meta.list_snapshots(list).await.map_err(|error| match error.code() {
@@ -157,15 +157,22 @@ impl Calls {
             }
             _ => error.into(),
         })?;
-        let entries = reply.snapshots.iter().filter(ready).map(entry).collect();
-        Ok(csi::ListSnapshotsResponse { entries, next_token: reply.next_page_token })
+        self.page(&reply.snapshots, reply.next_page_token).await
+    }
+
+    /// Lists the snapshots that are ready.
+    async fn page(&self, snapshots: &[meta::Snapshot], next_token: String) -> Outcome<csi::ListSnapshotsResponse> {
+        let scope = self.handles.scope().await?;
+        let ready = snapshots.iter().filter(|snapshot| snapshot.phase() == meta::SnapshotPhase::Ready);
+        let entry = |snapshot| csi::list_snapshots_response::Entry { snapshot: Some(shown(&scope, snapshot)) };
+        Ok(csi::ListSnapshotsResponse { entries: ready.map(entry).collect(), next_token })
     }
 }
 
 /// The snapshot with this id, and what is needed to read it.
-pub(crate) async fn find(meta: &MetaClient, text: &str) -> Outcome<meta::GetSnapshotReply> {
+pub(crate) async fn find(meta: &MetaClient, handles: &Handles, text: &str) -> Outcome<meta::GetSnapshotReply> {
     let missing = || CsiError::NoSnapshot(text.chars().take(128).collect());
-    let id = counted(text).ok_or_else(missing)?;
+    let id = handles.number(text).await?.ok_or_else(missing)?;
     let request = meta::GetSnapshotRequest { snapshot: Some(by_id(SnapId(id))) };
     meta.get_snapshot(request).await.map_err(|error| if error.is_not_found() { missing() } else { error.into() })
 }
@@ -179,16 +186,16 @@ fn passing_name(clone: &str) -> String {
     }
 }
 
-pub(super) fn shown(snapshot: &meta::Snapshot) -> csi::Snapshot {
+pub(super) fn shown(scope: &HandleScope, snapshot: &meta::Snapshot) -> csi::Snapshot {
     csi::Snapshot {
         size_bytes: signed(snapshot.size),
-        snapshot_id: snapshot.id.to_string(),
-        source_volume_id: snapshot.volume.to_string(),
+        snapshot_id: scope.snapshot(snapshot.id).to_string(),
+        source_volume_id: scope.volume(snapshot.volume).to_string(),
         creation_time: Some(at(snapshot.created_at_s)),
         ready_to_use: snapshot.phase() == meta::SnapshotPhase::Ready,
         group_snapshot_id: match snapshot.group {
             0 => String::new(),
-            group => group.to_string(),
+            group => scope.snapshot(group).to_string(),
         },
     }
 }

@@ -8,6 +8,7 @@ use cairn_proto::csi_addons::volumegroup::{
     list_volume_groups_response::Entry,
 };
 use cairn_proto::meta;
+use cairn_types::handle::HandleScope;
 use tonic::{Code, Request, Response, Status};
 
 use super::calls::{Calls, Outcome, shown};
@@ -16,8 +17,11 @@ use super::{ControllerService, forward};
 use crate::call;
 use crate::capacity::CapacityError;
 use crate::error::CsiError;
-use crate::fields::{checked_name, counted, known, present};
+use crate::fields::{checked_name, present};
 use crate::parameters::Parameters;
+
+const FOREIGN_GROUP_REMEDY: &str = "nothing was deleted, and the group may still exist in that cluster; delete it there, or \
+    remove the finalizers of the object that refers to it";
 
 #[tonic::async_trait]
 impl Controller for ControllerService {
@@ -61,10 +65,10 @@ impl Calls {
     async fn create_volume_group(&self, request: CreateVolumeGroupRequest) -> Outcome<CreateVolumeGroupResponse> {
         let name = checked_name(&request.name)?.to_owned();
         Parameters::check_class("VolumeGroupClass", &request.parameters)?;
-        let volumes = volumes(&request.volume_ids)?;
+        let volumes = self.members(&request.volume_ids).await?;
         let _turn = self.turns.take(&format!("volume group {name}")).await;
         let create = meta::CreateVolumeGroupRequest { mutation: None, name, volumes };
-        let volume_group = Some(whole(self.meta.create_volume_group(create).await?.group)?);
+        let volume_group = Some(self.reply(self.meta.create_volume_group(create).await?.group).await?);
         Ok(CreateVolumeGroupResponse { volume_group })
     }
 
@@ -72,19 +76,19 @@ impl Calls {
         &self,
         request: ModifyVolumeGroupMembershipRequest,
     ) -> Outcome<ModifyVolumeGroupMembershipResponse> {
-        let group = Some(group(&request.volume_group_id)?);
-        let volumes = volumes(&request.volume_ids)?;
+        let group = Some(self.volume_group(&request.volume_group_id).await?);
+        let volumes = self.members(&request.volume_ids).await?;
         let change = meta::ChangeVolumeGroupRequest { mutation: None, group, volumes };
-        let volume_group = Some(whole(self.meta.change_volume_group(change).await?.group)?);
+        let volume_group = Some(self.reply(self.meta.change_volume_group(change).await?.group).await?);
         Ok(ModifyVolumeGroupMembershipResponse { volume_group })
     }
 
     async fn delete_volume_group(&self, request: DeleteVolumeGroupRequest) -> Outcome<DeleteVolumeGroupResponse> {
-        match group(&request.volume_group_id) {
+        match self.volume_group(&request.volume_group_id).await {
             // An id that is none was never given out: whatever it meant is gone.
             Err(CsiError::NoVolumeGroup(_)) => {}
             found => {
-                let group = Some(found?);
+                let group = Some(found.map_err(|error| error.with_remedy(FOREIGN_GROUP_REMEDY))?);
                 self.meta.delete_volume_group(meta::DeleteVolumeGroupRequest { mutation: None, group }).await?;
             }
         }
@@ -95,9 +99,9 @@ impl Calls {
         &self,
         request: ControllerGetVolumeGroupRequest,
     ) -> Outcome<ControllerGetVolumeGroupResponse> {
-        let group = Some(group(&request.volume_group_id)?);
+        let group = Some(self.volume_group(&request.volume_group_id).await?);
         let found = self.meta.get_volume_group(meta::GetVolumeGroupRequest { group }).await?;
-        Ok(ControllerGetVolumeGroupResponse { volume_group: Some(whole(found.group)?) })
+        Ok(ControllerGetVolumeGroupResponse { volume_group: Some(self.reply(found.group).await?) })
     }
 
     async fn list_volume_groups(&self, request: ListVolumeGroupsRequest) -> Outcome<ListVolumeGroupsResponse> {
@@ -108,27 +112,31 @@ impl Calls {
             Code::InvalidArgument => CsiError::PageToken(request.starting_token.clone()),
             _ => error.into(),
         })?;
-        let entry = |group| Ok(Entry { volume_group: Some(whole(Some(group))?) });
-        let entries = reply.groups.into_iter().map(entry).collect::<Outcome<_>>()?;
+        let scope = self.handles.scope().await?;
+        let entries = reply.groups.iter().map(|group| Entry { volume_group: Some(whole(&scope, group)) }).collect();
         Ok(ListVolumeGroupsResponse { entries, next_token: reply.next_page_token })
+    }
+
+    async fn volume_group(&self, text: &str) -> Outcome<meta::VolumeGroupRef> {
+        let missing = || CsiError::NoVolumeGroup(text.chars().take(128).collect());
+        let id = self.handles.number(present("volume_group_id", text)?).await?.ok_or_else(missing)?;
+        Ok(meta::VolumeGroupRef { by: Some(meta::volume_group_ref::By::Id(id)) })
+    }
+
+    async fn members(&self, ids: &[String]) -> Outcome<Vec<meta::VolumeRef>> {
+        Ok(self.handles.volumes("volume_ids", ids).await?.into_iter().map(of_volume).collect())
+    }
+
+    async fn reply(&self, group: Option<meta::VolumeGroup>) -> Outcome<VolumeGroup> {
+        let group = group.ok_or(CsiError::Unreadable("group of volumes"))?;
+        Ok(whole(&self.handles.scope().await?, &group))
     }
 }
 
-fn group(text: &str) -> Outcome<meta::VolumeGroupRef> {
-    let missing = || CsiError::NoVolumeGroup(text.chars().take(128).collect());
-    let id = counted(present("volume_group_id", text)?).ok_or_else(missing)?;
-    Ok(meta::VolumeGroupRef { by: Some(meta::volume_group_ref::By::Id(id)) })
-}
-
-fn volumes(ids: &[String]) -> Outcome<Vec<meta::VolumeRef>> {
-    ids.iter().map(|id| Ok(of_volume(known(present("volume_ids", id)?)?))).collect()
-}
-
-fn whole(group: Option<meta::VolumeGroup>) -> Outcome<VolumeGroup> {
-    let group = group.ok_or(CsiError::Unreadable("group of volumes"))?;
-    Ok(VolumeGroup {
-        volume_group_id: group.id.to_string(),
+fn whole(scope: &HandleScope, group: &meta::VolumeGroup) -> VolumeGroup {
+    VolumeGroup {
+        volume_group_id: scope.volume(group.id).to_string(),
         volume_group_context: Default::default(),
-        volumes: group.volumes.iter().map(shown).collect(),
-    })
+        volumes: group.volumes.iter().map(|volume| shown(scope, volume)).collect(),
+    }
 }

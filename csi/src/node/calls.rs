@@ -7,17 +7,21 @@ use cairn_meta_client::MetaClient;
 use cairn_proto::attach::Exported;
 use cairn_proto::csi;
 use cairn_proto::csi::volume_capability::access_mode::Mode;
+use cairn_types::VolumeId;
+use cairn_types::handle::Handle;
 use cairn_types::volume::AttachMode;
 
 use super::attach::Attach;
 use super::mounts::{self, Mount};
 use super::probe::{Found, probe};
+use super::staged::StagingRecords;
 use super::{NodeError, format, ownership, stats};
 use crate::capability::{Access, Capability};
 use crate::error::CsiError;
-use crate::fields::{ATTACH_MODE, known, number, present};
+use crate::fields::{ATTACH_MODE, CLUSTER_ID, present};
 use crate::filesystem::Filesystem;
-use crate::turns::Turns;
+use crate::handles::{Handles, volume_handle};
+use crate::turns::{Turn, Turns};
 
 pub(super) type Outcome<T> = Result<T, CsiError>;
 
@@ -25,9 +29,11 @@ pub(super) type Outcome<T> = Result<T, CsiError>;
 pub(super) struct Calls {
     pub(super) attach: Attach,
     pub(super) turns: Turns,
+    pub(super) records: StagingRecords,
     pub(super) request_id: String,
     /// Where this process knows it.
     pub(super) meta: Option<MetaClient>,
+    pub(super) handles: Option<Handles>,
 }
 
 impl Calls {
@@ -36,9 +42,15 @@ impl Calls {
         let point = PathBuf::from(present("staging_target_path", &request.staging_target_path)?);
         let capability = Capability::parse(request.volume_capability.as_ref())?;
         let mode = attach_mode(&capability, request.publish_context.get(ATTACH_MODE))?;
-        let volume = known(text)?;
-        let _turn = self.turns.take(text).await;
-        let exported = self.attach.export(volume, mode, &self.request_id).await?;
+        let handle = volume_handle(text)?;
+        let _turn = self.turns.volume(handle.number).await;
+        let volume = self.admit(handle, request.publish_context.get(CLUSTER_ID)).await?;
+        let exported = self.attach.export(volume, mode, &self.request_id).await;
+        // No NodeUnstageVolume need follow a stage that failed.
+        if exported.is_err() && matches!(self.attach.find(volume).await, Ok(None)) {
+            self.records.remove(volume.0).await;
+        }
+        let exported = exported?;
         let device = device_of(&exported)?;
         if let Access::Mount { filesystem, flags, group } = capability.access {
             let wish = Wish { filesystem, flags, read_only: mode == AttachMode::ReadOnly };
@@ -58,12 +70,20 @@ impl Calls {
     ) -> Outcome<csi::NodeUnstageVolumeResponse> {
         let text = present("volume_id", &request.volume_id)?;
         let point = PathBuf::from(present("staging_target_path", &request.staging_target_path)?);
-        let _turn = self.turns.take(text).await;
+        let (_turn, volume) = self.begin_teardown(text, &point).await?;
         blocking(move || unmount(&point)).await?;
-        if let Some(volume) = number(text) {
+        if let Some(volume) = volume {
             self.attach.unexport(volume, &self.request_id).await?;
+            self.records.remove(volume.0).await;
         }
         Ok(csi::NodeUnstageVolumeResponse {})
+    }
+
+    /// Takes the volume's lock. The path of a malformed handle is cleaned up too.
+    async fn begin_teardown(&self, text: &str, path: &Path) -> Outcome<(Turn, Option<VolumeId>)> {
+        let Some(handle) = Handle::parse(text) else { return Ok((self.turns.take(text).await, None)) };
+        let turn = self.turns.volume(handle.number).await;
+        Ok((turn, self.to_tear_down(handle, path).await?))
     }
 
     pub(super) async fn publish(
@@ -73,11 +93,12 @@ impl Calls {
         let text = present("volume_id", &request.volume_id)?;
         let target = PathBuf::from(present("target_path", &request.target_path)?);
         let capability = Capability::parse(request.volume_capability.as_ref())?;
-        let volume = known(text)?;
+        let handle = volume_handle(text)?;
         let staged = PathBuf::from(&request.staging_target_path);
         let read_only = request.readonly || capability.attach_mode(false) == AttachMode::ReadOnly;
         let single = capability.mode == Mode::SingleNodeSingleWriter;
-        let _turn = self.turns.take(text).await;
+        let _turn = self.turns.volume(handle.number).await;
+        let volume = self.staged(handle).await?;
         match capability.access {
             Access::Mount { group, .. } => {
                 let group = group.filter(|_| !read_only);
@@ -101,7 +122,7 @@ impl Calls {
     ) -> Outcome<csi::NodeUnpublishVolumeResponse> {
         let text = present("volume_id", &request.volume_id)?;
         let target = PathBuf::from(present("target_path", &request.target_path)?);
-        let _turn = self.turns.take(text).await;
+        let (_turn, _) = self.begin_teardown(text, &target).await?;
         blocking(move || {
             unmount(&target)?;
             mounts::remove_point(&target).map_err(NodeError::system("removing the target path", &target))
@@ -117,7 +138,7 @@ impl Calls {
     ) -> Outcome<csi::NodeGetVolumeStatsResponse> {
         let text = present("volume_id", &request.volume_id)?;
         let path = PathBuf::from(present("volume_path", &request.volume_path)?);
-        let volume = known(text)?;
+        let volume = self.staged(volume_handle(text)?).await?;
         let exports = self.attach.exports().await?;
         Ok(blocking(move || stats::of(volume, &path, &exports)).await?)
     }
@@ -125,8 +146,9 @@ impl Calls {
     pub(super) async fn expand(&self, request: csi::NodeExpandVolumeRequest) -> Outcome<csi::NodeExpandVolumeResponse> {
         let text = present("volume_id", &request.volume_id)?;
         let path = PathBuf::from(present("volume_path", &request.volume_path)?);
-        let volume = known(text)?;
-        let _turn = self.turns.take(text).await;
+        let handle = volume_handle(text)?;
+        let _turn = self.turns.volume(handle.number).await;
+        let volume = self.staged(handle).await?;
         if self.attach.find(volume).await?.is_none() {
             return Err(CsiError::NoVolume(text.to_owned()));
         }

@@ -4,7 +4,9 @@ use std::io;
 use std::path::PathBuf;
 
 use cairn_types::VolumeId;
+use cairn_types::handle::Handle;
 use tonic::Code;
+use uuid::Uuid;
 
 use super::probe::ProbeError;
 use crate::filesystem::Filesystem;
@@ -23,6 +25,16 @@ pub(crate) enum NodeError {
     NotADevice(String),
     #[error("the volume was published in the unknown mode `{}`; run the same version of both halves", .0.escape_debug())]
     AttachMode(String),
+    #[error(
+        "cannot check that handle `{0}` belongs to this cluster: the volume was not published and staged with it, and the node \
+         plugin has no answer from the metadata service; start the plugin with `--meta`, and see `cairn health`"
+    )]
+    UncheckedHandle(Handle),
+    #[error(
+        "handle `{handle}` has the same number as a volume of Cairn cluster {other} that is staged on this node; nothing was \
+         changed; check the handle, or stop the pods that use that volume"
+    )]
+    NumberInUse { handle: Handle, other: Uuid },
     #[error(transparent)]
     Probe(ProbeError),
     #[error("{} holds {what}; it was not formatted; use another volume, or wipe this one by hand", device.display())]
@@ -96,6 +108,8 @@ impl NodeError {
             | Self::NoTool { .. }
             | Self::NotADevice(_)
             | Self::AttachMode(_)
+            | Self::UncheckedHandle(_)
+            | Self::NumberInUse { .. }
             | Self::NotStaged(_)
             | Self::Occupied { .. }
             | Self::SingleWriter(_)

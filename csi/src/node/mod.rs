@@ -1,5 +1,5 @@
 //! The node half: devices from `attach`, filesystems on them, and mounts. Holds nothing itself: what is staged and published
-//! is read from the kernel's mount table each time, so that a restart forgets nothing.
+//! is read from the kernel's mount table each time, and each volume's cluster from a file, so that a restart forgets nothing.
 
 mod attach;
 mod calls;
@@ -9,6 +9,7 @@ mod mounts;
 mod ownership;
 mod probe;
 mod reclaim;
+mod staged;
 mod stats;
 
 use std::path::PathBuf;
@@ -32,10 +33,12 @@ use tonic::{Request, Response, Status};
 pub(crate) use error::NodeError;
 
 use crate::error::CsiError;
+use crate::handles::Handles;
 use crate::turns::Turns;
 use crate::{call, topology};
 use attach::Attach;
 use calls::Calls;
+use staged::StagingRecords;
 
 /// As many volumes as `attach` exports at once.
 const MOST_VOLUMES: i64 = 512;
@@ -46,19 +49,22 @@ pub(crate) struct NodeService {
     node: String,
     attach: Attach,
     turns: Turns,
-    /// Only for what volumes take up: without it that is not told.
+    records: StagingRecords,
+    /// Checks handles, and tells what volumes take up.
     meta: Option<MetaClient>,
 }
 
 impl NodeService {
     pub(crate) fn new(node: String, attach_socket: PathBuf, meta: Option<MetaClient>) -> Self {
-        Self { node, attach: Attach::new(attach_socket), turns: Turns::default(), meta }
+        let records = StagingRecords::beside(&attach_socket);
+        Self { node, attach: Attach::new(attach_socket), turns: Turns::default(), records, meta }
     }
 
     fn calls(&self, request_id: &str) -> Calls {
         let (attach, turns) = (self.attach.clone(), self.turns.clone());
         let meta = self.meta.as_ref().map(|meta| meta.with_request_id(request_id));
-        Calls { attach, turns, request_id: request_id.to_owned(), meta }
+        let (records, handles) = (self.records.clone(), meta.clone().map(Handles::new));
+        Calls { attach, turns, records, request_id: request_id.to_owned(), meta, handles }
     }
 
     /// As a network fence knows this node.

@@ -14,13 +14,15 @@ use std::time::{Duration, Instant};
 use cairn_proto::csi_addons::reclaimspace::reclaim_space_node_server::ReclaimSpaceNode;
 use cairn_proto::csi_addons::reclaimspace::{NodeReclaimSpaceRequest, NodeReclaimSpaceResponse, StorageConsumption};
 use cairn_types::VolumeId;
+use cairn_types::handle::Handle;
 use rustix::fs::statvfs;
 use tonic::{Request, Response, Status};
 
 use super::calls::{Calls, Outcome, blocking, device_of};
 use super::{NodeError, NodeService, mounts};
-use crate::fields::{known, present};
+use crate::fields::present;
 use crate::filesystem::Filesystem;
+use crate::handles::volume_handle;
 use crate::{call, space};
 
 /// A turn that is not free within so long is that of a call which is still at work.
@@ -40,7 +42,8 @@ impl ReclaimSpaceNode for NodeService {
         let (calls, request) = (self.calls(&id), request.into_inner());
         let subject = request.volume_id.clone();
         // Callers who gave up and ask again would stand in a queue that only grows.
-        let key = format!("reclaim {subject}");
+        let key =
+            Handle::parse(&subject).map_or_else(|| subject.clone(), |handle| format!("reclaim {}", handle.number));
         let Ok(turn) = tokio::time::timeout(MOMENT, self.turns.take(&key)).await else {
             return Err(Status::aborted("the volume's unused space is being given back already; ask again later"));
         };
@@ -55,11 +58,11 @@ impl ReclaimSpaceNode for NodeService {
 impl Calls {
     async fn reclaim(&self, request: &NodeReclaimSpaceRequest) -> Outcome<NodeReclaimSpaceResponse> {
         let text = present("volume_id", &request.volume_id)?;
-        let volume = known(text)?;
+        let volume = self.staged(volume_handle(text)?).await?;
         let pre_usage = self.usage(volume).await;
         let mut next = Some(0);
         while let Some(start) = next {
-            let _turn = self.turns.take(text).await;
+            let _turn = self.turns.volume(volume.0).await;
             let staged = request.staging_target_path.clone().into();
             // Asked each time: it may have been staged anew, on another device.
             let exported = self.attach.find(volume).await?.ok_or(NodeError::NotStaged(staged))?;

@@ -92,6 +92,12 @@ fn of_path(path: &Path) -> Option<String> {
     ))
 }
 
+/// Whether `device`, or a filesystem on it, is mounted at `path`.
+pub(super) fn shows(path: &Path, device: &Path) -> Result<bool, NodeError> {
+    let mount = mounts::at(path).map_err(NodeError::system("reading the mount table", path))?;
+    Ok(mount.is_some_and(|mount| mount.source == device || is_same(path, device)))
+}
+
 fn is_device(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|found| found.file_type().is_block_device())
 }

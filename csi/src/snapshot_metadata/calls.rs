@@ -19,6 +19,7 @@ use super::{MetadataError, STREAMS};
 use crate::controller::{find_snapshot, signed};
 use crate::error::CsiError;
 use crate::fields::present;
+use crate::handles::Handles;
 
 type Outcome<T> = Result<T, CsiError>;
 
@@ -28,6 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// One call's view: the metadata service under its request id.
 pub(super) struct Calls {
     pub(super) meta: MetaClient,
+    pub(super) handles: Handles,
     pub(super) streams: Arc<Semaphore>,
 }
 
@@ -73,7 +75,7 @@ impl Calls {
     }
 
     async fn snapshot(&self, text: &str) -> Outcome<Snapshot> {
-        let reply = find_snapshot(&self.meta, text).await?;
+        let reply = find_snapshot(&self.meta, &self.handles, text).await?;
         let shown = reply.snapshot.as_ref().ok_or(CsiError::Unreadable("snapshot"))?;
         if shown.phase() != meta::SnapshotPhase::Ready {
             return Err(MetadataError::NotReady { id: shown.id }.into());

@@ -23,6 +23,7 @@ use tonic::{Request, Response, Status};
 pub(crate) use error::MetadataError;
 
 use crate::call;
+use crate::handles::Handles;
 use calls::Calls;
 use pages::Pages;
 
@@ -41,7 +42,8 @@ impl SnapshotMetadataService {
     }
 
     fn calls(&self, request_id: &str) -> Calls {
-        Calls { meta: self.meta.with_request_id(request_id), streams: Arc::clone(&self.streams) }
+        let meta = self.meta.with_request_id(request_id);
+        Calls { handles: Handles::new(meta.clone()), meta, streams: Arc::clone(&self.streams) }
     }
 }
 

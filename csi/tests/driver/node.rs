@@ -1,7 +1,10 @@
 //! The node service over its socket, with real mounts. Behind it stands a server of the attach protocol whose volumes
 //! are files on plain loop devices. Needs root, like the node service.
 
+mod handles;
+
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::fs::OpenOptions;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -120,12 +123,17 @@ struct Machine {
 
 impl Machine {
     async fn start() -> Self {
+        Self::start_with(Vec::new()).await
+    }
+
+    /// With the addresses of the metadata members.
+    async fn start_with(meta: Vec<String>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let files = Files { dir: dir.path().to_owned(), ..Files::default() };
         let listener = tokio::net::UnixListener::bind(dir.path().join("attach.sock")).unwrap();
         let server = tonic::transport::Server::builder().add_service(AttachDaemonServer::new(files.clone()));
         tokio::spawn(server.serve_with_incoming(tokio_stream::wrappers::UnixListenerStream::new(listener)));
-        let driver = Driver::start(dir.path(), Mode::Node, Vec::new()).await;
+        let driver = Driver::start(dir.path(), Mode::Node, meta).await;
         Self { dir, files, driver }
     }
 
@@ -141,13 +149,13 @@ impl Machine {
         NodeClient::new(self.driver.channel.clone())
     }
 
-    async fn stage(&self, volume: u64, capability: csi::VolumeCapability, mode: &str) -> Result<(), Status> {
+    async fn stage(&self, volume: impl Display, capability: csi::VolumeCapability, mode: &str) -> Result<(), Status> {
         self.stage_at(volume, "staging", capability, mode).await
     }
 
     async fn stage_at(
         &self,
-        volume: u64,
+        volume: impl Display,
         point: &str,
         capability: csi::VolumeCapability,
         mode: &str,
@@ -164,7 +172,7 @@ impl Machine {
 
     async fn publish(
         &self,
-        volume: u64,
+        volume: impl Display,
         target: &str,
         capability: csi::VolumeCapability,
         readonly: bool,
@@ -181,24 +189,24 @@ impl Machine {
         self.node().node_publish_volume(request).await.map(|_| target)
     }
 
-    async fn unpublish(&self, volume: u64, target: &Path) -> Result<(), Status> {
+    async fn unpublish(&self, volume: impl Display, target: &Path) -> Result<(), Status> {
         let target_path = target.display().to_string();
         let request = csi::NodeUnpublishVolumeRequest { volume_id: volume.to_string(), target_path };
         self.node().node_unpublish_volume(request).await.map(drop)
     }
 
-    async fn stats(&self, volume: u64, path: &Path) -> Result<csi::NodeGetVolumeStatsResponse, Status> {
+    async fn stats(&self, volume: impl Display, path: &Path) -> Result<csi::NodeGetVolumeStatsResponse, Status> {
         let volume_path = path.display().to_string();
         let request =
             csi::NodeGetVolumeStatsRequest { volume_id: volume.to_string(), volume_path, ..Default::default() };
         self.node().node_get_volume_stats(request).await.map(Response::into_inner)
     }
 
-    async fn unstage(&self, volume: u64) -> Result<(), Status> {
+    async fn unstage(&self, volume: impl Display) -> Result<(), Status> {
         self.unstage_from(volume, "staging").await
     }
 
-    async fn unstage_from(&self, volume: u64, point: &str) -> Result<(), Status> {
+    async fn unstage_from(&self, volume: impl Display, point: &str) -> Result<(), Status> {
         let staging_target_path = self.path(point).display().to_string();
         let request = csi::NodeUnstageVolumeRequest { volume_id: volume.to_string(), staging_target_path };
         self.node().node_unstage_volume(request).await.map(drop)

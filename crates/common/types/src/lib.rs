@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod checksum;
+pub mod handle;
 pub mod id;
 pub mod io;
 pub mod map;

@@ -21,7 +21,7 @@ use cairn_proto::{csi, meta};
 use csi::group_controller_client::GroupControllerClient;
 use tonic::{Code, Status};
 
-use super::cluster::{Cluster, GIB, refused, wanted};
+use super::cluster::{Cluster, GIB, number, refused, wanted};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_driver_says_what_it_can_besides() {
@@ -68,7 +68,7 @@ async fn attach(
     node: &str,
     session: u8,
 ) -> Result<u64, cairn_meta_client::MetaError> {
-    let by = Some(meta::volume_ref::By::Id(volume.parse().unwrap()));
+    let by = Some(meta::volume_ref::By::Id(number(volume)));
     let request = meta::AttachRequest {
         volume: Some(meta::VolumeRef { by }),
         node: node.into(),
@@ -86,7 +86,7 @@ async fn whoever_asks_again_for_space_does_not_stand_in_a_queue() {
     let osds = tokio::spawn(async move { acknowledge(&client, &osds).await });
     let volume = cluster.create(wanted("pvc-1", GIB)).await.unwrap().volume_id;
     let generation = attach(&cluster.client, &volume, "node-1", 1).await.unwrap();
-    let id = cairn_types::VolumeId(volume.parse().unwrap());
+    let id = cairn_types::VolumeId(number(&volume));
     cluster.client.end_session(id, cairn_types::Generation(generation)).await.unwrap();
 
     // No OSD says what it holds of the volume. Callers hang up, and the first one's pass goes on.
@@ -174,7 +174,7 @@ async fn a_fenced_network_loses_its_volumes_until_the_fence_is_lifted() {
         fences.fence_cluster_network(fence(&["192.0.2.9/28", "198.51.100.0/24"])).await.unwrap();
     }
     let held = async |volume: &str| {
-        let volume = cluster.client.volume(cairn_types::VolumeId(volume.parse().unwrap())).await.unwrap();
+        let volume = cluster.client.volume(cairn_types::VolumeId(number(volume))).await.unwrap();
         !volume.attachments.is_empty()
     };
     assert!(!held(&one).await && held(&two).await);
@@ -238,7 +238,7 @@ async fn volumes_that_belong_together_stay_until_they_are_taken_out() {
         assert_eq!(members(&modify(id, &ids[1..]).await.unwrap()), ids[1..]);
     }
     cluster.delete(&ids[0]).await.unwrap();
-    refused(modify(id, &ids).await, Code::NotFound, &[&ids[0]]);
+    refused(modify(id, &ids).await, Code::NotFound, &[&format!("id {}", number(&ids[0]))]);
     refused(modify("99", &[]).await, Code::NotFound, &["99"]);
     refused(modify("x", &[]).await, Code::NotFound, &["x"]);
     create("empty", &[]).await.unwrap();
@@ -263,7 +263,7 @@ async fn volumes_that_belong_together_stay_until_they_are_taken_out() {
         groups.delete_volume_group(delete(id)).await.unwrap();
     }
     groups.delete_volume_group(delete("never-given-out")).await.unwrap();
-    refused(groups.controller_get_volume_group(get(id)).await, Code::NotFound, &[id]);
+    refused(groups.controller_get_volume_group(get(id)).await, Code::NotFound, &[&format!("id {}", number(id))]);
     cluster.delete(&ids[1]).await.unwrap();
     drop((client, groups));
     cluster.stop().await;

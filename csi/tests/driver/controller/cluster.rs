@@ -6,6 +6,8 @@ use std::time::Duration;
 use cairn_csi::Mode;
 use cairn_meta_client::MetaClient;
 use cairn_proto::{csi, meta};
+use cairn_types::ClusterVersion;
+use cairn_types::handle::Handle;
 use csi::controller_client::ControllerClient;
 use csi::volume_capability::access_mode::Mode as Access;
 use tokio_util::sync::CancellationToken;
@@ -17,30 +19,84 @@ use crate::support::{Driver, mount};
 pub(crate) const GIB: i64 = 1 << 30;
 
 pub(crate) struct Cluster {
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
+    /// Of the member.
+    pub(crate) address: String,
     pub(crate) driver: Driver,
     pub(crate) client: MetaClient,
     /// Numbers and incarnations.
     pub(crate) osds: Vec<(u32, u64)>,
     pub(crate) controller: ControllerClient<Channel>,
-    stop: CancellationToken,
-    member: tokio::task::JoinHandle<Result<(), cairn_meta::Error>>,
+    member: Option<(CancellationToken, tokio::task::JoinHandle<Result<(), cairn_meta::Error>>)>,
 }
 
 impl Cluster {
     /// One member, three OSDs of 10 GiB on one host, the pool `default` of three copies on different OSDs.
     pub(crate) async fn start() -> Self {
+        Self::start_at(ClusterVersion::NEWEST).await
+    }
+
+    /// The same, with a member that supports no newer cluster version than this.
+    pub(crate) async fn start_at(version: ClusterVersion) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let address = format!("127.0.0.1:{port}");
-        let members = vec![(1, address.clone())];
-        let mut config = cairn_meta::Config::new(1, dir.path().join("meta"), address.clone(), members);
+        let client = MetaClient::new(&[&address]).unwrap();
+        let driver = Driver::start(dir.path(), Mode::Controller, vec![address.clone()]).await;
+        let controller = ControllerClient::new(driver.channel.clone());
+        let mut cluster = Self { dir, address, driver, client, osds: Vec::new(), controller, member: None };
+        cluster.start_member(version);
+        cluster.populate().await;
+        cluster
+    }
+
+    /// Replaces the cluster with an empty one at the same address. The driver keeps running.
+    pub(crate) async fn reinstall(&mut self) {
+        self.stop_member().await;
+        std::fs::remove_dir_all(self.dir.path().join("meta")).unwrap();
+        self.client = MetaClient::new(&[&self.address]).unwrap();
+        self.start_member(ClusterVersion::NEWEST);
+        self.populate().await;
+    }
+
+    /// Restarts the member as the newest build and finalizes. The driver keeps running.
+    pub(crate) async fn upgrade(&mut self) {
+        self.stop_member().await;
+        self.start_member(ClusterVersion::NEWEST);
+        // No process stands behind the OSDs and the nodes, so none of them announces a build.
+        for (osd, incarnation) in self.osds.iter().copied() {
+            let evidence = meta::DownEvidence::Exited.into();
+            let request = meta::ReportDownRequest { osd, incarnation, evidence, ..Default::default() };
+            self.client.report_down(request).await.unwrap();
+        }
+        let request = meta::FinalizeRequest { dry_run: false, ignore_nodes: vec!["node-1".into(), "node-2".into()] };
+        self.client.finalize_upgrade(request).await.unwrap();
+    }
+
+    pub(crate) async fn id(&self) -> String {
+        self.client.status(meta::StatusRequest { confirmed: true }).await.unwrap().cluster_id
+    }
+
+    pub(crate) async fn stop_member(&mut self) {
+        if let Some((stop, member)) = self.member.take() {
+            stop.cancel();
+            member.await.unwrap().unwrap();
+        }
+    }
+
+    fn start_member(&mut self, version: ClusterVersion) {
+        let members = vec![(1, self.address.clone())];
+        let mut config = cairn_meta::Config::new(1, self.dir.path().join("meta"), self.address.clone(), members);
+        config.supported_version = version;
         config.heartbeat = Duration::from_millis(20);
         config.election = Duration::from_millis(100);
         config.osd_silence = Duration::from_secs(600);
         let stop = CancellationToken::new();
-        let member = tokio::spawn(cairn_meta::run(config, stop.clone()));
-        let client = MetaClient::new(&[&address]).unwrap();
+        self.member = Some((stop.clone(), tokio::spawn(cairn_meta::run(config, stop))));
+    }
+
+    async fn populate(&mut self) {
+        let client = &self.client;
         let location = Some(meta::Location { host: "node-1".into(), ..meta::Location::default() });
         let mut osds = Vec::new();
         for number in 0..3u8 {
@@ -69,9 +125,7 @@ impl Cluster {
             let request = meta::RegisterNodeRequest { name: node.into(), ..Default::default() };
             client.register_node(request).await.unwrap();
         }
-        let driver = Driver::start(dir.path(), Mode::Controller, vec![address]).await;
-        let controller = ControllerClient::new(driver.channel.clone());
-        Self { _dir: dir, driver, client, osds, controller, stop, member }
+        self.osds = osds;
     }
 
     pub(crate) async fn create(&self, request: csi::CreateVolumeRequest) -> Result<csi::Volume, Status> {
@@ -108,12 +162,16 @@ impl Cluster {
         self.controller.clone().delete_volume(request).await.map(drop)
     }
 
-    pub(crate) async fn stop(self) {
+    pub(crate) async fn stop(mut self) {
+        self.stop_member().await;
         drop(self.controller);
         self.driver.stop().await;
-        self.stop.cancel();
-        self.member.await.unwrap().unwrap();
     }
+}
+
+/// The id that a handle has in the metadata service.
+pub(crate) fn number(handle: &str) -> u64 {
+    Handle::parse(handle).unwrap().number
 }
 
 pub(crate) fn wanted(name: &str, bytes: i64) -> csi::CreateVolumeRequest {

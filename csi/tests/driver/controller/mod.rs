@@ -1,7 +1,8 @@
 //! The controller service over its socket, before a real metadata member with three registered OSDs.
 
 mod addons;
-mod cluster;
+pub(crate) mod cluster;
+mod handles;
 mod topology;
 
 use std::collections::HashMap;
@@ -11,7 +12,7 @@ use crate::support::{Driver, block, filesystem, mount};
 use cairn_csi::Mode;
 use cairn_proto::csi::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
 use cairn_proto::{csi, meta};
-use cluster::{Cluster, GIB, refused, wanted};
+use cluster::{Cluster, GIB, number, refused, wanted};
 use csi::group_controller_client::GroupControllerClient;
 use csi::identity_client::IdentityClient;
 use csi::plugin_capability::{self, service};
@@ -179,7 +180,7 @@ async fn a_deleted_volume_with_a_retention_stays_in_the_trash_and_its_name_is_fr
     assert_ne!(second.volume_id, first.volume_id, "another volume");
     let list = meta::ListVolumesRequest { trash: true, ..Default::default() };
     let trash = cluster.client.list_volumes(list).await.unwrap().volumes;
-    assert_eq!(trash.iter().map(|volume| volume.id.to_string()).collect::<Vec<_>>(), [first.volume_id]);
+    assert_eq!(trash.iter().map(|volume| volume.id).collect::<Vec<_>>(), [number(&first.volume_id)]);
     let listed = cluster.controller.clone().list_volumes(csi::ListVolumesRequest::default()).await.unwrap();
     assert_eq!(listed.into_inner().entries.len(), 1, "what is in the trash is no volume");
     refused(cluster.create(with("deleteRetention", "soon")).await, Code::InvalidArgument, &["deleteRetention", "24h"]);

@@ -32,10 +32,12 @@ spec:
             - --endpoint=/csi/csi.sock
             - --node=$(NODE_NAME)
             - --attach=/run/cairn/attach.sock
+            - --meta=$(CAIRN_META)
             - --metrics=127.0.0.1:7490
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            {{- include "cairn.env" . | nindent 12 }}
           livenessProbe:
             httpGet: {path: /healthz, port: healthz}
             initialDelaySeconds: 10
