@@ -1,4 +1,4 @@
-# A volume that an administrator made, and that outlives its claims. Put in the id that this shows:
+# A volume that an administrator made, and that outlives its claims. Put in the handle that this shows:
 #   cairn volume create archive --size 64Mi && cairn volume info archive
 # After its claim it is Released, and nobody gets it until: kubectl patch pv archive -p '{"spec": {"claimRef": null}}'
 apiVersion: v1
@@ -12,7 +12,7 @@ spec:
   persistentVolumeReclaimPolicy: Retain
   csi:
     driver: csi.cairn.dev
-    volumeHandle: "ID"
+    volumeHandle: "HANDLE"
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim

@@ -121,8 +121,9 @@ fn pods_share_claims(cluster: &Cluster) -> Result<()> {
 
 fn an_administrators_volume_outlives_its_claims(cluster: &Cluster) -> Result<()> {
     run(&mut cluster.cairn(&["volume", "create", "archive", "--size", "64Mi"]))?;
-    let id = cluster.cairn_json(&["volume", "info", "archive"])?["id"].to_string();
-    let example = std::fs::read_to_string(root().join("examples/static-volume.yaml"))?.replace("ID", &id);
+    let info = cluster.cairn_json(&["volume", "info", "archive"])?;
+    let handle = info["handle"].as_str().context("the volume has no handle")?;
+    let example = std::fs::read_to_string(root().join("examples/static-volume.yaml"))?.replace("HANDLE", handle);
     let apply = |manifest: &str| {
         let file = cluster.dir().join("static.yaml");
         std::fs::write(&file, manifest)?;

@@ -40,7 +40,7 @@ fn attached(cluster: &Cluster, volume: &str) -> Result<File> {
 }
 
 fn id_of(cluster: &Cluster, volume: &str) -> Result<String> {
-    Ok(cluster.cairn_json(&["volume", "info", volume])?["id"].to_string())
+    Ok(cluster.cairn_json(&["volume", "info", volume])?["handle"].as_str().context("no handle")?.to_owned())
 }
 
 #[test]

@@ -101,11 +101,11 @@ impl Bench {
         run(&mut self.cluster.cairn(args))
     }
 
-    /// Takes a snapshot; its id.
+    /// Takes a snapshot; its handle.
     fn snapshot(&self, volume: &str, name: &str) -> Result<String> {
         self.run(&["snapshot", "create", name, "--volume", volume])?;
         let info = self.cluster.cairn_json(&["snapshot", "info", name])?;
-        Ok(info["id"].as_u64().with_context(|| format!("{info} names no id"))?.to_string())
+        Ok(info["handle"].as_str().with_context(|| format!("{info} has no handle"))?.to_owned())
     }
 
     fn attach(&self, volume: &str) -> Result<Disk> {

@@ -1,7 +1,9 @@
 //! `cairn snapshot-group create|ls|info|rm`: snapshots of several volumes as of one moment.
 
+use cairn_csi::handle_scope;
 use cairn_meta_client::MetaClient;
 use cairn_proto::meta;
+use cairn_types::handle::Handle;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
@@ -53,7 +55,10 @@ pub(crate) async fn run(verb: GroupVerb, target: &Target) -> Outcome {
             create(&client, request, target.output).await
         }
         GroupVerb::Ls => list(&all(&client).await?, target.output),
-        GroupVerb::Info { group } => info(&find(&client, &group).await?, target.output),
+        GroupVerb::Info { group } => {
+            let group = find(&client, &group).await?;
+            info(&group, handle_scope(&client).await?.snapshot(group.id), target.output)
+        }
         GroupVerb::Rm { group, dry_run } => remove(&client, &group, dry_run).await,
     }
 }
@@ -142,13 +147,14 @@ fn list(groups: &[meta::SnapshotGroup], format: Format) -> Outcome {
     Ok(())
 }
 
-fn info(group: &meta::SnapshotGroup, format: Format) -> Outcome {
+fn info(group: &meta::SnapshotGroup, handle: Handle, format: Format) -> Outcome {
     if format == Format::Json {
-        output::json(&to_json(group));
+        output::json(&volume::with_handle(to_json(group), handle));
         return Ok(());
     }
     println!("name        {}", group.name);
     println!("id          {}", group.id);
+    println!("handle      {handle}");
     for snapshot in &group.snapshots {
         println!(
             "snapshot    {} (id:{}), of {}, {}, {}",

@@ -1,8 +1,9 @@
-//! A volume as Kubernetes is told of it by hand: a PersistentVolume that names it by its number, and the claim that this
+//! A volume as Kubernetes is told of it by hand: a PersistentVolume that names it by its handle, and the claim that this
 //! one volume is for.
 
 use cairn_csi::DRIVER;
 use cairn_proto::meta;
+use cairn_types::handle::Handle;
 use serde_json::{Value, json};
 
 /// `NAMESPACE/NAME` of a claim; `NAME` is one of the namespace `default`.
@@ -28,7 +29,7 @@ pub(crate) fn claim(text: &str) -> Result<Claim, String> {
 }
 
 /// Both objects, as YAML documents. The volume stays when the claim is deleted: nothing is to be lost twice.
-pub(crate) fn bound(volume: &meta::Volume, claim: &Claim, raw: bool) -> String {
+pub(crate) fn bound(volume: &meta::Volume, handle: Handle, claim: &Claim, raw: bool) -> String {
     let (mode, storage) = (if raw { "Block" } else { "Filesystem" }, volume.size.to_string());
     let name = format!("cairn-vol-{}", volume.id);
     let class = "";
@@ -47,7 +48,7 @@ pub(crate) fn bound(volume: &meta::Volume, claim: &Claim, raw: bool) -> String {
             },
             "csi": {
                 "driver": DRIVER,
-                "volumeHandle": volume.id.to_string(),
+                "volumeHandle": handle.to_string(),
                 "volumeAttributes": {"pool": volume.pool_name},
             },
         },
@@ -88,7 +89,7 @@ mod tests {
     #[test]
     fn the_claim_and_the_volume_name_each_other_and_the_bytes() {
         let volume = meta::Volume { id: 7, pool_name: "p".into(), size: 1 << 30, ..meta::Volume::default() };
-        let text = bound(&volume, &claim("shop/data").unwrap(), false);
+        let text = bound(&volume, Handle { cluster: None, number: 7 }, &claim("shop/data").unwrap(), false);
         let objects: Vec<Value> = serde_yaml_ng::Deserializer::from_str(&text)
             .map(|document| serde::Deserialize::deserialize(document).unwrap())
             .collect();

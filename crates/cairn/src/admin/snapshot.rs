@@ -1,7 +1,9 @@
 //! `cairn snapshot create|ls|info|rm`.
 
+use cairn_csi::handle_scope;
 use cairn_meta_client::MetaClient;
 use cairn_proto::meta;
+use cairn_types::handle::Handle;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
@@ -63,8 +65,11 @@ pub(crate) async fn run(verb: SnapshotVerb, target: &Target) -> Outcome {
             }
             Ok(())
         }
-        SnapshotVerb::Ls { volume } => list(&all(&client, volume.as_deref()).await?, target.output),
-        SnapshotVerb::Info { snapshot } => info(&find(&client, &snapshot).await?, target.output),
+        SnapshotVerb::Ls { volume } => list(&client, &all(&client, volume.as_deref()).await?, target.output).await,
+        SnapshotVerb::Info { snapshot } => {
+            let snapshot = find(&client, &snapshot).await?;
+            info(&snapshot, handle_scope(&client).await?.snapshot(snapshot.id), target.output)
+        }
         SnapshotVerb::Rm { snapshot, dry_run } => remove(&client, &snapshot, dry_run).await,
     }
 }
@@ -135,9 +140,11 @@ pub(super) fn to_json(snapshot: &meta::Snapshot) -> Value {
     })
 }
 
-fn list(snapshots: &[meta::Snapshot], format: Format) -> Outcome {
+async fn list(client: &MetaClient, snapshots: &[meta::Snapshot], format: Format) -> Outcome {
     if format == Format::Json {
-        output::json(&snapshots.iter().map(to_json).collect::<Vec<_>>());
+        let scope = handle_scope(client).await?;
+        let entry = |snapshot| volume::with_handle(to_json(snapshot), scope.snapshot(snapshot.id));
+        output::json(&snapshots.iter().map(entry).collect::<Vec<_>>());
         return Ok(());
     }
     let rows = snapshots.iter().map(|snapshot| {
@@ -154,13 +161,14 @@ fn list(snapshots: &[meta::Snapshot], format: Format) -> Outcome {
     Ok(())
 }
 
-fn info(snapshot: &meta::Snapshot, format: Format) -> Outcome {
+fn info(snapshot: &meta::Snapshot, handle: Handle, format: Format) -> Outcome {
     if format == Format::Json {
-        output::json(&to_json(snapshot));
+        output::json(&volume::with_handle(to_json(snapshot), handle));
         return Ok(());
     }
     println!("name        {}", snapshot.name);
     println!("id          {}", snapshot.id);
+    println!("handle      {handle}");
     println!("volume      {} (id:{})", snapshot.volume_name, snapshot.volume);
     println!("size        {} ({} bytes)", size::show(snapshot.size), snapshot.size);
     println!("pool        {}", snapshot.pool_name);

@@ -1,9 +1,11 @@
 //! `cairn volume create|ls|info|resize|rename|label|set|attach|detach|rm|undelete`; the rest is in `transfer`.
 
+use cairn_csi::handle_scope;
 use cairn_meta_client::MetaClient;
 use cairn_proto::attach::attach_daemon_client::AttachDaemonClient;
 use cairn_proto::attach::{ExportRequest, Exported, ListRequest, RefreshRequest, UnexportRequest};
 use cairn_proto::meta;
+use cairn_types::handle::Handle;
 use clap::Subcommand;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
@@ -162,9 +164,12 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
         }
         VolumeVerb::Ls { label } => {
             let request = meta::ListVolumesRequest { labels: label.into_iter().collect(), ..Default::default() };
-            list(&all(&client, request).await?, target.output)
+            list(&client, &all(&client, request).await?, target.output).await
         }
-        VolumeVerb::Info { volume } => info(&find(&client, &volume).await?, target.output),
+        VolumeVerb::Info { volume } => {
+            let volume = find(&client, &volume).await?;
+            info(&volume, handle_scope(&client).await?.volume(volume.id), target.output)
+        }
         VolumeVerb::Resize { volume, size } => {
             let request = meta::ResizeVolumeRequest { mutation: None, volume: Some(reference(&volume)?), size };
             let resized = client.resize_volume(request).await?.volume;
@@ -207,7 +212,8 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
             let volume = client.undelete_volume(request).await?.volume;
             let Some(pvc) = pvc else { return one(volume, "is back", target.output) };
             let volume = volume.ok_or_else(|| Failure::new(Code::Failed, "the answer holds no volume"))?;
-            print!("{}", manifest::bound(&volume, &pvc, block));
+            let handle = handle_scope(&client).await?.volume(volume.id);
+            print!("{}", manifest::bound(&volume, handle, &pvc, block));
             Ok(())
         }
         VolumeVerb::Attach { volume, nbd, exporter, read_only, shared, steal } => {
@@ -392,6 +398,12 @@ pub(super) fn to_json(volume: &meta::Volume) -> Value {
     })
 }
 
+/// Adds the CSI handle to the JSON of a volume or a snapshot.
+pub(super) fn with_handle(mut object: Value, handle: Handle) -> Value {
+    object["handle"] = handle.to_string().into();
+    object
+}
+
 fn one(volume: Option<meta::Volume>, verb: &str, format: Format) -> Outcome {
     let volume = volume.ok_or_else(|| Failure::new(Code::Failed, "the answer holds no volume"))?;
     if format == Format::Json {
@@ -402,9 +414,11 @@ fn one(volume: Option<meta::Volume>, verb: &str, format: Format) -> Outcome {
     Ok(())
 }
 
-fn list(volumes: &[meta::Volume], format: Format) -> Outcome {
+async fn list(client: &MetaClient, volumes: &[meta::Volume], format: Format) -> Outcome {
     if format == Format::Json {
-        output::json(&volumes.iter().map(to_json).collect::<Vec<_>>());
+        let scope = handle_scope(client).await?;
+        let entry = |volume| with_handle(to_json(volume), scope.volume(volume.id));
+        output::json(&volumes.iter().map(entry).collect::<Vec<_>>());
         return Ok(());
     }
     let rows = volumes.iter().map(|volume| {
@@ -422,13 +436,14 @@ fn list(volumes: &[meta::Volume], format: Format) -> Outcome {
     Ok(())
 }
 
-fn info(volume: &meta::Volume, format: Format) -> Outcome {
+fn info(volume: &meta::Volume, handle: Handle, format: Format) -> Outcome {
     if format == Format::Json {
-        output::json(&to_json(volume));
+        output::json(&with_handle(to_json(volume), handle));
         return Ok(());
     }
     println!("name        {}", volume.name);
     println!("id          {}", volume.id);
+    println!("handle      {handle}");
     println!("size        {} ({} bytes)", size::show(volume.size), volume.size);
     println!("pool        {}", volume.pool_name);
     if !volume.moves_to.is_empty() {

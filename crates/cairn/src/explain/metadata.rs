@@ -9,6 +9,8 @@ use cairn_meta_client::MetaClient;
 use cairn_proto::attach::{InfoRequest, ListRequest};
 use cairn_proto::meta;
 use cairn_types::VolumeId;
+use cairn_types::handle::Handle;
+use cairn_types::map::ClusterMap;
 use serde_json::Value;
 
 use crate::admin::{Target, all_volumes, attach_daemon, find_volume};
@@ -41,7 +43,8 @@ fn is_concerned(subject: &Subject, objects: &Objects) -> bool {
 
 async fn ask(target: &Target, subject: &Subject, objects: &Objects) -> Result<Storage, Failure> {
     let client = target.connect()?.0;
-    let volumes = volumes(&client, subject, objects).await?;
+    let map = client.map_once().await?;
+    let volumes = volumes(&client, &map, subject, objects).await?;
     let mut snapshots = Vec::new();
     for volume in volumes.iter().filter(|volume| volume.snapshots > 0) {
         let by = Some(meta::volume_ref::By::Id(volume.id));
@@ -50,7 +53,7 @@ async fn ask(target: &Target, subject: &Subject, objects: &Objects) -> Result<St
         snapshots.extend(client.list_snapshots(request).await?.snapshots);
     }
     Ok(Storage {
-        map: client.map_once().await?,
+        map,
         health: client.health(meta::HealthRequest {}).await?,
         pools: client.list_pools(meta::ListPoolsRequest {}).await?.pools,
         nodes: client.list_nodes(meta::ListNodesRequest {}).await?.nodes,
@@ -60,12 +63,19 @@ async fn ask(target: &Target, subject: &Subject, objects: &Objects) -> Result<St
     })
 }
 
-async fn volumes(client: &MetaClient, subject: &Subject, objects: &Objects) -> Result<Vec<meta::Volume>, Failure> {
+async fn volumes(
+    client: &MetaClient,
+    map: &ClusterMap,
+    subject: &Subject,
+    objects: &Objects,
+) -> Result<Vec<meta::Volume>, Failure> {
     let ours = objects.of(Kind::Volume).iter().filter(|volume| text(volume, "/spec/csi/driver") == DRIVER);
-    let ids: Vec<u64> = ours.filter_map(|volume| text(volume, "/spec/csi/volumeHandle").parse().ok()).collect();
-    if ids.is_empty() {
+    let handles: Vec<Handle> =
+        ours.filter_map(|volume| Handle::parse(text(volume, "/spec/csi/volumeHandle"))).collect();
+    if handles.is_empty() {
         return unheard_of(client, subject, objects).await;
     }
+    let ids: Vec<u64> = handles.iter().filter_map(|handle| handle.number_in(map.cluster).ok()).collect();
     let mut volumes = Vec::new();
     for id in &ids {
         match client.volume(VolumeId(*id)).await {

@@ -57,6 +57,25 @@ fn check(situations: &[Situation]) {
 }
 
 #[test]
+fn a_scoped_handle_leads_to_a_volume_only_in_its_own_cluster() {
+    const OTHER: &str = "0b7e3c1a-52d4-4f6e-9a80-c3d2e1f00a17";
+    let explained = |cluster: &str| {
+        let mut scene = Scene::new();
+        scene.the(Kind::Volume)["spec"]["csi"]["volumeHandle"] = json!(format!("{cluster}-7"));
+        explain(&scene.facts())
+    };
+    let ours = Scene::new().storage.map.cluster.to_string();
+    assert_eq!(names(&explained(&ours)), names(&explain(&Scene::new().facts())));
+    assert_eq!(explained(&ours).broken(), None);
+    let chain = explained(OTHER);
+    let broken = chain.broken().expect("the volume is another cluster's");
+    assert_eq!(broken.what, "persistent volume pvc-1");
+    assert!(broken.fact.contains(OTHER) && broken.fact.contains(&ours), "{broken:?}");
+    assert!(broken.remedy.as_ref().is_some_and(|remedy| remedy.contains("Retain")), "{broken:?}");
+    assert!(!names(&chain).contains(&"device of volume id:7 on node a"));
+}
+
+#[test]
 fn claims_without_a_volume() {
     let claim = "claim default/data";
     check(&[

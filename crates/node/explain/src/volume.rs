@@ -1,6 +1,7 @@
 //! A PersistentVolume, and the volume of the storage that it stands for.
 
 use cairn_proto::meta::{SnapshotPhase, Volume};
+use cairn_types::handle::{ForeignHandle, Handle};
 use cairn_types::{PgId, VolumeId};
 use serde_json::Value;
 
@@ -36,6 +37,12 @@ pub(crate) fn of_name(facts: &Facts, name: &str) -> Vec<Link> {
         let cause = "it does not exist any more, and is the way to the data; the storage may still have them";
         return missing.then(|| Link::broken(what, cause, "cairn volume ls")).into_iter().collect();
     };
+    if let Some(foreign) = foreign(facts, volume) {
+        let cause = format!("{foreign}, so it is neither mounted nor deleted here; the remedy removes only the object");
+        let retain = r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#;
+        let remedy = format!("kubectl patch pv {name} -p '{retain}' && kubectl delete pv {name} --wait=false");
+        return vec![Link::broken(what, cause, remedy)];
+    }
     let stored = handle(facts, volume).and_then(|id| stored(facts, id, Some(volume)));
     [Some(own(facts, what, volume)), stored].into_iter().flatten().collect()
 }
@@ -49,8 +56,17 @@ pub(crate) fn attachments_of<'a>(facts: &'a Facts, volume: &'a Value) -> impl It
 
 /// The storage's own number of a PersistentVolume, where it is one of its volumes.
 pub(crate) fn handle(facts: &Facts, volume: &Value) -> Option<u64> {
+    parsed_handle(facts, volume).filter(|_| foreign(facts, volume).is_none()).map(|handle| handle.number)
+}
+
+fn parsed_handle(facts: &Facts, volume: &Value) -> Option<Handle> {
     let ours = text(volume, "/spec/csi/driver") == facts.driver;
-    ours.then(|| text(volume, "/spec/csi/volumeHandle").parse().ok()).flatten()
+    Handle::parse(text(volume, "/spec/csi/volumeHandle")).filter(|_| ours)
+}
+
+/// `None` also when the metadata service did not answer.
+fn foreign(facts: &Facts, volume: &Value) -> Option<ForeignHandle> {
+    parsed_handle(facts, volume)?.number_in(facts.metadata()?.map.cluster).err()
 }
 
 fn own(facts: &Facts, what: String, volume: &Value) -> Link {
