@@ -183,27 +183,45 @@ pub(crate) async fn start_and_wait(
     // The supervisor would refuse this file too, but only in its log.
     State::load(layout)?;
     start_supervisor_from(layout, &std::env::current_exe().map_err(Failure::while_("cannot find this binary"))?)?;
-    let refusal = async {
+    let refusal = || {
+        let state = State::load(layout).ok()??;
+        let mut stopped = logs.iter().filter(|(_, name)| state.live_process(name).is_none());
+        stopped.find_map(|(log, name)| {
+            let error = log.last_error().filter(|error| is_version_refusal(error))?;
+            let message = format!("{name} does not start: {error}; `cairn down` stops the other daemons");
+            Some(Failure::new(Code::Failed, message))
+        })
+    };
+    let refused = async {
         loop {
             tokio::time::sleep(REFUSAL_POLL).await;
-            let Ok(Some(state)) = State::load(layout) else { continue };
-            for (log, name) in logs.iter().filter(|(_, name)| state.live_process(name).is_none()) {
-                if let Some(error) = log.last_error().filter(|error| is_version_refusal(error)) {
-                    let message = format!("{name} does not start: {error}; `cairn down` stops the other daemons");
-                    return Failure::new(Code::Failed, message);
-                }
+            if let Some(failure) = refusal() {
+                return failure;
             }
         }
     };
     tokio::select! {
-        outcome = ready => outcome,
-        failure = refusal => Err(failure),
+        outcome = async { ready.await?; osds_started(layout, cluster).await } => outcome?,
+        failure = refused => return Err(failure),
     }
+    refusal().map_or(Ok(()), Err)
+}
+
+/// Waits until each OSD has opened its disk or exited. The map may still show it as up from the cluster's last run.
+async fn osds_started(layout: &Layout, cluster: &Cluster) -> Outcome {
+    for disk in &cluster.disks {
+        let name = disk.role_name();
+        let exited = || Some(State::load(layout).ok()??.processes.get(&name)?.last_exit.is_some());
+        wait(&format!("{name} to open its disk"), async || (disk.is_served().await || exited()?).then_some(())).await?;
+    }
+    Ok(())
 }
 
 /// All failures of a daemon have exit code 1, so only the text tells.
 fn is_version_refusal(error: &str) -> bool {
-    ["this build supports", "newer release", "newer version"].iter().any(|phrase| error.contains(phrase))
+    ["has format version", "this build supports", "newer release", "newer version"]
+        .iter()
+        .any(|phrase| error.contains(phrase))
 }
 
 /// Through the systemd unit if that is set up for this cluster. Otherwise in its own process group and without a

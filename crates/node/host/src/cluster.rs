@@ -341,6 +341,11 @@ impl Cluster {
 }
 
 impl OsdDisk {
+    /// Whether its process listens, which it does once it has opened the disk.
+    pub async fn is_served(&self) -> bool {
+        !crate::witness::is_left(&self.listen).await
+    }
+
     /// The name of its process on this host.
     #[must_use]
     pub fn role_name(&self) -> String {

@@ -133,8 +133,11 @@ impl HostUpgrade {
         // A daemon that failed in an earlier run comes back only under another supervisor, so that must not wait for it.
         let unready = if self.is_half_done(&state, &daemons) { self.unready(&daemons).await } else { Vec::new() };
         let repairing = !unready.is_empty();
-        if repairing && !self.options.dry_run && !self.has_quorum().await {
-            self.regain_quorum(&daemons, start_supervisor, report).await?;
+        let is_failed_member =
+            |daemon: &&Daemon| matches!(daemon.kind, Kind::Member { .. }) && unready.contains(&daemon.name);
+        let failed_members: Vec<&Daemon> = daemons.iter().filter(is_failed_member).collect();
+        if !failed_members.is_empty() && !self.options.dry_run && !self.has_quorum().await {
+            self.regain_quorum(&failed_members, start_supervisor, report).await?;
         }
 
         let status = self.client.status(StatusRequest { confirmed: true }).await?;
@@ -255,14 +258,13 @@ impl HostUpgrade {
     }
 
     async fn has_quorum(&self) -> bool {
-        let status = timeout(OPTIONAL_CALL_TIMEOUT, self.client.status(StatusRequest { confirmed: true })).await;
-        matches!(status, Ok(Ok(_)))
+        self.client.status(StatusRequest { confirmed: true }).await.is_ok()
     }
 
     /// Without a quorum there is no lease, and no quorum to break: this host's members restart on the new binary.
     async fn regain_quorum(
         &self,
-        daemons: &[Daemon],
+        failed_members: &[&Daemon],
         start_supervisor: &dyn Fn() -> Result<(), String>,
         report: &mut dyn FnMut(Step),
     ) -> Result<(), UpgradeError> {
@@ -273,7 +275,7 @@ impl HostUpgrade {
         let note = "the metadata service has no quorum, so no lease is held".to_owned();
         report(Step { note, ..self.restart_supervisor(start_supervisor).await? });
         let mut waiting = Vec::new();
-        for daemon in daemons.iter().filter(|daemon| matches!(daemon.kind, Kind::Member { .. })) {
+        for daemon in failed_members {
             waiting.push((daemon, Instant::now(), self.watch(&daemon.name)?));
             if let Some(process) = self.outdated(&self.state()?, daemon) {
                 restart::stop(process).await;
