@@ -25,7 +25,7 @@ pub struct Network {
 
 /// One network namespace.
 #[derive(Debug)]
-struct Namespace {
+pub(crate) struct Namespace {
     holder: Child,
 }
 
@@ -177,7 +177,7 @@ pub fn address(host: usize) -> Ipv4Addr {
 }
 
 impl Namespace {
-    fn new() -> Result<Self> {
+    pub(crate) fn new() -> Result<Self> {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "unshare", "--net", "sleep", "infinity"]);
         // Ctrl-C is for us alone: what runs in the namespace is stopped in order before it goes.
@@ -198,13 +198,13 @@ impl Namespace {
         self.holder.id()
     }
 
-    fn enter(&self, program: impl Into<PathBuf>) -> Command {
+    pub(crate) fn enter(&self, program: impl Into<PathBuf>) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/proc/{}/ns/net", self.pid())).arg("--").arg(program.into());
         command
     }
 
-    fn ip(&self, args: &str) -> Result<()> {
+    pub(crate) fn ip(&self, args: &str) -> Result<()> {
         shell::capture(self.enter("ip").args(args.split(' '))).map(|_| ())
     }
 }

@@ -115,6 +115,18 @@ pub fn device_len(mut device: &std::fs::File) -> Result<u64> {
     device.seek(std::io::SeekFrom::End(0)).context("the device has no end")
 }
 
+/// The SHA-256 of some bytes, in hexadecimal.
+///
+/// # Errors
+/// When `sha256sum` cannot be run.
+pub fn sha256(bytes: &[u8]) -> Result<String> {
+    let mut sum = Command::new("sha256sum");
+    let mut child = sum.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("cannot start `sha256sum`")?;
+    std::io::Write::write_all(&mut child.stdin.take().expect("it is piped"), bytes)?;
+    let line = String::from_utf8(child.wait_with_output()?.stdout)?;
+    Ok(line.split_whitespace().next().context("`sha256sum` printed nothing")?.to_owned())
+}
+
 fn show(command: &Command) -> String {
     let mut words =
         vec![Path::new(command.get_program()).file_name().unwrap_or_default().to_string_lossy().into_owned()];

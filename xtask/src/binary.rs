@@ -29,13 +29,30 @@ pub(crate) fn cairn(profile: Profile) -> Result<PathBuf> {
         return Ok(chosen);
     }
     println!("Building cairn. A first build takes minutes, and cargo is silent while `cairn-meta` compiles RocksDB.");
-    let mut build = match profile {
-        Profile::Dev => dev_build(&["--bin=cairn"]),
-        Profile::Release => release_build(&["--package=cairn"]),
-    };
-    let binary = executable(&mut build, "cairn")?;
+    let binary = executable(&mut cairn_build(profile), "cairn")?;
     cairn_tests::choose_binary(&binary);
     Ok(binary)
+}
+
+/// Builds `cairn`, and returns the folder with the `librocksdb.a` that it links. None for a shared library.
+pub(crate) fn rocksdb_dir(profile: Profile) -> Result<Option<PathBuf>> {
+    let messages =
+        capture(cairn_build(profile).arg("--message-format=json-render-diagnostics").stderr(Stdio::inherit()))?;
+    let library = |line: &str| {
+        let script = serde_json::from_str::<serde_json::Value>(line).ok()?;
+        let paths = script["linked_paths"].as_array()?.iter().filter_map(|path| path.as_str());
+        paths
+            .map(|path| PathBuf::from(path.trim_start_matches("native=")))
+            .find(|dir| dir.join("librocksdb.a").exists())
+    };
+    Ok(messages.lines().find_map(library))
+}
+
+fn cairn_build(profile: Profile) -> Command {
+    match profile {
+        Profile::Dev => dev_build(&["--bin=cairn"]),
+        Profile::Release => release_build(&["--package=cairn"]),
+    }
 }
 
 /// The benchmarks that link the product: what `CAIRN_GAUGE` names, or what cargo builds.

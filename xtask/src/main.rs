@@ -14,9 +14,11 @@ mod ci;
 mod conformance;
 mod demo;
 mod faults;
+mod golden;
 mod image;
 mod machine;
 mod mutants;
+mod old_build;
 mod package;
 mod report;
 mod sidecars;
@@ -60,6 +62,8 @@ enum Task {
     Mutants(mutants::Options),
     /// Let hosts, processes, links and disks fail under clients that check every byte.
     Faults(faults::Options),
+    /// Write the golden clusters of a cluster version into tests/golden.
+    Golden(golden::Options),
     /// Measure the data path, beside a real Ceph if asked.
     Bench(bench::Options),
     /// Hold the CSI driver against csi-sanity, the suite of the Kubernetes CSI project.
@@ -96,6 +100,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Sim(options) => sim::run(&options),
         Task::Mutants(options) => mutants::run(&options),
         Task::Faults(options) => faults::run(&options),
+        Task::Golden(options) => golden::run(&options),
         Task::Bench(options) => bench::run(&options),
         Task::Conformance(options) => conformance::run(&options),
         Task::Sidecars(options) => sidecars::run(&options),
