@@ -34,6 +34,7 @@ mod snapshot_metadata;
 mod snapshots;
 mod stateful_sets;
 mod storage;
+mod surface;
 mod survivor;
 mod transfer;
 mod volumes;
