@@ -22,7 +22,7 @@ use crate::output::{
     ReadToken, StopReason,
 };
 use crate::peers::{HEARTBEAT_MS, Peers};
-use crate::pg::{Ctx, LoadError, Pg, is_ahead};
+use crate::pg::{Ctx, LoadError, Pg, check_record_versions, is_ahead};
 use crate::upkeep::Upkeep;
 
 /// Client requests that wait for a newer map.
@@ -93,6 +93,9 @@ impl OsdCore {
 
     /// An OSD at its start with what its store found. Groups whose records make no sense are kept as members
     /// without usable content, to be filled anew; they are returned for the log.
+    ///
+    /// # Panics
+    /// On a record of another version, which is not damage: the driver calls [`check_record_versions`] first.
     #[must_use]
     pub fn load(
         config: Config,
@@ -105,6 +108,7 @@ impl OsdCore {
         let mut damaged = Vec::new();
         let mut seen = epoch;
         for (id, loaded) in pgs {
+            assert_eq!(check_record_versions(id, &loaded.attributes), Ok(()));
             let keys = loaded.attributes.iter().map(|(key, _)| key.clone()).collect();
             let pg = match Pg::load(id, core.config.osd, loaded) {
                 Ok((pg, epoch)) => {

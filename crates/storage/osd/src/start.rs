@@ -79,6 +79,9 @@ pub enum Error {
     /// The device cannot be used.
     #[error("cannot use the device: {0}")]
     Store(#[from] cairn_store::Error),
+    /// The device holds a record in a format that this build does not read.
+    #[error("cannot use {0}: {1}")]
+    Format(PathBuf, cairn_types::UnsupportedFormat),
     /// The metadata service refused or cannot be reached.
     #[error("cannot register with the metadata service: {0}")]
     Meta(#[from] MetaError),
@@ -102,6 +105,10 @@ pub async fn run(mut config: Config, shutdown: CancellationToken) -> Result<(), 
     // The map shows one way of writing each.
     config.listen = addresses.iter().map(Address::to_string).collect();
     let (disk, opened) = open(&config).await?;
+    for (id, pg) in &opened.pgs {
+        cairn_osd_core::check_record_versions(*id, &pg.attributes)
+            .map_err(|error| Error::Format(config.device.clone(), error))?;
+    }
     let (disk, _faults) = match config.disk_faults.clone() {
         Some(file) => {
             let (disk, guard) = inject(disk, file);

@@ -275,3 +275,42 @@ async fn a_device_in_use_and_an_exposed_address_are_refused() {
     assert!(up.osds.values().all(|osd| osd.up));
     cluster.shut_down().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pg_record_of_another_version_stops_the_osd_before_it_registers() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.stop_osd(0).await;
+    let options = cairn_disk::OpenOptions { path: cluster.device(0), create_len: None, read_only: false };
+    let open = || {
+        let disk = cairn_disk::FileDisk::open(&options).unwrap();
+        let opened = cairn_store::open(&disk, cairn_store::Config::default()).unwrap();
+        (disk, opened)
+    };
+    // The damaged record comes first, and must not hide the other.
+    let records = vec![(b"b".to_vec(), Bytes::from_static(&[1])), (b"c".to_vec(), Bytes::from_static(&[9, 0]))];
+    let pg = cairn_types::PgId { pool: cairn_types::PoolId(1), index: 3 };
+    let identity = {
+        let (disk, cairn_store::Opened { mut store, .. }) = open();
+        let mut transaction = cairn_store::Transaction::new(pg, 0);
+        transaction.attributes = records.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
+        store.submit(transaction);
+        while let Some(io) = store.poll_io() {
+            store.handle_io(io.id, io.op.perform(&disk, cairn_disk::BufferPool::shared()));
+        }
+        *store.identity()
+    };
+
+    let registered_again = |map: &ClusterMap| map.osds.values().any(|osd| osd.incarnation > identity.incarnation);
+    let stop = CancellationToken::new();
+    let _stop_on_panic = stop.clone().drop_guard();
+    let error = tokio::select! {
+        ended = cairn_osd::run(cluster.config(0), stop) => ended.unwrap_err().to_string(),
+        _ = cluster.wait("the OSD stops or registers", registered_again) => panic!("the OSD registered"),
+    };
+    let expected = format!("PG {pg} has format version 9, and this build supports version 1; run the newer release");
+    assert!(error.contains(&expected) && error.contains("osd-0.img"), "{error}");
+    let (_, after) = open();
+    assert_eq!((*after.store.identity(), &after.pgs[&pg].attributes), (identity, &records));
+    assert!(!registered_again(&cluster.maps.borrow()));
+    cluster.shut_down().await;
+}

@@ -45,7 +45,7 @@ use crate::upkeep::Upkeep;
 pub(crate) use inspect::InspectFor;
 pub use load::{LoadError, Remembered, remembered};
 pub use log::BrokenLog;
-pub use record::BadRecord;
+pub use record::{BadRecord, check_record_versions};
 
 /// Peer messages of a newer configuration that wait for the map, per PG.
 const MAX_PARKED: usize = 128;

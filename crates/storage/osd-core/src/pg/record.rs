@@ -1,5 +1,6 @@
 //! The PG's own state as the store keeps it: small keyed values that mean nothing to the store. This file is the
-//! only one that knows their bytes. Each value begins with a format version; an unknown one is refused in words.
+//! only one that knows their bytes. Each value begins with a format version, and an OSD that finds an unknown one does
+//! not start. A new kind of key needs a new version too: with the present one it counts as damage.
 //!
 //! Keys: `c` membership, `l` the point before the first kept log entry, `s`+session one row of the dup table,
 //! `a`+osd the anchor of an absent member, `d`+osd+object one row of its dirty map, `m`+object blocks missing
@@ -8,7 +9,10 @@
 use bytes::Bytes;
 use cairn_types::map::Born;
 use cairn_types::peer::{BlockSet, LogPoint, ObjectKey, SessionDups};
-use cairn_types::{ConfVersion, Epoch, Generation, ObjectId, OsdId, PoolId, SessionId, SnapId, Version, VolumeId};
+use cairn_types::{
+    ConfVersion, Epoch, Generation, ObjectId, OsdId, PgId, PoolId, SessionId, SnapId, UnsupportedFormat, Version,
+    VolumeId,
+};
 
 const VERSION: u8 = 1;
 
@@ -163,6 +167,16 @@ fn push_object(key: &mut Vec<u8>, object: ObjectId) {
     key.extend_from_slice(&object.volume.0.to_be_bytes());
     key.extend_from_slice(&object.index.to_be_bytes());
     key.extend_from_slice(&object.snapshot.0.to_be_bytes());
+}
+
+/// Checks the format version of every record of a PG, and parses none of them. Damage is not reported here.
+///
+/// # Errors
+/// When a record has another version. The copy is intact then, and the OSD must not start.
+pub fn check_record_versions(pg: PgId, attributes: &[(Vec<u8>, Bytes)]) -> Result<(), UnsupportedFormat> {
+    attributes.iter().filter_map(|(_, value)| value.first()).try_for_each(|&found| {
+        UnsupportedFormat::check(found.into(), VERSION.into()..=VERSION.into(), || format!("a record of PG {pg}"))
+    })
 }
 
 /// Reads one attribute back.
