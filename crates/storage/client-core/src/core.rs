@@ -252,6 +252,15 @@ impl Core {
         self.await_link(osd);
     }
 
+    /// Like [`Core::handle_link_down`], where the OSD runs a build that this one cannot talk to. The session fails if a
+    /// request needs that OSD.
+    pub fn handle_link_incompatible(&mut self, now: Duration, osd: OsdId) {
+        self.handle_link_down(now, osd);
+        if !self.requests.matching(|state| *state == State::AwaitLink(osd)).is_empty() {
+            self.fail_session(IoError::Incompatible(osd));
+        }
+    }
+
     /// An answer comes. What is not awaited, or not any more, is ignored.
     pub fn handle_reply(&mut self, now: Duration, from: OsdId, reply: ClientReply) {
         if let Some(link) = self.links.get_mut(&from) {

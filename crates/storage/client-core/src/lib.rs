@@ -7,7 +7,7 @@
 //!
 //! What it never does: no I/O, no clock (`now` is an argument: time since any fixed moment), no randomness but the
 //! seed, no answer that leaves open what happened. An operation waits through failover for as long as it takes;
-//! only a fenced session ends everything, for good.
+//! only fencing or an incompatible OSD ends the session, for good.
 //!
 //! Invariants, asserted: no two writes that overlap are in flight at once, and those that wait go in the order in
 //! which they came; a read follows every write to its range that came before it; a flush ends after every write

@@ -242,6 +242,9 @@ pub enum IoError {
     /// The OSD answered what no OSD may answer.
     #[error("an OSD broke the protocol: {0}")]
     BadAnswer(BadAnswer),
+    /// A request needs an OSD that this build cannot talk to. Every operation of this session fails from now on.
+    #[error("this build cannot talk to {0}")]
+    Incompatible(cairn_types::OsdId),
 }
 
 /// How an answer was wrong.

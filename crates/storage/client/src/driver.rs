@@ -13,7 +13,7 @@ use bytes::Bytes;
 use cairn_client_core::{Config, Core, IoError, Op, OpId, Output, Throttle};
 use cairn_meta_client::{MapWatch, MetaClient};
 use cairn_proto::meta;
-use cairn_rpc::{Address, Limits, Link, LinkConfig, LinkError, LinkEvent, is_out_of_files};
+use cairn_rpc::{Address, Limits, Link, LinkConfig, LinkError, LinkEvent, Mismatch, is_out_of_files};
 use cairn_types::id::mix;
 use cairn_types::{OsdId, SnapId, TraceId};
 use cairn_wire::{Hello, Identity, Message, PROTOCOL, PayloadCheck};
@@ -47,6 +47,9 @@ enum Fact {
 /// Far enough for "no timer".
 const NEVER: Duration = Duration::from_secs(365 * 24 * 3600);
 
+/// While requests wait for a compatible OSD, the cause is logged this often.
+const MISMATCH_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
 pub(crate) struct Driver {
     core: Core,
     throttle: Throttle,
@@ -60,6 +63,7 @@ pub(crate) struct Driver {
     links: BTreeMap<OsdId, Link>,
     /// The log has it that this process may open no more sockets; until a link is up again.
     starved: bool,
+    next_mismatch_log: Duration,
     waiting: BTreeMap<OpId, oneshot::Sender<Result<Bytes, IoError>>>,
     closing: Vec<oneshot::Sender<()>>,
     start: Instant,
@@ -89,6 +93,7 @@ impl Driver {
             maps_live: true,
             links: BTreeMap::new(),
             starved: false,
+            next_mismatch_log: Duration::ZERO,
             waiting: BTreeMap::new(),
             closing: Vec::new(),
             start,
@@ -202,6 +207,9 @@ impl Driver {
                 tracing::warn!(%osd, "sent a client what only OSDs are sent");
             }
             LinkEvent::Down(error) => {
+                if let Some(mismatch) = error.mismatch() {
+                    return self.handle_mismatch(now, osd, mismatch);
+                }
                 let starved = matches!(&error, LinkError::Connect { source, .. } if is_out_of_files(source));
                 if starved && !self.starved {
                     tracing::warn!(volume = %self.config.volume, %osd, %error, "I/O waits for a higher limit of open files");
@@ -211,6 +219,21 @@ impl Driver {
                 self.starved |= starved;
                 self.core.handle_link_down(now, osd);
             }
+        }
+    }
+
+    fn handle_mismatch(&mut self, now: Duration, osd: OsdId, mismatch: Mismatch) {
+        if self.options.wait_for_compatible_osd {
+            if now >= self.next_mismatch_log {
+                self.next_mismatch_log = now + MISMATCH_LOG_INTERVAL;
+                tracing::error!(volume = %self.config.volume, %osd, %mismatch, "I/O waits: the OSD runs an incompatible build");
+            }
+            self.core.handle_link_down(now, osd);
+            return;
+        }
+        self.core.handle_link_incompatible(now, osd);
+        if self.core.fatal() == Some(IoError::Incompatible(osd)) {
+            self.shared.mismatch.get_or_init(|| mismatch);
         }
     }
 

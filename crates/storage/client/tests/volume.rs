@@ -440,3 +440,58 @@ async fn limits_come_with_the_map_and_go_with_it() {
     tokio::time::timeout(Duration::from_secs(5), reading).await.expect("the limit is gone").expect("reads");
     tokio::time::timeout(Duration::from_secs(5), ten_reads()).await.expect("the limit is gone");
 }
+
+/// Replaces an OSD by one that speaks only protocol versions 7 to 9. The receiver counts the refused handshakes.
+fn newer_osd(cluster: &mut Cluster, osd: OsdId) -> (tokio::task::JoinHandle<()>, watch::Receiver<u32>) {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    cluster.servers.remove(&osd);
+    let path = cluster.directory.path().join(format!("osd.{osd}"));
+    std::fs::remove_file(&path).expect("the socket was there");
+    let listener = tokio::net::UnixListener::bind(path).expect("binds");
+    let (count, refused) = watch::channel(0);
+    let task = tokio::spawn(async move {
+        let close = cairn_wire::encode_close(cairn_wire::CloseReason::NoCommonVersion { min: 7, max: 9 });
+        loop {
+            let (mut stream, _) = listener.accept().await.expect("accepts");
+            // A client that has gone meanwhile needs no answer.
+            if stream.read(&mut [0; 4096]).await.is_ok() && stream.write_all(&close.head).await.is_ok() {
+                count.send_modify(|count| *count += 1);
+            }
+        }
+    });
+    (task, refused)
+}
+
+#[tokio::test]
+async fn an_osd_without_a_common_protocol_version_fails_the_session_by_name() {
+    let mut cluster = Cluster::start();
+    cluster.move_primaries(OsdId(1));
+    let (_osd, mut refused) = newer_osd(&mut cluster, OsdId(1));
+    let volume = cluster.open();
+    let error = tokio::select! {
+        written = volume.write_at(0, pattern(1, 4096)) => written.unwrap_err().to_string(),
+        _ = refused.wait_for(|count| *count > 3) => panic!("the client keeps dialling"),
+    };
+    for part in ["osd-1", "versions 7 to 9", "this build speaks version 2", "upgrade Cairn on this host"] {
+        assert!(error.contains(part), "{error}");
+    }
+    assert_eq!(volume.flush().await.unwrap_err().to_string(), error);
+    assert!(cluster.store.lock().expect("no thread panicked").executed.is_empty());
+}
+
+#[tokio::test]
+async fn a_session_that_waits_for_a_compatible_osd_loses_no_write() {
+    let mut cluster = Cluster::start();
+    cluster.move_primaries(OsdId(1));
+    let (newer, mut refused) = newer_osd(&mut cluster, OsdId(1));
+    let options = Options { wait_for_compatible_osd: true, ..options() };
+    let volume = Volume::open(&holding(), cluster.maps.subscribe(), None, options);
+    let replace = async {
+        refused.wait_for(|count| *count > 3).await.expect("it listens");
+        newer.abort();
+        cluster.start_osd(OsdId(1));
+    };
+    tokio::join!(async { volume.write_at(0, pattern(1, 4096)).await.expect("writes") }, replace);
+    assert_eq!(volume.read_at(0, 4096).await.expect("reads"), pattern(1, 4096));
+    cluster.check_executed_once();
+}

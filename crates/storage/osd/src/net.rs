@@ -42,6 +42,9 @@ const DIAL_MS: u64 = 1000;
 /// Messages that wait for a connection to an OSD to open.
 const MOST_WAITING: usize = 4096;
 
+/// An incompatible peer keeps dialling, so it is logged at most this often.
+const MISMATCH_LOG_MS: u64 = 10_000;
+
 /// What came in.
 #[derive(Debug)]
 pub(crate) enum Arrival {
@@ -77,6 +80,7 @@ pub(crate) struct Network {
     guests: usize,
     /// Somebody waits to be let in, and no event will say so again.
     look_again: Option<Time>,
+    next_mismatch_log: Time,
 }
 
 struct Open {
@@ -135,6 +139,7 @@ impl Network {
             strangers: VecDeque::new(),
             guests: 0,
             look_again: None,
+            next_mismatch_log: Time(0),
         })
     }
 
@@ -449,6 +454,10 @@ impl Network {
         let Some(open) = self.connections.get_mut(&token) else { return };
         let side = open.side;
         tracing::debug!(?side, %error, "a connection is over");
+        if matches!(error, ConnectionError::Incompatible(_)) && now >= self.next_mismatch_log {
+            self.next_mismatch_log = now.plus_ms(MISMATCH_LOG_MS);
+            tracing::error!(?side, %error, "closing connection with an incompatible build");
+        }
         // The reason for hanging up, as far as it can still be written.
         let _ = open.connection.on_writable(&mut open.socket);
         match side {

@@ -5,11 +5,12 @@ use std::io::{self, Read, Write};
 
 use cairn_types::{Epoch, Incarnation, OsdId};
 use cairn_wire::{
-    CloseReason, Decoder, Frame, Hello, Message, PROTOCOL, PayloadCheck, Welcome, WireError, encode_close,
-    encode_hello, encode_welcome,
+    CloseReason, Decoder, Frame, Hello, Message, PROTOCOL, PayloadCheck, VersionRange, Welcome, WireError,
+    encode_close, encode_hello, encode_welcome,
 };
 use uuid::Uuid;
 
+use crate::mismatch::Mismatch;
 use crate::outbox::{Outbox, QueueError};
 
 /// Payload of which at least this much is missing is received straight into its place.
@@ -65,17 +66,18 @@ impl Local {
     /// # Errors
     /// The reason to hang up.
     pub fn answer(&self, hello: &Hello) -> Result<Welcome, CloseReason> {
-        let ours = CloseReason::NoCommonVersion { min: PROTOCOL.min, max: PROTOCOL.max };
-        let version = PROTOCOL.newest_common(hello.versions).ok_or(ours)?;
-        let missing = hello.required & !self.features;
-        if missing != 0 {
-            return Err(CloseReason::MissingFeatures { missing });
-        }
+        // Identity first: a dialler gives up on a mismatch, so only the OSD that it meant may report one.
         if hello.cluster != self.cluster {
             return Err(CloseReason::WrongCluster);
         }
         if hello.to != self.osd || hello.shard >= self.shards {
             return Err(CloseReason::WrongOsd { found: self.osd });
+        }
+        let ours = CloseReason::NoCommonVersion { min: PROTOCOL.min, max: PROTOCOL.max };
+        let version = PROTOCOL.newest_common(hello.versions).ok_or(ours)?;
+        let missing = hello.required & !self.features;
+        if missing != 0 {
+            return Err(CloseReason::MissingFeatures { missing });
         }
         Ok(Welcome {
             version,
@@ -132,6 +134,9 @@ pub enum ConnectionError {
     /// This side hung up.
     #[error("hung up: {0}")]
     HungUp(CloseReason),
+    /// The two builds cannot talk to each other.
+    #[error("{0}")]
+    Incompatible(Mismatch),
     /// What came is no valid frame.
     #[error("bad bytes on the connection: {0}")]
     Wire(#[from] WireError),
@@ -241,8 +246,9 @@ impl Connection {
     /// When the connection is over.
     pub fn on_readable(&mut self, from: &mut impl Read, events: &mut Vec<Event>) -> Result<Reading, ConnectionError> {
         let result = self.read_turn(from, events);
-        if let Err(ConnectionError::Wire(error)) = &result {
-            self.close(CloseReason::from(*error));
+        if let Err(ConnectionError::Wire(error)) = result {
+            self.close(CloseReason::from(error));
+            return Err(Mismatch::received(error).map_or(error.into(), ConnectionError::Incompatible));
         }
         result
     }
@@ -304,7 +310,11 @@ impl Connection {
 
     fn handle(&mut self, frame: Frame, events: &mut Vec<Event>) -> Result<(), ConnectionError> {
         match (frame, &self.state) {
-            (Frame::Close(reason), _) => return Err(ConnectionError::ClosedByPeer(reason)),
+            (Frame::Close(reason), state) => {
+                let ours = if let State::AwaitWelcome(hello) = state { hello.versions } else { PROTOCOL };
+                let mismatch = Mismatch::reported(reason, ours);
+                return Err(mismatch.map_or(ConnectionError::ClosedByPeer(reason), ConnectionError::Incompatible));
+            }
             (Frame::Operations { mut messages, .. }, State::Open { .. }) => {
                 events.extend(messages.drain(..).map(Event::Message));
                 self.decoder.recycle(messages);
@@ -314,6 +324,12 @@ impl Connection {
                     self.outbox.push_frame(encode_welcome(&welcome));
                     self.open(welcome.version);
                     events.push(Event::Hello(hello));
+                }
+                Err(reason @ CloseReason::NoCommonVersion { .. }) => {
+                    return Err(self.reject(reason, Mismatch::Versions { ours: PROTOCOL, theirs: hello.versions }));
+                }
+                Err(reason @ CloseReason::MissingFeatures { missing }) => {
+                    return Err(self.reject(reason, Mismatch::FeaturesMissingHere(missing)));
                 }
                 Err(reason) => return Err(self.hang_up(reason)),
             },
@@ -325,7 +341,9 @@ impl Connection {
                     return Err(self.hang_up(CloseReason::WrongOsd { found: welcome.osd }));
                 }
                 if !(hello.versions.min..=hello.versions.max).contains(&welcome.version) {
-                    return Err(self.hang_up(CloseReason::UnknownVersion { found: welcome.version }));
+                    let (ours, found) = (hello.versions, welcome.version);
+                    let mismatch = Mismatch::Versions { ours, theirs: VersionRange { min: found, max: found } };
+                    return Err(self.reject(CloseReason::UnknownVersion { found }, mismatch));
                 }
                 self.open(welcome.version);
                 events.push(Event::Welcome(welcome));
@@ -340,6 +358,11 @@ impl Connection {
     fn open(&mut self, version: u16) {
         self.decoder.establish(version);
         self.state = State::Open { version };
+    }
+
+    fn reject(&mut self, reason: CloseReason, mismatch: Mismatch) -> ConnectionError {
+        self.close(reason);
+        ConnectionError::Incompatible(mismatch)
     }
 
     fn hang_up(&mut self, reason: CloseReason) -> ConnectionError {

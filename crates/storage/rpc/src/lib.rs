@@ -12,11 +12,13 @@
 mod address;
 mod connection;
 mod link;
+mod mismatch;
 mod outbox;
 mod stream;
 
 pub use address::{Address, AddressError};
 pub use connection::{Connection, ConnectionError, Event, Limits, Local, Reading};
 pub use link::{Backoff, Dialled, Link, LinkConfig, LinkError, LinkEvent, dial};
+pub use mismatch::Mismatch;
 pub use outbox::QueueError;
 pub use stream::{Stream, is_out_of_files, tune, tune_unix};

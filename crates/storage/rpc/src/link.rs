@@ -14,7 +14,7 @@ use cairn_wire::{CloseReason, Hello, Message, Welcome};
 use tokio::time::{Sleep, sleep, timeout};
 
 use crate::connection::{Connection, ConnectionError, Event, Limits, Reading};
-use crate::{Address, QueueError, Stream};
+use crate::{Address, Mismatch, QueueError, Stream};
 
 /// Pauses between attempts to dial.
 #[derive(Clone, Copy, Debug)]
@@ -94,6 +94,17 @@ pub enum LinkError {
     /// There is no address to dial.
     #[error("no address is known")]
     NoAddress,
+}
+
+impl LinkError {
+    /// The difference between the two builds, where that is the cause.
+    #[must_use]
+    pub fn mismatch(&self) -> Option<Mismatch> {
+        match self {
+            Self::Connection(ConnectionError::Incompatible(mismatch)) => Some(*mismatch),
+            _ => None,
+        }
+    }
 }
 
 /// A connection that was just made.
@@ -289,6 +300,8 @@ async fn dial_any(config: LinkConfig) -> Result<Dialled, LinkError> {
     for address in &config.addresses {
         match dial(address, config.hello, config.limits, config.deadline).await {
             Ok(open) => return Ok(open),
+            // An unreachable address must not hide what the OSD said at another.
+            Err(_) if last.mismatch().is_some() => {}
             Err(error) => last = error,
         }
     }

@@ -233,16 +233,54 @@ fn each_mismatch_is_refused_by_name_and_the_dialler_learns_it() {
         (Hello { cluster: Uuid::from_u128(2), ..hello() }, CloseReason::WrongCluster),
         (Hello { to: OsdId(4), ..hello() }, CloseReason::WrongOsd { found: OsdId(3) }),
         (Hello { shard: 1, ..hello() }, CloseReason::WrongOsd { found: OsdId(3) }),
-        (Hello { required: 6, ..hello() }, CloseReason::MissingFeatures { missing: 6 }),
+        // The version of an OSD that was not meant says nothing about the one that was.
         (
-            Hello { versions: VersionRange { min: 7, max: 9 }, ..hello() },
-            CloseReason::NoCommonVersion { min: PROTOCOL.min, max: PROTOCOL.max },
+            Hello { cluster: Uuid::from_u128(2), versions: VersionRange { min: 7, max: 9 }, ..hello() },
+            CloseReason::WrongCluster,
         ),
     ];
     for (hello, expected) in cases {
         let (at_dialler, at_acceptor) = Pair::new(hello, Limits::default(), 4096, 8192).settle();
         assert!(matches!(at_acceptor, Err(ConnectionError::HungUp(reason)) if reason == expected));
         assert!(matches!(at_dialler, Err(ConnectionError::ClosedByPeer(reason)) if reason == expected));
+    }
+}
+
+#[test]
+fn both_ends_of_an_incompatible_handshake_name_the_difference_and_the_remedy() {
+    let cases = [
+        (
+            Hello { versions: VersionRange { min: 7, max: 9 }, ..hello() },
+            "the peer speaks data-path protocol version 2, and this build speaks versions 7 to 9; upgrade Cairn on the peer",
+            "the peer speaks data-path protocol versions 7 to 9, and this build speaks version 2; upgrade Cairn on this host",
+        ),
+        (
+            Hello { required: 6, ..hello() },
+            "this build requires data-path features 0x6, which the peer lacks; upgrade Cairn on the peer",
+            "the peer requires data-path features 0x6, which this build lacks; upgrade Cairn on this host",
+        ),
+    ];
+    for (hello, dialler, acceptor) in cases {
+        let mut pair = Pair::new(hello, Limits::default(), 4096, 8192);
+        let (at_dialler, at_acceptor) = pair.settle();
+        assert_eq!(at_dialler.unwrap_err().to_string(), dialler);
+        assert_eq!(at_acceptor.unwrap_err().to_string(), acceptor);
+        assert_eq!(pair.dialler.queue(&write(1, 1)), Err(QueueError::NotOpen));
+    }
+}
+
+#[test]
+fn a_frame_of_another_version_is_not_delivered_and_both_ends_say_why() {
+    let mut pair = Pair::open(Limits::default(), 4096, 8192);
+    let mut frame = cairn_wire::FrameBuilder::new(9, 0);
+    frame.push(&write(1, 0)).expect("there is room");
+    pair.there.bytes.extend(&frame.finish().head[..]);
+    let mut events = Vec::new();
+    let received = pair.acceptor.on_readable(&mut pair.there, &mut events).unwrap_err().to_string();
+    assert_eq!(events, []);
+    let told = carry(&mut pair.acceptor, &mut Pipe::new(4096, 8192), &mut pair.dialler, &mut events);
+    for error in [received, told.unwrap_err().to_string()] {
+        assert!(["frame version 9", "version 2", "same release"].iter().all(|part| error.contains(part)), "{error}");
     }
 }
 
