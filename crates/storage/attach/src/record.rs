@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cairn_types::volume::AttachMode;
-use cairn_types::{Generation, VolumeId};
+use cairn_types::{Generation, UnsupportedFormat, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// The version that is written, and the only one that is read.
@@ -59,9 +59,10 @@ struct Entry {
     record: Record,
 }
 
+/// The field that a JSON document of this daemon has in every version. It is read before the others.
 #[derive(Deserialize)]
-struct Versioned {
-    version: u32,
+pub(crate) struct Versioned {
+    pub(crate) version: u32,
 }
 
 /// Why the file could not be used.
@@ -83,14 +84,9 @@ pub(crate) enum RecordError {
         /// Where.
         reason: String,
     },
-    /// A newer program wrote it.
-    #[error("{} has format version {found}, this program reads version {VERSION}; run the version that wrote it", path.display())]
-    Version {
-        /// The file.
-        path: PathBuf,
-        /// Its version.
-        found: u32,
-    },
+    /// Another release wrote it.
+    #[error(transparent)]
+    Version(#[from] UnsupportedFormat),
 }
 
 /// Reads the file; a missing one is empty.
@@ -105,9 +101,7 @@ pub(crate) fn load(dir: &Path) -> Result<Records, RecordError> {
     };
     let corrupt = |error: serde_json::Error| RecordError::Corrupt { path: path.clone(), reason: error.to_string() };
     let Versioned { version } = serde_json::from_slice(&text).map_err(corrupt)?;
-    if version != VERSION {
-        return Err(RecordError::Version { path, found: version });
-    }
+    UnsupportedFormat::check(version, VERSION..=VERSION, || path.display().to_string())?;
     let document: Document = serde_json::from_slice(&text).map_err(corrupt)?;
     Ok(document.exports.into_iter().map(|entry| (entry.volume, entry.record)).collect())
 }
@@ -167,7 +161,7 @@ mod tests {
     fn a_newer_file_and_a_broken_one_are_refused_in_words() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(FILE), r#"{"version": 2, "exports": "something new"}"#).unwrap();
-        assert!(matches!(load(dir.path()), Err(RecordError::Version { found: 2, .. })));
+        assert!(matches!(load(dir.path()), Err(RecordError::Version(UnsupportedFormat { found: 2, .. }))));
         std::fs::write(dir.path().join(FILE), r#"{"version": 1, "exp"#).unwrap();
         assert!(matches!(load(dir.path()), Err(RecordError::Corrupt { .. })));
     }

@@ -145,6 +145,10 @@ async fn serve(config: Config, source: Arc<dyn VolumeSource>, shutdown: Cancella
     let _lock = own_directory(&config.dir, &shutdown).await?;
     let exporters = exporters(&config.dir, &config.keeper_socket)?;
     let daemon = Daemon::new(config.node.0.clone(), config.dir.clone(), source, exporters, shutdown.clone())?;
+    // Before the node registers, takes a generation or clears anything away.
+    for exporter in &daemon.exporters.0 {
+        exporter.check_formats().await.map_err(DaemonError::from)?;
+    }
     match daemon.exporters.choose("", None).await {
         Ok(exporter) => tracing::info!(exporter = exporter.name(), "what makes volumes block devices here"),
         Err(why) => tracing::warn!(%why),

@@ -21,7 +21,7 @@ impl From<DaemonError> for Status {
             DaemonError::Source(SourceError::Refused { code, .. }) => *code,
             DaemonError::Export(ExportError::InUse { .. } | ExportError::FixedSize(_)) => Code::FailedPrecondition,
             DaemonError::Export(ExportError::Keeper(_)) => Code::Unavailable,
-            DaemonError::Export(ExportError::Unavailable { .. }) => Code::FailedPrecondition,
+            DaemonError::Export(ExportError::Unavailable { .. } | ExportError::Format(_)) => Code::FailedPrecondition,
             DaemonError::Export(_) | DaemonError::Record(_) => Code::Internal,
         };
         Self::new(code, error.to_string())

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cairn_types::VolumeId;
+use cairn_types::{UnsupportedFormat, VolumeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
@@ -27,6 +27,7 @@ use crate::fuse::{self, Connection, Session};
 use crate::keeper::{KeeperClient, KeeperError, Kept};
 use crate::loop_device::{self, LoopDevice};
 use crate::mounts;
+use crate::record::Versioned;
 
 /// As requests name it.
 pub const NAME: &str = "fuse-loop";
@@ -43,7 +44,7 @@ pub struct FuseLoop {
     keeper: KeeperClient,
 }
 
-/// What the keeper holds beside the descriptor.
+/// What the keeper holds beside the descriptor. In every version it is a JSON object with the field `version`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Note {
     version: u32,
@@ -117,7 +118,7 @@ impl FuseLoop {
         let names = self.names(spec.volume);
         let fetched = present(self.keeper.fetch(&names.kept))?.flatten();
         let (kept, descriptor) = fetched.ok_or_else(|| nothing("no keeper holds a descriptor of it".into()))?;
-        let note = Note::decode(&kept).ok_or_else(|| nothing("the keeper's note is of another version".into()))?;
+        let note = Note::decode(spec.volume, &kept)?.ok_or_else(|| nothing("the keeper's note is damaged".into()))?;
         let device = note.loop_number.map(|number| LoopDevice { number });
         let device = device.ok_or_else(|| nothing("its export was never finished".into()))?;
         if *endpoint != Endpoint::Device(device.path()) || note.read_only != spec.read_only {
@@ -135,8 +136,11 @@ impl Note {
         serde_json::to_vec(&self).expect("a struct of numbers is JSON")
     }
 
-    fn decode(kept: &Kept) -> Option<Self> {
-        serde_json::from_slice(&kept.metadata).ok().filter(|note: &Self| note.version == NOTE_VERSION)
+    /// `None`: it is damaged.
+    fn decode(volume: VolumeId, kept: &Kept) -> Result<Option<Self>, UnsupportedFormat> {
+        let Ok(Versioned { version }) = serde_json::from_slice(&kept.metadata) else { return Ok(None) };
+        UnsupportedFormat::check(version, NOTE_VERSION..=NOTE_VERSION, || format!("the keeper's note of {volume}"))?;
+        Ok(serde_json::from_slice(&kept.metadata).ok())
     }
 }
 
@@ -198,6 +202,16 @@ impl Exporter for FuseLoop {
         let export = self.shown(names, parts, session, device);
         export.keep_bound().await?;
         Ok(Box::new(export))
+    }
+
+    async fn check_formats(&self) -> Result<(), ExportError> {
+        let keeper = self.keeper.clone();
+        for kept in blocking(move || Ok(present(keeper.list())?)).await?.unwrap_or_default() {
+            if let Some(volume) = self.volume_of_kept(&kept.name) {
+                Note::decode(volume, &kept)?;
+            }
+        }
+        Ok(())
     }
 
     async fn check_idle(&self, volume: VolumeId) -> Result<(), ExportError> {

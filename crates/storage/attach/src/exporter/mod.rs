@@ -15,10 +15,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use cairn_types::{BLOCK_SIZE, VolumeId};
+use cairn_types::{BLOCK_SIZE, UnsupportedFormat, VolumeId};
 use futures::future::FutureExt;
 
 use crate::device::SharedDevice;
+use crate::keeper::KeeperError;
 use crate::mounts;
 
 /// How long what waits for the cluster may take before it is given up.
@@ -129,6 +130,14 @@ pub trait Exporter: Send + Sync + 'static {
         device: SharedDevice,
     ) -> Result<Box<dyn Export>, ExportError>;
 
+    /// Checks that this build reads the format of everything a predecessor left. Changes nothing.
+    ///
+    /// # Errors
+    /// [`ExportError::Format`], or [`ExportError::Keeper`]. The daemon must not start then.
+    async fn check_formats(&self) -> Result<(), ExportError> {
+        Ok(())
+    }
+
     /// Refuses while something stands on a device that a predecessor left of a volume, and that nobody serves.
     ///
     /// # Errors
@@ -223,8 +232,11 @@ pub enum ExportError {
         reason: String,
     },
     /// The process that holds descriptors does not answer.
-    #[error("the keeper cannot be used: {0}; is `cairn keeper` running?")]
-    Keeper(#[from] crate::keeper::KeeperError),
+    #[error("the keeper cannot be used: {}{}", .0, keeper_hint(.0))]
+    Keeper(#[from] KeeperError),
+    /// A predecessor of another release left the device. It is intact, and is left to a build that can take it over.
+    #[error(transparent)]
+    Format(#[from] UnsupportedFormat),
     /// The machine refused a step.
     #[error("{step}: {source}")]
     System {
@@ -240,6 +252,10 @@ impl ExportError {
     pub(crate) fn system<E: Into<std::io::Error>>(step: &'static str) -> impl FnOnce(E) -> Self {
         move |source| Self::System { step, source: source.into() }
     }
+}
+
+fn keeper_hint(error: &KeeperError) -> &'static str {
+    if matches!(error, KeeperError::Version { .. }) { "" } else { "; is `cairn keeper` running?" }
 }
 
 fn in_brackets(words: &[String]) -> String {

@@ -44,8 +44,11 @@ pub enum KeeperError {
     /// It answered something that is not an answer.
     #[error("the keeper's packet is corrupt: {0}")]
     Corrupt(&'static str),
-    /// It speaks another version.
-    #[error("the keeper speaks version {found} of its protocol, this program version {expected}; restart the keeper")]
+    /// The other side speaks another version. Restarting the keeper alone would fail every device that it holds.
+    #[error(
+        "received a packet in version {found} of the keeper's protocol, and this build supports version {expected}; run \
+         `cairn attach` of the release that started the keeper, or detach every volume of this node and then restart both"
+    )]
     Version {
         /// The peer's.
         found: u16,

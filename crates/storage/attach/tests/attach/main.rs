@@ -3,3 +3,4 @@
 mod handover;
 mod nbd_socket;
 mod support;
+mod versions;

@@ -175,11 +175,32 @@ impl Place {
 
     /// Starts this very test binary as another process, which finds its role in its environment.
     pub(crate) fn start(&mut self, role: &str) {
+        self.children.push((role.to_owned(), self.command(role).spawn().unwrap()));
+    }
+
+    /// Starts a daemon that must fail before it serves, and returns its standard error.
+    pub(crate) fn failed_start(&self) -> String {
+        let log = self.path("stderr");
+        let mut child = self.command("attach").stderr(File::create(&log).unwrap()).spawn().unwrap();
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while child.try_wait().unwrap().is_none() {
+            if self.path("attach.sock").exists() || Instant::now() > deadline {
+                child.kill().unwrap();
+                child.wait().unwrap();
+                panic!("the daemon did not stop");
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        assert!(!child.wait().unwrap().success());
+        std::fs::read_to_string(log).unwrap()
+    }
+
+    fn command(&self, role: &str) -> Command {
         let exe = std::env::current_exe().unwrap();
         let mut command = Command::new(exe);
         command.args(["--exact", "handover::child_process", "--nocapture"]).env(ROLE, role).env(PLACE, self.dir.path());
         command.stdout(std::process::Stdio::null());
-        self.children.push((role.to_owned(), command.spawn().unwrap()));
+        command
     }
 
     /// kill -9, and wait until it is dead.
