@@ -11,6 +11,11 @@ use crate::{Blocks, PIECE, Progress, TransferError, WINDOW};
 /// How an image of QEMU's begins.
 const QCOW2: &[u8] = b"QFI\xfb";
 
+/// How the first line of every stream of `rbd` begins. A version number and a newline follow.
+const RBD_BANNERS: [&[u8]; 2] = [b"rbd diff v", b"rbd image v"];
+/// The most bytes of such a line.
+const MAX_BANNER: usize = 32;
+
 /// What is to be imported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
@@ -32,17 +37,37 @@ pub struct Start {
 /// Reads as far as needed to tell what a stream is.
 ///
 /// # Errors
-/// When it cannot be read, or is an image in a form that is not understood.
+/// When it cannot be read, or is an image or a diff in a format or version that is not understood.
 pub async fn start(input: &mut (dyn AsyncRead + Unpin + Send)) -> Result<Start, TransferError> {
     let mut first = Vec::with_capacity(MAGIC.len());
     input.take(MAGIC.len() as u64).read_to_end(&mut first).await.map_err(TransferError::Input)?;
     if first == MAGIC {
         return Ok(Start { content: Content::Diff, bytes: Bytes::new() });
     }
+    let number = RBD_BANNERS.iter().find_map(|banner| first.strip_prefix(*banner));
+    if number.and_then(<[u8]>::first).is_some_and(u8::is_ascii_digit) {
+        input.take((MAX_BANNER - first.len()) as u64).read_to_end(&mut first).await.map_err(TransferError::Input)?;
+        return Err(unsupported(&first));
+    }
     if first.starts_with(QCOW2) {
         return Err(wrong(0, "this is a qcow2 image; make it raw first: qemu-img convert -O raw IMAGE RAW"));
     }
     Ok(Start { content: Content::Raw, bytes: first.into() })
+}
+
+/// The error for a stream of `rbd` that does not begin with [`MAGIC`].
+fn unsupported(first: &[u8]) -> TransferError {
+    let line = first.iter().position(|byte| *byte == b'\n').map(|end| &first[..end]);
+    let is_banner = |line: &&[u8]| {
+        RBD_BANNERS
+            .iter()
+            .filter_map(|banner| line.strip_prefix(*banner))
+            .any(|rest| rest.iter().all(u8::is_ascii_digit))
+    };
+    match line.filter(is_banner) {
+        Some(line) => TransferError::Format { found: String::from_utf8_lossy(line).into_owned() },
+        None => wrong(0, "it begins like a diff, but its first line is damaged or cut off"),
+    }
 }
 
 /// Writes under way, a few at once.

@@ -60,6 +60,15 @@ pub enum TransferError {
         /// What is wrong.
         what: String,
     },
+    /// What is read is a diff or an image in a format version that this build does not read. Nothing was written.
+    #[error(
+        "the stream has the format `{found}`, and this build reads `rbd diff v1` and raw bytes; export it again as one of \
+         these (`rbd export-diff`, `rbd export --export-format 1`), or import it with the release of Cairn that wrote it"
+    )]
+    Format {
+        /// Its first line.
+        found: String,
+    },
     /// It holds more than the volume can.
     #[error("it reaches to byte {end}, beyond the volume's end at {size}; make the volume larger first")]
     TooLarge {

@@ -303,3 +303,21 @@ fn zeros_that_were_written_are_given_back_and_read_as_before() {
     later.layer = 0;
     assert_eq!(usage(&later), 11 + 50);
 }
+
+#[test]
+fn a_stream_of_another_version_is_rejected_by_name_and_never_taken_for_raw_bytes() {
+    let error = |stream: &[u8]| wait(start(&mut &stream[..])).unwrap_err().to_string();
+    for banner in ["rbd diff v2", "rbd diff v10", "rbd image v2"] {
+        let error = error(format!("{banner}\nand so on").as_bytes());
+        assert!([banner, "`rbd diff v1`", "export it again"].iter().all(|part| error.contains(part)), "{error}");
+    }
+    for damaged in ["rbd diff v1", "rbd diff v1\r\n", "rbd diff v11111111111111111111111111111111111111\n"] {
+        assert!(error(damaged.as_bytes()).contains("damaged"), "{damaged}");
+    }
+    // Anything else is raw, and loses none of its bytes.
+    for raw in ["", "rbd", "rbd diff v", "rbd diff very much", "rbd image viewer", "rbd image v"] {
+        let mut rest = raw.as_bytes();
+        let first = wait(start(&mut rest)).unwrap();
+        assert_eq!((first.content, [&first.bytes[..], rest].concat()), (Content::Raw, raw.into()));
+    }
+}
