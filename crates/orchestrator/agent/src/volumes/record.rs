@@ -9,6 +9,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -56,6 +57,12 @@ pub(crate) struct Record {
     pub(crate) stages: bool,
 }
 
+/// The field that a record has in every version. It is read before the others.
+#[derive(Deserialize)]
+struct Versioned {
+    version: u32,
+}
+
 impl Record {
     pub(crate) fn new(volume: VolumeId, stages: bool, publish_context: BTreeMap<String, String>) -> Record {
         Record { version: VERSION, volume, done: false, publish_context, attachment: String::new(), stages }
@@ -63,16 +70,22 @@ impl Record {
 
     /// The record in this directory; None when there is none.
     pub(crate) fn read(dir: &Path) -> std::io::Result<Option<Record>> {
-        let bytes = match std::fs::read(dir.join(RECORD)) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        let file = dir.join(RECORD);
+        let bytes = match std::fs::read(&file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             other => other?,
         };
-        let record: Record = serde_json::from_slice(&bytes)?;
-        if record.version != VERSION {
-            let message = format!("{} has version {}, and only {VERSION} is known", dir.display(), record.version);
-            return Err(std::io::Error::new(std::io::ErrorKind::Unsupported, message));
+        let file = file.display();
+        let damaged = |error| std::io::Error::new(ErrorKind::InvalidData, format!("{file} is damaged: {error}"));
+        let Versioned { version } = serde_json::from_slice(&bytes).map_err(damaged)?;
+        if version != VERSION {
+            let message = format!(
+                "{file} has format version {version}, and this build supports version {VERSION}; run the release of Cairn \
+                 that wrote it, or a later one"
+            );
+            return Err(std::io::Error::new(ErrorKind::Unsupported, message));
         }
-        Ok(Some(record))
+        serde_json::from_slice(&bytes).map(Some).map_err(damaged)
     }
 
     /// Writes it durably: it must survive the power failing right after the call it announces.
@@ -196,10 +209,27 @@ mod tests {
         std::fs::remove_dir_all(layout.pod("u2")).expect("removed");
         assert!(!layout.is_used(&volume, Some("u1")).expect("readable"));
         assert!(layout.is_used(&volume, None).expect("readable"));
-        let dir = layout.stage(&volume);
-        let newer =
-            std::fs::read_to_string(dir.join("record.json")).expect("there").replace("\"version\":1", "\"version\":2");
-        std::fs::write(dir.join("record.json"), newer).expect("written");
-        assert!(layout.staged().is_err(), "an unknown version is refused, not taken for nothing");
+    }
+
+    #[test]
+    fn a_record_of_another_version_stops_the_agent_and_is_not_called_damaged() {
+        let root = tempfile::tempdir().expect("a directory");
+        let layout = Layout { root: root.path().to_owned() };
+        let volume = VolumeId { driver: "d".into(), handle: "h".into() };
+        let open = || crate::volumes::Kept::open(root.path(), "node", crate::drivers::Drivers::default());
+        for dir in [layout.stage(&volume), layout.volume("u1", "csi", "pv-1")] {
+            let (file, newer) = (dir.join("record.json"), r#"{"version":9,"volume":"something new"}"#);
+            std::fs::create_dir_all(&dir).expect("made");
+            std::fs::write(&file, newer).expect("written");
+            let error = open().err().expect("refused").to_string();
+            let expected = "record.json has format version 9, and this build supports version 1; run the";
+            assert!(error.contains(expected), "{error}");
+            assert_eq!(std::fs::read_to_string(&file).expect("there"), newer);
+
+            std::fs::write(&file, r#"{"version":1,"vol"#).expect("written");
+            let error = open().err().expect("refused").to_string();
+            assert!(error.contains("record.json is damaged"), "{error}");
+            std::fs::remove_file(&file).expect("removed");
+        }
     }
 }
