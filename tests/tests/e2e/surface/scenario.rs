@@ -29,7 +29,7 @@ const NOT_RUN: &[(&str, &str)] = &[
 ];
 
 /// Flags that change the form of a command's output. They are part of its name in the list.
-const FORMS: &[&str] = &["--dry-run", "--wait", "--abort"];
+const FORMS: &[&str] = &["--dry-run", "--wait"];
 
 const BLOCK: usize = 4096;
 /// The content of the volume that is damaged on disk.
@@ -40,7 +40,6 @@ const UPGRADE: &str = "
     upgrade status
     upgrade host --dry-run
     upgrade finalize --dry-run
-    upgrade finalize --abort
     upgrade finalize";
 
 const POOLS: &str = "
@@ -250,6 +249,7 @@ impl<'a> Scenario<'a> {
         self.set("$CLASS", &self.cluster.cairn_json(&["osd", "ls"])?[0]["device_class"])?;
         self.set("$NODE_ADDRESS", &self.cluster.cairn_json(&["node", "ls"])?[0]["addresses"][0])?;
         self.run(UPGRADE)?;
+        self.run_reporting("already finalized", "upgrade finalize --abort")?;
         self.run(POOLS)?;
 
         // `gc` mostly waits for scrubs, so it runs beside the other steps.
@@ -260,7 +260,9 @@ impl<'a> Scenario<'a> {
             (gc.join().expect("running a command does not panic"), others)
         });
         others?;
-        self.record("gc --dry-run", &gc?);
+        let gc = gc?;
+        ensure!(gc.status.success(), "`cairn gc` failed: {}", String::from_utf8_lossy(&gc.stderr));
+        self.record("gc --dry-run", &gc);
 
         for step in lines(EXIT_CODES) {
             self.record_exit(step, &output(&mut self.command(step))?)?;
