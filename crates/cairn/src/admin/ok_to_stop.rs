@@ -20,7 +20,10 @@ pub(super) async fn run(mut ids: Vec<u32>, target: &Target) -> Outcome {
     let names = osds.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     match target.output {
         Format::Json => {
-            let pg = |pg: &ShortPg| json!({"pg": pg.pg.to_string(), "pool": pg.pool, "remaining": pg.remaining, "min_size": pg.min_size});
+            let pg = |ShortPg { pg, pool, remaining, min_size, .. }: &ShortPg| {
+                let pg = pg.to_string();
+                json!({"pg": pg, "pool": pool, "remaining": remaining, "min_size": min_size})
+            };
             let pgs: Vec<_> = short.iter().map(pg).collect();
             output::json(&json!({"ok_to_stop": short.is_empty(), "osds": ids, "epoch": map.epoch.0, "pgs": pgs}));
         }
