@@ -235,11 +235,7 @@ impl Cluster {
     /// # Errors
     /// When there is no state file.
     pub fn processes(&self) -> Result<Vec<(String, u64)>> {
-        let state = self.state()?;
-        let roles =
-            state["processes"].as_object().into_iter().flatten().map(|(name, role)| (name.as_str(), &role["process"]));
-        let all = [("supervisor", &state["supervisor"])].into_iter().chain(roles);
-        Ok(all.filter_map(|(name, process)| Some((name.to_owned(), process["pid"].as_u64()?))).collect())
+        self.state().map(|state| processes_of(&state))
     }
 
     fn state(&self) -> Result<Value> {
@@ -320,6 +316,14 @@ impl Drop for Cluster {
             let _ = self.cairn(&["reset", "--yes"]).status();
         }
     }
+}
+
+/// The processes in a supervisor's state file by role, the supervisor first.
+pub(crate) fn processes_of(state: &Value) -> Vec<(String, u64)> {
+    let roles =
+        state["processes"].as_object().into_iter().flatten().map(|(name, role)| (name.as_str(), &role["process"]));
+    let all = [("supervisor", &state["supervisor"])].into_iter().chain(roles);
+    all.filter_map(|(name, process)| Some((name.to_owned(), process["pid"].as_u64()?))).collect()
 }
 
 fn resident_kib(pid: u64) -> u64 {

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
+use crate::cluster::processes_of;
 use crate::leftovers;
 use crate::netns::{Cut, Network, address};
 use crate::{interrupt, shell};
@@ -69,7 +70,26 @@ impl Hosts {
     /// # Errors
     /// As [`Self::form`].
     pub fn form_with(count: usize, members: usize, flags: &[&str]) -> Result<Self> {
+        Self::formed(Self::bare(count)?, members, flags)
+    }
+
+    /// As [`Self::form`], with another build than the one under test.
+    ///
+    /// # Errors
+    /// As [`Self::form`].
+    pub fn form_on(binary: &Path, count: usize, members: usize) -> Result<Self> {
         let mut hosts = Self::bare(count)?;
+        hosts.use_binary(binary);
+        Self::formed(hosts, members, &[])
+    }
+
+    /// Sets the binary of later commands. Running daemons keep theirs.
+    pub fn use_binary(&mut self, binary: &Path) {
+        binary.clone_into(&mut self.binary);
+    }
+
+    fn formed(mut hosts: Self, members: usize, flags: &[&str]) -> Result<Self> {
+        let count = hosts.names.len();
         hosts.init_with(members, flags)?;
         let token = hosts.token()?;
         for host in 1..count {
@@ -173,7 +193,13 @@ impl Hosts {
     /// A `cairn` command on a host.
     #[must_use]
     pub fn cairn(&self, host: usize, args: &[&str]) -> Command {
-        let mut command = self.network.enter(host, &self.binary);
+        self.cairn_of(&self.binary, host, args)
+    }
+
+    /// The same with a given build.
+    #[must_use]
+    pub fn cairn_of(&self, binary: &Path, host: usize, args: &[&str]) -> Command {
+        let mut command = self.network.enter(host, binary);
         // Ctrl-C is for us alone: what it starts and stops must come to its end.
         command.args(args).arg("--dir").arg(self.dir(host)).current_dir(&self.root).process_group(0);
         command
@@ -239,6 +265,14 @@ impl Hosts {
         Ok(self.state(host)?["processes"][role]["process"]["pid"].as_u64().map(|pid| pid as u32))
     }
 
+    /// Every process of a host that runs, by its role; the supervisor too.
+    ///
+    /// # Errors
+    /// When the supervisor does not run.
+    pub fn processes(&self, host: usize) -> Result<Vec<(String, u64)>> {
+        self.state(host).map(|state| processes_of(&state))
+    }
+
     /// Sends a signal to a role's process.
     ///
     /// # Errors
@@ -255,11 +289,7 @@ impl Hosts {
     /// When it does not run.
     pub fn crash(&self, host: usize) -> Result<()> {
         self.network.cut(host, Cut::Both, None)?;
-        let state = self.state(host)?;
-        let mut pids: Vec<u64> = state["supervisor"]["pid"].as_u64().into_iter().collect();
-        for role in state["processes"].as_object().into_iter().flatten() {
-            pids.extend(role.1["process"]["pid"].as_u64());
-        }
+        let pids: Vec<u64> = self.processes(host)?.into_iter().map(|(_, pid)| pid).collect();
         kill(Signal::Kill, &pids)?;
         shell::until("the end of every process of the host", 30, || {
             let gone = |pid: &u64| !Path::new("/proc").join(pid.to_string()).exists();

@@ -12,7 +12,6 @@ use crate::old_build::Source;
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// The build that writes them; by default that of this checkout.
     #[command(flatten)]
     source: Source,
 }

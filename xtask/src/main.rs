@@ -11,6 +11,7 @@ mod bench;
 mod binary;
 mod chart;
 mod ci;
+mod compat;
 mod conformance;
 mod demo;
 mod faults;
@@ -62,7 +63,9 @@ enum Task {
     Mutants(mutants::Options),
     /// Let hosts, processes, links and disks fail under clients that check every byte.
     Faults(faults::Options),
-    /// Write the golden clusters of a cluster version into tests/golden.
+    /// Upgrade a running cluster from an old build (by default release 0.1.0), roll back, and finalize.
+    Compat(compat::Options),
+    /// Write the golden clusters of a build (by default this checkout's) into tests/golden.
     Golden(golden::Options),
     /// Measure the data path, beside a real Ceph if asked.
     Bench(bench::Options),
@@ -100,6 +103,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Sim(options) => sim::run(&options),
         Task::Mutants(options) => mutants::run(&options),
         Task::Faults(options) => faults::run(&options),
+        Task::Compat(options) => compat::run(&options),
         Task::Golden(options) => golden::run(&options),
         Task::Bench(options) => bench::run(&options),
         Task::Conformance(options) => conformance::run(&options),

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use crate::background::{self, Job};
 use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
-use crate::{bench, conformance, demo, faults, package, tools};
+use crate::{bench, compat, conformance, demo, faults, package, tools};
 
 /// Seeds of the simulation in the short and in the full form, and what the full form may take on an idle machine.
 const SHORT_SEEDS: &str = "100";
@@ -61,9 +61,11 @@ pub(crate) fn run(options: &Options, mut background: Vec<Job>) -> Result<()> {
         return Ok(());
     }
     bench::short()?;
-    if !options.full {
-        println!("\nThe short form passed. `cargo xtask test --full` runs every test at full length.");
+    if options.full {
+        // Only here: it needs a second build.
+        return compat::run(&compat::Options::for_suite(options.release));
     }
+    println!("\nThe short form passed. `cargo xtask test --full` runs every test at full length.");
     Ok(())
 }
 

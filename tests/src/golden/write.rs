@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::site::{NODE, OSD_SIZE, Site};
 use super::{Ending, items, pattern};
+use crate::cluster::processes_of;
 use crate::shell::{capture, sha256, until};
 
 const KIB: u64 = 1 << 10;
@@ -298,11 +299,8 @@ struct Processes(Vec<(String, Pid)>);
 impl Processes {
     fn of(site: &Site) -> Result<Self> {
         let state: Value = serde_json::from_slice(&std::fs::read(site.dir().join("run/state.json"))?)?;
-        let roles =
-            state["processes"].as_object().into_iter().flatten().map(|(name, role)| (name.as_str(), &role["process"]));
-        let with_pid =
-            |(name, process): (&str, &Value)| Some((name.to_owned(), Pid::from_raw(process["pid"].as_i64()? as i32)?));
-        Ok(Self([("supervisor", &state["supervisor"])].into_iter().chain(roles).filter_map(with_pid).collect()))
+        let with_pid = |(name, pid): (String, u64)| Some((name, Pid::from_raw(pid as i32)?));
+        Ok(Self(processes_of(&state).into_iter().filter_map(with_pid).collect()))
     }
 
     /// Signals the roles whose names start with `prefix`.
