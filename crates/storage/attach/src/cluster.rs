@@ -130,8 +130,7 @@ impl Session {
     fn open(holding: Holding, maps: &MapWatch, meta: &MetaClient, lane: &Lane) -> Self {
         let _within = lane.runtime.enter();
         // An I/O error would cost the filesystem its mount. Requests that wait are served by a successor of the right build.
-        let options = Options { wait_for_compatible_osd: true, ..Options::default() };
-        let volume = Volume::open(&holding, maps.clone(), Some(meta.clone()), options);
+        let volume = Volume::open_waiting(&holding, maps.clone(), Some(meta.clone()), Options::default());
         Self { holding, volume }
     }
 }
@@ -282,13 +281,12 @@ impl ClusterDevice {
 fn io_error(error: VolumeError) -> IoError {
     match error {
         VolumeError::Closed | VolumeError::Deadline { .. } => IoError::Closed,
-        VolumeError::Incompatible { .. } => IoError::Protocol,
         VolumeError::Io(error) => match error {
             cairn_client::IoError::OutOfRange { .. } | cairn_client::IoError::TooLong { .. } => IoError::OutOfRange,
             cairn_client::IoError::ReadOnly => IoError::ReadOnly,
             cairn_client::IoError::Fenced | cairn_client::IoError::NoSnapshot => IoError::Fenced,
             cairn_client::IoError::Corrupt => IoError::Corrupt,
-            cairn_client::IoError::BadAnswer(_) | cairn_client::IoError::Incompatible(_) => IoError::Protocol,
+            cairn_client::IoError::BadAnswer(_) => IoError::Protocol,
         },
     }
 }

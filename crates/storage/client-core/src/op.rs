@@ -239,21 +239,35 @@ pub enum IoError {
     /// The data cannot be read anywhere with a matching checksum.
     #[error("no copy of the data has a matching checksum")]
     Corrupt,
-    /// The OSD answered what no OSD may answer.
-    #[error("an OSD broke the protocol: {0}")]
+    /// The OSD answered what no OSD may answer, or speaks another protocol version.
+    #[error("{0}")]
     BadAnswer(BadAnswer),
-    /// A request needs an OSD that this build cannot talk to. Every operation of this session fails from now on.
-    #[error("this build cannot talk to {0}")]
-    Incompatible(cairn_types::OsdId),
 }
 
 /// How an answer was wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadAnswer {
     /// A refusal that this request cannot earn.
-    #[error("{0}")]
+    #[error("an OSD broke the protocol: {0}")]
     Refusal(Refusal),
     /// Data for a write, or none for a read, or of the wrong length.
-    #[error("an answer that does not fit the request")]
+    #[error("an OSD broke the protocol: an answer that does not fit the request")]
     Shape,
+    /// The OSD has no protocol version in common with this build. Every operation of the session fails from now on.
+    #[error(
+        "{osd} speaks data-path protocol versions {} to {}, and this build speaks versions {} to {}; run the same release \
+         of Cairn on both ends",
+        theirs.0, theirs.1, ours.0, ours.1
+    )]
+    Versions {
+        /// The OSD.
+        osd: cairn_types::OsdId,
+        /// This build's oldest and newest version.
+        ours: (u16, u16),
+        /// The OSD's.
+        theirs: (u16, u16),
+    },
+    /// One end uses a feature, frame or operation that the other lacks. The session fails likewise.
+    #[error("{0} and this build support different data-path features; run the same release of Cairn on both ends")]
+    Features(cairn_types::OsdId),
 }

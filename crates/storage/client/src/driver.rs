@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_client_core::{Config, Core, IoError, Op, OpId, Output, Throttle};
+use cairn_client_core::{BadAnswer, Config, Core, IoError, Op, OpId, Output, Throttle};
 use cairn_meta_client::{MapWatch, MetaClient};
 use cairn_proto::meta;
 use cairn_rpc::{Address, Limits, Link, LinkConfig, LinkError, LinkEvent, Mismatch, is_out_of_files};
@@ -223,7 +223,7 @@ impl Driver {
     }
 
     fn handle_mismatch(&mut self, now: Duration, osd: OsdId, mismatch: Mismatch) {
-        if self.options.wait_for_compatible_osd {
+        if self.shared.waits_for_compatible_osd {
             if now >= self.next_mismatch_log {
                 self.next_mismatch_log = now + MISMATCH_LOG_INTERVAL;
                 tracing::error!(volume = %self.config.volume, %osd, %mismatch, "I/O waits: the OSD runs an incompatible build");
@@ -231,10 +231,13 @@ impl Driver {
             self.core.handle_link_down(now, osd);
             return;
         }
-        self.core.handle_link_incompatible(now, osd);
-        if self.core.fatal() == Some(IoError::Incompatible(osd)) {
-            self.shared.mismatch.get_or_init(|| mismatch);
-        }
+        let cause = match mismatch {
+            Mismatch::Versions { ours, theirs } => {
+                BadAnswer::Versions { osd, ours: (ours.min, ours.max), theirs: (theirs.min, theirs.max) }
+            }
+            _ => BadAnswer::Features(osd),
+        };
+        self.core.handle_link_incompatible(now, osd, cause);
     }
 
     fn drain(&mut self) {

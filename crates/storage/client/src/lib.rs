@@ -14,6 +14,6 @@ mod holding;
 mod volume;
 
 pub use cairn_client_core::{ABSENT, DATA, IoError, MAX_DATA, MAX_ZERO, Parent, Timing, ZERO};
-pub use cairn_rpc::{Address, Backoff, Mismatch};
+pub use cairn_rpc::{Address, Backoff};
 pub use holding::{AttachError, Claim, Holding};
 pub use volume::{Options, Volume, VolumeError};

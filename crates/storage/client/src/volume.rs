@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use cairn_client_core::{Config, IoError, MAX_ZERO, Op, Timing};
 use cairn_meta_client::{MapWatch, MetaClient};
-use cairn_rpc::{Backoff, Mismatch};
-use cairn_types::{OsdId, SnapId};
+use cairn_rpc::Backoff;
+use cairn_types::SnapId;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Holding;
@@ -29,9 +29,6 @@ pub struct Options {
     pub dial_deadline: Duration,
     /// Pauses between attempts to connect.
     pub backoff: Backoff,
-    /// What a request does that needs an OSD which this build cannot talk to. `false`, the default: the session fails
-    /// with [`VolumeError::Incompatible`]. `true`: the request waits, and the cause is logged as an error.
-    pub wait_for_compatible_osd: bool,
 }
 
 impl Default for Options {
@@ -43,7 +40,6 @@ impl Default for Options {
             timing: Timing::default(),
             dial_deadline: Duration::from_secs(2),
             backoff: Backoff::default(),
-            wait_for_compatible_osd: false,
         }
     }
 }
@@ -63,14 +59,6 @@ pub enum VolumeError {
     /// The volume was closed.
     #[error("the volume is closed")]
     Closed,
-    /// A request needs an OSD that this build cannot talk to. Every operation of this session fails from now on.
-    #[error("cannot talk to {osd}: {mismatch}")]
-    Incompatible {
-        /// The OSD.
-        osd: OsdId,
-        /// How the two builds differ.
-        mismatch: Mismatch,
-    },
 }
 
 /// What handles and the task share.
@@ -78,17 +66,8 @@ pub enum VolumeError {
 pub(crate) struct Shared {
     pub(crate) size: AtomicU64,
     pub(crate) fatal: OnceLock<IoError>,
-    /// The cause of [`IoError::Incompatible`], set before any operation fails with it.
-    pub(crate) mismatch: OnceLock<Mismatch>,
-}
-
-impl Shared {
-    fn explain(&self, error: IoError) -> VolumeError {
-        match (error, self.mismatch.get()) {
-            (IoError::Incompatible(osd), Some(&mismatch)) => VolumeError::Incompatible { osd, mismatch },
-            _ => VolumeError::Io(error),
-        }
-    }
+    /// See [`Volume::open_waiting`].
+    pub(crate) waits_for_compatible_osd: bool,
 }
 
 /// An open volume. Clones are handles to the same session. When the last is dropped the session ends at once; use
@@ -102,9 +81,26 @@ pub struct Volume {
 
 impl Volume {
     /// Opens a volume under a holding. Must be called within a tokio runtime; returns at once, and operations wait
-    /// for maps and connections. Without `meta` no snapshot of it can be taken.
+    /// for maps and connections. Without `meta` no snapshot of it can be taken. The session fails when a request needs
+    /// an OSD whose protocol version is incompatible.
     #[must_use]
     pub fn open(holding: &Holding, maps: MapWatch, meta: Option<MetaClient>, options: Options) -> Self {
+        Self::start(holding, maps, meta, options, false)
+    }
+
+    /// Like [`Volume::open`], but a request that needs an incompatible OSD waits, and the cause is logged as an error.
+    #[must_use]
+    pub fn open_waiting(holding: &Holding, maps: MapWatch, meta: Option<MetaClient>, options: Options) -> Self {
+        Self::start(holding, maps, meta, options, true)
+    }
+
+    fn start(
+        holding: &Holding,
+        maps: MapWatch,
+        meta: Option<MetaClient>,
+        options: Options,
+        waits_for_compatible_osd: bool,
+    ) -> Self {
         let config = Config {
             session: holding.session,
             volume: holding.volume,
@@ -123,7 +119,7 @@ impl Volume {
             timing: options.timing,
         };
         let shared =
-            Arc::new(Shared { size: AtomicU64::new(holding.size), fatal: OnceLock::new(), mismatch: OnceLock::new() });
+            Arc::new(Shared { size: AtomicU64::new(holding.size), fatal: OnceLock::new(), waits_for_compatible_osd });
         let (commands, receiver) = mpsc::channel(options.max_ops.max(1));
         tokio::spawn(Driver::new(config, options, Arc::clone(&shared), receiver, (maps, meta)).run());
         Self { commands, shared, deadline: None }
@@ -242,7 +238,7 @@ impl Volume {
         let (done, answer) = oneshot::channel();
         let ended = async {
             self.tell(Command::Run { op, done }).await?;
-            answer.await.map_err(|_| VolumeError::Closed)?.map_err(|error| self.shared.explain(error))
+            answer.await.map_err(|_| VolumeError::Closed)?.map_err(VolumeError::Io)
         };
         match self.deadline {
             None => ended.await,

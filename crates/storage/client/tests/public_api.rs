@@ -81,6 +81,7 @@ fn volume(volume: &Volume) {
     type Done = Result<(), VolumeError>;
     type Read = Result<Bytes, VolumeError>;
     let _: fn(&Holding, MapWatch, Option<MetaClient>, Options) -> Volume = Volume::open;
+    let _: fn(&Holding, MapWatch, Option<MetaClient>, Options) -> Volume = Volume::open_waiting;
     let _: fn(&Volume, Duration) -> Volume = Volume::with_deadline;
     let _: fn(&Volume) -> u64 = Volume::size;
     let _: fn(&Volume) -> Option<IoError> = Volume::failure;
@@ -103,4 +104,17 @@ fn variants() {
     let _ = IoError::OutOfRange { offset: a::<u64>(), len: a::<u64>(), size: a::<u64>() };
     let _ = IoError::TooLong { len: a::<u64>(), limit: a::<u64>() };
     let _ = [IoError::ReadOnly, IoError::Fenced, IoError::NoSnapshot, IoError::Corrupt, IoError::BadAnswer(a())];
+}
+
+/// These types are not `#[non_exhaustive]`, so a new variant or field would break a program that names them all.
+fn nothing_is_added(volume: VolumeError, io: IoError, options: Options) {
+    let (VolumeError::Io(_) | VolumeError::Deadline { .. } | VolumeError::Closed) = volume;
+    let (IoError::OutOfRange { .. }
+    | IoError::TooLong { .. }
+    | IoError::ReadOnly
+    | IoError::Fenced
+    | IoError::NoSnapshot
+    | IoError::Corrupt
+    | IoError::BadAnswer(_)) = io;
+    let Options { max_ops: _, max_bytes: _, max_requests: _, timing: _, dial_deadline: _, backoff: _ } = options;
 }

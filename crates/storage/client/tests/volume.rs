@@ -472,7 +472,7 @@ async fn an_osd_without_a_common_protocol_version_fails_the_session_by_name() {
         written = volume.write_at(0, pattern(1, 4096)) => written.unwrap_err().to_string(),
         _ = refused.wait_for(|count| *count > 3) => panic!("the client keeps dialling"),
     };
-    for part in ["osd-1", "versions 7 to 9", "this build speaks version 2", "upgrade Cairn on this host"] {
+    for part in ["osd-1", "versions 7 to 9", "this build speaks versions 2 to 2", "run the same release"] {
         assert!(error.contains(part), "{error}");
     }
     assert_eq!(volume.flush().await.unwrap_err().to_string(), error);
@@ -484,8 +484,7 @@ async fn a_session_that_waits_for_a_compatible_osd_loses_no_write() {
     let mut cluster = Cluster::start();
     cluster.move_primaries(OsdId(1));
     let (newer, mut refused) = newer_osd(&mut cluster, OsdId(1));
-    let options = Options { wait_for_compatible_osd: true, ..options() };
-    let volume = Volume::open(&holding(), cluster.maps.subscribe(), None, options);
+    let volume = Volume::open_waiting(&holding(), cluster.maps.subscribe(), None, options());
     let replace = async {
         refused.wait_for(|count| *count > 3).await.expect("it listens");
         newer.abort();
