@@ -1,7 +1,10 @@
 //! Little-endian fields in and out of byte strings. Decoding never panics: what is short or strange is a
 //! [`Malformed`] with words, because every byte decoded here came off a disk.
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
+use cairn_types::UnsupportedFormat;
 
 /// Bytes off the disk that do not mean what they should.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -17,19 +20,33 @@ pub enum Malformed {
         /// What it says.
         value: u64,
     },
-    /// Written by another version of Cairn, or not by Cairn.
-    #[error("{what} has format version {found}; this program reads {known}: use the Cairn that wrote it")]
-    Version {
-        /// Which structure.
-        what: &'static str,
-        /// What it says.
+    /// Another release wrote it. This is not damage.
+    #[error(transparent)]
+    Version(Box<UnsupportedFormat>),
+    /// A later release set feature bits in the superblock. This is not damage.
+    #[error(
+        "it has {field} feature bits {found:#x}, and this build supports {known:#x}; run the newer release of Cairn that \
+         wrote it, or a later one"
+    )]
+    Features {
+        /// Which set of bits.
+        field: &'static str,
+        /// The bits that are set.
         found: u64,
-        /// What is read here.
+        /// The bits that this build supports.
         known: u64,
     },
     /// More bytes follow than belong there.
     #[error("{0} bytes follow the end")]
     Trailing(usize),
+}
+
+/// Refuses a structure whose version is not among the `supported` ones.
+#[inline]
+pub(crate) fn check_version<V: Into<u32>>(what: &str, found: V, supported: RangeInclusive<V>) -> Result<(), Malformed> {
+    let (oldest, newest) = supported.into_inner();
+    UnsupportedFormat::check(found.into(), oldest.into()..=newest.into(), || what.to_owned())
+        .map_err(|unsupported| Malformed::Version(Box::new(unsupported)))
 }
 
 /// Appends fields to a byte string.

@@ -94,3 +94,11 @@ pub enum Error {
     #[error("no space left for the index")]
     NoIndexSpace,
 }
+
+impl Error {
+    /// Whether another release wrote the device in a format that this build does not read. The device is not damaged.
+    #[must_use]
+    pub fn is_unsupported_format(&self) -> bool {
+        matches!(self, Self::Malformed { malformed: Malformed::Version(_) | Malformed::Features { .. }, .. })
+    }
+}

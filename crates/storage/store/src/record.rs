@@ -14,7 +14,7 @@ use cairn_types::{
 };
 
 use crate::Few;
-use crate::codec::{Malformed, Reader, Writer, fill};
+use crate::codec::{Malformed, Reader, Writer, check_version, fill};
 use crate::key::Scope;
 
 /// Bytes of a block.
@@ -81,9 +81,7 @@ impl Header {
     /// Reads a header whose checksum is not checked yet; `None` where there is none that could be ours.
     pub(crate) fn decode(bytes: &[u8], osd_uuid: u128) -> Result<Option<(Self, u32)>, Malformed> {
         let Some(Unchecked { header, crc, version, kind }) = Self::parse(bytes, osd_uuid)? else { return Ok(None) };
-        if version != VERSION {
-            return Err(Malformed::Version { what: "WAL record", found: version.into(), known: VERSION.into() });
-        }
+        check_version("WAL record", version, VERSION..=VERSION)?;
         let sane = (1..=2).contains(&kind) && u64::from(header.blocks) >= header.meta_blocks();
         Ok(sane.then_some((header, crc)))
     }

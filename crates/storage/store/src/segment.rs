@@ -5,7 +5,7 @@ use std::ops::Range;
 use cairn_types::{SnapId, Version};
 use smallvec::SmallVec;
 
-use crate::codec::{Malformed, Reader, Writer};
+use crate::codec::{Malformed, Reader, Writer, check_version};
 
 /// Blocks in a segment: 256 KiB.
 pub const SEGMENT_BLOCKS: usize = 64;
@@ -187,9 +187,7 @@ impl Segment {
     pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
         let version = r.u8("version")?;
-        if version != VERSION {
-            return Err(Malformed::Version { what: "segment", found: version.into(), known: VERSION.into() });
-        }
+        check_version("segment", version, VERSION..=VERSION)?;
         let mut segment = Self { states: r.u128("block states")?, ..Self::default() };
         let mut placed = 0;
         for _ in 0..r.u8("extent count")? {
@@ -290,9 +288,7 @@ impl ObjectInfo {
     pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
         let version = r.u8("version")?;
-        if version != VERSION {
-            return Err(Malformed::Version { what: "object", found: version.into(), known: VERSION.into() });
-        }
+        check_version("object", version, VERSION..=VERSION)?;
         let info = Self {
             version: Version { c: cairn_types::ConfVersion(r.u64("c")?), seq: r.u64("seq")? },
             birth: SnapId(r.u64("birth")?),

@@ -7,7 +7,7 @@
 use cairn_types::{Incarnation, OsdId};
 use uuid::Uuid;
 
-use crate::codec::{Malformed, Reader, Writer};
+use crate::codec::{Malformed, Reader, Writer, check_version};
 use crate::tree::NodeRef;
 
 /// "CAIRNOSD".
@@ -127,13 +127,12 @@ impl Superblock {
         if r.u32("checksum")? != checksum(block) {
             return Ok(None);
         }
-        if version != VERSION {
-            return Err(Malformed::Version { what: "superblock", found: version.into(), known: VERSION.into() });
-        }
+        check_version("superblock", version, VERSION..=VERSION)?;
         let (compat, ro_compat, incompat) = (r.u64("compat")?, r.u64("ro_compat")?, r.u64("incompat")?);
-        for (field, bits) in [("incompat", incompat & !KNOWN_INCOMPAT), ("ro_compat", ro_compat & !KNOWN_RO_COMPAT)] {
-            if bits != 0 {
-                return Err(Malformed::Value { field, value: bits });
+        for (field, found, known) in [("incompat", incompat, KNOWN_INCOMPAT), ("ro_compat", ro_compat, KNOWN_RO_COMPAT)]
+        {
+            if found & !known != 0 {
+                return Err(Malformed::Features { field, found, known });
             }
         }
         let (sequence, mount) = (r.u64("sequence")?, r.u64("mount")?);
@@ -263,7 +262,8 @@ mod tests {
         let refused = Superblock::decode(&block).unwrap_err();
         assert_eq!(
             refused.to_string(),
-            "superblock has format version 9; this program reads 2: use the Cairn that wrote it"
+            "superblock has format version 9, and this build supports version 2; run the newer release of Cairn that \
+             wrote it, or a later one"
         );
     }
 }

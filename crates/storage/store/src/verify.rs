@@ -89,20 +89,21 @@ impl Report {
 /// Checks a device that nobody uses.
 ///
 /// # Errors
-/// Only where there is nothing to report about: the device fails or has no superblock. Everything else stands in
-/// the report.
+/// Only where there is nothing to report about: the device fails, has no superblock, or has a format that this build
+/// does not read. Everything else stands in the report.
 pub fn verify(disk: &dyn Disk) -> Result<Report, Error> {
     let superblock = read_superblock(disk)?.ok_or(Error::NotFormatted)?;
     let mut check = Check::new(disk, &superblock);
     check.report.superblocks = whole_copies(disk);
     let log = match scan(disk, &superblock) {
         Ok(log) => Some(log),
+        Err(error) if error.is_unsupported_format() => return Err(error),
         Err(error) => {
             check.report.problem(None, None, error.to_string());
             None
         }
     };
-    let store = log.and_then(|log| check.replay(&superblock, &log));
+    let store = log.map_or(Ok(None), |log| check.replay(&superblock, &log))?;
     check.index(&superblock, store.as_ref());
     if let Some(store) = &store {
         check.replayed(store);
@@ -140,7 +141,7 @@ impl<'a> Check<'a> {
     }
 
     /// The log, replayed in memory.
-    fn replay(&mut self, superblock: &Superblock, log: &Log) -> Option<Store> {
+    fn replay(&mut self, superblock: &Superblock, log: &Log) -> Result<Option<Store>, Error> {
         self.report.records = log.records.len() as u64;
         match Store::replayed(self.disk, superblock, log) {
             Ok((store, lost)) => {
@@ -148,11 +149,12 @@ impl<'a> Check<'a> {
                     let what = "its bytes in the log do not match their checksum; a peer has them".to_owned();
                     self.report.problem(Some(object), Some(offset.into()), what);
                 }
-                Some(store)
+                Ok(Some(store))
             }
+            Err(error) if error.is_unsupported_format() => Err(error),
             Err(error) => {
                 self.report.problem(None, None, format!("the log cannot be replayed: {error}"));
-                None
+                Ok(None)
             }
         }
     }

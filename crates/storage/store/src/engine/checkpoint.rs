@@ -24,7 +24,7 @@ use super::dirty::nodes_for;
 use super::pace::{self, Pace};
 use super::slice::Slice;
 use super::{LogPosition, PgRow, Planned, Purpose, Store, Waiter};
-use crate::codec::{Malformed, Reader, Writer};
+use crate::codec::{Malformed, Reader, Writer, check_version};
 use crate::error::Error;
 use crate::io::IoOp;
 use crate::key::RowKey;
@@ -412,8 +412,5 @@ pub(super) fn decode_pg_row(value: &[u8]) -> Result<PgRow, Malformed> {
 }
 
 fn row_version(r: &mut Reader<'_>) -> Result<(), Malformed> {
-    match r.u8("row version")? {
-        ROW_VERSION => Ok(()),
-        found => Err(Malformed::Version { what: "row", found: found.into(), known: ROW_VERSION.into() }),
-    }
+    check_version("row", r.u8("row version")?, ROW_VERSION..=ROW_VERSION)
 }

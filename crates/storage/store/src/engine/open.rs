@@ -20,7 +20,7 @@ use crate::error::Error;
 use crate::format::{read_superblock, write_superblock};
 use crate::key::{RowKey, Scope};
 use crate::scan::{Log, scan};
-use crate::segment::{Block, Segment};
+use crate::segment::{Block, ObjectInfo, Segment};
 use crate::superblock::{Identity, Superblock};
 use crate::transaction::LoadedPg;
 use crate::tree::NodeCache;
@@ -145,7 +145,8 @@ pub(super) fn read_index(disk: &dyn Disk, superblock: &Superblock, used: &mut Us
                     }
                 }
             }
-            RowKey::Object(..) => {}
+            // Decoded here so that an unsupported version stops the store before it writes.
+            RowKey::Object(..) => _ = ObjectInfo::decode(value).map_err(|malformed| row_error(&row, malformed))?,
             RowKey::Attribute(..) | RowKey::Log(..) => {
                 if chunk == 0 {
                     finish(&mut content, partial.take())?;

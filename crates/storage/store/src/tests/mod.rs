@@ -14,5 +14,6 @@ mod planted;
 mod random;
 mod rot;
 mod space;
+mod versions;
 mod words;
 mod world;

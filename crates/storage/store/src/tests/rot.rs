@@ -299,7 +299,7 @@ fn a_disk_of_version_1_is_neither_opened_nor_formatted() {
             [format(&disk, &options).err(), open(&disk, Config::default()).err(), read_superblock(&disk).err()]
         {
             let words = refused.expect("it is refused").to_string();
-            assert!(words.contains("has format version 1; this program reads 2"), "{words}");
+            assert!(words.contains("has format version 1, and this build supports version 2"), "{words}");
         }
     }
 }

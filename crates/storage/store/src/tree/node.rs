@@ -6,7 +6,7 @@ use bytes::Bytes;
 use cairn_disk::BufferPool;
 use smallvec::SmallVec;
 
-use crate::codec::{Malformed, Reader, Writer, fill};
+use crate::codec::{Malformed, Reader, Writer, check_version, fill};
 
 /// Bytes of a node on the device.
 pub(crate) const NODE_SIZE: usize = 4096;
@@ -122,9 +122,7 @@ impl Node {
             return Err(Malformed::Value { field: "node magic", value: magic.into() });
         }
         let version = r.u8("node version")?;
-        if version != VERSION {
-            return Err(Malformed::Version { what: "index node", found: version.into(), known: VERSION.into() });
-        }
+        check_version("index node", version, VERSION..=VERSION)?;
         let (level, count) = (r.u8("node level")?, r.u16("node count")?);
         r.raw(24, "node header")?;
         if level > 0 && count == 0 {
