@@ -51,6 +51,7 @@ macro_rules! features {
 features! {
     ScopedHandles = 2, "scoped-handles", "CSI handles that carry the cluster's id";
     MuteNewChecks = 2, "mute-new-checks", "mutes of health checks that release 0.1.0 does not have";
+    MaskedWal = 3, "masked-wal", "an OSD write-ahead log format that volume data cannot imitate";
 }
 
 /// The replicated number that gates every new format and behaviour. It never goes down.

@@ -11,7 +11,7 @@ use cairn_store::{Io, Rejection, Store, Token, Usage};
 use cairn_types::map::ClusterMap;
 use cairn_types::peer::Room;
 use cairn_types::scrub::ScrubOutcome;
-use cairn_types::{Epoch, Incarnation, OsdId};
+use cairn_types::{Epoch, Feature, Incarnation, OsdId};
 use mio::{Events, Poll};
 use rustc_hash::FxHashMap;
 use rustix::time::{ClockId, clock_gettime};
@@ -102,12 +102,13 @@ impl Shard {
         own: OsdId,
         poll: Poll,
         network: Network,
-        store: Store,
+        mut store: Store,
         mut core: OsdCore,
         disk_io: DiskIo,
         inbox: Arc<Inbox>,
         ask: mpsc::Sender<Question>,
     ) -> Self {
+        store.set_secret(uuid::Uuid::new_v4().as_u128());
         // Nothing is let in before there is known to be room for it.
         let told_room = room(&store.usage(), Room::ForData);
         core.handle_space(now(), told_room);
@@ -277,6 +278,9 @@ impl Shard {
             Fact::Map(map) => {
                 if let Some(figures) = self.requests.figures() {
                     figures.follow(&map, self.own);
+                }
+                if map.allows(Feature::MaskedWal) {
+                    self.store.convert_log();
                 }
                 self.network.handle_peers(map.epoch, peers(&map, self.own));
                 self.core.handle_map(now, map);
@@ -506,7 +510,9 @@ mod tests {
     use cairn_disk::{BufferPool, Disk, SimDisk};
     use cairn_osd_core::{CasToken, Config};
     use cairn_rpc::Local;
-    use cairn_store::FormatOptions;
+    use cairn_store::superblock::COPIES;
+    use cairn_store::{FormatOptions, IoOp};
+    use cairn_types::ClusterVersion;
     use mio::Waker;
     use uuid::Uuid;
 
@@ -528,6 +534,17 @@ mod tests {
         let (core, _) = OsdCore::load(Config::new(osd, incarnation, epoch), 1, now(), Epoch(0), Vec::new());
         let (ask, questions) = mpsc::channel(1);
         (Shard::new(osd, poll, network, opened.store, core, disk_io, inbox, ask), questions)
+    }
+
+    #[test]
+    fn the_log_is_converted_only_when_the_map_allows_it() {
+        let (mut shard, _questions) = shard();
+        for (cluster_version, converts) in [(ClusterVersion::FIRST, false), (Feature::MaskedWal.version(), true)] {
+            let map = ClusterMap { cluster_version, ..ClusterMap::clone(shard.core.map()) };
+            assert!(shard.handle_fact(now(), Fact::Map(Arc::new(map))).is_ok());
+            let is_superblock = |io: Io| matches!(io.op, IoOp::Write { offset, .. } if COPIES.contains(&offset));
+            assert_eq!(std::iter::from_fn(|| shard.store.poll_io()).any(is_superblock), converts);
+        }
     }
 
     #[test]

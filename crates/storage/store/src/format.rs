@@ -82,6 +82,7 @@ pub fn format(disk: &dyn Disk, options: &FormatOptions) -> Result<(), Error> {
             written_through,
             durable_lsn: 0,
         },
+        masked_log: None,
     };
     write_superblock(disk, &superblock)
 }

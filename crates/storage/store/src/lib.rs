@@ -13,6 +13,7 @@ mod error;
 mod format;
 mod io;
 mod key;
+mod mask;
 pub mod planted;
 mod record;
 mod scan;

@@ -33,4 +33,8 @@ cairn_types::planted_bugs! {
     ForgetDropped, "forget-dropped";
     /// Replay takes the first record that does not follow for the end, whatever lies behind it.
     CutAtRot, "cut-at-rot";
+    /// A masked record is written while the first superblock with the `incompat` bit is not durable.
+    RecordBeforeIncompat, "record-before-incompat";
+    /// The conversion puts the `incompat` bit in one copy of the superblock only.
+    IncompatInOneCopy, "incompat-in-one-copy";
 }

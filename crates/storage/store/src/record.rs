@@ -1,8 +1,8 @@
 //! One record of the WAL: the bytes of a header, of transactions, and of the data they carry.
 //!
 //! A record starts on a 4 KiB block: header and transactions, padded to whole blocks, then the data blocks. The
-//! header's checksum covers header and transactions; each data block has the checksum that its transaction names.
-//! `docs/design/disk-format.md` has the offsets.
+//! header's checksum covers header and transactions as they are on the disk; each data block has the checksum that its
+//! transaction names. `docs/design/disk-format.md` has the offsets.
 
 use std::sync::Arc;
 
@@ -16,13 +16,16 @@ use cairn_types::{
 use crate::Few;
 use crate::codec::{Malformed, Reader, Writer, check_version, fill};
 use crate::key::Scope;
+use crate::mask::Mask;
 
 /// Bytes of a block.
 pub(crate) const BLOCK: usize = 4096;
 /// "CWAL".
 pub(crate) const MAGIC: u32 = u32::from_le_bytes(*b"CWAL");
-/// The record format.
-pub(crate) const VERSION: u16 = 1;
+/// The record format before the log is converted.
+const PLAIN_VERSION: u16 = 1;
+/// The record format after it.
+pub(crate) const MASKED_VERSION: u16 = 2;
 /// Bytes of the header.
 pub(crate) const HEADER: usize = 96;
 
@@ -45,9 +48,15 @@ pub(crate) struct Header {
     /// The highest lsn whose flush had completed when this record was built.
     pub(crate) durable_lsn: u64,
     pub(crate) transactions: u32,
+    /// `None` in version 1.
+    pub(crate) mask: Option<Mask>,
 }
 
 impl Header {
+    pub(crate) fn version(&self) -> u16 {
+        if self.mask.is_some() { MASKED_VERSION } else { PLAIN_VERSION }
+    }
+
     /// Blocks before the data.
     pub(crate) fn meta_blocks(&self) -> u64 {
         u64::from(self.meta_len).div_ceil(BLOCK as u64)
@@ -57,11 +66,12 @@ impl Header {
     pub(crate) fn seal(&self, transactions: &[u8], pool: &BufferPool) -> (Bytes, u32) {
         let kind: u16 = if self.filler { 2 } else { 1 };
         let counts = [self.prev_crc, self.meta_len, self.blocks, self.transactions].map(u32::to_le_bytes);
-        let lives = [self.mount, self.incarnation, self.durable_lsn, 0, 0].map(u64::to_le_bytes);
+        let (log_id, salt) = self.mask.map_or((0, 0), |mask| (mask.log_id, mask.salt));
+        let lives = [self.mount, self.incarnation, self.durable_lsn, log_id, salt].map(u64::to_le_bytes);
         let mut blocks = pool.take(self.meta_len as usize);
         let parts: [&[u8]; 9] = [
             &MAGIC.to_le_bytes(),
-            &VERSION.to_le_bytes(),
+            &self.version().to_le_bytes(),
             &kind.to_le_bytes(),
             // Checksum, shard, flags.
             &[0; 8],
@@ -73,6 +83,9 @@ impl Header {
         ];
         fill(&mut blocks, parts);
         let meta = &mut blocks[..self.meta_len as usize];
+        if let Some(mask) = self.mask {
+            mask.apply(&mut meta[HEADER..]);
+        }
         let crc = checksum(meta);
         meta[8..12].copy_from_slice(&crc.to_le_bytes());
         (blocks.freeze(), crc)
@@ -81,7 +94,7 @@ impl Header {
     /// Reads a header whose checksum is not checked yet; `None` where there is none that could be ours.
     pub(crate) fn decode(bytes: &[u8], osd_uuid: u128) -> Result<Option<(Self, u32)>, Malformed> {
         let Some(Unchecked { header, crc, version, kind }) = Self::parse(bytes, osd_uuid)? else { return Ok(None) };
-        check_version("WAL record", version, VERSION..=VERSION)?;
+        check_version("WAL record", version, PLAIN_VERSION..=MASKED_VERSION)?;
         let sane = (1..=2).contains(&kind) && u64::from(header.blocks) >= header.meta_blocks();
         Ok(sane.then_some((header, crc)))
     }
@@ -106,6 +119,7 @@ impl Header {
             mount: r.u64("mount")?,
             incarnation: r.u64("incarnation")?,
             durable_lsn: r.u64("durable lsn")?,
+            mask: Some(Mask { log_id: r.u64("log id")?, salt: r.u64("salt")? }).filter(|_| version != PLAIN_VERSION),
         };
         let ours = uuid == osd_uuid && header.meta_len as usize >= HEADER;
         Ok(ours.then_some(Unchecked { header, crc, version, kind }))
@@ -429,6 +443,7 @@ pub(crate) fn example_header() -> Header {
         incarnation: 7,
         durable_lsn: 41,
         transactions: 1,
+        mask: None,
     }
 }
 

@@ -3,6 +3,7 @@
 //!
 //! A ring written by release 0.1.0 can hold volume data that looks like a record. So a block counts as a record only
 //! if its position supports that too: it continues the chain, or it passes the tests of [`find_witness`].
+//! From the conversion on it also needs the log id, which such data cannot have.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +11,11 @@ use cairn_disk::Disk;
 use cairn_types::block_checksum;
 use cairn_types::peer::EntryOp;
 
-use crate::codec::Reader;
+use crate::codec::{Malformed, Reader};
 use crate::error::Error;
 use crate::planted::{Bug, planted};
 use crate::record::{HEADER, Header, PieceTo, TxnImage, Unchecked, checksum};
-use crate::superblock::Superblock;
+use crate::superblock::{MaskedLog, Superblock};
 
 /// One valid record.
 #[derive(Debug)]
@@ -84,10 +85,22 @@ fn next_record(disk: &dyn Disk, superblock: &Superblock, log: &Log) -> Result<Op
     if header.lsn != log.next_lsn || header.prev_crc != log.prev_crc {
         return Ok(None);
     }
+    let masked = superblock.masked_log.filter(|masked| header.lsn >= masked.first_lsn);
+    if masked.is_some_and(|masked| !has_log_id(&header, masked)) {
+        return Ok(None);
+    }
     let Some(meta) = read_meta(disk, superblock, pos, &header, crc)? else { return Ok(None) };
-    let decoded = Header::decode(&meta, uuid)
-        .map_err(|malformed| Error::Malformed { place: format!("the record at ring offset {pos}"), malformed })?;
+    let refuse = |malformed| Error::Malformed { place: format!("the record at ring offset {pos}"), malformed };
+    let decoded = Header::decode(&meta, uuid).map_err(refuse)?;
+    if header.mask.is_some() && masked.is_none() {
+        let field = "the version of a record that precedes the log's conversion";
+        return Err(refuse(Malformed::Value { field, value: header.version().into() }));
+    }
     Ok(decoded.filter(|_| fits(superblock, pos, header.blocks.into())).map(|(header, crc)| (header, crc, meta)))
+}
+
+fn has_log_id(header: &Header, masked: MaskedLog) -> bool {
+    header.mask.is_some_and(|mask| mask.log_id == masked.id.get())
 }
 
 /// Whether so many blocks from `pos` on lie inside the ring.
@@ -129,8 +142,12 @@ pub(crate) fn read_blocks(disk: &dyn Disk, offset: u64, bytes: &mut [u8]) -> Res
 }
 
 fn decode_transactions(header: &Header, meta: &[u8]) -> Result<Vec<TxnImage>, Error> {
-    let mut r = Reader::new(&meta[HEADER..]);
-    let decode = |r: &mut Reader<'_>| -> Result<Vec<TxnImage>, crate::Malformed> {
+    let mut plain = meta[HEADER..].to_vec();
+    if let Some(mask) = header.mask {
+        mask.apply(&mut plain);
+    }
+    let mut r = Reader::new(&plain);
+    let decode = |r: &mut Reader<'_>| -> Result<Vec<TxnImage>, Malformed> {
         (0..header.transactions).map(|_| TxnImage::decode(r)).collect()
     };
     let transactions = decode(&mut r).and_then(|transactions| r.finish().map(|()| transactions));
@@ -142,6 +159,8 @@ fn decode_transactions(header: &Header, meta: &[u8]) -> Result<Vec<TxnImage>, Er
 fn check_end(disk: &dyn Disk, superblock: &Superblock, log: &Log, rest: u64) -> Result<(), Error> {
     let witness = if log.durable_lsn >= log.next_lsn {
         Some(log.durable_lsn)
+    } else if let Some(masked) = superblock.masked_log.filter(|masked| masked.first_lsn > log.next_lsn) {
+        Some(masked.first_lsn)
     } else {
         find_witness(disk, superblock, log, &headers_ahead(disk, superblock, log.head, rest)?)?
     };
@@ -174,6 +193,7 @@ fn headers_ahead(disk: &dyn Disk, superblock: &Superblock, head: u64, rest: u64)
             let pos = start + i * 4096;
             if let Ok(Some((header, crc))) = Header::decode(block, uuid)
                 && fits(superblock, pos, header.blocks.into())
+                && superblock.masked_log.is_none_or(|masked| has_log_id(&header, masked))
             {
                 candidates.push(Candidate { distance: done / 4096 + i, pos, header, crc });
             }

@@ -4,6 +4,8 @@
 //! with the higher sequence counts; the other one is the state before it. `docs/design/disk-format.md` has the
 //! offsets, and a test holds this file against it.
 
+use std::num::NonZeroU64;
+
 use cairn_types::{Incarnation, OsdId};
 use uuid::Uuid;
 
@@ -64,6 +66,15 @@ pub struct Checkpoint {
     pub durable_lsn: u64,
 }
 
+/// The conversion to the masked log. It never changes once it is durable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MaskedLog {
+    /// Random; every masked record carries it.
+    pub id: NonZeroU64,
+    /// Records from this one on are masked. All earlier ones were flushed before the conversion.
+    pub first_lsn: u64,
+}
+
 /// Everything in the superblock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Superblock {
@@ -81,11 +92,15 @@ pub struct Superblock {
     pub shards: Vec<ShardLayout>,
     /// Where replay starts.
     pub checkpoint: Checkpoint,
+    /// `None` while release 0.1.0 can read the device.
+    pub masked_log: Option<MaskedLog>,
 }
 
-/// Feature bits of this program: none yet. An unknown `incompat` bit refuses the disk, an unknown `ro_compat` bit
+/// The `incompat` bit of [`Superblock::masked_log`].
+const MASKED_LOG: u64 = 1;
+/// Feature bits of this program. An unknown `incompat` bit refuses the disk, an unknown `ro_compat` bit
 /// refuses it too because opening writes, an unknown `compat` bit is kept and ignored.
-const KNOWN_INCOMPAT: u64 = 0;
+const KNOWN_INCOMPAT: u64 = MASKED_LOG;
 const KNOWN_RO_COMPAT: u64 = 0;
 
 impl Superblock {
@@ -94,7 +109,7 @@ impl Superblock {
     pub fn encode(&self) -> Vec<u8> {
         let mut w = Writer::default();
         w.u64(MAGIC).u16(VERSION).u16(0).u32(0); // checksum at 12, filled in below
-        w.u64(self.compat).u64(KNOWN_RO_COMPAT).u64(KNOWN_INCOMPAT);
+        w.u64(self.compat).u64(0).u64(self.masked_log.map_or(0, |_| MASKED_LOG));
         w.u64(self.sequence).u64(self.mount);
         w.raw(self.identity.cluster.as_bytes()).raw(self.identity.osd_uuid.as_bytes());
         w.u32(self.identity.osd.map_or(u32::MAX, |osd| osd.0)).u32(0).u64(self.identity.incarnation.0);
@@ -106,6 +121,9 @@ impl Superblock {
         w.u16(self.shards.len() as u16).u16(0).u32(0);
         for shard in &self.shards {
             w.u64(shard.ring_start).u64(shard.ring_len).u64(shard.area_start).u64(shard.area_len);
+        }
+        if let Some(masked) = self.masked_log {
+            w.u64(masked.id.get()).u64(masked.first_lsn);
         }
         w.bytes.resize(4096, 0);
         let crc = checksum(&w.bytes);
@@ -152,7 +170,8 @@ impl Superblock {
         if ring_pos >= shards[0].ring_len || !ring_pos.is_multiple_of(4096) {
             return Err(Malformed::Value { field: "ring position", value: ring_pos });
         }
-        Ok(Some(Self { sequence, mount, identity, device_len, compat, shards, checkpoint }))
+        let masked_log = (incompat & MASKED_LOG != 0).then(|| decode_masked_log(&mut r)).transpose()?;
+        Ok(Some(Self { sequence, mount, identity, device_len, compat, shards, checkpoint, masked_log }))
     }
 
     /// Where the next write of this superblock goes.
@@ -175,6 +194,11 @@ fn decode_identity(r: &mut Reader<'_>) -> Result<Identity, Malformed> {
     r.u32("padding")?;
     let incarnation = Incarnation(r.u64("incarnation")?);
     Ok(Identity { cluster, osd_uuid, osd: (osd != u32::MAX).then_some(OsdId(osd)), incarnation })
+}
+
+fn decode_masked_log(r: &mut Reader<'_>) -> Result<MaskedLog, Malformed> {
+    let id = NonZeroU64::new(r.u64("log id")?).ok_or(Malformed::Value { field: "log id", value: 0 })?;
+    Ok(MaskedLog { id, first_lsn: r.u64("first masked lsn")? })
 }
 
 fn decode_shard(r: &mut Reader<'_>, device_len: u64) -> Result<ShardLayout, Malformed> {
@@ -229,6 +253,7 @@ pub(crate) fn example() -> Superblock {
             written_through: 1 << 22,
             durable_lsn: 76,
         },
+        masked_log: NonZeroU64::new(0x1122_3344_5566_7788).map(|id| MaskedLog { id, first_lsn: 70 }),
     }
 }
 

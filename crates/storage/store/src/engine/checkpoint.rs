@@ -176,7 +176,7 @@ impl Store {
             last_row: None,
             slice: Slice::default(),
             unsettled: None,
-            rewrite: Some(Rewrite::new(self.root, number, self.pool.clone())),
+            rewrite: Some(Rewrite::new(self.root, number, self.node_salt(number), self.pool.clone())),
             finished: None,
             node_writes: 0,
             relogs,

@@ -1,6 +1,7 @@
 //! Drafts: what the steps of one transaction do to each block, before fresh blocks are chosen. Each step sees the segments as
 //! the steps before it left them; nothing of the store changes, so a transaction that must wait is simply drafted again.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use super::BlockChange;
 use super::view::{replace, split};
 use crate::Few;
 use crate::key::Key;
+use crate::mask::resembles_log_id;
 use crate::planted::{Bug, planted};
 use crate::record::looks_like_header;
 use crate::segment::{Block, SEGMENT_BLOCKS, Segment};
@@ -24,7 +26,7 @@ pub(super) enum Route {
     /// Straight to fresh blocks.
     Placed,
     /// Through the ring, except for blocks that look like a record header: those go straight to fresh blocks.
-    Inline,
+    Inline { log_id: Option<NonZeroU64> },
     /// Through the ring without exception, as release 0.1.0 writes.
     #[cfg(test)]
     AllInline,
@@ -34,7 +36,9 @@ impl Route {
     fn inlines(self, block: &[u8]) -> bool {
         match self {
             Self::Placed => false,
-            Self::Inline => !looks_like_header(block),
+            Self::Inline { log_id } => {
+                !looks_like_header(block) && !log_id.is_some_and(|id| resembles_log_id(block, id))
+            }
             #[cfg(test)]
             Self::AllInline => true,
         }

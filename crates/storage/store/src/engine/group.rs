@@ -63,7 +63,7 @@ impl Draft {
 
 impl Store {
     pub(super) fn build_group(&mut self) {
-        if self.group.is_some() || (self.planned.is_empty() && self.relogs.is_empty()) {
+        if self.group.is_some() || self.log_is_paused() || (self.planned.is_empty() && self.relogs.is_empty()) {
             return;
         }
         let (relogging, record_max) = (!self.relogs.is_empty(), self.record_max());
@@ -85,7 +85,9 @@ impl Store {
             // end: block numbers in pieces count from the first data block.
             let start = draft.meta.bytes.len();
             image_of(&planned, &mut draft.data).encode(&mut draft.meta);
-            draft.shift_lookalikes(start);
+            if self.superblock.masked_log.is_none() {
+                draft.shift_lookalikes(start);
+            }
             draft.transactions.push_back(planned);
         }
         let reserve = if relogging { 0 } else { self.ring.len / 4 };
@@ -160,6 +162,7 @@ impl Store {
             incarnation: identity.incarnation.0,
             durable_lsn: self.ring.durable_lsn,
             transactions,
+            mask: self.next_mask(),
         }
     }
 

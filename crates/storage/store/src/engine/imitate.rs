@@ -4,7 +4,7 @@ use bytes::Bytes;
 use cairn_disk::BufferPool;
 
 use super::Store;
-use crate::record::{HEADER, Header, VERSION, checksum};
+use crate::record::{HEADER, Header, MASKED_VERSION, checksum};
 use crate::superblock::Superblock;
 use crate::tree;
 
@@ -34,15 +34,15 @@ impl Imitator {
     /// A block of the given kind (modulo [`Self::KINDS`]). After the prefix it repeats `fill`.
     #[must_use]
     pub fn block(&self, kind: u64, fill: u64) -> Bytes {
-        let next = self.next.clone();
+        let (next, version) = (self.next.clone(), self.next.version());
         let kind = kind % Self::KINDS;
         let mut block = match kind {
             // The next record: valid, of a newer version, with malformed transactions, with absurd lengths.
-            0 => record(&next, VERSION),
-            1 => record(&next, VERSION + 1),
-            2 => record(&Header { transactions: 3, ..next }, VERSION),
-            3 => record(&Header { blocks: 0, ..next }, VERSION),
-            4 => record(&Header { meta_len: u32::MAX, blocks: u32::MAX, ..next }, VERSION),
+            0 => record(&next, version),
+            1 => record(&next, MASKED_VERSION + 1),
+            2 => record(&Header { transactions: 3, ..next }, version),
+            3 => record(&Header { blocks: 0, ..next }, version),
+            4 => record(&Header { meta_len: u32::MAX, blocks: u32::MAX, ..next }, version),
             5 => record(&Header { osd_uuid: 0, lsn: 0, ..next }, 9),
             6 => return self.witness(1, fill),
             7 => return self.witness(3, fill),
@@ -50,7 +50,9 @@ impl Imitator {
             9 => {
                 let root = self.superblock.checkpoint.root.map_or(0, |root| root.block);
                 let checkpoint = self.superblock.checkpoint.number + 1;
-                tree::Header { level: 0, count: 0, checkpoint, block: root }.seal(&[], BufferPool::shared()).to_vec()
+                tree::Header { level: 0, count: 0, checkpoint, block: root, salt: 0 }
+                    .seal(&[], BufferPool::shared())
+                    .to_vec()
             }
             _ => Superblock { sequence: self.superblock.sequence + 2, ..self.superblock.clone() }.encode(),
         };
@@ -66,7 +68,7 @@ impl Imitator {
     #[must_use]
     pub fn witness(&self, ahead: u64, fill: u64) -> Bytes {
         let lsn = self.next.lsn + ahead;
-        let mut block = record(&Header { lsn, durable_lsn: lsn - 1, ..self.next.clone() }, VERSION);
+        let mut block = record(&Header { lsn, durable_lsn: lsn - 1, ..self.next.clone() }, self.next.version());
         fill_tail(&mut block, fill);
         block.into()
     }

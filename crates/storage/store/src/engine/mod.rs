@@ -19,6 +19,7 @@
 mod apply;
 mod check;
 mod checkpoint;
+mod convert;
 mod deferred;
 mod dirty;
 mod draft;
@@ -51,6 +52,7 @@ use crate::codec::Writer;
 use crate::error::Error;
 use crate::io::{Io, IoId, IoOp, IoResult};
 use crate::key::{Key, RowKey};
+use crate::mask::Secret;
 use crate::record::Origin;
 use crate::segment::{Block, ObjectInfo, Segment};
 use crate::superblock::{Identity, Superblock};
@@ -243,6 +245,7 @@ enum Purpose {
     NodeWrite,
     Deferred { blocks: Range<u64> },
     Superblock,
+    Conversion,
     Sync { waiters: Vec<Waiter> },
     Data { read: u64, first: usize, blocks: Range<u64> },
     Prewrite { blocks: u64 },
@@ -295,6 +298,8 @@ pub struct Store {
     /// Memory for bytes that one step writes and reads.
     scratch: Writer,
     failed: Option<Error>,
+    secret: Secret,
+    conversion: Option<convert::Conversion>,
     /// Writes the ring as release 0.1.0 does, for tests of the reader.
     #[cfg(test)]
     pub(crate) inlines_lookalikes: bool,
@@ -463,6 +468,7 @@ impl Store {
             (Purpose::NodeWrite, Ok(_)) => self.checkpoint_node_written(),
             (Purpose::Deferred { blocks }, Ok(_)) => self.deferred_written(blocks),
             (Purpose::Superblock, Ok(_)) => self.checkpoint_durable(),
+            (Purpose::Conversion, Ok(_)) => self.conversion_copy_durable(),
             (Purpose::Sync { waiters }, Ok(_)) => self.synced(&waiters),
         }
     }
@@ -471,6 +477,7 @@ impl Store {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         let busy = self.group.is_some()
+            || self.conversion.is_some()
             || self.checkpoint.as_ref().is_some_and(checkpoint::Run::hurries)
             || self.checkpoint_wanted;
         self.flight.is_empty()
@@ -556,6 +563,7 @@ impl Store {
     fn advance_requests(&mut self) {
         self.plan_ready();
         self.plan_notes();
+        self.step_conversion();
         self.build_group();
     }
 

@@ -19,6 +19,7 @@ use crate::codec::Writer;
 use crate::error::Error;
 use crate::format::{read_superblock, write_superblock};
 use crate::key::{RowKey, Scope};
+use crate::mask::Secret;
 use crate::scan::{Log, scan};
 use crate::segment::{Block, ObjectInfo, Segment};
 use crate::superblock::{Identity, Superblock};
@@ -226,6 +227,8 @@ impl Store {
             config,
             pool: BufferPool::shared().clone(),
             failed: None,
+            secret: Secret::default(),
+            conversion: None,
             #[cfg(test)]
             inlines_lookalikes: false,
             next_io: 1,

@@ -183,7 +183,7 @@ impl Store {
         match small {
             #[cfg(test)]
             true if self.inlines_lookalikes => Route::AllInline,
-            true => Route::Inline,
+            true => Route::Inline { log_id: self.superblock.masked_log.map(|masked| masked.id) },
             false => Route::Placed,
         }
     }

@@ -7,7 +7,7 @@ use cairn_types::{ObjectId, PgId};
 use super::harness::{DISK_LEN, Rng, appended, bytes, formatted, pg, write, zero};
 use super::random::{join_slice, joins, objects};
 use super::world::{POLICIES, World};
-use crate::Transaction;
+use crate::{Transaction, read_superblock};
 
 const PGS: u32 = 3;
 
@@ -103,6 +103,23 @@ fn later_lives_survive_a_cut_at_every_io() {
 fn random_histories_survive_a_cut_at_every_io() {
     let images: u64 = (0..seeds(60) / 10).map(every_io).sum();
     assert!(images > 300 * (seeds(60) / 10), "{images} images");
+}
+
+/// The conversion begins at each of the first I/Os of a history with many checkpoints.
+#[test]
+fn conversions_survive_a_cut_at_every_io() {
+    for seed in 0..seeds(60) / 3 {
+        let mut world = new_world(2000 + seed);
+        (world.convert_after, world.checkpoints) = (Some(seed % 20), 50);
+        while world.convert_after != Some(0) {
+            world.operate();
+        }
+        world.images = 2;
+        world.operate();
+        world.operate();
+        world.settle();
+        assert!(read_superblock(&world.bench.disk).unwrap().unwrap().masked_log.is_some(), "seed {seed}");
+    }
 }
 
 /// Each layer of a PG gets a long write, zeros and a short write, which cover those of the layer below in part.

@@ -10,9 +10,10 @@ use cairn_types::{ConfVersion, Version};
 use super::harness::{entry, object, pg};
 use crate::codec::Writer;
 use crate::key::{Key, Part, RowKey};
-use crate::record::{Origin, Piece, PieceTo, TxnImage, encode_entry, encode_pieces, example_header};
+use crate::mask::Mask;
+use crate::record::{Header, Origin, Piece, PieceTo, TxnImage, encode_entry, encode_pieces, example_header};
 use crate::segment::{Block, Segment};
-use crate::superblock::{COPIES, REGIONS_START, example};
+use crate::superblock::{COPIES, REGIONS_START, Superblock, example};
 use crate::tree;
 
 const DOCUMENT: &str = include_str!("../../../../../docs/design/disk-format.md");
@@ -65,7 +66,7 @@ fn the_superblock_is_as_described() {
         ("checksum", &bytes[12..16]),
         ("compat", &le(s.compat)),
         ("ro_compat", &le(0)),
-        ("incompat", &le(0)),
+        ("incompat", &le(1)),
         ("sequence", &le(s.sequence)),
         ("mount", &le(s.mount)),
         ("cluster", s.identity.cluster.as_bytes()),
@@ -86,8 +87,12 @@ fn the_superblock_is_as_described() {
         ("ring_len", &le(shard.ring_len)),
         ("area_start", &le(shard.area_start)),
     ];
-    let last: (&str, &[u8]) = ("area_len", &le(shard.area_len));
-    hold("Superblock", &bytes, &[&fields[..], &[last]].concat());
+    let masked = s.masked_log.unwrap();
+    let last: [(&str, &[u8]); 3] =
+        [("area_len", &le(shard.area_len)), ("log_id", &le(masked.id.get())), ("first_masked", &le(masked.first_lsn))];
+    hold("Superblock", &bytes, &[&fields[..], &last].concat());
+    let plain = Superblock { masked_log: None, ..s.clone() }.encode();
+    assert!(plain[32..40].iter().chain(&plain[208..]).all(|byte| *byte == 0));
     assert_eq!((COPIES, REGIONS_START), ([0, 64 << 10], 1 << 20));
     let mut zeroed = bytes.clone();
     zeroed[12..16].fill(0);
@@ -96,12 +101,20 @@ fn the_superblock_is_as_described() {
 
 #[test]
 fn the_record_header_is_as_described() {
-    let h = example_header();
-    let (bytes, crc) = h.seal(b"hello", BufferPool::shared());
+    hold_record(&example_header(), 1, [0, 0], b"hello");
+    // The first two outputs of SplitMix64 for this seed, from its reference implementation.
+    let stream = [6_457_827_717_110_365_317u64, 3_203_168_211_198_807_973].map(u64::to_le_bytes);
+    let masked: Vec<u8> = b"hello, world".iter().zip(stream.as_flattened()).map(|(byte, key)| byte ^ key).collect();
+    let mask = Some(Mask { log_id: 77, salt: 1_234_567 });
+    hold_record(&Header { mask, meta_len: 96 + 12, ..example_header() }, 2, [77, 1_234_567], &masked);
+}
+
+fn hold_record(h: &Header, version: u8, [log_id, salt]: [u64; 2], on_disk: &[u8]) {
+    let (bytes, crc) = h.seal(&b"hello, world"[..on_disk.len()], BufferPool::shared());
     let le = |n: u64| n.to_le_bytes();
-    let fields: [(&str, &[u8]); 15] = [
+    let fields: [(&str, &[u8]); 17] = [
         ("magic", b"CWAL"),
-        ("version", &[1, 0]),
+        ("version", &[version, 0]),
         ("kind", &[1, 0]),
         ("checksum", &crc.to_le_bytes()),
         ("shard", &[0, 0]),
@@ -115,9 +128,11 @@ fn the_record_header_is_as_described() {
         ("mount", &le(h.mount)),
         ("incarnation", &le(h.incarnation)),
         ("durable_lsn", &le(h.durable_lsn)),
+        ("log_id", &le(log_id)),
+        ("salt", &le(salt)),
     ];
     hold("Record", &bytes, &fields);
-    assert_eq!(&bytes[96..101], b"hello");
+    assert_eq!(&bytes[96..h.meta_len as usize], on_disk);
     let mut zeroed = bytes[..h.meta_len as usize].to_vec();
     zeroed[8..12].fill(0);
     assert_eq!(crc32c::crc32c(&zeroed), crc);
@@ -127,15 +142,16 @@ fn the_record_header_is_as_described() {
 fn the_node_header_is_as_described() {
     let mut entries = Writer::default();
     tree::put_row((b"key", b"value"), &mut entries);
-    let bytes =
-        tree::Header { level: 0, count: 1, checkpoint: 12, block: 77 }.seal(&entries.bytes, &BufferPool::new(0));
-    let fields: [(&str, &[u8]); 6] = [
+    let bytes = tree::Header { level: 0, count: 1, checkpoint: 12, block: 77, salt: 5 }
+        .seal(&entries.bytes, &BufferPool::new(0));
+    let fields: [(&str, &[u8]); 7] = [
         ("magic", b"CIDX"),
         ("version", &[1]),
         ("level", &[0]),
         ("count", &[1, 0]),
         ("checkpoint", &12u64.to_le_bytes()),
         ("block", &77u64.to_le_bytes()),
+        ("salt", &5u64.to_le_bytes()),
     ];
     hold("Index", &bytes, &fields);
     assert_eq!(&bytes[32..44], b"\x03\0\x05\0keyvalue");

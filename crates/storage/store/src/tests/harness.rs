@@ -73,6 +73,18 @@ impl Bench {
         Self::open(formatted(SimDisk::new(DISK_LEN, seed)), seed)
     }
 
+    /// A new store whose log is converted.
+    pub(super) fn masked(seed: u64) -> Self {
+        let mut bench = Self::new(seed);
+        bench.convert();
+        bench
+    }
+
+    pub(super) fn convert(&mut self) {
+        self.store.convert_log();
+        self.settle();
+    }
+
     pub(super) fn open(disk: SimDisk, seed: u64) -> Self {
         Self::try_open(disk, seed).unwrap()
     }
@@ -83,7 +95,8 @@ impl Bench {
     }
 
     pub(super) fn over(disk: SimDisk, opened: Opened, seed: u64) -> Self {
-        let Opened { store, pgs, lost, layers, .. } = opened;
+        let Opened { mut store, pgs, lost, layers, .. } = opened;
+        store.set_secret(u128::from(seed) << 64 | 1);
         let (outputs, waiting) = (Vec::new(), Vec::new());
         let (pool, rng) = (BufferPool::new(1 << 20), Rng(seed));
         Self { disk, store, loaded: pgs, lost, layers, outputs, keep_midway: false, midway: None, waiting, pool, rng }

@@ -8,6 +8,7 @@ mod harness;
 mod inspect;
 mod lookalike;
 mod lost;
+mod masked;
 mod model;
 #[cfg(feature = "planted")]
 mod planted;

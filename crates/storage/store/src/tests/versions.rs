@@ -12,7 +12,10 @@ use crate::{Transaction, open, read_superblock, record, superblock, verify};
 
 /// A disk whose index is one leaf with every kind of row, and whose log has one record.
 fn disk() -> SimDisk {
-    let mut bench = Bench::new(1);
+    filled(Bench::new(1))
+}
+
+fn filled(mut bench: Bench) -> SimDisk {
     bench.persist(appended(pg(0), 0, vec![write(1, object(pg(0), 0), 0, bytes(1, 1))]));
     bench.store.put_note(b"note", Bytes::from_static(b"set"));
     bench.persist(Transaction::new(pg(0), 1));
@@ -98,14 +101,15 @@ fn unknown_feature_bits_in_either_copy_are_refused() {
 
 #[test]
 fn a_newer_last_record_is_refused_and_is_no_torn_tail() {
-    let disk = disk();
-    let last = scan(&disk, &read_superblock(&disk).unwrap().unwrap()).unwrap().records.pop().unwrap();
-    patch(&disk, REGIONS_START + last.pos, |block| {
-        block[4] = 9;
-        let crc = record::checksum(&block[..last.header.meta_len as usize]);
-        block[8..12].copy_from_slice(&crc.to_le_bytes());
-    });
-    assert_refused(&disk, "WAL record has format version 9, and this build supports version");
+    for disk in [disk(), filled(Bench::masked(1))] {
+        let last = scan(&disk, &read_superblock(&disk).unwrap().unwrap()).unwrap().records.pop().unwrap();
+        patch(&disk, REGIONS_START + last.pos, |block| {
+            block[4] = 9;
+            let crc = record::checksum(&block[..last.header.meta_len as usize]);
+            block[8..12].copy_from_slice(&crc.to_le_bytes());
+        });
+        assert_refused(&disk, "WAL record has format version 9, and this build supports versions 1 to 2");
+    }
 }
 
 #[test]

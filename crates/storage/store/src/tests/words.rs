@@ -104,6 +104,7 @@ pub(super) struct Start {
 impl Start {
     pub(super) fn new(images: usize) -> Self {
         let mut world = World::on(formatted(SimDisk::new(8 << 20, 1)), 1, 1);
+        world.convert_after = None;
         world.submit(appended(pg(0), 0, vec![write(1, object(pg(0), 0), 0, bytes(1, 3))]));
         world.submit(Transaction::new(pg(0), 1));
         world.bench.store.request_checkpoint();

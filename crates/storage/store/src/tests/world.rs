@@ -3,13 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cairn_disk::{CrashPolicy, Injection, SimDisk};
+use cairn_disk::{CrashPolicy, Disk, Injection, SimDisk};
 use cairn_types::io::BlockState;
 use cairn_types::{ObjectId, PgId, SnapId};
 
 use super::harness::{Bench, Rng, pg};
 use super::model::{Cell, PgModel, expected};
 use super::random::{any_object, imitate, objects, transaction};
+use crate::scan::scan;
+use crate::superblock::{COPIES, Superblock};
 use crate::{Output, Token, Transaction, verify};
 
 /// Each write kept or lost, in any order.
@@ -49,16 +51,27 @@ pub(super) struct World {
     /// Per cent of operations after which a checkpoint is asked for.
     pub(super) checkpoints: u64,
     pub(super) looked_at: u64,
+    /// I/Os until the log is converted; `None`: never.
+    pub(super) convert_after: Option<u64>,
 }
 
 impl World {
     pub(super) fn on(disk: SimDisk, seed: u64, pgs: u32) -> Self {
         let pgs = (0..pgs).map(|i| (pg(i), History::default())).collect();
-        Self { bench: Bench::open(disk, seed), pgs, rng: Rng(seed << 20), images: 0, checkpoints: 3, looked_at: 0 }
+        // Histories take turns, with a period that is prime to those of their other choices.
+        let convert_after =
+            [None, Some(0), Some(1 + seed / 5 % 3), None, Some(Rng(seed).below(100))][seed as usize % 5];
+        let (bench, rng) = (Bench::open(disk, seed), Rng(seed << 20));
+        Self { bench, pgs, rng, images: 0, checkpoints: 3, looked_at: 0, convert_after }
     }
 
     /// One I/O, and what a power cut right after it would leave.
     pub(super) fn step(&mut self) -> bool {
+        match &mut self.convert_after {
+            Some(0) => self.bench.store.convert_log(),
+            Some(left) => *left -= 1,
+            None => {}
+        }
         self.bench.keep_midway = self.images > 0;
         let more = self.bench.step();
         if let Some(disk) = self.bench.midway.take() {
@@ -83,7 +96,9 @@ impl World {
         for i in 0..self.images {
             let policy = POLICIES[(first + i) % POLICIES.len()];
             let disk = disk.fork().power_on(policy);
-            examine(disk, &self.pgs, self.rng.next(), &format!("after I/O {io}, {policy:?}"));
+            let context = format!("after I/O {io}, {policy:?}");
+            check_incompat_bit(&disk, &context);
+            examine(disk, &self.pgs, self.rng.next(), &context);
             self.looked_at += 1;
         }
     }
@@ -175,6 +190,22 @@ impl World {
         self.bench.outputs.clear();
         self.pgs = states.iter().map(|(id, state)| (*id, History::after(state))).collect();
         self
+    }
+}
+
+/// While a whole copy of the superblock lacks the `incompat` bit, the log has no masked record.
+fn check_incompat_bit(disk: &SimDisk, context: &str) {
+    let copies = COPIES.map(|at| {
+        let mut block = vec![0; 4096];
+        disk.read_at(at, &mut block).unwrap();
+        Superblock::decode(&block).unwrap()
+    });
+    if let [Some(a), Some(b)] = &copies
+        && a.masked_log != b.masked_log
+    {
+        let log = scan(disk, if a.masked_log.is_some() { a } else { b }).unwrap();
+        let plain = log.records.iter().all(|record| record.header.mask.is_none());
+        assert!(plain, "{context}: a masked record precedes the incompat bit of one copy");
     }
 }
 

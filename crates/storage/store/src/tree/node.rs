@@ -99,6 +99,8 @@ pub(crate) struct Header {
     pub(crate) count: usize,
     pub(crate) checkpoint: u64,
     pub(crate) block: u64,
+    /// Makes the checksum unpredictable. Readers ignore it.
+    pub(crate) salt: u64,
 }
 
 impl Header {
@@ -107,7 +109,7 @@ impl Header {
         assert!(entries.len() <= ROOM, "a node is split before it overflows");
         let mut page = pool.take(NODE_SIZE);
         let fields = [&MAGIC.to_le_bytes()[..], &[VERSION, self.level], &(self.count as u16).to_le_bytes()];
-        let place = [self.checkpoint, self.block, 0].map(u64::to_le_bytes);
+        let place = [self.checkpoint, self.block, self.salt].map(u64::to_le_bytes);
         fill(&mut page, fields.into_iter().chain([place.as_flattened(), entries]));
         page.freeze()
     }

@@ -29,13 +29,14 @@ enum Child {
 pub(crate) struct Rewrite {
     root: Option<Child>,
     checkpoint: u64,
+    salt: u64,
     pool: BufferPool,
     freed: Vec<u64>,
 }
 
 impl Rewrite {
-    pub(crate) fn new(root: Option<NodeRef>, checkpoint: u64, pool: BufferPool) -> Self {
-        Self { root: root.map(Child::Clean), checkpoint, pool, freed: Vec::new() }
+    pub(crate) fn new(root: Option<NodeRef>, checkpoint: u64, salt: u64, pool: BufferPool) -> Self {
+        Self { root: root.map(Child::Clean), checkpoint, salt, pool, freed: Vec::new() }
     }
 
     /// Applies a slice of changes with rising keys, all above those of earlier slices; or names the nodes that
@@ -119,9 +120,9 @@ impl Rewrite {
         place: &mut impl FnMut() -> Option<u64>,
     ) -> (Vec<(u64, Bytes)>, bool) {
         let mut writes = Vec::new();
-        let checkpoint = self.checkpoint;
+        let (checkpoint, salt) = (self.checkpoint, self.salt);
         let Some(root) = &mut self.root else { return (writes, true) };
-        let mut sink = Sink { cache, place, checkpoint, pool: &self.pool, writes: &mut writes };
+        let mut sink = Sink { cache, place, checkpoint, salt, pool: &self.pool, writes: &mut writes };
         let whole = sink.settle(root, !last);
         (writes, whole)
     }
@@ -145,6 +146,7 @@ struct Sink<'a, P> {
     cache: &'a mut NodeCache,
     place: &'a mut P,
     checkpoint: u64,
+    salt: u64,
     pool: &'a BufferPool,
     writes: &'a mut Vec<(u64, Bytes)>,
 }
@@ -186,7 +188,8 @@ impl<P: FnMut() -> Option<u64>> Sink<'_, P> {
     /// `None` when there is no place for it.
     fn write(&mut self, level: u8, count: usize, entries: &[u8]) -> Option<NodeRef> {
         let block = (self.place)()?;
-        let page = Header { level, count, checkpoint: self.checkpoint, block }.seal(entries, self.pool);
+        let page =
+            Header { level, count, checkpoint: self.checkpoint, block, salt: self.salt }.seal(entries, self.pool);
         let at = NodeRef { block, crc: crc32c::crc32c(&page) };
         self.cache.insert(at, Node::decode(&page).expect("a node that was just encoded is well formed"));
         self.writes.push((block, page));

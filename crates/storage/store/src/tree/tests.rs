@@ -25,7 +25,7 @@ impl Shelf {
 
     fn commit(&mut self, root: Option<NodeRef>, changes: &[Change], slice: usize) -> Option<NodeRef> {
         let mut cache = NodeCache::new(4096);
-        let mut rewrite = Rewrite::new(root, 1, BufferPool::new(1 << 20));
+        let mut rewrite = Rewrite::new(root, 1, 0, BufferPool::new(1 << 20));
         let changes: Vec<_> = changes.iter().map(|(key, value)| (&key[..], value.as_deref())).collect();
         for part in changes.chunks(slice) {
             while let Err(misses) = rewrite.apply(part, &mut cache) {
