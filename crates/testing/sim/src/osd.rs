@@ -18,7 +18,7 @@ use cairn_types::io::ReplyBody;
 use cairn_types::map::{ClusterMap, PgConfig};
 use cairn_types::peer::{EntryOp, LogEntry, PeerMessage, Room};
 use cairn_types::scrub::ScrubOutcome;
-use cairn_types::{BLOCK_SIZE, Epoch, Incarnation, ObjectId, OsdId, PgId, RequestId};
+use cairn_types::{BLOCK_SIZE, Epoch, Feature, Incarnation, ObjectId, OsdId, PgId, RequestId};
 
 use crate::bus::{Body, Bus, Event, MS, Nanos, Node, SECOND};
 use crate::caller::Caller;
@@ -323,6 +323,10 @@ impl OsdHost {
                 return;
             }
         };
+        if let Medium::Engine(engine) = &mut self.medium {
+            // Differs for each disk and start, and takes nothing from the run's random numbers.
+            engine.store().set_secret(self.uuid << 64 | u128::from(reply.incarnation));
+        }
         for (pg, loaded) in &pgs {
             let log = loaded.log.iter().map(|entry| (entry.version.seq, entry.request));
             self.logs.found(*pg, log.clone());
@@ -512,6 +516,11 @@ impl OsdHost {
         self.map_at = bus.now;
         let now = self.local(bus.now);
         if let Some(core) = &mut self.core {
+            if let Medium::Engine(engine) = &mut self.medium
+                && map.allows(Feature::MaskedWal)
+            {
+                engine.store().convert_log();
+            }
             core.handle_map(now, Arc::clone(map));
             let epoch = core.map().epoch;
             let id = self.identity.id;
