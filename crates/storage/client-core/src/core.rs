@@ -254,7 +254,7 @@ impl Core {
 
     /// Like [`Core::handle_link_down`], where the OSD runs a build that this one cannot talk to. The session fails if a
     /// request needs that OSD.
-    pub fn handle_link_incompatible(&mut self, now: Duration, osd: OsdId, cause: crate::BadAnswer) {
+    pub fn handle_link_incompatible(&mut self, now: Duration, osd: OsdId, cause: BadAnswer) {
         self.handle_link_down(now, osd);
         if !self.requests.matching(|state| *state == State::AwaitLink(osd)).is_empty() {
             self.fail_session(IoError::BadAnswer(cause));
