@@ -161,7 +161,8 @@ fn check(device: &Path, size: Option<u64>) -> Result<bool, Failure> {
     let kind = match std::fs::metadata(device) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            let folder = device.parent().filter(|folder| folder.is_dir());
+            // The parent of a bare file name is the empty path.
+            let folder = device.parent().filter(|folder| folder.as_os_str().is_empty() || folder.is_dir());
             let Some(size) = size.filter(|_| folder.is_some()) else {
                 return match folder {
                     Some(_) => refuse(format!("{shown} does not exist; give --size to make a file of that size")),
@@ -282,6 +283,7 @@ mod tests {
         assert!(refused(&device, Some(4096)).contains("at least 1024 MiB"));
         assert!(!device.exists());
         assert!(refused(&folder.path().join("no/disk"), Some(1 << 30)).contains("its directory does not exist"));
+        assert!(check(Path::new("new.img"), Some(1 << 30)).unwrap(), "a bare name is in the current directory");
         assert!(refused(folder.path(), None).contains("is a directory"));
         assert!(refused(Path::new("/dev/null"), None).contains("neither a block device nor a file"));
 
