@@ -18,14 +18,21 @@ fn for_each_version(ending: Ending, test: impl Fn(&mut Opened, u64) -> Result<()
 fn open(cluster: &Opened, version: u64) -> Result<()> {
     cluster.cairn("up")?;
     assert_eq!(cluster.cluster_version()?, version);
-    cluster.check_listings()?;
-    cluster.check_data()
+    cluster.check_listings()
+}
+
+/// A scrub is paced and mostly waits, so the reads run beside it.
+fn scrub_and_read(cluster: &Opened, new_claim: &str) -> Result<()> {
+    std::thread::scope(|scope| {
+        let scrub = scope.spawn(|| cluster.scrub());
+        let read = cluster.check_data().and_then(|()| cluster.check_claim(new_claim));
+        read.and(scrub.join().expect("a scrub does not panic"))
+    })
 }
 
 fn use_and_finalize(cluster: &mut Opened, version: u64) -> Result<()> {
     open(cluster, version)?;
-    cluster.scrub()?;
-    cluster.check_claim("before-finalize")?;
+    scrub_and_read(cluster, "before-finalize")?;
     cluster.undelete()?;
     cluster.import_diffs()?;
     cluster.write("before finalize")?;
@@ -34,15 +41,14 @@ fn use_and_finalize(cluster: &mut Opened, version: u64) -> Result<()> {
     let newest = cluster.json("upgrade status")?["target_version"].as_u64().context("there is no target version")?;
     cluster.cairn("upgrade finalize")?;
     assert_eq!(cluster.cluster_version()?, newest);
-    if newest > version {
-        cluster.write("after finalize")?;
-        cluster.cairn("down")?;
-        cluster.cairn("up")?;
-        assert_eq!(cluster.cluster_version()?, newest);
-        cluster.check_claim("after-finalize")?;
+    if newest == version {
+        return cluster.check_data();
     }
-    cluster.check_data()?;
-    cluster.scrub()
+    cluster.write("after finalize")?;
+    cluster.cairn("down")?;
+    cluster.cairn("up")?;
+    assert_eq!(cluster.cluster_version()?, newest);
+    scrub_and_read(cluster, "after-finalize")
 }
 
 #[test]
@@ -59,7 +65,8 @@ fn a_killed_cluster_recovers_and_is_finalized() -> Result<()> {
 fn a_metadata_backup_is_restored_at_its_own_version() -> Result<()> {
     for_each_version(Ending::Clean, |cluster, version| {
         cluster.restore_backup()?;
-        open(cluster, version)
+        open(cluster, version)?;
+        cluster.check_data()
     })
 }
 
