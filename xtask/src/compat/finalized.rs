@@ -37,8 +37,9 @@ pub(super) fn old_daemons_refuse(cluster: &Cluster<'_>, host: usize) -> Result<(
 
     let disk = hosts.disk_folder(host).join("osd.img");
     capture(Command::new("cp").arg("--sparse=always").args([&disk, &copy]))?;
-    refuses(cluster, host, &osd_args).context("the old OSD")?;
-    if compare_disks(&copy, &disk).context("the old OSD changed its disk")? {
+    if refuses(cluster, host, &osd_args).context("the old OSD")?.contains("incompat") {
+        same(Command::new("cmp").args([&copy, &disk])).context("the old OSD changed a disk that it cannot read")?;
+    } else if compare_disks(&copy, &disk).context("the old OSD changed its disk")? {
         cluster.say("it has raised the two counters in its superblock, and changed nothing else");
     }
     std::fs::remove_file(&copy)?;
@@ -53,7 +54,8 @@ fn arguments(cluster: &Cluster<'_>, host: usize, role: &str) -> Result<Vec<Strin
     Ok(line.split_terminator('\0').skip(1).map(str::to_owned).collect())
 }
 
-fn refuses(cluster: &Cluster<'_>, host: usize, args: &[String]) -> Result<()> {
+/// Returns the message.
+fn refuses(cluster: &Cluster<'_>, host: usize, args: &[String]) -> Result<String> {
     let mut daemon = cluster.hosts.network().enter(host, "timeout");
     let ended = output(daemon.args(["--signal=KILL", REFUSAL_TIMEOUT_S]).arg(&cluster.old).args(args))?;
     let log = String::from_utf8_lossy(&ended.stderr);
@@ -63,9 +65,13 @@ fn refuses(cluster: &Cluster<'_>, host: usize, args: &[String]) -> Result<()> {
         "it did not refuse the finalized data, and ended with {}: {log}",
         ended.status
     );
-    ensure!(message.contains("version"), "its refusal does not name a version: {log}");
+    // Release 0.1.0 names only the superblock's field when a disk has a newer layout.
+    ensure!(
+        message.contains("version") || message.contains("incompat"),
+        "its refusal names no version or format: {log}"
+    );
     cluster.say(&format!("the old `cairn {}` refuses: {message}", args[0]));
-    Ok(())
+    Ok(message.to_owned())
 }
 
 fn same(comparison: &mut Command) -> Result<()> {
