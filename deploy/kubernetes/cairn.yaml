@@ -913,6 +913,8 @@ spec:
         - name: meta
           image: cairn.local/cairn:0.1.0
           imagePullPolicy: IfNotPresent
+          # `kubectl exec ... cairn upgrade finalize` writes its backup here. The root filesystem is read-only.
+          workingDir: /data
           args:
             - meta
             - --dir=/data/$(POD_NAME)

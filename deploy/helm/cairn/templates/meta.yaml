@@ -59,6 +59,8 @@ spec:
       containers:
         - name: meta
           {{- include "cairn.image" . | nindent 10 }}
+          # `kubectl exec ... cairn upgrade finalize` writes its backup here. The root filesystem is read-only.
+          workingDir: /data
           args:
             - meta
             - --dir=/data/$(POD_NAME)
