@@ -208,6 +208,10 @@ async fn a_watch_shows_changes_as_they_come() {
     let stand = Stand::start().await;
     let mut child = stand.command(&["get", "cm", "-w", "--output-watch-events"]).spawn().expect("kubectl runs");
     let mut lines = BufReader::new(child.stdout.take().expect("is piped")).lines();
+    // Once kubectl has listed this one, its watch starts at a revision before the changes below.
+    stand.kubectl("create cm first").await;
+    let listed = async { while !lines.next_line().await.expect("is read").expect("is open").contains("first") {} };
+    tokio::time::timeout(Duration::from_secs(30), listed).await.expect("in time");
     stand.kubectl("create cm seen --from-literal=a=b").await;
     stand.kubectl(r#"patch cm seen -p {"data":{"c":"d"}}"#).await;
     stand.kubectl("delete cm seen").await;
