@@ -197,11 +197,9 @@ impl World {
             Step::Finalize => self.awake_leader().is_some_and(|leader| self.begin_finalize(admin, leader, None)),
             Step::Prepare(index) => self.is_awake(index) && self.metas[index].require_version(NEW) == NEW,
             Step::Raise if self.newest_map().cluster_version == NEW => {
-                self.bus.stats.sometimes(if self.healed {
-                    "an upgrade is finalized"
-                } else {
-                    "an upgrade is finalized amid faults"
-                });
+                if !self.healed {
+                    self.bus.stats.sometimes("an upgrade is finalized amid faults");
+                }
                 true
             }
             Step::Raise => {
