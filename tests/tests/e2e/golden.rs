@@ -4,10 +4,16 @@ use anyhow::{Context, Result};
 use cairn_tests::binary;
 use cairn_tests::golden::{self, Ending, Opened};
 
-fn for_each_version(ending: Ending, test: impl Fn(&mut Opened, u64) -> Result<()>) -> Result<()> {
-    let versions = golden::versions()?;
-    assert_eq!(versions.first(), Some(&1), "the golden clusters of release 0.1.0 are missing");
-    for version in versions {
+/// The version of release 0.1.0.
+const FIRST: [u64; 1] = [1];
+
+fn later() -> Result<Vec<u64>> {
+    Ok(golden::versions()?.into_iter().filter(|version| !FIRST.contains(version)).collect())
+}
+
+fn for_each(versions: &[u64], ending: Ending, test: impl Fn(&mut Opened, u64) -> Result<()>) -> Result<()> {
+    assert!(!versions.is_empty(), "golden clusters are missing");
+    for &version in versions {
         let mut cluster = Opened::unpack(&binary()?, &golden::folder(version), version, ending)?;
         test(&mut cluster, version).with_context(|| format!("golden cluster of version {version}, {ending:?}"))?;
         cluster.remove()?;
@@ -51,23 +57,37 @@ fn use_and_finalize(cluster: &mut Opened, version: u64) -> Result<()> {
     scrub_and_read(cluster, "after-finalize")
 }
 
-#[test]
-fn a_cleanly_stopped_cluster_opens_and_is_finalized() -> Result<()> {
-    for_each_version(Ending::Clean, use_and_finalize)
+/// The metadata backup restores at the version that it was taken at.
+fn restore(cluster: &mut Opened, version: u64) -> Result<()> {
+    cluster.restore_backup()?;
+    open(cluster, version)?;
+    cluster.check_data()
 }
 
 #[test]
-fn a_killed_cluster_recovers_and_is_finalized() -> Result<()> {
-    for_each_version(Ending::Killed, use_and_finalize)
+fn a_cleanly_stopped_cluster_of_the_first_release_opens_and_is_finalized() -> Result<()> {
+    for_each(&FIRST, Ending::Clean, use_and_finalize)
 }
 
 #[test]
-fn a_metadata_backup_is_restored_at_its_own_version() -> Result<()> {
-    for_each_version(Ending::Clean, |cluster, version| {
-        cluster.restore_backup()?;
-        open(cluster, version)?;
-        cluster.check_data()
-    })
+fn a_killed_cluster_of_the_first_release_recovers_and_is_finalized() -> Result<()> {
+    for_each(&FIRST, Ending::Killed, use_and_finalize)
+}
+
+#[test]
+fn a_metadata_backup_of_the_first_release_is_restored() -> Result<()> {
+    for_each(&FIRST, Ending::Clean, restore)
+}
+
+#[test]
+fn killed_clusters_of_later_versions_recover_and_are_finalized() -> Result<()> {
+    for_each(&later()?, Ending::Killed, use_and_finalize)
+}
+
+#[test]
+fn cleanly_stopped_clusters_and_backups_of_later_versions_open() -> Result<()> {
+    for_each(&later()?, Ending::Clean, use_and_finalize)?;
+    for_each(&later()?, Ending::Clean, restore)
 }
 
 #[test]
