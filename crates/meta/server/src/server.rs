@@ -408,6 +408,7 @@ impl Member {
             gateway: gateway.clone(),
             peers: Arc::clone(&self.peers),
             announcements: Announcements::default(),
+            started: std::time::Instant::now(),
         };
         let upgrade =
             UpgradeService { upgrader: upgrader.clone(), addresses: self.addresses.clone(), stop: stop.clone() };

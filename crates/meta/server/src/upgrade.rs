@@ -4,13 +4,14 @@
 //! is left behind, because after the first step none of them can be started with an older build.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cairn_meta_core::Refusal;
 use cairn_meta_core::upgrade::{self, Reports};
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::{
-    AbortFinalizeReply, ErrorCode, FinalizeReply, FinalizeRequest, RaiseClusterVersion, UpgradeStatusReply,
+    AbortFinalizeReply, DaemonState, DaemonStatus, ErrorCode, FinalizeReply, FinalizeRequest, RaiseClusterVersion,
+    UpgradeStatusReply,
 };
 use cairn_proto::meta_raft::RequireVersionRequest;
 use cairn_proto::meta_raft::raft_client::RaftClient;
@@ -23,6 +24,9 @@ use crate::peers::Peers;
 
 /// How long a member may take to write its member file and answer.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Daemons dial a member again after at most 2 s.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(2500);
+const ANNOUNCE_POLL: Duration = Duration::from_millis(100);
 const RETRY_OR_ABORT: &str = "run `cairn upgrade finalize` again when every member is up, or `cairn upgrade finalize \
                               --abort` before you roll back";
 
@@ -35,6 +39,7 @@ pub(crate) struct Upgrader {
     pub(crate) gateway: Gateway,
     pub(crate) peers: Arc<Peers>,
     pub(crate) announcements: Announcements,
+    pub(crate) started: Instant,
 }
 
 impl Upgrader {
@@ -42,7 +47,19 @@ impl Upgrader {
         Reports { members: self.peers.builds(), daemons: self.announcements.all() }
     }
 
+    /// Just after this member's start, a daemon may be silent only because it has not dialled again yet.
     pub(crate) async fn status(&self) -> Result<UpgradeStatusReply, CallError> {
+        loop {
+            let status = self.status_now().await?;
+            let silent = |daemon: &DaemonStatus| daemon.blocks_finalize && daemon.state() == DaemonState::Silent;
+            if self.started.elapsed() >= ANNOUNCE_TIMEOUT || !status.daemons.iter().any(silent) {
+                return Ok(status);
+            }
+            tokio::time::sleep(ANNOUNCE_POLL).await;
+        }
+    }
+
+    async fn status_now(&self) -> Result<UpgradeStatusReply, CallError> {
         let reports = self.reports();
         let target = reports.target();
         let survey =

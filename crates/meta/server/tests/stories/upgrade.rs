@@ -143,17 +143,24 @@ async fn finalize_waits_for_learners_and_osds_and_then_refuses_old_osds() {
     let (host, address) = (osd.location.clone().unwrap().host, osd.addresses[0].clone());
     let daemon =
         AnnounceRequest { kind: DaemonKind::Osd.into(), host, address, build: "new".into(), supported_version: NEW.0 };
-    let state_at = async |at, state| {
-        let status = client(&cluster, at).upgrade_status().await.ok()?;
-        status.daemons.iter().any(|daemon| daemon.name == "osd-0" && daemon.state() == state).then_some(())
+    let third = client(&cluster, 2);
+    let is_current = async || {
+        let status = third.upgrade_status().await.ok()?;
+        status
+            .daemons
+            .iter()
+            .any(|daemon| daemon.name == "osd-0" && daemon.state() == DaemonState::Current)
+            .then_some(())
     };
     // It is given one member, and learns of the others.
     let announcing = tokio::spawn(cairn_meta_client::announce(vec![cluster.addresses[0].to_string()], daemon));
-    retry("it has announced itself", async || state_at(2, DaemonState::Current).await).await;
-    admin.finalize_upgrade(FinalizeRequest::default()).await.unwrap();
+    retry("it has announced itself", async || is_current().await).await;
+    install(&mut cluster, 2, NEW).await;
+    let first_answer = retry("it answers", async || client(&cluster, 2).upgrade_status().await.ok()).await;
+    assert!(first_answer.daemons.iter().all(|daemon| daemon.state() != DaemonState::Silent), "{first_answer:?}");
+    retry("it is finalized", async || admin.finalize_upgrade(FinalizeRequest::default()).await.ok()).await;
     announcing.abort();
-    retry("its announcement is withdrawn", async || state_at(2, DaemonState::Current).await.is_none().then_some(()))
-        .await;
+    retry("its announcement is withdrawn", async || is_current().await.is_none().then_some(())).await;
 
     let report = ReportOsdRequest { id: registered.id, incarnation: registered.incarnation, ..Default::default() };
     assert!(!admin.report_osd(report).await.unwrap().dead);
