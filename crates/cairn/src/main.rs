@@ -216,6 +216,14 @@ fn run(verb: Verb) -> Outcome {
 
 /// Commands that ask, print and end.
 async fn command(verb: Verb) -> Outcome {
+    if let Verb::Volume { target, .. }
+    | Verb::Snapshot { target, .. }
+    | Verb::SnapshotGroup { target, .. }
+    | Verb::VolumeGroup { target, .. }
+    | Verb::Trash { target, .. } = &verb
+    {
+        admin::ids::learn_cluster(target).await?;
+    }
     match verb {
         Verb::Up(options) => up::up(options).await,
         Verb::Init(options) => form::init(options).await,

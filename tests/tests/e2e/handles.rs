@@ -47,6 +47,12 @@ fn objects_kept_over_a_reinstall_neither_mount_nor_delete_the_new_clusters_data(
     let [new_id, new_volume, new_snapshot] = populate(&cluster)?;
     assert_eq!([&volume, &snapshot].map(|handle| handle.replace(&old_id, &new_id)), [&*new_volume, &*new_snapshot]);
     assert_ne!(volume, new_volume);
+    for (kind, ours, theirs) in [("volume", &new_volume, &volume), ("snapshot", &new_snapshot, &snapshot)] {
+        assert_eq!(cluster.cairn_json(&[kind, "info", &format!("id:{ours}")])?["handle"], **ours);
+        let refused = output(&mut cluster.cairn(&[kind, "rm", &format!("id:{theirs}")]))?;
+        assert_eq!(refused.status.code(), Some(4));
+        assert!(String::from_utf8_lossy(&refused.stderr).contains(&format!("belongs to cluster {old_id}")));
+    }
     let stored =
         || Ok::<_, anyhow::Error>([cluster.cairn_json(&["volume", "ls"])?, cluster.cairn_json(&["snapshot", "ls"])?]);
     let before = stored()?;

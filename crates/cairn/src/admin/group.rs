@@ -79,10 +79,7 @@ async fn create(client: &MetaClient, request: meta::CreateSnapshotGroupRequest, 
 /// A group by name or `id:NUMBER`.
 fn reference(text: &str) -> Result<meta::SnapshotGroupRef, Failure> {
     let by = match text.strip_prefix("id:") {
-        Some(number) => {
-            let wrong = |_| Failure::new(Code::Failed, format!("`{text}` is not a group id; write id:NUMBER"));
-            meta::snapshot_group_ref::By::Id(number.parse().map_err(wrong)?)
-        }
+        Some(id) => meta::snapshot_group_ref::By::Id(super::ids::number(id, "group")?),
         None => meta::snapshot_group_ref::By::Name(text.to_owned()),
     };
     Ok(meta::SnapshotGroupRef { by: Some(by) })

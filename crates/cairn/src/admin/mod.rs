@@ -2,6 +2,7 @@
 
 mod gc;
 mod group;
+pub(crate) mod ids;
 mod labels;
 mod limits;
 mod lost;

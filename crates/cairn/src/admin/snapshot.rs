@@ -77,10 +77,7 @@ pub(crate) async fn run(verb: SnapshotVerb, target: &Target) -> Outcome {
 /// A snapshot by name or `id:NUMBER`.
 pub(super) fn reference(text: &str) -> Result<meta::SnapshotRef, Failure> {
     let by = match text.strip_prefix("id:") {
-        Some(number) => {
-            let wrong = |_| Failure::new(Code::Failed, format!("`{text}` is not a snapshot id; write id:NUMBER"));
-            meta::snapshot_ref::By::Id(number.parse().map_err(wrong)?)
-        }
+        Some(id) => meta::snapshot_ref::By::Id(super::ids::number(id, "snapshot")?),
         None => meta::snapshot_ref::By::Name(text.to_owned()),
     };
     Ok(meta::SnapshotRef { by: Some(by) })

@@ -364,10 +364,7 @@ fn changing(volume: &str) -> Result<meta::ChangeVolumeRequest, Failure> {
 
 pub(super) fn reference(text: &str) -> Result<meta::VolumeRef, Failure> {
     let by = match text.strip_prefix("id:") {
-        Some(number) => {
-            let wrong = |_| Failure::new(Code::Failed, format!("`{text}` is not a volume id; write id:NUMBER"));
-            meta::volume_ref::By::Id(number.parse().map_err(wrong)?)
-        }
+        Some(id) => meta::volume_ref::By::Id(super::ids::number(id, "volume")?),
         None => meta::volume_ref::By::Name(text.to_owned()),
     };
     Ok(meta::VolumeRef { by: Some(by) })

@@ -69,10 +69,7 @@ fn references(volumes: &[String]) -> Result<Vec<meta::VolumeRef>, Failure> {
 
 pub(super) fn reference(text: &str) -> Result<meta::VolumeGroupRef, Failure> {
     let by = match text.strip_prefix("id:") {
-        Some(number) => {
-            let wrong = |_| Failure::new(Code::Failed, format!("`{text}` is not a group id; write id:NUMBER"));
-            meta::volume_group_ref::By::Id(number.parse().map_err(wrong)?)
-        }
+        Some(id) => meta::volume_group_ref::By::Id(super::ids::number(id, "group")?),
         None => meta::volume_group_ref::By::Name(text.to_owned()),
     };
     Ok(meta::VolumeGroupRef { by: Some(by) })
