@@ -339,6 +339,7 @@ fn announce(meta: &[String], kind: DaemonKind, host: &str, address: &str) {
         address: address.to_owned(),
         build: env!("CAIRN_VERSION").to_owned(),
         supported_version: ClusterVersion::NEWEST.0,
+        conditions: Vec::new(),
     };
     tokio::spawn(cairn_meta_client::announce(meta.to_vec(), daemon));
 }

@@ -59,6 +59,7 @@ impl Attach {
             shared: mode == AttachMode::Shared,
             request_id: request_id.to_owned(),
             steal: false,
+            overlay: false,
         };
         let mut client = self.client.clone();
         let reply = self.finish(client.export(within(message, EXPORT_PATIENCE))).await?;

@@ -11,7 +11,7 @@ use super::{Ending, items, pattern};
 use crate::shell::{capture, sha256};
 
 /// Keys of the listings whose values change while a cluster runs.
-const VOLATILE: &[&str] = &["available", "active_pgs", "degraded_pgs", "misplaced_pgs", "attachments"];
+const VOLATILE: &[&str] = &["available", "active_pgs", "degraded_pgs", "misplaced_pgs", "attachments", "expires_at_s"];
 
 /// An unpacked golden cluster. Dropping it removes it.
 pub struct Opened {
@@ -42,7 +42,13 @@ impl Opened {
         self.site.line(line)
     }
 
-    /// The same with `-o json`, parsed.
+    /// A `cairn` command for this cluster.
+    #[must_use]
+    pub fn command(&self, args: &[&str]) -> Command {
+        self.site.cairn(args)
+    }
+
+    /// Runs a command line with `-o json`, and parses its output.
     ///
     /// # Errors
     /// When it fails.

@@ -225,6 +225,7 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
                 shared,
                 request_id: request_id(),
                 steal,
+                overlay: false,
             };
             let reply = attach_daemon(target).await?.export(request).await.map_err(refused)?.into_inner();
             exported(reply.exported, target.output)

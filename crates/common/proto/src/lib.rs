@@ -6,10 +6,27 @@
 #![forbid(unsafe_code)]
 
 pub mod convert;
+mod sectors;
 
 /// The gRPC header in which a client of the metadata service gives the newest cluster version that its build supports.
 /// Release 0.1.0 does not send it.
 pub const VERSION_HEADER: &str = "cairn-supported-version";
+
+/// A clone with this many parents is flattened in the background.
+pub const FLATTEN_DEPTH: usize = 8;
+
+/// The most conditions in one announcement.
+pub const MAX_CONDITIONS: usize = 64;
+/// The longest string in an announcement, in bytes.
+pub const MAX_ANNOUNCED_TEXT: usize = 256;
+
+/// `text` as a member accepts it in an announcement or a freeze report: cut to length, and without control characters.
+#[must_use]
+pub fn announced_text(text: &str) -> String {
+    let mut text = text.replace(char::is_control, " ");
+    text.truncate(text.floor_char_boundary(MAX_ANNOUNCED_TEXT));
+    text
+}
 
 macro_rules! generated {
     ($(#[$doc:meta])* $name:ident, $package:literal) => {

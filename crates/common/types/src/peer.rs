@@ -516,7 +516,7 @@ pub struct LogReport {
     pub tail: Vec<LogPoint>,
     /// The content up to `commit` is whole but for what recovery still owes. False: the content is worth nothing.
     pub usable: bool,
-    /// Blocks are still missing from an unfinished recovery.
+    /// Blocks are still missing from an unfinished recovery. No receiver reads it; it stays for the wire format.
     pub missing: bool,
     /// A fill from nothing that was interrupted and can go on. `usable` is false meanwhile.
     pub filled: Option<Filled>,

@@ -52,6 +52,13 @@ features! {
     ScopedHandles = 2, "scoped-handles", "CSI handles that carry the cluster's id";
     MuteNewChecks = 2, "mute-new-checks", "mutes of health checks that release 0.1.0 does not have";
     MaskedWal = 3, "masked-wal", "an OSD write-ahead log format that volume data cannot imitate";
+    SectorSize = 4, "sector-size", "volumes with 512-byte sectors";
+    SnapshotNamesPerVolume = 4, "snapshot-names-per-volume", "the same snapshot name on several volumes";
+    FreezeOptions = 4, "freeze-options", "snapshots that skip the filesystem freeze, and a record of its outcome";
+    DeepClones = 4, "deep-clones", "restores of every snapshot, however many clones precede it";
+    ObservedRetention = 4, "observed-retention", "trash retention that is counted across restarts";
+    ReadOnlyReplay = 4, "read-only-replay", "read-only mounts of filesystems whose journal needs a replay";
+    GrowingOsds = 4, "growing-osds", "OSDs that grow with their disks";
 }
 
 /// The replicated number that gates every new format and behaviour. It never goes down.

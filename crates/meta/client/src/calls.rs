@@ -17,21 +17,21 @@ use crate::map_watch::{self, MapWatch};
 use crate::mutations::Mutations;
 
 /// How long a call keeps trying.
-const PATIENCE: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long one attempt may take before another member is asked.
-const ATTEMPT: Duration = Duration::from_secs(2);
+pub(crate) const ATTEMPT: Duration = Duration::from_secs(2);
 
 /// Two of these and an idle OSD's pause (2 s) are shorter than the silence after which the metadata service declares it down
 /// (5 s): an OSD is not lost with the members that it happened to talk to.
 const REPORT_ATTEMPT: Duration = Duration::from_millis(1250);
 
 /// An attach waits for the fence: every OSD concerned must acknowledge the epoch.
-const ATTACH_PATIENCE: Duration = Duration::from_secs(30);
-const ATTACH_ATTEMPT: Duration = Duration::from_secs(12);
+pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const ATTACH_ATTEMPT: Duration = Duration::from_secs(12);
 
 /// A leader that is to go hands over its lead first.
-const MEMBER_PATIENCE: Duration = Duration::from_secs(20);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(20);
 const MEMBER_ATTEMPT: Duration = Duration::from_secs(10);
 
 /// The pauses between attempts: the first is short, because another member may answer at once.
@@ -55,36 +55,17 @@ macro_rules! calls {
         /// [`MetaError`].
         pub async fn $name(&self, request: $request) -> Result<$reply, MetaError> {
             let call = |mut stub: Stub, request| async move { stub.$name(request).await };
-            Ok(self.attempt(PATIENCE, ATTEMPT, || request.clone(), call).await?)
+            Ok(self.attempt(TIMEOUT, ATTEMPT, || request.clone(), call).await?)
         })*
     };
-    (mutate($patience:expr, $attempt:expr) $($(#[$doc:meta])* $name:ident($request:ty) -> $reply:ty;)*) => {
+    (mutate($timeout:expr, $attempt:expr) $($(#[$doc:meta])* $name:ident($request:ty) -> $reply:ty;)*) => {
         $($(#[$doc])*
         ///
         /// # Errors
         /// [`MetaError`].
         pub async fn $name(&self, request: $request) -> Result<$reply, MetaError> {
-            let id = self.request_id();
-            let call = |mut stub: Stub, request| async move { stub.$name(request).await };
-            let ticket = self.mutations.begin();
-            let make = || <$request>::clone(&request).clone_with(ticket.mutation(&id));
-            match self.attempt($patience, $attempt, make, call).await {
-                // Refused at the first attempt, so it was surely not carried out: once more, under a new session.
-                Err(Failed { error, session_expired: true, attempts: 1 }) => {
-                    tracing::debug!(%error, "the session is renewed");
-                    self.mutations.renew(&ticket);
-                    let ticket = self.mutations.begin();
-                    let make = || <$request>::clone(&request).clone_with(ticket.mutation(&id));
-                    Ok(self.attempt($patience, $attempt, make, call).await?)
-                }
-                Err(failed) => {
-                    if failed.session_expired {
-                        self.mutations.renew(&ticket);
-                    }
-                    Err(failed.error)
-                }
-                Ok(reply) => Ok(reply),
-            }
+            let call = |channel, request| async move { stub(channel).$name(request).await };
+            self.mutate($timeout, $attempt, request, call).await
         })*
     };
 }
@@ -170,17 +151,17 @@ impl MetaClient {
     /// When no member answers in time.
     pub async fn report_osd(&self, request: meta::ReportOsdRequest) -> Result<meta::ReportOsdReply, MetaError> {
         let call = |mut stub: Stub, request| async move { stub.report_osd(request).await };
-        let reply = self.attempt(PATIENCE, REPORT_ATTEMPT, || request, call).await?;
+        let reply = self.attempt(TIMEOUT, REPORT_ATTEMPT, || request, call).await?;
         self.endpoints.note_report(&reply.leader);
         Ok(reply)
     }
 
-    calls! { mutate(MEMBER_PATIENCE, MEMBER_ATTEMPT)
+    calls! { mutate(MEMBER_TIMEOUT, MEMBER_ATTEMPT)
         /// A change of the metadata members, or what it would be.
         change_member(meta::ChangeMemberRequest) -> meta::ChangeMemberReply;
     }
 
-    calls! { mutate(PATIENCE, ATTEMPT)
+    calls! { mutate(TIMEOUT, ATTEMPT)
         /// Mutes a health check, or unmutes it.
         mute_health(meta::MuteHealthRequest) -> meta::MuteHealthReply;
         /// A new life of an OSD.
@@ -247,7 +228,7 @@ impl MetaClient {
         enter_pool(meta::EnterPoolRequest) -> meta::EnterPoolReply;
     }
 
-    calls! { mutate(ATTACH_PATIENCE, ATTACH_ATTEMPT)
+    calls! { mutate(ATTACH_TIMEOUT, ATTACH_ATTEMPT)
         /// Begins a data session under a new generation; answers when the fence holds.
         attach(meta::AttachRequest) -> meta::AttachReply;
         /// Fences networks off, or lifts that; answers when the fence holds.
@@ -341,7 +322,7 @@ impl MetaClient {
     pub async fn map_once(&self) -> Result<ClusterMap, MetaError> {
         let update = self
             .attempt(
-                PATIENCE,
+                TIMEOUT,
                 ATTEMPT,
                 || meta::WatchMapRequest { since_epoch: 0 },
                 |mut stub, request| async move {
@@ -361,7 +342,7 @@ impl MetaClient {
     /// [`MetaError`].
     pub async fn backup(&self) -> Result<tonic::Streaming<meta::BackupPiece>, MetaError> {
         let call = |mut stub: Stub, request| async move { stub.backup(request).await };
-        Ok(self.attempt(PATIENCE, ATTEMPT, || meta::BackupRequest {}, call).await?)
+        Ok(self.attempt(TIMEOUT, ATTEMPT, || meta::BackupRequest {}, call).await?)
     }
 
     /// A call that release 0.1.0 does not have: members that still run it are passed over.
@@ -388,6 +369,39 @@ impl MetaClient {
         Err(MetaError::Refused { code: Code::Unimplemented, message, remedy, reason: String::new() })
     }
 
+    /// Sends a mutation under one ticket, so that it is applied once however often it is sent.
+    pub(crate) async fn mutate<Q: Mutating + Clone, P, F>(
+        &self,
+        timeout: Duration,
+        per_attempt: Duration,
+        request: Q,
+        call: impl Fn(Channel, Request<Q>) -> F,
+    ) -> Result<P, MetaError>
+    where
+        F: Future<Output = Result<tonic::Response<P>, Status>>,
+    {
+        let id = self.request_id();
+        let ticket = self.mutations.begin();
+        let make = || request.clone().clone_with(ticket.mutation(&id));
+        match self.attempt_on_channel(timeout, per_attempt, make, &call).await {
+            // Refused at the first attempt, so it was surely not carried out: once more, under a new session.
+            Err(Failed { error, session_expired: true, attempts: 1 }) => {
+                tracing::debug!(%error, "the session is renewed");
+                self.mutations.renew(&ticket);
+                let ticket = self.mutations.begin();
+                let make = || request.clone().clone_with(ticket.mutation(&id));
+                Ok(self.attempt_on_channel(timeout, per_attempt, make, &call).await?)
+            }
+            Err(failed) => {
+                if failed.session_expired {
+                    self.mutations.renew(&ticket);
+                }
+                Err(failed.error)
+            }
+            Ok(reply) => Ok(reply),
+        }
+    }
+
     async fn attempt<Q, P, F>(
         &self,
         timeout: Duration,
@@ -401,10 +415,10 @@ impl MetaClient {
         self.attempt_on_channel(timeout, per_attempt, make, |channel, request| call(stub(channel), request)).await
     }
 
-    /// Tries until there is a final answer or `patience` is over. `make` is called for each attempt.
+    /// Tries until there is a final answer or `timeout` is over. `make` is called for each attempt.
     async fn attempt_on_channel<Q, P, F>(
         &self,
-        patience: Duration,
+        timeout: Duration,
         per_attempt: Duration,
         make: impl Fn() -> Q,
         call: impl Fn(Channel, Request<Q>) -> F,
@@ -430,7 +444,7 @@ impl MetaClient {
             };
             self.endpoints.pass_over(at);
             tracing::debug!(code = ?status.code(), message = status.message(), "attempt failed");
-            if start.elapsed() + pause > patience {
+            if start.elapsed() + pause > timeout {
                 let error = match is_explained(&status) {
                     true => status.into(),
                     false => MetaError::Unreachable {
@@ -444,7 +458,7 @@ impl MetaClient {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
         }
-        unreachable!("it ends by patience")
+        unreachable!("the loop ends at the timeout")
     }
 
     fn labelled<Q>(&self, message: Q) -> Request<Q> {
@@ -460,7 +474,7 @@ impl MetaClient {
 }
 
 /// A request that carries a mutation.
-trait Mutating {
+pub(crate) trait Mutating {
     fn clone_with(self, mutation: meta::Mutation) -> Self;
 }
 
@@ -513,4 +527,10 @@ mutating!(
     CreateVolumeGroupRequest,
     ChangeVolumeGroupRequest,
     DeleteVolumeGroupRequest,
+    CreateVolumeV2Request,
+    SetSectorSizeRequest,
+    CreateSnapshotV2Request,
+    CreateSnapshotGroupV2Request,
+    ReportFreezeRequest,
+    GrowOsdRequest,
 );

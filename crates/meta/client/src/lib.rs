@@ -7,8 +7,10 @@
 #![forbid(unsafe_code)]
 
 mod calls;
+pub mod conditions;
 mod endpoints;
 mod error;
+mod extensions;
 mod map_watch;
 mod mutations;
 mod upgrade;

@@ -15,7 +15,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tonic::Code;
 use tonic::transport::Endpoint;
 
-use crate::{MetaClient, MetaError};
+use crate::{MetaClient, MetaError, conditions};
 
 /// How long a call keeps trying, and how long one member may take.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -63,18 +63,22 @@ impl MetaClient {
     /// # Errors
     /// [`MetaError`]; refused with `FailedPrecondition` when the upgrade that enables `feature` is not finalized.
     pub async fn require_feature(&self, feature: Feature) -> Result<(), MetaError> {
-        let status = self.status(StatusRequest { confirmed: true }).await?;
-        ClusterVersion::from_wire(status.cluster_version).require(feature).map_err(|error| MetaError::Refused {
+        self.cluster_version().await?.require(feature).map_err(|error| MetaError::Refused {
             code: Code::FailedPrecondition,
             message: error.to_string(),
             remedy: NotFinalized::REMEDY.to_owned(),
             reason: "UNSUPPORTED_VERSION".to_owned(),
         })
     }
+
+    pub(crate) async fn cluster_version(&self) -> Result<ClusterVersion, MetaError> {
+        let status = self.status(StatusRequest { confirmed: true }).await?;
+        Ok(ClusterVersion::from_wire(status.cluster_version))
+    }
 }
 
-/// Tells every member which build this daemon runs, for as long as the future is polled. `seeds` are `host:port` of
-/// some members; the others are learnt from them.
+/// Tells every member which build this daemon runs and which [`conditions`] it has, for as long as the future is
+/// polled. `seeds` are `host:port` of some members; the others are learnt from them.
 pub async fn announce(seeds: Vec<String>, daemon: AnnounceRequest) -> Infallible {
     let (learn, mut members) = watch::channel(Vec::new());
     let mut tasks = JoinSet::new();
@@ -97,11 +101,21 @@ async fn announce_to(address: String, daemon: AnnounceRequest, learn: watch::Sen
     let Ok(endpoint) = Endpoint::from_shared(format!("http://{address}")) else { return };
     let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_keepalive(Some(TCP_KEEPALIVE));
     let mut client = UpgradeClient::new(endpoint.connect_lazy());
+    let mut changes = conditions::changes();
     let mut pause = FIRST_PAUSE;
+    // The previous stream stays open until the next one is, so that the daemon is never missing at the member.
+    let mut stream = None;
     loop {
-        if let Ok(reply) = client.announce(daemon.clone()).await {
-            let mut replies = reply.into_inner();
-            while let Ok(Some(reply)) = replies.message().await {
+        changes.mark_unchanged();
+        let request = AnnounceRequest { conditions: conditions::current(), ..daemon.clone() };
+        if let Ok(reply) = client.announce(request).await {
+            let replies = stream.insert(reply.into_inner());
+            loop {
+                let reply = tokio::select! {
+                    reply = replies.message() => reply,
+                    _ = changes.changed() => break,
+                };
+                let Ok(Some(reply)) = reply else { break };
                 pause = FIRST_PAUSE;
                 learn.send_replace(reply.members);
             }

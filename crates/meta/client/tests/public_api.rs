@@ -104,6 +104,36 @@ fn calls(client: &MetaClient) {
     gives::<meta::UnpublishVolumeReply>(client.unpublish_volume(a::<meta::UnpublishVolumeRequest>()));
 }
 
+fn extensions(client: &MetaClient) {
+    gives::<meta::CreateVolumeReply>(client.create_volume_v2(a::<meta::CreateVolumeV2Request>()));
+    gives::<meta::ChangeVolumeReply>(client.set_sector_size(a::<meta::SetSectorSizeRequest>()));
+    gives::<meta::CreateSnapshotReply>(client.create_snapshot_v2(a::<meta::CreateSnapshotV2Request>()));
+    gives::<meta::CreateSnapshotGroupReply>(client.create_snapshot_group_v2(a::<meta::CreateSnapshotGroupV2Request>()));
+    gives::<meta::ReportFreezeReply>(client.report_freeze(a::<meta::ReportFreezeRequest>()));
+    gives::<meta::GrowOsdReply>(client.grow_osd(a::<meta::GrowOsdRequest>()));
+    let _: fn(meta::ConditionKind, &str, &str) = cairn_meta_client::conditions::raise;
+    let _: fn(meta::ConditionKind, &str) = cairn_meta_client::conditions::clear;
+    let _: Vec<meta::Condition> = cairn_meta_client::conditions::current();
+}
+
+/// Programs list every field of a request, so these never gain one.
+fn requests() -> impl Sized {
+    (
+        meta::CreateVolumeRequest {
+            mutation: None,
+            name: a(),
+            pool: a(),
+            size: a(),
+            labels: a(),
+            source: None,
+            retention_s: None,
+            limits: None,
+        },
+        meta::CreateSnapshotRequest { mutation: None, name: a(), volume: None, labels: a() },
+        meta::CreateSnapshotGroupRequest { mutation: None, name: a(), volumes: a(), labels: a(), volume_group: None },
+    )
+}
+
 fn errors() -> [MetaError; 4] {
     let _: fn(&MetaError) -> Code = MetaError::code;
     let _: fn(&MetaError) -> &str = MetaError::remedy;

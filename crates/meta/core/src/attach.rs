@@ -18,7 +18,7 @@ use crate::network_fence::checked_addresses;
 use crate::refusal::{Outcome, Refusal};
 use crate::state::StateRead;
 use crate::volume::{called, required, shown};
-use crate::{keys, record, relocation, snapshot};
+use crate::{keys, record, relocation, sectors, snapshot};
 
 /// What begins with this is no node but an administrator's program, which may attach a volume for as long as it runs.
 pub(crate) const PROGRAM: &str = "admin:";
@@ -103,6 +103,7 @@ impl Machine {
         let mut record = required(&turn.state, request.volume.as_ref())?;
         self.check_node(&request.node)?;
         let mode = attach_mode_from(request.mode)?;
+        sectors::check_mode(&record, mode)?;
         for other in &record.publications {
             let theirs = attach_mode_from(other.mode)?;
             if other.node == request.node && theirs == mode {
@@ -160,6 +161,7 @@ impl Machine {
         self.check_node(&request.node)?;
         session_from(&request.data_session)?;
         let mode = attach_mode_from(request.mode)?;
+        sectors::check_mode(&record, mode)?;
         let held = record.volume.as_ref().map_or(&[][..], |volume| &volume.attachments);
         if let Some(same) = held.iter().find(|a| a.session == request.data_session) {
             if same.node == request.node && same.mode == request.mode {

@@ -19,6 +19,8 @@ const SLOW_MS: u64 = 1000;
 /// Every code there is, with what it means. `docs/operating/health.md` has a section on each.
 pub const CODES: &[(&str, &str)] = &[
     ("META_CLOCK_SKEW", "the clocks of metadata members differ"),
+    ("META_DISK_FULL", "the filesystem of a metadata member is full"),
+    ("META_DISK_LOW", "the filesystem of a metadata member is nearly full"),
     ("META_DOWN", "metadata members cannot be reached"),
     ("META_EVEN", "an even number of metadata members votes"),
     ("META_LEARNER", "a metadata member has been added and does not vote yet"),
@@ -28,8 +30,12 @@ pub const CODES: &[(&str, &str)] = &[
     ("NO_OSDS", "there is no OSD"),
     ("NO_POOLS", "there is no pool"),
     ("OSDMAP_FLAGS", "a flag of maintenance is set"),
+    ("OSD_DISK_ERROR", "disks of OSDs return errors"),
+    ("OSD_DISK_UNUSED", "disks of OSDs have grown, and the new space is unused"),
     ("OSD_DOWN", "OSDs do not answer"),
     ("OSD_FULL", "OSDs are full, and take no more writes"),
+    ("OSD_HOST_FULL", "the host filesystem under an OSD's file is full"),
+    ("OSD_HOST_NEARFULL", "the host filesystem under an OSD's file is nearly full"),
     ("OSD_NEARFULL", "OSDs are nearly full"),
     ("OSD_OUT", "OSDs are out of placement and still hold copies"),
     ("OSD_SCRUB_ERRORS", "scrubs found bad copies on OSDs"),
@@ -45,6 +51,9 @@ pub const CODES: &[(&str, &str)] = &[
     ("SLOW_OPS", "disk operations take long"),
     ("UPGRADE_MIXED_VERSIONS", "daemons run different builds"),
     ("UPGRADE_NOT_FINALIZED", "an upgrade is not finalized, so its new features are off"),
+    ("VOLUME_DEVICE_FAILED", "devices of attached volumes have failed"),
+    ("VOLUME_FLATTEN_FAILED", "clones with many parents cannot be flattened in the background"),
+    ("VOLUME_IO_STALLED", "requests of attached volumes have waited for a long time"),
 ];
 
 /// Whether this build has a check with this code.
@@ -300,6 +309,7 @@ mod tests {
         let codes: Vec<&str> = CODES.iter().map(|(code, _)| *code).collect();
         assert_eq!(sections, codes);
         let sources = [
+            include_str!("conditions.rs"),
             include_str!("health.rs"),
             include_str!("health_placement.rs"),
             include_str!("network_fence.rs"),

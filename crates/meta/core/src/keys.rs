@@ -12,6 +12,7 @@
 //! | `n` name | volume id, 8 bytes |
 //! | `i` snapshot | `SnapshotRecord` |
 //! | `j` name | snapshot id, 8 bytes |
+//! | `J` name, 0, volume | the same, for a name that is unique only within its volume; from cluster version 4 on |
 //! | `f` group | `SnapshotGroupRecord` |
 //! | `u` name | group id, 8 bytes |
 //! | `d` name | `NodeRecord` |
@@ -118,6 +119,15 @@ pub(crate) fn snapshot(id: SnapId) -> Vec<u8> {
 
 pub(crate) fn snapshot_name(name: &str) -> Vec<u8> {
     join(b'j', &[name.as_bytes()])
+}
+
+/// The prefix of the keys of [`volume_snapshot_name`] with this name. No name contains a zero byte.
+pub(crate) fn volume_snapshot_names(name: &str) -> Vec<u8> {
+    join(b'J', &[name.as_bytes(), &[0]])
+}
+
+pub(crate) fn volume_snapshot_name(name: &str, volume: VolumeId) -> Vec<u8> {
+    join(b'J', &[name.as_bytes(), &[0], &volume.0.to_be_bytes()])
 }
 
 /// Groups of snapshots are numbered with the snapshots.

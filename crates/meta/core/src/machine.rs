@@ -30,7 +30,7 @@ use crate::refusal::{Corrupt, Failure, Outcome, Refusal};
 use crate::scrub::Scrubs;
 use crate::session::{Admission, Sessions};
 use crate::state::{Batch, Overlay, StateRead};
-use crate::{version, volume};
+use crate::{snapshot, version, volume};
 
 /// What applying one command gives.
 #[derive(Clone, Debug, PartialEq)]
@@ -126,6 +126,8 @@ pub struct Machine {
     pub(crate) published: BTreeMap<VolumeId, Vec<String>>,
     /// What is in the trash, by the second in which its time there ends.
     pub(crate) trash: BTreeSet<(u64, VolumeId)>,
+    /// The same by `Trashed.expires_at_uptime_s`, so those that are not counted yet come first.
+    pub(crate) trash_by_uptime: BTreeSet<(u64, VolumeId)>,
     pub(crate) exceptions: BTreeMap<PgId, Vec<Exception>>,
     pub(crate) kv: KvRecord,
     pub(crate) scrubs: Scrubs,
@@ -182,6 +184,7 @@ impl Machine {
             nodes: BTreeMap::new(),
             published: BTreeMap::new(),
             trash: BTreeSet::new(),
+            trash_by_uptime: BTreeSet::new(),
             exceptions: BTreeMap::new(),
             kv,
             scrubs: Scrubs::open(state)?,
@@ -237,7 +240,7 @@ impl Machine {
             self.index.count_holders(&record, 1);
             if !record.deleting && !record.retired {
                 self.tallies.entry(PoolId(shown.pool)).or_default().add(&shown);
-                self.trash.extend(shown.trashed.map(|trashed| (trashed.expires_at_s, VolumeId(shown.id))));
+                self.index_trashed(&shown);
             }
             if let Some(fence) = volume::fence_of(&record) {
                 self.index.note_fence(shown.data_id(), Some(&fence));
@@ -329,6 +332,7 @@ impl Machine {
                 .remedy("wait until the first leader is elected")
                 .into());
         }
+        let plain = snapshot::Options::default();
         Ok(match payload {
             Payload::InitCluster(_) => unreachable!("answered above"),
             Payload::RaiseClusterVersion(r) => Answer::RaiseClusterVersion(self.raise_cluster_version(turn, r)?),
@@ -349,7 +353,7 @@ impl Machine {
             Payload::ChangePlacement(r) => Answer::ChangePlacement(self.change_placement(turn, &r)?),
             Payload::ChangeSettings(r) => Answer::ChangeSettings(self.change_settings(turn, &r)?),
             Payload::CreatePool(r) => Answer::CreatePool(self.create_pool(turn, r)?),
-            Payload::CreateVolume(r) => Answer::CreateVolume(self.create_volume(turn, r)?),
+            Payload::CreateVolume(r) => Answer::CreateVolume(self.create_volume(turn, r, None)?),
             Payload::ResizeVolume(r) => Answer::ResizeVolume(self.resize_volume(turn, &r)?),
             Payload::DeleteVolume(r) => Answer::DeleteVolume(self.delete_volume(turn, &r)?),
             Payload::ChangeVolume(r) => Answer::ChangeVolume(self.change_volume(turn, r)?),
@@ -368,12 +372,25 @@ impl Machine {
             Payload::ChangeVolumeGroup(r) => Answer::ChangeVolumeGroup(self.change_volume_group(turn, &r)?),
             Payload::DeleteVolumeGroup(r) => Answer::DeleteVolumeGroup(self.delete_volume_group(turn, &r)?),
             Payload::ChangeNetworkFences(r) => Answer::ChangeNetworkFences(self.change_network_fences(turn, &r)?),
-            Payload::CreateSnapshot(r) => Answer::CreateSnapshot(self.create_snapshot(turn, r)?),
+            Payload::CreateSnapshot(r) => Answer::CreateSnapshot(self.create_snapshot(turn, r, plain)?),
             Payload::DeleteSnapshot(r) => Answer::DeleteSnapshot(self.delete_snapshot(turn, &r)?),
             Payload::ReportDrained(r) => Answer::ReportDrained(self.report_drained(turn, &r)?),
             Payload::FinishSnapshot(r) => Answer::FinishSnapshot(self.finish_snapshot(turn, &r)?),
-            Payload::CreateSnapshotGroup(r) => Answer::CreateSnapshotGroup(self.create_snapshot_group(turn, r)?),
+            Payload::CreateSnapshotGroup(r) => Answer::CreateSnapshotGroup(self.create_snapshot_group(turn, r, plain)?),
             Payload::DeleteSnapshotGroup(r) => Answer::DeleteSnapshotGroup(self.delete_snapshot_group(turn, &r)?),
+            Payload::CreateVolumeV2(r) => Answer::CreateVolume(self.create_volume_v2(turn, r)?),
+            Payload::SetSectorSize(r) => Answer::ChangeVolume(self.set_sector_size(turn, &r)?),
+            Payload::CreateSnapshotV2(r) => {
+                let options = snapshot::Options { name_per_volume: r.name_per_volume, skip_freeze: r.skip_freeze };
+                Answer::CreateSnapshot(self.create_snapshot(turn, r.snapshot.unwrap_or_default(), options)?)
+            }
+            Payload::CreateSnapshotGroupV2(r) => {
+                let options = snapshot::Options { skip_freeze: r.skip_freeze, ..plain };
+                Answer::CreateSnapshotGroup(self.create_snapshot_group(turn, r.group.unwrap_or_default(), options)?)
+            }
+            Payload::ReportFreeze(r) => Answer::ReportFreeze(self.report_freeze(turn, r)?),
+            Payload::GrowOsd(r) => Answer::GrowOsd(self.grow_osd(turn, &r)?),
+            Payload::AdvanceUptime(r) => Answer::PurgeTrash(self.advance_uptime(turn, r)?),
             Payload::KvPut(_)
             | Payload::KvDeleteRange(_)
             | Payload::KvTxn(_)

@@ -5,11 +5,11 @@
 
 use cairn_proto::convert::uuid_from;
 use cairn_proto::meta::{
-    DownEvidence, ErrorCode, OsdReports, OsdReportsReply, RegisterOsdReply, RegisterOsdRequest, ReportDownReply,
-    ReportDownRequest, ReportOsdReply, ReportOsdRequest, Suspicion,
+    DownEvidence, ErrorCode, GrowOsdReply, GrowOsdRequest, OsdReports, OsdReportsReply, RegisterOsdReply,
+    RegisterOsdRequest, ReportDownReply, ReportDownRequest, ReportOsdReply, ReportOsdRequest, Suspicion,
 };
 use cairn_types::map::{Osd, WEIGHT_ONE};
-use cairn_types::{Epoch, Incarnation, OsdId};
+use cairn_types::{Epoch, Feature, Incarnation, OsdId};
 use uuid::Uuid;
 
 use crate::machine::{Machine, OsdNotes, Turn};
@@ -60,14 +60,14 @@ impl Machine {
             addresses: request.addresses,
             up: true,
             placed: self.is_placed_on_arrival(before),
-            weight: before.map_or_else(|| weight_of(request.capacity), |osd| osd.weight),
+            weight: before.map_or_else(|| weight_of(request.capacity), |osd| self.weight_with(osd, request.capacity)),
             location: request.location.unwrap_or_default().into(),
             device_class: request.device_class,
             capacity: request.capacity,
             used: before.map_or(0, |osd| osd.used),
             acked_epoch: before.map_or(Epoch(0), |osd| osd.acked_epoch),
         };
-        let place = |osd: &Osd| (osd.location.clone(), osd.device_class.clone(), osd.placed);
+        let place = |osd: &Osd| (osd.location.clone(), osd.device_class.clone(), osd.placed, osd.weight);
         let moved = before.is_none_or(|old| place(old) != place(&osd));
         let incarnation = osd.incarnation;
         if known.is_none() && taken_back.is_none() {
@@ -89,6 +89,28 @@ impl Machine {
             epoch: self.coming_epoch().0,
             name_layers: false,
         })
+    }
+
+    /// The weight of an OSD that has this capacity now. A weight that an administrator has set stays.
+    fn weight_with(&self, osd: &Osd, capacity: u64) -> u32 {
+        let follows = self.map.allows(Feature::GrowingOsds) && osd.weight == weight_of(osd.capacity);
+        if follows { weight_of(capacity) } else { osd.weight }
+    }
+
+    pub(crate) fn grow_osd(&mut self, turn: &mut Turn<'_>, request: &GrowOsdRequest) -> Outcome<GrowOsdReply> {
+        let id = OsdId(request.id);
+        self.check_alive(id, Incarnation(request.incarnation))?;
+        let before = self.map.osds[&id].clone();
+        if request.capacity <= before.capacity {
+            return Ok(GrowOsdReply { epoch: self.map.epoch.0 });
+        }
+        let weight = self.weight_with(&before, request.capacity);
+        let reweighted = weight != before.weight;
+        self.write_osd(turn, Osd { capacity: request.capacity, weight, ..before });
+        if reweighted {
+            self.place_pgs(turn);
+        }
+        Ok(GrowOsdReply { epoch: self.coming_epoch().0 })
     }
 
     fn check_registration(&self, request: &RegisterOsdRequest) -> Result<(), Refusal> {

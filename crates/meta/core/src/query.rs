@@ -102,14 +102,10 @@ pub fn volumes(machine: &Machine, state: &dyn StateRead, request: &ListVolumesRe
 /// A snapshot by id or name.
 ///
 /// # Errors
-/// When its record cannot be read.
-pub fn snapshot(
-    machine: &Machine,
-    state: &dyn StateRead,
-    by: &SnapshotRef,
-) -> Result<Option<GetSnapshotReply>, Corrupt> {
-    let Some(record) = snapshot::find(state, Some(by))? else { return Ok(None) };
-    let shown = snapshot::shown(&record);
+/// When several have the name, or its record cannot be read.
+pub fn snapshot(machine: &Machine, state: &dyn StateRead, by: &SnapshotRef) -> Outcome<Option<GetSnapshotReply>> {
+    let Some(record) = snapshot::find_as(state, Some(by), true)? else { return Ok(None) };
+    let shown = snapshot::with_volume_name(state, snapshot::shown(&record))?;
     let object_size = machine.map().pools.get(&PoolId(shown.pool)).map_or(0, |pool| pool.object_size);
     let epoch = machine.map().epoch.0;
     Ok(Some(GetSnapshotReply { snapshot: Some(shown), parents: record.parents, object_size, epoch }))
@@ -171,7 +167,8 @@ pub fn snapshots(state: &dyn StateRead, request: &ListSnapshotsRequest) -> Outco
         let shown = snapshot::shown(&record);
         let hidden = record.retired || shown.phase() == SnapshotPhase::Going;
         let wanted = !hidden && volume.is_none_or(|volume| volume == shown.volume);
-        Ok(wanted.then(|| Entry::single(shown.id, shown)))
+        let shown = wanted.then(|| snapshot::with_volume_name(state, shown)).transpose()?;
+        Ok(shown.map(|shown| Entry::single(shown.id, shown)))
     })?;
     Ok(ListSnapshotsReply { snapshots, next_page_token })
 }

@@ -87,11 +87,6 @@ pub(crate) fn snapshot(state: &dyn StateRead, id: SnapId) -> Result<Option<Snaps
     load(state, &keys::snapshot(id))
 }
 
-/// The id behind a snapshot's name.
-pub(crate) fn snapshot_named(state: &dyn StateRead, name: &str) -> Result<Option<SnapId>, Corrupt> {
-    Ok(number_at(state, &keys::snapshot_name(name))?.map(SnapId))
-}
-
 /// The record behind a name: `name` is the key of the name's row, `record` makes that of the record from its number.
 pub(crate) fn named<M: Message + Default>(
     state: &dyn StateRead,
@@ -103,7 +98,7 @@ pub(crate) fn named<M: Message + Default>(
     load(state, &key)?.ok_or_else(missing).map(Some)
 }
 
-fn number_at(state: &dyn StateRead, key: &[u8]) -> Result<Option<u64>, Corrupt> {
+pub(crate) fn number_at(state: &dyn StateRead, key: &[u8]) -> Result<Option<u64>, Corrupt> {
     let Some(value) = state.get(key) else { return Ok(None) };
     let number: [u8; 8] = value.as_ref().try_into().map_err(|_| Corrupt::new(name_of(key), "8 bytes", value.len()))?;
     Ok(Some(u64::from_be_bytes(number)))

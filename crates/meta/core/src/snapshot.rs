@@ -5,6 +5,7 @@
 //! when the last of those has gone.
 
 pub(crate) mod group;
+mod names;
 mod taking;
 
 use cairn_proto::convert::snapshot_mark;
@@ -13,21 +14,36 @@ use cairn_proto::meta::{
     SnapshotRecord, SnapshotRef, VolumeRecord, snapshot_ref,
 };
 use cairn_types::map::SnapPhase;
-use cairn_types::{PgId, PoolId, SnapId, VolumeId};
+use cairn_types::{Feature, PgId, PoolId, SnapId, VolumeId};
 
+pub(crate) use self::taking::Options;
 use crate::machine::{Machine, Turn};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
-use crate::{keys, record};
+use crate::{keys, record, version};
 
-/// The longest chain of clones of clones.
+/// The most parents of a volume before cluster version 4, and of one that is to move to another pool.
 pub(crate) const GENERATIONS: usize = 16;
+/// The most parents from cluster version 4 on. It is checked when a snapshot is taken, so that every snapshot can be cloned.
+const MAX_PARENTS: usize = 64;
 
-/// A snapshot that can be used, by id or name.
-pub(crate) fn find(state: &dyn StateRead, by: Option<&SnapshotRef>) -> Result<Option<SnapshotRecord>, Corrupt> {
+/// A snapshot that can be used, by id or name, for a command.
+pub(crate) fn find(state: &dyn StateRead, by: Option<&SnapshotRef>) -> Outcome<Option<SnapshotRecord>> {
+    find_as(state, by, version::of_state(state)?.allows(Feature::SnapshotNamesPerVolume))
+}
+
+/// The same; `qualified` says whether `VOLUME@NAME` is understood.
+pub(crate) fn find_as(
+    state: &dyn StateRead,
+    by: Option<&SnapshotRef>,
+    qualified: bool,
+) -> Outcome<Option<SnapshotRecord>> {
     let id = match by.and_then(|by| by.by.as_ref()) {
         Some(snapshot_ref::By::Id(id)) => Some(SnapId(*id)),
-        Some(snapshot_ref::By::Name(name)) => record::snapshot_named(state, name)?,
+        Some(snapshot_ref::By::Name(name)) => match names::plain(state, name)? {
+            None if qualified => names::qualified(state, name)?,
+            found => found,
+        },
         None => None,
     };
     let found = id.map(|id| record::snapshot(state, id)).transpose()?.flatten();
@@ -47,6 +63,14 @@ pub(crate) fn known(state: &dyn StateRead, by: Option<&SnapshotRef>) -> Outcome<
 /// The part of a record that everybody sees.
 pub(crate) fn shown(record: &SnapshotRecord) -> Snapshot {
     record.snapshot.clone().unwrap_or_default()
+}
+
+/// The snapshot with the name that its volume has now, or had when it was deleted. Its record has the name at the time.
+pub(crate) fn with_volume_name(state: &dyn StateRead, mut snapshot: Snapshot) -> Result<Snapshot, Corrupt> {
+    if let Some(volume) = record::volume(state, snapshot.data_id())?.and_then(|record| record.volume) {
+        snapshot.volume_name = volume.name;
+    }
+    Ok(snapshot)
 }
 
 fn id_of(record: &SnapshotRecord) -> SnapId {
@@ -114,7 +138,7 @@ impl Machine {
     /// It loses its name, and goes at once or with the last that reads it.
     fn delete_one(&mut self, turn: &mut Turn<'_>, snapshot: &mut SnapshotRecord) -> Outcome<()> {
         let id = id_of(snapshot);
-        turn.state.delete(keys::snapshot_name(&shown(snapshot).name));
+        turn.state.delete(names::key(snapshot));
         if shown(snapshot).children > 0 {
             snapshot.retired = true;
             record::store(&mut turn.state, keys::snapshot(id), &*snapshot);
@@ -127,7 +151,7 @@ impl Machine {
     fn drop_snapshot(&mut self, turn: &mut Turn<'_>, snapshot: &mut SnapshotRecord) -> Outcome<()> {
         let mut volume = volume_record(&turn.state, volume_of(snapshot))?;
         if !snapshot.retired {
-            turn.state.delete(keys::snapshot_name(&shown(snapshot).name));
+            turn.state.delete(names::key(snapshot));
         }
         if !was_held(&volume) {
             return self.forget_snapshot(turn, &mut volume, snapshot);
@@ -211,7 +235,7 @@ impl Machine {
         let nearest = Parent { volume, pool, snapshot: snapshot.id, size: snapshot.size };
         let further = source.parents.iter().map(|parent| Parent { size: parent.size.min(snapshot.size), ..*parent });
         let parents: Vec<Parent> = std::iter::once(nearest).chain(further).collect();
-        if parents.len() > GENERATIONS {
+        if parents.len() > GENERATIONS && !self.map.allows(Feature::DeepClones) {
             let message = format!("snapshot `{}` is of a clone in the {GENERATIONS}th generation", snapshot.name);
             return Err(Refusal::precondition(message).remedy("copy the data to a volume that is no clone"));
         }

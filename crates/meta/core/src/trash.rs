@@ -1,14 +1,14 @@
 //! The trash: a deleted volume that is to be kept for a while stays as it is, without its name, and nobody can hold it. Until
 //! its time has come it can be taken out again with every byte; what it takes up counts until then.
 //!
-//! The time is the clock of commands, which never goes back. The leader asks for the purge when its own clock says so
-//! ([`is_due`]); the command decides.
+//! From cluster version 4 on, retention is counted on the cluster's uptime counter, which only [`crate::retention`]
+//! advances. Before, a request for what has expired goes by the clock of commands, but the leader does not send one.
 
 use cairn_proto::meta::{
-    ErrorCode, PurgeTrashReply, PurgeTrashRequest, Trashed, UndeleteVolumeReply, UndeleteVolumeRequest, Volume,
-    VolumeRecord, VolumeRef, purge_trash_request::What, volume_ref,
+    AdvanceUptime, ErrorCode, PurgeTrashReply, PurgeTrashRequest, Trashed, UndeleteVolumeReply, UndeleteVolumeRequest,
+    Volume, VolumeRecord, VolumeRef, purge_trash_request::What, volume_ref,
 };
-use cairn_types::{PoolId, VolumeId};
+use cairn_types::{Feature, PoolId, VolumeId};
 
 use crate::machine::{Machine, Turn};
 use crate::record::name_of;
@@ -22,10 +22,9 @@ const LONGEST_S: u64 = 10 * 365 * 86_400;
 /// Volumes that one command purges; the map's delta holds them all.
 const AT_ONCE: usize = 256;
 
-/// Whether something in the trash has outlived its time at this second.
-#[must_use]
-pub fn is_due(machine: &Machine, now_s: u64) -> bool {
-    machine.trash.first().is_some_and(|(expires_at_s, _)| *expires_at_s <= now_s)
+/// How long a volume was to be kept when it was deleted.
+pub(crate) fn retention_s(trashed: Trashed) -> u64 {
+    trashed.expires_at_s.saturating_sub(trashed.deleted_at_s)
 }
 
 pub(crate) fn check_retention(retention_s: Option<u64>) -> Result<(), Refusal> {
@@ -37,15 +36,59 @@ pub(crate) fn check_retention(retention_s: Option<u64>) -> Result<(), Refusal> {
 }
 
 impl Machine {
+    /// Adds a volume to the indexes of the trash, if it is in the trash.
+    pub(crate) fn index_trashed(&mut self, volume: &Volume) {
+        if let Some(trashed) = volume.trashed {
+            self.trash.insert((trashed.expires_at_s, VolumeId(volume.id)));
+            self.trash_by_uptime.insert((trashed.expires_at_uptime_s, VolumeId(volume.id)));
+        }
+    }
+
+    fn unindex_trashed(&mut self, volume: &Volume) {
+        if let Some(trashed) = volume.trashed {
+            self.trash.remove(&(trashed.expires_at_s, VolumeId(volume.id)));
+            self.trash_by_uptime.remove(&(trashed.expires_at_uptime_s, VolumeId(volume.id)));
+        }
+    }
+
+    /// The volumes whose retention has elapsed, the earliest first.
+    fn expired(&self, now_s: u64) -> impl Iterator<Item = VolumeId> {
+        let (index, from, until) = match self.map.allows(Feature::ObservedRetention) {
+            true => (&self.trash_by_uptime, 1, self.cluster.uptime_s),
+            false => (&self.trash, 0, now_s),
+        };
+        index.range((from, VolumeId(0))..).take_while(move |(at, _)| *at <= until).map(|(_, id)| *id)
+    }
+
+    /// Adds to the uptime counter, starts counting for volumes that were deleted since, and purges what has expired.
+    pub(crate) fn advance_uptime(&mut self, turn: &mut Turn<'_>, request: AdvanceUptime) -> Outcome<PurgeTrashReply> {
+        if request.from_s != self.cluster.uptime_s {
+            return Ok(PurgeTrashReply::default());
+        }
+        self.cluster.uptime_s = request.from_s.saturating_add(request.elapsed_s);
+        let uncounted = self.trash_by_uptime.iter().take_while(|(at, _)| *at == 0).take(AT_ONCE);
+        for id in uncounted.map(|(_, id)| *id).collect::<Vec<_>>() {
+            let mut record = of_trash(&turn.state, id)?;
+            let volume = record.volume.get_or_insert_default();
+            self.unindex_trashed(volume);
+            let trashed = volume.trashed.get_or_insert_default();
+            // One second more, because the counter is rounded down.
+            trashed.expires_at_uptime_s = self.cluster.uptime_s.saturating_add(retention_s(*trashed) + 1);
+            self.index_trashed(volume);
+            self.write_volume(turn, &record);
+        }
+        self.purge_trash(turn, &PurgeTrashRequest { mutation: None, what: Some(What::Expired(true)) })
+    }
+
     /// The rest of a deletion: the name is free already, and nobody holds the volume.
     pub(crate) fn put_in_trash(&mut self, turn: &mut Turn<'_>, mut record: VolumeRecord, retention_s: u64) -> Volume {
         let expires_at_s = turn.now_s + retention_s;
         let volume = record.volume.get_or_insert_default();
         let tally = self.tallies.entry(PoolId(volume.pool)).or_default();
         tally.remove(volume);
-        volume.trashed = Some(Trashed { deleted_at_s: turn.now_s, expires_at_s });
+        volume.trashed = Some(Trashed { deleted_at_s: turn.now_s, expires_at_s, expires_at_uptime_s: 0 });
         tally.add(volume);
-        self.trash.insert((expires_at_s, VolumeId(volume.id)));
+        self.index_trashed(volume);
         self.write_volume(turn, &record);
         shown(&record)
     }
@@ -69,11 +112,11 @@ impl Machine {
                 .remedy("give it a new name with --name")
                 .into());
         }
+        self.unindex_trashed(volume);
         let tally = self.tallies.entry(PoolId(volume.pool)).or_default();
         tally.remove(volume);
-        let trashed = volume.trashed.take().unwrap_or_default();
+        volume.trashed = None;
         tally.add(volume);
-        self.trash.remove(&(trashed.expires_at_s, VolumeId(volume.id)));
         turn.state.put(keys::volume_name(&volume.name), volume.id.to_be_bytes().to_vec());
         self.write_volume(turn, &record);
         Ok(UndeleteVolumeReply { volume: Some(shown(&record)) })
@@ -82,15 +125,17 @@ impl Machine {
     pub(crate) fn purge_trash(&mut self, turn: &mut Turn<'_>, request: &PurgeTrashRequest) -> Outcome<PurgeTrashReply> {
         let records = match request.what.as_ref() {
             Some(What::Volume(by)) => vec![self.trashed(&turn.state, Some(by))?],
-            Some(What::All(true)) => self.in_trash(&turn.state, u64::MAX, AT_ONCE)?,
-            Some(What::Expired(true)) => self.in_trash(&turn.state, turn.now_s, AT_ONCE)?,
+            Some(What::All(true)) => self.in_trash(&turn.state, AT_ONCE)?,
+            Some(What::Expired(true)) => {
+                let expired = self.expired(turn.now_s).take(AT_ONCE);
+                expired.map(|id| of_trash(&turn.state, id)).collect::<Result<_, _>>()?
+            }
             _ => return Err(Refusal::invalid("the request does not say what to purge").into()),
         };
         let mut purged = Vec::new();
         for record in records {
             let volume = shown(&record);
-            let expires_at_s = volume.trashed.map_or(0, |trashed| trashed.expires_at_s);
-            self.trash.remove(&(expires_at_s, VolumeId(volume.id)));
+            self.unindex_trashed(&volume);
             // What was destroyed before may have changed it: as the last that needed one of its snapshots.
             let record = of_trash(&turn.state, VolumeId(volume.id))?;
             self.destroy(turn, record)?;
@@ -98,16 +143,15 @@ impl Machine {
         }
         let more = match request.what {
             Some(What::All(_)) => !self.trash.is_empty(),
-            Some(What::Expired(_)) => is_due(self, turn.now_s),
+            Some(What::Expired(_)) => self.expired(turn.now_s).next().is_some(),
             _ => false,
         };
         Ok(PurgeTrashReply { purged, more })
     }
 
-    /// What leaves the trash until this second, the first ones.
-    fn in_trash(&self, state: &dyn StateRead, until_s: u64, most: usize) -> Result<Vec<VolumeRecord>, Corrupt> {
-        let ids = self.trash.iter().take_while(|(expires_at_s, _)| *expires_at_s <= until_s).take(most);
-        ids.map(|(_, id)| of_trash(state, *id)).collect()
+    /// The first volumes in the trash.
+    fn in_trash(&self, state: &dyn StateRead, most: usize) -> Result<Vec<VolumeRecord>, Corrupt> {
+        self.trash.iter().take(most).map(|(_, id)| of_trash(state, *id)).collect()
     }
 
     /// The volume in the trash that is meant.
@@ -120,7 +164,7 @@ impl Machine {
                 None => refused(Refusal::not_found(format!("there is no volume with id {id} in the trash"))),
             },
             Some(volume_ref::By::Name(name)) => {
-                let all = self.in_trash(state, u64::MAX, usize::MAX)?;
+                let all = self.in_trash(state, usize::MAX)?;
                 let mut named = all.into_iter().filter(|record| shown(record).name == *name);
                 let name = name.escape_debug();
                 match (named.next(), named.next()) {
@@ -138,7 +182,7 @@ impl Machine {
     }
 }
 
-fn of_trash(state: &dyn StateRead, id: VolumeId) -> Result<VolumeRecord, Corrupt> {
+pub(crate) fn of_trash(state: &dyn StateRead, id: VolumeId) -> Result<VolumeRecord, Corrupt> {
     let found = record::volume_known_as(state, id)?;
     found.ok_or_else(|| Corrupt::new(name_of(&keys::volume(id)), "a volume that is in the trash", "nothing"))
 }

@@ -20,6 +20,13 @@ pub fn feature_of(payload: &Payload) -> Option<Feature> {
         Payload::MuteHealth(request) if !mutes::FIRST_CODES.contains(&request.code.as_str()) => {
             Some(Feature::MuteNewChecks)
         }
+        Payload::CreateVolumeV2(_) | Payload::SetSectorSize(_) => Some(Feature::SectorSize),
+        Payload::CreateSnapshotV2(request) if !request.skip_freeze => Some(Feature::SnapshotNamesPerVolume),
+        Payload::CreateSnapshotV2(_) | Payload::CreateSnapshotGroupV2(_) | Payload::ReportFreeze(_) => {
+            Some(Feature::FreezeOptions)
+        }
+        Payload::GrowOsd(_) => Some(Feature::GrowingOsds),
+        Payload::AdvanceUptime(_) => Some(Feature::ObservedRetention),
         _ => None,
     }
 }

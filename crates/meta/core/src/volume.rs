@@ -13,7 +13,7 @@ use cairn_proto::meta::{
 };
 use cairn_types::map::{Pool, VolumeFence};
 use cairn_types::volume::AttachMode;
-use cairn_types::{BLOCK_SIZE, Generation, Incarnation, OsdId, PgId, PoolId, SnapId, VolumeId};
+use cairn_types::{BLOCK_SIZE, Feature, Generation, Incarnation, OsdId, PgId, PoolId, SnapId, VolumeId};
 
 use crate::capacity::{available, has_room, human};
 use crate::change;
@@ -112,17 +112,19 @@ pub(crate) fn called(record: &VolumeRecord) -> String {
 }
 
 impl Machine {
+    /// `sector_size` is as stored; `None`: that of the source.
     pub(crate) fn create_volume(
         &mut self,
         turn: &mut Turn<'_>,
         request: CreateVolumeRequest,
+        sector_size: Option<u32>,
     ) -> Outcome<CreateVolumeReply> {
         check_name("volume", &request.name)?;
         change::check_labels(&request.labels)?;
         check_retention(request.retention_s)?;
         let limits = change::limits(VolumeLimits::default(), request.limits.unwrap_or_default())?;
-        let same_source = |existing: &Volume, by: &snapshot_ref::By| match (existing.parents.first(), by) {
-            (Some(parent), snapshot_ref::By::Id(id)) => parent.snapshot == *id,
+        let same_source = |existing: &Volume, by: &snapshot_ref::By| match (cloned_from(existing), by) {
+            (Some(snapshot), snapshot_ref::By::Id(id)) => snapshot == *id,
             _ => false,
         };
         // Asked again for a clone whose source is deleted by now.
@@ -179,6 +181,8 @@ impl Machine {
             parents,
             retention_s: request.retention_s,
             limits,
+            source_snapshot: source.filter(|_| self.map.allows(Feature::DeepClones)).map_or(0, source_id),
+            sector_size: sector_size.unwrap_or(source.map_or(0, |source| snapshot::shown(source).sector_size)),
             ..Volume::default()
         };
         turn.state.put(keys::volume_name(&volume.name), id.0.to_be_bytes().to_vec());
@@ -393,6 +397,12 @@ pub(crate) fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
+/// The snapshot that a volume was made of. A repeated request must find it after a background flatten too.
+fn cloned_from(volume: &Volume) -> Option<u64> {
+    let recorded = Some(volume.source_snapshot).filter(|id| *id != 0);
+    recorded.or(volume.parents.first().map(|parent| parent.snapshot))
+}
+
 fn source_id(source: &SnapshotRecord) -> u64 {
     source.snapshot.as_ref().map_or(0, |snapshot| snapshot.id)
 }
@@ -405,7 +415,7 @@ fn check_same(
     pool: &Pool,
     size: u64,
 ) -> Result<(), Refusal> {
-    let theirs = existing.parents.first().map_or(0, |parent| parent.snapshot);
+    let theirs = cloned_from(existing).unwrap_or(0);
     let differs = if existing.pool != pool.id.0 {
         format!("it is in pool `{}` and not in `{}`", existing.pool_name, pool.name)
     } else if existing.size != size {

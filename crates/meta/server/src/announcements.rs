@@ -5,11 +5,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use cairn_meta_core::Refusal;
 use cairn_proto::meta::{AnnounceRequest, ErrorCode};
+use cairn_proto::{MAX_ANNOUNCED_TEXT, MAX_CONDITIONS};
 
 /// The most streams at once. A daemon may have two: one by a configured address, and one by the advertised address.
 const MAX_ANNOUNCEMENTS: usize = 65_536;
-/// The longest string in an announcement, in bytes.
-const MAX_TEXT: usize = 256;
 
 /// Shared by all streams; cheap to clone.
 #[derive(Clone, Default)]
@@ -33,10 +32,14 @@ impl Announcements {
     }
 
     pub(crate) fn add(&self, daemon: AnnounceRequest) -> Result<Announced, Refusal> {
-        let unfit = |text: &&String| text.len() > MAX_TEXT || text.chars().any(char::is_control);
-        if [&daemon.host, &daemon.address, &daemon.build].iter().any(unfit) {
-            let message =
-                format!("host, address and build may have at most {MAX_TEXT} bytes, and no control characters");
+        let unfit = |text: &String| text.len() > MAX_ANNOUNCED_TEXT || text.chars().any(char::is_control);
+        let conditions = daemon.conditions.iter().flat_map(|condition| [&condition.subject, &condition.detail]);
+        let too_long = [&daemon.host, &daemon.address, &daemon.build].into_iter().chain(conditions).any(unfit);
+        if too_long || daemon.conditions.len() > MAX_CONDITIONS {
+            let message = format!(
+                "an announcement may have {MAX_CONDITIONS} conditions, and each text at most {MAX_ANNOUNCED_TEXT} bytes \
+                 without control characters"
+            );
             return Err(Refusal::new(ErrorCode::InvalidArgument, message));
         }
         let mut table = self.table();

@@ -42,7 +42,7 @@ const LOOK_LATEST: Duration = Duration::from_millis(600);
 /// A snapshot that is not complete after so long is given up.
 const TAKING: Duration = Duration::from_secs(30);
 /// So is one whose holders stand still.
-const HALTING: Duration = Duration::from_secs(5);
+const HALTING: Duration = Duration::from_secs(9);
 /// One attempt to ask the leader.
 const ASK: Duration = Duration::from_secs(2);
 /// The data-path protocol that every OSD of a new cluster must speak.

@@ -100,7 +100,7 @@ pub(crate) struct Peers {
     changed: Notify,
     beat: Notify,
     /// Without a word for this long a member counts as not reachable.
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl State {
@@ -125,10 +125,10 @@ impl State {
 }
 
 impl Peers {
-    pub(crate) fn new(identity: Identity, beginning: BTreeMap<u64, String>, patience: Duration) -> Self {
+    pub(crate) fn new(identity: Identity, beginning: BTreeMap<u64, String>, timeout: Duration) -> Self {
         let me = identity.id;
         let state = State { identity, links: BTreeMap::new(), fresh: Vec::new(), beginning };
-        let peers = Self { me, state: Mutex::new(state), changed: Notify::new(), beat: Notify::new(), patience };
+        let peers = Self { me, state: Mutex::new(state), changed: Notify::new(), beat: Notify::new(), timeout };
         peers.settle(&mut peers.state());
         peers
     }
@@ -281,7 +281,7 @@ impl Peers {
 
     /// `leader`, if this member still hears it; otherwise 0. raft names a dead leader for up to two election timeouts.
     fn if_heard(&self, leader: u64) -> u64 {
-        let election = self.patience / REACHABLE_ELECTIONS;
+        let election = self.timeout / REACHABLE_ELECTIONS;
         let heard = |link: &Link| link.heard.is_some_and(|at| at.elapsed() < election);
         if leader == self.me || self.state().links.get(&leader).is_some_and(heard) { leader } else { 0 }
     }
@@ -289,8 +289,7 @@ impl Peers {
     /// The builds of the members that are reachable, and of this one.
     pub(crate) fn builds(&self) -> BTreeMap<u64, Build> {
         let state = self.state();
-        let reachable =
-            state.links.iter().filter(|(_, link)| link.heard.is_some_and(|at| at.elapsed() < self.patience));
+        let reachable = state.links.iter().filter(|(_, link)| link.heard.is_some_and(|at| at.elapsed() < self.timeout));
         let others = reachable.filter_map(|(id, link)| Some((*id, link.build.clone()?)));
         others.chain([(self.me, state.identity.build.clone())]).collect()
     }
@@ -312,7 +311,7 @@ impl Peers {
 
     /// Whether a member was heard from lately; this one always was.
     pub(crate) fn is_reachable(&self, member: u64) -> bool {
-        let lately = |link: &Link| link.heard.is_some_and(|at| at.elapsed() < self.patience);
+        let lately = |link: &Link| link.heard.is_some_and(|at| at.elapsed() < self.timeout);
         member == self.me || self.state().links.get(&member).is_some_and(lately)
     }
 

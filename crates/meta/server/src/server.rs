@@ -16,6 +16,7 @@ use cairn_proto::etcdserverpb::lease_server::LeaseServer;
 use cairn_proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use cairn_proto::etcdserverpb::watch_server::WatchServer;
 use cairn_proto::meta::MembersRecord;
+use cairn_proto::meta::extensions_server::ExtensionsServer;
 use cairn_proto::meta::meta_server::MetaServer;
 use cairn_proto::meta::upgrade_server::UpgradeServer;
 use cairn_proto::meta_raft::raft_server::RaftServer;
@@ -30,7 +31,7 @@ use uuid::Uuid;
 
 use crate::announcements::Announcements;
 use crate::config::{Config, ConfigError};
-use crate::disk::{self, Beginning, MemberFile, OpenError, RocksStore};
+use crate::disk::{self, Beginning, DiskSpace, MemberFile, OpenError, RocksStore};
 use crate::doors::Headers;
 use crate::doors::cluster::ClusterDoor;
 use crate::doors::kv::KvDoor;
@@ -121,6 +122,7 @@ fn remedy(id: u64, cause: &NodeError) -> String {
         NodeError::Store(StoreError::Corrupt { .. }) | NodeError::State(_) | NodeError::LostLog { .. } => {
             replacement(&replace)
         }
+        NodeError::Store(error) => free_space(error),
         _ => String::new(),
     }
 }
@@ -128,8 +130,16 @@ fn remedy(id: u64, cause: &NodeError) -> String {
 fn remedy_of_opening(cause: &OpenError) -> String {
     match cause {
         OpenError::Store(StoreError::Corrupt { .. }) => replacement("--replace ID"),
+        OpenError::Store(error) => free_space(error),
         _ => String::new(),
     }
+}
+
+/// RocksDB gives the system's error only as text.
+fn free_space(error: &StoreError) -> String {
+    let full = ["No space left on device", "quota exceeded"].iter().any(|text| error.to_string().contains(text));
+    if full { "; the disk is full: free space on it, and the member starts again with all its data" } else { "" }
+        .to_owned()
 }
 
 fn replacement(replace: &str) -> String {
@@ -412,16 +422,19 @@ impl Member {
         };
         let upgrade =
             UpgradeService { upgrader: upgrader.clone(), addresses: self.addresses.clone(), stop: stop.clone() };
-        let meta = MetaDoor {
+        let disk_space = DiskSpace::new(self.config.id, &self.config.dir);
+        let meta = Arc::new(MetaDoor {
             upgrader,
+            disk_space: disk_space.clone(),
             me: self.config.id,
             gateway: gateway.clone(),
             leader: leader.clone(),
             peers: Arc::clone(&self.peers),
             epochs: self.epochs.clone(),
             stop: stop.clone(),
-        };
+        });
         let raft = RaftDoor {
+            disk_space,
             peers: Arc::clone(&self.peers),
             gateway,
             leader,
@@ -434,7 +447,8 @@ impl Member {
             .http2_keepalive_interval(Some(Duration::from_secs(30)))
             .http2_keepalive_timeout(Some(Duration::from_secs(5)))
             .add_service(RaftServer::new(raft).max_decoding_message_size(MAX_FRAME_BYTES))
-            .add_service(MetaServer::new(meta).max_decoding_message_size(MAX_REQUEST_BYTES))
+            .add_service(MetaServer::from_arc(Arc::clone(&meta)).max_decoding_message_size(MAX_REQUEST_BYTES))
+            .add_service(ExtensionsServer::from_arc(meta).max_decoding_message_size(MAX_REQUEST_BYTES))
             .add_service(UpgradeServer::new(upgrade))
             .add_service(KvServer::new(kv).max_decoding_message_size(MAX_REQUEST_BYTES))
             .add_service(WatchServer::new(watch))

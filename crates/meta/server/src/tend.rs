@@ -2,15 +2,15 @@
 //! a time, and what has been in the trash for long enough is purged. Whether it is time is `meta-core`'s to say; here is
 //! only when it is asked.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use cairn_meta_core::{moves, trash};
-use cairn_proto::meta::PurgeTrashRequest;
+use cairn_meta_core::moves;
+use cairn_meta_core::retention::RetentionTimer;
 use cairn_proto::meta::command::Payload;
-use cairn_proto::meta::purge_trash_request::What;
 use cairn_types::Epoch;
 use tokio::time::Instant;
 
+use crate::clock;
 use crate::gateway::Gateway;
 
 /// Between questions.
@@ -22,6 +22,9 @@ pub(crate) struct Tended {
     asked: Option<Instant>,
     /// At this epoch there was nothing to even out.
     even: Option<Epoch>,
+    /// The origin of the retention timer's clock.
+    started: Option<Instant>,
+    retention: RetentionTimer,
 }
 
 impl Tended {
@@ -31,16 +34,18 @@ impl Tended {
             return None;
         }
         self.asked = Some(Instant::now());
-        let now_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
-        let even = self.even;
-        let answer = gateway.local(move |machine, _| {
+        let started = *self.started.get_or_insert_with(Instant::now);
+        let (even, mut retention) = (self.even, std::mem::take(&mut self.retention));
+        let answer = gateway.query_here(move |machine, state| {
             let epoch = machine.map().epoch;
-            let expired = trash::is_due(machine, now_s);
-            (epoch, expired, if expired { None } else { moves::due(machine, now_s, even != Some(epoch)) })
+            let purge = retention.poll(machine, state, started.elapsed())?;
+            let due = if purge.is_some() { None } else { moves::due(machine, clock::now_s(), even != Some(epoch)) };
+            Ok((epoch, retention, purge, due))
         });
-        let (epoch, expired, due) = answer.await.ok()?;
-        if expired {
-            return Some(Payload::PurgeTrash(PurgeTrashRequest { mutation: None, what: Some(What::Expired(true)) }));
+        let (epoch, retention, purge, due) = answer.await.ok()?;
+        self.retention = retention;
+        if purge.is_some() {
+            return purge;
         }
         self.even = due.is_none().then_some(epoch);
         due.map(Payload::ChangePlacement)

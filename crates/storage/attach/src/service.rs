@@ -171,6 +171,8 @@ impl From<Shown> for Exported {
         }
         Self {
             volume: shown.volume.0,
+            sector_size: 0,
+            overlay: false,
             name: shown.record.name,
             exporter: shown.record.exporter,
             device,

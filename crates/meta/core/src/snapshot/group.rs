@@ -10,8 +10,8 @@ use cairn_proto::meta::{
 use cairn_types::SnapId;
 use cairn_types::map::SnapPhase;
 
-use super::taking::{Source, is_meant, taken_name};
-use super::{certain, check_unused, shown};
+use super::taking::{Options, Source, is_meant, taken_name};
+use super::{certain, check_unused, names, shown};
 use crate::machine::{Machine, Turn};
 use crate::page::{Entry, page};
 use crate::refusal::{Corrupt, Outcome, Refusal};
@@ -102,6 +102,7 @@ impl Machine {
         &mut self,
         turn: &mut Turn<'_>,
         mut request: CreateSnapshotGroupRequest,
+        options: Options,
     ) -> Outcome<CreateSnapshotGroupReply> {
         check_name(&request.name)?;
         crate::change::check_labels(&request.labels)?;
@@ -141,7 +142,7 @@ impl Machine {
             let name = member_name(&request.name, &source);
             let labels = request.labels.clone();
             let snapshot = Snapshot { id: id.0, name, labels, group: group.0, ..Snapshot::default() };
-            self.begin(turn, source, snapshot, SnapPhase::Halting, together.clone())?;
+            self.begin(turn, source, snapshot, SnapPhase::Halting, together.clone(), options)?;
         }
         // Where nobody ever held any of them there is nothing to wait for.
         self.settle(turn, &ids)?;
@@ -182,14 +183,14 @@ fn sources_of(state: &dyn StateRead, request: &CreateSnapshotGroupRequest) -> Ou
         let message = format!("{} is named twice", crate::volume::called(&pair[0].record));
         return Err(Refusal::invalid(message).remedy("name each volume once").into());
     }
-    let mut names = BTreeSet::new();
+    let mut used = BTreeSet::new();
     for source in &sources {
         let name = member_name(&request.name, source);
-        if let Some(id) = record::snapshot_named(state, &name)? {
-            return Err(taken_name(&shown(&certain(state, id)?)).into());
+        if let Some(existing) = names::any(state, &name)? {
+            return Err(taken_name(&existing).into());
         }
         // By its name one may be called what another is called by its number.
-        if !names.insert(name.clone()) {
+        if !used.insert(name.clone()) {
             return Err(Refusal::invalid(format!("two snapshots of the group would be called `{name}`"))
                 .remedy("give the group a shorter name")
                 .into());

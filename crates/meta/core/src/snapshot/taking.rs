@@ -10,14 +10,17 @@
 
 use cairn_proto::convert::{attach_mode_from, snap_phase, snapshot_mark};
 use cairn_proto::meta::{
-    CreateSnapshotReply, CreateSnapshotRequest, ErrorCode, FinishSnapshot, FinishSnapshotReply, ReportDrainedReply,
-    ReportDrainedRequest, Snapshot, SnapshotRecord, VolumeRecord, VolumeRef, volume_ref,
+    CreateSnapshotReply, CreateSnapshotRequest, ErrorCode, FinishSnapshot, FinishSnapshotReply, FreezeOutcome,
+    ReportDrainedReply, ReportDrainedRequest, ReportFreezeReply, ReportFreezeRequest, Snapshot, SnapshotRecord,
+    VolumeRecord, VolumeRef, volume_ref,
 };
 use cairn_types::map::SnapPhase;
 use cairn_types::volume::AttachMode;
 use cairn_types::{SnapId, VolumeId};
 
-use super::{certain, group, id_of, set_mark, set_phase, shown, volume_of, volume_record, was_held};
+use super::{
+    MAX_PARENTS, certain, group, id_of, names, set_mark, set_phase, shown, volume_of, volume_record, was_held,
+};
 use crate::machine::{Machine, Turn};
 use crate::planted::{Bug, planted};
 use crate::refusal::{Outcome, Refusal};
@@ -27,6 +30,13 @@ use crate::{keys, record};
 
 /// The most snapshots of one volume, those on their way included: all of them are in the map.
 const SNAPSHOTS: usize = 512;
+
+/// What `CreateSnapshotV2` and `CreateSnapshotGroupV2` add to the calls that they extend.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Options {
+    pub(crate) name_per_volume: bool,
+    pub(crate) skip_freeze: bool,
+}
 
 /// A volume of which a snapshot can be taken.
 pub(super) struct Source {
@@ -48,6 +58,12 @@ impl Source {
             let message =
                 format!("{} has {SNAPSHOTS} snapshots, those that are being deleted included", called(&record));
             return Err(Refusal::precondition(message).remedy("delete some, and wait until they have gone").into());
+        }
+        if volume.parents.len() >= MAX_PARENTS {
+            let message =
+                format!("{} has {MAX_PARENTS} parents, so a snapshot of it could not be cloned", called(&record));
+            let remedy = format!("flatten it first: cairn volume flatten {}", volume.name);
+            return Err(Refusal::precondition(message).remedy(remedy).into());
         }
         let (mut writers, mut shared) = (Vec::new(), false);
         for holder in &volume.attachments {
@@ -97,15 +113,12 @@ impl Machine {
         &mut self,
         turn: &mut Turn<'_>,
         request: CreateSnapshotRequest,
+        options: Options,
     ) -> Outcome<CreateSnapshotReply> {
         crate::volume::check_name("snapshot", &request.name)?;
         crate::change::check_labels(&request.labels)?;
-        if let Some(id) = record::snapshot_named(&turn.state, &request.name)? {
-            let existing = shown(&certain(&turn.state, id)?);
-            if is_meant(&existing, request.volume.as_ref()) {
-                return Ok(CreateSnapshotReply { snapshot: Some(existing), existed: true, epoch: self.map.epoch.0 });
-            }
-            return Err(taken_name(&existing).into());
+        if let Some(existing) = repeated(&turn.state, &request, options)? {
+            return Ok(CreateSnapshotReply { snapshot: Some(existing), existed: true, epoch: self.map.epoch.0 });
         }
         let source = Source::of(&turn.state, request.volume.as_ref())?;
         let phase = match source {
@@ -115,7 +128,7 @@ impl Machine {
         };
         let id = self.next_snapshot();
         let snapshot = Snapshot { id: id.0, name: request.name, labels: request.labels, ..Snapshot::default() };
-        let made = self.begin(turn, source, snapshot, phase, vec![id.0])?;
+        let made = self.begin(turn, source, snapshot, phase, vec![id.0], options)?;
         Ok(CreateSnapshotReply { snapshot: made.snapshot, existed: false, epoch: self.coming_epoch().0 })
     }
 
@@ -134,6 +147,7 @@ impl Machine {
         snapshot: Snapshot,
         phase: SnapPhase,
         together: Vec<u64>,
+        options: Options,
     ) -> Outcome<SnapshotRecord> {
         let Source { record: mut volume, writers, shared } = source;
         let of = crate::volume::shown(&volume);
@@ -148,9 +162,13 @@ impl Machine {
             size: of.size,
             created_at_s: turn.now_s,
             phase: mark.phase,
+            sector_size: of.sector_size,
+            skip_freeze: options.skip_freeze,
             ..snapshot
         };
-        turn.state.put(keys::snapshot_name(&snapshot.name), id.0.to_be_bytes().to_vec());
+        let name_per_volume = options.name_per_volume;
+        let named = SnapshotRecord { snapshot: Some(snapshot), name_per_volume, ..SnapshotRecord::default() };
+        turn.state.put(names::key(&named), id.0.to_be_bytes().to_vec());
         self.pin(turn, &of.parents)?;
         // Who holds it alone began when a fence held against all before it. Of a shared volume somebody may have been removed
         // just now, of whom no OSD has heard: its writes would go into a snapshot that is complete.
@@ -159,15 +177,7 @@ impl Machine {
             self.fenced_at = self.coming_epoch();
         }
         let together = if phase == SnapPhase::Halting { together } else { Vec::new() };
-        let snapshot = Some(snapshot);
-        let made = SnapshotRecord {
-            snapshot,
-            awaited: writers,
-            parents: of.parents,
-            unfenced,
-            together,
-            ..SnapshotRecord::default()
-        };
+        let made = SnapshotRecord { awaited: writers, parents: of.parents, unfenced, together, ..named };
         record::store(&mut turn.state, keys::snapshot(id), &made);
         volume.snapshots.push(mark);
         if phase != SnapPhase::Halting {
@@ -212,6 +222,28 @@ impl Machine {
         }
         self.settle(turn, &halted)?;
         Ok(ReportDrainedReply {})
+    }
+
+    /// Records a node's freeze while the snapshot waits for that node. Of several nodes, a failure counts.
+    pub(crate) fn report_freeze(
+        &mut self,
+        turn: &mut Turn<'_>,
+        request: ReportFreezeRequest,
+    ) -> Outcome<ReportFreezeReply> {
+        let freeze = request.freeze.ok_or_else(|| Refusal::invalid("the report has no outcome"))?;
+        if freeze.error != cairn_proto::announced_text(&freeze.error) {
+            return Err(Refusal::invalid("the error may have at most 256 bytes, and no control characters").into());
+        }
+        let id = SnapId(request.snapshot);
+        let waiting = record::snapshot(&turn.state, id)?.filter(|found| found.awaited.contains(&request.generation));
+        if let Some(mut found) = waiting {
+            let recorded = &mut found.snapshot.get_or_insert_default().freeze;
+            if recorded.as_ref().is_none_or(|earlier| earlier.outcome() != FreezeOutcome::Failed) {
+                *recorded = Some(freeze);
+                record::store(&mut turn.state, keys::snapshot(id), &found);
+            }
+        }
+        Ok(ReportFreezeReply {})
     }
 
     /// These are complete, all at once, if nothing is waited for any more.
@@ -292,6 +324,26 @@ impl Machine {
         }
         Ok(())
     }
+}
+
+/// The snapshot that an earlier, equal request made. Refused if the name is taken by another.
+fn repeated(state: &dyn StateRead, request: &CreateSnapshotRequest, options: Options) -> Outcome<Option<Snapshot>> {
+    let (name, by) = (&request.name, request.volume.as_ref());
+    if !options.name_per_volume
+        && let Some(existing) = names::in_cluster(state, name)?
+    {
+        return if is_meant(&existing, by) { Ok(Some(existing)) } else { Err(taken_name(&existing).into()) };
+    }
+    let volume = VolumeId(crate::volume::shown(&required(state, by)?).id);
+    if let Some(existing) = names::of_volume(state, volume, name)? {
+        return Ok(Some(existing));
+    }
+    if !options.name_per_volume
+        && let Some(other) = names::any(state, name)?
+    {
+        return Err(taken_name(&other).into());
+    }
+    Ok(None)
 }
 
 /// Why no other snapshot can have this one's name.

@@ -2,10 +2,12 @@
 
 mod cluster;
 mod domains;
+mod extensions;
 mod members;
 mod models;
 mod moving;
 mod moving_model;
+mod retention;
 mod scrubs;
 mod stories;
 mod versions;

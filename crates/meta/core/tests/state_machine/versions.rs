@@ -15,13 +15,13 @@ use crate::cluster::Cluster;
 
 const NEW: ClusterVersion = ClusterVersion::NEWEST;
 
-fn finalize(cluster: &mut Cluster) {
+pub(crate) fn finalize(cluster: &mut Cluster) {
     cluster.version = NEW.0;
     cluster.run(Payload::RaiseClusterVersion(RaiseClusterVersion { version: NEW.0 })).unwrap();
 }
 
 /// One OSD, a volume that is published to the node `busy`, and the node `idle`.
-fn populated() -> Cluster {
+pub(crate) fn populated() -> Cluster {
     let mut cluster = Cluster::new();
     cluster.add_disk("a", Location { zone: "z".into(), rack: "r".into(), host: "h".into() }, 1 << 40);
     cluster.register("a").unwrap();
@@ -81,6 +81,7 @@ fn a_silent_node_blocks_a_finalize_only_if_it_has_volumes() {
         address: address.into(),
         build: format!("build {version}"),
         supported_version: version.0,
+        conditions: Vec::new(),
     };
     let check = |daemons: &[AnnounceRequest], ignore: &[String]| {
         let reports = Reports { daemons: daemons.to_vec(), ..Reports::default() };

@@ -21,6 +21,7 @@ use rocksdb::{
     LogLevel, Options, ReadOptions, WriteBatch,
 };
 
+use super::opening::batch_number;
 use super::unwritten::Unwritten;
 
 pub(crate) const LOG: &str = "log";
@@ -48,6 +49,26 @@ pub(crate) fn open(dir: &Path) -> Result<DB, StoreError> {
     DB::open_cf_descriptors(&options, dir, families()).map_err(|e| damaged(dir, &e))
 }
 
+/// Opens a member's database, whose log batch `synced_batch` is known to have been synced.
+///
+/// A power cut can leave the unsynced end of RocksDB's write-ahead log with a bad checksum, which the strict recovery mode
+/// takes for damage. Point-in-time recovery stops at the first bad record and discards the rest. So it is tried read-only
+/// first, and is used only if it keeps that batch.
+pub(crate) fn recover(dir: &Path, synced_batch: u64) -> Result<DB, StoreError> {
+    let damage = match open(dir) {
+        Err(damage @ StoreError::Corrupt { .. }) => damage,
+        opened => return opened,
+    };
+    let mut options = options();
+    options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+    let trial = DB::open_cf_descriptors_read_only(&options, dir, families(), false).ok();
+    if trial.and_then(|db| batch_number(&db).ok()).is_none_or(|batch| batch < synced_batch) {
+        return Err(damage);
+    }
+    tracing::warn!(dir = %dir.display(), synced_batch, "discarding a torn, unsynced end of the database's log");
+    DB::open_cf_descriptors(&options, dir, families()).map_err(|e| damaged(dir, &e))
+}
+
 /// Opens one that is only read.
 pub(crate) fn open_read_only(dir: &Path) -> Result<DB, StoreError> {
     DB::open_cf_descriptors_read_only(&options(), dir, families(), false).map_err(|e| damaged(dir, &e))
@@ -59,7 +80,7 @@ pub(crate) fn family<'a>(db: &'a DB, name: &str) -> &'a ColumnFamily {
 
 fn options() -> Options {
     let mut options = Options::default();
-    // An incomplete record at the end is a crash; anything else is rot, and the member must not start on it.
+    // Accepts only an incomplete record at the end. `recover` decides about a bad checksum.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_paranoid_checks(true);
     options.set_max_background_jobs(2);

@@ -14,6 +14,7 @@ mod database;
 mod filling;
 mod member;
 mod opening;
+mod space;
 mod store;
 mod unwritten;
 mod witness;
@@ -23,6 +24,7 @@ pub(crate) use filling::Filling;
 pub use member::MemberFile;
 pub(crate) use member::{announced, put_aside};
 pub use opening::{Beginning, OpenError};
+pub(crate) use space::DiskSpace;
 pub use store::RocksStore;
 
 use std::fs::File;

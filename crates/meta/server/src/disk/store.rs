@@ -92,7 +92,7 @@ impl RocksStore {
         if !path.join("CURRENT").exists() {
             return Err(corrupt_record(&path.display().to_string(), "the member's database", "no database"));
         }
-        let db = Arc::new(database::open(&path)?);
+        let db = Arc::new(database::recover(&path, testimony.batch)?);
         let applied = database::position(&db, APPLIED)?.unwrap_or_default();
         let truncated = database::position(&db, TRUNCATED)?.unwrap_or_default();
         let (terms, tail) = read_log(&db, truncated)?;

@@ -172,6 +172,40 @@ fn a_log_that_lost_its_synced_end_is_refused() {
 }
 
 #[test]
+fn a_torn_unsynced_end_of_the_log_is_dropped_and_a_damaged_synced_one_is_left_as_it_is() {
+    let rig = OnDisk { dirs: vec![tempfile::tempdir().unwrap()] };
+    let dir = rig.dirs[0].path();
+    let mut store = rig.open();
+    store.append(&entries(1..=20), None, true).unwrap();
+    let wal = newest_log(store.db.path()).strip_prefix(dir).unwrap().to_owned();
+    let synced = dir.join(&wal).metadata().unwrap().len() as usize;
+    store.append(&entries(21..=400), None, false).unwrap();
+    store.db.flush_wal(false).unwrap();
+    drop(store);
+    // A power cut keeps the file's length, and any of its unsynced sectors.
+    let with_sector = |at: usize, byte: u8| {
+        let copy = copy_of(dir);
+        let mut bytes = std::fs::read(dir.join(&wal)).unwrap();
+        bytes[at..at + 512].fill(byte);
+        std::fs::write(copy.path().join(&wal), &bytes).unwrap();
+        (copy, bytes)
+    };
+    for (at, byte) in [(synced, 0xa5), (synced + 1000, 0), (synced + 40_000, 0)] {
+        let (copy, _) = with_sector(at, byte);
+        assert!(database::open(&state_dir(copy.path(), 1)).is_err(), "the strict recovery mode takes it for damage");
+        let mut store = RocksStore::open(copy.path(), 2, &three()).unwrap();
+        assert_eq!(store.last().index, 20);
+        store.append(&entries(21..=22), None, true).unwrap();
+        drop(store);
+        assert_eq!(RocksStore::open(copy.path(), 2, &three()).unwrap().last().index, 22);
+    }
+    let (copy, bytes) = with_sector(synced - 600, 0);
+    let error = RocksStore::open(copy.path(), 2, &three()).err().unwrap().to_string();
+    assert!(error.contains("is damaged"), "{error}");
+    assert!(std::fs::read(copy.path().join(&wal)).unwrap() == bytes, "the damaged log is kept for repair");
+}
+
+#[test]
 fn a_flipped_bit_in_the_log_is_refused() {
     let rig = OnDisk { dirs: vec![tempfile::tempdir().unwrap()] };
     let dir = rig.dirs[0].path();

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use cairn_meta_core::{health, upgrade};
-use cairn_proto::meta::{HealthCheck, HealthReply, MemberRecord};
+use cairn_meta_core::{conditions, health, upgrade};
+use cairn_proto::meta::{Condition, HealthCheck, HealthReply, MemberRecord};
+use cairn_proto::meta_raft::GetConditionsRequest;
+use cairn_proto::meta_raft::raft_client::RaftClient;
 
 use super::meta::MetaDoor;
 use crate::clock;
@@ -11,20 +13,41 @@ use crate::gateway::CallError;
 
 /// Clocks further apart than this are worth a word: times in records and leases of the key-value half are theirs.
 const SKEW: Duration = Duration::from_secs(2);
+/// How long a health reply waits for a member's conditions.
+const CONDITIONS_TIMEOUT: Duration = Duration::from_millis(300);
 
 impl MetaDoor {
     pub(super) async fn all_checks(&self) -> Result<HealthReply, CallError> {
         let mut ours: Vec<HealthCheck> = self.members_down().into_iter().chain(self.clocks_differ()).collect();
         let reports = self.upgrader.reports();
+        let mut reported = self.member_conditions().await;
+        reported.extend(reports.daemons.iter().flat_map(|daemon| &daemon.conditions).cloned());
+        ours.extend(conditions::checks(&reported));
         let target = reports.target();
         let checks = self.gateway.read(move |machine, _| {
             let mut checks = health::health(machine).checks;
             checks.append(&mut ours);
             checks.extend(upgrade::checks(machine, &upgrade::survey(machine, &reports, target), target));
+            conditions::correct_remedies(&mut checks);
             health::mute(machine, &mut checks, clock::now_s());
             checks
         });
         Ok(health::summed_up(checks.await?))
+    }
+
+    /// The conditions of every member that answers in time. One of release 0.1.0 has none.
+    async fn member_conditions(&self) -> Vec<Condition> {
+        let ask = async |member: u64| -> Option<Vec<Condition>> {
+            if member == self.me {
+                return Some(self.disk_space.condition().await.into_iter().collect());
+            }
+            let channel = self.peers.channel(member).filter(|_| self.peers.is_reachable(member))?;
+            let reply = RaftClient::new(channel).get_conditions(GetConditionsRequest {}).await.ok()?;
+            Some(reply.into_inner().conditions)
+        };
+        let members: Vec<u64> = self.peers.members().iter().map(|member| member.id).collect();
+        let asked: Vec<_> = members.into_iter().map(|id| tokio::time::timeout(CONDITIONS_TIMEOUT, ask(id))).collect();
+        futures::future::join_all(asked).await.into_iter().flatten().flatten().flatten().collect()
     }
 
     fn clocks_differ(&self) -> Option<HealthCheck> {

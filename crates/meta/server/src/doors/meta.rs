@@ -1,14 +1,11 @@
 //! Cairn's own service. A call that changes something becomes one command under the client's session; a call that asks
 //! is answered from a state that contains everything acknowledged before it.
-//!
-//! It is one room, because it is one service: most of its calls are a line or two.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_meta_core::{Failure, FencePending, Refusal, fence_pending, health, members, moves, query, scrub, upgrade};
-use cairn_meta_raft::StoreError;
 use cairn_proto::meta::change_member_request::Change;
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::command_reply::Result as Answer;
@@ -47,9 +44,11 @@ use tonic::{Code, Request, Response, Status};
 
 use super::errors::{explained, status};
 use super::kv::mixed_up;
+use super::preempt::BACKGROUND_NODE;
 use super::request_id;
 use super::snapshots::{named_group, named_snapshot};
 use super::upgrade::supported_by;
+use crate::disk::DiskSpace;
 use crate::gateway::Gateway;
 use crate::leader::{Leader, command};
 use crate::peers::Peers;
@@ -71,6 +70,7 @@ pub(crate) struct MetaDoor {
     pub(crate) leader: Leader,
     pub(crate) peers: Arc<Peers>,
     pub(crate) upgrader: Upgrader,
+    pub(crate) disk_space: DiskSpace,
     pub(crate) epochs: watch::Receiver<u64>,
     pub(crate) stop: CancellationToken,
 }
@@ -91,7 +91,7 @@ macro_rules! mutate {
 }
 
 impl MetaDoor {
-    async fn carry_out(
+    pub(super) async fn carry_out(
         &self,
         name: &'static str,
         payload: Payload,
@@ -167,23 +167,6 @@ fn named<T: ToString>(all: &[T]) -> String {
     match all.len().saturating_sub(NAMED) {
         0 => first.join(", "),
         more => format!("{} and {more} more", first.join(", ")),
-    }
-}
-
-/// Pieces of a backup that wait for their client, and how long they do.
-const BACKUP_PIECES: usize = 4;
-const BACKUP_PATIENCE: Duration = Duration::from_secs(30);
-
-/// Why a backup ended before its end.
-enum Unsent {
-    /// The client went away, or takes nothing.
-    Gone,
-    Store(StoreError),
-}
-
-impl From<StoreError> for Unsent {
-    fn from(failure: StoreError) -> Self {
-        Self::Store(failure)
     }
 }
 
@@ -263,30 +246,7 @@ impl Meta for MetaDoor {
     type BackupStream = Pin<Box<dyn Stream<Item = Result<BackupPiece, Status>> + Send>>;
 
     async fn backup(&self, _request: Request<BackupRequest>) -> Reply<Self::BackupStream> {
-        let busy = || {
-            let remedy = "try again when one of the backups and large reads that are under way has ended";
-            explained(Code::ResourceExhausted, "this member reads for too many others at the moment", remedy)
-        };
-        let permit = self.gateway.aside().ok_or_else(busy)?;
-        let view = self.gateway.read_node(|node| node.store().view()).await.map_err(status)?;
-        let (pieces, receiver) = mpsc::channel(BACKUP_PIECES);
-        let runtime = tokio::runtime::Handle::current();
-        // On a thread of its own: it reads the whole state, as fast as the client takes it. One that takes nothing is
-        // given up, because the state as of its beginning is kept for it meanwhile.
-        tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            let send = |piece| runtime.block_on(pieces.send_timeout(piece, BACKUP_PATIENCE)).map_err(|_| Unsent::Gone);
-            let sent = view.frozen_at(|state, at| {
-                crate::backup::pieces(state, at, |piece| match view.failure() {
-                    // Reading ended early: this piece may say that it is the last, and is not.
-                    Some(failure) => Err(Unsent::Store(failure)),
-                    None => send(Ok(piece)),
-                })
-            });
-            if let Err(failure) | Ok(Err(Unsent::Store(failure))) = sent {
-                let _ = send(Err(status(crate::gateway::CallError::Store(failure))));
-            }
-        });
+        let receiver = self.start_backup().await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
@@ -424,9 +384,7 @@ impl Meta for MetaDoor {
     }
 
     async fn list_volumes(&self, request: Request<ListVolumesRequest>) -> Reply<ListVolumesReply> {
-        let request = request.into_inner();
-        let page = self.gateway.query(move |machine, state| query::volumes(machine, state, &request));
-        page.await.map(Response::new).map_err(status)
+        self.list_with_expiry(request.into_inner()).await.map(Response::new).map_err(status)
     }
 
     async fn resize_volume(&self, request: Request<ResizeVolumeRequest>) -> Reply<ResizeVolumeReply> {
@@ -434,7 +392,8 @@ impl Meta for MetaDoor {
     }
 
     async fn delete_volume(&self, request: Request<DeleteVolumeRequest>) -> Reply<DeleteVolumeReply> {
-        Ok(Response::new(mutate!(self, request, DeleteVolume)))
+        self.preempt_background_work(request.get_ref().volume.as_ref()).await?;
+        self.with_expiry(mutate!(self, request, DeleteVolume)).await.map(Response::new).map_err(status)
     }
 
     async fn create_volume_group(&self, request: Request<CreateVolumeGroupRequest>) -> Reply<CreateVolumeGroupReply> {
@@ -557,6 +516,9 @@ impl Meta for MetaDoor {
     async fn attach(&self, mut request: Request<AttachRequest>) -> Reply<AttachReply> {
         let address = request.remote_addr().map(|from| from.ip().to_canonical().to_string());
         request.get_mut().address = address.unwrap_or_default();
+        if request.get_ref().node != BACKGROUND_NODE {
+            self.preempt_background_work(request.get_ref().volume.as_ref()).await?;
+        }
         let reply: AttachReply = mutate!(self, request, Attach);
         let pool = PoolId(reply.volume.as_ref().map_or(0, |volume| volume.pool));
         self.wait_for_fence(pool, Epoch(reply.epoch), Instant::now() + FENCE_PATIENCE, SAME_AGAIN).await?;

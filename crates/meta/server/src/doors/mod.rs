@@ -1,14 +1,18 @@
 //! The doors: one file per gRPC service. Each turns a request into a command, a query or a question to the leader, and
 //! the answer back; none decides anything. Every reason becomes a status in `errors`.
 
+mod backup;
 pub(crate) mod cluster;
 pub(crate) mod errors;
+mod extensions;
 mod health;
 pub(crate) mod kv;
 pub(crate) mod lease;
 pub(crate) mod meta;
+mod preempt;
 pub(crate) mod raft;
 mod snapshots;
+mod trash;
 pub(crate) mod upgrade;
 pub(crate) mod watch;
 

@@ -6,7 +6,8 @@ use cairn_meta_core::upgrade;
 use cairn_proto::meta::{ChangeMemberReply, ChangeMemberRequest, ReportOsdReply, ReportOsdRequest};
 use cairn_proto::meta_raft::raft_server::Raft;
 use cairn_proto::meta_raft::{
-    Hello, LeaseQuestion, LeaseTimes, PeerFrame, RequireVersionReply, RequireVersionRequest, SendReply, Welcome,
+    GetConditionsReply, GetConditionsRequest, Hello, LeaseQuestion, LeaseTimes, PeerFrame, RequireVersionReply,
+    RequireVersionRequest, SendReply, Welcome,
 };
 use cairn_types::ClusterVersion;
 use tokio::sync::mpsc;
@@ -14,12 +15,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::errors;
+use crate::disk::DiskSpace;
 use crate::driver::FromPeer;
 use crate::gateway::Gateway;
 use crate::leader::Leader;
 use crate::peers::{End, Peers, Refused};
 
 pub(crate) struct RaftDoor {
+    pub(crate) disk_space: DiskSpace,
     pub(crate) peers: Arc<Peers>,
     pub(crate) gateway: Gateway,
     pub(crate) leader: Leader,
@@ -52,6 +55,10 @@ impl Raft for RaftDoor {
             Some(End::OlderCopy { synced }) => (false, true, synced),
         };
         Ok(Response::new(Welcome { hello: Some(own), refused, removed, lost_memory, remembered }))
+    }
+
+    async fn get_conditions(&self, _: Request<GetConditionsRequest>) -> Result<Response<GetConditionsReply>, Status> {
+        Ok(Response::new(GetConditionsReply { conditions: self.disk_space.condition().await.into_iter().collect() }))
     }
 
     async fn send(&self, request: Request<Streaming<PeerFrame>>) -> Result<Response<SendReply>, Status> {

@@ -19,10 +19,10 @@ use super::kv::mixed_up;
 use super::meta::MetaDoor;
 use crate::leader::command;
 
-/// How long a snapshot waits for the holder of its volume, which waits a little less for its writes.
-const PATIENCE: Duration = Duration::from_secs(7);
-/// The same where there are several holders, who stand still meanwhile.
-const HALT: Duration = Duration::from_secs(3);
+/// How long a snapshot waits for the attached node to freeze its filesystem and finish its writes.
+const TAKING_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for several nodes, whose writes are paused meanwhile.
+const HALTING_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// What a round of asking found.
 enum Progress {
@@ -52,15 +52,15 @@ impl MetaDoor {
 
     async fn wait_for(&self, what: &str, snapshots: &[Snapshot], epoch: Epoch) -> Result<Vec<Snapshot>, Status> {
         let halts = snapshots.iter().any(|snapshot| snapshot.phase() == SnapshotPhase::Halting);
-        let patience = if halts { HALT } else { PATIENCE };
-        let deadline = Instant::now() + patience;
+        let timeout = if halts { HALTING_TIMEOUT } else { TAKING_TIMEOUT };
+        let deadline = Instant::now() + timeout;
         let mut progresses = self.gateway.progresses();
         let mut given_up = false;
         loop {
             progresses.borrow_and_update();
             match self.look(snapshots, epoch, deadline).await? {
                 Progress::Complete(all) => return Ok(all),
-                Progress::Lost if given_up => return Err(self.in_vain(what, snapshots, patience).await),
+                Progress::Lost if given_up => return Err(self.in_vain(what, snapshots, timeout).await),
                 Progress::Lost => {
                     let message = format!(
                         "{what} was not taken: {} was attached, detached or taken over meanwhile",
@@ -68,7 +68,7 @@ impl MetaDoor {
                     );
                     return Err(explained(Code::Aborted, &message, "take it again"));
                 }
-                Progress::Waiting if given_up => return Err(self.in_vain(what, snapshots, patience).await),
+                Progress::Waiting if given_up => return Err(self.in_vain(what, snapshots, timeout).await),
                 Progress::Waiting => {}
             }
             if tokio::time::timeout_at(deadline, progresses.changed()).await.is_err() {
@@ -116,7 +116,7 @@ impl MetaDoor {
         }
     }
 
-    async fn in_vain(&self, what: &str, snapshots: &[Snapshot], patience: Duration) -> Status {
+    async fn in_vain(&self, what: &str, snapshots: &[Snapshot], timeout: Duration) -> Status {
         let mut holders = Vec::new();
         for snapshot in snapshots {
             let by = VolumeRef { by: Some(volume_ref::By::Id(snapshot.volume)) };
@@ -127,7 +127,7 @@ impl MetaDoor {
         let message = format!(
             "{what} was not taken: not all holders ({}) finished their writes within {} s",
             holders.join(", "),
-            patience.as_secs()
+            timeout.as_secs()
         );
         let remedy = "see `cairn health` for placement groups that serve no writes, and whether those nodes are up";
         explained(Code::Aborted, &message, remedy)

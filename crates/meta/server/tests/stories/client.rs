@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use cairn_meta_client::{MetaClient, MetaError};
 use cairn_proto::meta::{
-    CreateVolumeRequest, DeleteVolumeRequest, ListVolumesRequest, ReportOsdRequest, VolumeRef, volume_ref,
+    AttachMode, AttachRequest, CreateVolumeRequest, CreateVolumeV2Request, DeleteVolumeRequest, ListVolumesRequest,
+    ReportOsdRequest, VolumeRef, volume_ref,
 };
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -122,5 +123,41 @@ async fn what_was_kept_for_long_enough_is_purged_by_itself() {
     tokio::time::timeout(PATIENCE, purged).await.expect("what has expired goes, and nothing else");
     let usage = client.status(Default::default()).await.unwrap().usage.unwrap();
     assert_eq!((usage.volumes, usage.provisioned), (1, 4096), "what is in the trash is counted");
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn background_work_gives_way_to_a_deletion_and_other_attachments_do_not() {
+    let mut cluster = Cluster::start(1).await;
+    let client = MetaClient::new(&[cluster.addresses[0].to_string()]).unwrap();
+    let registered = client.register_osd(osd(1, 1)).await.unwrap();
+    client.create_pool(pool(1)).await.unwrap();
+    let acknowledge = async {
+        let mut report =
+            ReportOsdRequest { id: registered.id, incarnation: registered.incarnation, ..Default::default() };
+        loop {
+            report.acked_epoch = client.report_osd(report).await.unwrap().epoch;
+            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+        }
+    };
+    let delete_attached = async |node: &str| {
+        let request = CreateVolumeV2Request { volume: Some(volume(node)), sector_size: 512, ..Default::default() };
+        let made = client.create_volume_v2(request).await.unwrap().volume.unwrap();
+        assert_eq!(made.sector_bytes(), 512);
+        let volume = Some(VolumeRef { by: Some(volume_ref::By::Id(made.id)) });
+        let (node, mode, data_session) =
+            (node.to_owned(), AttachMode::Exclusive.into(), vec![made.id as u8; 16].into());
+        let attach = AttachRequest { volume: volume.clone(), node, mode, data_session, ..Default::default() };
+        client.attach(attach).await.unwrap();
+        client.delete_volume(DeleteVolumeRequest { volume, ..Default::default() }).await.map_err(|error| error.code())
+    };
+    let check = async {
+        assert!(delete_attached("admin:csi-driver").await.unwrap().existed);
+        assert_eq!(delete_attached("admin:import").await, Err(Code::FailedPrecondition));
+    };
+    tokio::select! {
+        () = acknowledge => {}
+        () = check => {}
+    }
     cluster.stop_all().await;
 }

@@ -2,7 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use cairn_proto::meta::{HealthCheck, HealthRequest};
+use cairn_meta_client::conditions;
+use cairn_proto::meta::{AnnounceRequest, ConditionKind, HealthCheck, HealthRequest};
 use cairn_proto::meta_raft::raft_client::RaftClient;
 use cairn_proto::meta_raft::{Hello, PeerFrame};
 
@@ -49,5 +50,27 @@ async fn a_member_that_is_silent_or_whose_clock_is_off_is_named_until_it_is_well
     for code in ["META_DOWN", "META_CLOCK_SKEW"] {
         retry(code, async || check(&cluster, code).await.is_none().then_some(())).await;
     }
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_condition_of_a_daemon_is_shown_until_it_is_cleared_or_the_daemon_ends() {
+    let mut cluster = Cluster::start(3).await;
+    let daemon =
+        tokio::spawn(cairn_meta_client::announce(vec![cluster.addresses[1].to_string()], AnnounceRequest::default()));
+    let details = async || check(&cluster, "VOLUME_IO_STALLED").await.map(|check| check.details);
+    let raise = |detail: &str| conditions::raise(ConditionKind::VolumeIoStalled, "volume `v`", detail);
+    for (detail, shown) in [("one\nline".to_owned(), "one line".to_owned()), ("é".repeat(500), "é".repeat(128))] {
+        raise(&detail);
+        let expected = [format!("volume `v`: {shown}")];
+        retry("it is shown", async || details().await.filter(|details| *details == expected)).await;
+    }
+    conditions::clear(ConditionKind::VolumeIoStalled, "volume `v`");
+    retry("it is cleared", async || details().await.is_none().then_some(())).await;
+    raise("again");
+    retry("it is back", async || details().await).await;
+    daemon.abort();
+    retry("it ends with the daemon", async || details().await.is_none().then_some(())).await;
+    conditions::clear(ConditionKind::VolumeIoStalled, "volume `v`");
     cluster.stop_all().await;
 }

@@ -141,8 +141,14 @@ async fn finalize_waits_for_learners_and_osds_and_then_refuses_old_osds() {
     let registered = cluster.meta_of_first_release(0).register_osd(osd.clone()).await.unwrap().into_inner();
     refusal(&admin, "runs release 0.1.0 or does not run").await;
     let (host, address) = (osd.location.clone().unwrap().host, osd.addresses[0].clone());
-    let daemon =
-        AnnounceRequest { kind: DaemonKind::Osd.into(), host, address, build: "new".into(), supported_version: NEW.0 };
+    let daemon = AnnounceRequest {
+        kind: DaemonKind::Osd.into(),
+        host,
+        address,
+        build: "new".into(),
+        supported_version: NEW.0,
+        conditions: vec![],
+    };
     let third = client(&cluster, 2);
     let is_current = async || {
         let status = third.upgrade_status().await.ok()?;

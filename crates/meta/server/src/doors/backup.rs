@@ -1,0 +1,58 @@
+//! Streams a backup of the whole state to a client.
+
+use std::time::Duration;
+
+use cairn_meta_raft::StoreError;
+use cairn_proto::meta::BackupPiece;
+use tokio::sync::mpsc;
+use tonic::{Code, Status};
+
+use super::errors::{explained, status};
+use super::meta::MetaDoor;
+
+/// Pieces of a backup that wait for their client, and how long they do.
+const BACKUP_PIECES: usize = 4;
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Why a backup ended before its end.
+enum Unsent {
+    /// The client went away, or takes nothing.
+    Gone,
+    Store(StoreError),
+}
+
+impl From<StoreError> for Unsent {
+    fn from(failure: StoreError) -> Self {
+        Self::Store(failure)
+    }
+}
+
+impl MetaDoor {
+    pub(super) async fn start_backup(&self) -> Result<mpsc::Receiver<Result<BackupPiece, Status>>, Status> {
+        let busy = || {
+            let remedy = "try again when one of the backups and large reads that are under way has ended";
+            explained(Code::ResourceExhausted, "this member reads for too many others at the moment", remedy)
+        };
+        let permit = self.gateway.aside().ok_or_else(busy)?;
+        let view = self.gateway.read_node(|node| node.store().view()).await.map_err(status)?;
+        let (pieces, receiver) = mpsc::channel(BACKUP_PIECES);
+        let runtime = tokio::runtime::Handle::current();
+        // On a thread of its own: it reads the whole state, as fast as the client takes it. One that takes nothing is
+        // given up, because the state as of its beginning is kept for it meanwhile.
+        tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            let send = |piece| runtime.block_on(pieces.send_timeout(piece, BACKUP_TIMEOUT)).map_err(|_| Unsent::Gone);
+            let sent = view.frozen_at(|state, at| {
+                crate::backup::pieces(state, at, |piece| match view.failure() {
+                    // Reading ended early: this piece may say that it is the last, and is not.
+                    Some(failure) => Err(Unsent::Store(failure)),
+                    None => send(Ok(piece)),
+                })
+            });
+            if let Err(failure) | Ok(Err(Unsent::Store(failure))) = sent {
+                let _ = send(Err(status(crate::gateway::CallError::Store(failure))));
+            }
+        });
+        Ok(receiver)
+    }
+}

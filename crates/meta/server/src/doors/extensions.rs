@@ -1,0 +1,65 @@
+//! The `Extensions` gRPC service: the calls that came after release 0.1.0.
+
+use cairn_proto::meta::command::Payload;
+use cairn_proto::meta::command_reply::Result as Answer;
+use cairn_proto::meta::extensions_server::Extensions;
+use cairn_proto::meta::{
+    ChangeVolumeReply, CreateSnapshotGroupReply, CreateSnapshotGroupV2Request, CreateSnapshotReply,
+    CreateSnapshotV2Request, CreateVolumeReply, CreateVolumeV2Request, GrowOsdReply, GrowOsdRequest, ReportFreezeReply,
+    ReportFreezeRequest, SetSectorSizeRequest,
+};
+use tonic::{Request, Response, Status};
+
+use super::kv::mixed_up;
+use super::meta::MetaDoor;
+use super::request_id;
+
+type Reply<T> = Result<Response<T>, Status>;
+
+/// Carries out a request as the command `$kind`, and takes the answer `$answer`.
+macro_rules! mutate {
+    ($service:expr, $request:expr, $kind:ident, $answer:ident) => {{
+        let id = request_id(&$request);
+        let mut request = $request.into_inner();
+        let mutation = request.mutation.take();
+        match $service.carry_out(stringify!($kind), Payload::$kind(request), mutation, id).await? {
+            Answer::$answer(reply) => reply,
+            _ => return Err(mixed_up()),
+        }
+    }};
+}
+
+#[tonic::async_trait]
+impl Extensions for MetaDoor {
+    async fn create_volume_v2(&self, request: Request<CreateVolumeV2Request>) -> Reply<CreateVolumeReply> {
+        Ok(Response::new(mutate!(self, request, CreateVolumeV2, CreateVolume)))
+    }
+
+    async fn set_sector_size(&self, request: Request<SetSectorSizeRequest>) -> Reply<ChangeVolumeReply> {
+        self.preempt_background_work(request.get_ref().volume.as_ref()).await?;
+        Ok(Response::new(mutate!(self, request, SetSectorSize, ChangeVolume)))
+    }
+
+    async fn create_snapshot_v2(&self, request: Request<CreateSnapshotV2Request>) -> Reply<CreateSnapshotReply> {
+        let mut reply = mutate!(self, request, CreateSnapshotV2, CreateSnapshot);
+        reply.snapshot = Some(self.wait_for_snapshot(&reply).await?);
+        Ok(Response::new(reply))
+    }
+
+    async fn create_snapshot_group_v2(
+        &self,
+        request: Request<CreateSnapshotGroupV2Request>,
+    ) -> Reply<CreateSnapshotGroupReply> {
+        let mut reply = mutate!(self, request, CreateSnapshotGroupV2, CreateSnapshotGroup);
+        reply.group = Some(self.wait_for_group(&reply).await?);
+        Ok(Response::new(reply))
+    }
+
+    async fn report_freeze(&self, request: Request<ReportFreezeRequest>) -> Reply<ReportFreezeReply> {
+        Ok(Response::new(mutate!(self, request, ReportFreeze, ReportFreeze)))
+    }
+
+    async fn grow_osd(&self, request: Request<GrowOsdRequest>) -> Reply<GrowOsdReply> {
+        Ok(Response::new(mutate!(self, request, GrowOsd, GrowOsd)))
+    }
+}
