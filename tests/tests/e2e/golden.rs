@@ -80,8 +80,13 @@ fn a_metadata_backup_of_the_first_release_is_restored() -> Result<()> {
 }
 
 #[test]
+fn a_killed_cluster_of_the_newest_version_recovers() -> Result<()> {
+    for_each(later()?.last_chunk::<1>().context("golden clusters are missing")?, Ending::Killed, use_and_finalize)
+}
+
+#[test]
 fn killed_clusters_of_later_versions_recover_and_are_finalized() -> Result<()> {
-    for_each(&later()?, Ending::Killed, use_and_finalize)
+    for_each(later()?.split_last().context("golden clusters are missing")?.1, Ending::Killed, use_and_finalize)
 }
 
 #[test]
