@@ -265,6 +265,16 @@ impl Hosts {
         Ok(self.state(host)?["processes"][role]["process"]["pid"].as_u64().map(|pid| pid as u32))
     }
 
+    /// The role of a host's first OSD, which is named after the OSD's number in the cluster.
+    ///
+    /// # Errors
+    /// When the supervisor does not run, or has no OSD.
+    pub fn osd_role(&self, host: usize) -> Result<String> {
+        let state = self.state(host)?;
+        let mut roles = state["processes"].as_object().into_iter().flatten().map(|(role, _)| role);
+        roles.find(|role| role.starts_with("osd-")).cloned().with_context(|| format!("{} has no OSD", self.names[host]))
+    }
+
     /// Every process of a host that runs, by its role; the supervisor too.
     ///
     /// # Errors

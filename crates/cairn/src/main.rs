@@ -14,10 +14,13 @@ mod output;
 mod ready;
 mod roles;
 mod size;
+mod start;
 mod systemd;
 mod up;
 mod upgrade;
+mod wait;
 
+use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
@@ -192,7 +195,9 @@ fn main() -> ExitCode {
     match run(cli.verb) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            eprintln!("{failure}");
+            cairn_host::logs::report_fatal_error(&failure.message);
+            // `eprintln!` would panic where the log is on a full filesystem.
+            let _ = writeln!(std::io::stderr(), "{failure}");
             ExitCode::from(failure.code as u8)
         }
     }

@@ -38,6 +38,9 @@ pub(crate) enum Role {
     Agent(Agent),
     /// Run the relay: leads everybody on this host to an API server that answers.
     Relay(Relay),
+    /// Freeze and thaw filesystems for one snapshot. The keeper or `attach` starts it.
+    #[command(hide = true)]
+    FreezeWorker,
 }
 
 /// The page of a long-running role.
@@ -192,6 +195,14 @@ pub(crate) struct Csi {
     /// Where it announces itself to the agent (or a kubelet).
     #[arg(long)]
     registration_dir: Option<PathBuf>,
+    /// How often the node half trims each mounted filesystem, such as 12h or 7d; 0 turns it off.
+    #[arg(long, env = "CAIRN_TRIM_INTERVAL", default_value = "24h", value_parser = trim_interval)]
+    trim_interval: u64,
+}
+
+fn trim_interval(text: &str) -> Result<u64, String> {
+    cairn_units::parse_seconds(text, cairn_units::LargestUnit::Week)
+        .ok_or_else(|| format!("`{text}` is not a duration; write one such as 12h or 7d, or 0 to turn trimming off"))
 }
 
 /// The halves of the CSI driver.
@@ -225,7 +236,9 @@ impl Csi {
 pub(crate) fn log_to_stderr() {
     let filter = EnvFilter::try_from_env("CAIRN_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
     let terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
-    tracing_subscriber::fmt().with_env_filter(filter).with_ansi(terminal).with_writer(std::io::stderr).init();
+    let logger = tracing_subscriber::fmt().with_env_filter(filter).with_ansi(terminal).with_writer(std::io::stderr);
+    // It would report a failed write with `eprintln!`, which panics when the log's filesystem is full.
+    logger.log_internal_errors(false).init();
 }
 
 /// A runtime with this many worker threads.
@@ -245,6 +258,9 @@ pub(crate) fn run(role: Role) -> Outcome {
     log_to_stderr();
     match role {
         Role::Keeper(flags) => keeper(flags),
+        Role::FreezeWorker => {
+            cairn_attach::run_freeze_worker().map_err(Failure::while_("freezing a filesystem failed"))
+        }
         Role::Attach(flags) => serve(2, "attach", flags.page.metrics.clone(), |stop| attach(flags, stop)),
         Role::Csi(flags) => {
             flags.check().and_then(|()| serve(1, "csi", flags.page.metrics.clone(), |stop| csi(flags, stop)))
@@ -409,6 +425,7 @@ async fn csi(flags: Csi, stop: CancellationToken) -> Result<(), cairn_csi::Error
         meta: flags.meta,
         attach: flags.attach.unwrap_or_default(),
         registration_dir: flags.registration_dir,
+        trim_interval: std::time::Duration::from_secs(flags.trim_interval),
         mode: match flags.mode {
             Half::Controller => cairn_csi::Mode::Controller,
             Half::Node => cairn_csi::Mode::Node,

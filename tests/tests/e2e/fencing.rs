@@ -174,7 +174,7 @@ fn a_take_over_waits_for_every_group() -> Result<()> {
     hosts.signal(OLD, "attach", Signal::Stop)?;
     // All OSDs sleep; the metadata service is well, and would be quick to say yes.
     for host in 0..3 {
-        hosts.signal(host, "osd-0", Signal::Stop)?;
+        hosts.signal(host, &hosts.osd_role(host)?, Signal::Stop)?;
     }
     let mut taking = hosts.cairn(NEW, &["volume", "attach", "v", "--steal"]);
     let mut taking = Taking(taking.stdout(Stdio::piped()).spawn().context("cannot start the take-over")?);
@@ -188,10 +188,10 @@ fn a_take_over_waits_for_every_group() -> Result<()> {
         assert!(taking.0.try_wait()?.is_none(), "it returned although no OSD could know");
     }
     // One member of every group is enough when the others are marked down: without it nothing is committed.
-    hosts.signal(0, "osd-0", Signal::Continue)?;
+    hosts.signal(0, &hosts.osd_role(0)?, Signal::Continue)?;
     assert!(taking.0.wait()?.success());
     for host in 1..3 {
-        hosts.signal(host, "osd-0", Signal::Continue)?;
+        hosts.signal(host, &hosts.osd_role(host)?, Signal::Continue)?;
     }
     hosts.signal(OLD, "attach", Signal::Continue)?;
     hosts.healthy(NEW, 60)?;
@@ -213,10 +213,10 @@ fn a_take_over_waits_for_whoever_is_up() -> Result<()> {
         late.and_then(|osd| osd["up"].as_bool()).with_context(|| format!("osd-{LATE} is not listed: {osds}"))
     };
     assert!(is_up(&hosts)?);
-    hosts.signal(LATE, "osd-0", Signal::Stop)?;
+    hosts.signal(LATE, &hosts.osd_role(LATE)?, Signal::Stop)?;
     attach(&hosts, NEW, &["--steal"])?;
     assert!(!is_up(&hosts)?, "it returned while an OSD that is up could not know");
-    hosts.signal(LATE, "osd-0", Signal::Continue)?;
+    hosts.signal(LATE, &hosts.osd_role(LATE)?, Signal::Continue)?;
     hosts.healthy(NEW, 60)?;
     run(&mut hosts.cairn(NEW, &["volume", "detach", "v"]))?;
     hosts.reset()

@@ -36,9 +36,9 @@ fn three_hosts_become_one_cluster_and_survive_the_loss_of_one() -> Result<()> {
     hosts.healthy(2, 60)?;
 
     // A process that dies on one host is started again there.
-    let before = hosts.pid(1, "osd-0")?;
-    hosts.signal(1, "osd-0", Signal::Kill)?;
-    until("another osd-0", 30, || Ok(hosts.pid(1, "osd-0")?.filter(|pid| Some(*pid) != before)))?;
+    let before = hosts.pid(1, "osd-1")?;
+    hosts.signal(1, "osd-1", Signal::Kill)?;
+    until("another osd-1", 30, || Ok(hosts.pid(1, "osd-1")?.filter(|pid| Some(*pid) != before)))?;
 
     // Each host stops and starts by itself.
     run(&mut hosts.cairn(2, &["volume", "detach", "v"]))?;
@@ -84,7 +84,7 @@ fn what_cannot_be_joined_is_refused_in_words() -> Result<()> {
     run(&mut create(&file, &["--size", "2Gi"]))?;
     run(&mut create(&file, &[]))?;
     refused(hosts.cairn(0, &["token", "forget", "nobody"]), 4, "no host named")?;
-    refused(hosts.cairn(0, &["token", "forget", "a"]), 1, "cairn reset")?;
+    refused(hosts.cairn(0, &["token", "forget", "a"]), 1, "stays in it")?;
     hosts.reset()
 }
 

@@ -67,7 +67,8 @@ pub(crate) enum MetaVerb {
         #[command(flatten)]
         target: Target,
     },
-    /// Tell the others that a member is reached at another address.
+    /// Tell the others that a member is reached at another address. For a host that `cairn init` or `cairn join` set up,
+    /// `cairn up --address` there does this and moves its other daemons too.
     Update {
         /// Its number.
         id: u64,
@@ -210,8 +211,8 @@ async fn begin(target: &Target, address: Option<String>, mut add: meta::AddMembe
         reply => reply?,
     };
     let id = reply.member.map_or(0, |member| member.id);
-    here.start(id, add.address)?;
-    meta_here::wait_for(&metadata, id, add.stay_learner).await?;
+    let start = here.start(id, add.address)?;
+    meta_here::wait_for(&metadata, &start, id, add.stay_learner).await?;
     meta_here::follow(target).await?;
     if target.output == Format::Table {
         println!("member {id} {}", if add.stay_learner { "learns" } else { "votes" });

@@ -7,13 +7,17 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use cairn_host::cluster::{ClusterError, Network};
 use cairn_host::process::ProcessId;
 use cairn_host::supervisor::State;
-use cairn_host::{Cluster, Layout};
+use cairn_host::{Cluster, Layout, roles};
 use cairn_proto::meta::{AddMember, StatusReply, StatusRequest};
 use rustix::process::Signal;
 
 use super::{Metadata, Target};
 use crate::failure::{Code, Failure, Outcome};
+use crate::start::Start;
 use crate::up;
+use crate::wait::{require, wait};
+
+const UNSETTLED: &str = "no majority has applied the change; `cairn meta ls` shows the members";
 
 /// This host's part of a cluster that runs.
 pub(crate) struct Here {
@@ -75,9 +79,9 @@ impl Here {
         self.cluster.own_members.retain(|own| *own != old);
         self.tell()?;
         let role = format!("meta-{old}");
-        up::wait(&format!("{role} to stop"), async || {
-            let state = State::load(&self.layout).ok()??;
-            (!state.processes.contains_key(&role)).then_some(())
+        wait(&format!("{role} to stop"), async || {
+            let state = State::load(&self.layout)?.ok_or("the supervisor does not run")?;
+            require(!state.processes.contains_key(&role), || "the supervisor still lists it")
         })
         .await?;
         Ok(true)
@@ -90,11 +94,12 @@ impl Here {
     }
 
     /// The member starts, and the description is open to others again.
-    pub(crate) fn start(mut self, id: u64, address: String) -> Outcome {
+    pub(crate) fn start(mut self, id: u64, address: String) -> Result<Start, Failure> {
         self.cluster.add_own_member(id, address);
+        let start = Start::observe(&self.layout, &self.cluster, false)?;
         self.tell()?;
         drop(self.alone);
-        Ok(())
+        Ok(start)
     }
 
     fn tell(&self) -> Outcome {
@@ -131,22 +136,22 @@ fn own_port(network: &Network, status: &StatusReply) -> Result<String, Failure> 
 }
 
 /// Until it votes, or has begun to learn where it is to stay a learner.
-pub(crate) async fn wait_for(metadata: &Metadata, id: u64, learner: bool) -> Outcome {
+pub(crate) async fn wait_for(metadata: &Metadata, start: &Start, id: u64, learner: bool) -> Outcome {
     let what = if learner { "to begin" } else { "to catch up and vote; it goes on by itself: cairn meta ls" };
-    up::wait(&format!("member {id} {what}"), async || {
-        let status = metadata.at_leader().await.ok()?;
-        let member = status.members.iter().find(|m| m.id == id)?;
-        let done = if learner { member.healthy } else { !member.learner };
+    let (what, name) = (format!("member {id} {what}"), roles::member_name(id));
+    let joined = wait(&what, async || {
+        let status = metadata.at_leader().await?;
+        let member = status.members.iter().find(|m| m.id == id).ok_or("it is not among the members")?;
+        require(member.healthy || !member.learner, || "the leader does not reach it")?;
+        require(learner || !member.learner, || format!("it is a learner at log entry {}", member.matched))?;
         let replaced = learner || status.members.iter().all(|m| m.id != member.replaces);
-        (done && replaced && status.settled).then_some(())
-    })
-    .await
+        require(replaced, || format!("member {} is still listed", member.replaces))?;
+        require(status.settled, || UNSETTLED)
+    });
+    start.watch(|role| role == name, joined).await
 }
 
 /// Until a majority of the members acts on the latest change: from then on one more of them may be lost.
 pub(crate) async fn wait_until_settled(metadata: &Metadata) -> Outcome {
-    up::wait("the members to know of the change", async || {
-        metadata.at_leader().await.ok().filter(|status| status.settled).map(|_| ())
-    })
-    .await
+    wait("the members to know of the change", async || require(metadata.at_leader().await?.settled, || UNSETTLED)).await
 }

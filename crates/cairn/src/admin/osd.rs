@@ -297,7 +297,7 @@ async fn remove(id: u32, way: Way) -> Outcome {
     let Some(osd) = known.filter(|_| !way.dry_run) else { return Ok(()) };
     // Beside the answer of the cluster, which may be JSON.
     match forget_disk(&way.target.dir, &osd)? {
-        Some(disk) => eprintln!("its process {} ends; {} is left as it is", disk.role_name(), disk.device.display()),
+        Some(disk) => eprintln!("its process ends; {} is left as it is", disk.device.display()),
         None => eprintln!(
             "its process on host {} is refused from now on; said on that host, this command ends it too",
             osd.location.host

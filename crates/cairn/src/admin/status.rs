@@ -1,5 +1,7 @@
 //! `cairn status` and `cairn health`.
 
+mod local;
+
 use cairn_proto::meta;
 use cairn_units::{LargestUnit, parse_seconds};
 use clap::Subcommand;
@@ -13,8 +15,9 @@ use crate::size;
 /// Members, leader, use of space.
 pub(crate) async fn status(target: &Target, wait: bool) -> Outcome {
     let metadata = target.connect()?;
-    let status = if wait { answered(&metadata).await? } else { metadata.status().await? };
-    let health = metadata.health().await?;
+    let status = if wait { answered(&metadata, target).await } else { metadata.status().await };
+    let status = status.map_err(|failure| local::explain(failure, target))?;
+    let health = health_here(&metadata, target).await?;
     if target.output == Format::Json {
         output::json(&status_json(&status, &health.status));
         return Ok(());
@@ -44,13 +47,20 @@ pub(crate) async fn status(target: &Target, wait: bool) -> Outcome {
 }
 
 /// Each attempt has a patience of its own, so that no pause is wanted between two.
-async fn answered(metadata: &Metadata) -> Result<meta::StatusReply, Failure> {
+async fn answered(metadata: &Metadata, target: &Target) -> Result<meta::StatusReply, Failure> {
     loop {
         match metadata.status().await {
-            Err(silent) if silent.code == Code::Unreachable => eprintln!("waiting: {silent}"),
+            Err(silent) if silent.code == Code::Unreachable => eprintln!("waiting: {}", local::explain(silent, target)),
             outcome => return outcome,
         }
     }
+}
+
+/// The cluster's health, with this host's failing daemons.
+async fn health_here(metadata: &Metadata, target: &Target) -> Result<meta::HealthReply, Failure> {
+    let mut health = metadata.health().await.map_err(|failure| local::explain(failure, target))?;
+    local::add_failing_daemons(&mut health, target);
+    Ok(health)
 }
 
 fn members_line(status: &meta::StatusReply) -> String {
@@ -118,17 +128,19 @@ pub(crate) async fn health(verb: Option<HealthVerb>, target: &Target) -> Outcome
         None => show_health(target, false).await,
         Some(HealthVerb::Detail) => show_health(target, true).await,
         Some(HealthVerb::Mute { code, lasts }) => {
-            let until_s = lasts.map_or(0, |lasts| now_s() + lasts);
-            let request = meta::MuteHealthRequest { mutation: None, code, until_s, unmute: false };
-            target.connect()?.0.mute_health(request).await?;
-            Ok(())
+            mute(target, code, lasts.map_or(0, |lasts| now_s().saturating_add(lasts)), false).await
         }
-        Some(HealthVerb::Unmute { code }) => {
-            let request = meta::MuteHealthRequest { mutation: None, code, until_s: 0, unmute: true };
-            target.connect()?.0.mute_health(request).await?;
-            Ok(())
-        }
+        Some(HealthVerb::Unmute { code }) => mute(target, code, 0, true).await,
     }
+}
+
+async fn mute(target: &Target, code: String, until_s: u64, unmute: bool) -> Outcome {
+    let request = meta::MuteHealthRequest { mutation: None, code: code.clone(), until_s, unmute };
+    target.connect()?.0.mute_health(request).await?;
+    if target.output == Format::Json {
+        output::json(&json!({"code": code, "muted": !unmute, "muted_until_s": until_s}));
+    }
+    Ok(())
 }
 
 fn now_s() -> u64 {
@@ -136,7 +148,7 @@ fn now_s() -> u64 {
 }
 
 async fn show_health(target: &Target, detailed: bool) -> Outcome {
-    let health = target.connect()?.health().await?;
+    let health = health_here(&target.connect()?, target).await?;
     if target.output == Format::Json {
         let checks: Vec<Value> = health.checks.iter().map(check_json).collect();
         output::json(&json!({"status": health.status, "checks": checks}));

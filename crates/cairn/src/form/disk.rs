@@ -1,24 +1,31 @@
 //! `cairn osd create`: a disk of this host becomes an OSD, formatted here, registered by its own process.
 
+use std::cmp::Ordering;
 use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use cairn_disk::{Disk, FileDisk, OpenOptions};
-use cairn_host::cluster::{OsdDisk, check_osd_size};
+use cairn_host::cluster::{DEFAULT_CLASS, OsdDisk, check_osd_size};
+use cairn_host::disks::{Contents, Search, identify, numbering};
 use cairn_host::supervisor::State;
 use cairn_host::{Cluster, Layout};
 use cairn_proto::meta::change_placement_request::Change;
 use cairn_proto::meta::{AddOsd, Location};
 use cairn_store::FormatOptions;
-use cairn_types::map::Osd;
+use cairn_types::ClusterVersion;
+use cairn_types::map::{ClusterMap, Osd};
 use clap::Args;
 use rustix::process::Signal;
+use serde_json::json;
 use uuid::Uuid;
 
 use crate::admin::moving::{self, Deed, Way};
 use crate::admin::{Metadata, Target};
 use crate::failure::{Code, Failure, Outcome};
+use crate::output::{self, Format};
+use crate::start::Start;
+use crate::wait::wait;
 use crate::{size, up};
 
 /// Zeroed at both ends of what is wiped.
@@ -29,12 +36,12 @@ const WIPED: u64 = 1 << 20;
 pub(crate) struct OsdCreate {
     /// A block device, or a file that is made when it is not there.
     device: PathBuf,
-    /// Size of a new file: 100Gi (thin: it takes what is stored).
+    /// Size of a new file: 100Gi (thin: it takes what is stored). A larger size grows an OSD's file.
     #[arg(long, value_parser = size::parse)]
     size: Option<u64>,
-    /// ssd, hdd, nvme, ...
-    #[arg(long, default_value = "ssd")]
-    device_class: String,
+    /// ssd, hdd, nvme, ...; by default ssd.
+    #[arg(long)]
+    device_class: Option<String>,
     /// Delete what is on it: a filesystem, a partition table, an OSD of another cluster. Never while it is in use.
     #[arg(long)]
     wipe: bool,
@@ -48,56 +55,135 @@ pub(crate) struct OsdCreate {
     target: Target,
 }
 
+impl OsdCreate {
+    fn class(&self) -> String {
+        self.device_class.clone().unwrap_or_else(|| DEFAULT_CLASS.to_owned())
+    }
+}
+
 /// Formats, adds it to this host's description, and waits until the cluster counts on it.
 pub(crate) async fn create(options: OsdCreate) -> Outcome {
     if options.dry_run {
         return plan(options).await;
     }
     let layout = up::existing(&options.target.dir)?;
-    let _alone = Cluster::lock(&layout).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
+    let lock = Cluster::lock(&layout)?;
     let mut cluster = up::described(&layout)?;
     let supervisor = State::running_supervisor(&layout)?;
     let supervisor = supervisor.ok_or_else(|| {
         Failure::new(Code::Unreachable, "the cluster does not run on this host; `cairn up` starts it")
     })?;
     let metadata = Metadata::of_cluster(&cluster)?;
-    let status = metadata.status().await?;
+    let (status, map) = (metadata.status().await?, metadata.map().await?);
+    cluster.cluster_version = Some(ClusterVersion::from_wire(status.cluster_version).0);
     let device = std::path::absolute(&options.device)
         .map_err(Failure::while_(format!("cannot resolve {}", options.device.display())))?;
+    numbering::survey(&layout, &mut cluster);
     // The same command again waits for what it began.
-    let (disk, returning) = match cluster.disks.iter().find(|disk| disk.device == device) {
-        Some(known) if options.wipe => {
-            let message =
-                format!("{} is {} of this host already, and is not wiped", device.display(), known.role_name());
-            return Err(Failure::new(Code::Failed, message));
-        }
-        Some(known) => (known.clone(), true),
-        None => add(&mut cluster, &layout, &options, &device, &status.cluster_id)?,
+    let (uuid, returning) = match known(&layout, &cluster, &device)? {
+        Some(index) => (keep(&layout, &mut cluster, index, &options, &device)?, true),
+        None => add(&mut cluster, &layout, &options, &device, (&status.cluster_id, &map))?,
     };
-    cluster.save(&layout).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
+    let start = Start::observe(&layout, &cluster, false)?;
+    cluster.save(&layout)?;
     supervisor.signal(Signal::HUP);
-    let osd = up::wait(&format!("the OSD on {} to come up", device.display()), async || {
-        let map = metadata.map().await.ok()?;
-        let it = |osd: &&Osd| osd.up && (disk.uuid == Some(osd.uuid) || disk.uuid.is_none());
-        map.osds.values().filter(|osd| osd.addresses.contains(&disk.listen)).find(it).cloned()
-    })
-    .await
-    .map_err(|failure| {
-        let log = layout.log().join(format!("{}.log", disk.role_name()));
-        let hint = format!("{} says why; the same command waits for it again", log.display());
-        Failure::new(failure.code, format!("{failure}; {hint}"))
+    // The supervisor needs the lock if the OSD gets another number than expected.
+    drop(lock);
+    let name = || Some(up::described(&layout).ok()?.disks.iter().find(|disk| disk.uuid == Some(uuid))?.role_name());
+    let what = format!("the OSD on {} to come up", device.display());
+    let up = wait(&what, async || {
+        Ok(start.osds_up(&metadata.map().await?, Some(uuid))?.pop().ok_or("it was removed from this host")?)
+    });
+    let osd = start.watch(|role| name().is_some_and(|name| name == role), up).await.map_err(|failure| {
+        Failure::new(failure.code, format!("{failure} The same command waits for the OSD again."))
     })?;
+    let (bytes, process) = (measure(&device)?, name().unwrap_or_default());
+    if options.target.output == Format::Json {
+        output::json(&json!({
+            "id": osd.id.0, "uuid": uuid, "host": cluster.node, "device": device.to_string_lossy(), "size": bytes,
+            "process": process, "returned": returning,
+        }));
+        return Ok(());
+    }
     let verb = if returning { "is back" } else { "is up" };
-    let bytes = measure(&device)?;
-    println!(
-        "{} {verb} on host {}: {} on {} (process {} of this host)",
-        osd.id,
-        cluster.node,
-        size::show(bytes),
-        device.display(),
-        disk.role_name()
-    );
+    let alias =
+        if process == osd.id.to_string() { String::new() } else { format!(" (process {process} of this host)") };
+    println!("{} {verb} on host {}: {} on {}{alias}", osd.id, cluster.node, size::show(bytes), device.display());
     Ok(())
+}
+
+/// Which of the host's disks is at `device`, by what is on it. A disk that cannot be read is taken for the one that was
+/// last there.
+fn known(layout: &Layout, cluster: &Cluster, device: &Path) -> Result<Option<usize>, Failure> {
+    let position = |is_it: &dyn Fn(&OsdDisk) -> bool| cluster.disks.iter().position(is_it);
+    let index = match identify(device) {
+        Contents::Osd(identity) => position(&|disk| disk.uuid == Some(identity.osd_uuid)),
+        Contents::Unreadable(_) => position(&|disk| disk.device == device),
+        Contents::Other | Contents::Missing => position(&|disk| disk.device == device && disk.uuid.is_none()),
+    };
+    let Some(disk) = index.map(|index| &cluster.disks[index]) else { return Ok(None) };
+    let is_device = |path: &Path| std::fs::canonicalize(path).ok() == std::fs::canonicalize(device).ok();
+    match Search::new(layout, cluster, disk).locate() {
+        Ok((original, _)) if !is_device(&original) => {
+            let message = format!(
+                "{} is a copy of {}, which is on {}; wipe the copy's first MiB to make it a new OSD, or take the \
+                 original away to use the copy in its place",
+                device.display(),
+                disk.role_name(),
+                original.display()
+            );
+            Err(Failure::new(Code::Failed, message))
+        }
+        _ => Ok(index),
+    }
+}
+
+/// Applies or rejects the flags for a disk that this host has already, and records its path.
+fn keep(
+    layout: &Layout,
+    cluster: &mut Cluster,
+    index: usize,
+    options: &OsdCreate,
+    device: &Path,
+) -> Result<Uuid, Failure> {
+    device.clone_into(&mut cluster.disks[index].device);
+    let disk = &cluster.disks[index];
+    let refuse = |rest: String| {
+        Failure::new(Code::Failed, format!("{} is {} of this host already, {rest}", device.display(), disk.role_name()))
+    };
+    if options.wipe {
+        return Err(refuse("and is not wiped".to_owned()));
+    }
+    if options.device_class.as_ref().is_some_and(|class| *class != disk.device_class) {
+        return Err(refuse(format!("with device class {}; leave --device-class out", disk.device_class)));
+    }
+    let uuid = disk.uuid.ok_or_else(|| refuse("and is not formatted; `cairn health` says why".to_owned()))?;
+    if let Some(size) = options.size {
+        grow_file(layout, cluster, disk, size)?;
+    }
+    Ok(uuid)
+}
+
+/// Extends an OSD's file, wherever it is now. The OSD finds the new space by itself.
+pub(crate) fn grow_file(layout: &Layout, cluster: &Cluster, disk: &OsdDisk, size: u64) -> Outcome {
+    let refuse = |why: String| {
+        Failure::new(Code::Failed, format!("cannot resize {} to {}: {why}", disk.role_name(), size::show(size)))
+    };
+    let (path, contents) = Search::new(layout, cluster, disk).locate().map_err(refuse)?;
+    if contents == Contents::Missing {
+        // Its OSD makes it.
+        return Ok(());
+    }
+    let len = measure(&path)?;
+    match len.cmp(&size) {
+        Ordering::Equal => Ok(()),
+        _ if !path.is_file() => Err(refuse("it is a block device; grow that itself, and the OSD follows".to_owned())),
+        Ordering::Greater => Err(refuse(format!("it has {}, and cannot shrink; leave the size out", size::show(len)))),
+        Ordering::Less => {
+            let file = std::fs::File::options().write(true).open(&path);
+            file.and_then(|file| file.set_len(size).and_then(|()| file.sync_all())).map_err(|e| refuse(e.to_string()))
+        }
+    }
 }
 
 fn measure(device: &Path) -> Result<u64, Failure> {
@@ -108,39 +194,40 @@ fn measure(device: &Path) -> Result<u64, Failure> {
 /// What the cluster would move to it.
 async fn plan(options: OsdCreate) -> Outcome {
     let cluster = up::described(&up::existing(&options.target.dir)?)?;
-    let device = options.device;
+    let (device_class, device) = (options.class(), options.device);
     let is_new = check(&device, options.size)?;
     let capacity = match options.size.filter(|_| is_new) {
         Some(size) => size,
         None => measure(&device)?,
     };
     let location = Location { zone: cluster.zone, rack: cluster.rack, host: cluster.node.clone() };
-    let add = AddOsd { location: Some(location), device_class: options.device_class, capacity };
+    let add = AddOsd { location: Some(location), device_class, capacity };
     let would = format!("{} would become an OSD of host {}: {}", device.display(), cluster.node, size::show(capacity));
     let deed = Deed { change: Some(Change::Add(add)), done: String::new(), would, empties: None };
     let way = Way { dry_run: true, wait: false, timeout: None, force: false, target: options.target };
     moving::carry_out(deed, &way).await
 }
 
-/// Checks, formats and describes a disk that is none of this host's yet. Whether it was an OSD of the cluster before.
+/// Checks, formats and describes a disk that is none of this host's yet. Its uuid, and whether it was an OSD of the
+/// cluster before.
 fn add(
     cluster: &mut Cluster,
     layout: &Layout,
     options: &OsdCreate,
     device: &Path,
-    cluster_id: &str,
-) -> Result<(OsdDisk, bool), Failure> {
-    let class = options.device_class.clone();
-    let disk = cluster
-        .add_disk(layout, device.to_owned(), class)
-        .map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
+    (cluster_id, map): (&str, &ClusterMap),
+) -> Result<(Uuid, bool), Failure> {
+    let own = identify(device).identity().filter(|_| !options.wipe).and_then(|identity| identity.osd);
+    let next = map.osds.keys().next_back().map_or(0, |last| last.0 + 1);
+    let id = own.map_or(next, |osd| osd.0);
+    let disk = cluster.add_disk(layout, device.to_owned(), options.class(), Some(id))?;
     if let Some(address) = disk.listen.strip_prefix("tcp:").and_then(|address| address.parse().ok()) {
         super::check_port(address)?;
     }
     let (uuid, returning) = prepare(device, options.size, options.wipe, cluster_id)?;
     disk.uuid = Some(uuid);
     disk.inject_disk_faults.clone_from(&options.inject_disk_faults);
-    Ok((disk.clone(), returning))
+    Ok((uuid, returning))
 }
 
 /// Formats a blank disk. One that was an OSD of this cluster comes back as what it was. Its name, and whether it was.
@@ -238,7 +325,7 @@ pub(crate) fn forget(dir: &Path, osd: &Osd) -> Result<Option<OsdDisk>, Failure> 
     let Ok(layout) = up::existing(dir) else { return Ok(None) };
     let _alone = Cluster::lock(&layout).map_err(|error| failed(&error))?;
     let mut cluster = up::described(&layout)?;
-    // `up` does not know the names of the disks that it makes.
+    // Release 0.1.0 does not record the uuids of the files that `up` makes.
     let was = |disk: &OsdDisk| disk.uuid.map_or(osd.addresses.contains(&disk.listen), |uuid| uuid == osd.uuid);
     let Some(at) = cluster.disks.iter().position(was) else { return Ok(None) };
     let disk = cluster.disks.remove(at);

@@ -2,20 +2,20 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use cairn_host::cluster::{Member, Network};
-use cairn_host::join::{Invitations, Newcomer, Token};
+use cairn_host::join::{Invitations, Moment, Newcomer, Token};
 use cairn_host::orchestrator::{Networks, Orchestrator};
 use cairn_host::{Cluster, Layout, pki};
 use clap::{Args, Subcommand};
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Node;
 
-use super::{HostArgs, address_towards, check_node, check_ports, roles_line, settle};
+use super::{HostArgs, address_towards, check_exposure, check_node, check_ports, roles_line, settle, warn_if_exposed};
 use crate::admin::Metadata;
 use crate::failure::{Code, Failure, Outcome};
 use crate::kube::Scope;
+use crate::start::Start;
 use crate::up;
 
 /// A documentation address (RFC 5737): any that is not ours shows which way the default route goes.
@@ -79,14 +79,14 @@ pub(crate) async fn init(options: Init) -> Outcome {
         Failure::new(Code::Failed, message)
     })?;
     host.check_fresh()?;
-    host.check_exposure(address)?;
-    let network = Network { address, base_port: host.base_port, insecure_listen: host.insecure_listen, door: true };
+    check_exposure(address, host.insecure_listen)?;
+    let network = Network { address, base_port: host.base_port(), insecure_listen: host.insecure_listen, door: true };
     let members = members(&options.members, &network)?;
     Newcomer { node: host.node(), address, control_plane: true }.check().map_err(|error| failed(&error))?;
     check_ports(&network, &members)?;
     let node = options.orchestrator.then(|| first_node(&options, &network)).transpose()?;
     let layout = host.layout()?;
-    host.warn(address);
+    warn_if_exposed(address);
     pki::found(&layout).map_err(|error| failed(&error))?;
     let place = (host.zone.clone(), host.rack.clone());
     let mut cluster = Cluster::of_host(host.node(), place, members, network);
@@ -100,7 +100,7 @@ pub(crate) async fn init(options: Init) -> Outcome {
     list.save(&layout).map_err(|error| failed(&error))?;
     cluster.save(&layout).map_err(|error| failed(&error))?;
     let token = invite(&layout, &cluster, VALID_HOURS)?;
-    settle(&layout, &cluster).await.map_err(|failure| up::with_log(failure, &layout))?;
+    settle(&Start::supervisor(&layout, &cluster)?, &cluster, false).await?;
     println!("host `{}` runs: {}", cluster.node, roles_line(&cluster));
     let flag = if address.is_loopback() { "" } else { " --insecure-listen" };
     println!("\nOn each other host, within {VALID_HOURS} hours:\n  cairn join {token}{flag}");
@@ -142,7 +142,11 @@ async fn forget(layout: &Layout, host: &str) -> Outcome {
     let serving: Vec<String> = serving.map(|osd| osd.id.to_string()).collect();
     if !serving.is_empty() || host == cluster.node {
         let what = if serving.is_empty() { "this command".to_owned() } else { serving.join(", ") };
-        let message = format!("host `{host}` is there: it runs {what}; `cairn reset` on it first");
+        let remedy = match host == cluster.node {
+            true => "the first host keeps the list of hosts, and stays in it",
+            false => "move its data away with `cairn osd drain` and `cairn osd remove`, then `cairn down` on it",
+        };
+        let message = format!("host `{host}` is there: it runs {what}; {remedy}");
         return Err(Failure::new(Code::Failed, message));
     }
     if cluster.orchestrator.is_some() {
@@ -176,10 +180,8 @@ fn invite(layout: &Layout, cluster: &Cluster, valid_hours: u64) -> Result<Token,
         authority: pki::authority_hash(layout).map_err(|error| failed(&error))?,
         secret: uuid::Uuid::new_v4().into_bytes(),
     };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let until = now.saturating_add(valid_hours.saturating_mul(3600));
     let invite = |list: &mut Invitations| {
-        list.invite(&token.secret, until, now);
+        list.invite(&token.secret, valid_hours.saturating_mul(3600), &Moment::now());
         Ok(())
     };
     Invitations::change(layout, invite).map_err(|error| failed(&error))?;

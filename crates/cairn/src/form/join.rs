@@ -6,9 +6,9 @@ use cairn_host::cluster::Network;
 use cairn_host::join::{Newcomer, Token, knock};
 use clap::Args;
 
-use super::{HostArgs, address_towards, check_node, check_ports, roles_line, settle};
+use super::{HostArgs, address_towards, check_exposure, check_node, check_ports, roles_line, settle, warn_if_exposed};
 use crate::failure::{Code, Failure, Outcome};
-use crate::up;
+use crate::start::Start;
 
 /// Another host of a cluster.
 #[derive(Args)]
@@ -33,7 +33,7 @@ pub(crate) async fn join(options: Join) -> Outcome {
         Failure::new(Code::Unreachable, message)
     })?;
     host.check_fresh()?;
-    host.check_exposure(address)?;
+    check_exposure(address, host.insecure_listen)?;
     if address.is_loopback() && !token.door.ip().is_loopback() {
         let message = format!("the other hosts cannot reach {address}; name an address that they reach with --address");
         return Err(Failure::new(Code::Failed, message));
@@ -41,12 +41,19 @@ pub(crate) async fn join(options: Join) -> Outcome {
     let newcomer = Newcomer { node: host.node(), address, control_plane: options.control_plane };
     newcomer.check().map_err(|error| failed(&error))?;
     let welcome = knock(&token, &newcomer).await.map_err(|error| failed(&error))?;
-    let base_port = own_port(&welcome.members, &newcomer).unwrap_or(host.base_port);
+    let base_port = own_port(&welcome.members, &newcomer).unwrap_or(host.base_port());
+    if let Some(wanted) = host.base_port.filter(|wanted| *wanted != base_port) {
+        let message = format!(
+            "--base-port {wanted}: the cluster expects this host's metadata member on port {base_port}; leave the flag \
+             out, and join again"
+        );
+        return Err(Failure::new(Code::Failed, message));
+    }
     let network = Network { address, base_port, insecure_listen: host.insecure_listen, door: false };
     check_ports(&network, &welcome.members)?;
     let node = welcome.seat.as_ref().map(|seat| seat.orchestrator(&network));
     node.iter().try_for_each(check_node)?;
-    host.warn(address);
+    warn_if_exposed(address);
     let layout = host.layout()?;
     let authority = layout.pki().join("ca.crt");
     std::fs::write(&authority, &welcome.authority)
@@ -59,7 +66,7 @@ pub(crate) async fn join(options: Join) -> Outcome {
     }
     cluster.orchestrator = node;
     cluster.save(&layout).map_err(|error| failed(&error))?;
-    settle(&layout, &cluster).await.map_err(|failure| up::with_log(failure, &layout))?;
+    settle(&Start::supervisor(&layout, &cluster)?, &cluster, false).await?;
     println!("host `{}` has joined: {}", cluster.node, roles_line(&cluster));
     Ok(())
 }

@@ -11,15 +11,16 @@ use std::time::Duration;
 
 use cairn_host::cluster::Network;
 use cairn_host::orchestrator::Orchestrator;
-use cairn_host::supervisor::State;
 use cairn_host::{Cluster, Layout};
 use clap::Args;
 
 use crate::admin::Metadata;
 use crate::failure::{Code, Failure, Outcome};
-use crate::up;
+use crate::start::Start;
+use crate::up::{self, readiness};
+use crate::wait::{require, wait};
 
-pub(crate) use disk::{OsdCreate, create as create_osd, forget as forget_disk, outside as disks_outside};
+pub(crate) use disk::{OsdCreate, create as create_osd, forget as forget_disk, grow_file, outside as disks_outside};
 pub(crate) use init::{Init, TokenVerb, init, token};
 pub(crate) use join::{Join, join};
 
@@ -39,8 +40,9 @@ pub(crate) struct HostArgs {
     #[arg(long)]
     address: Option<IpAddr>,
     /// First of the ports to use: the metadata member, the join door, the orchestrator's three, then the OSDs from ten above.
-    #[arg(long, default_value_t = 7400, value_parser = clap::value_parser!(u16).range(1024..=65000))]
-    base_port: u16,
+    /// By default 7400.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1024..=65000))]
+    base_port: Option<u16>,
     /// Its rack, for placement.
     #[arg(long, default_value = "default")]
     rack: String,
@@ -60,8 +62,8 @@ impl HostArgs {
     fn check_fresh(&self) -> Outcome {
         if self.dir.join("cluster.json").exists() {
             let message = format!(
-                "this host belongs to a cluster already ({}); `cairn up` starts what `cairn down` stopped, `cairn \
-                 reset` takes it away",
+                "this host belongs to a cluster already ({}), and no flag was applied; `cairn up` starts it, `cairn up \
+                 --address ADDRESS` gives it another address, and --dir names a directory for another cluster",
                 self.dir.display()
             );
             return Err(Failure::new(Code::Failed, message));
@@ -78,28 +80,30 @@ impl HostArgs {
         self.node.clone().unwrap_or_else(up::host_name)
     }
 
-    /// Links are not encrypted yet, and nobody opens them to the world without saying so.
-    fn check_exposure(&self, address: IpAddr) -> Outcome {
-        if address.is_unspecified() || address.is_multicast() {
-            let message = format!("{address} is no address that others reach; name one of this host's with --address");
-            return Err(Failure::new(Code::Failed, message));
-        }
-        if address.is_loopback() || self.insecure_listen {
-            return Ok(());
-        }
-        let message = format!(
-            "{address} can be reached from other machines, and the links between daemons are not encrypted yet: say \
-             --insecure-listen if that network is closed, or --address 127.0.0.1 for a cluster of this host alone"
-        );
-        Err(Failure::new(Code::Failed, message))
+    fn base_port(&self) -> u16 {
+        self.base_port.unwrap_or(7400)
     }
+}
 
-    fn warn(&self, address: IpAddr) {
-        if !address.is_loopback() {
-            eprintln!(
-                "warning: the links are not encrypted: whoever reaches {address} can read and write every volume"
-            );
-        }
+/// Links are not encrypted yet, and nobody opens them to the world without saying so.
+pub(crate) fn check_exposure(address: IpAddr, insecure_listen: bool) -> Outcome {
+    if address.is_unspecified() || address.is_multicast() {
+        let message = format!("{address} is no address that others reach; name one of this host's with --address");
+        return Err(Failure::new(Code::Failed, message));
+    }
+    if address.is_loopback() || insecure_listen {
+        return Ok(());
+    }
+    let message = format!(
+        "{address} can be reached from other machines, and the links between daemons are not encrypted yet: say \
+         --insecure-listen if that network is closed, or --address 127.0.0.1 for a cluster of this host alone"
+    );
+    Err(Failure::new(Code::Failed, message))
+}
+
+pub(crate) fn warn_if_exposed(address: IpAddr) {
+    if !address.is_loopback() {
+        eprintln!("warning: the links are not encrypted: whoever reaches {address} can read and write every volume");
     }
 }
 
@@ -150,25 +154,43 @@ fn check_node(node: &Orchestrator) -> Outcome {
     [node.api_address(), node.agent_address(), node.entrance()].into_iter().try_for_each(check_port)
 }
 
-/// What a host says of itself once its processes run.
-async fn settle(layout: &Layout, cluster: &Cluster) -> Outcome {
-    up::start_and_wait(layout, cluster, wait_for_host(layout, cluster)).await
+/// Waits for what this host can have: with too few metadata members, that is only its own daemons.
+async fn settle(start: &Start, cluster: &Cluster, quiet: bool) -> Outcome {
+    start.watch(|_| true, wait_for_host(start, cluster, quiet)).await
 }
 
-async fn wait_for_host(layout: &Layout, cluster: &Cluster) -> Outcome {
-    up::wait("the supervisor to start", async || State::running_supervisor(layout).ok()?).await?;
-    for member in cluster.members.iter().filter(|member| cluster.own_members.contains(&member.id)) {
-        up::wait(&format!("metadata member {} to listen", member.id), async || answers(&member.address).await).await?;
-    }
+async fn wait_for_host(start: &Start, cluster: &Cluster, quiet: bool) -> Outcome {
+    wait("the supervisor to start", async || start.runs("keeper")).await?;
+    readiness::members(start, cluster).await?;
     let there = reachable(cluster).await;
     if there < cluster.majority() {
+        for disk in &cluster.disks {
+            let name = disk.role_name();
+            wait(&format!("{name} to open its disk"), async || {
+                start.runs(&name)?;
+                require(disk.is_served().await, || format!("nothing listens on {}", disk.listen))
+            })
+            .await?;
+        }
+        let remedy = match cluster.formed {
+            None => "`cairn join` the next host",
+            Some(_) => "`cairn up` on their hosts, or here with `--meta HOST:PORT` if they have other addresses now",
+        };
         println!(
-            "the metadata service waits for members: {there} of {} are there, {} make a majority; `cairn join` the next host",
+            "the metadata service waits for members: {there} of {} are there, {} make a majority; {remedy}",
             cluster.members.len(),
             cluster.majority()
         );
         return Ok(());
     }
+    wait("the metadata service to take this host's new address", async || {
+        let pending = up::described(start.layout())?.readdressed;
+        require(
+            pending.is_empty(),
+            || "no majority of the members has confirmed it; readdress one member's host at a time",
+        )
+    })
+    .await?;
     let metadata = Metadata::of_cluster(cluster)?;
     for member in cluster.members.iter().filter(|member| cluster.own_members.contains(&member.id)) {
         if !takes_part(&member.address).await {
@@ -179,22 +201,18 @@ async fn wait_for_host(layout: &Layout, cluster: &Cluster) -> Outcome {
             );
         }
     }
-    up::wait("this host to be known as a node", async || {
-        let nodes = metadata.nodes().await.ok()?;
-        nodes.contains(&cluster.node).then_some(())
-    })
-    .await?;
-    let map_shows = async |listen: &str| {
-        let map = metadata.map().await.ok()?;
-        map.osds.values().any(|osd| osd.up && osd.addresses.iter().any(|known| known == listen)).then_some(())
-    };
-    for disk in &cluster.disks {
-        up::wait(&format!("{} to come up", disk.role_name()), async || map_shows(&disk.listen).await).await?;
+    wait("this host's OSDs to come up", async || start.osds_up(&metadata.map().await?, None)).await?;
+    // The attach daemon answers once it has registered this host as a node.
+    start.node_daemons().await?;
+    if let Some(node) = &cluster.orchestrator {
+        let say = |line: &str| {
+            if !quiet {
+                println!("{line}");
+            }
+        };
+        readiness::orchestrator(start, cluster, node, &say).await?;
     }
-    match &cluster.orchestrator {
-        Some(node) => up::orchestrator(layout, cluster, node, &|line| println!("{line}")).await,
-        None => Ok(()),
-    }
+    wait("every daemon to run", async || start.all_run()).await
 }
 
 /// Whether the member itself knows a leader, or comes to within a moment.
@@ -219,8 +237,8 @@ async fn reachable(cluster: &Cluster) -> usize {
 }
 
 /// `up` on a host of a formed cluster: what a stopped one left starts again.
-pub(crate) async fn resume(layout: &Layout, cluster: &Cluster) -> Outcome {
-    settle(layout, cluster).await.map_err(|failure| up::with_log(failure, layout))?;
+pub(crate) async fn resume(start: &Start, cluster: &Cluster, quiet: bool) -> Outcome {
+    settle(start, cluster, quiet).await?;
     println!("host `{}` runs: {}", cluster.node, roles_line(cluster));
     Ok(())
 }

@@ -13,6 +13,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::admin::Target;
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
+use crate::start::start_supervisor_from;
 use crate::{systemd, up};
 
 /// The longest `--timeout`, in seconds.
@@ -57,7 +58,7 @@ pub(crate) async fn run(options: Host, target: &Target) -> Outcome {
         None => false,
     };
     let start_supervisor = || {
-        let started = if under_systemd { systemd::start() } else { up::start_supervisor_from(&layout, &binary.path) };
+        let started = if under_systemd { systemd::start() } else { start_supervisor_from(&layout, &binary.path) };
         started.map_err(|failure| failure.message)
     };
     let (host, table) = (cluster.node.clone(), target.output == Format::Table);

@@ -1,20 +1,21 @@
-//! What is decided once, when a cluster is made or joined on this host: who the metadata members are and which of them
-//! run here, which disks carry OSDs, and on which ports. Kept in `cluster.json`; a second start reads it and changes
-//! nothing but the addresses for load balancers, where it names some, `osd create` adds to it, and the metadata members
-//! in it follow those that the cluster really has.
+//! The host's description, `cluster.json`: the metadata members and which of them run here, the disks that carry OSDs,
+//! and the ports. `up`, `init` and `join` create it; later flags of `up` and `osd create` change it, and the supervisor
+//! keeps its members and disks current.
+//!
+//! Release 0.1.0 reads the same format. It ignores the fields that it does not know, and drops them when it saves.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-use cairn_types::UnsupportedFormat;
+use cairn_types::{ClusterVersion, UnsupportedFormat};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::format::{self, ParseError};
 use crate::orchestrator::Orchestrator;
-use crate::{Layout, roles};
+use crate::{Layout, relocation, roles};
 
 /// The format of `cluster.json` that this build writes, and those that it reads.
 const FORMAT: u32 = 3;
@@ -37,7 +38,7 @@ pub struct ClusterOptions {
     pub node: String,
     /// How long a process that died stays down before it is started again.
     pub restart_delay_ms: u64,
-    /// Addresses for Services of type LoadBalancer, as the controllers take them; `None`: those that it has already.
+    /// Addresses for Services of type LoadBalancer, as the controllers take them.
     pub load_balancer_pool: Option<String>,
     /// The stock sidecars call and register the CSI driver.
     pub external_csi: bool,
@@ -65,6 +66,12 @@ pub struct Cluster {
     /// knows, and one that does not is no member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub formed: Option<String>,
+    /// Members of this host whose new address in `members` the metadata service does not have yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub readdressed: Vec<u64>,
+    /// The cluster version, as last seen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_version: Option<u32>,
     /// The OSDs of this host.
     pub disks: Vec<OsdDisk>,
     /// Present on a host of a cluster of several; absent where `up` made all of it on one.
@@ -73,6 +80,14 @@ pub struct Cluster {
     pub orchestrator: Option<Orchestrator>,
     /// See [`ClusterOptions`].
     pub restart_delay_ms: u64,
+}
+
+/// The file: the description, and the directory in which it was written.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    #[serde(flatten)]
+    cluster: Cluster,
+    directory: Option<PathBuf>,
 }
 
 /// One metadata member.
@@ -87,14 +102,13 @@ pub struct Member {
 /// One OSD of this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OsdDisk {
-    /// Its number on this host, which names its process; its number in the cluster stands on the disk.
+    /// Names its process, socket, log and file. [`crate::disks::numbering`] makes it the OSD's number in the cluster.
     pub slot: u32,
-    /// A block device or a file.
+    /// A block device or a file: where the disk was last found.
     pub device: PathBuf,
-    /// Bytes of the file, when its process makes it. Without: it was made before, and one that is not there, or blank,
-    /// is another disk than the one that was meant.
+    /// Bytes of a file of `cairn up`, which its OSD makes at the first start.
     pub size: Option<u64>,
-    /// What the disk calls itself, where it was formatted before it was described.
+    /// The uuid in its superblock. Once that is known, no other disk is opened or formatted in its place.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uuid: Option<Uuid>,
     /// By which address it is known in the map.
@@ -137,7 +151,7 @@ pub enum ClusterError {
     /// The file is damaged.
     #[error(
         "{0} is not a cluster description this version reads ({1}); the data beside it is untouched: put back a copy of the \
-         file, or run the version that wrote it; a cluster that `cairn up` made is described anew by `cairn up` with the same \
+         file, or run the version that wrote it; a cluster that `cairn up` made is described again by `cairn up` with the same \
          options, once the file is moved away"
     )]
     Unreadable(PathBuf, String),
@@ -165,27 +179,18 @@ impl Network {
         format!("{},{first}-{}", self.base_port, first + MOST_OSDS - 1)
     }
 
-    fn osd_address(&self, slot: u32) -> String {
-        let port = self.base_port + OSD_PORTS + slot as u16;
+    fn osd_address(&self, index: u32) -> String {
+        let port = self.base_port + OSD_PORTS + index as u16;
         format!("tcp:{}", SocketAddr::new(self.address, port))
     }
 }
 
 impl Cluster {
-    /// Reads what was decided, or decides it now.
+    /// Describes a new cluster of this host alone.
     ///
     /// # Errors
-    /// When the options cannot work, a port is taken, or the file is unreadable.
-    pub fn load_or_create(layout: &Layout, options: &ClusterOptions) -> Result<Self, ClusterError> {
-        if let Some(mut cluster) = Self::load(layout)? {
-            if let (Some(pool), Some(orchestrator)) = (&options.load_balancer_pool, &mut cluster.orchestrator)
-                && orchestrator.load_balancer_pool.as_ref() != Some(pool)
-            {
-                orchestrator.load_balancer_pool = Some(pool.clone());
-                cluster.save(layout)?;
-            }
-            return Ok(cluster);
-        }
+    /// When the options cannot work, a port is taken, or the file cannot be written.
+    pub fn create(layout: &Layout, options: &ClusterOptions) -> Result<Self, ClusterError> {
         let cluster = Self::decide(layout, options)?;
         cluster.save(layout)?;
         Ok(cluster)
@@ -204,6 +209,8 @@ impl Cluster {
             own_members: own_members.collect(),
             joining: Vec::new(),
             formed: None,
+            readdressed: Vec::new(),
+            cluster_version: None,
             members,
             disks: Vec::new(),
             network: Some(network),
@@ -218,18 +225,35 @@ impl Cluster {
     /// When it cannot be written.
     pub fn save(&self, layout: &Layout) -> Result<(), ClusterError> {
         let file = layout.cluster_file();
-        let text = serde_json::to_string_pretty(self).expect("a cluster description is plain data");
+        let stored = Stored { cluster: self.clone(), directory: Some(layout.root().to_owned()) };
+        let text =
+            serde_json::to_string_pretty(&stored).map_err(|error| ClusterError::File(file.clone(), error.into()))?;
         let beside = file.with_extension("new");
         std::fs::write(&beside, text)
             .and_then(|()| cairn_attach::put_in_place(&beside, &file))
             .map_err(|error| ClusterError::File(file, error))
     }
 
-    /// Reads what was decided, if anything was.
+    /// Whether saving would change nothing.
+    pub(crate) fn is_saved(&self, layout: &Layout) -> bool {
+        let stored = Self::read(layout).ok().flatten();
+        stored.is_some_and(|(cluster, directory)| cluster == *self && directory.as_deref() == Some(layout.root()))
+    }
+
+    /// Reads the description, if there is one. In a directory that was moved or copied, its paths lead into the new one.
     ///
     /// # Errors
     /// When the file is unreadable.
     pub fn load(layout: &Layout) -> Result<Option<Self>, ClusterError> {
+        let Some((mut cluster, directory)) = Self::read(layout)? else { return Ok(None) };
+        if let Some(origin) = relocation::origin(layout, &cluster, directory) {
+            relocation::rebase(layout, &mut cluster, &origin);
+        }
+        Ok(Some(cluster))
+    }
+
+    /// The file as it is, and the directory that it records.
+    pub(crate) fn read(layout: &Layout) -> Result<Option<(Self, Option<PathBuf>)>, ClusterError> {
         let file = layout.cluster_file();
         let text = match std::fs::read_to_string(&file) {
             Ok(text) => text,
@@ -237,7 +261,7 @@ impl Cluster {
             Err(error) => return Err(ClusterError::File(file, error)),
         };
         match format::parse(text.as_bytes(), SUPPORTED, file.display()) {
-            Ok(cluster) => Ok(Some(cluster)),
+            Ok(Stored { cluster, directory }) => Ok(Some((cluster, directory))),
             Err(ParseError::Unsupported(error)) => Err(ClusterError::Unsupported(error)),
             Err(ParseError::Malformed(error)) => Err(ClusterError::Unreadable(file, error.to_string())),
         }
@@ -277,15 +301,7 @@ impl Cluster {
             members.push(Member { id, address: format!("127.0.0.1:{}", ports.take()?) });
         }
         let (api_port, agent_port) = (ports.take()?, ports.take()?);
-        let disks = (0..options.osds).map(|slot| OsdDisk {
-            slot,
-            device: layout.osd_device(slot),
-            size: Some(options.osd_size),
-            uuid: None,
-            listen: roles::osd_socket(layout, slot),
-            device_class: DEFAULT_CLASS.into(),
-            inject_disk_faults: None,
-        });
+        let disks = (0..options.osds).map(|slot| OsdDisk::file(layout, slot, options.osd_size));
         Ok(Self {
             format: FORMAT,
             node: options.node.clone(),
@@ -294,6 +310,8 @@ impl Cluster {
             own_members: members.iter().map(|member| member.id).collect(),
             joining: Vec::new(),
             formed: None,
+            readdressed: Vec::new(),
+            cluster_version: None,
             members,
             disks: disks.collect(),
             network: None,
@@ -302,24 +320,53 @@ impl Cluster {
         })
     }
 
-    /// Adds an OSD on a formatted disk; its process starts when the supervisor reads the file again.
+    /// Whether OSDs are named after their numbers in the cluster. On a host among several, release 0.1.0 derives a new
+    /// OSD's port from the first free slot, so there the slots stay as they are while a rollback to it is possible.
+    #[must_use]
+    pub fn slots_follow_ids(&self) -> bool {
+        self.network.is_none() || self.cluster_version.is_some_and(|version| version > ClusterVersion::FIRST.0)
+    }
+
+    /// Adds a file of this size in the directory as one more OSD.
     ///
     /// # Errors
-    /// When the disk carries one already, or the host is full.
+    /// When the host is full.
+    pub fn add_file(&mut self, layout: &Layout, size: u64) -> Result<(), ClusterError> {
+        self.check_disk_count()?;
+        // The file of a removed OSD keeps its name.
+        let next = self.disks.iter().map(|disk| disk.slot + 1).max().unwrap_or(0);
+        let slot = (next..).find(|slot| !layout.osd_device(*slot).exists()).expect("a directory is finite");
+        self.disks.push(OsdDisk::file(layout, slot, size));
+        Ok(())
+    }
+
+    fn check_disk_count(&self) -> Result<(), ClusterError> {
+        if self.disks.len() < MOST_OSDS as usize {
+            return Ok(());
+        }
+        Err(ClusterError::Refused(format!("a host has at most {MOST_OSDS} OSDs; add the others on another host")))
+    }
+
+    /// Adds an OSD on a formatted disk; its process starts when the supervisor reads the file again. `id` is the number
+    /// that the OSD has, or is likely to get.
+    ///
+    /// # Errors
+    /// When the host is full.
     pub fn add_disk(
         &mut self,
         layout: &Layout,
         device: PathBuf,
         device_class: String,
+        id: Option<u32>,
     ) -> Result<&mut OsdDisk, ClusterError> {
-        if let Some(known) = self.disks.iter().find(|disk| disk.device == device) {
-            let message = format!("{} is {} of this host already", device.display(), known.role_name());
-            return Err(ClusterError::Refused(message));
-        }
-        let free = (0..MOST_OSDS).find(|slot| self.disks.iter().all(|disk| disk.slot != *slot));
-        let slot = free.ok_or_else(|| ClusterError::Refused(format!("this host has {MOST_OSDS} OSDs already")))?;
+        self.check_disk_count()?;
+        let mut slots = id.filter(|_| self.slots_follow_ids()).into_iter().chain(0..MOST_OSDS);
+        let slot = slots.find(|slot| self.disks.iter().all(|disk| disk.slot != *slot)).expect("the host is not full");
         let listen = match &self.network {
-            Some(network) => network.osd_address(slot),
+            Some(network) => (0..MOST_OSDS)
+                .map(|index| network.osd_address(index))
+                .find(|address| self.disks.iter().all(|disk| disk.listen != *address))
+                .expect("the host is not full"),
             None => roles::osd_socket(layout, slot),
         };
         let disk = OsdDisk { slot, device, size: None, uuid: None, listen, device_class, inject_disk_faults: None };
@@ -341,6 +388,18 @@ impl Cluster {
 }
 
 impl OsdDisk {
+    fn file(layout: &Layout, slot: u32, size: u64) -> Self {
+        Self {
+            slot,
+            device: layout.osd_device(slot),
+            size: Some(size),
+            uuid: None,
+            listen: roles::osd_socket(layout, slot),
+            device_class: DEFAULT_CLASS.into(),
+            inject_disk_faults: None,
+        }
+    }
+
     /// Whether its process listens, which it does once it has opened the disk.
     pub async fn is_served(&self) -> bool {
         !crate::witness::is_left(&self.listen).await
@@ -374,7 +433,8 @@ const MOST_OSDS: u32 = 64;
 /// How long a process that died stays down.
 pub const DEFAULT_RESTART_DELAY_MS: u64 = 1000;
 
-const DEFAULT_CLASS: &str = "ssd";
+/// The device class of an OSD for which none is given.
+pub const DEFAULT_CLASS: &str = "ssd";
 const DEFAULT_PLACE: &str = "default";
 
 /// Hands out ports, each bound while the others are looked for, so that no two are the same.
@@ -401,10 +461,10 @@ impl Ports {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    fn options() -> ClusterOptions {
+    pub(crate) fn options() -> ClusterOptions {
         ClusterOptions {
             members: 3,
             osds: 3,
@@ -420,29 +480,6 @@ mod tests {
 
     fn layout(folder: &tempfile::TempDir) -> Layout {
         Layout::at(&folder.path().join("c")).unwrap()
-    }
-
-    #[test]
-    fn a_second_start_changes_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let layout = layout(&folder);
-        let first = Cluster::load_or_create(&layout, &options()).unwrap();
-        let again = Cluster::load_or_create(&layout, &ClusterOptions { osds: 7, ..options() }).unwrap();
-        assert_eq!(first, again);
-        assert_eq!((first.members.len(), first.own_members.len(), first.disks.len()), (3, 3, 3));
-    }
-
-    #[test]
-    fn addresses_for_load_balancers_may_be_given_later() {
-        let folder = tempfile::tempdir().unwrap();
-        let layout = layout(&folder);
-        let pool = |options: &ClusterOptions| {
-            Cluster::load_or_create(&layout, options).unwrap().orchestrator.unwrap().load_balancer_pool
-        };
-        assert_eq!(pool(&options()), None);
-        let given = ClusterOptions { load_balancer_pool: Some("192.0.2.8/29".into()), ..options() };
-        assert_eq!(pool(&given).as_deref(), Some("192.0.2.8/29"));
-        assert_eq!(pool(&options()).as_deref(), Some("192.0.2.8/29"), "a start that names none keeps them");
     }
 
     #[test]
@@ -472,10 +509,13 @@ mod tests {
         let members = [1, 2, 3].map(|id| Member { id, address: format!("10.0.0.{id}:7400") }).to_vec();
         let mut cluster = Cluster::of_host("b".into(), ("z".into(), "r".into()), members, network);
         assert_eq!((cluster.own_members.clone(), cluster.majority()), (vec![2], 2));
-        let mut add = |device: &str| cluster.add_disk(&layout, device.into(), "ssd".into()).map(|disk| disk.clone());
-        assert_eq!(add("/dev/x").unwrap().listen, "tcp:10.0.0.2:7410");
-        assert_eq!(add("/dev/y").unwrap().role_name(), "osd-1");
-        assert!(add("/dev/x").unwrap_err().to_string().contains("osd-0 of this host already"));
+        let mut add = |version, id| {
+            cluster.cluster_version = Some(version);
+            let disk = cluster.add_disk(&layout, format!("/dev/x{id}").into(), "ssd".into(), Some(id)).unwrap();
+            format!("{} {}", disk.role_name(), disk.listen)
+        };
+        assert_eq!(add(1, 7), "osd-0 tcp:10.0.0.2:7410", "release 0.1.0 may run here again");
+        assert_eq!(add(4, 80), "osd-80 tcp:10.0.0.2:7411");
         cluster.save(&layout).unwrap();
         assert_eq!(Cluster::load(&layout).unwrap(), Some(cluster));
     }
@@ -501,7 +541,7 @@ mod tests {
         assert!(older.contains("format version 1, and this build supports version 3"), "{older}");
         let newer = r#"{"format": 99, "members": {}}"#;
         std::fs::write(layout.cluster_file(), newer).unwrap();
-        format::assert_names_versions(Cluster::load_or_create(&layout, &options()).unwrap_err(), FORMAT);
+        format::assert_names_versions(Cluster::load(&layout).unwrap_err(), FORMAT);
         format::assert_names_versions(crate::reset::reset(&layout).await.unwrap_err(), FORMAT);
         assert_eq!(std::fs::read_to_string(layout.cluster_file()).unwrap(), newer);
     }

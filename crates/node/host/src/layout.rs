@@ -44,6 +44,11 @@ impl Layout {
         Ok(layout)
     }
 
+    /// Another cluster's directory, to read from. Nothing is created.
+    pub(crate) fn of(root: &Path) -> Self {
+        Self { root: root.to_owned() }
+    }
+
     /// The directory itself.
     #[must_use]
     pub fn root(&self) -> &Path {
@@ -60,6 +65,17 @@ impl Layout {
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.root.join("log")
+    }
+
+    /// A role's log.
+    #[must_use]
+    pub fn log_file(&self, role: &str) -> PathBuf {
+        self.log().join(format!("{role}.log"))
+    }
+
+    /// Where a role writes the error with which it exits.
+    pub(crate) fn error_file(&self, role: &str) -> PathBuf {
+        self.run().join(format!("{role}.error"))
     }
 
     /// Keys and certificates; mode 0700.

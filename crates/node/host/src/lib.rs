@@ -8,6 +8,8 @@
 
 pub mod availability;
 pub mod cluster;
+pub mod diagnosis;
+pub mod disks;
 mod format;
 pub mod join;
 pub mod layout;
@@ -18,7 +20,9 @@ pub mod orchestrator;
 pub mod pki;
 pub mod process;
 mod quiesce;
+pub mod readdress;
 pub mod relay;
+pub mod relocation;
 pub mod reset;
 pub mod roles;
 pub mod runtime;

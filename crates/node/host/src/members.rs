@@ -1,12 +1,14 @@
 //! The metadata members come and go while hosts run. The description of this host follows those that a majority names:
 //! a member that was removed is not started again, one that was added for this host's address is, and every process
-//! that starts is told of the present ones.
+//! that starts is told of the present ones. In the other direction, a readdressed host reports its members' addresses.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use cairn_meta_client::MetaClient;
-use cairn_proto::meta::{StatusReply, StatusRequest};
+use cairn_proto::meta::change_member_request::Change;
+use cairn_proto::meta::{ChangeMemberRequest, StatusReply, StatusRequest, UpdateMember};
+use cairn_types::ClusterVersion;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -16,15 +18,23 @@ use crate::{Cluster, Layout};
 /// Between two looks; and where the last one found all members well, and as they were.
 const LOOK: Duration = Duration::from_secs(2);
 const CALM_LOOK: Duration = Duration::from_secs(10);
+/// The same while the metadata service lacks the new address of a member of this host.
+const READDRESS_POLL: Duration = Duration::from_millis(100);
 /// How long the members may take to answer.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Follows them until `shutdown`; says so when the description has changed.
-pub(crate) async fn follow(layout: Layout, changed: Arc<Notify>, shutdown: CancellationToken) {
+/// Follows them until `shutdown`; says so when the description has changed. `reloaded` says that a command has changed
+/// the members' addresses in it.
+pub(crate) async fn follow(layout: Layout, changed: Arc<Notify>, reloaded: Arc<Notify>, shutdown: CancellationToken) {
     let work = async {
         let (mut client, mut found) = (None, None);
         loop {
-            tokio::time::sleep(if found == Some(Found::Calm) { CALM_LOOK } else { LOOK }).await;
+            let interval = if found == Some(Found::Calm) { CALM_LOOK } else { LOOK };
+            let readdressed = Cluster::load(&layout).ok().flatten().is_some_and(|c| !c.readdressed.is_empty());
+            tokio::select! {
+                () = tokio::time::sleep(if readdressed { READDRESS_POLL } else { interval }) => {}
+                () = reloaded.notified() => client = None,
+            }
             found = look(&layout, &mut client).await;
             if found == Some(Found::Changed) {
                 changed.notify_one();
@@ -55,6 +65,14 @@ async fn look(layout: &Layout, kept: &mut Option<MetaClient>) -> Option<Found> {
     let status = tokio::time::timeout(PATIENCE, asked).await.ok()?.ok()?;
     let before = cluster.clone();
     cluster.follow_members(layout, &status);
+    for member in cluster.members.iter().filter(|member| cluster.readdressed.contains(&member.id)) {
+        let change = Some(Change::Update(UpdateMember { id: member.id, address: member.address.clone() }));
+        let update = client.change_member(ChangeMemberRequest { mutation: None, dry_run: false, change });
+        if let Ok(Err(error)) = tokio::time::timeout(PATIENCE, update).await {
+            tracing::error!(member = member.id, %error, "cannot update the member's address");
+            tokio::time::sleep(LOOK).await;
+        }
+    }
     if cluster == before {
         *kept = Some(client);
         let calm = cluster.formed.is_some() && status.members.iter().all(|member| member.healthy && !member.learner);
@@ -77,7 +95,18 @@ impl Cluster {
             return;
         }
         self.formed = Some(status.cluster_id.clone());
-        self.members = status.members.iter().map(|m| Member { id: m.id, address: m.address.clone() }).collect();
+        self.cluster_version = Some(ClusterVersion::from_wire(status.cluster_version).0);
+        let mut members: Vec<Member> =
+            status.members.iter().map(|m| Member { id: m.id, address: m.address.clone() }).collect();
+        self.readdressed.retain(|id| {
+            let local = self.members.iter().find(|member| member.id == *id);
+            let stale = members.iter_mut().find(|member| member.id == *id).zip(local);
+            stale
+                .filter(|(member, local)| **member != **local)
+                .map(|(member, local)| member.clone_from(local))
+                .is_some()
+        });
+        self.members = members;
         let here = self.network.as_ref().map(|network| network.meta_address().to_string());
         for member in status.members.iter().filter(|m| m.learner && Some(&m.address) == here.as_ref()) {
             // Announced somewhere else for this host, whose directory is still to be made.

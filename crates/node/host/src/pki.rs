@@ -47,6 +47,9 @@ const AGENT_CLIENTS: &str = "agent-clients-ca";
 const MASTERS: [(&str, &str); 3] =
     [("admin", "cairn-admin"), ("controllers", "system:cairn-controllers"), ("scheduler", "system:cairn-scheduler")];
 
+/// The user that a control-plane host's controllers are.
+pub(crate) const CONTROLLERS_USER: &str = MASTERS[1].1;
+
 /// Certificates and keys (PEM) for one host, by the names of their files.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials(BTreeMap<String, String>);
@@ -145,7 +148,13 @@ impl Credentials {
         Ok(())
     }
 
-    fn write(&self, layout: &Layout) -> Result<(), PkiError> {
+    /// Only the certificates that name the host's address, and their keys.
+    pub(crate) fn server_certificates(mut self) -> Self {
+        self.0.retain(|file, _| file.starts_with("agent.") || file.starts_with("apiserver."));
+        self
+    }
+
+    pub(crate) fn write(&self, layout: &Layout) -> Result<(), PkiError> {
         let mut files = self.0.iter().filter(|(name, _)| !name.contains('/'));
         files.try_for_each(|(name, text)| write_private(&layout.pki().join(name), text))
     }
@@ -212,8 +221,9 @@ fn params(names: Vec<String>, common_name: &str, groups: &[&str]) -> Result<Cert
     for group in groups {
         params.distinguished_name.push(DnType::OrganizationName, *group);
     }
-    params.not_before = rcgen::date_time_ymd(2020, 1, 1);
-    params.not_after = rcgen::date_time_ymd(2049, 12, 31);
+    // Valid whatever the clock says: a host without a battery boots in 1970.
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1);
+    params.not_after = rcgen::date_time_ymd(9999, 12, 31);
     Ok(params)
 }
 
@@ -285,6 +295,13 @@ mod tests {
         let believes =
             |pem: &str| agent.verify_client_cert(&parsed(pem), &[], rustls::pki_types::UnixTime::now()).is_ok();
         assert!(believes(&read(&layout, "apiserver-agent.crt").unwrap()) && !believes(&worker.0["node.crt"]));
+
+        let certificate = parsed(&read(&layout, "apiserver-agent.crt").unwrap());
+        for years in [0, 200] {
+            let clock =
+                rustls::pki_types::UnixTime::since_unix_epoch(std::time::Duration::from_secs(years * 31_557_600));
+            assert!(agent.verify_client_cert(&certificate, &[], clock).is_ok(), "{years} years after 1970");
+        }
     }
 
     #[test]

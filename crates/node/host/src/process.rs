@@ -51,6 +51,12 @@ impl ProcessId {
         FileId::of(Path::new(&format!("/proc/{}/exe", self.pid))).ok().filter(|_| self.is_alive())
     }
 
+    /// Whether it runs the same executable file as this process.
+    #[must_use]
+    pub fn runs_this_binary(self) -> bool {
+        self.executable() == Self::own().executable()
+    }
+
     /// Sends a signal, unless the process is gone. Whether it was sent.
     pub fn signal(self, signal: Signal) -> bool {
         let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) else { return false };

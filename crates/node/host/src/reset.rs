@@ -7,8 +7,9 @@ use cairn_agent::containerd;
 use rustix::process::Signal;
 
 use crate::cluster::ClusterError;
+use crate::logs::LogMark;
 use crate::state::{State, StateError};
-use crate::{Cluster, Layout, mounts, quiesce, runtime};
+use crate::{Cluster, Layout, mounts, quiesce, relocation, runtime};
 
 /// How long an orderly stop may take.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -20,8 +21,15 @@ pub enum ResetError {
     #[error("volumes are mounted on this host, and nothing was stopped; first: umount {}", listed(.0))]
     Mounted(Vec<PathBuf>),
     /// The supervisor did not end.
-    #[error("the supervisor (pid {0}) did not stop within {limit} s; look into log/supervisor.log", limit = PATIENCE.as_secs())]
-    StillRunning(u32),
+    #[error(
+        "the supervisor (pid {0}) did not stop within {limit} s; still running: {1}; it keeps trying, and this command \
+         can be repeated",
+        limit = PATIENCE.as_secs()
+    )]
+    StillRunning(u32, String),
+    /// Daemons outlived SIGKILL.
+    #[error("still running after SIGKILL, probably blocked in I/O (see `dmesg`): {0}")]
+    Unkillable(String),
     /// It is not known what runs.
     #[error(transparent)]
     State(#[from] StateError),
@@ -57,15 +65,16 @@ pub async fn down(layout: &Layout) -> Result<bool, ResetError> {
 
 async fn stop(layout: &Layout) -> Result<bool, ResetError> {
     let Some(state) = State::load(layout)? else { return Ok(false) };
-    let ran = if let Some(supervisor) = state.live_supervisor() {
+    let ran = state.live_processes().next().is_some();
+    if let Some(supervisor) = state.live_supervisor() {
+        let log = LogMark::at_end(layout, "supervisor");
         supervisor.signal(Signal::TERM);
         if !supervisor.gone_within(PATIENCE).await {
-            return Err(ResetError::StillRunning(supervisor.pid));
+            let mut left = still_running(layout, &State::load(layout)?.unwrap_or(state));
+            left.push(described("the supervisor", &log));
+            return Err(ResetError::StillRunning(supervisor.pid, left.join(", ")));
         }
-        true
-    } else {
-        false
-    };
+    }
     // A supervisor that was killed leaves its children; the state file knows them.
     let orphans: Vec<_> = state.processes.values().filter_map(|role| role.process).collect();
     for orphan in orphans.iter().filter(|process| process.is_alive()) {
@@ -74,7 +83,17 @@ async fn stop(layout: &Layout) -> Result<bool, ResetError> {
     for orphan in orphans {
         orphan.stop(Duration::from_secs(5)).await;
     }
-    Ok(ran)
+    let left = still_running(layout, &state);
+    if left.is_empty() { Ok(ran) } else { Err(ResetError::Unkillable(left.join(", "))) }
+}
+
+fn still_running(layout: &Layout, state: &State) -> Vec<String> {
+    let live = state.processes.iter().filter(|(name, _)| state.live_process(name).is_some());
+    live.map(|(name, running)| described(name, &LogMark::at(layout, name, running.log_offset))).collect()
+}
+
+fn described(name: &str, log: &LogMark) -> String {
+    log.last_error().map_or_else(|| name.to_owned(), |error| format!("{name} (last logged: {error})"))
 }
 
 /// A daemon that was killed may take a moment to be gone, with the last of its I/O.
@@ -103,6 +122,8 @@ pub async fn reset(layout: &Layout) -> Result<(), ResetError> {
     let mut left = Vec::new();
     if let Ok(Some(cluster)) = Cluster::load(layout)
         && let Some(orchestrator) = &cluster.orchestrator
+        // The bridge, the rules and the cgroups are named after the ports, so a running copy of the directory has them.
+        && !relocation::is_local_listener(&orchestrator.agent_address().to_string())
     {
         left = containerd::sweep(&runtime::settings(layout, orchestrator));
     }

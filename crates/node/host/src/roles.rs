@@ -1,9 +1,10 @@
 //! The roles of a cluster on one host, as command lines of the `cairn` binary (and of containerd), and the order in
 //! which they start.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crate::cluster::{Member, OsdDisk};
+use crate::disks::Search;
 use crate::orchestrator::Orchestrator;
 use crate::{Cluster, Layout, runtime};
 
@@ -18,6 +19,25 @@ pub struct Role {
     pub program: Option<PathBuf>,
     /// Its arguments.
     pub args: Vec<String>,
+    /// For an OSD: how its disk is found before each start.
+    pub disk: Option<Search>,
+}
+
+impl Role {
+    /// Where an OSD listens.
+    pub(crate) fn osd_address(&self) -> Option<&str> {
+        self.value_index("--listen").filter(|_| self.kind == RoleKind::Osd).map(|index| self.args[index].as_str())
+    }
+
+    /// Points an OSD at the path where its disk was found.
+    pub(crate) fn set_device(&mut self, device: &Path) {
+        let index = self.value_index("--device").expect("an OSD has a device");
+        self.args[index] = device.display().to_string();
+    }
+
+    fn value_index(&self, flag: &str) -> Option<usize> {
+        self.args.iter().position(|arg| arg == flag).map(|index| index + 1)
+    }
 }
 
 /// The kinds of process.
@@ -81,7 +101,8 @@ pub(crate) fn osd_socket(layout: &Layout, slot: u32) -> String {
 }
 
 /// The name of a metadata member's role.
-pub(crate) fn member_name(id: u64) -> String {
+#[must_use]
+pub fn member_name(id: u64) -> String {
     format!("meta-{id}")
 }
 
@@ -111,14 +132,15 @@ fn osd(layout: &Layout, cluster: &Cluster, disk: &OsdDisk) -> Role {
         .with("--zone", &cluster.zone)
         .with("--device-class", &disk.device_class)
         .insecure_where_asked(cluster);
-    match disk.size {
+    match disk.size.filter(|_| disk.uuid.is_none()) {
         Some(size) => args = args.with("--size", size),
         None => args.0.push("--formatted".to_owned()),
     }
     if let Some(file) = &disk.inject_disk_faults {
         args = args.with("--inject-disk-faults", file.display());
     }
-    args.measured_role(layout, disk.role_name(), RoleKind::Osd)
+    let role = args.measured_role(layout, disk.role_name(), RoleKind::Osd);
+    Role { disk: Some(Search::new(layout, cluster, disk)), ..role }
 }
 
 fn keeper(layout: &Layout) -> Role {
@@ -176,7 +198,7 @@ fn relay(layout: &Layout) -> Role {
 
 fn containerd(layout: &Layout, orchestrator: &Orchestrator) -> Role {
     let (program, args) = runtime::settings(layout, orchestrator).command();
-    Role { name: "containerd".into(), kind: RoleKind::Containerd, program: Some(program.into()), args }
+    Role { name: "containerd".into(), kind: RoleKind::Containerd, program: Some(program.into()), args, disk: None }
 }
 
 fn controllers(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Role {
@@ -260,6 +282,6 @@ impl Args {
     }
 
     fn role(self, name: String, kind: RoleKind) -> Role {
-        Role { name, kind, program: None, args: self.0 }
+        Role { name, kind, program: None, args: self.0, disk: None }
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::format::{self, ParseError};
 use crate::process::{self, ProcessId};
-use crate::{Layout, roles};
+use crate::{Layout, relocation, roles};
 
 /// The format that this build writes, and those that it reads.
 pub(crate) const FORMAT: u32 = 1;
@@ -27,6 +27,12 @@ pub struct State {
     pub supervisor: Option<ProcessId>,
     /// By role name.
     pub processes: BTreeMap<String, Running>,
+    /// New OSDs that may still be restarted under another name, once the cluster has given them their numbers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unnumbered: Vec<String>,
+    /// How often the supervisor has stopped its daemons on SIGUSR1.
+    #[serde(default)]
+    pub reloads: u32,
 }
 
 /// The current process of one role.
@@ -38,6 +44,15 @@ pub struct Running {
     pub restarts: u32,
     /// How the previous process ended.
     pub last_exit: Option<String>,
+    /// The error with which the previous process failed. Cleared when one has run for 10 s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_error: Option<String>,
+    /// How many processes in a row have failed. Cleared with `last_error`.
+    #[serde(default)]
+    pub failures: u32,
+    /// Where the latest process's lines begin in the log, in bytes.
+    #[serde(default)]
+    pub log_offset: u64,
 }
 
 /// The state file exists and cannot be used, so it is not known what runs.
@@ -63,11 +78,18 @@ struct Boot {
 }
 
 impl State {
-    /// Reads the state file. `None`: there is none, or it was written before the last reboot.
+    /// Reads the state file. `None`: there is none, it was written before the last reboot, or it was copied from a
+    /// directory that is running.
     ///
     /// # Errors
     /// When the file cannot be read or has an unsupported format. Daemons may be running then.
     pub fn load(layout: &Layout) -> Result<Option<Self>, StateError> {
+        // On a full filesystem the file is overwritten in place, and a read can overlap the write.
+        let state = Self::read(layout).or_else(|_| Self::read(layout))?;
+        Ok(state.filter(|state| !relocation::is_copied(layout, state)))
+    }
+
+    pub(crate) fn read(layout: &Layout) -> Result<Option<Self>, StateError> {
         let file = layout.state_file();
         let json = match std::fs::read(&file) {
             Ok(json) => json,
@@ -97,6 +119,12 @@ impl State {
     #[must_use]
     pub fn live_supervisor(&self) -> Option<ProcessId> {
         self.supervisor.filter(|process| process.is_alive())
+    }
+
+    /// Every process that runs, the supervisor last.
+    pub fn live_processes(&self) -> impl Iterator<Item = ProcessId> {
+        let daemons = self.processes.values().filter_map(|running| running.process);
+        daemons.chain(self.supervisor).filter(|process| process.is_alive())
     }
 
     /// A role's process, if it runs.

@@ -1,19 +1,23 @@
 //! The door: a TLS listener on the first host, which keeps the authority's key. It tells invited newcomers who the
 //! metadata members are, and everybody else why not. It changes nothing but the list of hosts.
+//!
+//! A readdressed host asks here for new certificates. It has no token, and presents a client certificate instead.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-use super::invitations::{InvitationError, Invitations};
+use super::invitations::{InvitationError, Invitations, Moment};
 use super::protocol::{self, Answer, FORMAT, Newcomer, Question, Seat, Welcome};
+use super::renewal;
 use crate::cluster::Network;
 use crate::orchestrator::Orchestrator;
 use crate::pki::Credentials;
@@ -91,7 +95,8 @@ async fn receive(
         }
     };
     let who = question.newcomer.clone();
-    let outcome = answer(&*desk.lock().await, &question);
+    let user = stream.get_ref().1.peer_certificates().and_then(|chain| renewal::user_of(chain.first()?));
+    let outcome = answer(&*desk.lock().await, &question, user.as_deref()).await;
     let said = match &outcome {
         Ok(_) => format!("`{}` at {} was let in", who.node, who.address),
         Err(why) => format!("somebody at {} was refused: {why}", who.address),
@@ -104,12 +109,21 @@ async fn receive(
     Ok(said)
 }
 
-fn answer(layout: &Layout, question: &Question) -> Result<Welcome, String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    let cluster = Cluster::load(layout).map_err(|error| error.to_string())?.ok_or("the cluster is being reset")?;
+/// `user`: the name in the client's certificate, if it has presented one.
+async fn answer(layout: &Layout, question: &Question, user: Option<&str>) -> Result<Welcome, String> {
+    let cluster = Cluster::load(layout).map_err(|error| error.to_string())?.ok_or("the cluster is being removed")?;
+    let host = &question.newcomer;
+    let registered = match Invitations::load(layout).map_err(words)?.conflicts_with(host) {
+        true => renewal::registered_addresses(&cluster).await,
+        false => [].into(),
+    };
     let admit = |list: &mut Invitations| {
-        list.admit(&question.secret, &question.newcomer, now)?;
-        seat(layout, &cluster, list, &question.newcomer).map_err(InvitationError::NoSeat)
+        list.follow_moves(host, &registered);
+        if let Some(user) = user {
+            return renewal::issue(layout, &cluster, list, host, user).map(Some);
+        }
+        list.admit(&question.secret, host, &Moment::now())?;
+        seat(layout, &cluster, list, host).map_err(InvitationError::NoSeat)
     };
     let seat = Invitations::change(layout, admit).map_err(words)?;
     let authority = std::fs::read_to_string(layout.pki().join("ca.crt")).map_err(|error| error.to_string())?;
@@ -151,10 +165,14 @@ fn server_config(layout: &Layout) -> Result<ServerConfig, DoorError> {
         chain.push(CertificateDer::from_pem_file(pki.join(file)).map_err(|error| wrong(&error))?);
     }
     let key = PrivateKeyDer::from_pem_file(pki.join("door.key")).map_err(|error| wrong(&error))?;
-    ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let (provider, mut roots) = (Arc::new(rustls::crypto::ring::default_provider()), RootCertStore::empty());
+    roots.add(chain[1].clone()).map_err(|error| wrong(&error))?;
+    let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));
+    let clients = clients.allow_unauthenticated().build().map_err(|error| wrong(&error))?;
+    ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| wrong(&error))?
-        .with_no_client_auth()
+        .with_client_cert_verifier(clients)
         .with_single_cert(chain, key)
         .map_err(|error| wrong(&error))
 }

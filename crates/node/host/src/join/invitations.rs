@@ -4,17 +4,19 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
 use cairn_types::UnsupportedFormat;
 use ipnet::Ipv4Net;
+use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::protocol::Newcomer;
 use crate::format::{self, ParseError};
 use crate::orchestrator::Networks;
-use crate::{Layout, pki};
+use crate::{Layout, pki, process};
 
 /// The formats that this build reads. Format 1 is written without a `format` field.
 const SUPPORTED: RangeInclusive<u32> = 1..=1;
@@ -24,11 +26,46 @@ const SUPPORTED: RangeInclusive<u32> = 1..=1;
 pub struct Invitations {
     /// Hash of the secret, and until when it counts (seconds since 1970).
     open: BTreeMap<String, u64>,
+    /// For the same hashes: when each was made, and for how long. Release 0.1.0 does not write it.
+    #[serde(default)]
+    issued: BTreeMap<String, Issued>,
     /// Hosts by name, with the address they came from.
     hosts: BTreeMap<String, IpAddr>,
     /// The pod network of each host that joined.
     #[serde(default)]
     pods: BTreeMap<String, Ipv4Net>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Issued {
+    at: Moment,
+    valid_s: u64,
+}
+
+/// A point in time by the wall clock and by the uptime, which stays right when the wall clock is set.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Moment {
+    wall_s: u64,
+    boot: String,
+    uptime_s: u64,
+}
+
+impl Moment {
+    /// Reads both clocks.
+    #[must_use]
+    pub fn now() -> Self {
+        let wall_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let uptime_s = clock_gettime(ClockId::Boottime).tv_sec.unsigned_abs();
+        Self { wall_s, boot: process::boot(), uptime_s }
+    }
+
+    /// `None`: it lies in the future, so a clock was wrong.
+    fn seconds_since(&self, earlier: &Self) -> Option<u64> {
+        match !self.boot.is_empty() && self.boot == earlier.boot {
+            true => self.uptime_s.checked_sub(earlier.uptime_s),
+            false => self.wall_s.checked_sub(earlier.wall_s),
+        }
+    }
 }
 
 /// Why somebody is not let in, or the list not kept.
@@ -133,32 +170,72 @@ impl Invitations {
         Ok(outcome)
     }
 
-    /// A secret counts until then. What has expired is forgotten.
-    pub fn invite(&mut self, secret: &[u8], until_s: u64, now_s: u64) {
-        self.open.retain(|_, until| *until > now_s);
-        self.open.insert(hashed(secret), until_s);
+    /// A secret counts for so many seconds. What has expired is forgotten.
+    pub fn invite(&mut self, secret: &[u8], valid_s: u64, now: &Moment) {
+        let expired: Vec<String> = self.open.keys().filter(|hash| !self.is_valid(hash, now)).cloned().collect();
+        self.open.retain(|hash, _| !expired.contains(hash));
+        self.issued.retain(|hash, _| self.open.contains_key(hash));
+        self.open.insert(hashed(secret), now.wall_s.saturating_add(valid_s));
+        self.issued.insert(hashed(secret), Issued { at: now.clone(), valid_s });
+    }
+
+    fn is_valid(&self, hash: &str, now: &Moment) -> bool {
+        match self.issued.get(hash) {
+            Some(issued) => now.seconds_since(&issued.at).is_some_and(|age| age < issued.valid_s),
+            None => self.open.get(hash).is_some_and(|until| *until > now.wall_s),
+        }
     }
 
     /// Lets a newcomer in, or not. The same host may come again: its first answer may have been lost.
     ///
     /// # Errors
     /// The reason, in words for the newcomer.
-    pub fn admit(&mut self, secret: &[u8], newcomer: &Newcomer, now_s: u64) -> Result<(), InvitationError> {
+    pub fn admit(&mut self, secret: &[u8], newcomer: &Newcomer, now: &Moment) -> Result<(), InvitationError> {
         newcomer.check()?;
-        match self.open.get(&hashed(secret)) {
-            None => return Err(InvitationError::Unknown),
-            Some(until) if *until <= now_s => return Err(InvitationError::Expired),
-            Some(_) => {}
+        let hash = hashed(secret);
+        if !self.open.contains_key(&hash) {
+            return Err(InvitationError::Unknown);
         }
-        let (name, address) = (newcomer.node.clone(), newcomer.address);
-        if let Some(theirs) = self.hosts.get(&name).filter(|theirs| **theirs != address) {
-            return Err(InvitationError::NameTaken { name, address: *theirs });
+        if !self.is_valid(&hash, now) {
+            return Err(InvitationError::Expired);
         }
+        if let Some(theirs) = self.hosts.get(&newcomer.node).filter(|theirs| **theirs != newcomer.address) {
+            return Err(InvitationError::NameTaken { name: newcomer.node.clone(), address: *theirs });
+        }
+        self.move_host(newcomer)
+    }
+
+    /// Records a host's address, unless another host has it.
+    pub(crate) fn move_host(&mut self, host: &Newcomer) -> Result<(), InvitationError> {
+        let (name, address) = (host.node.clone(), host.address);
         if let Some((other, _)) = self.hosts.iter().find(|(other, theirs)| **theirs == address && **other != name) {
             return Err(InvitationError::AddressTaken { name: other.clone(), address });
         }
         self.hosts.insert(name, address);
         Ok(())
+    }
+
+    pub(super) fn has_host(&self, name: &str) -> bool {
+        self.hosts.contains_key(name)
+    }
+
+    /// Whether the list has `host`'s name or address in another pair.
+    pub(super) fn conflicts_with(&self, host: &Newcomer) -> bool {
+        self.hosts.iter().any(|(name, address)| (*name == host.node) != (*address == host.address))
+    }
+
+    /// A host without certificates is readdressed without asking the first host. This updates the entries that stand in
+    /// `host`'s way from the addresses that the metadata service has for each host.
+    pub(crate) fn follow_moves(&mut self, host: &Newcomer, registered: &BTreeMap<String, Vec<IpAddr>>) {
+        // Hosts on loopback addresses all connect from 127.0.0.1.
+        for (name, address) in self.hosts.iter_mut().filter(|(_, address)| !address.is_loopback()) {
+            let Some(current) = registered.get(name).filter(|current| !current.contains(address)) else { continue };
+            if *name == host.node && current.contains(&host.address) {
+                *address = host.address;
+            } else if *address == host.address {
+                *address = current.first().copied().unwrap_or(*address);
+            }
+        }
     }
 
     /// A host's pod network: the one that it had, or the next that is free. The very first is the first host's.
@@ -207,15 +284,44 @@ mod tests {
         Newcomer { node: node.into(), address: [10, 0, 0, last].into(), control_plane: false }
     }
 
+    fn at(seconds: u64) -> Moment {
+        Moment { wall_s: seconds, boot: "first".into(), uptime_s: seconds }
+    }
+
+    #[test]
+    fn a_token_made_with_a_wrong_clock_lasts_as_long_as_was_asked() {
+        const RIGHT: u64 = 1_800_000_000;
+        for wrong in [0, 2 * RIGHT] {
+            let mut list = Invitations::default();
+            list.invite(b"secret", 100, &Moment { wall_s: wrong, ..at(5) });
+            let mut admits = |now: Moment| list.admit(b"secret", &newcomer("b", 2), &now).is_ok();
+            assert!(admits(Moment { wall_s: RIGHT, ..at(104) }));
+            assert!(!admits(Moment { wall_s: RIGHT, ..at(105) }));
+            assert!(!admits(Moment { wall_s: RIGHT, boot: "second".into(), uptime_s: 6 }));
+        }
+    }
+
+    #[test]
+    fn the_old_address_of_a_readdressed_host_can_join() {
+        let mut list = Invitations::default();
+        list.invite(b"secret", 100, &at(0));
+        list.admit(b"secret", &newcomer("b", 2), &at(1)).unwrap();
+        for (now_at, admitted) in [(2, false), (9, true)] {
+            list.follow_moves(&newcomer("c", 2), &[("b".to_owned(), vec![[10, 0, 0, now_at].into()])].into());
+            assert_eq!(list.admit(b"secret", &newcomer("c", 2), &at(1)).is_ok(), admitted);
+        }
+        assert!(!list.conflicts_with(&newcomer("b", 9)));
+    }
+
     #[test]
     fn who_was_invited_comes_in_as_often_as_it_likes_and_nobody_else() {
         let mut list = Invitations::default();
         list.founded_by("a", [10, 0, 0, 1].into());
-        list.invite(b"secret", 100, 0);
-        list.admit(b"secret", &newcomer("b", 2), 50).unwrap();
-        list.admit(b"secret", &newcomer("b", 2), 60).unwrap();
+        list.invite(b"secret", 100, &at(0));
+        list.admit(b"secret", &newcomer("b", 2), &at(50)).unwrap();
+        list.admit(b"secret", &newcomer("b", 2), &at(60)).unwrap();
         let refused = |list: &mut Invitations, secret: &[u8], who: Newcomer, now: u64| {
-            list.admit(secret, &who, now).unwrap_err().to_string()
+            list.admit(secret, &who, &at(now)).unwrap_err().to_string()
         };
         assert!(refused(&mut list, b"guess", newcomer("c", 3), 50).contains("did not make that token"));
         assert!(refused(&mut list, b"secret", newcomer("c", 3), 100).contains("expired"));
@@ -224,7 +330,7 @@ mod tests {
         assert!(refused(&mut list, b"secret", newcomer("two\nlines", 4), 50).contains("two\\nlines"));
         assert!(refused(&mut list, b"secret", newcomer("", 4), 50).contains("--node"));
         assert!(list.forget("b") && !list.forget("b"));
-        list.admit(b"secret", &newcomer("b", 3), 50).unwrap();
+        list.admit(b"secret", &newcomer("b", 3), &at(50)).unwrap();
     }
 
     #[test]
@@ -261,7 +367,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let layout = Layout::at(&folder.path().join("c")).unwrap();
         let mut list = Invitations::default();
-        list.invite(b"canary-secret", 100, 0);
+        list.invite(b"canary-secret", 100, &at(0));
         list.save(&layout).unwrap();
         assert_eq!(Invitations::load(&layout).unwrap(), list);
         assert_eq!(std::fs::metadata(layout.invitations()).unwrap().permissions().mode() & 0o777, 0o600);

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{WantsClientCert, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use sha2::{Digest, Sha256};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -51,14 +51,23 @@ pub enum KnockError {
 /// # Errors
 /// [`KnockError`].
 pub async fn knock(token: &Token, newcomer: &Newcomer) -> Result<Welcome, KnockError> {
-    let door = token.door;
+    ask(token.door, client_config(token.authority).with_no_client_auth(), &token.secret, newcomer).await
+}
+
+/// One request to the first host.
+pub(super) async fn ask(
+    door: std::net::SocketAddr,
+    tls: ClientConfig,
+    secret: &[u8],
+    newcomer: &Newcomer,
+) -> Result<Welcome, KnockError> {
     let unreachable = move |cause: String| KnockError::Unreachable { door, cause };
     let visit = async {
         let stream = TcpStream::connect(door).await.map_err(|error| unreachable(error.to_string()))?;
         let name = ServerName::try_from(DOOR_NAME).expect("a constant that is a name");
-        let connector = TlsConnector::from(Arc::new(client_config(token)));
+        let connector = TlsConnector::from(Arc::new(tls));
         let mut stream = connector.connect(name, stream).await.map_err(|error| tls_failed(door, &error))?;
-        let question = Question { format: FORMAT, secret: token.secret.to_vec(), newcomer: newcomer.clone() };
+        let question = Question { format: FORMAT, secret: secret.to_vec(), newcomer: newcomer.clone() };
         let failed = |error: std::io::Error| unreachable(error.to_string());
         protocol::write(&mut stream, &question).await.map_err(failed)?;
         let answer: Answer = protocol::read(&mut stream, "the first host's join reply").await.map_err(failed)??;
@@ -78,15 +87,14 @@ fn tls_failed(door: std::net::SocketAddr, error: &std::io::Error) -> KnockError 
     }
 }
 
-fn client_config(token: &Token) -> ClientConfig {
+pub(super) fn client_config(authority: [u8; 32]) -> ConfigBuilder<ClientConfig, WantsClientCert> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let pinned = Pinned { authority: token.authority, provider: Arc::clone(&provider) };
+    let pinned = Pinned { authority, provider: Arc::clone(&provider) };
     ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the provider speaks TLS 1.3")
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(pinned))
-        .with_no_client_auth()
 }
 
 /// Believes the one authority whose certificate has the hash, and what that authority signed.
@@ -143,13 +151,12 @@ impl ServerCertVerifier for Pinned {
 #[cfg(test)]
 mod tests {
     use std::net::{Ipv4Addr, TcpListener};
-    use std::time::{SystemTime, UNIX_EPOCH};
 
     use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::cluster::{Member, Network};
-    use crate::join::{Invitations, serve};
+    use crate::join::{Invitations, Moment, serve};
     use crate::{Cluster, Layout, pki};
 
     /// A first host with an open door, and a token for it.
@@ -164,8 +171,7 @@ mod tests {
         Cluster::of_host("a".into(), place, members, network.clone()).save(&layout).unwrap();
         let token = Token { door: network.door_address(), authority, secret: [5; 16] };
         let mut list = Invitations::load(&layout).unwrap();
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-        list.invite(&token.secret, now + 60, now);
+        list.invite(&token.secret, 600, &Moment::now());
         list.save(&layout).unwrap();
         let stop = CancellationToken::new();
         tokio::spawn(serve(layout.clone(), network, stop.clone()));
@@ -216,7 +222,7 @@ mod tests {
         let (layout, token, stop) = first_host(&folder, "a").await;
         let before = Invitations::load(&layout).unwrap();
         let stream = TcpStream::connect(token.door).await.unwrap();
-        let connector = TlsConnector::from(Arc::new(client_config(&token)));
+        let connector = TlsConnector::from(Arc::new(client_config(token.authority).with_no_client_auth()));
         let mut stream = connector.connect(ServerName::try_from(DOOR_NAME).unwrap(), stream).await.unwrap();
         protocol::write(&mut stream, &serde_json::json!({"format": 99, "host": "b"})).await.unwrap();
         let answer: Answer = protocol::read(&mut stream, "the reply").await.unwrap().unwrap();

@@ -9,10 +9,15 @@ mod door;
 mod invitations;
 mod knock;
 mod protocol;
+mod renewal;
 mod token;
 
 pub use door::{DoorError, serve};
-pub use invitations::{InvitationError, Invitations};
+pub use invitations::{InvitationError, Invitations, Moment};
 pub use knock::{KnockError, knock};
 pub use protocol::{Newcomer, Seat, Welcome};
+pub(crate) use renewal::{registered_addresses, request_certificates};
 pub use token::{Token, TokenError};
+
+#[cfg(test)]
+mod fuzz;

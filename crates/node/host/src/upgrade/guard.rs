@@ -68,7 +68,7 @@ impl View {
         if unavoidable.is_empty() { Ok(()) } else { Err(UpgradeError::NeedsDowntime(cause(&unavoidable))) }
     }
 
-    /// An OSD's process is named after its slot on the host, which need not be its id in the cluster.
+    /// A process that release 0.1.0 named keeps that name until all OSDs of its host are stopped.
     fn name_of(&self, daemon: &Daemon) -> String {
         match daemon.osd(&self.map).map(|osd| osd.id.to_string()).filter(|id| *id != daemon.name) {
             Some(id) => format!("{id} (process {} of this host)", daemon.name),

@@ -134,21 +134,28 @@ impl HostUpgrade {
                     Err(why) => why,
                 },
                 None if running.process.is_none() && running.restarts >= restarts + FAILED_STARTS => {
-                    let error = log.last_error().or(running.last_exit).unwrap_or_default();
+                    let error =
+                        running.last_error.or_else(|| log.last_error()).or(running.last_exit).unwrap_or_default();
                     return Err(UpgradeError::Exits { name, error, log: log.file().to_owned() });
                 }
                 None if state.live_supervisor().is_none() => {
-                    return Err(UpgradeError::Supervisor("it exited".to_owned()));
+                    return Err(UpgradeError::Supervisor(self.supervisor_exit()));
                 }
                 None => "it does not run".to_owned(),
             };
             if Instant::now() >= deadline {
-                let why = log.last_error().map_or(why.clone(), |error| format!("{why}; it last logged: {error}"));
+                let error = running.last_error.or_else(|| log.last_error());
+                let why = error.map_or(why.clone(), |error| format!("{why}; it last logged: {error}"));
                 let seconds = self.options.timeout.as_secs();
                 return Err(UpgradeError::TimedOut { name, seconds, why, log: log.file().to_owned() });
             }
             sleep(PROBE_INTERVAL).await;
         }
+    }
+
+    fn supervisor_exit(&self) -> String {
+        let error = LogMark::at(&self.layout, "supervisor", 0).last_error();
+        error.map_or("it exited".to_owned(), |error| format!("it exited, and last logged: {error}"))
     }
 
     async fn probe(&self, daemon: &Daemon, before: &Before, process: ProcessId) -> Result<(), String> {
