@@ -45,19 +45,33 @@ pub(crate) struct Passed {
 }
 
 impl Barriers {
-    /// A map has come. `context` is what writes carry now.
-    pub(crate) fn follow(&mut self, now: Duration, fence: Option<&VolumeFence>, context: SnapId, timing: &Timing) {
+    /// A map has come. Snapshots after `through` are ignored for now. `context` is what writes carry now.
+    pub(crate) fn follow(
+        &mut self,
+        now: Duration,
+        fence: Option<&VolumeFence>,
+        through: SnapId,
+        context: SnapId,
+        timing: &Timing,
+    ) {
         let none = BTreeMap::new();
         let snapshots = fence.map_or(&none, |fence| &fence.snapshots);
-        let taking = snapshots.iter().rev().find(|(_, phase)| **phase == SnapPhase::Taking).map(|(id, _)| *id);
+        let taking =
+            snapshots.range(..=through).rev().find(|(_, phase)| **phase == SnapPhase::Taking).map(|(id, _)| *id);
         let wanted = taking.filter(|snapshot| *snapshot > context && *snapshot > self.given_up);
         if wanted != self.taking.map(|(snapshot, _)| snapshot) {
             self.taking = wanted.map(|snapshot| (snapshot, now + timing.drain));
         }
         self.halting.retain(|id, _| snapshots.get(id) == Some(&SnapPhase::Halting));
-        for (id, _) in snapshots.iter().filter(|(_, phase)| **phase == SnapPhase::Halting) {
+        for (id, _) in snapshots.range(..=through).filter(|(_, phase)| **phase == SnapPhase::Halting) {
             self.halting.entry(*id).or_insert(Halt::Draining(now + timing.halt));
         }
+    }
+
+    /// The oldest snapshot for which writes are held back.
+    pub(crate) fn oldest_open(&self) -> Option<SnapId> {
+        let halting = self.halting.iter().filter(|(_, halt)| **halt != Halt::Declined).map(|(id, _)| *id);
+        halting.chain(self.taking.map(|(id, _)| id)).min()
     }
 
     /// Whether no write may be sent.

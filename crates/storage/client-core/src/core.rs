@@ -1,6 +1,8 @@
 //! The state machine: operations, their requests, the map and the links, and what follows from each event.
 
 mod routing;
+mod snapshots;
+mod stall;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -8,13 +10,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cairn_types::io::{BlockState, ClientOp, ClientReply, ClientRequest, ReadData, Refusal, ReplyBody};
-use cairn_types::map::{ClusterMap, SnapPhase, VolumeFence};
+use cairn_types::map::{ClusterMap, SnapPhase};
 use cairn_types::{BLOCK_SIZE, Generation, Incarnation, ObjectId, OsdId, SnapId, TraceId};
 
+pub use self::stall::StallCause;
 use crate::barrier::Barriers;
+use crate::gate::Gate;
 use crate::op::{ABSENT, BadAnswer, Config, DATA, IoError, Op, OpId, ZERO};
 use crate::order::{Access, Order};
-use crate::planted::{Bug, planted};
 use crate::request::{Requests, State, Unusable, verify};
 use crate::running::{Running, Step};
 
@@ -83,6 +86,7 @@ pub struct Core {
     config: Config,
     /// What writes carry: the newest snapshot that they are not in.
     context: SnapId,
+    gate: Option<Gate>,
     barriers: Barriers,
     size: u64,
     map: Option<Arc<ClusterMap>>,
@@ -113,6 +117,7 @@ impl Core {
         Self {
             size: config.size,
             context: config.snap_context,
+            gate: None,
             barriers: Barriers::default(),
             config,
             map: None,
@@ -194,6 +199,11 @@ impl Core {
         if self.fatal.is_some() || self.map.as_ref().is_some_and(|known| map.epoch <= known.epoch) {
             return;
         }
+        // After a reinstall at the same addresses, the same numbers mean another volume and another generation.
+        if self.map.as_ref().is_some_and(|known| !known.cluster.is_nil() && known.cluster != map.cluster) {
+            self.fail_session(IoError::Fenced);
+            return;
+        }
         let view = self.config.view;
         let fence = map.volumes.get(&self.config.volume).filter(|fence| !fence.purging);
         let valid = match view {
@@ -211,28 +221,7 @@ impl Core {
         for seq in self.requests.matching(|_| true) {
             self.reroute(now, seq);
         }
-        if view == SnapId::HEAD {
-            self.follow_snapshots(now);
-        }
-    }
-
-    /// What the map says of snapshots may hold writes back, or let them go on above a snapshot that is complete.
-    fn follow_snapshots(&mut self, now: Duration) {
-        let map = self.map.as_ref().expect("it has just come");
-        let fence = map.volumes.get(&self.config.volume);
-        self.barriers.follow(now, fence, self.context, &self.config.timing);
-        // One of several holders hears from here that all have stopped. It has nothing under way itself.
-        let complete = fence.map_or(SnapId(0), VolumeFence::oldest_context);
-        self.context = self.context.max(complete);
-        self.pass_barriers(now);
-        self.issue(now);
-    }
-
-    /// Nothing is on its way: what comes from now on is not in the snapshots that are being taken.
-    fn pass_barriers(&mut self, now: Duration) {
-        let passed = self.barriers.pass(now, self.requests.is_drained() || planted(Bug::NoDrain));
-        self.context = passed.context.unwrap_or_default().max(self.context);
-        self.outputs.extend(passed.drained.into_iter().map(|snapshot| Output::Drained { snapshot }));
+        self.follow_snapshots(now);
     }
 
     /// A connection is open.
@@ -290,11 +279,15 @@ impl Core {
     /// When [`Core::handle_timeout`] wants to be called.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Duration> {
-        self.requests.next_timer().into_iter().chain(self.barriers.next_timer()).min()
+        let gate = self.gate.as_ref().and_then(Gate::next_timer);
+        [self.requests.next_timer(), self.barriers.next_timer(), gate].into_iter().flatten().min()
     }
 
     /// Time has passed.
     pub fn handle_timeout(&mut self, now: Duration) {
+        if self.gated_snapshots().any(|(_, until)| until <= now) {
+            self.follow_snapshots(now);
+        }
         if self.barriers.next_timer().is_some_and(|until| until <= now) {
             self.pass_barriers(now);
             self.issue(now);
@@ -361,6 +354,7 @@ impl Core {
             // Of an earlier sending; the present one decides.
             return;
         }
+        request.last_refusal = Some(refusal);
         match refusal {
             Refusal::NotPrimary { epoch } | Refusal::StaleMap { epoch } => {
                 if self.map.as_ref().is_some_and(|map| map.epoch < epoch) {
@@ -481,6 +475,7 @@ impl Core {
     /// Nothing works any more. What is in flight has no known outcome, and there is no session left to learn it in.
     fn fail_session(&mut self, error: IoError) {
         self.fatal = Some(error);
+        self.gate = None;
         self.barriers = Barriers::default();
         self.outputs.retain(|output| !matches!(output, Output::Send { .. }));
         let failed = std::mem::take(&mut self.ops);

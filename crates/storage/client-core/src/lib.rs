@@ -17,6 +17,7 @@
 
 mod barrier;
 mod core;
+mod gate;
 mod op;
 mod order;
 pub mod planted;
@@ -30,6 +31,6 @@ mod model;
 #[cfg(test)]
 mod stories;
 
-pub use crate::core::{Core, Output};
+pub use crate::core::{Core, Output, StallCause};
 pub use crate::op::{ABSENT, BadAnswer, Config, DATA, IoError, MAX_DATA, MAX_ZERO, Op, OpId, Parent, Timing, ZERO};
 pub use crate::throttle::Throttle;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cairn_types::io::{BlockState, ClientOp, ReadData};
+use cairn_types::io::{BlockState, ClientOp, ReadData, Refusal};
 use cairn_types::{BLOCK_SIZE, ConfVersion, Epoch, OsdId, TraceId, block_checksum};
 
 use crate::OpId;
@@ -76,6 +76,9 @@ pub(crate) struct Request {
     pub(crate) state: State,
     /// Transient refusals in a row.
     pub(crate) refusals: u32,
+    pub(crate) last_refusal: Option<Refusal>,
+    /// When it was first routed.
+    pub(crate) since: Option<Duration>,
     /// Answers whose data did not match its checksums.
     pub(crate) mismatches: u32,
     pub(crate) patience: Patience,
@@ -103,6 +106,8 @@ impl Requests {
             below: None,
             state: State::Unrouted,
             refusals: 0,
+            last_refusal: None,
+            since: None,
             mismatches: 0,
             patience: Patience::default(),
             timer: None,
@@ -119,6 +124,10 @@ impl Requests {
 
     pub(crate) fn get_mut(&mut self, seq: u64) -> Option<&mut Request> {
         self.table.get_mut(&seq)
+    }
+
+    pub(crate) fn oldest(&self) -> Option<&Request> {
+        self.table.values().next()
     }
 
     /// Whether no write is under way.

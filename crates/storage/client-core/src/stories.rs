@@ -1,7 +1,9 @@
 //! Short stories of one core, told event by event.
 
 mod clones;
+mod gate;
 mod patience;
+mod stall;
 
 use std::sync::Arc;
 use std::time::Duration;

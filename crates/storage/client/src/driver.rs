@@ -1,7 +1,7 @@
 //! The task that owns one volume's core and its connections: waits for the next fact, tells the core, and does what
 //! the core orders. It decides nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -10,19 +10,21 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use cairn_client_core::{BadAnswer, Config, Core, IoError, Op, OpId, Output, Throttle};
+use cairn_client_core::{BadAnswer, Config, Core, IoError, Op, OpId, Output, StallCause, Throttle};
 use cairn_meta_client::{MapWatch, MetaClient};
 use cairn_proto::meta;
 use cairn_rpc::{Address, Limits, Link, LinkConfig, LinkError, LinkEvent, Mismatch, is_out_of_files};
 use cairn_types::id::mix;
-use cairn_types::{OsdId, SnapId, TraceId};
+use cairn_types::{Feature, OsdId, SnapId, TraceId};
 use cairn_wire::{Hello, Identity, Message, PROTOCOL, PayloadCheck};
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, Sleep, sleep_until};
 use uuid::Uuid;
 
 use crate::Options;
-use crate::volume::Shared;
+use crate::gate::GateDriver;
+use crate::volume::{Shared, Stall};
 
 /// What a handle asks of the task.
 #[derive(Debug)]
@@ -35,8 +37,20 @@ pub(crate) enum Command {
     Close { done: oneshot::Sender<()> },
 }
 
+/// Messages that must not queue behind operations. Each sender has at most one outstanding.
+#[derive(Debug)]
+pub(crate) enum Control {
+    /// These snapshots may be cut.
+    Prepared { through: SnapId, freeze: Option<meta::Freeze> },
+    /// The gate's user has gone.
+    Ungate,
+    /// Asks for the oldest request without an answer.
+    Stall { done: oneshot::Sender<Option<Stall>> },
+}
+
 /// The next fact.
 enum Fact {
+    Control(Control),
     Command(Option<Command>),
     Map,
     MapsEnded,
@@ -50,6 +64,9 @@ const NEVER: Duration = Duration::from_secs(365 * 24 * 3600);
 /// While requests wait for a compatible OSD, the cause is logged this often.
 const MISMATCH_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
+/// A snapshot is completed without the outcome of its freeze when recording that takes longer.
+const FREEZE_REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
 pub(crate) struct Driver {
     core: Core,
     throttle: Throttle,
@@ -57,12 +74,17 @@ pub(crate) struct Driver {
     options: Options,
     shared: Arc<Shared>,
     commands: mpsc::Receiver<Command>,
+    controls: mpsc::UnboundedReceiver<Control>,
+    gate: Option<GateDriver>,
+    last_report: Option<JoinHandle<()>>,
     maps: MapWatch,
     meta: Option<MetaClient>,
     maps_live: bool,
     links: BTreeMap<OsdId, Link>,
     /// The log has it that this process may open no more sockets; until a link is up again.
     starved: bool,
+    /// The OSDs whose last handshake failed for their version.
+    incompatible: BTreeSet<OsdId>,
     next_mismatch_log: Duration,
     waiting: BTreeMap<OpId, oneshot::Sender<Result<Bytes, IoError>>>,
     closing: Vec<oneshot::Sender<()>>,
@@ -76,7 +98,7 @@ impl Driver {
         config: Config,
         options: Options,
         shared: Arc<Shared>,
-        commands: mpsc::Receiver<Command>,
+        (commands, controls): (mpsc::Receiver<Command>, mpsc::UnboundedReceiver<Control>),
         (maps, meta): (MapWatch, Option<MetaClient>),
     ) -> Self {
         let start = Instant::now();
@@ -88,11 +110,15 @@ impl Driver {
             options,
             shared,
             commands,
+            controls,
+            gate: None,
+            last_report: None,
             maps,
             meta,
             maps_live: true,
             links: BTreeMap::new(),
             starved: false,
+            incompatible: BTreeSet::new(),
             next_mismatch_log: Duration::ZERO,
             waiting: BTreeMap::new(),
             closing: Vec::new(),
@@ -100,6 +126,11 @@ impl Driver {
             timer: Box::pin(sleep_until(start + NEVER)),
             ops: 0,
         }
+    }
+
+    pub(crate) fn set_gate(&mut self, gate: GateDriver) {
+        self.core.set_gated(self.now(), true);
+        self.gate = Some(gate);
     }
 
     /// Runs until the volume is closed or its last handle is dropped.
@@ -113,6 +144,7 @@ impl Driver {
             match self.next_fact().await {
                 Fact::Command(None) => break,
                 Fact::Command(Some(command)) => self.handle_command(command),
+                Fact::Control(control) => self.handle_control(control),
                 Fact::Map => self.show_map(),
                 Fact::MapsEnded => self.maps_live = false,
                 Fact::Link(osd, event) => self.handle_link(osd, event),
@@ -146,6 +178,7 @@ impl Driver {
                 Ok(()) => Fact::Map,
                 Err(_) => Fact::MapsEnded,
             },
+            Some(control) = self.controls.recv() => Fact::Control(control),
             command = self.commands.recv(), if takes_commands => Fact::Command(command),
             () = self.timer.as_mut() => Fact::Time,
             (osd, event) = poll_fn(|cx| poll_links(&mut self.links, cx)) => Fact::Link(osd, event),
@@ -194,12 +227,44 @@ impl Driver {
         }
     }
 
+    fn handle_control(&mut self, control: Control) {
+        let now = self.now();
+        match control {
+            Control::Prepared { through, freeze } => {
+                if let Some(gate) = &mut self.gate {
+                    gate.record(&self.core, through, freeze.as_ref());
+                }
+                self.core.handle_snapshots_prepared(now, through);
+            }
+            Control::Ungate => self.core.set_gated(now, false),
+            Control::Stall { done } => {
+                let stall = self.core.stall(now).map(|(waited, cause)| Stall { waited, cause: self.describe(cause) });
+                // The caller may have gone.
+                let _ = done.send(stall);
+            }
+        }
+    }
+
+    /// Adds what only the driver knows about a connection.
+    fn describe(&self, cause: StallCause) -> String {
+        match cause {
+            StallCause::NoAnswer(osd) if self.incompatible.contains(&osd) => {
+                format!("{osd} runs an incompatible release of Cairn")
+            }
+            StallCause::NoAnswer(osd) if self.starved => {
+                format!("cannot connect to {osd}: the process has reached its limit of open files")
+            }
+            cause => cause.to_string(),
+        }
+    }
+
     fn handle_link(&mut self, osd: OsdId, event: LinkEvent) {
         let now = self.now();
         match event {
             LinkEvent::Up(welcome) => {
                 tracing::debug!(%osd, incarnation = %welcome.incarnation, "connected");
                 self.starved = false;
+                self.incompatible.remove(&osd);
                 self.core.handle_link_up(now, osd);
             }
             LinkEvent::Message(Message::Reply(reply)) => self.core.handle_reply(now, osd, reply),
@@ -224,6 +289,7 @@ impl Driver {
 
     fn handle_mismatch(&mut self, now: Duration, osd: OsdId, mismatch: Mismatch) {
         if self.shared.waits_for_compatible_osd {
+            self.incompatible.insert(osd);
             if now >= self.next_mismatch_log {
                 self.next_mismatch_log = now + MISMATCH_LOG_INTERVAL;
                 tracing::error!(volume = %self.config.volume, %osd, %mismatch, "I/O waits: the OSD runs an incompatible build");
@@ -255,6 +321,10 @@ impl Driver {
                 }
             }
         }
+        if let Some(gate) = &mut self.gate {
+            gate.publish(&self.core, self.start);
+        }
+        self.shared.busy.store(!self.core.is_idle(), Ordering::Relaxed);
         if let Some(error) = self.core.fatal()
             && self.shared.fatal.set(error).is_ok()
         {
@@ -262,17 +332,38 @@ impl Driver {
         }
     }
 
-    /// Beside everything else: a snapshot waits for it, and writes do not.
-    fn tell_drained(&self, snapshot: SnapId) {
+    /// Reports in a task of its own: a snapshot waits for the report, and writes do not.
+    fn tell_drained(&mut self, snapshot: SnapId) {
         let Some(meta) = self.meta.clone() else { return };
         let (volume, generation) = (self.config.volume.0, self.config.generation.0);
-        tokio::spawn(async move {
+        let mut outcomes = self.gate.as_mut().map(|gate| gate.take_outcomes(snapshot)).unwrap_or_default();
+        if !self.maps.borrow().allows(Feature::FreezeOptions) {
+            outcomes.clear();
+        }
+        // An outcome is ignored once its snapshot is complete, so no later report may overtake it.
+        let previous = self.last_report.take().filter(|_| self.gate.is_some());
+        self.last_report = Some(tokio::spawn(async move {
+            let freezes = async {
+                if let Some(previous) = previous {
+                    let _ = previous.await;
+                }
+                for (SnapId(snapshot), freeze) in outcomes {
+                    let request =
+                        meta::ReportFreezeRequest { mutation: None, snapshot, generation, freeze: Some(freeze) };
+                    if let Err(error) = meta.report_freeze(request).await {
+                        tracing::warn!(volume, snapshot, %error, "cannot record the outcome of a freeze");
+                    }
+                }
+            };
             let snapshot = snapshot.0;
+            if tokio::time::timeout(FREEZE_REPORT_TIMEOUT, freezes).await.is_err() {
+                tracing::warn!(volume, snapshot, "recording the outcome of a freeze timed out");
+            }
             let request = meta::ReportDrainedRequest { mutation: None, volume, generation, snapshot };
             if let Err(error) = meta.report_drained(request).await {
                 tracing::warn!(volume, snapshot, %error, "the snapshot will not be taken: nobody could be told");
             }
-        });
+        }));
     }
 
     /// What is lost here counts as lost on the wire: the core sends it again.

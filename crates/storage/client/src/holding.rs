@@ -74,6 +74,14 @@ impl Holding {
     /// # Errors
     /// [`AttachError`].
     pub async fn attach(meta: &MetaClient, claim: &Claim) -> Result<Self, AttachError> {
+        Ok(Self::attach_volume(meta, claim).await?.0)
+    }
+
+    /// Like [`Holding::attach`], and also returns the volume as it was at that moment.
+    ///
+    /// # Errors
+    /// [`AttachError`].
+    pub async fn attach_volume(meta: &MetaClient, claim: &Claim) -> Result<(Self, meta::Volume), AttachError> {
         let session = new_session();
         let mode = match claim.mode {
             AttachMode::Exclusive => meta::AttachMode::Exclusive,
@@ -92,7 +100,8 @@ impl Holding {
             address: String::new(),
         };
         let reply = meta.attach(request).await?;
-        Self::from_reply(&reply, session, claim.mode == AttachMode::ReadOnly)
+        let holding = Self::from_reply(&reply, session, claim.mode == AttachMode::ReadOnly)?;
+        Ok((holding, reply.volume.unwrap_or_default()))
     }
 
     /// To go on in the pool that the volume is to lie in, with this generation and a new session. Only for who has the volume

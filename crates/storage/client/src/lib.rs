@@ -10,10 +10,12 @@
 #![forbid(unsafe_code)]
 
 mod driver;
+mod gate;
 mod holding;
 mod volume;
 
 pub use cairn_client_core::{ABSENT, DATA, IoError, MAX_DATA, MAX_ZERO, Parent, Timing, ZERO};
 pub use cairn_rpc::{Address, Backoff};
+pub use gate::{SnapshotBatch, SnapshotGate};
 pub use holding::{AttachError, Claim, Holding};
-pub use volume::{Options, Volume, VolumeError};
+pub use volume::{Options, Stall, Volume, VolumeError};

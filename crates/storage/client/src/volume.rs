@@ -1,6 +1,6 @@
 //! The handle to an open volume.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use cairn_types::SnapId;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Holding;
-use crate::driver::{Command, Driver};
+use crate::driver::{Command, Control, Driver};
+use crate::gate::{self, SnapshotGate};
 
 /// Bounds and patience of an open volume.
 #[derive(Clone, Copy, Debug)]
@@ -61,11 +62,23 @@ pub enum VolumeError {
     Closed,
 }
 
+/// The oldest request of a volume that has no answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Stall {
+    /// How long it has waited.
+    pub waited: Duration,
+    /// What it waits for, as a sentence.
+    pub cause: String,
+}
+
 /// What handles and the task share.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) size: AtomicU64,
     pub(crate) fatal: OnceLock<IoError>,
+    /// Whether an operation is in progress.
+    pub(crate) busy: AtomicBool,
     /// See [`Volume::open_waiting`].
     pub(crate) waits_for_compatible_osd: bool,
 }
@@ -75,6 +88,7 @@ pub(crate) struct Shared {
 #[derive(Clone, Debug)]
 pub struct Volume {
     commands: mpsc::Sender<Command>,
+    control: mpsc::UnboundedSender<Control>,
     shared: Arc<Shared>,
     deadline: Option<Duration>,
 }
@@ -85,22 +99,39 @@ impl Volume {
     /// an OSD whose protocol version is incompatible.
     #[must_use]
     pub fn open(holding: &Holding, maps: MapWatch, meta: Option<MetaClient>, options: Options) -> Self {
-        Self::start(holding, maps, meta, options, false)
+        let (volume, driver) = Self::new(holding, maps, meta, options, false);
+        tokio::spawn(driver.run());
+        volume
     }
 
     /// Like [`Volume::open`], but a request that needs an incompatible OSD waits, and the cause is logged as an error.
     #[must_use]
     pub fn open_waiting(holding: &Holding, maps: MapWatch, meta: Option<MetaClient>, options: Options) -> Self {
-        Self::start(holding, maps, meta, options, true)
+        let (volume, driver) = Self::new(holding, maps, meta, options, true);
+        tokio::spawn(driver.run());
+        volume
     }
 
-    fn start(
+    /// Like [`Volume::open_waiting`], but each snapshot waits at the gate, for at most 4 s, while writes go on into it.
+    /// That is the time to flush a cache above the volume. Snapshots of a read-only session never wait.
+    #[must_use]
+    pub fn open_gated(holding: &Holding, maps: MapWatch, meta: MetaClient, options: Options) -> (Self, SnapshotGate) {
+        let (volume, mut driver) = Self::new(holding, maps.clone(), Some(meta.clone()), options, true);
+        let (gate, gate_driver) = gate::pair(volume.control.clone(), maps, meta);
+        if !holding.read_only {
+            driver.set_gate(gate_driver);
+        }
+        tokio::spawn(driver.run());
+        (volume, gate)
+    }
+
+    fn new(
         holding: &Holding,
         maps: MapWatch,
         meta: Option<MetaClient>,
         options: Options,
         waits_for_compatible_osd: bool,
-    ) -> Self {
+    ) -> (Self, Driver) {
         let config = Config {
             session: holding.session,
             volume: holding.volume,
@@ -118,11 +149,16 @@ impl Volume {
             max_requests: options.max_requests,
             timing: options.timing,
         };
-        let shared =
-            Arc::new(Shared { size: AtomicU64::new(holding.size), fatal: OnceLock::new(), waits_for_compatible_osd });
+        let shared = Arc::new(Shared {
+            size: AtomicU64::new(holding.size),
+            fatal: OnceLock::new(),
+            busy: AtomicBool::new(false),
+            waits_for_compatible_osd,
+        });
         let (commands, receiver) = mpsc::channel(options.max_ops.max(1));
-        tokio::spawn(Driver::new(config, options, Arc::clone(&shared), receiver, (maps, meta)).run());
-        Self { commands, shared, deadline: None }
+        let (control, controls) = mpsc::unbounded_channel();
+        let driver = Driver::new(config, options, Arc::clone(&shared), (receiver, controls), (maps, meta));
+        (Self { commands, control, shared, deadline: None }, driver)
     }
 
     /// A handle whose operations give up waiting after this long.
@@ -141,6 +177,16 @@ impl Volume {
     #[must_use]
     pub fn failure(&self) -> Option<IoError> {
         self.shared.fatal.get().copied()
+    }
+
+    /// The oldest request without an answer, if there is one. An idle volume's task is not woken.
+    pub async fn stall(&self) -> Option<Stall> {
+        if !self.shared.busy.load(Ordering::Relaxed) {
+            return None;
+        }
+        let (done, answer) = oneshot::channel();
+        self.control.send(Control::Stall { done }).ok()?;
+        answer.await.ok()?
     }
 
     /// Reads bytes of any alignment, at most [`cairn_client_core::MAX_DATA`].

@@ -59,6 +59,7 @@ fn claim() -> Claim {
 fn holding(holding: &Holding) {
     type Attached = Result<Holding, AttachError>;
     gives::<Attached>(Holding::attach(a::<&MetaClient>(), a::<&Claim>()));
+    gives::<Result<(Holding, meta::Volume), AttachError>>(Holding::attach_volume(a::<&MetaClient>(), a::<&Claim>()));
     gives::<Attached>(holding.enter_pool(a::<&MetaClient>(), a::<VolumeId>()));
     let _: fn(&meta::Volume) -> Attached = Holding::of_onlooker;
     let _: fn(&meta::GetSnapshotReply) -> Attached = Holding::of_snapshot;
@@ -94,6 +95,18 @@ fn volume(volume: &Volume) {
     gives::<Done>(volume.flush());
     gives::<Done>(volume.grow_to(a::<u64>()));
     gives::<()>(volume.close());
+}
+
+fn gate(volume: &Volume, gate: &mut cairn_client::SnapshotGate, stall: cairn_client::Stall) {
+    use cairn_client::{SnapshotBatch, SnapshotGate, Stall};
+    let _: fn(&Holding, MapWatch, MetaClient, Options) -> (Volume, SnapshotGate) = Volume::open_gated;
+    gives::<Option<SnapshotBatch>>(gate.next_batch());
+    gives::<Result<bool, MetaError>>(gate.wants_freeze(a::<&SnapshotBatch>()));
+    let _: fn(&mut SnapshotGate, &SnapshotBatch, Option<meta::Freeze>) = SnapshotGate::release;
+    gives::<()>(gate.wait_for_cut());
+    let _: (Vec<SnapId>, tokio::time::Instant) = (a::<SnapshotBatch>().snapshots, a::<SnapshotBatch>().deadline);
+    gives::<Option<Stall>>(volume.stall());
+    let _: (Duration, String) = (stall.waited, stall.cause);
 }
 
 fn variants() {

@@ -32,6 +32,7 @@ impl Core {
     pub(super) fn route(&mut self, now: Duration, seq: u64) {
         if let Some(request) = self.requests.get_mut(seq) {
             request.patience = Patience::default();
+            request.since.get_or_insert(now);
         }
         self.send(now, seq);
     }
