@@ -1,28 +1,32 @@
 //! Volumes of the cluster: attached through the metadata service, read and written through the client.
 
 use std::net::IpAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use cairn_client::{AttachError, Claim, Holding, Options, Volume, VolumeError};
+use cairn_client::{AttachError, Claim, Holding, Options, SnapshotGate, Stall, Volume, VolumeError};
 use cairn_meta_client::{MapWatch, MetaClient, MetaError};
 use cairn_proto::meta;
 use cairn_types::map::Location;
 use cairn_types::{BLOCK_SIZE, Generation, NodeName, SnapId, VolumeId};
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, RwLock};
+use tokio::sync::{Mutex, MutexGuard, RwLock, mpsc};
+use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use crate::device::{BlockDevice, IoError};
 use crate::lanes::{Lane, Lanes};
+use crate::pacing::{self, Paced};
 use crate::source::{Held, HeldDevice, SourceError, VolumeSource, Want};
 use crate::{Config, addresses};
 
 /// How long a volume that is to go on in another pool may take to finish what it has under way: what comes meanwhile waits.
 const QUIET: Duration = Duration::from_secs(2);
+/// How long a failed request is remembered for `cairn health`.
+const ERROR_RETENTION: Duration = Duration::from_secs(60);
 
 /// The cluster behind a metadata client.
 pub struct Cluster {
@@ -34,14 +38,50 @@ pub struct Cluster {
     meta: MetaClient,
     maps: MapWatch,
     lanes: Lanes,
+    /// The cluster that answered first.
+    id: OnceLock<String>,
+    /// The id of another cluster that has answered at the same addresses since.
+    replaced_by: OnceLock<String>,
+    shutdown: CancellationToken,
 }
 
 impl Cluster {
     /// Follows the map from here on. Must be called within a runtime.
-    pub(crate) fn new(config: &Config, meta: MetaClient, lanes: Lanes) -> Self {
+    pub(crate) fn new(config: &Config, meta: MetaClient, lanes: Lanes, shutdown: CancellationToken) -> Self {
         let Config { node, location, addresses, meta: members, .. } = config.clone();
         let maps = meta.watch_map();
-        Self { node, location, addresses, members, meta, maps, lanes }
+        Self {
+            node,
+            location,
+            addresses,
+            members,
+            meta,
+            maps,
+            lanes,
+            id: OnceLock::new(),
+            replaced_by: OnceLock::new(),
+            shutdown,
+        }
+    }
+
+    /// The cluster that has replaced the one at which the daemon registered, if that has stopped the daemon.
+    pub(crate) fn replaced_by(&self) -> Option<String> {
+        self.replaced_by.get().cloned()
+    }
+
+    /// Volume numbers, generations and epochs mean nothing to another cluster. If the members were reinstalled, the daemon
+    /// stops: its successor follows the new map, registers, and fails the devices of the old cluster.
+    async fn check_cluster(&self, service: &MetaClient) -> Result<(), SourceError> {
+        let found = service.status(meta::StatusRequest::default()).await?.cluster_id;
+        if found.is_empty() {
+            return Err(SourceError::Unreachable("the metadata members have not formed a cluster yet".into()));
+        }
+        if *self.id.get_or_init(|| found.clone()) == found {
+            return Ok(());
+        }
+        self.replaced_by.get_or_init(|| found);
+        self.shutdown.cancel();
+        Err(SourceError::Unreachable("the cluster was replaced, and the attach daemon is restarting; try again".into()))
     }
 
     async fn addresses(&self) -> Result<Vec<IpAddr>, SourceError> {
@@ -65,6 +105,7 @@ impl Cluster {
 #[async_trait]
 impl VolumeSource for Cluster {
     async fn register_node(&self) -> Result<(), SourceError> {
+        self.check_cluster(&self.meta).await?;
         let location = Some((&self.location).into());
         let (name, max_volumes) = (self.node.0.clone(), crate::daemon::MAX_EXPORTS as u32);
         let known_by = self.addresses().await?;
@@ -75,15 +116,20 @@ impl VolumeSource for Cluster {
         Ok(())
     }
 
+    fn cluster_id(&self) -> Option<String> {
+        self.id.get().cloned()
+    }
+
     async fn attach(&self, want: &Want) -> Result<Held, SourceError> {
         let service = self.meta.with_request_id(&want.request_id);
+        self.check_cluster(&service).await?;
         let volume = service.volume(want.volume).await?;
         if want.continues.is_some() && !self.holds(&volume) {
             return Err(SourceError::Ended { volume: want.volume });
         }
         let (node, mode, steal) = (self.node.0.clone(), want.mode, want.steal);
         let claim = Claim { volume: want.volume, node, mode, steal, replaces: want.continues, restores: None };
-        let holding = Holding::attach(&service, &claim).await?;
+        let (holding, volume) = Holding::attach_volume(&service, &claim).await?;
         tracing::info!(
             volume = %want.volume, generation = %holding.generation, session = %holding.session, epoch = %holding.epoch,
             "attached"
@@ -91,15 +137,23 @@ impl VolumeSource for Cluster {
         let generation = holding.generation;
         let device =
             ClusterDevice::open(want.volume, holding, self.maps.clone(), self.meta.clone(), self.lanes.emptiest());
-        Ok(Held { name: volume.name, generation, device: Arc::new(device) })
+        Ok(Held { sector_size: volume.sector_bytes(), name: volume.name, generation, device: Arc::new(device) })
     }
 
     async fn holds(&self, volume: VolumeId, generation: Generation, request_id: &str) -> Result<bool, SourceError> {
-        let volume = self.meta.with_request_id(request_id).volume(volume).await?;
-        Ok(volume.attachments.iter().any(|attachment| attachment.generation == generation.0))
+        let service = self.meta.with_request_id(request_id);
+        self.check_cluster(&service).await?;
+        let attachments = service.volume(volume).await?.attachments;
+        Ok(attachments.iter().any(|attachment| attachment.generation == generation.0 && attachment.node == self.node.0))
     }
 
     async fn detach(&self, volume: VolumeId, generation: Generation, request_id: &str) -> Result<(), SourceError> {
+        // A record of release 0.1.0 names no cluster, so its generation may be that of another node's attachment.
+        match VolumeSource::holds(self, volume, generation, request_id).await {
+            Ok(true) => {}
+            Ok(false) | Err(SourceError::Refused { code: Code::NotFound, .. }) => return Ok(()),
+            Err(error) => return Err(error),
+        }
         match self.meta.with_request_id(request_id).end_session(volume, generation).await {
             Err(error) if !error.is_not_found() => Err(error.into()),
             _ => Ok(()),
@@ -116,6 +170,12 @@ struct ClusterDevice {
     session: Arc<RwLock<Session>>,
     /// Taken by who copies what is read elsewhere, and lets go of it then: nothing else may be read there meanwhile.
     copying: Mutex<()>,
+    /// Callers that wait for `copying`.
+    copy_waiters: AtomicUsize,
+    parents: AtomicUsize,
+    gate_sender: mpsc::UnboundedSender<SnapshotGate>,
+    gates: std::sync::Mutex<Option<mpsc::UnboundedReceiver<SnapshotGate>>>,
+    last_error: std::sync::Mutex<Option<(Instant, IoError)>>,
     maps: MapWatch,
     meta: MetaClient,
     lane: Arc<Lane>,
@@ -127,10 +187,18 @@ struct Session {
 }
 
 impl Session {
-    fn open(holding: Holding, maps: &MapWatch, meta: &MetaClient, lane: &Lane) -> Self {
+    fn open(
+        holding: Holding,
+        maps: &MapWatch,
+        meta: &MetaClient,
+        lane: &Lane,
+        gates: &mpsc::UnboundedSender<SnapshotGate>,
+    ) -> Self {
         let _within = lane.runtime.enter();
         // An I/O error would cost the filesystem its mount. Requests that wait are served by a successor of the right build.
-        let volume = Volume::open_waiting(&holding, maps.clone(), Some(meta.clone()), Options::default());
+        let (volume, gate) = Volume::open_gated(&holding, maps.clone(), meta.clone(), Options::default());
+        // A gate that is dropped holds no snapshot back.
+        drop(gates.send(gate));
         Self { holding, volume }
     }
 }
@@ -147,29 +215,30 @@ impl BlockDevice for ClusterDevice {
 
     async fn read(&self, offset: u64, len: u32) -> Result<Bytes, IoError> {
         let session = self.session.read().await;
-        session.volume.read_at(offset, u64::from(len)).await.map_err(io_error)
+        session.volume.read_at(offset, u64::from(len)).await.map_err(|error| self.failed(error))
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
         let session = self.session.read().await;
-        session.volume.write_at(offset, data).await.map_err(io_error)
+        session.volume.write_at(offset, data).await.map_err(|error| self.failed(error))
     }
 
     async fn zero(&self, offset: u64, len: u64, unmap: bool) -> Result<(), IoError> {
         let session = self.session.read().await;
-        session.volume.zero_at(offset, len, unmap).await.map_err(io_error)
+        session.volume.zero_at(offset, len, unmap).await.map_err(|error| self.failed(error))
     }
 
     async fn allocated(&self, first: u64, count: u32) -> Result<Vec<bool>, IoError> {
         let [offset, len] = [first, u64::from(count)].map(|blocks| blocks * u64::from(BLOCK_SIZE));
         let session = self.session.read().await;
-        let states = session.volume.status_at(offset, len, SnapId(0), true).await.map_err(io_error)?;
+        let states =
+            session.volume.status_at(offset, len, SnapId(0), true).await.map_err(|error| self.failed(error))?;
         Ok(states.iter().map(|state| *state == cairn_client::DATA).collect())
     }
 
     async fn flush(&self) -> Result<(), IoError> {
         let session = self.session.read().await;
-        session.volume.flush().await.map_err(io_error)
+        session.volume.flush().await.map_err(|error| self.failed(error))
     }
 }
 
@@ -185,8 +254,44 @@ impl HeldDevice for ClusterDevice {
     }
 
     async fn flatten(&self, request_id: &str, progress: &mut (dyn FnMut(u64) + Send)) -> Result<(), SourceError> {
+        let _alone = self.lock_copying().await;
+        self.copy_up(request_id, false, progress).await
+    }
+
+    fn parents(&self) -> usize {
+        self.parents.load(Ordering::Relaxed)
+    }
+
+    async fn flatten_slowly(&self, request_id: &str) -> Result<(), SourceError> {
         let _alone = self.copying.lock().await;
-        self.copy_up(request_id, progress).await
+        let no_space = |message| Err(SourceError::Refused { code: Code::ResourceExhausted, message });
+        if let Some(reason) = pacing::lacks_space(&self.meta).await {
+            return no_space(reason);
+        }
+        let mut progress = |_| {};
+        tokio::select! {
+            copied = self.copy_up(request_id, true, &mut progress) => copied,
+            reason = pacing::until_no_space(&self.meta) => no_space(reason),
+        }
+    }
+
+    fn take_snapshot_gates(&self) -> Option<mpsc::UnboundedReceiver<SnapshotGate>> {
+        self.gates.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    fn is_fenced(&self) -> bool {
+        // The session is locked while the next one replaces it.
+        self.session.try_read().is_ok_and(|session| session.volume.failure() == Some(cairn_client::IoError::Fenced))
+    }
+
+    fn recent_error(&self) -> Option<IoError> {
+        let (at, error) = (*self.last_error.lock().unwrap_or_else(PoisonError::into_inner))?;
+        (at.elapsed() < ERROR_RETENTION).then_some(error)
+    }
+
+    async fn stall(&self) -> Option<Stall> {
+        let volume = self.session.try_read().ok()?.volume.clone();
+        volume.stall().await
     }
 
     async fn bring(&self, request_id: &str) -> Result<bool, SourceError> {
@@ -194,7 +299,7 @@ impl HeldDevice for ClusterDevice {
         if !is_moving(&self.maps, known_as) {
             return Ok(false);
         }
-        let _alone = self.copying.lock().await;
+        let _alone = self.lock_copying().await;
         let volume = self.meta.with_request_id(request_id).volume(self.id).await?;
         if volume.moves_to.is_empty() {
             return Ok(false);
@@ -207,7 +312,7 @@ impl HeldDevice for ClusterDevice {
             self.meta.with_request_id(request_id).move_volume(request).await?;
             self.enter_pool(request_id).await?;
         }
-        self.copy_up(request_id, &mut |_| {}).await?;
+        self.copy_up(request_id, false, &mut |_| {}).await?;
         Ok(true)
     }
 
@@ -224,12 +329,53 @@ fn is_moving(maps: &MapWatch, volume: VolumeId) -> bool {
 impl ClusterDevice {
     fn open(id: VolumeId, holding: Holding, maps: MapWatch, meta: MetaClient, lane: Arc<Lane>) -> Self {
         let size = AtomicU64::new(holding.size);
-        let session = Arc::new(RwLock::new(Session::open(holding, &maps, &meta, &lane)));
-        Self { id, size, session, copying: Mutex::new(()), maps, meta, lane }
+        let parents = AtomicUsize::new(holding.parents.len());
+        let (gate_sender, gates) = mpsc::unbounded_channel();
+        let session = Arc::new(RwLock::new(Session::open(holding, &maps, &meta, &lane, &gate_sender)));
+        Self {
+            id,
+            size,
+            session,
+            copying: Mutex::new(()),
+            copy_waiters: AtomicUsize::new(0),
+            parents,
+            gate_sender,
+            gates: Some(gates).into(),
+            last_error: None.into(),
+            maps,
+            meta,
+            lane,
+        }
+    }
+
+    /// A slow flatten that holds the lock runs at full speed meanwhile.
+    async fn lock_copying(&self) -> MutexGuard<'_, ()> {
+        struct Waiting<'a>(&'a AtomicUsize);
+        impl Drop for Waiting<'_> {
+            fn drop(&mut self) {
+                self.0.fetch_sub(1, Ordering::Relaxed);
+            }
+        }
+        self.copy_waiters.fetch_add(1, Ordering::Relaxed);
+        let _waiting = Waiting(&self.copy_waiters);
+        self.copying.lock().await
+    }
+
+    fn failed(&self, error: VolumeError) -> IoError {
+        let error = io_error(error);
+        if matches!(error, IoError::Corrupt | IoError::Protocol) {
+            *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), error));
+        }
+        error
     }
 
     /// Makes everything its own that is read from parents, and releases them.
-    async fn copy_up(&self, request_id: &str, progress: &mut (dyn FnMut(u64) + Send)) -> Result<(), SourceError> {
+    async fn copy_up(
+        &self,
+        request_id: &str,
+        slowly: bool,
+        progress: &mut (dyn FnMut(u64) + Send),
+    ) -> Result<(), SourceError> {
         let stopped = |error: String| SourceError::Refused { code: Code::Aborted, message: error };
         let meta = self.meta.with_request_id(request_id);
         let (opened, generation) = {
@@ -238,14 +384,18 @@ impl ClusterDevice {
         };
         // What is let go of is named: the request may arrive late, when the volume has moved and reads something else.
         let Some(nearest) = meta.volume(self.id).await?.parents.first().map(|parent| parent.snapshot) else {
+            self.parents.store(0, Ordering::Relaxed);
             return Ok(());
         };
-        cairn_transfer::flatten(&opened, progress).await.map_err(|error| stopped(error.to_string()))?;
+        let paced = Paced::new(&opened, &self.copy_waiters);
+        let blocks: &dyn cairn_transfer::Blocks = if slowly { &paced } else { &opened };
+        cairn_transfer::flatten(blocks, progress).await.map_err(|error| stopped(error.to_string()))?;
         // A read that is still under way there would find the parents gone.
         opened.let_go_of_parents().await.map_err(|error| stopped(error.to_string()))?;
         let volume = Some(meta::VolumeRef { by: Some(meta::volume_ref::By::Id(self.id.0)) });
         let request = meta::ReleaseParentsRequest { mutation: None, volume, generation, nearest };
         meta.release_parents(request).await?;
+        self.parents.store(0, Ordering::Relaxed);
         Ok(())
     }
 
@@ -260,13 +410,13 @@ impl ClusterDevice {
         let flushed = tokio::time::timeout(QUIET, session.volume.flush()).await.map_err(busy)?;
         flushed.map_err(|error| SourceError::Refused { code: Code::Aborted, message: error.to_string() })?;
         let (id, maps, meta, lane) = (self.id, self.maps.clone(), self.meta.clone(), self.lane.clone());
-        let asking = self.meta.with_request_id(request_id);
+        let (asking, gates) = (self.meta.with_request_id(request_id), self.gate_sender.clone());
         // In a task of its own: whoever wanted this may go, and the session that ends here needs one that follows.
         let entering = tokio::spawn(async move {
             // Where this is refused the session goes on: it alone knows what became of size, snapshots and parents since
             // the volume was attached.
             let entered = session.holding.enter_pool(&asking, id).await?;
-            let left = std::mem::replace(&mut *session, Session::open(entered, &maps, &meta, &lane));
+            let left = std::mem::replace(&mut *session, Session::open(entered, &maps, &meta, &lane, &gates));
             drop(session);
             left.volume.close().await;
             Ok::<_, AttachError>(())

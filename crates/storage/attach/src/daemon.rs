@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cairn_types::volume::AttachMode;
 use cairn_types::{Generation, VolumeId};
@@ -20,6 +20,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::choice::{ChoiceError, Exporters};
 use crate::exporter::{Export, ExportError, ExportSpec, ExportState, Exporter, Removal};
+use crate::freeze::Freezer;
+use crate::health::LostDevice;
+use crate::keeper::KeeperClient;
 use crate::record::{self, Record, RecordError, RecordedEndpoint, Records};
 use crate::source::{Held, HeldDevice, SourceError, VolumeSource, Want};
 
@@ -38,6 +41,7 @@ pub(crate) struct Daemon {
     pub(crate) exporters: Exporters,
     pub(crate) shutdown: CancellationToken,
     pub(crate) tasks: TaskTracker,
+    pub(crate) freezer: Freezer,
     slots: Mutex<BTreeMap<VolumeId, Arc<Slot>>>,
     records: TurnMutex<Records>,
 }
@@ -46,12 +50,45 @@ pub(crate) struct Daemon {
 struct Slot {
     turn: Arc<TurnMutex<()>>,
     active: RwLock<Option<Arc<Active>>>,
+    /// Since when taking the export over has failed, and the last error.
+    takeover_error: Mutex<Option<(Instant, String)>>,
 }
 
 /// A volume that is held and shown.
 pub(crate) struct Active {
     pub(crate) device: Arc<dyn HeldDevice>,
     pub(crate) export: Box<dyn Export>,
+    /// The device that this one replaced at a restart, until an export request has been answered with the new one.
+    lost: Mutex<Option<LostDevice>>,
+}
+
+impl Active {
+    pub(crate) fn new(device: Arc<dyn HeldDevice>, export: Box<dyn Export>, lost: Option<LostDevice>) -> Self {
+        Self { device, export, lost: Mutex::new(lost) }
+    }
+
+    /// An exporter learns of a fence only from a failed request, so an idle one is told here.
+    pub(crate) fn state(&self) -> ExportState {
+        if self.export.state() == ExportState::Serving && self.device.is_fenced() {
+            self.export.fence();
+        }
+        self.export.state()
+    }
+
+    /// The dead predecessor of this device, while it is still mounted or open.
+    pub(crate) fn lost_device(&self) -> Option<PathBuf> {
+        let mut lost = self.lost.lock().unwrap_or_else(PoisonError::into_inner);
+        lost.take_if(|lost| !lost.exists());
+        lost.as_ref().map(|lost| lost.path.clone())
+    }
+
+    /// The state that the device's users see.
+    fn listed_state(&self) -> ExportState {
+        match self.state() {
+            ExportState::Serving if self.lost_device().is_some() => ExportState::Failed,
+            state => state,
+        }
+    }
 }
 
 /// Taken while something is done to a volume.
@@ -68,6 +105,8 @@ pub(crate) struct Wish {
     pub(crate) exporter: String,
     pub(crate) mode: AttachMode,
     pub(crate) steal: bool,
+    /// See [`crate::overlay`].
+    pub(crate) overlay: bool,
     pub(crate) request_id: String,
 }
 
@@ -106,9 +145,11 @@ impl Daemon {
         dir: PathBuf,
         source: Arc<dyn VolumeSource>,
         exporters: Exporters,
+        keeper: KeeperClient,
         shutdown: CancellationToken,
     ) -> Result<Self, DaemonError> {
         let records = record::load(&dir)?;
+        let freezer = Freezer { dir: dir.clone(), keeper, shutdown: shutdown.clone() };
         Ok(Self {
             node,
             dir,
@@ -116,6 +157,7 @@ impl Daemon {
             exporters,
             shutdown,
             tasks: TaskTracker::new(),
+            freezer,
             slots: Mutex::default(),
             records: TurnMutex::new(records),
         })
@@ -145,13 +187,14 @@ impl Daemon {
         let present = record.as_ref().map(|record| &*record.exporter);
         let exporter = self.exporters.choose(&wish.exporter, present).await?;
         if let Some(record) = record {
-            if let Some(active) = turn.slot.active() {
-                if record.exporter != exporter.name() || record.mode != wish.mode {
+            if let Some(active) = turn.slot.active().filter(|_| self.is_of_this_cluster(&record)) {
+                if record.exporter != exporter.name() || record.mode != wish.mode || (wish.overlay && !record.overlay) {
                     let Record { exporter, mode, .. } = record;
                     return Err(DaemonError::OtherWay { volume: wish.volume, exporter, mode });
                 }
-                let serving = active.export.state() == ExportState::Serving;
+                let serving = active.state() == ExportState::Serving;
                 if serving && self.still_ours(&record, &wish).await? {
+                    *active.lost.lock().unwrap_or_else(PoisonError::into_inner) = None;
                     return Ok(self.shown(wish.volume, record));
                 }
             }
@@ -159,7 +202,7 @@ impl Daemon {
         }
         let Wish { volume, mode, steal, request_id, .. } = wish.clone();
         let want = Want { volume, mode, steal, continues: None, request_id };
-        let held = self.source.attach(&want).await?;
+        let mut held = self.source.attach(&want).await?;
         let record = Record {
             name: held.name.clone(),
             exporter: exporter.name().to_owned(),
@@ -167,12 +210,55 @@ impl Daemon {
             generation: held.generation,
             size: held.device.size(),
             endpoint: None,
+            sector_size: held.sector_size,
+            overlay: wish.overlay,
+            cluster: self.source.cluster_id(),
+            directory: self.directory(),
         };
-        let made = self.show(&turn, wish.volume, record, &held, exporter.as_ref()).await;
+        let made = async {
+            if record.overlay {
+                held.device = crate::overlay::wrap(&self.dir, volume, held.device.clone(), false).await?;
+            }
+            self.show(&turn, wish.volume, record, &held, exporter.as_ref()).await
+        };
+        let made = made.await;
         if made.is_err() {
             self.give_up(wish.volume, &held, &wish.request_id).await;
         }
         made
+    }
+
+    /// A record of release 0.1.0 names no cluster. It counts as this cluster's, and is continued only if this node has the
+    /// volume attached.
+    pub(crate) fn is_of_this_cluster(&self, record: &Record) -> bool {
+        record.cluster.is_none() || record.cluster == self.source.cluster_id()
+    }
+
+    /// The daemon's directory as records name it.
+    pub(crate) fn directory(&self) -> Option<String> {
+        self.dir.canonicalize().ok()?.into_os_string().into_string().ok()
+    }
+
+    /// Ends the attachment that a record names, unless it was another cluster's.
+    pub(crate) async fn detach(&self, volume: VolumeId, record: &Record, request_id: &str) -> Result<(), SourceError> {
+        if !self.is_of_this_cluster(record) {
+            return Ok(());
+        }
+        self.source.detach(volume, record.generation, request_id).await
+    }
+
+    /// Makes an export the volume's own, and from then on freezes its filesystems for snapshots.
+    pub(crate) fn activate(&self, turn: &Turn, volume: VolumeId, active: Active) {
+        let active = Arc::new(active);
+        if let Some(gates) = active.device.take_snapshot_gates() {
+            self.tasks.spawn(self.freezer.clone().serve(volume, Arc::downgrade(&active), gates));
+        }
+        turn.slot.put(Some(active));
+    }
+
+    pub(crate) fn takeover_error(&self, volume: VolumeId) -> Option<(Instant, String)> {
+        let slot = self.slots.lock().unwrap_or_else(PoisonError::into_inner).get(&volume).cloned()?;
+        slot.takeover_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Somebody may have taken over what still seems to serve: an idle device learns of it with its next request only,
@@ -198,7 +284,7 @@ impl Daemon {
             take_back(volume, export.as_ref()).await;
             return Err(error);
         }
-        turn.put(Active { device, export });
+        self.activate(turn, volume, Active::new(device, export, None));
         tracing::info!(%volume, name = record.name, generation = %record.generation, endpoint = ?record.endpoint, "exported");
         Ok(self.shown(volume, record))
     }
@@ -245,10 +331,9 @@ impl Daemon {
             }
             exporter.sweep(volume).await?;
         }
-        let generation = record.generation;
         record.endpoint = None;
-        self.write(volume, Some(record)).await?;
-        match self.source.detach(volume, generation, request_id).await {
+        self.write(volume, Some(record.clone())).await?;
+        match self.detach(volume, &record, request_id).await {
             Err(error) if error.is_transient() => return Err(error.into()),
             Err(error) => tracing::warn!(%volume, %error, "the holding could not be ended"),
             Ok(()) => {}
@@ -308,6 +393,9 @@ impl Daemon {
 
     /// Changes one record; durable when it returns. When it fails, memory keeps what the disk has.
     pub(crate) async fn write(&self, volume: VolumeId, record: Option<Record>) -> Result<(), DaemonError> {
+        if record.is_none() {
+            crate::overlay::remove(&self.dir, volume).await;
+        }
         let mut records = self.records.lock().await;
         let mut next = records.clone();
         match record {
@@ -324,7 +412,7 @@ impl Daemon {
 
     fn shown(&self, volume: VolumeId, record: Record) -> Shown {
         let slot = self.slots.lock().unwrap_or_else(PoisonError::into_inner).get(&volume).cloned();
-        let state = slot.and_then(|slot| slot.active()).map(|active| active.export.state().as_str());
+        let state = slot.and_then(|slot| slot.active()).map(|active| active.listed_state().as_str());
         Shown { volume, record, state: state.unwrap_or("reconnecting") }
     }
 
@@ -349,8 +437,11 @@ impl Daemon {
 }
 
 impl Turn {
-    pub(crate) fn put(&self, active: Active) {
-        self.slot.put(Some(active));
+    /// Records why the export cannot be taken over yet; `None` once it has been.
+    pub(crate) fn set_takeover_error(&self, error: Option<String>) {
+        let mut last = self.slot.takeover_error.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = last.take().map_or_else(Instant::now, |(since, _)| since);
+        *last = error.map(|error| (since, error));
     }
 
     /// Whether the volume is held and shown.
@@ -373,14 +464,15 @@ impl Slot {
         self.active.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn put(&self, active: Option<Active>) {
-        *self.active.write().unwrap_or_else(PoisonError::into_inner) = active.map(Arc::new);
+    fn put(&self, active: Option<Arc<Active>>) {
+        *self.active.write().unwrap_or_else(PoisonError::into_inner) = active;
     }
 }
 
 pub(crate) fn spec(volume: VolumeId, record: &Record) -> ExportSpec {
-    let (read_only, shared) = (record.mode == AttachMode::ReadOnly, record.mode == AttachMode::Shared);
-    ExportSpec { volume, name: record.name.clone(), read_only, shared }
+    let (read_only, shared) =
+        (record.mode == AttachMode::ReadOnly && !record.overlay, record.mode == AttachMode::Shared);
+    ExportSpec { volume, name: record.name.clone(), read_only, shared, sector_size: record.sector_size }
 }
 
 /// Removes an export that could not be recorded, and that nobody was told of: no record would ever have it removed.
@@ -460,7 +552,12 @@ mod tests {
             if want.continues.is_some() {
                 return Err(SourceError::Unreachable("nobody answers".into()));
             }
-            Ok(Held { name: "test".into(), generation: Generation(1), device: Arc::new(Fenced { size: 4096 }) })
+            Ok(Held {
+                name: "test".into(),
+                sector_size: 4096,
+                generation: Generation(1),
+                device: Arc::new(Fenced { size: 4096 }),
+            })
         }
 
         async fn holds(&self, _: VolumeId, _: Generation, _: &str) -> Result<bool, SourceError> {
@@ -552,7 +649,15 @@ mod tests {
 
     fn daemon(dir: &Path, exporter: impl Exporter) -> Daemon {
         let exporters = Exporters(vec![Arc::new(exporter)]);
-        Daemon::new("node".into(), dir.to_owned(), Arc::new(Source), exporters, CancellationToken::new()).unwrap()
+        Daemon::new(
+            "node".into(),
+            dir.to_owned(),
+            Arc::new(Source),
+            exporters,
+            KeeperClient::new(&dir.join("keeper.sock")),
+            CancellationToken::new(),
+        )
+        .unwrap()
     }
 
     #[tokio::test]
@@ -562,7 +667,7 @@ mod tests {
         let asked = Arc::<Mutex<Vec<&'static str>>>::default();
         let export = Box::new(Refused(Arc::clone(&asked)));
         let turn = daemon.turn(VolumeId(7)).await.unwrap();
-        turn.put(Active { device: Arc::new(Fenced { size: 4096 }), export });
+        daemon.activate(&turn, VolumeId(7), Active::new(Arc::new(Fenced { size: 4096 }), export, None));
         daemon.leave().await;
         assert_eq!(*asked.lock().unwrap(), ["keep", "keep", "keep", "leave"]);
     }
@@ -577,6 +682,10 @@ mod tests {
             generation: Generation(1),
             size: 4096,
             endpoint: Some(RecordedEndpoint::Socket(dir.path().join("nbd/vol-7.nbd"))),
+            sector_size: 4096,
+            overlay: false,
+            cluster: None,
+            directory: None,
         };
         record::store(dir.path(), &Records::from([(VolumeId(7), record)])).unwrap();
         let daemon = Arc::new(daemon(dir.path(), NbdSocket::new(dir.path().join("nbd"))));
@@ -596,7 +705,8 @@ mod tests {
         assert!(matches!(flatten().await, DaemonError::NotExported { .. }));
         for mode in [AttachMode::Shared, AttachMode::ReadOnly, AttachMode::Exclusive] {
             let exporter = nbd_socket::NAME.to_owned();
-            let wish = Wish { volume: VolumeId(7), exporter, mode, steal: false, request_id: String::new() };
+            let wish =
+                Wish { volume: VolumeId(7), exporter, mode, steal: false, overlay: false, request_id: String::new() };
             daemon.export(wish).await.unwrap();
             let refused = matches!(flatten().await, DaemonError::NotAlone { .. });
             assert_eq!(refused, mode != AttachMode::Exclusive, "{mode:?}");
@@ -615,6 +725,7 @@ mod tests {
             exporter: "last".into(),
             mode: AttachMode::Exclusive,
             steal: false,
+            overlay: false,
             request_id: String::new(),
         };
         assert!(matches!(daemon.export(wish).await, Err(DaemonError::Record(_))));

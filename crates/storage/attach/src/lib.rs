@@ -3,23 +3,28 @@
 //!
 //! `csi/` asks it over a unix socket. It never decides who may hold a volume (the metadata service does), never
 //! formats and never mounts anything for a user. `unsafe` is confined to the loop device's ioctls, to the rings of ublk,
-//! to registering descriptors with the runtime, and to receiving into memory that was not cleared.
+//! to the freeze worker's ioctls and signals, to registering descriptors with the runtime, and to receiving
+//! into memory that was not cleared.
 
 mod addresses;
+mod background;
 mod choice;
 pub mod cluster;
 mod daemon;
 pub mod device;
 pub mod exporter;
+mod freeze;
 pub mod fuse;
+mod health;
 pub mod keeper;
 mod lanes;
 pub mod loop_device;
 mod mounts;
-mod moving;
 mod nbd_device;
 mod netlink;
 mod numbered;
+mod overlay;
+mod pacing;
 pub mod process;
 mod record;
 mod resume;
@@ -30,6 +35,7 @@ pub mod source;
 mod status;
 mod ublk;
 
+pub use freeze::worker::run_freeze_worker;
 pub use keeper::{KeeperConfig, run_keeper};
 pub use record::put_in_place;
 pub use run::{Config, Error, run, run_with, teardown};

@@ -111,7 +111,7 @@ mod tests {
     fn who_has_a_device_open_is_named() {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_len(1 << 20).unwrap();
-        let device = LoopDevice::bind(file.as_file(), "test", false).unwrap();
+        let device = LoopDevice::bind(file.as_file(), "test", false, 4096).unwrap();
         let opener = OpenOptions::new().read(true).custom_flags(libc::O_EXCL).open(device.path()).unwrap();
         let own = format!("open in process {} (", std::process::id());
         let users = users(&device.path());

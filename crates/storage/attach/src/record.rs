@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cairn_types::volume::AttachMode;
-use cairn_types::{Generation, UnsupportedFormat, VolumeId};
+use cairn_types::{BLOCK_SIZE, Generation, UnsupportedFormat, VolumeId};
 use serde::{Deserialize, Serialize};
 
 /// The version that is written, and the only one that is read.
@@ -31,6 +31,26 @@ pub(crate) struct Record {
     pub(crate) size: u64,
     /// Where it shows itself; absent while it is being made or has been removed.
     pub(crate) endpoint: Option<RecordedEndpoint>,
+    /// Logical sector size in bytes. Left out of the file when it is 4096.
+    #[serde(default = "default_sector_size", skip_serializing_if = "is_default_sector_size")]
+    pub(crate) sector_size: u32,
+    /// A read-only volume whose device takes writes into a local file.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) overlay: bool,
+    /// The id of the cluster whose volume it is. Release 0.1.0 ignores this field and does not write it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) cluster: Option<String>,
+    /// The directory of the daemon that wrote the record, to tell a copy from the original. Likewise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) directory: Option<String>,
+}
+
+fn default_sector_size() -> u32 {
+    BLOCK_SIZE
+}
+
+fn is_default_sector_size(size: &u32) -> bool {
+    *size == BLOCK_SIZE
 }
 
 /// Where a volume shows itself.
@@ -145,7 +165,22 @@ mod tests {
             generation: Generation(3),
             size: 1 << 20,
             endpoint: Some(RecordedEndpoint::Device("/dev/loop9".into())),
+            sector_size: 512,
+            overlay: false,
+            cluster: Some("a cluster".into()),
+            directory: Some("/var/lib/cairn/attach".into()),
         }
+    }
+
+    #[test]
+    fn a_file_of_the_first_release_is_loaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let entry = r#""volume":7,"name":"pvc-1","exporter":"fuse-loop","generation":3,"size":1048576"#;
+        let (mode, endpoint) = (serde_json::to_string(&AttachMode::Exclusive).unwrap(), r#"{"device":"/dev/loop9"}"#);
+        let text = format!(r#"{{"version":1,"exports":[{{{entry},"mode":{mode},"endpoint":{endpoint}}}]}}"#);
+        std::fs::write(dir.path().join(FILE), text).unwrap();
+        let expected = Record { sector_size: 4096, cluster: None, directory: None, ..record() };
+        assert_eq!(load(dir.path()).unwrap(), Records::from([(VolumeId(7), expected)]));
     }
 
     #[test]

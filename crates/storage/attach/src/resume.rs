@@ -3,6 +3,8 @@
 //! Whoever uses a device meanwhile waits. Weather is waited out without limit (giving up would turn a pause into
 //! I/O errors); only a holding that has ended makes the device fail.
 
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +16,8 @@ use tonic::Code;
 use crate::daemon::{Active, Daemon, DaemonError, Turn, continued, spec, take_back};
 use crate::device::{BlockDevice, IoError};
 use crate::exporter::{ExportError, Exporter};
-use crate::record::Record;
+use crate::health::LostDevice;
+use crate::record::{Record, RecordedEndpoint};
 use crate::source::{Held, HeldDevice, SourceError, Want};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
@@ -26,6 +29,12 @@ impl Daemon {
     /// Clears away what no record names, and takes over the rest in tasks, each of which has its volume's turn
     /// before this returns.
     pub(crate) async fn start(self: &Arc<Self>) -> Result<(), DaemonError> {
+        for (volume, record) in self.records().await {
+            if let Some(original) = record.directory.filter(|original| is_in_use(Path::new(original), &self.dir)) {
+                tracing::warn!(%volume, original, "dropping an export that was copied from a running daemon's directory");
+                self.write(volume, None).await?;
+            }
+        }
         let records = self.records().await;
         for exporter in &self.exporters.0 {
             for volume in exporter.remains().await? {
@@ -63,12 +72,14 @@ impl Daemon {
         let mut pause = FIRST_PAUSE;
         while let Err(error) = self.go_on(&turn, volume, request_id).await {
             tracing::warn!(%volume, %error, "could not go on with it yet");
+            turn.set_takeover_error(Some(error.to_string()));
             if self.shutdown.is_cancelled() {
                 return Err(error);
             }
             turn = turn.give_way(pause).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
         }
+        turn.set_takeover_error(None);
         Ok(turn)
     }
 
@@ -86,7 +97,7 @@ impl Daemon {
 
     /// An export that was being made or removed: its holding ends.
     async fn finish(&self, volume: VolumeId, record: &Record, request_id: &str) -> Result<(), DaemonError> {
-        match self.source.detach(volume, record.generation, request_id).await {
+        match self.detach(volume, record, request_id).await {
             Err(error) if error.is_transient() => Err(error.into()),
             _ => self.write(volume, None).await,
         }
@@ -100,6 +111,11 @@ impl Daemon {
         request_id: &str,
     ) -> Result<(), DaemonError> {
         let exporter = self.exporters.named(&record.exporter)?;
+        if !self.is_of_this_cluster(&record) {
+            let message = format!("it was exported from cluster {}", record.cluster.as_deref().unwrap_or_default());
+            let why = SourceError::Refused { code: Code::FailedPrecondition, message };
+            return self.fail(turn, volume, &record, exporter.as_ref(), &why).await;
+        }
         let want = Want {
             volume,
             mode: record.mode,
@@ -107,7 +123,7 @@ impl Daemon {
             continues: continued(&record),
             request_id: request_id.to_owned(),
         };
-        let held = match self.source.attach(&want).await {
+        let mut held = match self.source.attach(&want).await {
             Err(error) if error.ends_holding() => {
                 return self.fail(turn, volume, &record, exporter.as_ref(), &error).await;
             }
@@ -115,8 +131,12 @@ impl Daemon {
         };
         record.generation = held.generation;
         record.size = held.device.size();
+        (record.cluster, record.directory) = (self.source.cluster_id(), self.directory());
         self.write(volume, Some(record.clone())).await?;
-        let export = match self.show_again(volume, &mut record, exporter.as_ref(), &held).await {
+        if record.overlay {
+            held.device = crate::overlay::wrap(&self.dir, volume, held.device.clone(), true).await?;
+        }
+        let (export, lost) = match self.show_again(volume, &mut record, exporter.as_ref(), &held).await {
             Err(DaemonError::Choice(why)) => {
                 tracing::error!(%volume, %why, "is not exported any more");
                 crate::daemon::close(held.device.as_ref()).await;
@@ -129,7 +149,7 @@ impl Daemon {
             take_back(volume, export.as_ref()).await;
             return Err(error);
         }
-        turn.put(Active { device: held.device, export });
+        self.activate(turn, volume, Active::new(held.device, export, lost));
         tracing::info!(%volume, generation = %record.generation, endpoint = ?record.endpoint, "exported again");
         Ok(())
     }
@@ -140,23 +160,27 @@ impl Daemon {
         record: &mut Record,
         exporter: &dyn Exporter,
         held: &Held,
-    ) -> Result<Box<dyn crate::exporter::Export>, DaemonError> {
+    ) -> Result<(Box<dyn crate::exporter::Export>, Option<LostDevice>), DaemonError> {
         let endpoint = record.endpoint.as_ref().expect("only exports with an endpoint are resumed").into();
         let spec = spec(volume, record);
         let why = match exporter.resume(&spec, &endpoint, held.device.clone()).await {
-            Ok(export) => return Ok(export),
+            Ok(export) => return Ok((export, None)),
             Err(why @ ExportError::NothingToResume { .. }) => why,
             Err(other) => return Err(other.into()),
         };
         tracing::error!(%volume, %why, "cannot be taken over; whoever had it open sees I/O errors, a new device is made");
         exporter.sweep(volume).await?;
+        let lost = match &record.endpoint {
+            Some(RecordedEndpoint::Device(path)) if exporter.remains().await?.contains(&volume) => LostDevice::at(path),
+            _ => None,
+        };
         // The machine may have another kernel by now.
         let name = if exporter.makes_block_device() { "" } else { exporter.name() };
         let exporter = self.exporters.choose(name, Some(exporter.name())).await?;
         let export = exporter.export(&spec, held.device.clone()).await?;
         record.exporter = exporter.name().to_owned();
         record.endpoint = Some(export.endpoint().into());
-        Ok(export)
+        Ok((export, lost.filter(|lost| record.endpoint != Some(RecordedEndpoint::Device(lost.path.clone())))))
     }
 
     /// The holding has ended: the device answers every request with an error, until it is unexported.
@@ -174,7 +198,7 @@ impl Daemon {
         match exporter.resume(&spec(volume, record), &endpoint, device.clone()).await {
             Ok(export) => {
                 export.fence();
-                turn.put(Active { device, export });
+                self.activate(turn, volume, Active::new(device, export, None));
                 Ok(())
             }
             Err(ExportError::NothingToResume { .. }) => {
@@ -207,6 +231,14 @@ impl Daemon {
             well = failure.is_none();
         }
     }
+}
+
+/// Whether a daemon runs in `original`, and that is not our own directory under another name. Continuing one of its exports
+/// would fence it if both reach the same metadata members.
+fn is_in_use(original: &Path, own: &Path) -> bool {
+    let identity = |dir: &Path| std::fs::metadata(dir).ok().map(|dir| (dir.dev(), dir.ino()));
+    let is_locked = |lock: std::fs::File| matches!(lock.try_lock_shared(), Err(std::fs::TryLockError::WouldBlock));
+    identity(original) != identity(own) && std::fs::File::open(original.join("lock")).is_ok_and(is_locked)
 }
 
 /// A device that somebody else holds now.

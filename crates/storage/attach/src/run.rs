@@ -21,6 +21,8 @@ use crate::exporter::fuse_loop::FuseLoop;
 use crate::exporter::kernel_nbd::KernelNbd;
 use crate::exporter::nbd_socket::NbdSocket;
 use crate::exporter::ublk::Ublk;
+use crate::freeze::journal::{self, Journal};
+use crate::freeze::worker;
 use crate::keeper::KeeperClient;
 use crate::lanes::Lanes;
 use crate::service::Service;
@@ -75,6 +77,9 @@ pub enum Error {
     /// What an earlier run left cannot be read or cleared away.
     #[error("cannot start: {0}")]
     Start(String),
+    /// The metadata members were reinstalled.
+    #[error("the metadata members now belong to another cluster, {0}; start the attach daemon again to serve that one")]
+    ClusterReplaced(String),
     /// The socket stopped serving.
     #[error("serving {} ended: {source}", path.display())]
     Serve {
@@ -100,8 +105,9 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         let meta = MetaClient::new(&config.meta)?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let lanes = Lanes::start(cores.min(MAX_LANES)).map_err(no_threads)?;
-        let source = Arc::new(Cluster::new(&config, meta, lanes));
-        serve(config, source, shutdown).await
+        let source = Arc::new(Cluster::new(&config, meta, lanes, shutdown.clone()));
+        serve(config, source.clone(), shutdown).await?;
+        source.replaced_by().map_or(Ok(()), |cluster| Err(Error::ClusterReplaced(cluster)))
     })
     .await
 }
@@ -144,7 +150,8 @@ fn no_threads(source: std::io::Error) -> Error {
 async fn serve(config: Config, source: Arc<dyn VolumeSource>, shutdown: CancellationToken) -> Result<(), Error> {
     let _lock = own_directory(&config.dir, &shutdown).await?;
     let exporters = exporters(&config.dir, &config.keeper_socket)?;
-    let daemon = Daemon::new(config.node.0.clone(), config.dir.clone(), source, exporters, shutdown.clone())?;
+    let keeper = KeeperClient::new(&config.keeper_socket);
+    let daemon = Daemon::new(config.node.0.clone(), config.dir.clone(), source, exporters, keeper, shutdown.clone())?;
     // Before the node registers, takes a generation or clears anything away.
     for exporter in &daemon.exporters.0 {
         exporter.check_formats().await.map_err(DaemonError::from)?;
@@ -153,13 +160,15 @@ async fn serve(config: Config, source: Arc<dyn VolumeSource>, shutdown: Cancella
         Ok(exporter) => tracing::info!(exporter = exporter.name(), "what makes volumes block devices here"),
         Err(why) => tracing::warn!(%why),
     }
+    let failed = |source| Error::System { step: "listing freeze journals", path: config.dir.clone(), source };
+    daemon.freezer.recover_all().map_err(failed)?;
     let daemon = Arc::new(daemon);
     if !register(&daemon).await {
         return Ok(());
     }
     daemon.start().await?;
     daemon.tasks.spawn(daemon.clone().keep());
-    daemon.tasks.spawn(daemon.clone().bring_volumes());
+    daemon.tasks.spawn(daemon.clone().run_background());
 
     let failed = |source| Error::System { step: "listening", path: config.socket.clone(), source };
     let listener = socket::listen_private(&config.socket).map_err(failed)?;
@@ -251,6 +260,12 @@ pub async fn teardown(dir: &Path, keeper_socket: &Path) -> Result<(), Error> {
     for exporter in exporters(dir, keeper_socket)?.0 {
         for volume in exporter.remains().await.map_err(start)? {
             exporter.tear_down(volume).await.map_err(start)?;
+        }
+    }
+    // A frozen filesystem keeps its device even when it is unmounted. The devices have failed, so no thaw waits for I/O.
+    for volume in journal::volumes(dir).map_err(failed("listing freeze journals"))? {
+        if let Some(journal) = Journal::try_lock(dir, volume).map_err(failed("opening a freeze journal"))? {
+            worker::thaw_recorded(&journal).map_err(failed("thawing"))?;
         }
     }
     std::fs::remove_dir_all(dir).map_err(failed("removing the directory"))

@@ -49,8 +49,9 @@ impl AttachDaemon for Service {
             (false, false) => AttachMode::Exclusive,
         };
         let span = span("export", &request_id, request.volume);
+        let overlay = request.overlay && request.read_only;
         let ExportRequest { volume, exporter, steal, .. } = request;
-        let wish = Wish { volume: VolumeId(volume), exporter, mode, steal, request_id };
+        let wish = Wish { volume: VolumeId(volume), exporter, mode, steal, overlay, request_id };
         let daemon = self.daemon.clone();
         let shown = finish("export", span, async move { daemon.export(wish).await }).await?;
         Ok(Response::new(ExportReply { exported: Some(shown.into()) }))
@@ -171,8 +172,6 @@ impl From<Shown> for Exported {
         }
         Self {
             volume: shown.volume.0,
-            sector_size: 0,
-            overlay: false,
             name: shown.record.name,
             exporter: shown.record.exporter,
             device,
@@ -181,6 +180,8 @@ impl From<Shown> for Exported {
             generation: shown.record.generation.0,
             read_only: shown.record.mode == AttachMode::ReadOnly,
             state: shown.state.to_owned(),
+            overlay: shown.record.overlay,
+            sector_size: shown.record.sector_size,
         }
     }
 }

@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use cairn_client::{SnapshotGate, Stall};
 use cairn_types::volume::AttachMode;
 use cairn_types::{Generation, VolumeId};
+use tokio::sync::mpsc;
 use tonic::Code;
 
-use crate::device::BlockDevice;
+use crate::device::{BlockDevice, IoError};
 
 /// What a node wants of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +31,8 @@ pub struct Want {
 pub struct Held {
     /// The volume's name.
     pub name: String,
+    /// Logical sector size in bytes: 512 or 4096.
+    pub sector_size: u32,
     /// Ours.
     pub generation: Generation,
     /// Its bytes.
@@ -60,6 +64,39 @@ pub trait HeldDevice: BlockDevice {
 
     /// Ends the data session; the holding stays.
     async fn close(&self);
+
+    /// How many snapshots a clone reads from.
+    fn parents(&self) -> usize {
+        0
+    }
+
+    /// Like `flatten`, at a pace that leaves most of the throughput to the volume's user.
+    ///
+    /// # Errors
+    /// As `flatten`, and when the cluster is nearly full.
+    async fn flatten_slowly(&self, request_id: &str) -> Result<(), SourceError> {
+        self.flatten(request_id, &mut |_| {}).await
+    }
+
+    /// The snapshot gate of each data session, in order. Only the first call returns them.
+    fn take_snapshot_gates(&self) -> Option<mpsc::UnboundedReceiver<SnapshotGate>> {
+        None
+    }
+
+    /// Whether the session is known to be fenced, even if no request has failed yet.
+    fn is_fenced(&self) -> bool {
+        false
+    }
+
+    /// The error of a request that failed in the last minute through no fault of its sender.
+    fn recent_error(&self) -> Option<IoError> {
+        None
+    }
+
+    /// The oldest request without an answer.
+    async fn stall(&self) -> Option<Stall> {
+        None
+    }
 }
 
 /// Gives volumes to this node.
@@ -70,6 +107,11 @@ pub trait VolumeSource: Send + Sync + 'static {
     /// # Errors
     /// [`SourceError`].
     async fn register_node(&self) -> Result<(), SourceError>;
+
+    /// The id of the cluster, once the node is registered.
+    fn cluster_id(&self) -> Option<String> {
+        None
+    }
 
     /// Begins a data session under a new generation. When it returns, every earlier holder is fenced off.
     ///

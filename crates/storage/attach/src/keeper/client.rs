@@ -70,6 +70,14 @@ impl KeeperClient {
         }
     }
 
+    /// Has the keeper start a freeze worker whose standard input is `socket`.
+    pub(crate) fn start_freeze_worker(&self, socket: impl AsFd) -> Result<(), KeeperError> {
+        match self.ask(&Request::StartFreezeWorker, Some(socket.as_fd()))? {
+            (Reply::Done, _) => Ok(()),
+            _ => Err(KeeperError::NoWorker),
+        }
+    }
+
     fn ask(
         &self,
         request: &Request,

@@ -5,6 +5,8 @@
 //! in flight. The keeper never looks into descriptors or metadata, never reads from a descriptor, and keeps nothing
 //! on disk. It is one thread and so small that there is no reason to restart it: only `cairn reset` ends it.
 //!
+//! It also starts the freeze workers, which must not share the container of `attach`.
+//!
 //! Each request is one connection on a unix seqpacket socket (mode 0600), one packet each way; see [`packet`].
 
 mod client;
@@ -13,6 +15,7 @@ mod server;
 
 pub use client::KeeperClient;
 pub use server::{KeeperConfig, run_keeper};
+pub(crate) use server::{receive, send};
 
 /// Descriptors kept at once: volumes on one node.
 pub const MAX_ENTRIES: usize = 512;
@@ -58,6 +61,9 @@ pub enum KeeperError {
     /// All places are taken.
     #[error("the keeper holds {MAX_ENTRIES} descriptors already; unexport a volume first")]
     Full,
+    /// The keeper is of release 0.1.0, or cannot start a process.
+    #[error("the keeper is too old to start a freeze worker, or failed to")]
+    NoWorker,
     /// Name or metadata exceed their bounds.
     #[error("name or metadata are longer than the keeper takes")]
     TooLong,
@@ -80,3 +86,6 @@ impl KeeperError {
             if matches!(source.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound))
     }
 }
+
+#[cfg(test)]
+mod fuzz;

@@ -20,6 +20,8 @@ pub(super) enum Request {
     Release(String),
     /// Names and metadata of all.
     List,
+    /// Start a freeze worker on the socket that comes with this packet. Release 0.1.0 answers `Refused`.
+    StartFreezeWorker,
 }
 
 /// What the keeper answers.
@@ -46,11 +48,12 @@ impl Request {
             Self::Fetch(_) => 2,
             Self::Release(_) => 3,
             Self::List => 4,
+            Self::StartFreezeWorker => 5,
         });
         match self {
             Self::Put(kept) => out.kept(kept)?,
             Self::Fetch(name) | Self::Release(name) => out.bytes(name.as_bytes(), MAX_NAME)?,
-            Self::List => {}
+            Self::List | Self::StartFreezeWorker => {}
         }
         Ok(out.0)
     }
@@ -62,6 +65,7 @@ impl Request {
             2 => Self::Fetch(input.text()?),
             3 => Self::Release(input.text()?),
             4 => Self::List,
+            5 => Self::StartFreezeWorker,
             _ => return Err(KeeperError::Corrupt("unknown kind of request")),
         };
         input.end()?;
@@ -156,16 +160,21 @@ impl<'a> Reader<'a> {
         Ok(u16::from_le_bytes([bytes[0], bytes[1]]))
     }
 
+    fn bytes(&mut self, limit: usize) -> Result<Vec<u8>, KeeperError> {
+        let len = usize::from(self.number()?);
+        if len > limit {
+            return Err(KeeperError::TooLong);
+        }
+        Ok(self.take(len)?.to_vec())
+    }
+
     fn text(&mut self) -> Result<String, KeeperError> {
-        let len = self.number()?;
-        let bytes = self.take(usize::from(len))?.to_vec();
-        String::from_utf8(bytes).map_err(|_| KeeperError::Corrupt("a name that is not UTF-8"))
+        String::from_utf8(self.bytes(MAX_NAME)?).map_err(|_| KeeperError::Corrupt("a name that is not UTF-8"))
     }
 
     fn kept(&mut self) -> Result<Kept, KeeperError> {
         let name = self.text()?;
-        let len = self.number()?;
-        Ok(Kept { name, metadata: self.take(usize::from(len))?.to_vec() })
+        Ok(Kept { name, metadata: self.bytes(MAX_METADATA)? })
     }
 
     fn end(&self) -> Result<(), KeeperError> {

@@ -116,7 +116,14 @@ fn answer(
             entries.insert(name, Entry { metadata, descriptor });
             (Reply::Done, None)
         }
-        (Request::Put(_), None) => (Reply::Refused, None),
+        (Request::StartFreezeWorker, Some(socket)) => match crate::freeze::worker::spawn(socket) {
+            Ok(()) => (Reply::Done, None),
+            Err(error) => {
+                tracing::warn!(%error, "keeper: cannot start a freeze worker");
+                (Reply::Refused, None)
+            }
+        },
+        (Request::Put(_) | Request::StartFreezeWorker, None) => (Reply::Refused, None),
         (Request::Fetch(name), _) => match entries.get(&name) {
             Some(entry) => {
                 let kept = Kept { name, metadata: entry.metadata.clone() };
@@ -136,10 +143,10 @@ fn answer(
 }
 
 /// A packet and the descriptor that came with it.
-pub(super) type Received = (Vec<u8>, Option<OwnedFd>);
+pub(crate) type Received = (Vec<u8>, Option<OwnedFd>);
 
 /// Waits for one packet. `None`: the peer closed without a word.
-pub(super) fn receive(peer: &OwnedFd) -> Result<Option<Received>, KeeperError> {
+pub(crate) fn receive(peer: &OwnedFd) -> Result<Option<Received>, KeeperError> {
     let mut packet = vec![0; MAX_PACKET];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -165,7 +172,7 @@ pub(super) fn receive(peer: &OwnedFd) -> Result<Option<Received>, KeeperError> {
 }
 
 /// One packet, with a descriptor beside it or not.
-pub(super) fn send(peer: &OwnedFd, packet: &[u8], descriptor: Option<BorrowedFd<'_>>) -> Result<(), KeeperError> {
+pub(crate) fn send(peer: &OwnedFd, packet: &[u8], descriptor: Option<BorrowedFd<'_>>) -> Result<(), KeeperError> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let rights: Vec<BorrowedFd<'_>> = descriptor.into_iter().collect();

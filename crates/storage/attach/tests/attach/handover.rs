@@ -251,6 +251,7 @@ async fn without_the_keeper_a_new_device_is_made_and_the_teardown_leaves_nothing
 
     place.start("keeper");
     place.start("attach");
+    assert_eq!(place.settled_state().await, "failed", "its user has the dead device");
     let again = exported(&place, 7).await;
     assert_eq!(again.state, "serving");
     assert_ne!(again.device, first, "the dead one is still mounted");

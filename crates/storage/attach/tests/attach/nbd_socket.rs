@@ -87,7 +87,7 @@ impl Stage {
         let directory = tempfile::tempdir().expect("a directory");
         let exporter = NbdSocket::new(directory.path().join("nbd"));
         let memory = Memory::new();
-        let spec = ExportSpec { volume: VolumeId(7), name: "data".into(), read_only, shared: false };
+        let spec = ExportSpec { volume: VolumeId(7), name: "data".into(), read_only, shared: false, sector_size: 4096 };
         let device: Arc<dyn BlockDevice> = Arc::<Memory>::clone(&memory);
         let export = exporter.export(&spec, device).await.expect("exports");
         Self { directory, exporter, memory, export }
@@ -283,7 +283,8 @@ async fn who_leaves_keeps_the_name_for_a_successor() {
     let socket = stage.socket();
     stage.export.leave().await;
     assert_eq!(stage.export.state(), ExportState::Failed);
-    let spec = ExportSpec { volume: VolumeId(7), name: "data".into(), read_only: false, shared: false };
+    let spec =
+        ExportSpec { volume: VolumeId(7), name: "data".into(), read_only: false, shared: false, sector_size: 4096 };
     let device: Arc<dyn BlockDevice> = Arc::<Memory>::clone(&stage.memory);
     let resumed = stage.exporter.resume(&spec, &Endpoint::Socket(socket.clone()), Arc::clone(&device)).await;
     assert!(matches!(resumed, Err(ExportError::NothingToResume { .. })));

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use cairn_attach::device::{BlockDevice, IoError};
 use cairn_attach::source::{Held, HeldDevice, SourceError, VolumeSource, Want};
 use cairn_attach::{Config, KeeperConfig};
+use cairn_proto::attach::ListRequest;
 use cairn_proto::attach::attach_daemon_client::AttachDaemonClient;
 use cairn_types::map::Location;
 use cairn_types::{Generation, NodeName, VolumeId};
@@ -48,6 +49,10 @@ impl VolumeSource for FileSource {
         Ok(())
     }
 
+    fn cluster_id(&self) -> Option<String> {
+        std::fs::read_to_string(self.dir.join("cluster")).ok()
+    }
+
     async fn attach(&self, want: &Want) -> Result<Held, SourceError> {
         let volume = want.volume;
         if !self.dir.join(format!("{}.data", volume.0)).exists() {
@@ -61,14 +66,15 @@ impl VolumeSource for FileSource {
         set_holder(&self.dir, volume.0, now + 1);
         let (dir, delay) = (self.dir.clone(), self.delay);
         let device = Arc::new(FileDevice::open(dir, volume.0, now + 1, delay));
-        Ok(Held { name: format!("test-{}", volume.0), generation: Generation(now + 1), device })
+        Ok(Held { name: format!("test-{}", volume.0), sector_size: 4096, generation: Generation(now + 1), device })
     }
 
     async fn holds(&self, volume: VolumeId, generation: Generation, _: &str) -> Result<bool, SourceError> {
         Ok(holder(&self.dir, volume.0) == generation.0)
     }
 
-    async fn detach(&self, _: VolumeId, _: Generation, _: &str) -> Result<(), SourceError> {
+    async fn detach(&self, volume: VolumeId, _: Generation, _: &str) -> Result<(), SourceError> {
+        File::create(self.dir.join(format!("{}.detached", volume.0))).unwrap();
         Ok(())
     }
 }
@@ -234,6 +240,18 @@ impl Place {
                 Err(error) if Instant::now() > deadline => panic!("attach does not serve: {error}"),
                 Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
             }
+        }
+    }
+
+    /// The state of the only export, once a restarted daemon has dealt with it.
+    pub(crate) async fn settled_state(&self) -> String {
+        let (mut client, deadline) = (self.client().await, Instant::now() + Duration::from_secs(60));
+        loop {
+            let state = client.list(ListRequest {}).await.unwrap().into_inner().exports.remove(0).state;
+            if state != "reconnecting" || Instant::now() > deadline {
+                return state;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
