@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_csi::DRIVER;
-use cairn_explain::{Here, Kind, Objects, Said, Storage, Subject, text};
+use cairn_explain::{Here, Kind, Objects, Said, Storage, Subject, class_name, text};
 use cairn_meta_client::MetaClient;
 use cairn_proto::attach::{InfoRequest, ListRequest};
 use cairn_proto::meta;
@@ -31,7 +31,7 @@ pub(super) async fn storage(target: &Target, subject: &Subject, objects: &Object
 fn is_concerned(subject: &Subject, objects: &Objects) -> bool {
     let is_ours = |volume: &Value| text(volume, "/spec/csi/driver") == DRIVER;
     let will_be = |claim: &Value| {
-        let class = objects.named(Kind::Class, text(claim, "/spec/storageClassName"));
+        let class = class_name(claim).and_then(|name| objects.named(Kind::Class, name));
         text(claim, "/spec/volumeName").is_empty() && class.is_some_and(|class| text(class, "/provisioner") == DRIVER)
     };
     let is_silent = [Kind::Pod, Kind::Claim, Kind::Volume].into_iter().any(|kind| objects.is_silent(kind));

@@ -91,6 +91,16 @@ fn claims_without_a_volume() {
         (
             |scene| {
                 scene.unbound();
+                scene.the(Kind::Claim)["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"] =
+                    json!("slow");
+            },
+            "class slow",
+            "there are: fast",
+            r#""metadata":{"name":"slow"}"#,
+        ),
+        (
+            |scene| {
+                scene.unbound();
                 scene.the(Kind::Claim)["spec"]["storageClassName"] = json!(null);
             },
             "class",

@@ -6,12 +6,13 @@ use serde_json::{Value, json};
 use crate::chain::Link;
 use crate::facts::{Facts, Kind};
 use crate::leaving::{leaving, users};
-use crate::object::{full_name, text};
+use crate::object::{class_name, full_name, text};
 use crate::provision::{class_of, permit};
 use crate::start::start_controllers;
 use crate::{pod, volume};
 
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+const DEFAULT_CLASS_BETA: &str = "storageclass.beta.kubernetes.io/is-default-class";
 
 /// A claim, and the way to the pods that use it.
 pub(crate) fn with_users(facts: &Facts, namespace: &str, name: &str) -> Vec<Link> {
@@ -56,8 +57,10 @@ fn class(facts: &Facts, claim: &Value) -> Option<Link> {
         return None;
     }
     let classes = facts.objects.of(Kind::Class);
-    let Some(name) = claim.pointer("/spec/storageClassName").and_then(Value::as_str) else {
-        let is_default = |class: &Value| class["metadata"]["annotations"][DEFAULT_CLASS] == "true";
+    let Some(name) = class_name(claim) else {
+        let is_default = |class: &Value| {
+            [DEFAULT_CLASS, DEFAULT_CLASS_BETA].iter().any(|key| class["metadata"]["annotations"][key] == "true")
+        };
         let cause = "the claim names none, and none is the default";
         let remedy = match classes.first() {
             Some(class) => {

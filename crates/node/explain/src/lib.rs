@@ -23,4 +23,4 @@ mod volume;
 
 pub use chain::{Chain, Link, State, explain};
 pub use facts::{Facts, Here, Kind, Objects, Said, Storage, Subject};
-pub use object::{claims_of, text};
+pub use object::{claims_of, class_name, text};

@@ -24,6 +24,13 @@ pub(crate) fn condition<'a>(object: &'a Value, named: &str) -> Option<&'a Value>
     list(object, "/status/conditions").iter().find(|condition| text(condition, "/type") == named)
 }
 
+/// The class that a claim names, if any. As in Kubernetes, the beta annotation takes precedence over the field.
+#[must_use]
+pub fn class_name(claim: &Value) -> Option<&str> {
+    let annotated = claim.pointer("/metadata/annotations/volume.beta.kubernetes.io~1storage-class");
+    annotated.or_else(|| claim.pointer("/spec/storageClassName")).and_then(Value::as_str)
+}
+
 /// The claims that a pod uses, by name; those that are made for it alone too.
 #[must_use]
 pub fn claims_of(pod: &Value) -> Vec<String> {

@@ -8,14 +8,14 @@ use cairn_types::map::Pool;
 use serde_json::Value;
 
 use crate::facts::{Facts, Kind, Storage};
-use crate::object::text;
+use crate::object::{class_name, text};
 use crate::storage::status;
 
 const GIB: u64 = 1 << 30;
 
 /// The class that a claim names, if there is one.
 pub(crate) fn class_of<'a>(facts: &'a Facts, claim: &Value) -> Option<&'a Value> {
-    facts.objects.named(Kind::Class, text(claim, "/spec/storageClassName"))
+    facts.objects.named(Kind::Class, class_name(claim)?)
 }
 
 /// What a class asks of the pool of its volumes.

@@ -1,5 +1,5 @@
-//! What every client of the API does alike: it records events, it comes back after a broken watch, and of several
-//! of its kind one leads.
+//! What every client of the API does alike: it records events, it comes back after a broken watch, it reads the
+//! class of a claim, and of several of its kind one leads.
 //!
 //! There is one event for each cause, counted when it repeats, instead of thousands that say "waiting".
 //! An event's name is made of its object, its reason and its message, so that the same cause finds the same event
@@ -10,6 +10,7 @@
 
 mod election;
 mod heartbeat;
+mod storage_class;
 mod watch_backoff;
 
 use std::fmt;
@@ -23,6 +24,7 @@ use kube::{Client, Resource, ResourceExt};
 
 pub use election::{Deposed, Election};
 pub use heartbeat::Heartbeat;
+pub use storage_class::{claim_class, volume_class};
 pub use watch_backoff::WatchBackoff;
 
 /// Whether something went as it should.

@@ -99,10 +99,9 @@ fn claim(claim: &Value) -> Amounts {
     let size = amount("/spec/resources/requests/storage").max(amount("/status/allocatedResources/storage"));
     let size = size.unwrap_or(Quantity::ZERO);
     let mut cost = Amounts::from([("persistentvolumeclaims".to_owned(), one), ("requests.storage".to_owned(), size)]);
-    let class = match text(claim, "/metadata/annotations/volume.beta.kubernetes.io~1storage-class") {
-        "" => text(claim, "/spec/storageClassName"),
-        annotated => annotated,
-    };
+    // The annotation takes precedence even when it is empty.
+    let annotated = claim.pointer("/metadata/annotations/volume.beta.kubernetes.io~1storage-class");
+    let class = annotated.and_then(Value::as_str).unwrap_or_else(|| text(claim, "/spec/storageClassName"));
     if !class.is_empty() {
         cost.insert(format!("{class}{OF_CLASS}persistentvolumeclaims"), one);
         cost.insert(format!("{class}{OF_CLASS}requests.storage"), size);
@@ -211,6 +210,12 @@ mod tests {
             "count/persistentvolumeclaims=1 fast.storageclass.storage.k8s.io/persistentvolumeclaims=1 \
             fast.storageclass.storage.k8s.io/requests.storage=1Gi persistentvolumeclaims=1 requests.storage=1Gi"
         );
+        for (annotated, charged) in [("slow", Some("slow")), ("", None)] {
+            let mut claim = claim.clone();
+            claim["metadata"] = json!({"annotations": {"volume.beta.kubernetes.io/storage-class": annotated}});
+            let cost = cost(CLAIMS, &claim);
+            assert_eq!(cost.keys().find_map(|name| Some(name.split_once(super::OF_CLASS)?.0)), charged);
+        }
         let services = Kind { group: "", plural: "services" };
         let service = json!({"spec": {"type": "NodePort", "ports": [{"port": 1, "nodePort": 30000}, {"port": 2}]}});
         assert_eq!(

@@ -3,6 +3,7 @@
 //! The controllers bind it, once the node is chosen, by the same rules. This only keeps a pod from a node where they
 //! would find none.
 
+use cairn_events::{claim_class, volume_class};
 use k8s_openapi::api::core::v1::{Node, ObjectReference, PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;
 
@@ -39,8 +40,7 @@ fn fits(claim: &PersistentVolumeClaim, volume: &PersistentVolume, node: &Node) -
     volume.metadata.deletion_timestamp.is_none()
         && has.claim_ref.as_ref().is_none_or(|owner| is_for(owner, claim))
         && capacity(volume) >= requested(claim)
-        && wants.storage_class_name.as_deref().unwrap_or_default()
-            == has.storage_class_name.as_deref().unwrap_or_default()
+        && claim_class(claim).unwrap_or_default() == volume_class(volume)
         && is_block(wants.volume_mode.as_deref()) == is_block(has.volume_mode.as_deref())
         && wants.access_modes.iter().flatten().all(|mode| offers.contains(mode))
         && wants.selector.as_ref().is_none_or(|selector| selects(selector, volume.labels()))
@@ -115,6 +115,18 @@ mod tests {
         assert_eq!(found(&volumes, &["a", "b"]), None);
         let reserved = volume("d", "50Gi", &json!({"claimRef": {"name": "data", "namespace": "ns"}}));
         assert_eq!(found(&[volumes[1].clone(), reserved], &[]).as_deref(), Some("d"));
+    }
+
+    #[test]
+    fn the_class_annotation_takes_precedence() {
+        let fast = Some([("volume.beta.kubernetes.io/storage-class".to_owned(), "fast".to_owned())].into());
+        let (mut claim, (_, mut volume)) = (claim(), volume("a", "5Gi", &json!({})));
+        claim.metadata.annotations.clone_from(&fast);
+        assert!(!fits(&claim, &volume, &Node::default()));
+        Arc::make_mut(&mut volume).metadata.annotations = fast;
+        assert!(fits(&claim, &volume, &Node::default()));
+        let snapshot = Snapshot { classes: [("fast".to_owned(), Arc::default())].into(), ..Snapshot::default() };
+        assert!(crate::volumes::class_of(&snapshot, &claim).is_some());
     }
 
     #[test]

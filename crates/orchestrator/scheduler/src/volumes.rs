@@ -100,8 +100,7 @@ fn waits_for_consumer(snapshot: &Snapshot, claim: &PersistentVolumeClaim) -> boo
 
 /// The class that a claim names.
 pub(crate) fn class_of<'a>(snapshot: &'a Snapshot, claim: &PersistentVolumeClaim) -> Option<&'a StorageClass> {
-    let name = claim.spec.as_ref()?.storage_class_name.as_ref()?;
-    snapshot.classes.get(name).map(AsRef::as_ref)
+    snapshot.classes.get(cairn_events::claim_class(claim)?).map(AsRef::as_ref)
 }
 
 /// Why the pod's claims keep it from this node.

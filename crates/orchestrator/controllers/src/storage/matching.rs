@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use cairn_events::{claim_class, volume_class};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;
 
@@ -41,9 +42,8 @@ pub(crate) fn misfit(claim: &PersistentVolumeClaim, volume: &PersistentVolume, n
     if there < asked {
         return Some(format!("it has {} and not {}", quantity::quantity(there).0, quantity::quantity(asked).0));
     }
-    let class = |name: Option<&String>| name.cloned().unwrap_or_default();
-    if class(wants.storage_class_name.as_ref()) != class(has.storage_class_name.as_ref()) {
-        return Some(format!("its class is \"{}\"", class(has.storage_class_name.as_ref())));
+    if claim_class(claim).unwrap_or_default() != volume_class(volume) {
+        return Some(format!("its class is \"{}\"", volume_class(volume)));
     }
     if is_block(wants.volume_mode.as_deref()) != is_block(has.volume_mode.as_deref()) {
         return Some(format!("its volume mode is {}", has.volume_mode.as_deref().unwrap_or("Filesystem")));

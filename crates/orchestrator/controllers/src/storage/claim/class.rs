@@ -29,8 +29,7 @@ pub(crate) enum Class<'a> {
 
 /// Finds the class that a claim means.
 pub(crate) fn of<'a>(claim: &'a PersistentVolumeClaim, classes: &'a [Arc<StorageClass>]) -> Class<'a> {
-    let named = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
-    match named {
+    match cairn_events::claim_class(claim) {
         Some("") => Class::Refused,
         Some(name) => {
             let found = classes.iter().find(|class| class.metadata.name.as_deref() == Some(name));

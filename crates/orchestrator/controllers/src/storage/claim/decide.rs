@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cairn_events::Severity;
+use cairn_events::{Severity, volume_class};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::ResourceExt;
@@ -153,8 +153,26 @@ fn with_volume<'a>(facts: &Facts<'a>, name: &str) -> Step<'a> {
     match (grown(facts, volume), driver.filter(|_| attributes::is_due(claim)), facts.driver) {
         (Step::Rest, Some(_), None) => Step::MeetDriver,
         (Step::Rest, Some(theirs), Some(ours)) if theirs == ours => Step::Modify(volume),
+        (Step::Rest, ..) => unretained(facts, volume).unwrap_or(Step::Rest),
         (step, ..) => step,
     }
+}
+
+/// Release 0.1.0 gave the default class to a claim that names its class by annotation. Its volume may still be set to be
+/// deleted with it.
+fn unretained<'a>(facts: &Facts<'a>, volume: &PersistentVolume) -> Option<Step<'a>> {
+    let Class::Known(class) = class::of(facts.claim, facts.classes) else { return None };
+    let policy = volume.spec.as_ref()?.persistent_volume_reclaim_policy.as_deref();
+    let (asked, has, name) = (class.name_any(), volume_class(volume), volume.name_any());
+    if asked == has || class.reclaim_policy.as_deref() != Some("Retain") || policy != Some("Delete") {
+        return None;
+    }
+    let patch = r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#;
+    let message = format!(
+        "the claim names class \"{asked}\", which retains volumes, but its volume has class \"{has}\" and is deleted with \
+         the claim; to keep it: kubectl patch pv {name} -p '{patch}'"
+    );
+    Some(warn("StorageClassMismatch", message))
 }
 
 /// Both are bound; does the claim ask for more than it has?

@@ -264,3 +264,28 @@ fn a_deleted_claim_waits_for_its_pods_and_copies() {
     assert_eq!(copied.step(), "Normal InUse: deleted when VolumeSnapshot s has been made of it, or is deleted");
     assert_eq!(deleted().claim("/metadata/finalizers", json!([])).step(), "Rest");
 }
+
+#[test]
+fn the_class_annotation_takes_precedence_on_claims_and_volumes() {
+    let annotation = |class: &str| json!({"volume.beta.kubernetes.io/storage-class": class});
+    let annotated = |class: &str, field: Value| {
+        let default = json!({"storageclass.kubernetes.io/is-default-class": "true"});
+        let mut case = Case::new().class("/metadata/annotations", default).claim("/spec/storageClassName", field);
+        case.classes.push(json!({"metadata": {"name": "keep"}, "provisioner": "d", "reclaimPolicy": "Retain"}));
+        case.claim("/metadata/annotations", annotation(class))
+    };
+    assert_eq!(annotated("keep", Value::Null).step(), "provision keep");
+    assert_eq!(annotated("keep", json!("fast")).volume("v", &[]).step(), "provision keep");
+    assert!(annotated("", Value::Null).step().contains("it wants no storage class"));
+    assert!(annotated("gold", Value::Null).step().contains("\"gold\" not found"));
+    let kept = [("/metadata/annotations", annotation("keep"))];
+    assert_eq!(annotated("keep", Value::Null).volume("v", &kept).step(), "bind v");
+    assert_eq!(Case::new().volume("v", &kept).step(), "provision fast");
+
+    let mut misbound = annotated("keep", json!("fast")).bound("1Gi");
+    misbound.claim["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"] = json!("keep");
+    misbound.volumes[0]["spec"]["persistentVolumeReclaimPolicy"] = json!("Delete");
+    assert!(misbound.step().starts_with("Warning StorageClassMismatch"), "{}", misbound.step());
+    misbound.volumes[0]["spec"]["persistentVolumeReclaimPolicy"] = json!("Retain");
+    assert_eq!(misbound.step(), "Rest");
+}
