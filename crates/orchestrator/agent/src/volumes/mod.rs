@@ -249,6 +249,6 @@ fn owns(source: &claim::CsiSource) -> bool {
     match source.fs_group_policy.as_deref() {
         Some("None") => false,
         Some("File") => true,
-        _ => !source.access_modes.iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany"),
+        _ => source.access_modes.iter().any(|mode| mode == "ReadWriteOnce" || mode == "ReadWriteOncePod"),
     }
 }

@@ -7,7 +7,7 @@
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::path::{Component, Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags, ResolveFlags};
+use rustix::fs::{Gid, Mode, OFlags, ResolveFlags, Stat, Uid};
 use rustix::io::Errno;
 
 use crate::mounts;
@@ -44,8 +44,10 @@ fn open_beneath(root: BorrowedFd<'_>, path: &Path) -> Result<OwnedFd, Errno> {
     rustix::fs::openat2(root, path, flags, Mode::empty(), ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS)
 }
 
-/// Makes the directories of the path one by one, each opened beneath the one before.
+/// Makes the directories of the path one by one, each opened beneath the one before. They get the owner and mode of
+/// the volume's root, so a container that can write to the volume can write to its subPath.
 fn make(root: BorrowedFd<'_>, path: &Path) -> std::io::Result<OwnedFd> {
+    let model = rustix::fs::fstat(root)?;
     let mut walked = PathBuf::new();
     let mut current =
         rustix::fs::openat(root, c".", OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
@@ -54,8 +56,9 @@ fn make(root: BorrowedFd<'_>, path: &Path) -> std::io::Result<OwnedFd> {
         walked.push(name);
         current = match open_beneath(root, &walked) {
             Err(Errno::NOENT) => {
-                match rustix::fs::mkdirat(&current, name, Mode::from_raw_mode(0o755)) {
-                    Err(Errno::EXIST) | Ok(()) => {}
+                match rustix::fs::mkdirat(&current, name, Mode::from_raw_mode(model.st_mode)) {
+                    Ok(()) => copy_access(&model, current.as_fd(), Path::new(name))?,
+                    Err(Errno::EXIST) => {}
                     Err(error) => return Err(error.into()),
                 }
                 open_beneath(root, &walked)?
@@ -66,10 +69,46 @@ fn make(root: BorrowedFd<'_>, path: &Path) -> std::io::Result<OwnedFd> {
     Ok(current)
 }
 
+/// mkdir(2) applies the umask and ignores the setgid bit of its argument. The directory is opened without following
+/// links, because a running container may have replaced it.
+fn copy_access(model: &Stat, parent: BorrowedFd<'_>, name: &Path) -> Result<(), Errno> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let directory = rustix::fs::openat(parent, name, flags, Mode::empty())?;
+    match rustix::fs::fchown(&directory, Some(Uid::from_raw(model.st_uid)), Some(Gid::from_raw(model.st_gid))) {
+        // A hostPath on NFS with root_squash keeps the owner that the server chose.
+        Ok(()) | Err(Errno::PERM) => {}
+        Err(error) => return Err(error),
+    }
+    rustix::fs::fchmod(&directory, Mode::from_raw_mode(model.st_mode))
+}
+
 #[cfg(test)]
 mod tests {
+    use std::fs::Permissions;
+    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+
     use super::pin;
     use crate::mounts;
+
+    #[test]
+    fn new_directories_get_the_owner_and_mode_of_the_volume() {
+        for (owner, group, mode) in [(0, 0, 0o777), (0, 4321, 0o2775), (4321, 4321, 0o700), (0, 0, 0o1777)] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let volume = dir.path().join("volume");
+            std::fs::create_dir_all(volume.join("old")).expect("made");
+            std::fs::set_permissions(volume.join("old"), Permissions::from_mode(0o711)).expect("changed");
+            std::os::unix::fs::chown(&volume, Some(owner), Some(group)).expect("changed (this test needs root)");
+            std::fs::set_permissions(&volume, Permissions::from_mode(mode)).expect("changed");
+            let pinned = pin(&volume, "old/new/deep", &dir.path().join("pin")).expect("made and pinned");
+            mounts::detach(&pinned).expect("unmounted");
+            let access = |name: &str| {
+                let found = std::fs::metadata(volume.join(name)).expect("there");
+                (found.uid(), found.gid(), found.mode() & 0o7777)
+            };
+            assert_eq!([access("old/new"), access("old/new/deep")], [(owner, group, mode); 2]);
+            assert_eq!(access("old"), (0, 0, 0o711));
+        }
+    }
 
     #[test]
     fn links_that_lead_outside_are_refused_and_others_followed() {
