@@ -54,13 +54,15 @@ pub(super) async fn current(
     Ok(given.status.map(|status| status.token).unwrap_or_default())
 }
 
-/// Whether less than four fifths of a token's time have passed. What is no token is not.
+/// Whether less than four fifths of a token's time have passed. What is no token is not, and neither is one that was
+/// issued while the API server's clock was ahead.
 fn is_young(token: &str, now: i64) -> bool {
+    const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
     let claims = token.split('.').nth(1).and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
     let claims = claims.and_then(|claims| serde_json::from_slice::<serde_json::Value>(&claims).ok());
     let time = |name: &str| claims.as_ref().and_then(|claims| claims[name].as_i64());
     let (Some(issued), Some(expires)) = (time("iat"), time("exp")) else { return false };
-    now < issued + ((expires - issued) / 5 * 4).min(LONGEST_SECONDS)
+    issued <= now + MAX_CLOCK_SKEW_SECONDS && now < issued + ((expires - issued) / 5 * 4).min(LONGEST_SECONDS)
 }
 
 #[cfg(test)]
@@ -73,6 +75,7 @@ mod tests {
         let token = |claims: &str| format!("x.{}.x", URL_SAFE_NO_PAD.encode(claims));
         let hour = token(r#"{"iat": 1000, "exp": 4600}"#);
         assert!(is_young(&hour, 3879) && !is_young(&hour, 3880));
+        assert!(is_young(&hour, 940) && !is_young(&hour, 939), "issued in the future");
         let year = token(r#"{"iat": 0, "exp": 31536000}"#);
         assert!(is_young(&year, 86_399) && !is_young(&year, 86_400));
         assert!(!is_young("", 0) && !is_young(&token("{}"), 0));

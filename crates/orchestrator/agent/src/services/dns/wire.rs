@@ -17,6 +17,8 @@ const HEADER: usize = 12;
 const TTL: u32 = 5;
 /// More jumps than a name can have labels are a circle.
 const MOST_JUMPS: usize = 128;
+/// The longest name as text (RFC 1035, section 2.3.4).
+const MAX_NAME: usize = 253;
 
 /// What somebody wants to know.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,6 +86,9 @@ fn name(packet: &[u8], mut at: usize) -> Option<(String, usize)> {
                     name.push('.');
                 }
                 name.extend(label.iter().map(|byte| char::from(byte.to_ascii_lowercase())));
+                if name.len() > MAX_NAME {
+                    return None;
+                }
                 at += 1 + length;
             }
             192.. => {
