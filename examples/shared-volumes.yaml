@@ -1,6 +1,5 @@
 # Volumes for several pods, on any nodes: a copy of the claim `data` that all read, and a raw device that all write, for
 # programs that agree among themselves who writes where. Beside them each pod has a claim that comes and goes with it.
-# No pod should use `data` while it is copied: those who only read cannot replay the journal of a mounted filesystem.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

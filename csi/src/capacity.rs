@@ -61,6 +61,22 @@ impl Bounds {
         }
     }
 
+    /// The bounds for a copy of a source that has `size` bytes and reports `reported`. A limit that covers the reported
+    /// size also covers the real one.
+    pub(crate) fn for_copy(self, reported: u64, size: u64) -> Self {
+        Self { limit: self.limit.map(|limit| if limit >= reported { limit.max(size) } else { limit }), ..self }
+    }
+
+    /// The part of a volume's size that the caller is told of.
+    pub(crate) fn capped(self, size: u64) -> u64 {
+        self.limit.map_or(size, |limit| limit.min(size))
+    }
+
+    /// The size that the caller asked for when it got a volume of `size` bytes.
+    pub(crate) fn requested(self, size: u64) -> u64 {
+        if self.required == 0 { self.capped(size) } else { self.required }
+    }
+
     /// Whether an existing volume has what is asked for.
     pub(crate) fn fits(self, size: u64) -> bool {
         size >= self.required && self.limit.is_none_or(|limit| size <= limit)

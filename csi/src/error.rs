@@ -7,7 +7,7 @@ use tonic::{Code, Status};
 
 use crate::capability::CapabilityError;
 use crate::capacity::CapacityError;
-use crate::controller::{MoveError, PoolError, ReclaimError};
+use crate::controller::{DepthError, MoveError, PoolError, ReclaimError, SectorError};
 use crate::node::NodeError;
 use crate::parameters::ParameterError;
 use crate::snapshot_metadata::MetadataError;
@@ -70,6 +70,10 @@ pub(crate) enum CsiError {
     #[error(transparent)]
     Move(#[from] MoveError),
     #[error(transparent)]
+    Depth(#[from] DepthError),
+    #[error(transparent)]
+    Sector(#[from] SectorError),
+    #[error(transparent)]
     Metadata(#[from] MetadataError),
 }
 
@@ -114,6 +118,8 @@ impl CsiError {
             Self::Node(error) => error.code(),
             Self::Reclaim(error) => error.code(),
             Self::Move(error) => error.code(),
+            Self::Depth(error) => error.code(),
+            Self::Sector(_) => Code::InvalidArgument,
             Self::Metadata(error) => error.code(),
         }
     }

@@ -2,7 +2,7 @@
 //! besides, and the kubelet's plugin registration.
 //!
 //! The controller half asks the metadata service, and looks at what volumes have on the OSDs as one who holds nothing; only
-//! to give a volume's zeros back does it hold one, for as long as nobody wants it. The node half asks the node's `attach`
+//! to reclaim, move or flatten a volume does it hold one, for as long as nobody wants it. The node half asks the node's `attach`
 //! daemon over its socket and mounts what that exports. It never links the store, never attaches a volume itself, and has
 //! nothing that a restart could lose: killing it drops no disk. It advertises only what works.
 

@@ -7,7 +7,9 @@ use cairn_types::map::{FailureDomain, UnknownFailureDomain};
 use cairn_units::{LargestUnit, parse_seconds, parse_size};
 
 /// What may be written in a StorageClass.
-const KNOWN: &str = "pool, replicas, failureDomain, deviceClass, deleteRetention";
+const KNOWN: &str = "pool, replicas, failureDomain, deviceClass, deleteRetention, sectorSize, freezeFilesystem";
+/// Whether a mounted filesystem is frozen for a snapshot or clone. All classes that take snapshots have it.
+const FREEZE: &str = "freezeFilesystem";
 /// What may be written in a VolumeAttributesClass.
 const MUTABLE: &str = "iops, bandwidth, burst, pool, replicas, failureDomain, deviceClass";
 /// What lifts a limit.
@@ -54,8 +56,29 @@ pub(crate) struct Parameters {
     pub(crate) placement: Placement,
     /// How long the volume is kept once it is deleted, in seconds; the pool's word where none is given.
     pub(crate) retention_s: Option<u64>,
+    /// Logical sector size in bytes, 512 or 4096. Default: that of the source, or else 4096.
+    pub(crate) sector_size: Option<u32>,
+    /// A volume is cloned without freezing its filesystem.
+    pub(crate) skip_freeze: bool,
     /// For the volume's own notes: which claim it is for.
     pub(crate) labels: BTreeMap<String, String>,
+}
+
+/// What a VolumeSnapshotClass or a VolumeGroupSnapshotClass asks for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SnapshotParameters {
+    /// The snapshot is taken without freezing the filesystem.
+    pub(crate) skip_freeze: bool,
+}
+
+impl SnapshotParameters {
+    /// Parses them. `class` is the kind that an error names.
+    pub(crate) fn parse(class: &'static str, given: &HashMap<String, String>) -> Result<Self, ParameterError> {
+        if let Some(name) = given.keys().filter(|name| *name != FREEZE && !name.starts_with(KUBERNETES)).min() {
+            return Err(ParameterError::Snapshot { class, name: name.clone() });
+        }
+        Ok(Self { skip_freeze: given.get(FREEZE).map_or(Ok(false), |value| skip_freeze(value))? })
+    }
 }
 
 /// A parameter that cannot be used.
@@ -69,8 +92,12 @@ pub(crate) enum ParameterError {
     FailureDomain(#[from] UnknownFailureDomain),
     #[error("the parameter `{0}` is empty; give a name, or leave it out")]
     Empty(String),
-    #[error("the VolumeSnapshotClass parameter `{}` is unknown; there are none", .0.escape_debug())]
-    Snapshot(String),
+    #[error("the {class} parameter `{}` is unknown; known are: {FREEZE}", name.escape_debug())]
+    Snapshot { class: &'static str, name: String },
+    #[error("the parameter `{FREEZE}` is `{}`; write \"true\" or \"false\"", .0.escape_debug())]
+    Freeze(String),
+    #[error("the StorageClass parameter `sectorSize` is `{}`; write \"512\" or \"4096\"", .0.escape_debug())]
+    SectorSize(String),
     #[error("the {class} parameter `{}` is unknown; there are none", name.escape_debug())]
     Class { class: &'static str, name: String },
     #[error(
@@ -130,6 +157,8 @@ impl Parameters {
             match name.as_str() {
                 name if parsed.placement.take(name, value)? => {}
                 "deleteRetention" => parsed.retention_s = Some(period(value)?),
+                "sectorSize" => parsed.sector_size = Some(sector_size(value)?),
+                FREEZE => parsed.skip_freeze = skip_freeze(value)?,
                 name => match name.strip_prefix(KUBERNETES) {
                     Some("pvc/name" | "pvc/namespace" | "pv/name") => {
                         parsed.labels.insert(name.to_owned(), value.clone());
@@ -142,13 +171,7 @@ impl Parameters {
         Ok(parsed)
     }
 
-    /// A VolumeSnapshotClass has no parameters of ours.
-    pub(crate) fn check_snapshot(given: &HashMap<String, String>) -> Result<(), ParameterError> {
-        let unknown = given.keys().filter(|name| !name.starts_with(KUBERNETES)).min();
-        unknown.map_or(Ok(()), |name| Err(ParameterError::Snapshot(name.clone())))
-    }
-
-    /// Nor has any class of CSI-Addons. What its own controllers put in has a `/` in its name.
+    /// A class of CSI-Addons has no parameters of ours. What its own controllers put in has a `/` in its name.
     pub(crate) fn check_class(class: &'static str, given: &HashMap<String, String>) -> Result<(), ParameterError> {
         let unknown = given.keys().filter(|name| !name.contains('/')).min();
         unknown.map_or(Ok(()), |name| Err(ParameterError::Class { class, name: name.clone() }))
@@ -158,6 +181,18 @@ impl Parameters {
 /// Seconds: `24h`, `7d`, `90s`; `0` needs no unit.
 fn period(value: &str) -> Result<u64, ParameterError> {
     parse_seconds(value, LargestUnit::Day).ok_or_else(|| ParameterError::Retention(value.to_owned()))
+}
+
+fn sector_size(value: &str) -> Result<u32, ParameterError> {
+    match value {
+        "512" => Ok(512),
+        "4096" => Ok(4096),
+        _ => Err(ParameterError::SectorSize(value.to_owned())),
+    }
+}
+
+fn skip_freeze(value: &str) -> Result<bool, ParameterError> {
+    value.parse().map(|freeze: bool| !freeze).map_err(|_| ParameterError::Freeze(value.to_owned()))
 }
 
 fn replicas(value: &str) -> Result<u32, ParameterError> {
@@ -182,6 +217,8 @@ mod tests {
             ("failureDomain", "rack"),
             ("deviceClass", "nvme"),
             ("deleteRetention", "24h"),
+            ("sectorSize", "512"),
+            ("freezeFilesystem", "false"),
             ("csi.storage.k8s.io/fstype", "ext4"),
             ("csi.storage.k8s.io/pvc/name", "data"),
         ]);
@@ -194,6 +231,8 @@ mod tests {
             },
             labels: BTreeMap::from([("csi.storage.k8s.io/pvc/name".into(), "data".into())]),
             retention_s: Some(86_400),
+            sector_size: Some(512),
+            skip_freeze: true,
         };
         assert_eq!(parsed, Ok(expected));
         assert_eq!(parse(&[]), Ok(Parameters::default()));
@@ -204,7 +243,7 @@ mod tests {
         let refused = |pairs: &[(&str, &str)], words: &str| assert_eq!(parse(pairs).unwrap_err(), words);
         refused(
             &[("replica", "3"), ("pool", "a")],
-            "the StorageClass parameter `replica` is unknown; known are: pool, replicas, failureDomain, deviceClass, deleteRetention",
+            &format!("the StorageClass parameter `replica` is unknown; known are: {KNOWN}"),
         );
         for number in ["0", "17", "-1", "three", "3 ", ""] {
             refused(
@@ -216,6 +255,11 @@ mod tests {
             &[("failureDomain", "node")],
             "the parameter `failureDomain`: `node` is not a failure domain; use one of osd, host, rack, zone",
         );
+        refused(
+            &[("sectorSize", "1024")],
+            r#"the StorageClass parameter `sectorSize` is `1024`; write "512" or "4096""#,
+        );
+        refused(&[("freezeFilesystem", "no")], r#"the parameter `freezeFilesystem` is `no`; write "true" or "false""#);
         assert_eq!(parse(&[("pool", "")]).unwrap_err(), ParameterError::Empty("pool".into()).to_string());
     }
 

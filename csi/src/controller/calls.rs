@@ -2,15 +2,15 @@
 
 use cairn_meta_client::{MetaClient, MetaError};
 use cairn_proto::csi::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
-use cairn_proto::{csi, meta};
+use cairn_proto::{FLATTEN_DEPTH, csi, meta};
 use cairn_types::handle::HandleScope;
 use cairn_types::volume::AttachMode;
-use cairn_types::{SnapId, VolumeId};
+use cairn_types::{BLOCK_SIZE, SnapId, VolumeId};
 use tonic::Code;
 
+use super::flatten::FlattenQueue;
 use super::passes::Passes;
-use super::pools;
-use super::snapshots;
+use super::{consistency, pools, restore_size, sectors, snapshots};
 use crate::capability::{Access, Capability};
 use crate::capacity::Bounds;
 use crate::error::CsiError;
@@ -25,47 +25,68 @@ pub(super) type Outcome<T> = Result<T, CsiError>;
 const FOREIGN_VOLUME_REMEDY: &str = "nothing was deleted, and the data may still exist in that cluster; to remove only the \
     PersistentVolume, set its persistentVolumeReclaimPolicy to Retain and delete it";
 
+/// A clone's label with its source: `snapshot:ID` or `volume:ID`. A repeated call finds the clone by it after flattening.
+const SOURCE_LABEL: &str = "csi.cairn.dev/source";
+
+/// What a `CreateVolume` asks for, parsed.
+struct NewVolume<'a> {
+    name: &'a str,
+    capabilities: Vec<Capability>,
+    parameters: Parameters,
+    changes: Changes,
+    bounds: Bounds,
+    source: Option<&'a Source>,
+}
+
 /// One call's view: the metadata service under its request id.
 pub(super) struct Calls {
     pub(super) meta: MetaClient,
     pub(super) handles: Handles,
     pub(super) turns: Turns,
     pub(super) passes: Passes,
+    pub(super) flatten_queue: FlattenQueue,
 }
 
 impl Calls {
     pub(super) async fn create_volume(&self, request: csi::CreateVolumeRequest) -> Outcome<csi::CreateVolumeResponse> {
         let name = checked_name(&request.name)?;
         let capabilities = Capability::parse_all(&request.volume_capabilities)?;
-        let wanted = Parameters::parse(&request.parameters)?;
+        let parameters = Parameters::parse(&request.parameters)?;
         let changes = Changes::parse(&request.mutable_parameters)?;
         let bounds = Bounds::of(request.capacity_range.as_ref())?;
-        let least = capabilities.iter().map(Capability::least).max().unwrap_or_default();
         self.check_reach(request.accessibility_requirements.as_ref()).await?;
         let source = request.volume_content_source;
         let _turn = self.turns.take(name).await;
         if let Some(existing) = self.made_of(name, source.as_ref()).await?
-            && bounds.fits(existing.size)
+            && bounds.for_copy(restore_size::of_volume(&existing), existing.size).fits(existing.size)
         {
             self.release(name, source.as_ref()).await?;
-            return self.created(&existing, source).await;
+            sectors::choose(parameters.sector_size, Some(existing.sector_bytes()), &capabilities)?;
+            return self.created(&existing, bounds, source).await;
         }
-        let content = self.content(name, source.as_ref()).await?;
-        let made = self.make(name, wanted, changes, (bounds, least), content.as_ref()).await;
+        let content = self.content(name, source.as_ref(), parameters.skip_freeze).await?;
+        let kind = source.as_ref().and_then(|source| source.r#type.as_ref());
+        let wanted = NewVolume { name, capabilities, parameters, changes, bounds, source: kind };
+        let made = self.make(wanted, content.as_ref()).await;
         // What was taken for a clone that cannot be made is not wanted either.
         let released = self.release(name, source.as_ref()).await;
         let volume = made?;
         released?;
         tracing::info!(volume = volume.id, pool = volume.pool_name, size = volume.size, "created");
-        self.created(&volume, source).await
+        if volume.parents.len() >= FLATTEN_DEPTH {
+            self.flatten_queue.request(VolumeId(volume.id));
+        }
+        self.created(&volume, bounds, source).await
     }
 
     async fn created(
         &self,
         volume: &meta::Volume,
+        bounds: Bounds,
         content_source: Option<csi::VolumeContentSource>,
     ) -> Outcome<csi::CreateVolumeResponse> {
-        let volume = csi::Volume { content_source, ..shown(&self.handles.scope().await?, volume) };
+        let capacity_bytes = signed(bounds.capped(volume.size));
+        let volume = csi::Volume { content_source, capacity_bytes, ..shown(&self.handles.scope().await?, volume) };
         Ok(csi::CreateVolumeResponse { volume: Some(volume) })
     }
 
@@ -76,16 +97,20 @@ impl Calls {
         Ok(topology::check(&wanted.requisite, &nodes)?)
     }
 
-    async fn make(
-        &self,
-        name: &str,
-        wanted: Parameters,
-        changes: Changes,
-        (bounds, least): (Bounds, u64),
-        content: Option<&meta::Snapshot>,
-    ) -> Outcome<meta::Volume> {
-        let least = content.map_or(least, |snapshot| least.max(snapshot.size));
-        let size = bounds.size(least)?;
+    async fn make(&self, new: NewVolume<'_>, content: Option<&meta::Snapshot>) -> Outcome<meta::Volume> {
+        let NewVolume { name, capabilities, parameters: wanted, changes, bounds: asked, source } = new;
+        let sector_size =
+            sectors::choose(wanted.sector_size, content.map(meta::Snapshot::sector_bytes), &capabilities)?;
+        let least = capabilities.iter().map(Capability::least).chain(content.map(|snapshot| snapshot.size)).max();
+        let bounds =
+            content.map_or(asked, |snapshot| asked.for_copy(restore_size::of_snapshot(snapshot), snapshot.size));
+        let size = bounds.size(least.unwrap_or_default())?;
+        let mut labels = wanted.labels;
+        labels.extend(restore_size::volume_label(name, size, asked.requested(size)));
+        labels.extend(content.and_then(consistency::volume_label));
+        if let Some(source) = source {
+            labels.extend(self.source_label(source).await?.map(|value| (SOURCE_LABEL.to_owned(), value)));
+        }
         let limits = limits(&changes);
         let (pools, nodes) = self.pools_and_nodes().await?;
         let of_class = match content {
@@ -100,18 +125,36 @@ impl Calls {
             name: name.to_owned(),
             pool,
             size,
-            labels: wanted.labels.into_iter().collect(),
+            labels,
             retention_s: wanted.retention_s,
             limits,
             source: content.map(|snapshot| snapshots::by_id(SnapId(snapshot.id))),
             ..Default::default()
         };
-        match self.meta.create_volume(create.clone()).await {
-            Ok(reply) => reply.volume.ok_or(CsiError::Unreadable("volume")),
+        // 0 stands for the inherited or default size, and is accepted before the upgrade is finalized.
+        let explicit = if content.is_some() || sector_size == BLOCK_SIZE { 0 } else { sector_size };
+        let request =
+            meta::CreateVolumeV2Request { volume: Some(create.clone()), sector_size: explicit, ..Default::default() };
+        let volume = match self.meta.create_volume_v2(request).await {
+            Ok(reply) => reply.volume.ok_or(CsiError::Unreadable("volume"))?,
             // The metadata service wants the very same size; a range is met by others too.
-            Err(error) if error.code() == Code::AlreadyExists => self.existing(&create, bounds).await,
-            Err(error) => Err(error.into()),
+            Err(error) if error.code() == Code::AlreadyExists => self.existing(&create, bounds).await?,
+            Err(error) => return Err(self.explain_depth(error, content).await),
+        };
+        if volume.sector_bytes() != sector_size {
+            let differs = format!("it has {}-byte sectors", volume.sector_bytes());
+            return Err(CsiError::Taken { name: name.to_owned(), differs });
         }
+        Ok(volume)
+    }
+
+    /// The value of [`SOURCE_LABEL`]. `None`: the handle is malformed.
+    async fn source_label(&self, source: &Source) -> Outcome<Option<String>> {
+        let (kind, handle) = match source {
+            Source::Volume(VolumeSource { volume_id }) => ("volume", volume_id),
+            Source::Snapshot(SnapshotSource { snapshot_id }) => ("snapshot", snapshot_id),
+        };
+        Ok(self.handles.number(handle).await?.map(|id| format!("{kind}:{id}")))
     }
 
     /// A clone of that name that was made of this source before. The source may be gone by now.
@@ -124,6 +167,11 @@ impl Calls {
             Err(error) if error.is_not_found() => None,
             Err(error) => return Err(error.into()),
         };
+        if let Some(label) = found.as_ref().and_then(|volume| volume.labels.get(SOURCE_LABEL))
+            && self.source_label(source).await?.as_ref() == Some(label)
+        {
+            return Ok(found);
+        }
         let Some(parent) = found.as_ref().and_then(|volume| volume.parents.first()) else { return Ok(None) };
         let same = match source {
             Source::Volume(VolumeSource { volume_id }) => self.lies_under(volume_id, parent.volume).await?,
@@ -159,7 +207,9 @@ impl Calls {
             format!("it has {} bytes", volume.size)
         } else if volume.pool_name != wanted.pool {
             format!("it is in pool `{}` and not in `{}`", volume.pool_name, wanted.pool)
-        } else if volume.parents.first().map(|parent| parent.snapshot) != source_of(wanted) {
+        } else if volume.parents.first().map(|parent| parent.snapshot) != source_of(wanted)
+            || (wanted.source.is_none() && volume.labels.contains_key(SOURCE_LABEL))
+        {
             "it was made of something else".to_owned()
         } else if volume.limits != wanted.limits {
             "its limits are others".to_owned()
@@ -178,9 +228,22 @@ impl Calls {
         if let Some(volume) = number.map(VolumeId) {
             let _turn = self.turns.volume(volume.0).await;
             self.end_reclaim(volume).await?;
+            let leftovers = crate::node::safety_snapshots(&self.meta, volume).await?;
             let request = meta::DeleteVolumeRequest { volume: Some(by_id(volume)), ..Default::default() };
-            match self.meta.delete_volume(request).await {
+            let mut deleted = self.meta.delete_volume(request.clone()).await;
+            // Background flattening may have attached it in between.
+            if deleted.as_ref().is_err_and(|error| error.code() == Code::FailedPrecondition) {
+                self.end_reclaim(volume).await?;
+                deleted = self.meta.delete_volume(request).await;
+            }
+            match deleted {
                 Err(error) if !error.is_not_found() => return Err(error.into()),
+                // A node plugin that was killed during a resize or repair left them, and they would keep the data for ever.
+                Ok(reply) if reply.trashed.is_none() => {
+                    for snapshot in leftovers {
+                        crate::node::delete_safety_snapshot(&self.meta, snapshot.id).await?;
+                    }
+                }
                 _ => {}
             }
         }
@@ -245,13 +308,15 @@ impl Calls {
         if request.volume_capabilities.is_empty() {
             return Err(crate::capability::CapabilityError::Missing.into());
         }
-        self.volume(self.handles.volume(volume).await?).await?;
+        let volume = self.volume(self.handles.volume(volume).await?).await?;
         let refused = |message: String| csi::ValidateVolumeCapabilitiesResponse { confirmed: None, message };
-        if let Err(error) = Capability::parse_all(&request.volume_capabilities) {
-            return Ok(refused(error.to_string()));
-        }
-        let parameters = Parameters::parse(&request.parameters);
-        if let Err(error) = parameters.and_then(|_| Changes::parse(&request.mutable_parameters)) {
+        let check = || -> Outcome<u32> {
+            let capabilities = Capability::parse_all(&request.volume_capabilities)?;
+            let parameters = Parameters::parse(&request.parameters)?;
+            Changes::parse(&request.mutable_parameters)?;
+            Ok(sectors::choose(parameters.sector_size, Some(volume.sector_bytes()), &capabilities)?)
+        };
+        if let Err(error) = check() {
             return Ok(refused(error.to_string()));
         }
         let confirmed = csi::validate_volume_capabilities_response::Confirmed {
@@ -306,7 +371,8 @@ impl Calls {
         let wanted = Parameters::parse(&request.parameters)?;
         for capability in &request.volume_capabilities {
             // For what cannot be had there is no room.
-            if Capability::parse(Some(capability)).is_err() {
+            let parsed = Capability::parse(Some(capability));
+            if !parsed.is_ok_and(|capability| sectors::choose(wanted.sector_size, None, &[capability]).is_ok()) {
                 return Ok(csi::GetCapacityResponse::default());
             }
         }
@@ -340,6 +406,15 @@ impl Calls {
         if size > volume.size {
             let request = meta::ResizeVolumeRequest { mutation: None, volume: Some(by_id(id)), size };
             volume = self.meta.resize_volume(request).await?.volume.ok_or(CsiError::Unreadable("volume"))?;
+        }
+        if let Some(change) = restore_size::relabel(&volume, bounds.required) {
+            match self.meta.change_volume(meta::ChangeVolumeRequest { volume: Some(by_id(id)), ..change }).await {
+                // It has the most labels already. Its snapshots then report an inferred size.
+                Err(error) if error.code() == Code::InvalidArgument => {
+                    tracing::warn!(%error, "requested size not recorded")
+                }
+                changed => drop(changed?),
+            }
         }
         // A raw device that is not attached has nothing to be told; one that is learns it from the node too.
         let node_expansion_required =
@@ -406,10 +481,11 @@ fn source_of(wanted: &meta::CreateVolumeRequest) -> Option<u64> {
 }
 
 pub(super) fn shown(scope: &HandleScope, volume: &meta::Volume) -> csi::Volume {
+    let pool = ("pool".to_owned(), volume.pool_name.clone());
     csi::Volume {
         capacity_bytes: signed(volume.size),
         volume_id: scope.volume(volume.id).to_string(),
-        volume_context: [("pool".to_owned(), volume.pool_name.clone())].into(),
+        volume_context: [pool].into_iter().chain(consistency::context_entry(volume)).collect(),
         content_source: None,
         // Everywhere.
         accessible_topology: Vec::new(),

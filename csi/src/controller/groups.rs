@@ -14,12 +14,13 @@ use cairn_types::id::mix;
 use tonic::{Request, Response, Status};
 
 use super::calls::{Calls, Outcome};
+use super::consistency::{self, Noted};
 use super::snapshots::{at, of_volume, shown};
-use super::{ControllerService, forward};
+use super::{ControllerService, forward, restore_size};
 use crate::call;
 use crate::error::CsiError;
 use crate::fields::{checked_name, present};
-use crate::parameters::Parameters;
+use crate::parameters::SnapshotParameters;
 
 /// The longest name that the metadata service takes for a group.
 const NAME: usize = 100;
@@ -56,7 +57,7 @@ impl GroupController for GroupService {
         &self,
         request: Request<CreateVolumeGroupSnapshotRequest>,
     ) -> Result<Response<CreateVolumeGroupSnapshotResponse>, Status> {
-        forward!(self, request, create_group, name)
+        forward!(self, request, create_group, name).map(Noted::respond)
     }
 
     async fn delete_volume_group_snapshot(
@@ -78,24 +79,44 @@ impl Calls {
     async fn create_group(
         &self,
         request: CreateVolumeGroupSnapshotRequest,
-    ) -> Outcome<CreateVolumeGroupSnapshotResponse> {
+    ) -> Outcome<Noted<CreateVolumeGroupSnapshotResponse>> {
         let name = checked_name(&request.name)?;
         if request.source_volume_ids.is_empty() {
             return Err(CsiError::Missing("source_volume_ids"));
         }
-        Parameters::check_snapshot(&request.parameters)?;
+        let SnapshotParameters { skip_freeze } =
+            SnapshotParameters::parse("VolumeGroupSnapshotClass", &request.parameters)?;
         let ids = self.handles.volumes("source_volume_ids", &request.source_volume_ids).await?;
         let name = fitting(name);
         let _turn = self.turns.take(&format!("group {name}")).await;
+        let sources = self.sources(&ids).await?;
+        if let Err(error) = self.flatten_at_limit(&sources).await
+            && !self.group_exists(&name).await?
+        {
+            return Err(error);
+        }
         let volumes = ids.iter().copied().map(of_volume).collect();
-        let request = meta::CreateSnapshotGroupRequest { name, volumes, ..Default::default() };
-        let mut taken = self.meta.create_snapshot_group(request.clone()).await;
-        if self.cleared_the_way(taken.as_ref().err(), &ids).await? {
-            taken = self.meta.create_snapshot_group(request).await;
+        let labels = restore_size::snapshot_labels(&sources);
+        let group = Some(meta::CreateSnapshotGroupRequest { name, volumes, labels, ..Default::default() });
+        let request = meta::CreateSnapshotGroupV2Request { group, skip_freeze, ..Default::default() };
+        let mut taken = self.meta.create_snapshot_group_v2(request.clone()).await;
+        if self.cleared_the_way(taken.as_ref().err(), &sources).await? {
+            taken = self.meta.create_snapshot_group_v2(request).await;
         }
         let group = taken?.group.ok_or(CsiError::Unreadable("group of snapshots"))?;
         tracing::info!(group = group.id, snapshots = group.snapshots.len(), "taken");
-        Ok(CreateVolumeGroupSnapshotResponse { group_snapshot: Some(whole(&self.handles.scope().await?, &group)) })
+        group.snapshots.iter().for_each(consistency::log);
+        let group_snapshot = Some(whole(&self.handles.scope().await?, &group));
+        let reason = consistency::group_reason(&group.snapshots);
+        Ok(Noted { reply: CreateVolumeGroupSnapshotResponse { group_snapshot }, reason })
+    }
+
+    async fn group_exists(&self, name: &str) -> Outcome<bool> {
+        let group = Some(meta::SnapshotGroupRef { by: Some(meta::snapshot_group_ref::By::Name(name.to_owned())) });
+        match self.meta.get_snapshot_group(meta::GetSnapshotGroupRequest { group }).await {
+            Err(error) if error.is_not_found() => Ok(false),
+            found => Ok(found.map(|_| true)?),
+        }
     }
 
     async fn delete_group(

@@ -2,12 +2,17 @@
 //! be repeated, at any time and by any instance.
 
 mod calls;
+mod consistency;
+mod depth;
 mod fences;
+mod flatten;
 mod groups;
 mod moves;
 mod passes;
 mod pools;
 mod reclaim;
+mod restore_size;
+mod sectors;
 mod snapshots;
 mod volume_groups;
 
@@ -28,17 +33,21 @@ use cairn_proto::csi::{
 use tonic::{Request, Response, Status};
 
 pub(crate) use calls::signed;
+pub(crate) use depth::DepthError;
 pub(crate) use fences::FenceService;
 pub(crate) use groups::GroupService;
 pub(crate) use moves::MoveError;
 pub(crate) use pools::PoolError;
 pub(crate) use reclaim::ReclaimError;
+pub(crate) use sectors::SectorError;
 pub(crate) use snapshots::find as find_snapshot;
 
 use crate::call;
 use crate::handles::Handles;
 use crate::turns::Turns;
 use calls::Calls;
+use consistency::Noted;
+use flatten::FlattenQueue;
 use passes::Passes;
 
 /// Serves `csi.v1.Controller`.
@@ -47,16 +56,23 @@ pub(crate) struct ControllerService {
     meta: MetaClient,
     turns: Turns,
     passes: Passes,
+    flatten_queue: FlattenQueue,
 }
 
 impl ControllerService {
     pub(crate) fn new(meta: MetaClient) -> Self {
-        Self { meta, turns: Turns::default(), passes: Passes::default() }
+        Self { meta, turns: Turns::default(), passes: Passes::default(), flatten_queue: FlattenQueue::default() }
     }
 
     fn calls(&self, request_id: &str) -> Calls {
         let meta = self.meta.with_request_id(request_id);
-        Calls { handles: Handles::new(meta.clone()), meta, turns: self.turns.clone(), passes: self.passes.clone() }
+        Calls {
+            handles: Handles::new(meta.clone()),
+            meta,
+            turns: self.turns.clone(),
+            passes: self.passes.clone(),
+            flatten_queue: self.flatten_queue.clone(),
+        }
     }
 }
 
@@ -162,7 +178,7 @@ impl Controller for ControllerService {
         &self,
         request: Request<CreateSnapshotRequest>,
     ) -> Result<Response<CreateSnapshotResponse>, Status> {
-        forward!(self, request, create_snapshot, name)
+        forward!(self, request, create_snapshot, name).map(Noted::respond)
     }
 
     async fn delete_snapshot(
@@ -176,7 +192,7 @@ impl Controller for ControllerService {
         &self,
         request: Request<ListSnapshotsRequest>,
     ) -> Result<Response<ListSnapshotsResponse>, Status> {
-        forward!(self, request, list_snapshots, starting_token)
+        forward!(self, request, list_snapshots, starting_token).map(Noted::respond)
     }
 
     async fn get_snapshot(

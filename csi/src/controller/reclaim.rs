@@ -9,7 +9,7 @@ use cairn_client::{AttachError, Claim, Holding, IoError, Options, Volume, Volume
 use cairn_meta_client::MetaError;
 use cairn_proto::csi_addons::reclaimspace::reclaim_space_controller_server::ReclaimSpaceController;
 use cairn_proto::csi_addons::reclaimspace::{ControllerReclaimSpaceRequest, ControllerReclaimSpaceResponse};
-use cairn_proto::meta;
+use cairn_proto::{FLATTEN_DEPTH, meta};
 use cairn_transfer::TransferError;
 use cairn_types::handle::Handle;
 use cairn_types::volume::AttachMode;
@@ -156,12 +156,12 @@ impl Calls {
     }
 
     /// A snapshot waits for whoever holds its volume, and in vain for a driver that was killed while it gave zeros back.
-    /// Returns whether that may be why none was taken: nothing is in the way any more then.
-    pub(super) async fn cleared_the_way(&self, error: Option<&MetaError>, volumes: &[VolumeId]) -> Outcome<bool> {
+    /// The start or the end of background flattening aborts a snapshot too. Returns whether a second attempt is worthwhile.
+    pub(super) async fn cleared_the_way(&self, error: Option<&MetaError>, volumes: &[meta::Volume]) -> Outcome<bool> {
         let mut cleared = false;
         if error.is_some_and(|error| error.code() == Code::Aborted) {
             for volume in volumes {
-                cleared |= self.end_reclaim(*volume).await?;
+                cleared |= self.end_reclaim(VolumeId(volume.id)).await? || volume.parents.len() >= FLATTEN_DEPTH;
             }
         }
         Ok(cleared)

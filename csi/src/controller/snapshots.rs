@@ -9,11 +9,13 @@ use cairn_types::{SnapId, VolumeId};
 use tonic::Code;
 
 use super::calls::{Calls, Outcome, signed};
+use super::consistency::{self, Noted};
+use super::restore_size;
 use crate::capacity::CapacityError;
 use crate::error::CsiError;
 use crate::fields::{checked_name, present};
 use crate::handles::Handles;
-use crate::parameters::Parameters;
+use crate::parameters::SnapshotParameters;
 
 const FOREIGN_SNAPSHOT_REMEDY: &str = "nothing was deleted, and the data may still exist in that cluster; to remove only the \
     VolumeSnapshotContent, set its deletionPolicy to Retain and delete it";
@@ -33,6 +35,7 @@ impl Calls {
         &self,
         name: &str,
         source: Option<&csi::VolumeContentSource>,
+        skip_freeze: bool,
     ) -> Outcome<Option<meta::Snapshot>> {
         match source.map(|source| &source.r#type) {
             None => Ok(None),
@@ -43,7 +46,7 @@ impl Calls {
             }
             Some(Some(Source::Volume(VolumeSource { volume_id }))) => {
                 let text = present("volume_content_source.volume.volume_id", volume_id)?;
-                Ok(Some(self.take(&passing_name(name), self.handles.volume(text).await?).await?))
+                Ok(Some(self.take(&passing_name(name), self.handles.volume(text).await?, skip_freeze).await?))
             }
         }
     }
@@ -58,22 +61,50 @@ impl Calls {
         Ok(())
     }
 
-    async fn take(&self, name: &str, volume: VolumeId) -> Outcome<meta::Snapshot> {
-        let request = meta::CreateSnapshotRequest {
+    /// The volumes of a snapshot or group that exist. A repeated call succeeds although its sources are gone, so the
+    /// metadata service decides about the missing ones.
+    pub(super) async fn sources(&self, ids: &[VolumeId]) -> Outcome<Vec<meta::Volume>> {
+        let mut volumes = Vec::with_capacity(ids.len());
+        for id in ids {
+            match self.meta.volume(*id).await {
+                Err(error) if error.is_not_found() => {}
+                found => volumes.push(found?),
+            }
+        }
+        Ok(volumes)
+    }
+
+    async fn exists(&self, name: &str) -> Outcome<bool> {
+        let snapshot = Some(meta::SnapshotRef { by: Some(meta::snapshot_ref::By::Name(name.to_owned())) });
+        match self.meta.get_snapshot(meta::GetSnapshotRequest { snapshot }).await {
+            Err(error) if error.is_not_found() => Ok(false),
+            found => Ok(found.map(|_| true)?),
+        }
+    }
+
+    async fn take(&self, name: &str, volume: VolumeId, skip_freeze: bool) -> Outcome<meta::Snapshot> {
+        let sources = self.sources(&[volume]).await?;
+        if let Err(error) = self.flatten_at_limit(&sources).await
+            && !self.exists(name).await?
+        {
+            return Err(error);
+        }
+        let snapshot = Some(meta::CreateSnapshotRequest {
             mutation: None,
             name: name.to_owned(),
             volume: Some(of_volume(volume)),
-            labels: Default::default(),
-        };
-        let mut taken = self.meta.create_snapshot(request.clone()).await;
-        if self.cleared_the_way(taken.as_ref().err(), &[volume]).await? {
-            taken = self.meta.create_snapshot(request).await;
+            labels: restore_size::snapshot_labels(&sources),
+        });
+        let request = meta::CreateSnapshotV2Request { snapshot, skip_freeze, ..Default::default() };
+        let mut taken = self.meta.create_snapshot_v2(request.clone()).await;
+        if self.cleared_the_way(taken.as_ref().err(), &sources).await? {
+            taken = self.meta.create_snapshot_v2(request).await;
         }
         let reply = taken.map_err(|error| match error.is_not_found() {
             true => self.handles.no_volume(volume),
             false => error.into(),
         })?;
-        reply.snapshot.ok_or(CsiError::Unreadable("snapshot"))
+        reply.snapshot.ok_or(CsiError::Unreadable("snapshot")).inspect(consistency::log)
     }
 
     async fn snapshot(&self, text: &str) -> Outcome<meta::Snapshot> {
@@ -83,15 +114,16 @@ impl Calls {
     pub(super) async fn create_snapshot(
         &self,
         request: csi::CreateSnapshotRequest,
-    ) -> Outcome<csi::CreateSnapshotResponse> {
+    ) -> Outcome<Noted<csi::CreateSnapshotResponse>> {
         let name = checked_name(&request.name)?;
         let volume = present("source_volume_id", &request.source_volume_id)?;
-        Parameters::check_snapshot(&request.parameters)?;
+        let parameters = SnapshotParameters::parse("VolumeSnapshotClass", &request.parameters)?;
         let volume = self.handles.volume(volume).await?;
         let _turn = self.turns.take(&format!("snapshot {name}")).await;
-        let snapshot = self.take(name, volume).await?;
+        let snapshot = self.take(name, volume, parameters.skip_freeze).await?;
         tracing::info!(snapshot = snapshot.id, volume = volume.0, "taken");
-        Ok(csi::CreateSnapshotResponse { snapshot: Some(shown(&self.handles.scope().await?, &snapshot)) })
+        let reply = csi::CreateSnapshotResponse { snapshot: Some(shown(&self.handles.scope().await?, &snapshot)) };
+        Ok(Noted { reply, reason: consistency::reason(&snapshot) })
     }
 
     pub(super) async fn delete_snapshot(
@@ -132,7 +164,7 @@ impl Calls {
     pub(super) async fn list_snapshots(
         &self,
         request: csi::ListSnapshotsRequest,
-    ) -> Outcome<csi::ListSnapshotsResponse> {
+    ) -> Outcome<Noted<csi::ListSnapshotsResponse>> {
         let page_size = u32::try_from(request.max_entries)
             .map_err(|_| CsiError::Capacity(CapacityError::Negative(request.max_entries.into())))?;
         let source = self.handles.number(&request.source_volume_id).await?;
@@ -143,10 +175,11 @@ impl Calls {
                 Err(error) => return Err(error),
             };
             let found = found.filter(|snapshot| request.source_volume_id.is_empty() || source == Some(snapshot.volume));
-            return self.page(found.as_slice(), String::new()).await;
+            let reason = found.as_ref().and_then(consistency::reason);
+            return Ok(Noted { reply: self.page(found.as_slice(), String::new()).await?, reason });
         }
         if source.is_none() && !request.source_volume_id.is_empty() {
-            return Ok(csi::ListSnapshotsResponse::default());
+            return Ok(Noted { reply: csi::ListSnapshotsResponse::default(), reason: None });
         }
         let volume = source.map(VolumeId).map(of_volume);
         let page_token = request.starting_token.clone();
@@ -157,7 +190,7 @@ impl Calls {
             }
             _ => error.into(),
         })?;
-        self.page(&reply.snapshots, reply.next_page_token).await
+        Ok(Noted { reply: self.page(&reply.snapshots, reply.next_page_token).await?, reason: None })
     }
 
     /// Lists the snapshots that are ready.
@@ -188,7 +221,7 @@ fn passing_name(clone: &str) -> String {
 
 pub(super) fn shown(scope: &HandleScope, snapshot: &meta::Snapshot) -> csi::Snapshot {
     csi::Snapshot {
-        size_bytes: signed(snapshot.size),
+        size_bytes: signed(restore_size::of_snapshot(snapshot)),
         snapshot_id: scope.snapshot(snapshot.id).to_string(),
         source_volume_id: scope.volume(snapshot.volume).to_string(),
         creation_time: Some(at(snapshot.created_at_s)),

@@ -51,7 +51,7 @@ async fn the_driver_says_what_it_can_besides() {
 }
 
 /// Acknowledges every map at once, as OSDs do, for as long as it is polled.
-async fn acknowledge(client: &MetaClient, osds: &[(u32, u64)]) {
+pub(super) async fn acknowledge(client: &MetaClient, osds: &[(u32, u64)]) {
     let mut maps = client.watch_map();
     while maps.changed().await.is_ok() {
         let acked_epoch = maps.borrow_and_update().epoch.0;
@@ -62,7 +62,7 @@ async fn acknowledge(client: &MetaClient, osds: &[(u32, u64)]) {
     }
 }
 
-async fn attach(
+pub(super) async fn attach(
     client: &MetaClient,
     volume: &str,
     node: &str,

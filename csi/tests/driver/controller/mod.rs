@@ -2,6 +2,7 @@
 
 mod addons;
 pub(crate) mod cluster;
+mod copies;
 mod handles;
 mod topology;
 

@@ -27,10 +27,16 @@ impl Driver {
             attach: dir.join("attach.sock"),
             registration_dir: (mode != Mode::Controller).then(|| dir.join("plugins_registry")),
             mode,
+            trim_interval: Duration::ZERO,
         };
         let (stop, endpoint) = (CancellationToken::new(), config.endpoint.clone());
         let task = tokio::spawn(cairn_csi::run(config, stop.clone()));
         Self { channel: dial(endpoint).await, stop, task }
+    }
+
+    /// Tells the driver to stop, without waiting for it.
+    pub(crate) fn begin_stop(&self) {
+        self.stop.cancel();
     }
 
     pub(crate) async fn stop(self) {
