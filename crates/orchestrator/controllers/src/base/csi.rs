@@ -24,6 +24,8 @@ use tonic::{Code, Request, Response, Status};
 const DEADLINE: Duration = Duration::from_secs(30);
 /// The metadata key under which a request id travels between services.
 const REQUEST_ID: &str = "x-request-id";
+/// The response metadata in which Cairn's driver says why a snapshot is only crash-consistent.
+const CRASH_CONSISTENT: &str = "cairn-crash-consistent-bin";
 /// The name of our driver where we have none. No class or volume can name it, so that all are left to their drivers' sidecars.
 pub(crate) const NO_DRIVER: &str = "";
 
@@ -53,6 +55,14 @@ impl CsiError {
             Code::Cancelled | Code::DeadlineExceeded | Code::Unavailable | Code::ResourceExhausted | Code::Aborted
         )
     }
+}
+
+/// A snapshot, or a group of them, as the driver returned it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Taken<T> {
+    pub(crate) snapshot: T,
+    /// Why the filesystem could not be frozen.
+    pub(crate) freeze_error: Option<String>,
 }
 
 /// What a driver says of itself.
@@ -198,10 +208,14 @@ impl Csi {
     }
 
     /// Takes a snapshot, or finds the one that an earlier call took under the same name.
-    pub(crate) async fn take_snapshot(&self, wanted: csi::CreateSnapshotRequest) -> Result<csi::Snapshot, CsiError> {
+    pub(crate) async fn take_snapshot(
+        &self,
+        wanted: csi::CreateSnapshotRequest,
+    ) -> Result<Taken<csi::Snapshot>, CsiError> {
         let mut controller = self.controller();
-        let reply = finish("CreateSnapshot", controller.create_snapshot(request(wanted))).await?;
-        reply.snapshot.ok_or(CsiError {
+        let reply = respond("CreateSnapshot", controller.create_snapshot(request(wanted))).await?;
+        let freeze_error = freeze_error(&reply);
+        reply.into_inner().snapshot.map(|snapshot| Taken { snapshot, freeze_error }).ok_or(CsiError {
             call: "CreateSnapshot",
             code: Code::Internal,
             message: "the CSI driver took a snapshot and did not say which".to_owned(),
@@ -209,21 +223,24 @@ impl Csi {
     }
 
     /// The snapshot with this id, if there is one.
-    pub(crate) async fn find_snapshot(&self, snapshot_id: &str) -> Result<Option<csi::Snapshot>, CsiError> {
+    pub(crate) async fn find_snapshot(&self, snapshot_id: &str) -> Result<Option<Taken<csi::Snapshot>>, CsiError> {
         let wanted = csi::ListSnapshotsRequest { snapshot_id: snapshot_id.to_owned(), ..Default::default() };
         let mut controller = self.controller();
-        let found = finish("ListSnapshots", controller.list_snapshots(request(wanted))).await?;
-        Ok(found.entries.into_iter().find_map(|entry| entry.snapshot))
+        let found = respond("ListSnapshots", controller.list_snapshots(request(wanted))).await?;
+        let freeze_error = freeze_error(&found);
+        let snapshot = found.into_inner().entries.into_iter().find_map(|entry| entry.snapshot);
+        Ok(snapshot.map(|snapshot| Taken { snapshot, freeze_error }))
     }
 
     /// Takes snapshots of several volumes at one moment, or finds those that an earlier call took under the same name.
     pub(crate) async fn take_group(
         &self,
         wanted: csi::CreateVolumeGroupSnapshotRequest,
-    ) -> Result<csi::VolumeGroupSnapshot, CsiError> {
+    ) -> Result<Taken<csi::VolumeGroupSnapshot>, CsiError> {
         let mut groups = GroupControllerClient::new(self.channel.clone());
-        let reply = finish("CreateVolumeGroupSnapshot", groups.create_volume_group_snapshot(request(wanted))).await?;
-        Ok(reply.group_snapshot.unwrap_or_default())
+        let reply = respond("CreateVolumeGroupSnapshot", groups.create_volume_group_snapshot(request(wanted))).await?;
+        let freeze_error = freeze_error(&reply);
+        Ok(Taken { snapshot: reply.into_inner().group_snapshot.unwrap_or_default(), freeze_error })
     }
 
     pub(crate) async fn find_group(
@@ -265,8 +282,20 @@ async fn finish<M>(
     call: &'static str,
     reply: impl Future<Output = Result<Response<M>, Status>>,
 ) -> Result<M, CsiError> {
+    respond(call, reply).await.map(Response::into_inner)
+}
+
+fn freeze_error<M>(response: &Response<M>) -> Option<String> {
+    let bytes = response.metadata().get_bin(CRASH_CONSISTENT)?.to_bytes().ok()?;
+    Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+async fn respond<M>(
+    call: &'static str,
+    reply: impl Future<Output = Result<Response<M>, Status>>,
+) -> Result<Response<M>, CsiError> {
     match tokio::time::timeout(DEADLINE, reply).await {
-        Ok(Ok(reply)) => Ok(reply.into_inner()),
+        Ok(Ok(reply)) => Ok(reply),
         Ok(Err(status)) => Err(CsiError::of(call, &status)),
         Err(_) => Err(CsiError {
             call,

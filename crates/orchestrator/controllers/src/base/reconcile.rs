@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cairn_events::{Heartbeat, Recorder, Severity, reference};
 use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::{Patch, PatchParams};
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
@@ -81,7 +82,11 @@ impl Context {
     where
         K: Resource<DynamicType = ()>,
     {
-        let about = reference(about);
+        self.say_about(&reference(about), severity, reason, message).await;
+    }
+
+    /// The same for an object that has no Rust type.
+    pub(crate) async fn say_about(&self, about: &ObjectReference, severity: Severity, reason: &str, message: &str) {
         let cause = format!("{reason}: {message}");
         {
             let mut said = self.said.lock().expect("nothing panics while it holds what was said");
@@ -93,7 +98,7 @@ impl Context {
             }
             said.insert(object, (cause, now));
         }
-        self.recorder.record(&about, severity, reason, message).await;
+        self.recorder.record(about, severity, reason, message).await;
     }
 
     /// The kind's interface in one namespace.

@@ -10,6 +10,7 @@
 mod access;
 pub(crate) mod attach;
 pub(crate) mod claim;
+mod consistency;
 pub(crate) mod ephemeral;
 pub(crate) mod group;
 mod matching;

@@ -14,6 +14,7 @@ use tokio::net::UnixListener;
 use tokio::task::JoinHandle;
 use tokio_stream::wrappers::UnixListenerStream;
 use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 pub(crate) const NAME: &str = "test.cairn.dev";
@@ -38,6 +39,8 @@ pub(crate) struct Driver {
     /// How many volumes and snapshots there have been: no id is given twice.
     made: AtomicU32,
     taken: AtomicU32,
+    /// While set, snapshots and clones are reported as crash-consistent for this reason.
+    pub(crate) freeze_error: Mutex<Option<String>>,
 }
 
 impl Driver {
@@ -57,6 +60,21 @@ impl Driver {
         };
         let known = snapshots.entry(name.to_owned()).and_modify(|known| known.ready_to_use = true);
         Some(known.or_insert_with(taken).clone())
+    }
+
+    /// Changes the size that every snapshot reports.
+    pub(crate) fn set_snapshot_sizes(&self, size_bytes: i64) {
+        self.snapshots.lock().unwrap().values_mut().for_each(|snapshot| snapshot.size_bytes = size_bytes);
+    }
+
+    fn with_freeze_error<M>(&self, message: M) -> Response<M> {
+        let mut response = Response::new(message);
+        if let Some(error) = self.freeze_error.lock().unwrap().as_ref() {
+            response
+                .metadata_mut()
+                .insert_bin("cairn-crash-consistent-bin", MetadataValue::from_bytes(error.as_bytes()));
+        }
+        response
     }
 
     /// By the name that was asked for.
@@ -114,7 +132,11 @@ impl Controller for Driver {
         let content_source = request.volume_content_source;
         let source = content_source.clone().and_then(|source| source.r#type);
         volumes.entry(id.clone()).or_insert(Volume { name: request.name, size, parameters, nodes: vec![], source });
-        let volume = csi::Volume { volume_id: id, capacity_bytes: size, content_source, ..Default::default() };
+        let freeze_error = self.freeze_error.lock().unwrap().clone().filter(|_| content_source.is_some());
+        let volume_context =
+            freeze_error.map(|error| ("csi.cairn.dev/crash-consistent".to_owned(), error)).into_iter().collect();
+        let volume =
+            csi::Volume { volume_id: id, capacity_bytes: size, content_source, volume_context, ..Default::default() };
         Ok(Response::new(csi::CreateVolumeResponse { volume: Some(volume) }))
     }
 
@@ -210,7 +232,7 @@ impl Controller for Driver {
         let request = request.into_inner();
         let snapshot = self.take(&request.name, &request.source_volume_id);
         let snapshot = Some(snapshot.ok_or_else(|| Status::not_found("no such volume"))?);
-        Ok(Response::new(csi::CreateSnapshotResponse { snapshot }))
+        Ok(self.with_freeze_error(csi::CreateSnapshotResponse { snapshot }))
     }
 
     async fn delete_snapshot(
@@ -226,7 +248,7 @@ impl Controller for Driver {
         let id = request.into_inner().snapshot_id;
         let found = self.snapshots().into_values().filter(|snapshot| snapshot.snapshot_id == id);
         let entries = found.map(|snapshot| csi::list_snapshots_response::Entry { snapshot: Some(snapshot) }).collect();
-        Ok(Response::new(csi::ListSnapshotsResponse { entries, next_token: String::new() }))
+        Ok(self.with_freeze_error(csi::ListSnapshotsResponse { entries, next_token: String::new() }))
     }
 
     async fn get_snapshot(&self, _: Request<csi::GetSnapshotRequest>) -> Reply<csi::GetSnapshotResponse> {
@@ -273,7 +295,7 @@ impl GroupController for Driver {
         let csi::CreateVolumeGroupSnapshotRequest { name, source_volume_ids, .. } = request.into_inner();
         let taken: Option<_> = source_volume_ids.iter().map(|id| self.take(&format!("{name}/{id}"), id)).collect();
         let group_snapshot = Some(group(name, taken.ok_or_else(|| Status::not_found("no such volume"))?));
-        Ok(Response::new(csi::CreateVolumeGroupSnapshotResponse { group_snapshot }))
+        Ok(self.with_freeze_error(csi::CreateVolumeGroupSnapshotResponse { group_snapshot }))
     }
 
     async fn get_volume_group_snapshot(

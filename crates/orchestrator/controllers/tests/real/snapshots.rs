@@ -128,3 +128,44 @@ async fn a_snapshot_that_was_there_is_bound_and_kept() {
     assert_eq!(cluster.driver.snapshots().len(), 1, "the policy keeps it");
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn crash_consistent_copies_get_an_event_and_the_driver_may_lower_a_restore_size() {
+    let cluster = Cluster::start().await;
+    *cluster.driver.freeze_error.lock().unwrap() = Some("the flush took over 4 s".to_owned());
+    create(&cluster.all::<StorageClass>(), class("block", json!({}))).await;
+    let classes: Api<DynamicObject> = Api::all_with(cluster.client.clone(), &kind("VolumeSnapshotClass"));
+    make(
+        &classes,
+        "VolumeSnapshotClass",
+        json!({"metadata": {"name": "snap"}, "driver": NAME, "deletionPolicy": "Delete"}),
+    )
+    .await;
+    let claims = cluster.within::<PersistentVolumeClaim>("default");
+    create(&claims, claim("data", Some("block"), "1000001536")).await;
+    bound(&cluster, "data").await;
+    let spec = json!({"volumeSnapshotClassName": "snap", "source": {"persistentVolumeClaimName": "data"}});
+    make(&snapshots(&cluster), "VolumeSnapshot", json!({"metadata": {"name": "s"}, "spec": spec})).await;
+    assert_eq!(ready(&cluster, "s").await["restoreSize"], "976564Ki");
+
+    // Members of a group are bound like this.
+    let content = json!({"metadata": {"name": "old"}, "spec": {"driver": NAME, "deletionPolicy": "Retain",
+        "source": {"snapshotHandle": "snap-1"}, "volumeSnapshotRef": {"name": "member", "namespace": "default"}}});
+    make(&contents(&cluster), "VolumeSnapshotContent", content).await;
+    let member = json!({"metadata": {"name": "member"}, "spec": {"source": {"volumeSnapshotContentName": "old"}}});
+    make(&snapshots(&cluster), "VolumeSnapshot", member).await;
+    create(&claims, copy("clone", "2G", json!({"kind": "PersistentVolumeClaim", "name": "data"}))).await;
+    for name in ["s", "member", "clone"] {
+        let (message, _) = cluster.event(name, "CrashConsistent").await;
+        assert!(message.contains("crash-consistent") && message.contains("the flush took over 4 s"), "{message}");
+    }
+
+    cluster.driver.set_snapshot_sizes(1_000_000_000);
+    let source = json!({"apiGroup": GROUP, "kind": "VolumeSnapshot", "name": "s"});
+    create(&claims, copy("restored", "1G", source.clone())).await;
+    bound(&cluster, "restored").await;
+    create(&claims, copy("small", "999M", source)).await;
+    let (message, _) = cluster.event("small", "ProvisioningFailed").await;
+    assert!(message.contains("999000000 is less than the size 1000000000"), "{message}");
+    cluster.stop().await;
+}

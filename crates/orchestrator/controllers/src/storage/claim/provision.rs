@@ -21,6 +21,7 @@ use super::{attributes, class, source};
 use crate::base::csi::{CsiError, Driver};
 use crate::base::reconcile::{Context, Obstacle, patch};
 use crate::storage::access::{Shape, is_block};
+use crate::storage::consistency::{self, CRASH_CONSISTENT};
 use crate::storage::matching::requested;
 use crate::storage::quantity;
 use crate::storage::volume::names::{PROTECTION, PROVISIONED_BY, PROVISIONER_FINALIZER};
@@ -37,8 +38,7 @@ pub(crate) async fn provision(
     class: &StorageClass,
 ) -> Result<PersistentVolume, Obstacle> {
     let driver = context.csi.driver().await?;
-    let filled =
-        wanted(claim, class, driver).and_then(|wanted| source::fill(&context.world, claim, class, driver, wanted));
+    let filled = request(context, claim, class, driver).await?;
     let result = match filled {
         Ok(mut wanted) => {
             wanted.accessibility_requirements = reach(context, claim, class, driver);
@@ -53,6 +53,9 @@ pub(crate) async fn provision(
             return Err(error.into());
         }
     };
+    if let Some(cause) = made.volume_context.get(CRASH_CONSISTENT) {
+        consistency::warn(context, &reference(claim.as_ref()), cause).await;
+    }
     let volume: PersistentVolume = serde_json::from_value(described(claim, class, &driver.name, &made))
         .expect("the manifest is written below, field by field");
     let volumes = context.cluster::<PersistentVolume>();
@@ -72,14 +75,25 @@ pub(super) async fn abandon(context: &Context, claim: &PersistentVolumeClaim) ->
     if class.provisioner != driver.name || volumes.get_opt(&name_of(claim)).await?.is_some() {
         return Ok(());
     }
-    let filled =
-        wanted(claim, class, driver).and_then(|wanted| source::fill(&context.world, claim, class, driver, wanted));
+    let filled = request(context, claim, class, driver).await?;
     let Ok(wanted) = filled else { return Ok(()) };
     match create(context, claim, wanted).await {
         Ok(made) => Ok(context.csi.delete(&made.volume_id).await?),
         Err(error) if error.is_final() || error.code == Code::ResourceExhausted => Ok(()),
         Err(error) => Err(error.into()),
     }
+}
+
+/// The request with its source, or why the claim cannot have a volume now. The outer error is the driver's.
+async fn request(
+    context: &Context,
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    driver: &Driver,
+) -> Result<Result<csi::CreateVolumeRequest, String>, CsiError> {
+    let restore_size = source::current_restore_size(context, claim, driver).await?;
+    let fill = |wanted| source::fill(&context.world, claim, class, driver, restore_size, wanted);
+    Ok(wanted(claim, class, driver).and_then(fill))
 }
 
 /// A driver that does not know of sources would hand out an empty volume for a full one.
@@ -140,14 +154,13 @@ fn wanted(
     if let Some(unknown) = parameters.keys().find(|name| name.starts_with(RESERVED) && *name != FS_TYPE) {
         return Err(format!("the parameter {unknown} is not supported; remove it from the class"));
     }
-    let limits = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.limits.as_ref());
-    let limit = limits.and_then(|limits| limits.get("storage")).and_then(quantity::bytes).unwrap_or(0);
     let too_large = |_| "the size does not fit 63 bits".to_owned();
     Ok(csi::CreateVolumeRequest {
         name: name_of(claim),
         capacity_range: Some(csi::CapacityRange {
             required_bytes: i64::try_from(requested(claim)).map_err(too_large)?,
-            limit_bytes: i64::try_from(limit).map_err(too_large)?,
+            // Like external-provisioner: `limits.storage` bounds the request, and the driver may still round up.
+            limit_bytes: 0,
         }),
         volume_capabilities: shape(claim, class).all(driver.fine_modes),
         parameters: parameters.into_iter().filter(|(name, _)| !name.starts_with(RESERVED)).collect(),
@@ -269,7 +282,8 @@ mod tests {
     fn claim() -> Arc<PersistentVolumeClaim> {
         object(json!({
             "metadata": {"name": "data", "namespace": "ns", "uid": "1234"},
-            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
+            "spec": {"accessModes": ["ReadWriteOnce"],
+                "resources": {"requests": {"storage": "1Gi"}, "limits": {"storage": "1Gi"}}},
         }))
     }
 
@@ -283,7 +297,7 @@ mod tests {
         let class = class(json!({"pool": "p", "csi.storage.k8s.io/fstype": "xfs"}));
         let wanted = wanted(&claim(), &class, &Driver::default()).unwrap();
         assert_eq!(wanted.name, "pvc-1234");
-        assert_eq!(wanted.capacity_range.unwrap().required_bytes, 1 << 30);
+        assert_eq!(wanted.capacity_range, Some(csi::CapacityRange { required_bytes: 1 << 30, limit_bytes: 0 }));
         assert_eq!(wanted.parameters, [("pool".to_owned(), "p".to_owned())].into());
         let Some(csi::volume_capability::AccessType::Mount(mount)) = &wanted.volume_capabilities[0].access_type else {
             panic!("a filesystem was asked for")

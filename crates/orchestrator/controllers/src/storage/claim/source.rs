@@ -12,9 +12,9 @@ use kube::ResourceExt;
 
 use super::class;
 use super::names::PROTECTION;
-use crate::base::csi::Driver;
+use crate::base::csi::{CsiError, Driver};
 use crate::base::key::Key;
-use crate::base::reconcile::has_finalizer;
+use crate::base::reconcile::{Context, has_finalizer};
 use crate::base::snapshot_kinds::{GROUP, VolumeSnapshot, VolumeSnapshotContent};
 use crate::base::world::World;
 use crate::storage::access::is_block;
@@ -118,12 +118,37 @@ pub(super) fn takers(world: &World, claim: &PersistentVolumeClaim) -> Vec<String
     snapshots.chain(clones.into_iter().map(|name| format!("PVC {name}"))).collect()
 }
 
-/// A request for a volume, with what it is to be filled with.
+fn recorded_restore_size(snapshot: &VolumeSnapshot) -> Option<u64> {
+    snapshot.status.as_ref()?.restore_size.as_ref().and_then(quantity::bytes)
+}
+
+/// The size that the driver reports now for the claim's snapshot, if the claim requests less than the recorded size.
+/// Release 0.1.0 recorded the volume's rounded size, which is more than its own claim requested.
+pub(super) async fn current_restore_size(
+    context: &Context,
+    claim: &PersistentVolumeClaim,
+    driver: &Driver,
+) -> Result<Option<u64>, CsiError> {
+    let Ok(Some(Origin::Snapshot(name))) = origin(claim) else { return Ok(None) };
+    let snapshot = context.world.snapshot(&claim.namespace().unwrap_or_default(), &name);
+    let larger = snapshot.filter(|snapshot| recorded_restore_size(snapshot) > Some(requested(claim)));
+    let content = larger.and_then(|snapshot| context.world.content(snapshot.bound_to()?));
+    let content = content.filter(|content| driver.lists_snapshots && content.spec.driver == driver.name);
+    let Some(handle) = content.as_ref().and_then(|content| content.handle()) else { return Ok(None) };
+    match context.csi.find_snapshot(handle).await {
+        Ok(found) => Ok(found.and_then(|found| u64::try_from(found.snapshot.size_bytes).ok()).filter(|size| *size > 0)),
+        Err(error) if error.is_final() => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// A request for a volume, with what it is to be filled with. `restore_size` replaces the one that a snapshot records.
 pub(super) fn fill(
     world: &World,
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     driver: &Driver,
+    restore_size: Option<u64>,
     wanted: CreateVolumeRequest,
 ) -> Result<CreateVolumeRequest, String> {
     let namespace = claim.namespace().unwrap_or_default();
@@ -147,7 +172,7 @@ pub(super) fn fill(
         Some(Origin::Snapshot(name)) => {
             let snapshot = world.snapshot(&namespace, &name);
             let content = snapshot.as_ref().and_then(|snapshot| world.content(snapshot.bound_to()?));
-            let found = restored_from(claim, class, &name, snapshot.as_deref(), content.as_deref());
+            let found = restored_from(claim, class, &name, snapshot.as_deref(), content.as_deref(), restore_size);
             ("VolumeSnapshot", name, found.map(|snapshot_id| Type::Snapshot(SnapshotSource { snapshot_id })))
         }
     };
@@ -208,6 +233,7 @@ fn restored_from(
     name: &str,
     snapshot: Option<&VolumeSnapshot>,
     content: Option<&VolumeSnapshotContent>,
+    restore_size: Option<u64>,
 ) -> Result<String, String> {
     let snapshot = snapshot.ok_or_else(|| format!("there is no VolumeSnapshot {name} in this namespace"))?;
     if snapshot.metadata.deletion_timestamp.as_ref().is_some_and(|deleted| !came_before(claim, deleted)) {
@@ -228,7 +254,7 @@ fn restored_from(
         return Err(format!("snapshot {name} is not Ready"));
     }
     let handle = content.handle().ok_or_else(|| format!("snapshot handle {name} is not available"))?;
-    let size = snapshot.status.as_ref().and_then(|status| status.restore_size.as_ref()).and_then(quantity::bytes);
+    let size = restore_size.or_else(|| recorded_restore_size(snapshot));
     let (asked, least) = (requested(claim), size.unwrap_or(0));
     if asked < least {
         return Err(format!(

@@ -78,7 +78,7 @@ fn a_snapshot_is_restored_when_it_is_ready_and_fits() {
                 "sourceVolumeMode": "Filesystem", "volumeSnapshotRef": {"namespace": "ns", "name": "s", "uid": uid}}}))
     };
     let restored = |size: &str, spec: Value, ready: bool, content: &VolumeSnapshotContent| {
-        restored_from(&claim(size, spec), &class(), "s", Some(&snapshot(ready)), Some(content))
+        restored_from(&claim(size, spec), &class(), "s", Some(&snapshot(ready)), Some(content), None)
     };
     let good = content("d", "u");
     assert_eq!(restored("2Gi", json!({}), true, &good), Ok("9".to_owned()));

@@ -10,6 +10,7 @@ use crate::base::queue::Verdict;
 use crate::base::reconcile::{
     Context, Look, Obstacle, has_finalizer, patch_status, with_finalizer, without_finalizers,
 };
+use crate::storage::consistency;
 
 const FINALIZER: &str = "groupsnapshot.storage.kubernetes.io/volumegroupsnapshotcontent-bound-protection";
 
@@ -62,7 +63,13 @@ async fn ask(context: &Context, content: &DynamicObject) -> Result<Value, Obstac
         parameters: parameters.unwrap_or_default(),
         ..Default::default()
     };
-    Ok(status(&context.csi.take_group(wanted).await?))
+    let taken = context.csi.take_group(wanted).await?;
+    if let (Some(cause), Ok(group)) =
+        (&taken.freeze_error, serde_json::from_value(spec["volumeGroupSnapshotRef"].clone()))
+    {
+        consistency::warn(context, &group, cause).await;
+    }
+    Ok(status(&taken.snapshot))
 }
 
 fn status(taken: &csi::VolumeGroupSnapshot) -> Value {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cairn_events::Severity;
+use cairn_events::{Severity, reference};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ApiResource, DeleteParams, DynamicObject, PostParams};
 use kube::{Api, ResourceExt};
@@ -13,6 +13,7 @@ use super::names::{BEING_DELETED, CONTENT_FINALIZER, FINALIZERS};
 use crate::base::queue::Verdict;
 use crate::base::reconcile::{Context, Look, Obstacle, patch, patch_status, without_finalizers};
 use crate::base::snapshot_kinds::{VolumeSnapshot, VolumeSnapshotContent};
+use crate::storage::consistency::{self, CRASH_CONSISTENT};
 
 /// What should come by a watch is looked for again after this.
 const SECOND_LOOK: Duration = Duration::from_secs(60);
@@ -38,7 +39,13 @@ pub(super) async fn take(
             patch(&snapshots, snapshot, json!({"spec": {"volumeSnapshotClassName": name}})).await?;
         }
         (Step::Make(spec), _) => make(context, snapshot, spec).await?,
-        (Step::Tell(status), _) => tell(context, &snapshots, snapshot, status).await?,
+        (Step::Tell(status), _) => {
+            let cause = content.and_then(|content| content.annotations().get(CRASH_CONSISTENT));
+            if let Some(cause) = cause.filter(|_| status["readyToUse"] == true && !snapshot.is_ready()) {
+                consistency::warn(context, &reference(snapshot), cause).await;
+            }
+            tell(context, &snapshots, snapshot, status).await?;
+        }
         (Step::Lose(name), _) => {
             if contents.get_opt(&name).await?.is_some() {
                 return Ok(Verdict::After(SOON));

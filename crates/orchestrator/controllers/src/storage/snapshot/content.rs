@@ -11,12 +11,13 @@ use kube::runtime::reflector::ObjectRef;
 use serde_json::{Value, json};
 
 use super::names::CONTENT_FINALIZER;
-use crate::base::csi::Driver;
+use crate::base::csi::{Driver, Taken};
 use crate::base::queue::Verdict;
 use crate::base::reconcile::{
     Context, Look, Obstacle, has_finalizer, patch, patch_status, with_finalizer, without_finalizers,
 };
 use crate::base::snapshot_kinds::{VolumeSnapshot, VolumeSnapshotContent};
+use crate::storage::consistency::CRASH_CONSISTENT;
 
 /// A driver that is still at work on a snapshot is asked again after this.
 const NOT_READY: Duration = Duration::from_secs(1);
@@ -168,8 +169,8 @@ async fn check(context: &Context, contents: &Api<VolumeSnapshotContent>, content
     const REASON: &str = "SnapshotContentCheckandUpdateFailed";
     let handle = content.handle().unwrap_or_default();
     if !context.csi.driver().await?.lists_snapshots {
-        let taken = csi::Snapshot { snapshot_id: handle.to_owned(), ready_to_use: true, ..csi::Snapshot::default() };
-        return tell(contents, content, &taken).await;
+        let snapshot = csi::Snapshot { snapshot_id: handle.to_owned(), ready_to_use: true, ..csi::Snapshot::default() };
+        return tell(contents, content, &Taken { snapshot, freeze_error: None }).await;
     }
     match context.csi.find_snapshot(handle).await {
         Ok(Some(found)) => tell(contents, content, &found).await,
@@ -189,7 +190,20 @@ async fn check(context: &Context, contents: &Api<VolumeSnapshotContent>, content
     }
 }
 
-async fn tell(contents: &Api<VolumeSnapshotContent>, content: &VolumeSnapshotContent, taken: &csi::Snapshot) -> Look {
+async fn tell(
+    contents: &Api<VolumeSnapshotContent>,
+    content: &VolumeSnapshotContent,
+    taken: &Taken<csi::Snapshot>,
+) -> Look {
+    let Taken { snapshot: taken, freeze_error } = taken;
+    // Before the status, so that the VolumeSnapshot finds it when it becomes ready. It may not exist yet.
+    let annotated = match freeze_error {
+        Some(cause) => {
+            Some(patch(contents, content, json!({"metadata": {"annotations": {CRASH_CONSISTENT: cause}}})).await?)
+        }
+        None => None,
+    };
+    let content = annotated.as_ref().unwrap_or(content);
     // Where the driver names no moment it is the one of its first answer.
     let known = content.status.as_ref().and_then(|status| status.creation_time);
     let now = || i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
@@ -261,7 +275,7 @@ async fn delete(context: &Context, contents: &Api<VolumeSnapshotContent>, conten
 async fn delete_unseen(context: &Context, content: &VolumeSnapshotContent) -> Result<(), crate::base::csi::CsiError> {
     let Ok(asked) = wanted(content, parameters(context, content)) else { return Ok(()) };
     match context.csi.take_snapshot(asked).await {
-        Ok(taken) => context.csi.delete_snapshot(&taken.snapshot_id).await,
+        Ok(taken) => context.csi.delete_snapshot(&taken.snapshot.snapshot_id).await,
         Err(error) if error.is_final() => Ok(()),
         Err(error) => Err(error),
     }
