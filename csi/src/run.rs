@@ -14,6 +14,7 @@ use cairn_proto::csi_addons::reclaimspace::reclaim_space_controller_server::Recl
 use cairn_proto::csi_addons::reclaimspace::reclaim_space_node_server::ReclaimSpaceNodeServer;
 use cairn_proto::csi_addons::volumegroup::controller_server::ControllerServer as VolumeGroupServer;
 use cairn_proto::registration::registration_server::RegistrationServer;
+use tokio::task::JoinSet;
 use tokio_stream::wrappers::UnixListenerStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -51,7 +52,7 @@ pub struct Config {
     /// This node's name, as `attach` registered it.
     pub node: String,
     /// `host:port` of the metadata members; for the controller half. The node half can do without: it then relies on the
-    /// controller's check of handles, and does not say what volumes take up.
+    /// controller's check of handles, takes no safety snapshots, and does not say what volumes take up.
     pub meta: Vec<String>,
     /// The socket of the node's attach daemon; for the node half.
     pub attach: PathBuf,
@@ -59,6 +60,8 @@ pub struct Config {
     pub registration_dir: Option<PathBuf>,
     /// Which halves.
     pub mode: Mode,
+    /// How often the node half trims each mounted filesystem; zero turns it off.
+    pub trim_interval: std::time::Duration,
 }
 
 /// Why the driver ended.
@@ -90,8 +93,23 @@ pub enum Error {
 /// # Errors
 /// [`Error`].
 pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
+    let (router, controller, node) = services(&config)?;
+    let stop = shutdown.child_token();
+    let mut background = JoinSet::new();
+    if let Some(controller) = controller {
+        background.spawn(controller.flatten_in_background(stop.clone()));
+    }
+    if let Some(node) = node {
+        background.spawn(node.trim_in_background(config.trim_interval, stop.clone()));
+    }
+    let served = serve_sockets(config, router, shutdown).await;
+    stop.cancel();
+    background.join_all().await;
+    served
+}
+
+async fn serve_sockets(config: Config, services: Router, shutdown: CancellationToken) -> Result<(), Error> {
     let endpoint = path_of(&config.endpoint);
-    let services = services(&config)?;
     let driver = serve(endpoint.clone(), services, shutdown.clone());
     let announced = match config.registration_dir.filter(|_| config.mode != Mode::Controller) {
         None => return driver?.await,
@@ -105,7 +123,8 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     driver.and(registration)
 }
 
-fn services(config: &Config) -> Result<Router, Error> {
+/// The gRPC services, and the halves that this process runs.
+fn services(config: &Config) -> Result<(Router, Option<ControllerService>, Option<NodeService>), Error> {
     let identity = IdentityService;
     let mut router = Server::builder()
         .concurrency_limit_per_connection(CALLS)
@@ -130,7 +149,8 @@ fn services(config: &Config) -> Result<Router, Error> {
     if let Some(node) = node.clone() {
         router = router.add_service(ReclaimSpaceNodeServer::new(node.clone())).add_service(NodeServer::new(node));
     }
-    Ok(router.add_service(FenceControllerServer::new(FenceService { controller, node })))
+    let fences = FenceService { controller: controller.clone(), node: node.clone() };
+    Ok((router.add_service(FenceControllerServer::new(fences)), controller, node))
 }
 
 /// Listens at once; the future serves until told to stop and removes the socket.

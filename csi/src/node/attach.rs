@@ -39,6 +39,11 @@ impl Attach {
         Self { socket, client: AttachDaemonClient::new(channel) }
     }
 
+    /// A path in the directory of the daemon's socket, which outlives the driver's container.
+    pub(super) fn beside_socket(&self, name: &str) -> PathBuf {
+        self.socket.with_file_name(name)
+    }
+
     /// Where this node stands, and its addresses. The daemon answers once the metadata service knows them too.
     pub(super) async fn info(&self) -> Result<InfoReply, NodeError> {
         let mut client = self.client.clone();
@@ -54,13 +59,28 @@ impl Attach {
     ) -> Result<Exported, NodeError> {
         let message = ExportRequest {
             volume: volume.0,
-            exporter: String::new(),
             read_only: mode == AttachMode::ReadOnly,
             shared: mode == AttachMode::Shared,
             request_id: request_id.to_owned(),
-            steal: false,
-            overlay: false,
+            ..ExportRequest::default()
         };
+        self.send_export(message).await
+    }
+
+    /// The volume, attached read-only, as a device whose writes stay on this node.
+    pub(super) async fn export_with_overlay(&self, volume: VolumeId, request_id: &str) -> Result<Exported, NodeError> {
+        let (volume, request_id) = (volume.0, request_id.to_owned());
+        self.send_export(ExportRequest {
+            volume,
+            read_only: true,
+            overlay: true,
+            request_id,
+            ..ExportRequest::default()
+        })
+        .await
+    }
+
+    async fn send_export(&self, message: ExportRequest) -> Result<Exported, NodeError> {
         let mut client = self.client.clone();
         let reply = self.finish(client.export(within(message, EXPORT_PATIENCE))).await?;
         reply.exported.ok_or(NodeError::Unreadable("export"))

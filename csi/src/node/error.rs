@@ -3,12 +3,15 @@
 use std::io;
 use std::path::PathBuf;
 
+use cairn_meta_client::MetaError;
 use cairn_types::VolumeId;
 use cairn_types::handle::Handle;
 use tonic::Code;
 use uuid::Uuid;
 
+use super::mount_options::OptionError;
 use super::probe::ProbeError;
+use super::tool::ToolError;
 use crate::filesystem::Filesystem;
 
 /// Why a volume could not be staged, published, or the reverse.
@@ -45,7 +48,8 @@ pub(crate) enum NodeError {
     NothingToRead,
     #[error(
         "the filesystem cannot be mounted from a read-only volume ({0}): one that was copied while in use has a journal to \
-         replay; use the claim once as ReadWriteOnce, or do without what is in the journal by the mount option `norecovery`"
+         replay, which needs cluster version 4; finish the upgrade (`cairn upgrade finalize`), or restore into a ReadWriteOnce \
+         claim and set `readOnly` in the pod, or skip the journal's contents with the mount option `norecovery`"
     )]
     Unreplayed(io::Error),
     #[error("the filesystem on {} is damaged and needs a decision; run {tool} on it by hand ({report})", device.display())]
@@ -57,10 +61,62 @@ pub(crate) enum NodeError {
     OtherFilesystem { device: PathBuf, has: Filesystem, asked: Filesystem },
     #[error("nothing can be given back of the volume: {0}")]
     NothingToReclaim(&'static str),
-    #[error("`{tool}` failed: {output}")]
-    Tool { tool: String, output: String },
-    #[error("`{tool}` is not on this machine; install the package {package}")]
-    NoTool { tool: String, package: &'static str },
+    #[error(transparent)]
+    Tool(#[from] ToolError),
+    #[error(transparent)]
+    MountOption(#[from] OptionError),
+    #[error(transparent)]
+    Meta(MetaError),
+    #[error(
+        "the kernel cannot mount the {kind} filesystem on {} ({source}); it may lack support for {kind} or for one of its \
+         features; the node's kernel log (`dmesg`) has the reason", device.display()
+    )]
+    NotMountable { device: PathBuf, kind: Filesystem, source: io::Error },
+    #[error(
+        "the {kind} filesystem has {unit}-byte {}, smaller than the device's {of_device}-byte sectors, so it cannot be \
+         mounted; run `cairn volume set {volume} --sector-size 512`",
+        if *kind == Filesystem::Ext4 { "blocks" } else { "sectors" }
+    )]
+    SectorSize { volume: String, kind: Filesystem, unit: u32, of_device: u32 },
+    #[error(
+        "the filesystem stopped after an error, and is still published at {}; it is checked and mounted again once the pods \
+         that use it on this node have ended; the kernel log has the error", .0.display()
+    )]
+    Stopped(PathBuf),
+    #[error(
+        "cannot take the snapshot that protects the filesystem during a repair or resize, so it was left unchanged: {0}"
+    )]
+    NoSafetySnapshot(MetaError),
+    #[error("cannot {step} safety snapshot of the volume: {source}")]
+    SafetySnapshot { step: &'static str, source: MetaError },
+    #[error("{0}; the volume was rolled back to its state before the attempt")]
+    RolledBack(Box<Self>),
+    #[error(
+        "a repair or resize did not finish, and neither did the rollback to snapshot `{snapshot}` ({reason}); the snapshot has \
+         the data, and the next attempt continues the rollback; see `cairn health`"
+    )]
+    RollbackFailed { snapshot: String, reason: String },
+    #[error(
+        "a repair or resize of volume {volume} was interrupted, and the volume is read-only here or may have been written \
+         since; stop its pods, then either return to the state before the interruption with `cairn volume rollback {volume} \
+         --to {snapshot}` or keep the present state; finish with `cairn snapshot rm {snapshot}`"
+    )]
+    Interrupted { volume: String, snapshot: String },
+    #[error("`debugfs` did not enable the feature meta_bg, which growth to this size needs: {0}")]
+    NotConverted(String),
+    #[error("the filesystem is mounted at its old size, and growth is tried again when the volume is staged next: {0}")]
+    NotGrown(String),
+    #[error(
+        "this ext filesystem cannot grow beyond {limit} bytes, and the volume has {size}; to use the rest, copy the files to a \
+         new volume"
+    )]
+    FormatLimit { limit: u64, size: u64 },
+    #[error(
+        "the device has grown, and its filesystem is mounted read-only; it grows when it is next staged for writing"
+    )]
+    ReadOnlyGrowth,
+    #[error("`losetup` did not name the loop device that it made; check the version of util-linux")]
+    NoLoopDevice,
     #[error("the volume is not staged at {}; call NodeStageVolume first", .0.display())]
     NotStaged(PathBuf),
     #[error("{volume} is not published at {}; call NodePublishVolume first", path.display())]
@@ -71,8 +127,6 @@ pub(crate) enum NodeError {
     OtherAccess { path: PathBuf, read_only: bool },
     #[error("the volume is for a single writer and published at {} already; unpublish it there first", .0.display())]
     SingleWriter(PathBuf),
-    #[error("a raw device that is attached for writing cannot be published read-only; attach it read-only")]
-    WritableDevice,
     #[error("{} is still in use; stop what uses it first", .0.display())]
     Busy(PathBuf),
     #[error(
@@ -97,7 +151,14 @@ impl NodeError {
             Self::Attach { code, .. } => *code,
             Self::OtherAccess { .. } => Code::AlreadyExists,
             Self::NotPublished { .. } => Code::NotFound,
-            Self::WritableDevice => Code::InvalidArgument,
+            Self::MountOption(_) => Code::InvalidArgument,
+            Self::Tool(error) => error.code(),
+            Self::RolledBack(cause) => cause.code(),
+            Self::NoSafetySnapshot(error) if error.is_decided() => Code::FailedPrecondition,
+            Self::Meta(_) | Self::NoSafetySnapshot(_) | Self::SafetySnapshot { .. } | Self::RollbackFailed { .. } => {
+                Code::Unavailable
+            }
+            Self::FormatLimit { .. } => Code::OutOfRange,
             Self::NothingToReclaim(_) => Code::Unimplemented,
             Self::Foreign { .. }
             | Self::NothingToRead
@@ -105,7 +166,12 @@ impl NodeError {
             | Self::Damaged { .. }
             | Self::OtherFilesystem { .. }
             | Self::TooSmall { .. }
-            | Self::NoTool { .. }
+            | Self::NotMountable { .. }
+            | Self::SectorSize { .. }
+            | Self::Stopped(_)
+            | Self::Interrupted { .. }
+            | Self::NotGrown(_)
+            | Self::ReadOnlyGrowth
             | Self::NotADevice(_)
             | Self::AttachMode(_)
             | Self::UncheckedHandle(_)
@@ -115,7 +181,7 @@ impl NodeError {
             | Self::SingleWriter(_)
             | Self::Busy(_)
             | Self::CannotGrow => Code::FailedPrecondition,
-            Self::Unreadable(_) | Self::Tool { .. } | Self::System { .. } => Code::Internal,
+            Self::Unreadable(_) | Self::NotConverted(_) | Self::NoLoopDevice | Self::System { .. } => Code::Internal,
         }
     }
 

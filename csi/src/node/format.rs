@@ -2,18 +2,17 @@
 //! and its superblock comes last. A device that was left half way says so by its mark and is made again; it is never
 //! mistaken for somebody's data, nor somebody's data for it.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use rustix::fs::{MemfdFlags, SeekFrom, memfd_create, seek};
 
-use super::NodeError;
-use super::mounts::patiently;
 use super::probe::{Found, MARK, ProbeError, probe};
+use super::{NodeError, mounts, tool};
 use crate::filesystem::Filesystem;
 
 const BLOCK: u64 = 4096;
@@ -29,10 +28,7 @@ pub(super) fn format(device: &Path, filesystem: Filesystem) -> Result<(), NodeEr
         Found::Foreign { what } => return Err(foreign(device, &what)),
     }
     let wrong = |step| move |source| NodeError::System { step, path: device.to_owned(), source };
-    // Exclusively: a device that is mounted, or in other use, cannot be opened like this.
-    let exclusively = rustix::fs::OFlags::EXCL.bits() as i32;
-    let target = patiently(|| OpenOptions::new().read(true).write(true).custom_flags(exclusively).open(device))
-        .map_err(wrong("opening the device to format it"))?;
+    let target = mounts::claim(device, true).map_err(wrong("opening the device to format it"))?;
     let size = io::Seek::seek(&mut &target, io::SeekFrom::End(0)).map_err(wrong("measuring the device"))?;
     if size < filesystem.least() {
         return Err(NodeError::TooSmall { kind: filesystem, size });
@@ -69,12 +65,14 @@ fn filesystem_of(size: u64, filesystem: Filesystem) -> Result<File, NodeError> {
         Filesystem::Ext4 => {
             let mut command = Command::new("mkfs.ext4");
             command.args(["-q", "-F", "-b", "4096", "-m", "0"]);
+            // With meta_bg, growth of any size adds block groups and moves nothing.
+            command.args(["-O", "meta_bg,^resize_inode"]);
             command.args(["-E", "lazy_itable_init=1,lazy_journal_init=1,nodiscard"]);
             command
         }
         Filesystem::Xfs => {
             let mut command = Command::new("mkfs.xfs");
-            // A file does not say that the device's sectors have 4096 bytes.
+            // 4096-byte sectors mount on devices with either sector size.
             command.args(["-q", "-f", "-K", "-b", "size=4096", "-s", "size=4096", "-l", XFS_LOG]);
             command
         }
@@ -84,7 +82,8 @@ fn filesystem_of(size: u64, filesystem: Filesystem) -> Result<File, NodeError> {
             command
         }
     };
-    run(command.arg(path)).map(|_| image)
+    tool::run(command.arg(path))?;
+    Ok(image)
 }
 
 /// Copies what is not a hole, but for the first block.
@@ -107,68 +106,6 @@ fn copy(image: &File, target: &File, size: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Checks an ext4 filesystem before it is mounted, and repairs what can be repaired without asking (the journal first of
-/// all). `thoroughly`: every block, as growing it wants.
-pub(super) fn check(device: &Path, thoroughly: bool) -> Result<(), NodeError> {
-    let mut command = Command::new("e2fsck");
-    command.arg("-p").args(thoroughly.then_some("-f")).arg(device);
-    // e2fsck(8): 0 is clean, 1 is corrected.
-    let code = run_to_code(&mut command)?;
-    match code.code {
-        Some(0 | 1) => Ok(()),
-        _ => Err(NodeError::Damaged { device: device.to_owned(), tool: "e2fsck", report: code.output }),
-    }
-}
-
-/// Has an ext4 filesystem take up its device: offline, or under its users where the kernel lets this process do that.
-pub(super) fn grow(device: &Path) -> Result<(), NodeError> {
-    run(Command::new("resize2fs").arg(device)).map(drop)
-}
-
-/// Has a filesystem take up its device that can only do so mounted, and for writing.
-pub(super) fn grow_mounted(kind: Filesystem, point: &Path) -> Result<(), NodeError> {
-    match kind {
-        Filesystem::Btrfs => run(Command::new("btrfs").args(["-q", "filesystem", "resize", "max"]).arg(point)),
-        _ => run(Command::new("xfs_growfs").arg(point)),
-    }
-    .map(drop)
-}
-
-struct Ended {
-    code: Option<i32>,
-    output: String,
-}
-
-fn run(command: &mut Command) -> Result<String, NodeError> {
-    let ended = run_to_code(command)?;
-    match ended.code {
-        Some(0) => Ok(ended.output),
-        _ => {
-            let tool = command.get_program().to_string_lossy().into_owned();
-            Err(NodeError::Tool { tool, output: ended.output })
-        }
-    }
-}
-
-fn run_to_code(command: &mut Command) -> Result<Ended, NodeError> {
-    let tool = command.get_program().to_string_lossy().into_owned();
-    let ended = command.stdin(Stdio::null()).env("LC_ALL", "C").output().map_err(|source| match source.kind() {
-        io::ErrorKind::NotFound => NodeError::NoTool { package: package_of(&tool), tool: tool.clone() },
-        _ => NodeError::System { step: "starting a program", path: tool.clone().into(), source },
-    })?;
-    let text = [ended.stdout, ended.stderr].map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned()).join(" ");
-    let output = text.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(400).collect();
-    Ok(Ended { code: ended.status.code(), output })
-}
-
-fn package_of(tool: &str) -> &'static str {
-    match tool {
-        tool if tool.contains("btrfs") => "btrfs-progs",
-        tool if tool.contains("xfs") => "xfsprogs",
-        _ => "e2fsprogs",
-    }
-}
-
 impl From<ProbeError> for NodeError {
     fn from(error: ProbeError) -> Self {
         Self::Probe(error)
@@ -178,6 +115,8 @@ impl From<ProbeError> for NodeError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::ext;
+    use crate::node::tool::run;
 
     fn device(size: u64) -> tempfile::NamedTempFile {
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -200,7 +139,7 @@ mod tests {
             format(file.path(), kind).unwrap();
             assert_eq!(probe(file.path()).unwrap(), Found::Filesystem { kind, bytes: size });
             match kind {
-                Filesystem::Ext4 => check(file.path(), true).unwrap(),
+                Filesystem::Ext4 => ext::verify(file.path()).unwrap(),
                 Filesystem::Btrfs => {
                     drop(run(Command::new("btrfs").args(["check", "--readonly"]).arg(file.path())).unwrap());
                 }
@@ -220,8 +159,7 @@ mod tests {
         format(file.path(), Filesystem::Ext4).unwrap();
         assert!(used(&file) < 8 << 20, "{} bytes of metadata for 1 GiB", used(&file));
         file.as_file().set_len(2 << 30).unwrap();
-        check(file.path(), true).unwrap();
-        grow(file.path()).unwrap();
+        ext::grow_offline(file.path(), 2 << 30).unwrap();
         assert_eq!(probe(file.path()).unwrap(), Found::Filesystem { kind: Filesystem::Ext4, bytes: 2 << 30 });
         for kind in [Filesystem::Xfs, Filesystem::Btrfs] {
             let large = device(1 << 42);
@@ -231,22 +169,12 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_filesystem_is_reported_and_not_touched() {
-        let file = device(16 << 20);
+    fn a_small_new_filesystem_survives_a_plain_resize2fs_to_any_size() {
+        let file = device(64 << 20);
         format(file.path(), Filesystem::Ext4).unwrap();
-        // Claims more blocks than there are.
-        file.as_file().set_len(9 << 20).unwrap();
-        let error = check(file.path(), true).unwrap_err().to_string();
-        assert!(error.contains("e2fsck"), "{error}");
-    }
-
-    #[test]
-    fn a_missing_program_is_named_with_its_package() {
-        let error = run(&mut Command::new("mkfs.no-such")).unwrap_err().to_string();
-        assert!(error.contains("mkfs.no-such") && error.contains("e2fsprogs"), "{error}");
-        let error = run(&mut Command::new("no-such-btrfs")).unwrap_err().to_string();
-        assert!(error.contains("btrfs-progs"), "{error}");
-        let error = run(&mut Command::new("no-such-xfs")).unwrap_err().to_string();
-        assert!(error.contains("no-such-xfs") && error.contains("xfsprogs"), "{error}");
+        file.as_file().set_len(100 << 30).unwrap();
+        run(Command::new("resize2fs").arg(file.path())).unwrap();
+        ext::verify(file.path()).unwrap();
+        assert_eq!(probe(file.path()).unwrap(), Found::Filesystem { kind: Filesystem::Ext4, bytes: 100 << 30 });
     }
 }

@@ -4,13 +4,23 @@
 mod attach;
 mod calls;
 mod error;
+mod ext;
 mod format;
+mod grow;
+mod mount_failure;
+mod mount_options;
 mod mounts;
 mod ownership;
 mod probe;
+mod publish;
+mod read_only_device;
 mod reclaim;
+mod safety;
+mod stage;
 mod staged;
 mod stats;
+mod tool;
+mod trim;
 
 use std::path::PathBuf;
 
@@ -27,10 +37,10 @@ use cairn_proto::csi::{
 };
 use cairn_proto::csi_addons::fence::{Cidr, ClientDetails, GetFenceClientsResponse};
 use cairn_types::map::Location;
-use rustix::thread::CapabilitySet;
 use tonic::{Request, Response, Status};
 
 pub(crate) use error::NodeError;
+pub(crate) use safety::{delete_safety_snapshot, safety_snapshots};
 
 use crate::error::CsiError;
 use crate::handles::Handles;
@@ -38,6 +48,7 @@ use crate::turns::Turns;
 use crate::{call, topology};
 use attach::Attach;
 use calls::Calls;
+use grow::GrowthFailures;
 use staged::StagingRecords;
 
 /// As many volumes as `attach` exports at once.
@@ -50,21 +61,24 @@ pub(crate) struct NodeService {
     attach: Attach,
     turns: Turns,
     records: StagingRecords,
-    /// Checks handles, and tells what volumes take up.
+    growth_failures: GrowthFailures,
+    /// Checks handles, takes safety snapshots, and tells what volumes take up.
     meta: Option<MetaClient>,
 }
 
 impl NodeService {
     pub(crate) fn new(node: String, attach_socket: PathBuf, meta: Option<MetaClient>) -> Self {
         let records = StagingRecords::beside(&attach_socket);
-        Self { node, attach: Attach::new(attach_socket), turns: Turns::default(), records, meta }
+        let (attach, growth_failures) = (Attach::new(attach_socket), GrowthFailures::default());
+        Self { node, attach, turns: Turns::default(), records, growth_failures, meta }
     }
 
     fn calls(&self, request_id: &str) -> Calls {
         let (attach, turns) = (self.attach.clone(), self.turns.clone());
         let meta = self.meta.as_ref().map(|meta| meta.with_request_id(request_id));
         let (records, handles) = (self.records.clone(), meta.clone().map(Handles::new));
-        Calls { attach, turns, records, request_id: request_id.to_owned(), meta, handles }
+        let growth_failures = self.growth_failures.clone();
+        Calls { attach, turns, records, growth_failures, request_id: request_id.to_owned(), meta, handles }
     }
 
     /// As a network fence knows this node.
@@ -76,11 +90,6 @@ impl NodeService {
         let addresses = self.attach.info().await?.addresses.into_iter().map(alone).collect();
         Ok(GetFenceClientsResponse { clients: vec![ClientDetails { id: self.node.clone(), addresses }] })
     }
-}
-
-/// Whether this process may grow a mounted ext4: the kernel wants CAP_SYS_RESOURCE for that.
-fn grows_mounted() -> bool {
-    rustix::thread::capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SYS_RESOURCE))
 }
 
 /// The body of a call: its request id, its volume, and the function in `calls` that does it.

@@ -1,15 +1,30 @@
 //! What is mounted where, mounting and unmounting. All of it may block: called from blocking threads only.
 
 use std::ffi::CString;
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 pub(super) use cairn_mountinfo::{Mount, read as table};
 use rustix::mount::{MountFlags, UnmountFlags};
 
+use super::NodeError;
+use super::mount_options::{ATIME_MODES, MountOptions};
 use crate::filesystem::Filesystem;
+
+/// The flags that belong to one mount and not to the filesystem, with their bits in statfs(2)'s `f_flags`.
+const PER_MOUNT: [(u64, MountFlags); 8] = [
+    (0x1, MountFlags::RDONLY),
+    (0x2, MountFlags::NOSUID),
+    (0x4, MountFlags::NODEV),
+    (0x8, MountFlags::NOEXEC),
+    (0x400, MountFlags::NOATIME),
+    (0x800, MountFlags::NODIRATIME),
+    (0x1000, MountFlags::RELATIME),
+    (0x2000, MountFlags::NOSYMFOLLOW),
+];
 
 /// What is visible at a path; the topmost, where several are stacked.
 pub(super) fn at(point: &Path) -> io::Result<Option<Mount>> {
@@ -22,29 +37,38 @@ pub(super) fn at(point: &Path) -> io::Result<Option<Mount>> {
     Ok(table()?.into_iter().rfind(|mount| mount.point == point))
 }
 
-/// Mounts a filesystem. Options that the kernel has flags for become flags, the others are the filesystem's own.
+/// Whether the kernel has made the filesystem read-only or shut it down after an error.
+pub(super) fn has_stopped(mount: &Mount) -> bool {
+    mount.forced_read_only || std::fs::metadata(&mount.point).is_err()
+}
+
 pub(super) fn mount(
     device: &Path,
     point: &Path,
     kind: Filesystem,
-    options: &[String],
+    options: &MountOptions,
     read_only: bool,
 ) -> io::Result<()> {
-    let (mut flags, mut own) = split(options);
-    if read_only {
-        flags |= MountFlags::RDONLY;
-    }
+    let mut flags = options.applied_to(MountFlags::empty());
+    flags.set(MountFlags::RDONLY, read_only);
+    let mut data = options.data.clone();
     if kind == Filesystem::Xfs {
-        // A dead mount of the same volume, which somebody holds open, has the same UUID.
-        own.push("nouuid");
+        // A clone, or a dead mount of the same volume that is still open, has the same UUID.
+        data.push("nouuid".to_owned());
     }
-    let own = CString::new(own.join(",")).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
-    patiently(|| rustix::mount::mount(device, point, kind.as_str(), flags, own.as_c_str()).map_err(Into::into))
+    let data = CString::new(data.join(",")).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
+    patiently(|| rustix::mount::mount(device, point, kind.as_str(), flags, data.as_c_str()).map_err(Into::into))
+}
+
+/// Opens a device exclusively. Fails with `EBUSY` while it is mounted in any namespace, or a tool is rewriting it.
+pub(super) fn claim(device: &Path, write: bool) -> io::Result<File> {
+    let exclusive = rustix::fs::OFlags::EXCL.bits() as i32;
+    patiently(|| File::options().read(true).write(write).custom_flags(exclusive).open(device))
 }
 
 /// Tries again for a while what finds a device busy: a program that another call is about to start holds, until it
 /// runs, whatever this process had open a moment ago, and so a device that was just formatted.
-pub(super) fn patiently<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+fn patiently<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let end = Instant::now() + Duration::from_secs(2);
     loop {
         match attempt() {
@@ -55,40 +79,64 @@ pub(super) fn patiently<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Re
     }
 }
 
-fn split(options: &[String]) -> (MountFlags, Vec<&str>) {
-    let mut flags = MountFlags::empty();
-    let mut own = Vec::new();
-    for option in options.iter().flat_map(|option| option.split(',')) {
-        match option {
-            "" | "defaults" | "rw" => {}
-            "ro" => flags |= MountFlags::RDONLY,
-            "noatime" => flags |= MountFlags::NOATIME,
-            "nodiratime" => flags |= MountFlags::NODIRATIME,
-            "relatime" => flags |= MountFlags::RELATIME,
-            "strictatime" => flags |= MountFlags::STRICTATIME,
-            "lazytime" => flags |= MountFlags::LAZYTIME,
-            "nodev" => flags |= MountFlags::NODEV,
-            "noexec" => flags |= MountFlags::NOEXEC,
-            "nosuid" => flags |= MountFlags::NOSUID,
-            "sync" => flags |= MountFlags::SYNCHRONOUS,
-            "dirsync" => flags |= MountFlags::DIRSYNC,
-            option => own.push(option),
-        }
-    }
-    (flags, own)
+/// The per-mount flags of the mount at a path, with exactly one of the atime modes.
+pub(super) fn flags_at(point: &Path) -> io::Result<MountFlags> {
+    let bits = rustix::fs::statvfs(point)?.f_flag.bits();
+    let flags: MountFlags = PER_MOUNT.iter().filter(|(bit, _)| bits & bit != 0).map(|(_, flag)| *flag).collect();
+    Ok(if flags.intersects(ATIME_MODES) { flags } else { flags | MountFlags::STRICTATIME })
 }
 
-/// Shows what is at one path at another, there read-only if so wanted.
-pub(super) fn bind(source: &Path, point: &Path, read_only: bool) -> io::Result<()> {
-    rustix::mount::mount_bind(source, point)?;
-    if read_only {
-        let flags = MountFlags::BIND | MountFlags::RDONLY;
-        if let Err(error) = rustix::mount::mount_remount(point, flags, c"") {
-            unmount_all(point)?;
-            return Err(error.into());
-        }
+/// Binds `source` at `point` with exactly the per-mount flags among `flags`.
+///
+/// A bind mount copies its source's flags, and a remount does not reach the copies that propagation has made in other
+/// namespaces, such as the host's. So other flags are set on a mount at `scratch` first, which is then bound in turn.
+pub(super) fn bind_with(source: &Path, point: &Path, flags: MountFlags, scratch: &Path) -> Result<(), NodeError> {
+    let mut flags = flags & (PER_MOUNT.iter().map(|(_, flag)| *flag).collect::<MountFlags>() | ATIME_MODES);
+    if !flags.intersects(ATIME_MODES) {
+        flags |= MountFlags::RELATIME;
     }
-    Ok(())
+    let bind = || -> io::Result<()> {
+        if flags == flags_at(source)? {
+            return Ok(rustix::mount::mount_bind(source, point)?);
+        }
+        std::fs::create_dir_all(scratch)?;
+        rustix::mount::mount_bind(source, scratch)?;
+        rustix::mount::mount_remount(scratch, flags | MountFlags::BIND, c"")?;
+        Ok(rustix::mount::mount_bind(scratch, point)?)
+    };
+    bind().map_err(NodeError::system("mounting at the target path", point)).and(remove_scratch(scratch))
+}
+
+/// Removes the scratch mount of [`bind_with`], which a killed plugin may have left.
+pub(super) fn remove_scratch(scratch: &Path) -> Result<(), NodeError> {
+    unmount_all(scratch)
+        .and_then(|()| remove_point(scratch))
+        .map_err(NodeError::system("removing a scratch mount", scratch))
+}
+
+/// Unmounts a staging path here and in every other mount namespace.
+///
+/// A container that has a private copy of the mount would keep the device busy. The kernel detaches all such copies when the
+/// directory is removed. The directory belongs to the caller of the driver, so it is made again.
+pub(super) fn release(point: &Path) -> Result<(), NodeError> {
+    unmount(point)?;
+    let Ok(found) = std::fs::symlink_metadata(point) else { return Ok(()) };
+    if let Err(error) = std::fs::remove_dir(point) {
+        tracing::warn!(%error, point = %point.display(), "cannot remove the staging directory");
+        return Ok(());
+    }
+    std::fs::create_dir(point)
+        .and_then(|()| std::os::unix::fs::chown(point, Some(found.uid()), Some(found.gid())))
+        .and_then(|()| std::fs::set_permissions(point, found.permissions()))
+        .map_err(NodeError::system("making the staging path again", point))
+}
+
+/// [`unmount_all`] with the error for a caller.
+pub(super) fn unmount(point: &Path) -> Result<(), NodeError> {
+    unmount_all(point).map_err(|error| match error.kind() {
+        io::ErrorKind::ResourceBusy => NodeError::Busy(point.to_owned()),
+        _ => NodeError::system("unmounting", point)(error),
+    })
 }
 
 /// Unmounts everything that is stacked at a path; nothing there is fine.
@@ -118,9 +166,15 @@ pub(super) fn remove_point(point: &Path) -> io::Result<()> {
     }
 }
 
-/// The device number of a device node.
-pub(super) fn device_number(node: &Path) -> io::Result<u64> {
-    Ok(std::fs::metadata(node)?.rdev())
+/// The device number at a path, if it is a block device node.
+pub(super) fn block_device_number(node: &Path) -> Option<u64> {
+    std::fs::metadata(node).ok().filter(|found| found.file_type().is_block_device()).map(|found| found.rdev())
+}
+
+/// The mount points at which a device node may be bound.
+pub(super) fn device_points() -> io::Result<Vec<PathBuf>> {
+    let nodes = table()?.into_iter().filter(|mount| mount.filesystem == "devtmpfs" || mount.filesystem == "tmpfs");
+    Ok(nodes.map(|mount| mount.point).collect())
 }
 
 #[cfg(test)]
@@ -131,14 +185,6 @@ mod tests {
     fn the_mount_at_a_path_is_found() {
         assert!(at(Path::new("/proc")).unwrap().is_some_and(|mount| mount.filesystem == "proc"));
         assert_eq!(at(Path::new("/no/such/path")).unwrap(), None);
-    }
-
-    #[test]
-    fn options_become_flags_where_the_kernel_has_them() {
-        let options = ["noatime,nodev".to_owned(), "data=journal".to_owned(), "rw".to_owned()];
-        let (flags, own) = split(&options);
-        assert_eq!(flags, MountFlags::NOATIME | MountFlags::NODEV);
-        assert_eq!(own, ["data=journal"]);
     }
 
     #[test]

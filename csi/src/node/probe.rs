@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use super::ext::Superblock;
 use crate::filesystem::Filesystem;
 
 /// Signatures stand within this many bytes of either end: ext4, xfs, btrfs, swap, LVM, LUKS, MBR, GPT and md in the
@@ -55,6 +56,19 @@ pub(super) fn probe(device: &Path) -> Result<Found, ProbeError> {
     Ok(judge(&head, start, &tail))
 }
 
+/// The smallest unit in which the filesystem on a device reads and writes, in bytes. The device's sectors must not be larger.
+pub(super) fn sector_size(device: &Path, kind: Filesystem) -> Result<u32, ProbeError> {
+    let head = File::open(device).and_then(|file| read(&file, 0, 2048));
+    let head = head.map_err(|source| ProbeError { device: device.to_owned(), offset: 0, source })?;
+    Ok(match kind {
+        Filesystem::Ext4 => Superblock::parse(&head).map_or(0, |superblock| superblock.block_size()),
+        // `sb_sectsize`.
+        Filesystem::Xfs => u16::from_be_bytes([head[102], head[103]]).into(),
+        // It has no smaller ones.
+        Filesystem::Btrfs => 4096,
+    })
+}
+
 fn read(file: &File, offset: u64, len: u64) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0xff; usize::try_from(len).expect("an area is small")];
     file.read_exact_at(&mut bytes, offset)?;
@@ -69,7 +83,7 @@ fn judge(head: &[u8], start: u64, tail: &[u8]) -> Found {
     if head.starts_with(MARK_STEM) {
         return foreign("an unfinished filesystem made by another version of this driver");
     }
-    if let Some(bytes) = ext4_bytes(head) {
+    if let Some(bytes) = Superblock::parse(head).and_then(|superblock| superblock.bytes()) {
         return Found::Filesystem { kind: Filesystem::Ext4, bytes };
     }
     if let Some(bytes) = xfs_bytes(head) {
@@ -90,18 +104,6 @@ fn judge(head: &[u8], start: u64, tail: &[u8]) -> Found {
 
 fn foreign(what: &str) -> Found {
     Found::Foreign { what: what.to_owned() }
-}
-
-/// The size of an ext2/3/4 filesystem, by its superblock (Documentation/filesystems/ext4, "Super Block").
-fn ext4_bytes(head: &[u8]) -> Option<u64> {
-    let superblock = head.get(1024..2048)?;
-    let u32_at = |at: usize| u32::from_le_bytes(superblock[at..at + 4].try_into().expect("four bytes"));
-    if superblock[56..58] != [0x53, 0xef] {
-        return None;
-    }
-    let large = u32_at(96) & 0x80 != 0;
-    let blocks = u64::from(u32_at(4)) | if large { u64::from(u32_at(0x150)) << 32 } else { 0 };
-    blocks.checked_mul(1024u64.checked_shl(u32_at(24)).filter(|size| *size <= 65536)?)
 }
 
 /// The size of an xfs filesystem, by its superblock (XFS Algorithms & Data Structures, "Superblocks"): all numbers are

@@ -6,10 +6,9 @@
 //! It may take hours, and holds the filesystem so that nobody can unmount it. So it goes slice by slice, each in a turn
 //! of its own: who stages, publishes or unstages the volume waits for one slice at most.
 
-use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
 use cairn_proto::csi_addons::reclaimspace::reclaim_space_node_server::ReclaimSpaceNode;
 use cairn_proto::csi_addons::reclaimspace::{NodeReclaimSpaceRequest, NodeReclaimSpaceResponse, StorageConsumption};
@@ -19,7 +18,9 @@ use rustix::fs::statvfs;
 use tonic::{Request, Response, Status};
 
 use super::calls::{Calls, Outcome, blocking, device_of};
-use super::{NodeError, NodeService, mounts};
+use super::mounts::{self, Mount};
+use super::tool::{self, ToolError};
+use super::{NodeError, NodeService};
 use crate::fields::present;
 use crate::filesystem::Filesystem;
 use crate::handles::volume_handle;
@@ -42,8 +43,7 @@ impl ReclaimSpaceNode for NodeService {
         let (calls, request) = (self.calls(&id), request.into_inner());
         let subject = request.volume_id.clone();
         // Callers who gave up and ask again would stand in a queue that only grows.
-        let key =
-            Handle::parse(&subject).map_or_else(|| subject.clone(), |handle| format!("reclaim {}", handle.number));
+        let key = Handle::parse(&subject).map_or_else(|| subject.clone(), |handle| lock_key(handle.number));
         let Ok(turn) = tokio::time::timeout(MOMENT, self.turns.take(&key)).await else {
             return Err(Status::aborted("the volume's unused space is being given back already; ask again later"));
         };
@@ -55,24 +55,34 @@ impl ReclaimSpaceNode for NodeService {
     }
 }
 
+/// The lock that is held for the whole trim of a volume.
+pub(super) fn lock_key(volume: u64) -> String {
+    format!("reclaim {volume}")
+}
+
 impl Calls {
     async fn reclaim(&self, request: &NodeReclaimSpaceRequest) -> Outcome<NodeReclaimSpaceResponse> {
         let text = present("volume_id", &request.volume_id)?;
         let volume = self.staged(volume_handle(text)?).await?;
         let pre_usage = self.usage(volume).await;
+        self.trim_volume(volume, Path::new(&request.staging_target_path)).await?;
+        Ok(NodeReclaimSpaceResponse { pre_usage, post_usage: self.usage(volume).await })
+    }
+
+    /// Trims the volume's mounted filesystem. `staged` is for the error if the volume is not staged.
+    pub(super) async fn trim_volume(&self, volume: VolumeId, staged: &Path) -> Result<(), NodeError> {
         let mut next = Some(0);
         while let Some(start) = next {
             let _turn = self.turns.volume(volume.0).await;
-            let staged = request.staging_target_path.clone().into();
             // Asked each time: it may have been staged anew, on another device.
-            let exported = self.attach.find(volume).await?.ok_or(NodeError::NotStaged(staged))?;
+            let exported = self.attach.find(volume).await?.ok_or_else(|| NodeError::NotStaged(staged.to_owned()))?;
             if exported.read_only {
-                return Err(NodeError::NothingToReclaim("it is attached read-only").into());
+                return Err(NodeError::NothingToReclaim("it is attached read-only"));
             }
             let device = device_of(&exported)?;
             next = blocking(move || trim(&mounted(&device)?, start)).await?;
         }
-        Ok(NodeReclaimSpaceResponse { pre_usage, post_usage: self.usage(volume).await })
+        Ok(())
     }
 
     async fn usage(&self, volume: VolumeId) -> Option<StorageConsumption> {
@@ -85,10 +95,13 @@ impl Calls {
 /// all.
 fn mounted(device: &Path) -> Result<PathBuf, NodeError> {
     let all = mounts::table().map_err(NodeError::system("reading the mount table", device))?;
-    let mut ours = all.into_iter().filter(|mount| mount.source == device && !mount.read_only);
-    let mount = ours.find(|mount| Filesystem::named(&mount.filesystem).is_some());
     let raw = "no filesystem of it is mounted for writing; who uses a raw device discards what it does not need";
-    Ok(mount.ok_or(NodeError::NothingToReclaim(raw))?.point)
+    writable_point(&all, device).map(Path::to_owned).ok_or(NodeError::NothingToReclaim(raw))
+}
+
+pub(super) fn writable_point<'a>(table: &'a [Mount], device: &Path) -> Option<&'a Path> {
+    let mut ours = table.iter().filter(|mount| mount.source == device && !mount.read_only);
+    Some(&ours.find(|mount| Filesystem::named(&mount.filesystem).is_some())?.point)
 }
 
 /// Trims a slice of a filesystem. Returns where the next one starts, if there is one.
@@ -101,34 +114,14 @@ fn trim(point: &Path, start: u64) -> Result<Option<u64>, NodeError> {
     if next.is_some() {
         command.args(["--length", &SLICE.to_string()]);
     }
-    let tool = |output: &str| NodeError::Tool { tool: "fstrim".into(), output: output.to_owned() };
-    let ended = run_within(PATIENCE, command.env("LC_ALL", "C")).map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => NodeError::NoTool { tool: "fstrim".into(), package: "util-linux" },
-        _ => NodeError::system("running fstrim on", point)(error),
-    });
-    match ended? {
-        Some((true, _)) => Ok(next),
-        Some((false, words)) if words.contains("not supported") => {
+    match tool::run_within(PATIENCE, &mut command) {
+        Ok(_) => Ok(next),
+        // fstrim has no exit code for this.
+        Err(ToolError::Failed { output, .. }) if output.contains("not supported") => {
             Err(NodeError::NothingToReclaim("its device takes no discards"))
         }
-        Some((false, words)) => Err(tool(words.trim())),
-        None => Err(tool("it was stopped, so that others get at the volume; is the cluster slow? see `cairn health`")),
+        Err(error) => Err(error.into()),
     }
-}
-
-/// Whether a program succeeded, and its complaints; nothing for one that was killed because it took too long.
-fn run_within(patience: Duration, command: &mut Command) -> io::Result<Option<(bool, String)>> {
-    let mut child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
-    let deadline = Instant::now() + patience;
-    while child.try_wait()?.is_none() {
-        if Instant::now() > deadline {
-            child.kill()?;
-            return child.wait().map(|_| None);
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
-    let ended = child.wait_with_output()?;
-    Ok(Some((ended.status.success(), String::from_utf8_lossy(&ended.stderr).into_owned())))
 }
 
 #[cfg(test)]
@@ -136,6 +129,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     use super::*;
+    use crate::node::mount_options::MountOptions;
 
     fn sh(command: &str) -> String {
         let output = Command::new("sh").args(["-c", command]).output().unwrap();
@@ -150,7 +144,7 @@ mod tests {
         std::fs::File::create(&image).unwrap().set_len(2 * SLICE + (1 << 30)).unwrap();
         std::fs::create_dir(&point).unwrap();
         let device = PathBuf::from(sh(&format!("mkfs.ext4 -q {0} && losetup -f --show {0}", image.display())));
-        mounts::mount(&device, &point, Filesystem::Ext4, &[], false).unwrap();
+        mounts::mount(&device, &point, Filesystem::Ext4, &MountOptions::parse(&[]).unwrap(), false).unwrap();
         let sync = format!("sync -f {}", point.display());
         std::fs::write(point.join("large"), vec![7; 33 << 20]).unwrap();
         sh(&sync);
@@ -179,12 +173,5 @@ mod tests {
         assert_eq!(ask().await, tonic::Code::Aborted);
         drop(first);
         assert_eq!(ask().await, tonic::Code::Unavailable, "it goes on to ask the attach daemon");
-    }
-
-    #[test]
-    fn a_program_that_takes_too_long_is_ended() {
-        assert_eq!(run_within(Duration::ZERO, Command::new("sleep").arg("600")).unwrap(), None);
-        let failed = run_within(PATIENCE, Command::new("sh").args(["-c", "echo why >&2; false"])).unwrap();
-        assert_eq!(failed, Some((false, "why\n".into())));
     }
 }

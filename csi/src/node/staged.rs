@@ -34,6 +34,10 @@ impl StagingRecords {
         blocking(move || Ok(std::fs::read_to_string(path).ok())).await.ok()??.trim_end().parse().ok()
     }
 
+    pub(super) async fn exists(&self, volume: u64) -> bool {
+        self.get(volume).await.is_some()
+    }
+
     /// Not synced: no export survives a crash of the machine.
     async fn set(&self, volume: u64, cluster: Uuid) -> Result<(), NodeError> {
         let (dir, path) = (self.0.clone(), self.0.join(volume.to_string()));

@@ -3,7 +3,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use cairn_proto::attach::Exported;
@@ -12,14 +12,16 @@ use cairn_proto::csi::volume_usage::Unit;
 use cairn_types::BLOCK_SIZE;
 use cairn_types::VolumeId;
 
-use super::NodeError;
 use super::mounts::{self, Mount};
+use super::{NodeError, read_only_device};
 
 /// Use and condition of the volume that is mounted at `path`. All of it may block.
+/// `not_grown` says why its filesystem is smaller than the volume, if that is known.
 pub(super) fn of(
     volume: VolumeId,
     path: &Path,
     exports: &[Exported],
+    not_grown: Option<String>,
 ) -> Result<csi::NodeGetVolumeStatsResponse, NodeError> {
     let elsewhere = || NodeError::NotPublished { volume, path: path.to_owned() };
     let table = NodeError::system("reading the mount table", path);
@@ -28,11 +30,12 @@ pub(super) fn of(
     if !raw && !mount.source.starts_with("/dev") {
         return Err(elsewhere());
     }
-    let device = if raw { path } else { &mount.source };
+    let base = read_only_device::base_of(path);
+    let device = if raw { base.as_deref().unwrap_or(path) } else { &mount.source };
     let shown = exports.iter().find(|exported| is_same(device, Path::new(&exported.device)));
     let fault = match shown {
         Some(exported) if exported.volume == volume.0 => {
-            of_export(&exported.state).or_else(|| of_mount(&mount)).or_else(|| of_path(path))
+            of_export(&exported.state).or_else(|| of_mount(&mount)).or_else(|| of_path(path)).or(not_grown)
         }
         // Somebody else's.
         Some(_) => return Err(elsewhere()),
@@ -95,16 +98,16 @@ fn of_path(path: &Path) -> Option<String> {
 /// Whether `device`, or a filesystem on it, is mounted at `path`.
 pub(super) fn shows(path: &Path, device: &Path) -> Result<bool, NodeError> {
     let mount = mounts::at(path).map_err(NodeError::system("reading the mount table", path))?;
-    Ok(mount.is_some_and(|mount| mount.source == device || is_same(path, device)))
+    let base = read_only_device::base_of(path);
+    Ok(mount.is_some_and(|mount| mount.source == device || is_same(base.as_deref().unwrap_or(path), device)))
 }
 
 fn is_device(path: &Path) -> bool {
-    std::fs::metadata(path).is_ok_and(|found| found.file_type().is_block_device())
+    mounts::block_device_number(path).is_some()
 }
 
 fn is_same(one: &Path, other: &Path) -> bool {
-    let number = |path: &Path| is_device(path).then(|| mounts::device_number(path).ok()).flatten();
-    number(one).is_some_and(|found| number(other) == Some(found))
+    mounts::block_device_number(one).is_some_and(|found| mounts::block_device_number(other) == Some(found))
 }
 
 /// Whether a device is there and cannot be read. It is asked itself, past the page cache. Only for devices that nobody
@@ -172,7 +175,7 @@ mod tests {
 
     #[test]
     fn what_is_no_volume_of_ours_is_not_found() {
-        let refused = |path: &str| of(VolumeId(7), Path::new(path), &[]).unwrap_err();
+        let refused = |path: &str| of(VolumeId(7), Path::new(path), &[], None).unwrap_err();
         for path in ["some/path", "/proc", "/dev/null", "/"] {
             let error = refused(path);
             assert_eq!(error.code(), tonic::Code::NotFound, "{path}: {error}");

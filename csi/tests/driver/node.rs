@@ -2,6 +2,7 @@
 //! are files on plain loop devices. Needs root, like the node service.
 
 mod handles;
+mod mounting;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -9,6 +10,7 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::support::{Driver, block, dial, filesystem, mount};
@@ -33,6 +35,8 @@ use tonic::{Code, Request, Response, Status};
 struct Files {
     dir: PathBuf,
     exports: Arc<Mutex<BTreeMap<u64, Exported>>>,
+    /// New devices have 512-byte sectors.
+    small_sectors: Arc<AtomicBool>,
 }
 
 fn sh(command: &str) -> Result<String, Status> {
@@ -51,18 +55,28 @@ impl Files {
 
     fn export(&self, request: &ExportRequest) -> Result<Exported, Status> {
         let mut exports = self.exports.lock().unwrap();
-        if let Some(found) = exports.get(&request.volume) {
-            return Ok(found.clone());
+        match exports.get(&request.volume) {
+            Some(dead) if dead.state == "failed" => drop(sh(&format!("losetup -d {}", dead.device))?),
+            Some(found) => return Ok(found.clone()),
+            None => {}
         }
-        let image = self.image(request.volume);
+        let mut image = self.image(request.volume);
         let size = std::fs::metadata(&image).map_err(|_| Status::not_found("there is no such volume"))?.len();
-        let read_only = if request.read_only { "-r" } else { "" };
-        let device = sh(&format!("losetup -f --show -b 4096 {read_only} {}", image.display()))?;
+        if request.overlay {
+            sh(&format!("cp --sparse=always {0} {0}.overlay", image.display()))?;
+            image.set_extension("img.overlay");
+        }
+        let read_only = if request.read_only && !request.overlay { "-r" } else { "" };
+        let sector_size = if self.small_sectors.load(Ordering::Relaxed) { 512 } else { 4096 };
+        let device = sh(&format!("losetup -f --show -b {sector_size} {read_only} {}", image.display()))?;
         let exported = Exported {
             volume: request.volume,
             device,
             size,
             read_only: request.read_only,
+            overlay: request.overlay,
+            sector_size,
+            name: format!("volume-{}", request.volume),
             exporter: "test".into(),
             state: "serving".into(),
             ..Exported::default()
@@ -346,11 +360,9 @@ async fn opens_beside_its_source(machine: &Machine, target: &Path, capability: c
     let synced = format!("cd {}; sync -f .; echo last > last; sync last", target.display());
     sh(&format!("{synced}; cp --sparse=always {} {}", image(7), image(8))).unwrap();
     let reader = filesystem("", Access::MultiNodeReaderOnly);
-    refused(
-        machine.stage_at(8, "other", reader, "read-only").await,
-        Code::FailedPrecondition,
-        &["journal", "norecovery"],
-    );
+    machine.stage_at(8, "other", reader, "read-only").await.unwrap();
+    assert_eq!(std::fs::read_to_string(machine.path("other/last")).unwrap(), "last\n");
+    assert!(std::fs::write(machine.path("other/last"), "x").is_err(), "read-only");
     machine.unstage_from(8, "other").await.unwrap();
     machine.stage_at(8, "other", capability, "exclusive").await.unwrap();
     assert_eq!(std::fs::read_to_string(machine.path("other/file")).unwrap(), "kept");
@@ -500,8 +512,6 @@ async fn single_writers_and_raw_devices_are_what_they_say() {
     assert_eq!(sh(&format!("blockdev --getss {}", target.display())).unwrap(), "4096");
     assert_eq!(sh(&format!("blockdev --getsize64 {}", target.display())).unwrap(), (32 << 20).to_string());
     refused(machine.publish(8, "pod/raw2", raw(), false).await, Code::FailedPrecondition, &["single writer"]);
-    let plain = || block(Access::SingleNodeWriter);
-    refused(machine.publish(8, "pod/ro", plain(), true).await, Code::InvalidArgument, &["attach it read-only"]);
     std::fs::File::options().write(true).open(machine.files.image(8)).unwrap().set_len(64 << 20).unwrap();
     let volume_path = target.display().to_string();
     let expand = csi::NodeExpandVolumeRequest { volume_id: "8".into(), volume_path, ..Default::default() };
