@@ -1,74 +1,17 @@
-//! Into a volume, out of a file or a pipe: raw bytes, or a diff.
+//! Writes a file or a pipe into a volume: raw bytes, or a diff.
+
+use std::pin::pin;
 
 use bytes::{Bytes, BytesMut};
 use cairn_types::BLOCK_SIZE;
 use futures::stream::{FuturesUnordered, TryStreamExt as _};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-use crate::diff::{DiffReader, MAGIC, Record, wrong};
-use crate::{Blocks, PIECE, Progress, TransferError, WINDOW};
+use crate::container::{TRAILER_LEN, Trailer};
+use crate::diff::{DiffReader, Record};
+use crate::{Blocks, PIECE, Progress, Since, TransferError, WINDOW, extents_from};
 
-/// How an image of QEMU's begins.
-const QCOW2: &[u8] = b"QFI\xfb";
-
-/// How the first line of every stream of `rbd` begins. A version number and a newline follow.
-const RBD_BANNERS: [&[u8]; 2] = [b"rbd diff v", b"rbd image v"];
-/// The most bytes of such a line.
-const MAX_BANNER: usize = 32;
-
-/// What is to be imported.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Content {
-    /// The bytes of a volume.
-    Raw,
-    /// A diff; its header follows.
-    Diff,
-}
-
-/// The first bytes of a stream, which tell what it is.
-#[derive(Clone, Debug)]
-pub struct Start {
-    /// What it is.
-    pub content: Content,
-    /// Those of the first bytes that are content.
-    pub bytes: Bytes,
-}
-
-/// Reads as far as needed to tell what a stream is.
-///
-/// # Errors
-/// When it cannot be read, or is an image or a diff in a format or version that is not understood.
-pub async fn start(input: &mut (dyn AsyncRead + Unpin + Send)) -> Result<Start, TransferError> {
-    let mut first = Vec::with_capacity(MAGIC.len());
-    input.take(MAGIC.len() as u64).read_to_end(&mut first).await.map_err(TransferError::Input)?;
-    if first == MAGIC {
-        return Ok(Start { content: Content::Diff, bytes: Bytes::new() });
-    }
-    let number = RBD_BANNERS.iter().find_map(|banner| first.strip_prefix(*banner));
-    if number.and_then(<[u8]>::first).is_some_and(u8::is_ascii_digit) {
-        input.take((MAX_BANNER - first.len()) as u64).read_to_end(&mut first).await.map_err(TransferError::Input)?;
-        return Err(unsupported(&first));
-    }
-    if first.starts_with(QCOW2) {
-        return Err(wrong(0, "this is a qcow2 image; make it raw first: qemu-img convert -O raw IMAGE RAW"));
-    }
-    Ok(Start { content: Content::Raw, bytes: first.into() })
-}
-
-/// The error for a stream of `rbd` that does not begin with [`MAGIC`].
-fn unsupported(first: &[u8]) -> TransferError {
-    let line = first.iter().position(|byte| *byte == b'\n').map(|end| &first[..end]);
-    let is_banner = |line: &&[u8]| {
-        RBD_BANNERS
-            .iter()
-            .filter_map(|banner| line.strip_prefix(*banner))
-            .any(|rest| rest.iter().all(u8::is_ascii_digit))
-    };
-    match line.filter(is_banner) {
-        Some(line) => TransferError::Format { found: String::from_utf8_lossy(line).into_owned() },
-        None => wrong(0, "it begins like a diff, but its first line is damaged or cut off"),
-    }
-}
+const BLOCK: u64 = BLOCK_SIZE as u64;
 
 /// Writes under way, a few at once.
 struct Writes<'a> {
@@ -81,7 +24,7 @@ impl<'a> Writes<'a> {
         Self { volume, under_way: FuturesUnordered::new() }
     }
 
-    async fn room(&mut self) -> Result<(), TransferError> {
+    async fn make_space(&mut self) -> Result<(), TransferError> {
         while self.under_way.len() >= WINDOW {
             self.under_way.try_next().await?;
         }
@@ -89,7 +32,7 @@ impl<'a> Writes<'a> {
     }
 
     async fn write(&mut self, offset: u64, data: Bytes) -> Result<(), TransferError> {
-        self.room().await?;
+        self.make_space().await?;
         let volume = self.volume;
         let write = async move { volume.write(offset, data).await.map_err(TransferError::volume(offset)) };
         self.under_way.push(Box::pin(write));
@@ -97,20 +40,20 @@ impl<'a> Writes<'a> {
     }
 
     async fn discard(&mut self, offset: u64, len: u64) -> Result<(), TransferError> {
-        self.room().await?;
+        self.make_space().await?;
         let volume = self.volume;
         let zero = async move { volume.discard(offset, len).await.map_err(TransferError::volume(offset)) };
         self.under_way.push(Box::pin(zero));
         Ok(())
     }
 
-    async fn end(mut self) -> Result<(), TransferError> {
+    async fn drain(&mut self) -> Result<(), TransferError> {
         while self.under_way.try_next().await?.is_some() {}
         Ok(())
     }
 }
 
-/// Raw bytes into a volume that has no content. Zeros are not written. Gives how many bytes came.
+/// Copies `first` and then all of `input` into an empty volume. Zeros are not written. Returns the number of bytes.
 ///
 /// # Errors
 /// [`TransferError`]; some of it may have been written.
@@ -120,18 +63,51 @@ pub async fn import_raw(
     input: &mut (dyn AsyncRead + Unpin + Send),
     progress: Progress<'_>,
 ) -> Result<u64, TransferError> {
+    Ok(copy(volume, &mut (&first[..]).chain(input), false, progress).await?.bytes)
+}
+
+/// The result of [`import_disk`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Copied {
+    /// Bytes of the disk.
+    pub bytes: u64,
+    /// The footer of a fixed VHD followed them, and was left out.
+    pub vhd_footer: bool,
+}
+
+/// Like [`import_raw`], but examines the end of the stream for a [`Trailer`].
+///
+/// # Errors
+/// [`TransferError`]; some of it may have been written.
+pub async fn import_disk(
+    volume: &dyn Blocks,
+    first: Bytes,
+    input: &mut (dyn AsyncRead + Unpin + Send),
+    progress: Progress<'_>,
+) -> Result<Copied, TransferError> {
+    copy(volume, &mut (&first[..]).chain(input), true, progress).await
+}
+
+async fn copy(
+    volume: &dyn Blocks,
+    input: &mut (dyn AsyncRead + Unpin + Send),
+    find_trailer: bool,
+    progress: Progress<'_>,
+) -> Result<Copied, TransferError> {
     let mut writes = Writes::new(volume);
-    let (mut at, mut held) = (0, BytesMut::from(first));
-    loop {
-        let missing = PIECE as usize - held.len();
-        let mut more = held.split_off(held.len());
-        more.reserve(missing);
-        let mut part = input.take(missing as u64);
-        while part.read_buf(&mut more).await.map_err(TransferError::Input)? > 0 {}
-        held.unsplit(more);
-        let piece = held.split().freeze();
-        if piece.is_empty() {
-            break;
+    let (mut at, mut vhd_footer) = (0, false);
+    let mut next = read_piece(input).await?;
+    while !next.is_empty() {
+        let mut piece = std::mem::take(&mut next);
+        if piece.len() as u64 == PIECE {
+            next = read_piece(input).await?;
+        }
+        if let Some(body) = piece.len().checked_sub(TRAILER_LEN).filter(|_| find_trailer && next.is_empty()) {
+            match Trailer::of(&piece[body..], at + body as u64) {
+                Some(Trailer::FixedVhd) => (piece, vhd_footer) = (piece.slice(..body), true),
+                Some(Trailer::Container(container)) => return Err(TransferError::Container(container)),
+                None => {}
+            }
         }
         let end = at + piece.len() as u64;
         if end > volume.size() {
@@ -143,8 +119,15 @@ pub async fn import_raw(
         at = end;
         progress(at);
     }
-    writes.end().await?;
-    Ok(at)
+    writes.drain().await?;
+    Ok(Copied { bytes: at, vhd_footer })
+}
+
+/// A whole piece, or less at the end of the stream.
+async fn read_piece(input: &mut (dyn AsyncRead + Unpin + Send)) -> Result<Bytes, TransferError> {
+    let (mut piece, mut input) = (BytesMut::with_capacity(PIECE as usize), input.take(PIECE));
+    while input.limit() > 0 && input.read_buf(&mut piece).await.map_err(TransferError::Input)? > 0 {}
+    Ok(piece.freeze())
 }
 
 /// Runs of blocks that are not all zeros.
@@ -162,7 +145,7 @@ fn filled(piece: &[u8]) -> Vec<(usize, usize)> {
     runs
 }
 
-/// The content of a diff after its header, onto what it was made from.
+/// Applies the records that follow a diff's header.
 ///
 /// # Errors
 /// [`TransferError`]; some of it may have been written.
@@ -174,26 +157,25 @@ pub async fn apply_diff<R: AsyncRead + Unpin + Send>(
     let mut writes = Writes::new(volume);
     let mut through = 0;
     loop {
-        let at = diff.position();
         let (offset, len, data) = match diff.record().await? {
             Record::Data { offset, len } => (offset, len, true),
             Record::Zero { offset, len } => (offset, len, false),
             Record::End => break,
         };
-        let end = offset.checked_add(len).ok_or_else(|| wrong(at, "a range without an end: it is damaged"))?;
+        let end = offset + len;
         if end > volume.size() {
             return Err(TransferError::TooLarge { end, size: volume.size() });
         }
-        if offset < through {
-            return Err(wrong(at, "a range that begins before the end of the last one: it is damaged"));
+        // The format does not order ranges, and they need not be aligned. Writes in flight must not share a block.
+        if offset - offset % BLOCK < through {
+            writes.drain().await?;
         }
         through = end;
-        if !data {
+        if !data && len > 0 {
             writes.discard(offset, len).await?;
         }
         let mut from = if data { offset } else { end };
         while from < end {
-            // Pieces of their own blocks, so that two of them never share one.
             let piece = (PIECE - from % PIECE).min(end - from);
             let bytes = diff.data(piece).await?;
             writes.write(from, bytes).await?;
@@ -201,5 +183,24 @@ pub async fn apply_diff<R: AsyncRead + Unpin + Send>(
         }
         progress(end);
     }
-    writes.end().await
+    writes.drain().await
+}
+
+/// Makes the volume read as zeros from `size` on. This stands in for shrinking it: when the source of a diff shrinks and
+/// grows again, no later diff mentions the range that was cut off.
+///
+/// # Errors
+/// [`TransferError`]; some of it may have been discarded.
+pub async fn clear_beyond(volume: &dyn Blocks, size: u64) -> Result<(), TransferError> {
+    if size >= volume.size() {
+        return Ok(());
+    }
+    let mut extents = pin!(extents_from(volume, Since::Ever { parents: true }, size - size % BLOCK));
+    while let Some(extent) = extents.try_next().await? {
+        if extent.data {
+            let (start, end) = (extent.offset.max(size), extent.offset + extent.len);
+            volume.discard(start, end - start).await.map_err(TransferError::volume(start))?;
+        }
+    }
+    Ok(())
 }

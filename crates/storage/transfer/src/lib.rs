@@ -7,25 +7,36 @@
 #![forbid(unsafe_code)]
 
 mod blocks;
+mod container;
 mod diff;
 mod export;
 mod extents;
+mod fields;
+mod image;
 mod import;
+mod probe;
 mod reclaim;
 mod renew;
+mod start;
 
+#[cfg(test)]
+mod fuzz;
 #[cfg(test)]
 mod tests;
 
 use cairn_client::VolumeError;
 
 pub use blocks::Blocks;
-pub use diff::{DiffReader, Header, MAGIC};
+pub use container::{Container, TRAILER_LEN, Trailer, Unpack};
+pub use diff::{DiffReader, Header, MAGIC, Rest};
 pub use export::{Sink, export_diff, export_raw};
 pub use extents::{Extent, Since, extents, extents_from};
-pub use import::{Content, Start, apply_diff, import_raw, start};
+pub use image::ImageReader;
+pub use import::{Copied, apply_diff, clear_beyond, import_disk, import_raw};
+pub use probe::{Layout, probe};
 pub use reclaim::{reclaim, usage};
 pub use renew::{flatten, is_as, restore};
+pub use start::{Content, Start, start};
 
 /// Pieces under way at once.
 const WINDOW: usize = 8;
@@ -62,13 +73,16 @@ pub enum TransferError {
     },
     /// What is read is a diff or an image in a format version that this build does not read. Nothing was written.
     #[error(
-        "the stream has the format `{found}`, and this build reads `rbd diff v1` and raw bytes; export it again as one of \
-         these (`rbd export-diff`, `rbd export --export-format 1`), or import it with the release of Cairn that wrote it"
+        "the stream has the format `{found}`, and this build reads `rbd diff v1`, `rbd diff v2`, `rbd image v2` and raw \
+         bytes; export it again as one of these, or import it with the release of Cairn that wrote it"
     )]
     Format {
         /// Its first line.
         found: String,
     },
+    /// The input wraps a disk's bytes in a format that is not read.
+    #[error("the input is {}, not a raw disk image", .0.name)]
+    Container(Container),
     /// It holds more than the volume can.
     #[error("it reaches to byte {end}, beyond the volume's end at {size}; make the volume larger first")]
     TooLarge {

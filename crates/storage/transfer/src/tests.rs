@@ -1,5 +1,9 @@
 //! Over a volume in memory with layers as the cluster's have them: what goes out comes in again, and nothing else.
 
+mod containers;
+mod layouts;
+mod rbd;
+
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
@@ -10,7 +14,7 @@ use cairn_types::SnapId;
 use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert_eq, proptest};
 
 use crate::diff::{DiffReader, Header, MAGIC};
-use crate::import::Content;
+use crate::start::Content;
 use crate::{
     Blocks, Since, Sink, TransferError, apply_diff, export_diff, export_raw, flatten, import_raw, is_as, reclaim,
     restore, start, usage,
@@ -58,7 +62,7 @@ impl Memory {
     }
 
     fn bytes(&self) -> Vec<u8> {
-        (0..self.size / BLOCK).flat_map(|block| self.block(block)).collect()
+        (0..self.size / BLOCK).map(|block| self.block(block)).collect::<Vec<_>>().concat()
     }
 
     fn put(&self, block: u64, fill: u8) {
@@ -76,25 +80,29 @@ impl Blocks for Memory {
     async fn read(&self, offset: u64, len: u64) -> Result<Bytes, VolumeError> {
         assert!(offset + len <= self.size, "{offset}+{len}");
         let (first, end) = (offset / BLOCK, (offset + len).div_ceil(BLOCK));
-        let blocks = (first..end).flat_map(|block| self.block(block)).collect::<Vec<_>>();
+        let blocks = (first..end).map(|block| self.block(block)).collect::<Vec<_>>().concat();
         let skip = (offset - first * BLOCK) as usize;
         Ok(Bytes::copy_from_slice(&blocks[skip..skip + len as usize]))
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), VolumeError> {
-        assert!(
-            offset.is_multiple_of(BLOCK) && (data.len() as u64).is_multiple_of(BLOCK),
-            "whole blocks in these tests"
-        );
-        for (index, block) in data.chunks(BLOCK as usize).enumerate() {
-            let key = (self.layer, offset / BLOCK + index as u64);
-            self.layers.lock().unwrap().insert(key, Some(block.to_vec()));
+        assert!(offset + data.len() as u64 <= self.size, "{offset}+{}", data.len());
+        let (mut at, mut rest) = (offset, &data[..]);
+        while !rest.is_empty() {
+            let (mut block, start) = (self.block(at / BLOCK), (at % BLOCK) as usize);
+            let len = rest.len().min(block.len() - start);
+            block[start..start + len].copy_from_slice(&rest[..len]);
+            self.layers.lock().unwrap().insert((self.layer, at / BLOCK), Some(block));
+            (at, rest) = (at + len as u64, &rest[len..]);
         }
         Ok(())
     }
 
     async fn discard(&self, offset: u64, len: u64) -> Result<(), VolumeError> {
-        assert!(offset.is_multiple_of(BLOCK) && len.is_multiple_of(BLOCK) && len > 0);
+        assert!(len > 0 && offset + len <= self.size, "{offset}+{len}");
+        if !(offset.is_multiple_of(BLOCK) && len.is_multiple_of(BLOCK)) {
+            return self.write(offset, vec![0; len as usize].into()).await;
+        }
         (offset / BLOCK..(offset + len) / BLOCK).for_each(|block| self.put(block, 0));
         Ok(())
     }
@@ -265,11 +273,9 @@ fn what_cannot_be_imported_is_refused_in_words() {
     let words = |bytes: &[u8]| apply(&Memory::new(), bytes).unwrap_err().to_string();
     assert!(words(&record(b'x', 0, 0)).contains("no record of kind 'x'"));
     assert!(words(&record(b'z', u64::MAX, 2)).contains("damaged"));
-    assert!(words(&record(b'z', SIZE, BLOCK)).contains("make the volume larger first"));
+    assert!(words(&record(b'z', SIZE, BLOCK)).contains("exceed the stated size of 65536"));
     assert!(words(&[MAGIC, b"w"].concat()).contains("names the volume's size before its content"));
     assert!(words(&[MAGIC, b"f\xff\xff\xff\xff"].concat()).contains("a name of 4294967295 bytes"));
-    let image = wait(start(&mut &b"QFI\xfb and so on"[..])).unwrap_err().to_string();
-    assert!(image.contains("qemu-img convert -O raw"), "{image}");
     let long = vec![1; SIZE as usize + 1];
     let error = wait(import_raw(&Memory::new(), Bytes::new(), &mut &long[..], &mut |_| {})).unwrap_err();
     assert!(error.to_string().contains("beyond the volume's end"), "{error}");
@@ -307,11 +313,17 @@ fn zeros_that_were_written_are_given_back_and_read_as_before() {
 #[test]
 fn a_stream_of_another_version_is_rejected_by_name_and_never_taken_for_raw_bytes() {
     let error = |stream: &[u8]| wait(start(&mut &stream[..])).unwrap_err().to_string();
-    for banner in ["rbd diff v2", "rbd diff v10", "rbd image v2"] {
+    for banner in ["rbd diff v3", "rbd diff v10", "rbd image v3", "rbd image v22"] {
         let error = error(format!("{banner}\nand so on").as_bytes());
         assert!([banner, "`rbd diff v1`", "export it again"].iter().all(|part| error.contains(part)), "{error}");
     }
-    for damaged in ["rbd diff v1", "rbd diff v1\r\n", "rbd diff v11111111111111111111111111111111111111\n"] {
+    for damaged in [
+        "rbd diff v1",
+        "rbd diff v1\r\n",
+        "rbd image v2",
+        "rbd image v2\r\n",
+        "rbd diff v11111111111111111111111111111111111111\n",
+    ] {
         assert!(error(damaged.as_bytes()).contains("damaged"), "{damaged}");
     }
     // Anything else is raw, and loses none of its bytes.
