@@ -7,7 +7,7 @@ use cairn_types::handle::Handle;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::{Target, snapshot, volume, volume_group};
+use super::{Target, report, snapshot, volume, volume_group};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
@@ -26,6 +26,9 @@ pub(crate) enum GroupVerb {
         /// All volumes of this group, by its name or `id:NUMBER`.
         #[arg(long, conflicts_with = "volumes")]
         volume_group: Option<String>,
+        /// Do not flush and freeze mounted filesystems first: the snapshots are crash-consistent.
+        #[arg(long)]
+        no_freeze: bool,
     },
     /// All groups.
     Ls,
@@ -47,11 +50,12 @@ pub(crate) enum GroupVerb {
 pub(crate) async fn run(verb: GroupVerb, target: &Target) -> Outcome {
     let client = target.connect()?.0;
     match verb {
-        GroupVerb::Create { name, volumes, volume_group } => {
+        GroupVerb::Create { name, volumes, volume_group, no_freeze } => {
             let volumes = volumes.iter().map(|volume| volume::reference(volume)).collect::<Result<_, _>>()?;
             let volume_group = volume_group.as_deref().map(volume_group::reference).transpose()?;
             let labels = Default::default();
-            let request = meta::CreateSnapshotGroupRequest { mutation: None, name, volumes, labels, volume_group };
+            let group = Some(meta::CreateSnapshotGroupRequest { mutation: None, name, volumes, labels, volume_group });
+            let request = meta::CreateSnapshotGroupV2Request { group, skip_freeze: no_freeze, mutation: None };
             create(&client, request, target.output).await
         }
         GroupVerb::Ls => list(&all(&client).await?, target.output),
@@ -59,13 +63,14 @@ pub(crate) async fn run(verb: GroupVerb, target: &Target) -> Outcome {
             let group = find(&client, &group).await?;
             info(&group, handle_scope(&client).await?.snapshot(group.id), target.output)
         }
-        GroupVerb::Rm { group, dry_run } => remove(&client, &group, dry_run).await,
+        GroupVerb::Rm { group, dry_run } => remove(&client, &group, dry_run, target.output).await,
     }
 }
 
-async fn create(client: &MetaClient, request: meta::CreateSnapshotGroupRequest, format: Format) -> Outcome {
-    let reply = client.create_snapshot_group(request).await?;
+async fn create(client: &MetaClient, request: meta::CreateSnapshotGroupV2Request, format: Format) -> Outcome {
+    let reply = client.create_snapshot_group_v2(request).await?;
     let group = reply.group.ok_or_else(|| Failure::new(Code::Failed, "the answer holds no group"))?;
+    group.snapshots.iter().for_each(snapshot::warn_if_not_frozen);
     if format == Format::Json {
         output::json(&to_json(&group));
         return Ok(());
@@ -104,23 +109,24 @@ async fn all(client: &MetaClient) -> Result<Vec<meta::SnapshotGroup>, Failure> {
     }
 }
 
-async fn remove(client: &MetaClient, name: &str, dry_run: bool) -> Outcome {
+async fn remove(client: &MetaClient, name: &str, dry_run: bool, format: Format) -> Outcome {
     let group = find(client, name).await?;
-    if dry_run {
-        println!("would delete group {}:", group.name);
-        for snapshot in &group.snapshots {
+    let text = if dry_run {
+        let line = |snapshot: &meta::Snapshot| {
             let kept = match snapshot.children {
                 0 => String::new(),
                 children => format!("; its data would stay for {children} clones and snapshots of clones"),
             };
-            println!("  snapshot {} of volume {}{kept}", snapshot.name, snapshot.volume_name);
-        }
-        return Ok(());
-    }
-    let by = Some(meta::snapshot_group_ref::By::Id(group.id));
-    let group_ref = Some(meta::SnapshotGroupRef { by });
-    client.delete_snapshot_group(meta::DeleteSnapshotGroupRequest { mutation: None, group: group_ref }).await?;
-    println!("group {} deleted, with {} snapshots", group.name, group.snapshots.len());
+            format!("\n  snapshot {} of volume {}{kept}", snapshot.name, snapshot.volume_name)
+        };
+        format!("would delete group {}:{}", group.name, group.snapshots.iter().map(line).collect::<String>())
+    } else {
+        let by = Some(meta::snapshot_group_ref::By::Id(group.id));
+        let group_ref = Some(meta::SnapshotGroupRef { by });
+        client.delete_snapshot_group(meta::DeleteSnapshotGroupRequest { mutation: None, group: group_ref }).await?;
+        format!("group {} deleted, with {} snapshots", group.name, group.snapshots.len())
+    };
+    report::print(format, to_json(&group), &[report::dry_run(dry_run)], &text);
     Ok(())
 }
 

@@ -28,8 +28,18 @@ pub(crate) fn claim(text: &str) -> Result<Claim, String> {
     Ok(Claim { namespace: namespace.to_owned(), name: name.to_owned() })
 }
 
-/// Both objects, as YAML documents. The volume stays when the claim is deleted: nothing is to be lost twice.
+/// Both objects, as YAML documents.
 pub(crate) fn bound(volume: &meta::Volume, handle: Handle, claim: &Claim, raw: bool) -> String {
+    objects(volume, handle, claim, raw).iter().map(document).collect()
+}
+
+/// Both objects, as one Kubernetes list.
+pub(crate) fn bound_json(volume: &meta::Volume, handle: Handle, claim: &Claim, raw: bool) -> Value {
+    json!({"apiVersion": "v1", "kind": "List", "items": objects(volume, handle, claim, raw)})
+}
+
+/// The reclaim policy is Retain, so the volume stays if the claim is deleted again.
+fn objects(volume: &meta::Volume, handle: Handle, claim: &Claim, raw: bool) -> [Value; 2] {
     let (mode, storage) = (if raw { "Block" } else { "Filesystem" }, volume.size.to_string());
     let name = format!("cairn-vol-{}", volume.id);
     let class = "";
@@ -65,7 +75,7 @@ pub(crate) fn bound(volume: &meta::Volume, handle: Handle, claim: &Claim, raw: b
             "resources": {"requests": {"storage": storage}},
         },
     });
-    [persistent_volume, claim].iter().map(document).collect()
+    [persistent_volume, claim]
 }
 
 fn document(object: &Value) -> String {

@@ -15,6 +15,7 @@ mod ok_to_stop;
 mod osd;
 mod pg;
 mod pool;
+mod report;
 mod restore;
 mod snapshot;
 mod status;
@@ -43,6 +44,7 @@ pub(crate) use osd::{OsdVerb, run as osd};
 pub(crate) use pg::{PgVerb, run as pg};
 pub(crate) use pool::{PoolVerb, run as pool};
 pub(crate) use snapshot::{SnapshotVerb, run as snapshot};
+pub(crate) use status::local::explain as explain_outage;
 pub(crate) use status::{HealthVerb, health, status};
 pub(crate) use transfer::bench::{Bench, run as bench};
 pub(crate) use trash::{TrashVerb, run as trash};
@@ -94,7 +96,10 @@ impl Target {
         }
         let layout = Layout::at(&self.dir).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
         let cluster = Cluster::load(&layout).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
-        Metadata::at(&cluster.ok_or_else(none)?.meta_endpoints())
+        let cluster = cluster.ok_or_else(none)?;
+        cairn_host::relocation::check_members_are_own(&layout, &cluster)
+            .map_err(|why| Failure::new(Code::Unreachable, why))?;
+        Metadata::at(&cluster.meta_endpoints())
     }
 }
 

@@ -3,11 +3,12 @@
 use cairn_csi::handle_scope;
 use cairn_meta_client::MetaClient;
 use cairn_proto::meta;
+use cairn_types::Feature;
 use cairn_types::handle::Handle;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::{Target, volume};
+use super::{Target, report, volume};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
@@ -17,11 +18,14 @@ use crate::size;
 pub(crate) enum SnapshotVerb {
     /// Take a snapshot: everything acknowledged before, and nothing written after. Its volume may be in use.
     Create {
-        /// Its name, unique among snapshots.
+        /// Its name, unique among the snapshots of its volume; without --volume: `VOLUME@NAME`.
         name: String,
         /// The volume, by name or `id:NUMBER`.
         #[arg(long)]
-        volume: String,
+        volume: Option<String>,
+        /// Do not flush and freeze a mounted filesystem first: the snapshot is crash-consistent.
+        #[arg(long)]
+        no_freeze: bool,
     },
     /// All snapshots, or those of one volume.
     Ls {
@@ -31,12 +35,12 @@ pub(crate) enum SnapshotVerb {
     },
     /// One snapshot.
     Info {
-        /// Its name, or `id:NUMBER`.
+        /// `VOLUME@NAME`, `id:NUMBER`, or a name that only one snapshot has.
         snapshot: String,
     },
     /// Delete a snapshot. Clones that were made of it stay as they are.
     Rm {
-        /// Its name, or `id:NUMBER`.
+        /// `VOLUME@NAME`, `id:NUMBER`, or a name that only one snapshot has.
         snapshot: String,
         /// Say what would be deleted; delete nothing.
         #[arg(long)]
@@ -47,22 +51,26 @@ pub(crate) enum SnapshotVerb {
 pub(crate) async fn run(verb: SnapshotVerb, target: &Target) -> Outcome {
     let client = target.connect()?.0;
     match verb {
-        SnapshotVerb::Create { name, volume } => {
-            let volume = Some(volume::reference(&volume)?);
-            let request = meta::CreateSnapshotRequest { mutation: None, name, volume, labels: Default::default() };
-            let reply = client.create_snapshot(request).await?;
+        SnapshotVerb::Create { name, volume, no_freeze } => {
+            let (volume, name) = match volume {
+                Some(volume) => (volume::find(&client, &volume).await?, name),
+                None => split_new_name(&client, &name).await?,
+            };
+            let volume = Some(volume::by_id(volume.id));
+            let snapshot =
+                Some(meta::CreateSnapshotRequest { mutation: None, name, volume, labels: Default::default() });
+            let request = meta::CreateSnapshotV2Request {
+                snapshot,
+                name_per_volume: true,
+                skip_freeze: no_freeze,
+                mutation: None,
+            };
+            let reply = create(&client, request).await?;
             let verb = if reply.existed { "exists already" } else { "taken" };
             let snapshot = reply.snapshot.ok_or_else(|| Failure::new(Code::Failed, "the answer holds no snapshot"))?;
-            if target.output == Format::Json {
-                output::json(&to_json(&snapshot));
-            } else {
-                println!(
-                    "snapshot {} {verb}: of volume {}, {}",
-                    snapshot.name,
-                    snapshot.volume_name,
-                    size::show(snapshot.size)
-                );
-            }
+            let (name, size) = (&snapshot.name, size::show(snapshot.size));
+            let text = format!("snapshot {name} {verb}: of volume {}, {size}", snapshot.volume_name);
+            report::print(target.output, to_json(&snapshot), &[], &text);
             Ok(())
         }
         SnapshotVerb::Ls { volume } => list(&client, &all(&client, volume.as_deref()).await?, target.output).await,
@@ -70,21 +78,152 @@ pub(crate) async fn run(verb: SnapshotVerb, target: &Target) -> Outcome {
             let snapshot = find(&client, &snapshot).await?;
             info(&snapshot, handle_scope(&client).await?.snapshot(snapshot.id), target.output)
         }
-        SnapshotVerb::Rm { snapshot, dry_run } => remove(&client, &snapshot, dry_run).await,
+        SnapshotVerb::Rm { snapshot, dry_run } => remove(&client, &snapshot, dry_run, target.output).await,
     }
 }
 
-/// A snapshot by name or `id:NUMBER`.
-pub(super) fn reference(text: &str) -> Result<meta::SnapshotRef, Failure> {
-    let by = match text.strip_prefix("id:") {
-        Some(id) => meta::snapshot_ref::By::Id(super::ids::number(id, "snapshot")?),
-        None => meta::snapshot_ref::By::Name(text.to_owned()),
+/// Takes a snapshot, and warns if a mounted filesystem could not be frozen for it.
+pub(super) async fn create(
+    client: &MetaClient,
+    request: meta::CreateSnapshotV2Request,
+) -> Result<meta::CreateSnapshotReply, Failure> {
+    let error = match client.create_snapshot_v2(request).await {
+        Ok(reply) => {
+            reply.snapshot.iter().for_each(warn_if_not_frozen);
+            return Ok(reply);
+        }
+        Err(error) => error,
     };
-    Ok(meta::SnapshotRef { by: Some(by) })
+    let name_taken = error.code() == tonic::Code::AlreadyExists;
+    let mut failure = Failure::from(error);
+    if name_taken && !client.map_once().await?.allows(Feature::SnapshotNamesPerVolume) {
+        failure.message += "; after `cairn upgrade finalize`, snapshots of different volumes may have the same name";
+    }
+    Err(failure)
 }
 
-async fn find(client: &MetaClient, name: &str) -> Result<meta::Snapshot, Failure> {
-    let request = meta::GetSnapshotRequest { snapshot: Some(reference(name)?) };
+pub(super) fn warn_if_not_frozen(snapshot: &meta::Snapshot) {
+    if let Some(warning) = freeze_warning(snapshot) {
+        eprintln!("{warning}");
+    }
+}
+
+fn freeze_warning(snapshot: &meta::Snapshot) -> Option<String> {
+    let freeze = snapshot.freeze.as_ref().filter(|freeze| freeze.outcome() == meta::FreezeOutcome::Failed)?;
+    Some(format!(
+        "warning: the filesystem on volume {} could not be frozen ({}), so snapshot {} is crash-consistent and may lack \
+         writes that were not synced; run `sync` on its node and take another",
+        snapshot.volume_name, freeze.error, snapshot.name
+    ))
+}
+
+/// What was done about a mounted filesystem; `None` if no node reported on it.
+fn freeze_outcome(snapshot: &meta::Snapshot) -> Option<&'static str> {
+    match snapshot.freeze.as_ref().map(meta::Freeze::outcome) {
+        Some(meta::FreezeOutcome::Frozen) => Some("frozen"),
+        Some(meta::FreezeOutcome::NotMounted) => Some("not-mounted"),
+        Some(meta::FreezeOutcome::Failed) => Some("failed"),
+        Some(meta::FreezeOutcome::Unspecified) | None => snapshot.skip_freeze.then_some("skipped"),
+    }
+}
+
+fn freeze_error(snapshot: &meta::Snapshot) -> Option<&str> {
+    snapshot.freeze.as_ref().map(|freeze| freeze.error.as_str()).filter(|error| !error.is_empty())
+}
+
+/// The volume and the name in `VOLUME@NAME`, for a snapshot that does not exist yet. Both may contain `@`.
+async fn split_new_name(client: &MetaClient, text: &str) -> Result<(meta::Volume, String), Failure> {
+    let (mut found, mut missing) = (Vec::new(), None);
+    for (at, _) in text.match_indices('@') {
+        match volume::find(client, &text[..at]).await {
+            Ok(volume) => found.push((volume, text[at + 1..].to_owned())),
+            Err(failure) if failure.code == Code::Unreachable => return Err(failure),
+            Err(failure) => missing = missing.or(Some(failure)),
+        }
+    }
+    if let [(one, _), (other, _), ..] = &found[..] {
+        let message =
+            format!("`{text}` can mean volume {} or {}; give the name alone, and --volume", one.name, other.name);
+        return Err(Failure::new(Code::Failed, message));
+    }
+    found.pop().ok_or_else(|| missing.unwrap_or_else(|| missing_volume()))
+}
+
+/// Exits as clap does for a missing argument.
+fn missing_volume() -> ! {
+    let message = "the snapshot's volume is missing; write VOLUME@NAME, or give --volume <VOLUME>\n";
+    clap::Error::raw(clap::error::ErrorKind::MissingRequiredArgument, message).exit()
+}
+
+pub(super) fn by_id(id: u64) -> meta::SnapshotRef {
+    meta::SnapshotRef { by: Some(meta::snapshot_ref::By::Id(id)) }
+}
+
+/// A snapshot by `id:NUMBER`, `id:NUMBER@NAME` (the volume's number), `VOLUME@NAME` or `NAME`. The metadata service
+/// resolves the last two.
+pub(super) async fn reference(client: &MetaClient, text: &str) -> Result<meta::SnapshotRef, Failure> {
+    match (text.strip_prefix("id:"), text.split_once('@')) {
+        (None, _) => Ok(meta::SnapshotRef { by: Some(meta::snapshot_ref::By::Name(text.to_owned())) }),
+        (Some(id), None) => Ok(by_id(super::ids::number(id, "snapshot")?)),
+        (Some(_), Some((volume, name))) => {
+            let volume = volume::find(client, volume).await?;
+            named(client, &volume, &[name]).await?.ok_or_else(|| not_of(&volume, name))
+        }
+    }
+}
+
+/// Like [`reference`], for a command that names the volume: a plain name means that volume's snapshot. The caller checks
+/// that a snapshot which is given in another way belongs to the volume.
+pub(super) async fn reference_in(
+    client: &MetaClient,
+    volume: &meta::Volume,
+    text: &str,
+) -> Result<meta::SnapshotRef, Failure> {
+    if text.starts_with("id:") {
+        return reference(client, text).await;
+    }
+    let names: Vec<&str> = [text].into_iter().chain(without_volume(text, volume)).collect();
+    if let Some(own) = named(client, volume, &names).await? {
+        return Ok(own);
+    }
+    match find(client, text).await {
+        Ok(foreign) => Ok(by_id(foreign.id)),
+        Err(failure) if failure.code == Code::Unreachable => Err(failure),
+        Err(_) => Err(not_of(volume, text)),
+    }
+}
+
+/// `NAME`, if `text` is `VOLUME@NAME` for this volume.
+pub(super) fn without_volume<'a>(text: &'a str, volume: &meta::Volume) -> Option<&'a str> {
+    text.strip_prefix(&volume.name)?.strip_prefix('@')
+}
+
+/// The volume's snapshot with the first of these names that one has.
+async fn named(
+    client: &MetaClient,
+    volume: &meta::Volume,
+    names: &[&str],
+) -> Result<Option<meta::SnapshotRef>, Failure> {
+    let own = usable(client, volume).await?;
+    Ok(names.iter().find_map(|name| own.iter().find(|snapshot| snapshot.name == *name)).map(|found| by_id(found.id)))
+}
+
+fn not_of(volume: &meta::Volume, name: &str) -> Failure {
+    let volume = &volume.name;
+    let message =
+        format!("there is no snapshot `{name}` of volume {volume}; see `cairn snapshot ls --volume {volume}`");
+    Failure::new(Code::NotFound, message)
+}
+
+/// The volume's snapshots, without those that are being deleted.
+pub(super) async fn usable(client: &MetaClient, volume: &meta::Volume) -> Result<Vec<meta::Snapshot>, Failure> {
+    let mut snapshots = all(client, Some(&format!("id:{}", volume.id))).await?;
+    snapshots.retain(|snapshot| snapshot.phase() != meta::SnapshotPhase::Going);
+    Ok(snapshots)
+}
+
+pub(super) async fn find(client: &MetaClient, name: &str) -> Result<meta::Snapshot, Failure> {
+    let request = meta::GetSnapshotRequest { snapshot: Some(reference(client, name).await?) };
     let snapshot = client.get_snapshot(request).await?.snapshot;
     snapshot.ok_or_else(|| Failure::new(Code::NotFound, format!("there is no snapshot {name}")))
 }
@@ -104,19 +243,24 @@ pub(super) async fn all(client: &MetaClient, volume: Option<&str>) -> Result<Vec
     }
 }
 
-async fn remove(client: &MetaClient, name: &str, dry_run: bool) -> Outcome {
+pub(super) async fn delete(client: &MetaClient, id: u64) -> Outcome {
+    client.delete_snapshot(meta::DeleteSnapshotRequest { mutation: None, snapshot: Some(by_id(id)) }).await?;
+    Ok(())
+}
+
+async fn remove(client: &MetaClient, name: &str, dry_run: bool, format: Format) -> Outcome {
     let snapshot = find(client, name).await?;
-    if dry_run {
-        println!("would delete snapshot {} of volume {}", snapshot.name, snapshot.volume_name);
-        if snapshot.children > 0 {
-            println!("its data would stay for {} clones and snapshots of clones", snapshot.children);
-        }
-        return Ok(());
-    }
-    let by = Some(meta::snapshot_ref::By::Id(snapshot.id));
-    let request = meta::DeleteSnapshotRequest { mutation: None, snapshot: Some(meta::SnapshotRef { by }) };
-    client.delete_snapshot(request).await?;
-    println!("snapshot {} deleted", snapshot.name);
+    let text = if dry_run {
+        let kept = match snapshot.children {
+            0 => String::new(),
+            children => format!("\nits data would stay for {children} clones and snapshots of clones"),
+        };
+        format!("would delete snapshot {} of volume {}{kept}", snapshot.name, snapshot.volume_name)
+    } else {
+        delete(client, snapshot.id).await?;
+        format!("snapshot {} deleted", snapshot.name)
+    };
+    report::print(format, to_json(&snapshot), &[report::dry_run(dry_run)], &text);
     Ok(())
 }
 
@@ -134,6 +278,7 @@ pub(super) fn to_json(snapshot: &meta::Snapshot) -> Value {
         "pool": snapshot.pool_name, "size": snapshot.size, "created_at_s": snapshot.created_at_s,
         "state": word(snapshot), "labels": snapshot.labels, "children": snapshot.children,
         "group": if snapshot.group == 0 { Value::Null } else { snapshot.group.into() },
+        "sector_size": snapshot.sector_bytes(), "freeze": freeze_outcome(snapshot), "freeze_error": freeze_error(snapshot),
     })
 }
 
@@ -168,8 +313,15 @@ fn info(snapshot: &meta::Snapshot, handle: Handle, format: Format) -> Outcome {
     println!("handle      {handle}");
     println!("volume      {} (id:{})", snapshot.volume_name, snapshot.volume);
     println!("size        {} ({} bytes)", size::show(snapshot.size), snapshot.size);
+    println!("sector size {}", snapshot.sector_bytes());
     println!("pool        {}", snapshot.pool_name);
     println!("state       {}", word(snapshot));
+    if let Some(outcome) = freeze_outcome(snapshot) {
+        println!(
+            "freeze      {outcome}{}",
+            freeze_error(snapshot).map(|error| format!(": {error}")).unwrap_or_default()
+        );
+    }
     println!("children    {}", snapshot.children);
     if snapshot.group != 0 {
         println!("group       id:{}", snapshot.group);
@@ -178,4 +330,32 @@ fn info(snapshot: &meta::Snapshot, handle: Handle, format: Format) -> Outcome {
         println!("label       {key}={value}");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_failed_freeze_gives_a_warning() {
+        let with = |outcome: meta::FreezeOutcome, error: &str| meta::Snapshot {
+            freeze: Some(meta::Freeze { outcome: outcome.into(), error: error.into() }),
+            ..meta::Snapshot::default()
+        };
+        let failed = with(meta::FreezeOutcome::Failed, "timed out");
+        assert!(
+            freeze_warning(&failed)
+                .is_some_and(|text| text.contains("(timed out)") && text.contains("crash-consistent"))
+        );
+        assert_eq!(to_json(&failed)["freeze_error"], "timed out");
+        let others = [
+            (with(meta::FreezeOutcome::Frozen, ""), json!("frozen")),
+            (with(meta::FreezeOutcome::NotMounted, ""), json!("not-mounted")),
+            (meta::Snapshot { skip_freeze: true, ..meta::Snapshot::default() }, json!("skipped")),
+            (meta::Snapshot::default(), Value::Null),
+        ];
+        for (snapshot, outcome) in others {
+            assert_eq!((freeze_warning(&snapshot), &to_json(&snapshot)["freeze"]), (None, &outcome));
+        }
+    }
 }

@@ -16,19 +16,20 @@ use cairn_client::Holding;
 use cairn_meta_client::MetaClient;
 use cairn_proto::meta;
 use cairn_transfer::{Blocks, Extent, Header, Since, TransferError};
-use cairn_types::SnapId;
+use cairn_types::{BLOCK_SIZE, SnapId};
 use clap::Args;
 use futures::TryStreamExt as _;
 use serde_json::json;
 
 use self::files::Output;
 use self::hold::{Cluster, Held, bar, unless_interrupted};
-use super::volume::{all, find};
-use super::{Target, snapshot};
+use super::volume::{all, find, to_json};
+use super::{Target, report, snapshot};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
 
+pub(crate) use hold::release_commands;
 pub(crate) use import::{Import, import};
 pub(crate) use relocation::{Move, relocate};
 
@@ -48,6 +49,9 @@ pub(crate) struct Export {
     /// Everything, but as a diff: without zeros, and with the name of the snapshot.
     #[arg(long)]
     diff: bool,
+    /// Do not flush and freeze a mounted filesystem for the temporary snapshot.
+    #[arg(long, conflicts_with = "snapshot")]
+    no_freeze: bool,
 }
 
 /// What `diff` is told.
@@ -96,7 +100,7 @@ async fn snapshot_of(
     volume: &meta::Volume,
     name: &str,
 ) -> Result<meta::GetSnapshotReply, Failure> {
-    let request = meta::GetSnapshotRequest { snapshot: Some(snapshot::reference(name)?) };
+    let request = meta::GetSnapshotRequest { snapshot: Some(snapshot::reference_in(client, volume, name).await?) };
     let reply = client.get_snapshot(request).await?;
     let shown = reply.snapshot.clone().unwrap_or_default();
     if shown.volume != volume.id {
@@ -246,19 +250,19 @@ pub(crate) async fn export(options: &Export, target: &Target) -> Outcome {
     let volume = find(&cluster.client, &options.volume).await?;
     let from = cluster.snapshot(&volume, options.from.as_deref()).await?;
     let mut out = Output::create(&options.file).await?;
-    let (view, temporary) = match &options.snapshot {
-        Some(name) => (snapshot_of(&cluster.client, &volume, name).await?, None),
-        None => {
-            let taken = cluster.take_temporary(&volume).await?;
-            (snapshot_of(&cluster.client, &volume, &format!("id:{taken}")).await?, Some(taken))
-        }
-    };
+    let mut temporary = None;
     let written = async {
+        let name = match &options.snapshot {
+            Some(name) => name.clone(),
+            None => format!("id:{}", temporary.insert(cluster.take_temporary(&volume, options.no_freeze).await?)),
+        };
+        let view = snapshot_of(&cluster.client, &volume, &name).await?;
         in_order(from.as_ref(), Some(&view))?;
         let source = cluster.open(&Holding::of_snapshot(&view)?);
         let progress = bar(Blocks::size(&source), "exported");
         let mut tell = |at| progress.set_position(at);
         let shown = view.snapshot.clone().unwrap_or_default();
+        let sector_size = shown.sector_bytes();
         if from.is_some() || options.diff {
             let name = |reply: &meta::GetSnapshotReply| reply.snapshot.clone().map(|snapshot| snapshot.name);
             let (from_name, to) = (from.as_ref().and_then(name), Some(shown.name).filter(|_| temporary.is_none()));
@@ -270,16 +274,24 @@ pub(crate) async fn export(options: &Export, target: &Target) -> Outcome {
             unless_interrupted(cairn_transfer::export_raw(&source, &mut out, &mut tell)).await?.map_err(failed)?;
         }
         progress.finish_and_clear();
-        Ok(shown.size)
+        Ok((shown.size, sector_size))
     };
-    let written: Result<u64, Failure> = written.await;
-    if let Some(id) = temporary {
-        cluster.drop_temporary(id).await?;
+    let written: Result<(u64, u32), Failure> = written.await;
+    let (file, ended) = (options.file.as_str(), out.end(written.is_ok()).await);
+    if let Some(id) = temporary
+        && let Err(failure) = snapshot::delete(&cluster.client, id).await
+    {
+        eprintln!("warning: the temporary snapshot was not deleted ({failure}); run `cairn snapshot rm id:{id}`");
     }
-    let (file, bytes) = (options.file.as_str(), out.end(written.is_ok()).await?);
-    let size = written?;
+    let ((size, sector_size), bytes) = (written?, ended?);
+    if sector_size != BLOCK_SIZE {
+        eprintln!("an export does not record the sector size; import this one with --sector-size {sector_size}");
+    }
     if file != "-" && target.output == Format::Json {
-        output::json(&json!({ "volume": volume.name, "file": file, "size": size, "bytes": bytes }));
+        let name = &volume.name;
+        output::json(
+            &json!({ "volume": name, "file": file, "size": size, "bytes": bytes, "sector_size": sector_size }),
+        );
     } else if file != "-" {
         println!("volume {} exported to {file}: {} of {}", volume.name, size::show(bytes), size::show(size));
     }
@@ -299,12 +311,13 @@ pub(crate) async fn rollback(options: &Rollback, target: &Target) -> Outcome {
             Some(view) => collect(&view, Since::Snapshot(id_of(&taken))).await?,
             None => Vec::new(),
         };
-        let bytes = changed.iter().map(|extent| extent.len).sum();
-        println!(
+        let bytes: u64 = changed.iter().map(|extent| extent.len).sum();
+        let text = format!(
             "would make volume {} as it was in snapshot {name}: {} differ at most",
             volume.name,
             size::show(bytes)
         );
+        report::print(target.output, to_json(&volume), &[report::dry_run(true), ("bytes", bytes.into())], &text);
         return Ok(());
     }
     let held = cluster.hold(&volume, Some(id_of(&taken))).await?;
@@ -346,8 +359,9 @@ pub(crate) async fn flatten(options: &Flatten, target: &Target) -> Outcome {
             Some(view) => bytes_of(&collect(&view, Since::Ever { parents: true }).await?),
             None => 0,
         };
-        let (name, theirs, own) = (&volume.name, size::show(theirs), size::show(own));
-        println!("would copy up to {theirs} from the parents of volume {name}, which has {own} of its own");
+        let (name, shown, own) = (&volume.name, size::show(theirs), size::show(own));
+        let text = format!("would copy up to {shown} from the parents of volume {name}, which has {own} of its own");
+        report::print(target.output, to_json(&volume), &[report::dry_run(true), ("bytes", theirs.into())], &text);
         return Ok(());
     }
     if let Some(node) = in_use::holder(&volume)? {

@@ -5,13 +5,14 @@ use cairn_meta_client::MetaClient;
 use cairn_proto::attach::attach_daemon_client::AttachDaemonClient;
 use cairn_proto::attach::{ExportRequest, Exported, ListRequest, RefreshRequest, UnexportRequest};
 use cairn_proto::meta;
+use cairn_types::BLOCK_SIZE;
 use cairn_types::handle::Handle;
 use clap::Subcommand;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
 use super::limits::{self, Limits};
-use super::{Target, labels, manifest, moving, transfer, trash};
+use super::{Target, labels, manifest, moving, report, snapshot, transfer, trash};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
@@ -26,7 +27,7 @@ pub(crate) enum VolumeVerb {
         /// Its size: 10Gi. Of a clone it may be left out.
         #[arg(long, value_parser = size::parse, required_unless_present = "from", default_value = "0", hide_default_value = true)]
         size: u64,
-        /// A clone of this snapshot: there at once, and independent of what becomes of the snapshot's volume.
+        /// A clone of this snapshot (`VOLUME@NAME`): there at once, and independent of what becomes of the snapshot's volume.
         #[arg(long, value_name = "SNAPSHOT")]
         from: Option<String>,
         /// Its pool; may be left out when there is only one, or for a clone beside its source.
@@ -35,6 +36,9 @@ pub(crate) enum VolumeVerb {
         /// A label; may be given several times.
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = labels::pair)]
         label: Vec<(String, String)>,
+        /// The logical sector size of its block devices. By default 4096, or for a clone that of its snapshot.
+        #[arg(long, value_name = "512|4096", value_parser = sector_size)]
+        sector_size: Option<u32>,
         #[command(flatten)]
         limits: Limits,
     },
@@ -73,10 +77,13 @@ pub(crate) enum VolumeVerb {
         #[arg(required = true, value_name = "KEY=VALUE|KEY-", value_parser = labels::change)]
         changes: Vec<labels::Change>,
     },
-    /// Change the limits of a volume, also while it is attached; or how long it is kept once it is deleted.
+    /// Change a volume's limits, its retention in the trash, or its sector size.
     Set {
         /// Its name, or `id:NUMBER`.
         volume: String,
+        /// The logical sector size of its block devices. The volume must be detached; its data does not change.
+        #[arg(long, value_name = "512|4096", value_parser = sector_size)]
+        sector_size: Option<u32>,
         #[command(flatten)]
         limits: Limits,
     },
@@ -100,7 +107,7 @@ pub(crate) enum VolumeVerb {
         #[arg(long)]
         steal: bool,
     },
-    /// Take the device away again.
+    /// Remove the volume's device from this host, or end the attachment of a command such as `import` that was killed.
     Detach {
         /// Its name, or `id:NUMBER`.
         volume: String,
@@ -153,14 +160,17 @@ pub(crate) enum VolumeVerb {
 pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
     let client = target.connect()?.0;
     match verb {
-        VolumeVerb::Create { name, size, from, pool, label, limits } => {
+        VolumeVerb::Create { name, size, from, pool, label, sector_size, limits } => {
             let labels = label.into_iter().collect();
-            let source = from.as_deref().map(super::snapshot::reference).transpose()?;
+            let source = match &from {
+                // Until an upgrade is finalized, only queries understand `VOLUME@NAME`.
+                Some(from) if from.contains('@') => Some(snapshot::by_id(snapshot::find(&client, from).await?.id)),
+                Some(from) => Some(snapshot::reference(&client, from).await?),
+                None => None,
+            };
             let mut request = meta::CreateVolumeRequest { name, pool, size, labels, source, ..Default::default() };
             limits.begin(&mut request);
-            let reply = client.create_volume(request).await?;
-            let verb = if reply.existed { "exists already" } else { "made" };
-            one(reply.volume, verb, target.output)
+            create(&client, request, sector_size, target.output).await
         }
         VolumeVerb::Ls { label } => {
             let request = meta::ListVolumesRequest { labels: label.into_iter().collect(), ..Default::default() };
@@ -195,17 +205,8 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
             let words = format!("is labelled {}", labels::shown(&volume.labels));
             one(Some(volume), &words, target.output)
         }
-        VolumeVerb::Set { limits, .. } if limits.is_empty() => {
-            let words = "nothing is to be set; give --iops, --bandwidth, --burst or --retention";
-            Err(Failure::new(Code::Failed, words))
-        }
-        VolumeVerb::Set { volume, limits } => {
-            let mut request = changing(&volume)?;
-            limits.change(&mut request);
-            let volume = client.change_volume(request).await?.volume.unwrap_or_default();
-            let limits = limits::shown(volume.limits.as_ref());
-            let words = if limits.is_empty() { "has no limits".to_owned() } else { format!("may do {limits}") };
-            one(Some(volume), &words, target.output)
+        VolumeVerb::Set { volume, sector_size, limits } => {
+            set(&client, &volume, sector_size, limits, target.output).await
         }
         VolumeVerb::Undelete { volume, name, pvc, block } => {
             let request = meta::UndeleteVolumeRequest { mutation: None, volume: Some(reference(&volume)?), name };
@@ -213,7 +214,10 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
             let Some(pvc) = pvc else { return one(volume, "is back", target.output) };
             let volume = volume.ok_or_else(|| Failure::new(Code::Failed, "the answer holds no volume"))?;
             let handle = handle_scope(&client).await?.volume(volume.id);
-            print!("{}", manifest::bound(&volume, handle, &pvc, block));
+            match target.output {
+                Format::Json => output::json(&manifest::bound_json(&volume, handle, &pvc, block)),
+                Format::Table => print!("{}", manifest::bound(&volume, handle, &pvc, block)),
+            }
             Ok(())
         }
         VolumeVerb::Attach { volume, nbd, exporter, read_only, shared, steal } => {
@@ -225,18 +229,12 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
                 shared,
                 request_id: request_id(),
                 steal,
-                overlay: false,
+                ..Default::default()
             };
             let reply = attach_daemon(target).await?.export(request).await.map_err(refused)?.into_inner();
             exported(reply.exported, target.output)
         }
-        VolumeVerb::Detach { volume } => {
-            let volume = find(&client, &volume).await?;
-            let request = UnexportRequest { volume: volume.id, request_id: request_id(), force: false };
-            attach_daemon(target).await?.unexport(request).await.map_err(refused)?;
-            println!("volume {} detached", volume.name);
-            Ok(())
-        }
+        VolumeVerb::Detach { volume } => detach(&client, &volume, target).await,
         VolumeVerb::Du { volumes } => transfer::du(&volumes, target).await,
         VolumeVerb::Diff(options) => transfer::diff(&options, target).await,
         VolumeVerb::Export(options) => transfer::export(&options, target).await,
@@ -246,6 +244,108 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
         VolumeVerb::Move(options) => transfer::relocate(&options, target).await,
         VolumeVerb::Rm { volume, now, dry_run } => remove(&client, &volume, now, dry_run, target.output).await,
     }
+}
+
+/// Parses `--sector-size`.
+pub(super) fn sector_size(text: &str) -> Result<u32, String> {
+    match size::parse_block(text) {
+        Ok(bytes @ (512 | 4096)) => Ok(bytes as u32),
+        _ => Err(format!("`{text}` is not a sector size; write 512 or 4096")),
+    }
+}
+
+async fn create(
+    client: &MetaClient,
+    request: meta::CreateVolumeRequest,
+    sector_size: Option<u32>,
+    format: Format,
+) -> Outcome {
+    let (volume, bytes) = (Some(request.clone()), sector_size.unwrap_or(0));
+    let reply =
+        client.create_volume_v2(meta::CreateVolumeV2Request { volume, sector_size: bytes, mutation: None }).await?;
+    let existing = reply.volume.as_ref().filter(|_| reply.existed);
+    if let Some(flag) = existing.and_then(|existing| unmet_flag(existing, &request, sector_size)) {
+        let name = request.name;
+        let message = format!(
+            "there is a volume `{name}` already, and it does not match {flag}; choose another name, or see `cairn volume \
+             info {name}`"
+        );
+        return Err(Failure::new(Code::Failed, message));
+    }
+    one(reply.volume, if reply.existed { "exists already" } else { "made" }, format)
+}
+
+/// A flag of `create` that an existing volume does not match. The metadata service compares only source and size when a
+/// clone's snapshot is given by id.
+fn unmet_flag(
+    existing: &meta::Volume,
+    asked: &meta::CreateVolumeRequest,
+    sector_size: Option<u32>,
+) -> Option<&'static str> {
+    let flags = [
+        ("--pool", !asked.pool.is_empty() && asked.pool != existing.pool_name),
+        ("--label", asked.labels.iter().any(|(key, value)| existing.labels.get(key) != Some(value))),
+        ("--retention", asked.retention_s.is_some() && asked.retention_s != existing.retention_s),
+        ("--iops, --bandwidth or --burst", asked.limits.is_some() && asked.limits != existing.limits),
+        ("--sector-size", sector_size.is_some_and(|bytes| bytes != existing.sector_bytes())),
+    ];
+    flags.into_iter().find_map(|(flag, differs)| differs.then_some(flag))
+}
+
+async fn set(client: &MetaClient, name: &str, sector_size: Option<u32>, limits: Limits, format: Format) -> Outcome {
+    if limits.is_empty() && sector_size.is_none() {
+        let words = "nothing is to be set; give --iops, --bandwidth, --burst, --retention or --sector-size";
+        return Err(Failure::new(Code::Failed, words));
+    }
+    let (mut volume, mut words) = (find(client, name).await?, Vec::new());
+    if let Some(bytes) = sector_size {
+        if bytes != volume.sector_bytes() {
+            volume = set_sector_size(client, name, bytes).await?;
+        }
+        words.push(format!("has {bytes}-byte sectors"));
+    }
+    if !limits.is_empty() {
+        let mut request = changing(name)?;
+        limits.change(&mut request);
+        let reply = client.change_volume(request).await.map_err(|error| {
+            let failure = Failure::from(error);
+            let done = words.iter().map(|words| format!("volume {name} {words}, but ")).collect::<String>();
+            Failure::new(failure.code, format!("{done}{failure}"))
+        })?;
+        volume = reply.volume.unwrap_or_default();
+        let limits = limits::shown(volume.limits.as_ref());
+        words.push(if limits.is_empty() { "has no limits".to_owned() } else { format!("may do {limits}") });
+    }
+    one(Some(volume), &words.join(" and "), format)
+}
+
+pub(super) async fn set_sector_size(
+    client: &MetaClient,
+    name: &str,
+    sector_size: u32,
+) -> Result<meta::Volume, Failure> {
+    let request = meta::SetSectorSizeRequest { mutation: None, volume: Some(reference(name)?), sector_size };
+    Ok(client.set_sector_size(request).await?.volume.unwrap_or_default())
+}
+
+async fn detach(client: &MetaClient, name: &str, target: &Target) -> Outcome {
+    let volume = find(client, name).await?;
+    // A command attaches a volume exclusively, so no device can exist beside it.
+    if transfer::release_commands(client, &volume).await? == 0 {
+        let request = UnexportRequest { volume: volume.id, request_id: request_id(), force: false };
+        attach_daemon(target).await?.unexport(request).await.map_err(refused)?;
+    }
+    let volume =
+        find(client, &format!("id:{}", volume.id)).await.unwrap_or(meta::Volume { attachments: Vec::new(), ..volume });
+    let nodes: Vec<&str> = volume.attachments.iter().map(|attachment| attachment.node.as_str()).collect();
+    let text = match nodes.is_empty() {
+        true => format!("volume {} detached", volume.name),
+        false => {
+            format!("volume {} has no device on this host, and is still attached to {}", volume.name, nodes.join(", "))
+        }
+    };
+    report::print(target.output, to_json(&volume), &[], &text);
+    Ok(())
 }
 
 pub(super) fn request_id() -> String {
@@ -293,6 +393,7 @@ fn exported(exported: Option<Exported>, format: Format) -> Outcome {
             "volume": exported.volume, "name": exported.name, "exporter": exported.exporter,
             "device": exported.device, "socket": exported.socket, "size": exported.size,
             "generation": exported.generation, "read_only": exported.read_only, "state": exported.state,
+            "sector_size": if exported.sector_size == 0 { BLOCK_SIZE } else { exported.sector_size },
         }));
     } else {
         println!("{}", if exported.device.is_empty() { exported.socket } else { exported.device });
@@ -305,17 +406,17 @@ async fn remove(client: &MetaClient, name: &str, now: bool, dry_run: bool, forma
     if dry_run {
         let retention_s = if now { 0 } else { retention_of(client, &volume).await? };
         let (name, size) = (&volume.name, size::show(volume.size));
-        match retention_s {
-            0 => println!("would delete volume {name} ({size}) and its data"),
-            seconds => println!("would move volume {name} ({size}) to the trash, for {}", moving::lasting(seconds)),
-        }
+        let mut text = match retention_s {
+            0 => format!("would delete volume {name} ({size}) and its data"),
+            seconds => format!("would move volume {name} ({size}) to the trash, for {}", moving::lasting(seconds)),
+        };
         if volume.snapshots > 0 {
-            println!("its {} snapshots would stay until they are deleted themselves", volume.snapshots);
+            text += &format!("\nits {} snapshots would stay until they are deleted themselves", volume.snapshots);
         }
+        report::print(format, to_json(&volume), &[report::dry_run(true), ("trash_s", retention_s.into())], &text);
         return Ok(());
     }
-    let by = Some(meta::volume_ref::By::Id(volume.id));
-    let request = meta::DeleteVolumeRequest { mutation: None, volume: Some(meta::VolumeRef { by }), now };
+    let request = meta::DeleteVolumeRequest { mutation: None, volume: Some(by_id(volume.id)), now };
     let deleted = client.delete_volume(request).await?;
     match (deleted.trashed, format) {
         (trashed, Format::Json) => output::json(&to_json(&trashed.unwrap_or(volume))),
@@ -363,6 +464,10 @@ fn changing(volume: &str) -> Result<meta::ChangeVolumeRequest, Failure> {
     Ok(meta::ChangeVolumeRequest { volume: Some(reference(volume)?), ..Default::default() })
 }
 
+pub(super) fn by_id(id: u64) -> meta::VolumeRef {
+    meta::VolumeRef { by: Some(meta::volume_ref::By::Id(id)) }
+}
+
 pub(super) fn reference(text: &str) -> Result<meta::VolumeRef, Failure> {
     let by = match text.strip_prefix("id:") {
         Some(id) => meta::volume_ref::By::Id(super::ids::number(id, "volume")?),
@@ -388,7 +493,7 @@ pub(super) fn to_json(volume: &meta::Volume) -> Value {
         "created_at_s": volume.created_at_s, "snapshots": volume.snapshots,
         "parent_snapshot": parent(volume).map(|parent| parent.snapshot),
         "moves_to": (!volume.moves_to.is_empty()).then_some(&volume.moves_to),
-        "created_at_s": volume.created_at_s, "limits": limits::to_json(volume.limits.as_ref()),
+        "sector_size": volume.sector_bytes(), "limits": limits::to_json(volume.limits.as_ref()),
         "volume_group": (volume.volume_group != 0).then_some(volume.volume_group),
         "retention_s": volume.retention_s, "restoring": (volume.restoring != 0).then_some(volume.restoring),
         "deleted_at_s": volume.trashed.map(|trashed| trashed.deleted_at_s),
@@ -443,6 +548,7 @@ fn info(volume: &meta::Volume, handle: Handle, format: Format) -> Outcome {
     println!("id          {}", volume.id);
     println!("handle      {handle}");
     println!("size        {} ({} bytes)", size::show(volume.size), volume.size);
+    println!("sector size {}", volume.sector_bytes());
     println!("pool        {}", volume.pool_name);
     if !volume.moves_to.is_empty() {
         let left =

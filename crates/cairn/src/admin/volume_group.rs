@@ -5,7 +5,7 @@ use cairn_proto::meta;
 use clap::Subcommand;
 use serde_json::json;
 
-use super::{Target, volume};
+use super::{Target, report, volume};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 
@@ -57,7 +57,7 @@ pub(crate) async fn run(verb: VolumeGroupVerb, target: &Target) -> Outcome {
             if !client.delete_volume_group(request).await?.existed {
                 return Err(Failure::new(Code::NotFound, format!("there is no group of volumes {group}")));
             }
-            println!("group {group} deleted");
+            report::print(target.output, json!({"deleted": group}), &[], &format!("group {group} deleted"));
             Ok(())
         }
     }

@@ -55,6 +55,9 @@ pub(crate) struct Create {
 
 /// Makes it, and says so.
 pub(super) async fn run(options: Create, client: &MetaClient, format: Format) -> Outcome {
+    if options.pg_count != 0 && options.expect_osds != 0 {
+        eprintln!("warning: --expect-osds has no effect, because --pg-count gives the number of placement groups");
+    }
     let made = match options.timeout {
         None => attempt(&options, client).await?,
         Some(seconds) => tokio::time::timeout(Duration::from_secs(seconds), attempt(&options, client))

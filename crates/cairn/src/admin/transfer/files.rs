@@ -1,13 +1,15 @@
 //! Files and pipes on this host. A file appears under its name when it is whole.
 
-use std::io::SeekFrom;
+use std::io::{Read, Seek as _, SeekFrom};
+use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use cairn_transfer::Sink;
+use cairn_transfer::{Sink, TRAILER_LEN, Trailer};
 use tokio::fs::{File, OpenOptions};
 use tokio::io::{AsyncRead, AsyncSeekExt as _, AsyncWriteExt as _, Stdout};
+use tokio_util::io::StreamReader;
 
 use crate::failure::{Code, Failure};
 
@@ -104,24 +106,59 @@ impl Sink for Output {
     }
 }
 
-/// Where an import comes from, with its length if that is known.
-pub(super) async fn open(name: &str) -> Result<(Box<dyn AsyncRead + Unpin + Send>, Option<u64>), Failure> {
+pub(super) type Input = Box<dyn AsyncRead + Unpin + Send>;
+
+/// The input of an import.
+pub(super) struct Source {
+    pub(super) input: Input,
+    /// The length of a file or a block device; `None` for a pipe.
+    pub(super) len: Option<u64>,
+    /// What the end of a file reveals about its format.
+    pub(super) trailer: Option<Trailer>,
+}
+
+/// Opens a file, or standard input for `-`.
+pub(super) fn open(name: &str) -> Result<Source, Failure> {
     if name == "-" {
-        return Ok((Box::new(tokio::io::stdin()), None));
+        return Ok(Source { input: read_ahead(std::io::stdin()), len: None, trailer: None });
     }
     let cannot = || Failure::while_::<std::io::Error>(format!("cannot read {name}"));
-    let mut file = File::open(name).await.map_err(cannot())?;
-    let kind = file.metadata().await.map_err(cannot())?.file_type();
-    if kind.is_dir() {
+    let mut file = std::fs::File::open(name).map_err(cannot())?;
+    if file.metadata().map_err(cannot())?.is_dir() {
         return Err(Failure::new(Code::Failed, format!("{name} is a directory; name a file, a device, or -")));
     }
-    // Of a block device, too.
-    let len = match file.seek(SeekFrom::End(0)).await {
-        Ok(len) => {
-            file.rewind().await.map_err(cannot())?;
-            Some(len)
+    // Seeking also gives the length of a block device.
+    let len = file.seek(SeekFrom::End(0)).ok();
+    if len.is_some() {
+        file.rewind().map_err(cannot())?;
+    }
+    let mut trailer = None;
+    if let Some(offset) = len.and_then(|len| len.checked_sub(TRAILER_LEN as u64)) {
+        let mut last = [0; TRAILER_LEN];
+        file.read_exact_at(&mut last, offset).map_err(cannot())?;
+        trailer = Trailer::of(&last, offset);
+    }
+    Ok(Source { input: read_ahead(file), len, trailer })
+}
+
+/// Reads on a detached thread, at most 4 MiB ahead. Tokio's own file I/O would keep an interrupted command from exiting
+/// until a silent pipe is closed.
+fn read_ahead(mut source: impl Read + Send + 'static) -> Input {
+    const CHUNK: usize = 256 << 10;
+    let (sender, mut receiver) = tokio::sync::mpsc::channel(16);
+    std::thread::spawn(move || {
+        let mut buffer = vec![0; CHUNK];
+        loop {
+            let chunk = match source.read(&mut buffer) {
+                Ok(0) => return,
+                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => continue,
+                read => read.map(|len| Bytes::copy_from_slice(&buffer[..len])),
+            };
+            let failed = chunk.is_err();
+            if sender.blocking_send(chunk).is_err() || failed {
+                return;
+            }
         }
-        Err(_) => None,
-    };
-    Ok((Box::new(file), len))
+    });
+    Box::new(StreamReader::new(futures::stream::poll_fn(move |context| receiver.poll_recv(context))))
 }

@@ -8,14 +8,18 @@ use cairn_proto::meta;
 use cairn_types::volume::AttachMode;
 use cairn_types::{Generation, SnapId, VolumeId};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::snapshot_of;
-use crate::admin::volume::to_json;
+use crate::admin::snapshot;
+use crate::admin::volume::{by_id, to_json};
 use crate::failure::{Code, Failure};
 use crate::output::{self, Format};
 
-/// Says of a snapshot that it was only taken for an export.
-const TEMPORARY: &str = "cairn.io/temporary";
+/// Label of a snapshot that exists only for an export, and of a volume whose import is not complete.
+pub(super) const TEMPORARY: &str = "cairn.io/temporary";
+/// How the node name starts under which a command attaches a volume.
+const COMMAND_NODE: &str = "admin:";
 
 impl From<AttachError> for Failure {
     fn from(error: AttachError) -> Self {
@@ -90,26 +94,19 @@ impl Cluster {
         }
     }
 
-    /// A snapshot for the length of an export.
-    pub(super) async fn take_temporary(&self, volume: &meta::Volume) -> Result<u64, Failure> {
-        let by = Some(meta::volume_ref::By::Id(volume.id));
+    /// Takes a snapshot for the duration of an export.
+    pub(super) async fn take_temporary(&self, volume: &meta::Volume, skip_freeze: bool) -> Result<u64, Failure> {
         let name = format!("export-{}-{}", volume.id, uuid::Uuid::new_v4().simple());
         let labels = [(TEMPORARY.to_owned(), "export".to_owned())].into();
-        let request =
-            meta::CreateSnapshotRequest { mutation: None, name, volume: Some(meta::VolumeRef { by }), labels };
-        Ok(self.client.create_snapshot(request).await?.snapshot.unwrap_or_default().id)
-    }
-
-    pub(super) async fn drop_temporary(&self, id: u64) -> Result<(), Failure> {
-        let by = Some(meta::snapshot_ref::By::Id(id));
-        let request = meta::DeleteSnapshotRequest { mutation: None, snapshot: Some(meta::SnapshotRef { by }) };
-        self.client.delete_snapshot(request).await?;
-        Ok(())
+        let snapshot =
+            Some(meta::CreateSnapshotRequest { mutation: None, name, volume: Some(by_id(volume.id)), labels });
+        let request = meta::CreateSnapshotV2Request { snapshot, skip_freeze, ..Default::default() };
+        Ok(snapshot::create(&self.client, request).await?.snapshot.unwrap_or_default().id)
     }
 
     /// Attaches the volume to this program, alone. What an earlier one on this host left is taken over.
     pub(super) async fn hold(&self, volume: &meta::Volume, restores: Option<SnapId>) -> Result<Held, Failure> {
-        let node = format!("admin:{}", rustix::system::uname().nodename().to_string_lossy());
+        let node = format!("{COMMAND_NODE}{}", rustix::system::uname().nodename().to_string_lossy());
         let (id, mode) = (VolumeId(volume.id), AttachMode::Exclusive);
         let claim = Claim { volume: id, node, mode, steal: false, replaces: None, restores };
         let holding = Holding::attach(&self.client, &claim).await?;
@@ -151,11 +148,26 @@ impl Held {
     }
 }
 
-/// Waits for the end, or for somebody who presses Ctrl-C.
+/// Ends the attachments of commands such as `import`, which stay when a command is killed. A command that still runs is
+/// fenced. Returns how many there were.
+pub(crate) async fn release_commands(client: &MetaClient, volume: &meta::Volume) -> Result<usize, Failure> {
+    let mut released = 0;
+    for attachment in volume.attachments.iter().filter(|attachment| attachment.node.starts_with(COMMAND_NODE)) {
+        let (volume, generation) = (Some(by_id(volume.id)), attachment.generation);
+        let completed = meta::Completed::Nothing.into();
+        client.detach(meta::DetachRequest { mutation: None, volume, generation, completed }).await?;
+        released += 1;
+    }
+    Ok(released)
+}
+
+/// Runs `work` until it ends, or until SIGINT or SIGTERM arrives.
 pub(super) async fn unless_interrupted<T>(work: impl Future<Output = T>) -> Result<T, Failure> {
+    let mut terminate = signal(SignalKind::terminate()).map_err(Failure::while_("cannot handle signals"))?;
     tokio::select! {
         done = work => Ok(done),
         _ = tokio::signal::ctrl_c() => Err(Failure::new(Code::Failed, "interrupted")),
+        _ = terminate.recv() => Err(Failure::new(Code::Failed, "interrupted")),
     }
 }
 

@@ -1,222 +1,344 @@
-//! `cairn volume import`: bytes become a volume, and a diff makes a volume what it was made of.
-//!
-//! A new volume gets its name when everything is in it. A diff is applied to a volume that is closed to everybody else
-//! until it is whole; it begins with a return to the snapshot that the diff begins at.
+//! `cairn volume import`: makes a volume of raw bytes, a diff or an rbd image, or applies a diff to an existing one.
 
-use cairn_client::Holding;
+mod incremental;
+mod sectors;
+mod staging;
+mod unpack;
+
+use bytes::Bytes;
 use cairn_proto::meta;
-use cairn_transfer::{Content, DiffReader, Header};
-use cairn_types::BLOCK_SIZE;
+use cairn_transfer::{Content, DiffReader, Header, ImageReader, Rest, Start, Trailer, TransferError};
+use cairn_types::{BLOCK_SIZE, Feature};
 use clap::Args;
-use tokio::io::AsyncRead;
 
+use self::staging::Staging;
+use super::failed;
+use super::files::{self, Input, Source};
 use super::hold::{Cluster, Held, bar, done, unless_interrupted};
-use super::{failed, files, id_of, snapshot_of};
-use crate::admin::volume::{find, reference};
-use crate::admin::{Target, snapshot};
+use crate::admin::Target;
+use crate::admin::volume::{by_id, find, sector_size};
 use crate::failure::{Code, Failure, Outcome};
 use crate::size;
 
-/// Of a snapshot: what it was called in the diff that brought it.
-const CALLED: &str = "cairn.io/imported-as";
+/// Label of a snapshot: its name in the diff that brought it.
+const IMPORTED_AS: &str = "cairn.io/imported-as";
+/// The metadata service's limits, in bytes.
+const MAX_NAME: usize = 128;
+const MAX_LABEL: usize = 256;
 
-/// What `import` is told.
+/// The arguments of `import`.
 #[derive(Args)]
 pub(crate) struct Import {
-    /// A file or a device: raw, or a diff as `export --from` and `rbd export-diff` make it; `-`: standard input.
+    /// A file or a device: raw bytes, a diff (`export --from`, `rbd export-diff`) or an image with its snapshots
+    /// (`rbd export --export-format 2`); `-`: standard input.
     file: String,
     /// The volume: a new one, or the one that the diff continues.
     volume: String,
-    /// Of a new one: its size, where the input does not tell.
+    /// The volume's size, if it is to be larger than the input. Required for raw bytes from a pipe.
     #[arg(long, value_parser = size::parse)]
     size: Option<u64>,
-    /// Of a new one: its pool; may be left out when there is only one.
+    /// The pool of a new volume; may be left out when there is only one.
     #[arg(long, default_value = "")]
     pool: String,
-    /// What the snapshot is called that a diff ends with; otherwise as in the diff.
+    /// Take a snapshot of this name at the end. A diff that ends at a snapshot gives its own name by default.
     #[arg(long, value_name = "SNAPSHOT")]
     snapshot: Option<String>,
-    /// Of a diff: although the volume was written since the snapshot it begins at. What was written is lost.
+    /// Discard what was written since the snapshot at which the diff starts, or what a killed import left behind.
     #[arg(long)]
     force: bool,
+    /// Copy the input byte for byte, whatever format it seems to have.
+    #[arg(long)]
+    raw: bool,
+    /// The logical sector size. By default it is what the imported partition table or filesystem needs, or else 4096.
+    #[arg(long, value_name = "512|4096", value_parser = sector_size)]
+    sector_size: Option<u32>,
 }
 
-type Input = Box<dyn AsyncRead + Unpin + Send>;
+/// One run of the command.
+struct Job<'a> {
+    cluster: Cluster,
+    options: &'a Import,
+    /// Whether the input is a file, which another program can read again.
+    is_file: bool,
+}
 
-/// See the file's head.
 pub(crate) async fn import(options: &Import, target: &Target) -> Outcome {
     let cluster = Cluster::new(target.connect()?.0);
-    let (mut input, len) = files::open(&options.file).await?;
-    let start = cairn_transfer::start(&mut *input).await.map_err(failed)?;
-    let (volume, words) = match start.content {
-        Content::Raw => {
-            let unknown = "how long standard input is nobody knows; say so with --size";
-            let size = options.size.or(len).ok_or_else(|| Failure::new(Code::Failed, unknown))?;
-            let made = Made::begin(&cluster, options, size).await?;
-            let progress = bar(len.unwrap_or(size), "imported");
-            let mut tell = |at| progress.set_position(at);
-            let work = cairn_transfer::import_raw(&made.held.volume, start.bytes, &mut *input, &mut tell);
-            let outcome = unless_interrupted(work).await.and_then(|bytes| bytes.map_err(failed));
-            progress.finish_and_clear();
-            (made.end(&cluster, options, outcome.map(drop)).await?, "imported".to_owned())
-        }
-        Content::Diff => {
-            let mut diff = DiffReader::new(input);
-            let header = diff.header().await.map_err(failed)?;
-            match &header.from {
-                None => whole(&cluster, options, &header, &mut diff).await?,
-                Some(from) => onto(&cluster, options, &header, from, &mut diff).await?,
-            }
-        }
+    let Source { mut input, len, trailer } = files::open(&options.file)?;
+    let job = Job { cluster, options, is_file: len.is_some() };
+    let start = match trailer {
+        _ if options.raw => Ok(Start { content: Content::Raw, bytes: Bytes::new() }),
+        Some(Trailer::Container(container)) => Err(TransferError::Container(container)),
+        _ => cairn_transfer::start(&mut input).await,
     };
-    done(&volume, &words, target.output);
+    let Start { content, bytes } = start.map_err(|error| job.input_failure(error))?;
+    let (volume, snapshots) = match content {
+        Content::Raw => {
+            let footer =
+                if trailer == Some(Trailer::FixedVhd) && !options.raw { cairn_transfer::TRAILER_LEN } else { 0 };
+            job.raw(bytes, input, len.map(|len| len - footer as u64)).await?
+        }
+        Content::Diff => job.diff(DiffReader::new(input)).await?,
+        Content::DiffV2 => job.diff(DiffReader::v2(input)).await?,
+        Content::Image => job.image(ImageReader::open(input).await.map_err(failed)?).await?,
+    };
+    let words = match &snapshots[..] {
+        [] => "imported".to_owned(),
+        [name] if content != Content::Image => format!("imported, up to snapshot {name}"),
+        names => format!("imported, with snapshots: {}", names.join(", ")),
+    };
+    done(&find(&job.cluster.client, &format!("id:{}", volume.id)).await?, &words, target.output);
     Ok(())
 }
 
-/// A volume on its way in, under another name.
-struct Made {
-    volume: meta::Volume,
-    held: Held,
-}
+/// The volume, and the names of the snapshots that were taken of it.
+type Imported = Result<(meta::Volume, Vec<String>), Failure>;
 
-impl Made {
-    async fn begin(cluster: &Cluster, options: &Import, size: u64) -> Result<Self, Failure> {
-        let name = &options.volume;
-        let request = meta::GetVolumeRequest { volume: Some(reference(name)?) };
-        if cluster.client.get_volume(request).await.is_ok() {
-            let message = format!("there is a volume {name} already; name another, or delete that one first");
+impl Job<'_> {
+    /// `len` is the disk's size, if the input is a file.
+    async fn raw(&self, first: Bytes, mut input: Input, len: Option<u64>) -> Imported {
+        let (options, name) = (self.options, &self.options.volume);
+        if first.is_empty() && !options.raw {
+            let message = "the input is empty; check the command that wrote it, or use `cairn volume create`";
             return Err(Failure::new(Code::Failed, message));
         }
-        let size = size.max(1).next_multiple_of(u64::from(BLOCK_SIZE));
-        let (part, pool) = (format!("{name}.importing"), options.pool.clone());
-        let request = meta::CreateVolumeRequest { name: part.clone(), pool, size, ..Default::default() };
-        let reply = cluster.client.create_volume(request).await?;
-        if reply.existed {
+        let unknown = "the input is a pipe, so its length is unknown; give the volume's size with --size";
+        let size = options.size.or(len).ok_or_else(|| Failure::new(Code::Failed, unknown))?;
+        let staging = Staging::create(self, size).await?;
+        let fill = async {
+            let held = self.cluster.hold(&staging.volume, None).await?;
+            let progress = bar(len.unwrap_or(size), "imported");
+            let mut tell = |at| progress.set_position(at);
+            let copied = match options.raw {
+                true => {
+                    cairn_transfer::import_raw(&held.volume, first, &mut input, &mut tell).await.map(|n| (n, false))
+                }
+                false => cairn_transfer::import_disk(&held.volume, first, &mut input, &mut tell)
+                    .await
+                    .map(|copied| (copied.bytes, copied.vhd_footer)),
+            };
+            progress.finish_and_clear();
+            let (bytes, vhd_footer) = copied.map_err(|error| self.input_failure(error))?;
+            let layout = cairn_transfer::probe(&held.volume).await.map_err(failed)?;
+            held.end(meta::Completed::Nothing).await?;
+            let mut notes = Vec::from_iter(sectors::adjust(self, &staging.volume, layout.as_ref()).await?);
+            if vhd_footer {
+                notes.push("the input is a fixed VHD; its footer was left out".to_owned());
+            }
+            match layout.and_then(|layout| Some((layout.len.filter(|claimed| *claimed > bytes)?, layout.what))) {
+                Some((claimed, what)) => notes.push(format!(
+                    "warning: the input is probably truncated: it has {bytes} bytes, and holds {what} that spans \
+                     {claimed}; if so, delete volume {name} and import a complete copy"
+                )),
+                None if len.is_none() && bytes < size => notes
+                    .push(format!("the input ended after {bytes} of {size} bytes; the rest of volume {name} is zeros")),
+                None => {}
+            }
+            Ok(notes)
+        };
+        let volume = staging.complete(self, fill).await?;
+        let snapshot = self.final_snapshot(&volume, None).await?;
+        Ok((volume, Vec::from_iter(snapshot)))
+    }
+
+    async fn diff(&self, mut diff: DiffReader<Input>) -> Imported {
+        let header = diff.header().await.map_err(failed)?;
+        let volume = match &header.from {
+            Some(from) => incremental::apply(self, &header, from, &mut diff).await?,
+            None => {
+                let staging = Staging::create(self, self.size_for(&header)).await?;
+                let fill = async { Ok(Vec::from_iter(self.fill(&staging.volume, &header, &mut diff).await?)) };
+                staging.complete(self, fill).await?
+            }
+        };
+        let snapshot = self.final_snapshot(&volume, header.to.as_deref()).await?;
+        self.check_end(&volume, &header, &mut diff).await?;
+        Ok((volume, Vec::from_iter(snapshot)))
+    }
+
+    async fn image(&self, mut image: ImageReader<Input>) -> Imported {
+        let mut header = image.next_header().await.map_err(failed)?.expect("an image has at least one diff");
+        let staging = Staging::create(self, self.size_for(&header)).await?;
+        let mut snapshots = Vec::new();
+        let fill = async {
+            let (mut notes, mut sector_note) = (Vec::new(), None);
+            loop {
+                let volume = self.grow(&staging.volume, header.size).await?;
+                sector_note = self.fill(&volume, &header, image.diff()).await?.or(sector_note);
+                if let Some(original) = &header.to {
+                    let name = valid_name(original, volume.id, snapshots.len());
+                    if name != *original {
+                        notes.push(format!("warning: snapshot {original:?} has no valid name, and is called {name}"));
+                    }
+                    if self.snapshot(&volume, &name, Some(original)).await?.existed {
+                        return Err(Failure::new(Code::Failed, format!("the image has two snapshots `{name}`")));
+                    }
+                    snapshots.push(name);
+                }
+                match image.next_header().await.map_err(failed)? {
+                    Some(next) => header = next,
+                    None => break,
+                }
+            }
+            notes.extend(sector_note);
+            if image.meta_keys() > 0 {
+                notes.push(format!("`rbd image-meta` keys are not imported; the image has {}", image.meta_keys()));
+            }
+            Ok(notes)
+        };
+        let volume = staging.complete(self, fill).await?;
+        snapshots.extend(self.final_snapshot(&volume, None).await?);
+        self.check_end(&volume, &header, image.diff()).await?;
+        Ok((volume, snapshots))
+    }
+
+    /// Applies a diff to a volume that is being staged, and adjusts its sector size. Returns a note about that.
+    async fn fill(
+        &self,
+        volume: &meta::Volume,
+        header: &Header,
+        diff: &mut DiffReader<Input>,
+    ) -> Result<Option<String>, Failure> {
+        let held = self.cluster.hold(volume, None).await?;
+        let layout = write_diff(&held, header, diff).await?;
+        held.end(meta::Completed::Nothing).await?;
+        sectors::adjust(self, volume, layout.as_ref()).await
+    }
+
+    fn size_for(&self, header: &Header) -> u64 {
+        self.options.size.unwrap_or(0).max(header.size)
+    }
+
+    /// The volume as it is now, after growing it to `size` if it was smaller.
+    async fn grow(&self, volume: &meta::Volume, size: u64) -> Result<meta::Volume, Failure> {
+        let (volume, size) = (find(&self.cluster.client, &format!("id:{}", volume.id)).await?, whole_blocks(size));
+        if size <= volume.size {
+            return Ok(volume);
+        }
+        let request = meta::ResizeVolumeRequest { mutation: None, volume: Some(by_id(volume.id)), size };
+        Ok(self.cluster.client.resize_volume(request).await?.volume.unwrap_or(volume))
+    }
+
+    /// Reports what follows the last record, and a size other than the one that was asked for.
+    async fn check_end(&self, volume: &meta::Volume, header: &Header, diff: &mut DiffReader<Input>) -> Outcome {
+        let (name, size) = (&volume.name, size::show(volume.size));
+        if volume.size > whole_blocks(self.size_for(header)) {
+            eprintln!("volume {name} has {size} and the source {}: volumes do not shrink", size::show(header.size));
+        } else if self.options.size.is_some_and(|asked| whole_blocks(asked) < volume.size) {
+            eprintln!("warning: --size is less than the source's size; volume {name} has {size}");
+        }
+        let problem = match unless_interrupted(diff.rest()).await.and_then(|rest| rest.map_err(failed)) {
+            Ok(Rest::Nothing) => return Ok(()),
+            Ok(Rest::Other { at }) => {
+                eprintln!("warning: the export ends at byte {at} of the input; the rest was ignored");
+                return Ok(());
+            }
+            Ok(Rest::Export { at }) => {
+                format!("another export starts at byte {at} of the input; import each by itself")
+            }
+            Err(failure) => format!("the input after its last record was not read: {failure}"),
+        };
+        Err(Failure::new(Code::Failed, format!("volume {name} is imported, but {problem}")))
+    }
+
+    /// The name of the snapshot to take at the end: from `--snapshot`, or else from the diff.
+    fn final_name(&self, volume: &meta::Volume, in_diff: Option<&str>) -> Option<String> {
+        let unqualified = |name| crate::admin::snapshot::without_volume(name, volume).unwrap_or(name);
+        self.options.snapshot.as_deref().map(unqualified).or(in_diff).map(str::to_owned)
+    }
+
+    async fn final_snapshot(&self, volume: &meta::Volume, in_diff: Option<&str>) -> Result<Option<String>, Failure> {
+        let Some(name) = self.final_name(volume, in_diff) else { return Ok(None) };
+        let taken = async {
+            let reply = self.snapshot(volume, &name, in_diff).await?;
+            match reply.snapshot.filter(|_| reply.existed) {
+                Some(existing) => incremental::check_equal(self, volume, &existing).await,
+                None => Ok(()),
+            }
+        };
+        taken.await.map_err(|failure| {
+            let volume = &volume.name;
             let message = format!(
-                "there is a volume {part} of another import; where that has ended: cairn volume rm {part} --now"
+                "volume {volume} is imported, but not its snapshot: {failure}; to take one: cairn snapshot create NAME \
+                 --volume {volume}"
             );
-            return Err(Failure::new(Code::Failed, message));
-        }
-        let volume = reply.volume.unwrap_or_default();
-        let held = cluster.hold(&volume, None).await?;
-        Ok(Self { volume, held })
+            Failure::new(failure.code, message)
+        })?;
+        Ok(Some(name))
     }
 
-    /// It gets its name; or it goes.
-    async fn end(self, cluster: &Cluster, options: &Import, outcome: Outcome) -> Result<meta::Volume, Failure> {
-        let by = || Some(meta::VolumeRef { by: Some(meta::volume_ref::By::Id(self.volume.id)) });
-        let ended = self.held.end(meta::Completed::Nothing).await;
-        if let Err(failure) = outcome.and(ended) {
-            let request = meta::DeleteVolumeRequest { mutation: None, volume: by(), now: true };
-            cluster.client.delete_volume(request).await?;
-            return Err(failure);
-        }
-        let name = options.volume.clone();
-        let request = meta::ChangeVolumeRequest { volume: by(), name, ..Default::default() };
-        Ok(cluster.client.change_volume(request).await?.volume.unwrap_or_default())
+    async fn snapshot(
+        &self,
+        volume: &meta::Volume,
+        name: &str,
+        in_diff: Option<&str>,
+    ) -> Result<meta::CreateSnapshotReply, Failure> {
+        let client = &self.cluster.client;
+        let label = in_diff.filter(|name| name.len() <= MAX_LABEL && !name.contains(char::is_control));
+        let labels = label.iter().map(|name| (IMPORTED_AS.to_owned(), (*name).to_owned())).collect();
+        let (name, volume) = (name.to_owned(), Some(by_id(volume.id)));
+        let snapshot = Some(meta::CreateSnapshotRequest { mutation: None, name, volume, labels });
+        let request = meta::CreateSnapshotV2Request { snapshot, name_per_volume: true, ..Default::default() };
+        crate::admin::snapshot::create(client, request).await
+    }
+
+    async fn allows(&self, feature: Feature) -> Result<bool, Failure> {
+        Ok(self.cluster.client.map_once().await?.allows(feature))
+    }
+
+    /// Adds the remedy to an error about the input's format or size.
+    fn input_failure(&self, error: TransferError) -> Failure {
+        let message = match &error {
+            TransferError::Container(container) => {
+                let file = self.is_file.then_some(self.options.file.as_str());
+                format!("{error}; {}; --raw imports its bytes as they are", unpack::remedy(container.unpack, file))
+            }
+            TransferError::Format { .. } | TransferError::Stream { .. } => {
+                format!("{error}; --raw imports its bytes as they are")
+            }
+            TransferError::TooLarge { .. } => format!("{error}, with --size"),
+            _ => error.to_string(),
+        };
+        Failure::new(Code::Failed, message)
     }
 }
 
-/// A diff of everything: a new volume.
-async fn whole(
-    cluster: &Cluster,
-    options: &Import,
+/// Applies a diff's records, and tells what the volume holds afterwards.
+async fn write_diff(
+    held: &Held,
     header: &Header,
     diff: &mut DiffReader<Input>,
-) -> Result<(meta::Volume, String), Failure> {
-    let made = Made::begin(cluster, options, options.size.unwrap_or(header.size).max(header.size)).await?;
+) -> Result<Option<cairn_transfer::Layout>, Failure> {
+    cairn_transfer::clear_beyond(&held.volume, header.size).await.map_err(failed)?;
     let progress = bar(header.size, "imported");
-    let mut tell = |at| progress.set_position(at);
-    let work = cairn_transfer::apply_diff(&made.held.volume, diff, &mut tell);
-    let outcome = unless_interrupted(work).await.and_then(|done| done.map_err(failed));
+    let applied = cairn_transfer::apply_diff(&held.volume, diff, &mut |at| progress.set_position(at)).await;
     progress.finish_and_clear();
-    let volume = made.end(cluster, options, outcome).await?;
-    let words = take(cluster, options, header, &volume).await?;
-    Ok((volume, words))
+    applied.map_err(failed)?;
+    cairn_transfer::probe(&held.volume).await.map_err(failed)
 }
 
-/// A diff from one snapshot to the next: onto a volume that has the first.
-async fn onto(
-    cluster: &Cluster,
-    options: &Import,
-    header: &Header,
-    from: &str,
-    diff: &mut DiffReader<Input>,
-) -> Result<(meta::Volume, String), Failure> {
-    let mut volume = find(&cluster.client, &options.volume).await?;
-    let snapshots = snapshot::all(&cluster.client, Some(&format!("id:{}", volume.id))).await?;
-    let fits =
-        |taken: &&meta::Snapshot| taken.name == from || taken.labels.get(CALLED).is_some_and(|name| name == from);
-    let Some(base) = snapshots.iter().find(fits) else {
-        let message = format!(
-            "the diff continues snapshot `{from}`, which volume {} does not have; import what comes before it first",
-            volume.name
-        );
-        return Err(Failure::new(Code::NotFound, message));
-    };
-    let base = snapshot_of(&cluster.client, &volume, &format!("id:{}", base.id)).await?;
-    let size = header.size.next_multiple_of(u64::from(BLOCK_SIZE));
-    if size > volume.size {
-        let request = meta::ResizeVolumeRequest { mutation: None, volume: Some(reference(&options.volume)?), size };
-        volume = cluster.client.resize_volume(request).await?.volume.unwrap_or(volume);
-    }
-    let interrupted = volume.restoring != 0;
-    let held = cluster.hold(&volume, Some(id_of(&base))).await?;
-    let view = cluster.open(&Holding::of_snapshot(&base)?);
-    let same = match cairn_transfer::is_as(&held.volume, &view, id_of(&base)).await {
-        Ok(same) => same,
-        Err(error) => {
-            held.end(if interrupted { meta::Completed::Nothing } else { meta::Completed::Restore }).await?;
-            return Err(failed(error));
-        }
-    };
-    if !same && !interrupted && !options.force {
-        // Nothing was done to it.
-        held.end(meta::Completed::Restore).await?;
-        let message = format!(
-            "volume {} was written since snapshot `{from}`, which the diff continues; --force: what was written is lost",
-            volume.name
-        );
-        return Err(Failure::new(Code::Failed, message));
-    }
-    let progress = bar(volume.size, "imported");
-    let mut tell = |at| progress.set_position(at);
-    let work = async {
-        if !same {
-            let mut back = |at| progress.set_position(at);
-            cairn_transfer::restore(&held.volume, &view, id_of(&base), &mut back).await.map_err(failed)?;
-        }
-        cairn_transfer::apply_diff(&held.volume, diff, &mut tell).await.map_err(failed)
-    };
-    let outcome = unless_interrupted(work).await.and_then(|done| done);
-    progress.finish_and_clear();
-    let completed = if outcome.is_ok() { meta::Completed::Restore } else { meta::Completed::Nothing };
-    let ended = held.end(completed).await;
-    outcome.map_err(|failure| {
-        let message = format!(
-            "{failure}; volume {} stays closed until a whole diff is imported, or: cairn volume rollback {} --to id:{}",
-            volume.name,
-            volume.name,
-            id_of(&base).0
-        );
-        Failure::new(failure.code, message)
-    })?;
-    ended?;
-    let words = take(cluster, options, header, &volume).await?;
-    Ok((volume, words))
+/// A size that overflows stays as it is, for the metadata service to refuse.
+fn whole_blocks(size: u64) -> u64 {
+    size.max(1).checked_next_multiple_of(BLOCK_SIZE.into()).unwrap_or(size)
 }
 
-/// The snapshot that a diff ends with.
-async fn take(cluster: &Cluster, options: &Import, header: &Header, volume: &meta::Volume) -> Result<String, Failure> {
-    let Some(name) = options.snapshot.as_ref().or(header.to.as_ref()) else { return Ok("imported".to_owned()) };
-    let by = Some(meta::volume_ref::By::Id(volume.id));
-    let labels = header.to.iter().map(|called| (CALLED.to_owned(), called.clone())).collect();
-    let (name, of) = (name.clone(), Some(meta::VolumeRef { by }));
-    let request = meta::CreateSnapshotRequest { mutation: None, name: name.clone(), volume: of, labels };
-    cluster.client.create_snapshot(request).await.map_err(|error| {
-        let failure = Failure::from(error);
-        let message = format!("volume {} is imported, but not its snapshot: {failure}", volume.name);
-        Failure::new(failure.code, message)
-    })?;
-    Ok(format!("imported, up to snapshot {name}"))
+/// Ceph allows snapshot names that Cairn does not. `index` is the snapshot's position in the image.
+fn valid_name(name: &str, volume: u64, index: usize) -> String {
+    match (1..=MAX_NAME).contains(&name.len()) && !name.contains(char::is_control) && name.trim() == name {
+        true => name.to_owned(),
+        false => format!("imported-{volume}-{}", index + 1),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invalid_snapshot_name_is_replaced() {
+        assert_eq!(valid_name("a@b c", 7, 0), "a@b c");
+        for invalid in ["", " a", "a\nb", &"n".repeat(129)] {
+            assert_eq!(valid_name(invalid, 7, 1), "imported-7-2");
+        }
+    }
 }

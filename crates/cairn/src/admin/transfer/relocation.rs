@@ -9,9 +9,10 @@ use clap::Args;
 
 use super::hold::{self, Cluster, unless_interrupted};
 use super::{bytes_of, collect, copy_up};
-use crate::admin::Target;
-use crate::admin::volume::reference;
+use crate::admin::volume::{reference, to_json};
+use crate::admin::{Target, report};
 use crate::failure::{Code, Failure, Outcome};
+use crate::output::Format;
 use crate::size;
 
 /// Between looks while waiting.
@@ -49,7 +50,7 @@ pub(crate) async fn relocate(options: &Move, target: &Target) -> Outcome {
         let answer = cluster.client.move_volume(request.clone()).await?.volume;
         let volume = answer.ok_or_else(|| Failure::new(Code::Failed, "the answer holds no volume"))?;
         if dry_run {
-            return foresee(&cluster, &volume, &options.pool).await;
+            return foresee(&cluster, &volume, &options.pool, target.output).await;
         }
         if volume.moves_to.is_empty() {
             hold::done(&volume, &format!("is in pool {}", volume.pool_name), target.output);
@@ -67,18 +68,18 @@ pub(crate) async fn relocate(options: &Move, target: &Target) -> Outcome {
     }
 }
 
-async fn foresee(cluster: &Cluster, volume: &meta::Volume, pool: &str) -> Outcome {
+async fn foresee(cluster: &Cluster, volume: &meta::Volume, pool: &str, format: Format) -> Outcome {
     let (name, from) = (&volume.name, &volume.pool_name);
-    if from == pool {
-        println!("volume {name} is in pool {pool}");
-        return Ok(());
-    }
-    let bytes = match cluster.look_at(volume).await? {
+    let bytes = match cluster.look_at(volume).await?.filter(|_| from != pool) {
         Some(view) => bytes_of(&collect(&view, Since::Ever { parents: true }).await?),
-        // Nobody ever had it: there is nothing to copy.
+        // It is there already, or was never attached.
         None => 0,
     };
-    println!("would copy {} of volume {name} from pool {from} to pool {pool}", size::show(bytes));
+    let text = match from == pool {
+        true => format!("volume {name} is in pool {pool}"),
+        false => format!("would copy {} of volume {name} from pool {from} to pool {pool}", size::show(bytes)),
+    };
+    report::print(format, to_json(volume), &[report::dry_run(true), ("bytes", bytes.into())], &text);
     Ok(())
 }
 

@@ -1,0 +1,23 @@
+//! The result of a command that changes something, as text or as JSON.
+
+use serde_json::Value;
+
+use crate::output::{self, Format};
+
+/// Prints `text`, or with `-o json` the object with the keys of `extra` added.
+pub(super) fn print(format: Format, mut object: Value, extra: &[(&str, Value)], text: &str) {
+    match format {
+        Format::Table => println!("{text}"),
+        Format::Json => {
+            for (key, value) in extra {
+                object[*key] = value.clone();
+            }
+            output::json(&object);
+        }
+    }
+}
+
+/// The key that tells a `--dry-run` from the real thing.
+pub(super) fn dry_run(is_dry_run: bool) -> (&'static str, Value) {
+    ("dry_run", is_dry_run.into())
+}
