@@ -1,6 +1,7 @@
 //! End-to-end tests. Each one starts a cluster of real processes and needs root.
 
 mod access;
+mod attached;
 mod claim_changes;
 mod claim_copies;
 mod copies;
@@ -18,22 +19,28 @@ mod forming;
 mod golden;
 mod groups;
 mod handles;
+mod host_changes;
+mod imports;
 mod jobs;
 mod kubectl;
 mod members;
 mod nodes;
 mod orchestrator;
 mod orchestrator_figures;
+mod osd_space;
 mod pods;
 mod quotas;
 mod rebalance;
 mod relocation;
+mod restores;
 mod rot;
 mod scheduling;
 mod scrub;
+mod sectors;
 mod services;
 mod snapshot_metadata;
 mod snapshots;
+mod staging;
 mod stateful_sets;
 mod storage;
 mod surface;

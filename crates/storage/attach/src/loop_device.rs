@@ -1,4 +1,4 @@
-//! Kernel loop devices: bound to a file with 4096-byte blocks and direct I/O, resized, cleared, found again.
+//! Kernel loop devices: bound to a file with direct I/O, resized, cleared, found again.
 //!
 //! A number alone says nothing: once a device is free, whoever asks next gets it. So what takes a device from its user
 //! wants the name of the file that it is bound to, and leaves it alone where it is bound to another.
@@ -11,8 +11,6 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-use cairn_types::BLOCK_SIZE;
 
 use crate::exporter::ExportError;
 use crate::numbered;
@@ -92,11 +90,12 @@ pub fn probe() -> io::Result<()> {
 }
 
 impl LoopDevice {
-    /// Binds a free device to a file. Blocks until the file's filesystem answers.
+    /// Binds a free device to a file. Blocks until the file's filesystem answers. The driver reports `sector_size` (bytes)
+    /// as both the logical and the physical sector size.
     ///
     /// # Errors
     /// When there is no free device or the driver refuses.
-    pub fn bind(file: impl AsFd, name: &str, read_only: bool) -> Result<Self, ExportError> {
+    pub fn bind(file: impl AsFd, name: &str, read_only: bool, sector_size: u32) -> Result<Self, ExportError> {
         let control =
             open(Path::new("/dev/loop-control"), true).map_err(ExportError::system("opening /dev/loop-control"))?;
         // Between asking for a free one and binding it somebody else may take it.
@@ -105,7 +104,7 @@ impl LoopDevice {
             let number = check(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) })
                 .map_err(ExportError::system("asking for a free loop device"))?;
             let device = Self { number: number as u32 };
-            if device.take(&file, name, read_only)? {
+            if device.take(&file, name, read_only, sector_size)? {
                 return Ok(device);
             }
         }
@@ -114,10 +113,10 @@ impl LoopDevice {
     }
 
     /// Binds this very device to a file; `false` where it is not free.
-    fn take(self, file: &impl AsFd, name: &str, read_only: bool) -> Result<bool, ExportError> {
+    fn take(self, file: &impl AsFd, name: &str, read_only: bool, sector_size: u32) -> Result<bool, ExportError> {
         let mut configuration = Configuration {
             fd: file.as_fd().as_raw_fd() as u32,
-            block_size: BLOCK_SIZE,
+            block_size: sector_size,
             info: Info::empty(),
             reserved: [0; 8],
         };
@@ -197,14 +196,19 @@ impl LoopDevice {
     /// # Errors
     /// When the driver refuses.
     pub fn clear(self, file: &str, patience: Duration) -> Result<bool, ExportError> {
-        if let Some(device) = self.open_of(file).map_err(ExportError::system("opening the loop device"))? {
-            // SAFETY: this request takes no argument.
-            match check(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CLR_FD) }) {
-                Err(error) if error.raw_os_error() == Some(libc::ENXIO) => {}
-                other => drop(other.map_err(ExportError::system("clearing the loop device"))?),
-            }
-        }
+        drop(self.clear_at_close(file)?);
         numbered::ends_within(patience, || self.is_of(file)).map_err(ExportError::system("waiting for its last user"))
+    }
+
+    /// Has the kernel unbind it at its last close, if it is bound to the file of this name. Returns it open.
+    fn clear_at_close(self, file: &str) -> Result<Option<File>, ExportError> {
+        let opened = self.open_of(file).map_err(ExportError::system("opening the loop device"))?;
+        let Some(device) = opened else { return Ok(None) };
+        // SAFETY: this request takes no argument.
+        match check(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CLR_FD) }) {
+            Err(error) if error.raw_os_error() == Some(libc::ENXIO) => Ok(None),
+            other => other.map(|_| Some(device)).map_err(ExportError::system("clearing the loop device")),
+        }
     }
 
     /// Takes back a `clear` that found the device open. Returns whether it is bound to the file of this name still.
@@ -266,6 +270,26 @@ pub fn bound(wanted: impl Fn(&str) -> bool) -> io::Result<Vec<(LoopDevice, Strin
     Ok(found.into_iter().map(|(number, file)| (LoopDevice { number }, file)).collect())
 }
 
+/// Clears the read-only loop devices stacked on `base`, which the CSI node creates for read-only block volumes. They would
+/// keep a removed device open for ever.
+///
+/// They are unbound when the returned files are dropped. That closes `base`, which may write to it, so drop them only
+/// once its requests fail instead of waiting.
+///
+/// # Errors
+/// When the driver refuses.
+pub(crate) fn clear_views(base: &Path) -> Result<Vec<File>, ExportError> {
+    let step = "listing loop devices";
+    let name = base.file_name().unwrap_or_default().to_string_lossy();
+    let mut views = Vec::new();
+    for (view, _) in bound(|file| Path::new(file) == base).map_err(ExportError::system(step))? {
+        if numbered::attribute(&view.name(), "ro").map_err(ExportError::system(step))?.as_deref() == Some("1") {
+            views.extend(view.clear_at_close(&name)?);
+        }
+    }
+    Ok(views)
+}
+
 fn open(path: &Path, write: bool) -> io::Result<File> {
     OpenOptions::new().read(true).write(write).open(path)
 }
@@ -295,7 +319,7 @@ mod tests {
     #[test]
     fn a_device_is_bound_found_grown_and_cleared() {
         let (file, name) = file();
-        let device = LoopDevice::bind(file.as_file(), "test", false).unwrap();
+        let device = LoopDevice::bind(file.as_file(), "test", false, 4096).unwrap();
         assert_eq!(LoopDevice::of_path(&device.path()), Some(device));
         let path = file.path().to_str().unwrap().to_owned();
         assert_eq!(bound(|name| name == path).unwrap(), [(device, path.clone())]);
@@ -316,12 +340,27 @@ mod tests {
     }
 
     #[test]
+    fn only_read_only_views_are_cleared() {
+        let (file, name) = file();
+        let base = LoopDevice::bind(file.as_file(), "base", false, 512).unwrap();
+        assert_eq!(numbered::attribute(&base.name(), "queue/logical_block_size").unwrap().unwrap(), "512");
+        let stack = |read_only| LoopDevice::bind(base.open(true).unwrap(), "view", read_only, 512).unwrap();
+        let (view, writable) = (stack(true), stack(false));
+        assert_eq!(clear_views(&base.path()).unwrap().len(), 1);
+        assert!(numbered::ends_within(Duration::from_secs(60), || view.is_of(&base.name())).unwrap());
+        assert!(!writable.goes_at_last_close().unwrap() && writable.is_of(&base.name()).unwrap());
+        assert!(writable.clear(&base.name(), Duration::from_secs(60)).unwrap());
+        assert!(base.clear(&name, Duration::from_secs(60)).unwrap());
+    }
+
+    #[test]
     fn a_device_that_is_anothers_by_now_is_left_alone() {
         let ((ours, our_name), (theirs, their_name)) = (file(), file());
-        let device = LoopDevice::bind(ours.as_file(), "ours", false).unwrap();
+        let device = LoopDevice::bind(ours.as_file(), "ours", false, 4096).unwrap();
         assert!(device.clear(&our_name, Duration::from_secs(5)).unwrap());
         // Other tests ask for free devices too, and give them back.
-        let taken = || device.take(theirs.as_file(), "theirs", false).map(|taken| !taken).map_err(io::Error::other);
+        let taken =
+            || device.take(theirs.as_file(), "theirs", false, 4096).map(|taken| !taken).map_err(io::Error::other);
         assert!(numbered::ends_within(Duration::from_secs(60), taken).unwrap());
 
         let opener = device.open(false).unwrap();

@@ -14,7 +14,6 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cairn_types::BLOCK_SIZE;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::exporter::ExportError;
@@ -60,6 +59,8 @@ pub(crate) struct Shape<'a> {
     pub(crate) name: &'a str,
     /// Bytes.
     pub(crate) size: u64,
+    /// Bytes. The driver reports it as both the logical and the physical sector size, and keeps it when it is reconfigured.
+    pub(crate) sector_size: u32,
     /// What the server can do, in the protocol's flags.
     pub(crate) flags: u16,
 }
@@ -86,7 +87,7 @@ impl NbdDevice {
         let step = "connecting a device of the nbd driver";
         let wanted = Attributes::default()
             .u64(SIZE, shape.size)
-            .u64(BLOCK, u64::from(BLOCK_SIZE))
+            .u64(BLOCK, u64::from(shape.sector_size))
             .u64(TIMEOUT, 0)
             .u64(SERVER_FLAGS, u64::from(shape.flags))
             .u64(DEAD_CONNECTION_TIMEOUT, WAITS_FOR_SUCCESSOR.as_secs())

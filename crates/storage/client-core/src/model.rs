@@ -1,6 +1,8 @@
 //! A model of a cluster that loses, repeats, reorders and refuses, and a run of the core against it: every write is
 //! executed once and in order, every read returns what it may, and in the end everything has ended.
 
+mod sectors;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

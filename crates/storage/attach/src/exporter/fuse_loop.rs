@@ -127,7 +127,11 @@ impl FuseLoop {
         if !device.is_of(&names.file).map_err(ExportError::system("looking at the loop device"))? {
             return Err(nothing(format!("{} is not bound to it any more", device.path().display())));
         }
-        Ok((Connection::taken_over(descriptor, note.connection), note, device))
+        let connection = Connection::taken_over(descriptor, note.connection);
+        if connection.has_ended().map_err(ExportError::system("checking the FUSE connection"))? {
+            return Err(nothing("its FUSE connection was aborted".into()));
+        }
+        Ok((connection, note, device))
     }
 }
 
@@ -175,7 +179,7 @@ impl Exporter for FuseLoop {
             blocking(move || Connection::make(&source)).await?
         };
         let mut session = Session::start(making.device().clone(), &names.file, spec.read_only, device.clone())?;
-        let parts = match self.bind(making, &mut session, &names, spec.read_only).await {
+        let parts = match self.bind(making, &mut session, &names, spec).await {
             Ok(parts) => parts,
             Err(error) => {
                 session.end();
@@ -226,6 +230,7 @@ impl Exporter for FuseLoop {
             // The last descriptor of a connection that nobody serves: closing it fails whatever waits in it.
             present(this.keeper.release(&names.kept))?;
             for device in this.loops_of(volume)? {
+                drop(loop_device::clear_views(&device.path())?);
                 if !device.clear(&names.file, CLOSE_PATIENCE)? {
                     tracing::warn!(%volume, device = %device.path().display(), "dead, and cleared at its last close");
                 }
@@ -269,9 +274,10 @@ impl FuseLoop {
         mut connection: Connection,
         session: &mut Session,
         names: &Names,
-        read_only: bool,
+        spec: &ExportSpec,
     ) -> Result<Parts, ExportError> {
         session.greeted().await?;
+        let ExportSpec { read_only, sector_size, .. } = *spec;
         let (keeper, names) = (self.keeper.clone(), names.clone());
         blocking(move || {
             let mut note =
@@ -282,7 +288,7 @@ impl FuseLoop {
             };
             keep(note, &connection)?;
             let file = connection.open_file(&names.file, read_only)?;
-            let device = LoopDevice::bind(&file, &names.file, read_only)?;
+            let device = LoopDevice::bind(&file, &names.file, read_only, sector_size)?;
             note.loop_number = Some(device.number);
             keep(note, &connection)?;
             Ok((connection, note, device))
@@ -370,6 +376,7 @@ impl KernelDevice for FuseLoopExport {
         let (connection, device, file) = (self.connection.clone(), self.device, self.names.file.clone());
         let freed = blocking(move || {
             connection.abort()?;
+            drop(loop_device::clear_views(&device.path())?);
             device.clear(&file, FORCE_PATIENCE)
         });
         if !freed.await? {

@@ -27,8 +27,8 @@ use super::{
     check_unclaimed, free, in_time,
 };
 use crate::device::SharedDevice;
-use crate::mounts;
 use crate::nbd_device::{self, NbdDevice, Shape};
+use crate::{loop_device, mounts};
 
 /// As requests name it.
 pub const NAME: &str = "kernel-nbd";
@@ -126,12 +126,12 @@ impl Exporter for KernelNbd {
     }
 
     async fn export(&self, spec: &ExportSpec, device: SharedDevice) -> Result<Box<dyn Export>, ExportError> {
-        let (name, described) = (self.mark.of(spec.volume), described(spec, &device));
+        let (name, described, sector_size) = (self.mark.of(spec.volume), described(spec, &device), spec.sector_size);
         let (ours, theirs) = socket_pair()?;
         // Served before there is a device: none is left behind where that fails.
         let server = Server::start(spec, ours, Arc::clone(&device))?;
         let made = blocking(move || {
-            let shape = Shape { name: &name, size: described.size, flags: described.flags() };
+            let shape = Shape { name: &name, size: described.size, sector_size, flags: described.flags() };
             NbdDevice::connect(theirs.into(), shape)
         });
         Ok(Box::new(self.shown(spec.volume, made.await?, server, device)))
@@ -196,6 +196,7 @@ fn nothing(spec: &ExportSpec, reason: String) -> ExportError {
 }
 
 fn disconnect(device: NbdDevice, name: &str) -> Result<(), ExportError> {
+    let _views = loop_device::clear_views(&device.path())?;
     device.disconnect(name).map_err(ExportError::system("disconnecting the nbd device"))
 }
 

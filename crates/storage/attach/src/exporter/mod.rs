@@ -38,6 +38,9 @@ pub struct ExportSpec {
     pub read_only: bool,
     /// Other nodes write to it too.
     pub shared: bool,
+    /// Logical sector size of a block device, in bytes: 512 or 4096. It only sets what the kernel may ask for, since the
+    /// device below takes any alignment. A device that is taken over keeps the size that it was created with.
+    pub sector_size: u32,
 }
 
 impl ExportSpec {

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::device::SharedDevice;
 use crate::ublk::{self, Queue, Shape, UblkDevice};
-use crate::{mounts, numbered};
+use crate::{loop_device, mounts, numbered};
 
 /// As requests name it.
 pub const NAME: &str = "ublk";
@@ -57,7 +57,7 @@ impl Exporter for Ublk {
     async fn export(&self, spec: &ExportSpec, served: SharedDevice) -> Result<Box<dyn Export>, ExportError> {
         let too_large = || unavailable(format!("the number of {} fits no label; name another exporter", spec.volume));
         let label = self.0.label(spec.volume).ok_or_else(too_large)?;
-        let shape = Shape { size: served.size(), read_only: spec.read_only };
+        let shape = Shape { size: served.size(), sector_size: spec.sector_size, read_only: spec.read_only };
         let made = ask("making a ublk device", move || {
             let device = UblkDevice::add(label)?;
             let queue = Queue::serve(device, Arc::clone(&served)).and_then(|queue| device.start(shape).map(|()| queue));
@@ -127,7 +127,11 @@ async fn ask<T: Send + 'static>(
 }
 
 async fn delete(device: UblkDevice, label: u64) -> Result<(), ExportError> {
-    ask("deleting the ublk device", move || device.delete(label)).await
+    blocking(move || {
+        let _views = loop_device::clear_views(&device.path())?;
+        device.delete(label).map_err(ExportError::system("deleting the ublk device"))
+    })
+    .await
 }
 
 struct UblkExport {

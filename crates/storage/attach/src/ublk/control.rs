@@ -56,7 +56,9 @@ mod parameters {
     pub(super) const OWN_LEN: usize = 0;
     pub(super) const PARTS: usize = 4;
     pub(super) const READ_ONLY: usize = 8;
-    pub(super) const BLOCK_SHIFTS: usize = 12;
+    pub(super) const LOGICAL_SHIFT: usize = 12;
+    /// Three bytes: the physical block size, and the optimal and the minimum I/O size.
+    pub(super) const BLOCK_SHIFTS: usize = 13;
     pub(super) const MAX_SECTORS: usize = 16;
     pub(super) const SECTORS: usize = 24;
     pub(super) const DISCARD_BLOCK: usize = 44;
@@ -77,7 +79,29 @@ pub(crate) struct UblkDevice {
 pub(crate) struct Shape {
     /// Bytes.
     pub(crate) size: u64,
+    /// Logical sector size in bytes. The physical one is always a block.
+    pub(crate) sector_size: u32,
     pub(crate) read_only: bool,
+}
+
+impl Shape {
+    /// As a `struct ublk_params`.
+    fn parameters(self) -> [u8; parameters::LEN] {
+        let sectors = |bytes: u32| (bytes / SECTOR as u32).to_ne_bytes();
+        laid_out(&[
+            (parameters::OWN_LEN, &(parameters::LEN as u32).to_ne_bytes()),
+            (parameters::PARTS, &0b11_u32.to_ne_bytes()),
+            (parameters::READ_ONLY, &u32::from(self.read_only).to_ne_bytes()),
+            (parameters::LOGICAL_SHIFT, &[self.sector_size.ilog2() as u8]),
+            (parameters::BLOCK_SHIFTS, &[BLOCK_SIZE.ilog2() as u8; 3]),
+            (parameters::MAX_SECTORS, &sectors(MAX_DATA)),
+            (parameters::SECTORS, &(self.size / SECTOR).to_ne_bytes()),
+            (parameters::DISCARD_BLOCK, &BLOCK_SIZE.to_ne_bytes()),
+            (parameters::MAX_DISCARD_SECTORS, &sectors(MAX_ZERO)),
+            (parameters::MAX_ZERO_SECTORS, &sectors(MAX_ZERO)),
+            (parameters::MAX_DISCARD_RANGES, &1_u16.to_ne_bytes()),
+        ])
+    }
 }
 
 /// Whether the driver answers.
@@ -131,20 +155,7 @@ impl UblkDevice {
 
     /// Makes the block device appear. Its queue must be served already. It has no cache, so that it is sent no flushes.
     pub(crate) fn start(self, shape: Shape) -> io::Result<()> {
-        let sectors = |bytes: u32| (bytes / SECTOR as u32).to_ne_bytes();
-        let mut wanted = laid_out::<{ parameters::LEN }>(&[
-            (parameters::OWN_LEN, &(parameters::LEN as u32).to_ne_bytes()),
-            (parameters::PARTS, &0b11_u32.to_ne_bytes()),
-            (parameters::READ_ONLY, &u32::from(shape.read_only).to_ne_bytes()),
-            (parameters::BLOCK_SHIFTS, &[BLOCK_SIZE.ilog2() as u8; 4]),
-            (parameters::MAX_SECTORS, &sectors(MAX_DATA)),
-            (parameters::SECTORS, &(shape.size / SECTOR).to_ne_bytes()),
-            (parameters::DISCARD_BLOCK, &BLOCK_SIZE.to_ne_bytes()),
-            (parameters::MAX_DISCARD_SECTORS, &sectors(MAX_ZERO)),
-            (parameters::MAX_ZERO_SECTORS, &sectors(MAX_ZERO)),
-            (parameters::MAX_DISCARD_RANGES, &1_u16.to_ne_bytes()),
-        ]);
-        self.command(SET_PARAMETERS, &mut wanted)?;
+        self.command(SET_PARAMETERS, &mut shape.parameters())?;
         self.command(START, &mut [])?;
         std::fs::write(format!("/sys/block/{}/queue/io_timeout", self.node()), LOOKS_EVERY.as_millis().to_string())
     }
@@ -183,7 +194,9 @@ impl UblkDevice {
     /// As whoever has it open sees it; none where it was not started.
     pub(crate) fn shape(self) -> io::Result<Option<Shape>> {
         let Some(read_only) = numbered::attribute(&self.node(), "ro")? else { return Ok(None) };
-        Ok(Some(Shape { size: numbered::size(&self.node())?, read_only: read_only == "1" }))
+        let Some(sector_size) = numbered::attribute(&self.node(), "queue/logical_block_size")? else { return Ok(None) };
+        let sector_size = sector_size.parse().map_err(io::Error::other)?;
+        Ok(Some(Shape { size: numbered::size(&self.node())?, sector_size, read_only: read_only == "1" }))
     }
 
     /// The block device's node.
@@ -246,4 +259,19 @@ pub(super) fn laid_out<const LEN: usize>(fields: &[(usize, &[u8])]) -> [u8; LEN]
 
 fn field<const LEN: usize>(bytes: &[u8], at: usize) -> [u8; LEN] {
     *bytes[at..].first_chunk().expect("a field lies within its structure")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_logical_sector_size_follows_the_volume() {
+        let parameters = |sector_size| Shape { size: 1 << 20, sector_size, read_only: false }.parameters();
+        let (mut small, large) = (parameters(512), parameters(4096));
+        // logical_bs_shift, physical_bs_shift, io_opt_shift and io_min_shift of `struct ublk_param_basic`.
+        assert_eq!(small[12..16], [9, 12, 12, 12]);
+        small[12] = 12;
+        assert_eq!(small, large);
+    }
 }
