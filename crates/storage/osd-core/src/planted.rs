@@ -87,4 +87,6 @@ cairn_types::planted_bugs! {
     JoinUnlisted, "join-unlisted";
     /// What was written directly after a snapshot does not count as changed since.
     SinceSkips, "since-skips";
+    /// A write is accepted although its context is older than a complete snapshot.
+    AcceptStaleContext, "accept-stale-context";
 }

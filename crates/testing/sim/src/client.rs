@@ -2,6 +2,7 @@
 //! what it saw.
 
 mod snapshots;
+mod stale;
 mod tenancy;
 mod work;
 
@@ -149,6 +150,8 @@ pub(crate) struct ClientHost {
     pub(crate) taken: Vec<Taken>,
     taking: bool,
     snapshots: u64,
+    /// From this time on, each write is followed by a copy with a stale snapshot context.
+    stale_from: Option<Nanos>,
     /// It does what this one wants and nothing else, until that has ended.
     pub(crate) tenant: Option<Tenant>,
 }
@@ -191,6 +194,7 @@ impl ClientHost {
             taken: Vec::new(),
             taking: false,
             snapshots: 0,
+            stale_from: None,
             tenant: None,
         }
     }
@@ -401,6 +405,7 @@ impl ClientHost {
                 }
             }
             Body::Reply { link, reply } => {
+                self.count_stale_reply(bus, &reply);
                 let osd = self.links.iter().find(|(_, known)| known.serial == link && known.up).map(|(osd, _)| *osd);
                 if let (Some(osd), Holding::Working { core }) = (osd, &mut self.holding) {
                     core.handle_reply(now, osd, reply);
@@ -504,8 +509,11 @@ impl ClientHost {
                 Output::Send { to, request } => {
                     let link = self.links.get(&to).filter(|link| link.up).map(|link| link.serial);
                     if let (Some(link), Some(index)) = (link, directory.index.get(&to)) {
-                        let body = Body::Request { link, request: Box::new(request) };
-                        bus.send(self.node(), Node::Osd(*index), body);
+                        let stale = self.stale_copy(bus.now, &request);
+                        for request in std::iter::once(request).chain(stale) {
+                            let body = Body::Request { link, request: Box::new(request) };
+                            bus.send(self.node(), Node::Osd(*index), body);
+                        }
                     }
                 }
                 Output::Drained { snapshot } => {

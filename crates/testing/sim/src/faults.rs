@@ -77,6 +77,9 @@ pub(crate) enum Fault {
     Steal { volume: usize, shared: bool },
     /// A client's session ends without a word, and another takes the volume on the same node.
     Renew { client: usize },
+    /// A faulty client: it stops taking and deleting snapshots, and then sends a second copy of each write with a context
+    /// below the newest complete snapshot. No drawn plan contains this.
+    StaleContext { client: usize },
     /// An OSD dies for good with its disk; an empty one takes its place in the machine.
     Lose { osd: Pick },
     /// Nothing goes wrong: an administrator gives the pool twice as many groups.
@@ -233,6 +236,7 @@ impl Fault {
             Self::Weather { .. } => "bad network",
             Self::Steal { .. } => "take-over of a volume",
             Self::Renew { .. } => "restart of a holder",
+            Self::StaleContext { .. } => "stale snapshot context",
             Self::Lose { .. } => "loss of a disk",
             Self::Blackout { .. } => "power cut of everything",
             Self::Move(_) => "planned move",

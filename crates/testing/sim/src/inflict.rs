@@ -128,6 +128,7 @@ impl World {
                 self.keeper.call(&mut self.bus, Payload::ChangePlacement(change), Setup::Other);
             }
             Fault::Renew { client } => self.clients[client].renew(&mut self.bus),
+            Fault::StaleContext { client } => self.clients[client].begin_stale_writes(self.bus.now),
             Fault::Lose { osd } => {
                 let index = self.choose(osd);
                 // Another in-sync member is enough, though no group has a copy to spare.

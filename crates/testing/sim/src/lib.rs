@@ -32,6 +32,7 @@ mod report;
 mod rng;
 #[cfg(test)]
 mod rot;
+mod scripts;
 mod scrub;
 #[cfg(test)]
 mod stories;

@@ -154,7 +154,7 @@ fn look_for(name: &str, arguments: &Arguments, options: &Options) -> ExitCode {
     };
     if let Some(seed) = arguments.seed {
         let good = planted::plant(Some(bug));
-        let report = run(seed, options.clone());
+        let report = planted::run_for(bug, seed, options.clone());
         match &report.failure {
             Some(failure) => println!("{bug}: seed {seed}: {failure}"),
             None => println!("{bug}: seed {seed} finds nothing"),

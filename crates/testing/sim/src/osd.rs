@@ -124,6 +124,8 @@ pub(crate) struct OsdHost {
     pub(crate) expects_failure: bool,
     /// Its disk has broken its promises: what is on it may be damaged.
     pub(crate) ill: bool,
+    /// Its log reports always say that no block is missing.
+    pub(crate) hides_missing: bool,
     /// Its disk cannot be used any more, or may not.
     pub(crate) unusable: Option<String>,
     told_room: Room,
@@ -175,6 +177,7 @@ impl OsdHost {
             failure: None,
             expects_failure: false,
             ill: false,
+            hides_missing: false,
             unusable: None,
             told_room: Room::ForData,
             requests: BTreeMap::new(),
@@ -628,8 +631,9 @@ impl OsdHost {
                 let parts = self.core.as_ref().expect("alive").map().parts(pg);
                 self.medium.list(token.0, pg, parts, after, limit);
             }
-            Output::SendPeer { to, message } => {
+            Output::SendPeer { to, mut message } => {
                 if let Some(index) = directory.index.get(&to) {
+                    crate::scripts::handle_log_report(bus, &mut message, self.hides_missing);
                     note_peer(bus, &message);
                     let joiner = |moment| if moment == Moment::Copied { id } else { to };
                     self.moments.extend(beginning(&message).map(|(moment, pg)| (moment, pg, joiner(moment))));

@@ -4,7 +4,7 @@
 //! Planting needs the feature `planted`, which nothing that ships turns on. One bug is planted at a time, for the whole
 //! process.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
@@ -13,7 +13,7 @@ use cairn_meta_core::planted as meta_core;
 use cairn_osd_core::planted as osd_core;
 use serde_json::{Value, json};
 
-use crate::{Options, Report, run};
+use crate::{Options, Report, run, scripts};
 
 /// A seed for each bug with which it was found: the text of the pinned table, `name seed` a line.
 pub const PINNED: &str = include_str!("../planted.txt");
@@ -45,6 +45,17 @@ pub fn plant(name: Option<&str>) -> bool {
 #[must_use]
 pub fn plant(name: Option<&str>) -> bool {
     name.is_none()
+}
+
+/// The scripted run of a bug that no drawn plan can show.
+fn script(bug: &str) -> Option<fn(u64, Options) -> Report> {
+    (bug == osd_core::Bug::AcceptStaleContext.name()).then_some(scripts::stale_context)
+}
+
+/// The run in which to look for `bug`: its script if it has one, otherwise the seed's drawn plan. Plants nothing.
+#[must_use]
+pub fn run_for(bug: &str, seed: u64, options: Options) -> Report {
+    script(bug).unwrap_or(run)(seed, options)
 }
 
 /// Pinned seeds, by bug.
@@ -110,9 +121,9 @@ pub fn head() -> String {
     format!("{:<24} {:>6} {:>8}  {}", "bug", "seed", "s", "caught by")
 }
 
-/// Runs seed after seed from `first`, on all processors, until one fails; gives the first that does.
+/// Runs seed after seed of [`run_for`] from `first`, on all processors, until one fails; gives the first that does.
 #[must_use]
-pub fn search(first: u64, count: u64, options: &Options) -> Option<Report> {
+pub fn search(bug: &str, first: u64, count: u64, options: &Options) -> Option<Report> {
     let (next, limit) = (AtomicU64::new(0), AtomicU64::new(count));
     let found = std::sync::Mutex::new(None::<Report>);
     let workers = std::thread::available_parallelism().map_or(1, usize::from);
@@ -124,7 +135,7 @@ pub fn search(first: u64, count: u64, options: &Options) -> Option<Report> {
                     if index >= limit.load(Ordering::Relaxed) {
                         return;
                     }
-                    let report = run(first + index, options.clone());
+                    let report = run_for(bug, first + index, options.clone());
                     if report.failure.is_some() {
                         limit.fetch_min(index, Ordering::Relaxed);
                         let mut found = found.lock().expect("no worker panics while it holds this");
@@ -147,7 +158,7 @@ pub fn search(first: u64, count: u64, options: &Options) -> Option<Report> {
 pub fn hunt(bug: &'static str, seeds: u64, options: &Options) -> Found {
     let start = Instant::now();
     assert!(plant(Some(bug)), "{bug} cannot be planted");
-    let report = search(1, seeds, options);
+    let report = search(bug, 1, seeds, options);
     assert!(plant(None), "nothing can always be planted");
     let tried = report.as_ref().map_or(seeds, |report| report.seed);
     Found { bug, report, seeds: tried, seconds: start.elapsed().as_secs_f64() }
@@ -174,15 +185,16 @@ pub fn replay_pinned(options: &Options) -> Replayed {
     for bug in names().into_iter().filter(|bug| !rare.contains(bug) && !known.iter().any(|(name, _)| name == bug)) {
         replayed.wrong.push(format!("{bug} has no pinned seed: --repin looks for one"));
     }
-    let mut seeds = BTreeSet::new();
+    // Bugs without a script share the runs of their seeds.
+    let mut runs = BTreeMap::new();
     for (bug, pinned) in known {
         if !plant(Some(bug)) {
             replayed.wrong.push(format!("{bug} is pinned and cannot be planted"));
             continue;
         }
-        match search(pinned, 1, options).or_else(|| search(1, MOVED, options)) {
+        match search(bug, pinned, 1, options).or_else(|| search(bug, 1, MOVED, options)) {
             Some(report) => {
-                seeds.insert(report.seed);
+                runs.insert((report.seed, script(bug).map(|_| bug)), bug);
                 if report.seed != pinned {
                     replayed.moved.push((bug, report.seed));
                 }
@@ -191,7 +203,7 @@ pub fn replay_pinned(options: &Options) -> Replayed {
         }
         assert!(plant(None), "nothing can always be planted");
     }
-    for report in seeds.into_iter().filter_map(|seed| search(seed, 1, options)) {
+    for report in runs.into_iter().filter_map(|((seed, _), bug)| search(bug, seed, 1, options)) {
         let failure = report.failure.as_ref().map(ToString::to_string).unwrap_or_default();
         replayed.wrong.push(format!("seed {} fails without any bug: {failure}", report.seed));
     }
@@ -209,7 +221,7 @@ pub fn repin(seeds: u64, options: &Options, mut say: impl FnMut(String)) -> (Str
     for bug in names() {
         let before = known.iter().find(|(name, _)| *name == bug).map(|(_, seed)| *seed);
         assert!(plant(Some(bug)), "{bug} cannot be planted");
-        let still = before.and_then(|seed| search(seed, 1, options)).map(|report| report.seed);
+        let still = before.and_then(|seed| search(bug, seed, 1, options)).map(|report| report.seed);
         assert!(plant(None), "nothing can always be planted");
         let seed = still.or_else(|| {
             let found = hunt(bug, seeds, options);
@@ -229,6 +241,8 @@ pub fn repin(seeds: u64, options: &Options, mut say: impl FnMut(String)) -> (Str
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     #[test]

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::check::Violation;
 use crate::faults::{KINDS, PLANNED};
+use crate::scripts;
 
 /// What should happen in some run of many: where one of these never does, the faults that are drawn do not lead there.
 const SOMETIMES: &[&str] = &[
@@ -122,7 +123,10 @@ impl Stats {
 
     /// Something that should happen in some run happened in this one.
     pub(crate) fn sometimes(&mut self, what: &'static str) {
-        assert!(SOMETIMES.contains(&what), "{what} is not among what should happen");
+        assert!(
+            SOMETIMES.contains(&what) || scripts::COUNTED.contains(&what),
+            "{what} is not among what should happen"
+        );
         *self.sometimes.entry(what).or_default() += 1;
     }
 

@@ -287,7 +287,7 @@ impl World {
             let host = &self.osds[*index];
             let osd = machine.map().osds.get(&host.id().filter(|_| host.alive && *version > OLD)?)?;
             let (kind, host, address) = (DaemonKind::Osd.into(), osd.location.host.clone(), osd.addresses[0].clone());
-            Some(AnnounceRequest { kind, host, address, supported_version: version.0, ..Default::default() })
+            Some(AnnounceRequest { kind, host, address, supported_version: version.0, ..AnnounceRequest::default() })
         };
         let reports = Reports { members, daemons: admin.osds.iter().filter_map(announcement).collect() };
         // The clients are libraries here, with no attach daemon to announce them.

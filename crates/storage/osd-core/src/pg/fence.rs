@@ -51,7 +51,7 @@ pub(super) fn admit(map: &ClusterMap, request: &ClientRequest) -> Result<(), Ref
         return Err(Refusal::ReadOnly);
     }
     // Whoever writes with an older context has not heard of a snapshot that is complete: it would change it (I15).
-    if request.snap_context < fence.oldest_context() {
+    if request.snap_context < fence.oldest_context() && !planted(Bug::AcceptStaleContext) {
         return Err(Refusal::StaleSnapContext);
     }
     Ok(())

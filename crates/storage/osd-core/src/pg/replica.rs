@@ -73,6 +73,8 @@ impl Pg {
             commit: self.log.commit_point(),
             tail: self.log.points_after(self.log.commit()),
             usable: self.usable && !self.missing.is_filling(),
+            // Informational. The primary computes a recovery from its own dirty map, which covers whatever an interrupted
+            // recovery left, and an in-sync member fetches its bad blocks itself.
             missing: !self.missing.is_empty(),
             filled: if self.usable { self.missing.filled_so_far(open, self.object_size) } else { None },
         };
