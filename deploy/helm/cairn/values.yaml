@@ -58,7 +58,7 @@ storageClass:
   reclaimPolicy: Delete
   # ext4, xfs or btrfs.
   fsType: ext4
-  # More of Cairn's parameters, such as deleteRetention: 24h
+  # More of Cairn's parameters, such as deleteRetention: 24h, sectorSize: "512" or freezeFilesystem: "false"
   parameters: {}
 
 snapshots:
@@ -84,6 +84,8 @@ csi:
   replicas: 2
   # Requests a second of each sidecar to the API server. Their own default of 5 makes a hundred claims wait for half a minute.
   kubeApiQps: 100
+  # How often each mounted filesystem is trimmed, which returns the space of deleted files: such as 12h or 7d. 0 turns it off.
+  trimInterval: 24h
   registry: registry.k8s.io/sig-storage
   images:
     provisioner: csi-provisioner:v6.3.0

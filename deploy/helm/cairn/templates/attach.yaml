@@ -33,9 +33,13 @@ spec:
             requests: {cpu: 1m, memory: 16Mi}
           volumeMounts:
             - {name: run, mountPath: /run/cairn}
+            # Before a snapshot, a filesystem is frozen through its device node.
+            - {name: dev, mountPath: /dev}
       volumes:
         - name: run
           hostPath: {path: /run/cairn, type: DirectoryOrCreate}
+        - name: dev
+          hostPath: {path: /dev, type: Directory}
 ---
 apiVersion: apps/v1
 kind: DaemonSet

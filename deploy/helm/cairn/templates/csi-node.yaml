@@ -37,6 +37,8 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: CAIRN_TRIM_INTERVAL
+              value: {{ ternary .Values.csi.trimInterval "24h" (hasKey .Values.csi "trimInterval") | quote }}
             {{- include "cairn.env" . | nindent 12 }}
           livenessProbe:
             httpGet: {path: /healthz, port: healthz}

@@ -79,7 +79,11 @@ spec:
             # A block device of the machine is open to nobody else.
             privileged: true
             {{- else }}
-            {{- include "cairn.unprivileged" $ | nindent 12 }}
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            # For PR_SET_IO_FLUSHER: the node's own block devices may wait for this process while memory is short.
+            capabilities: {drop: [ALL], add: [SYS_RESOURCE]}
+            seccompProfile: {type: RuntimeDefault}
             {{- end }}
           {{- with $set.resources }}
           resources:
