@@ -67,12 +67,12 @@ impl Active {
         Self { device, export, lost: Mutex::new(lost) }
     }
 
-    /// An exporter learns of a fence only from a failed request, so an idle one is told here.
+    /// An exporter learns of a fence only from a failed request, so the session is asked too.
     pub(crate) fn state(&self) -> ExportState {
-        if self.export.state() == ExportState::Serving && self.device.is_fenced() {
-            self.export.fence();
+        match self.export.state() {
+            ExportState::Serving if self.device.is_fenced() => ExportState::Fenced,
+            state => state,
         }
-        self.export.state()
     }
 
     /// The dead predecessor of this device, while it is still mounted or open.

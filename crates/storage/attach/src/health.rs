@@ -10,6 +10,7 @@ use cairn_types::VolumeId;
 
 use crate::daemon::{Active, Daemon};
 use crate::exporter::{Endpoint, ExportState};
+use crate::freeze::filesystems;
 use crate::numbered;
 
 /// A request that has waited this long is reported. A failover takes less.
@@ -70,6 +71,8 @@ fn place(active: &Active) -> String {
 
 fn failure(active: &Active) -> Option<String> {
     Some(match active.state() {
+        // A takeover is deliberate, and the device that it leaves behind is a problem only for a user of that device.
+        ExportState::Fenced if active.export.state() == ExportState::Serving && !is_mounted(active) => return None,
         ExportState::Fenced => {
             format!("{} returns I/O errors: this node was fenced, or another node took the volume over", place(active))
         }
@@ -83,6 +86,11 @@ fn failure(active: &Active) -> Option<String> {
             None => format!("a request to {} failed: {}", place(active), active.device.recent_error()?),
         },
     })
+}
+
+fn is_mounted(active: &Active) -> bool {
+    let Endpoint::Device(path) = active.export.endpoint() else { return false };
+    filesystems::on_disk(&path.file_name().unwrap_or_default().to_string_lossy()).is_ok_and(|found| !found.is_empty())
 }
 
 async fn stall(active: &Active) -> Option<String> {

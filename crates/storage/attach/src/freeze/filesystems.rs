@@ -26,7 +26,7 @@ enum Driver {
 }
 
 /// The kernel's names of the devices of `disk` that have a mounted filesystem. Causes no I/O on them.
-pub(super) fn on_disk(disk: &str) -> io::Result<Vec<String>> {
+pub(crate) fn on_disk(disk: &str) -> io::Result<Vec<String>> {
     let (sys, mounts) = (Path::new("/sys"), cairn_mountinfo::read()?);
     let mut found = Vec::new();
     for device in stacked(sys, disk)? {

@@ -4,7 +4,7 @@
 //! a killed daemon that was inside one could never exit, and its successor could never start. The worker thaws when its
 //! socket closes. If it is killed too, the [`journal`] tells the next worker what to thaw.
 
-mod filesystems;
+pub(crate) mod filesystems;
 pub(crate) mod journal;
 pub(crate) mod worker;
 
