@@ -74,10 +74,13 @@ pub(crate) async fn run(verb: PoolVerb, target: &Target) -> Outcome {
                              --retention or --pgs";
                 return Err(Failure::new(Code::Failed, words));
             }
-            if way.dry_run || way.wait || way.force {
-                let words = "--force, --dry-run and --wait are for what moves data; what is allowed in a pool moves and \
-                             deletes nothing";
+            if way.dry_run || way.wait {
+                let words =
+                    "--dry-run and --wait are for what moves data; what is allowed in a pool moves and deletes nothing";
                 return Err(Failure::new(Code::Failed, words));
+            }
+            if way.force {
+                eprintln!("warning: --force has no effect on quotas and retention");
             }
             let (pool, retention_s) = (name.clone(), retention);
             let request = meta::ChangePoolRequest { mutation: None, pool, quota, max_volumes, retention_s };
