@@ -29,7 +29,7 @@ use crate::admin::{
     Gc, GroupVerb, HealthVerb, MetaVerb, NodeVerb, OsdVerb, PgVerb, PoolVerb, SnapshotVerb, Target, TrashVerb,
     VolumeGroupVerb, VolumeVerb,
 };
-use crate::failure::Outcome;
+use crate::failure::{Code, Outcome};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -214,19 +214,30 @@ fn run(verb: Verb) -> Outcome {
         }
         other => {
             sigpipe::reset();
-            roles::runtime(1)?.block_on(command(other))
+            let target = storage_target(&other).cloned();
+            roles::runtime(1)?.block_on(command(other)).map_err(|failure| match &target {
+                Some(target) if failure.code == Code::Unreachable => admin::explain_outage(failure, target),
+                _ => failure,
+            })
         }
+    }
+}
+
+/// The cluster of a command for volumes or snapshots.
+fn storage_target(verb: &Verb) -> Option<&Target> {
+    match verb {
+        Verb::Volume { target, .. }
+        | Verb::Snapshot { target, .. }
+        | Verb::SnapshotGroup { target, .. }
+        | Verb::VolumeGroup { target, .. }
+        | Verb::Trash { target, .. } => Some(target),
+        _ => None,
     }
 }
 
 /// Commands that ask, print and end.
 async fn command(verb: Verb) -> Outcome {
-    if let Verb::Volume { target, .. }
-    | Verb::Snapshot { target, .. }
-    | Verb::SnapshotGroup { target, .. }
-    | Verb::VolumeGroup { target, .. }
-    | Verb::Trash { target, .. } = &verb
-    {
+    if let Some(target) = storage_target(&verb) {
         admin::ids::learn_cluster(target).await?;
     }
     match verb {

@@ -38,6 +38,8 @@ pub(crate) struct Start {
     /// The last incarnation of each OSD that did not run. The map may still show that one as up.
     incarnations: BTreeMap<Uuid, Incarnation>,
     logs: BTreeMap<String, LogMark>,
+    /// Whether other hosts can have the metadata service.
+    among_hosts: bool,
 }
 
 impl Start {
@@ -56,7 +58,8 @@ impl Start {
         let incarnations = identities.map(|identity| (identity.osd_uuid, identity.incarnation)).collect();
         let names = roles::all(layout, cluster).into_iter().map(|role| role.name).chain(["supervisor".to_owned()]);
         let logs = names.map(|name| (name.clone(), LogMark::at_end(layout, &name))).collect();
-        Ok(Self { layout: layout.clone(), began: Instant::now(), before, incarnations, logs })
+        let among_hosts = cluster.network.is_some();
+        Ok(Self { layout: layout.clone(), began: Instant::now(), before, incarnations, logs, among_hosts })
     }
 
     /// Starts the supervisor.
@@ -91,6 +94,13 @@ impl Start {
     /// Whether a role's process is from before this start.
     pub(crate) fn is_adopted(&self, name: &str) -> bool {
         self.before.live_process(name).is_some()
+    }
+
+    /// Whether the role is a member that the others refuse, because its directory was lost. The host works without it,
+    /// and has to run for `cairn meta replace`.
+    pub(crate) fn awaits_replacement(&self, name: &str) -> bool {
+        let error = || State::load(&self.layout).ok()??.processes.remove(name)?.last_error;
+        self.among_hosts && error().is_some_and(|error| error.contains("never votes"))
     }
 
     /// Waits for `ready`, and fails early when a daemon for which `matters` holds keeps failing. Any failure quotes the
@@ -136,7 +146,8 @@ impl Start {
             let error = self.logs["supervisor"].fatal_error()?;
             return Some(("supervisor".to_owned(), format!("the supervisor does not start: {error}")));
         }
-        let mut failing = diagnosis::failing(&state, 1).into_iter().filter(|(name, _)| matters(name));
+        let failing = diagnosis::failing(&state, 1).into_iter();
+        let mut failing = failing.filter(|(name, _)| matters(name) && !self.awaits_replacement(name));
         let (name, error) = failing.find(|(name, error)| {
             let running = &state.processes[name];
             let is_new = self.before.processes.get(name).is_none_or(|before| running.restarts > before.restarts);
@@ -165,7 +176,8 @@ impl Start {
 
     /// Probes that every role runs.
     pub(crate) fn all_run(&self) -> Result<(), Seen> {
-        roles::all(&self.layout, &up::described(&self.layout)?).iter().try_for_each(|role| self.runs(&role.name))
+        let roles = roles::all(&self.layout, &up::described(&self.layout)?);
+        roles.iter().filter(|role| !self.awaits_replacement(&role.name)).try_for_each(|role| self.runs(&role.name))
     }
 
     /// Probes that the host's OSDs, or the one with `uuid`, have registered in this start and have their final names.

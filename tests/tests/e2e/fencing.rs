@@ -98,7 +98,7 @@ fn holds_only(device: &Path, byte: u8) -> Result<()> {
 fn refused(hosts: &Hosts) -> Result<u64> {
     let mut total = 0;
     for host in 0..3 {
-        let socket = hosts.dir(host).join("run/osd-0.metrics.sock");
+        let socket = hosts.dir(host).join(format!("run/{}.metrics.sock", hosts.osd_role(host)?));
         let page =
             capture(Command::new("curl").args(["-s", "--unix-socket"]).arg(socket).arg("http://localhost/metrics"))?;
         let count = page.lines().filter(|line| line.starts_with("cairn_osd_requests_refused_total{"));

@@ -1,6 +1,6 @@
 //! `cairn status` and `cairn health`.
 
-mod local;
+pub(super) mod local;
 
 use cairn_proto::meta;
 use cairn_units::{LargestUnit, parse_seconds};

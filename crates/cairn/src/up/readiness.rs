@@ -30,8 +30,12 @@ const STARTUP_WARNINGS: [&str; 5] = ["NO_OSDS", "NO_POOLS", "META_DOWN", "OSD_DO
 pub(crate) async fn members(start: &Start, cluster: &Cluster) -> Outcome {
     for member in cluster.members.iter().filter(|member| cluster.own_members.contains(&member.id)) {
         wait(&format!("metadata member {} to listen on {}", member.id, member.address), async || {
-            start.runs(&roles::member_name(member.id))?;
-            Ok(tokio::net::TcpStream::connect(&member.address).await?)
+            let name = roles::member_name(member.id);
+            if !start.awaits_replacement(&name) {
+                start.runs(&name)?;
+                tokio::net::TcpStream::connect(&member.address).await?;
+            }
+            Ok(())
         })
         .await?;
     }

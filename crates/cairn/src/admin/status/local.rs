@@ -18,7 +18,7 @@ fn host(target: &Target) -> Option<(Layout, Cluster)> {
 }
 
 /// Adds the local causes to a failed call to the metadata service.
-pub(super) fn explain(mut failure: Failure, target: &Target) -> Failure {
+pub(crate) fn explain(mut failure: Failure, target: &Target) -> Failure {
     let causes = host(target).map(|(layout, cluster)| diagnosis::outage(&layout, &cluster)).unwrap_or_default();
     if !causes.is_empty() {
         failure.message += &format!("\nOn this host:\n  {}", causes.join("\n  "));

@@ -13,9 +13,10 @@ use crate::{Cluster, Layout, roles};
 
 /// Updates each disk's path and uuid from what is on the disks. Returns each one's number in the cluster, if known.
 pub fn survey(layout: &Layout, cluster: &mut Cluster) -> Vec<Option<u32>> {
-    let mut ids = Vec::new();
-    for index in 0..cluster.disks.len() {
-        let found = Search::new(layout, cluster, &cluster.disks[index]).locate().ok();
+    // Each search needs the stored paths of all disks, which may have swapped.
+    let (stored, mut ids) = (cluster.clone(), Vec::new());
+    for (index, disk) in stored.disks.iter().enumerate() {
+        let found = Search::new(layout, &stored, disk).locate().ok();
         let found = found.and_then(|(path, contents)| Some((path, contents.identity()?)));
         ids.push(found.as_ref().and_then(|(_, identity)| identity.osd).map(|osd| osd.0));
         if let Some((path, identity)) = found {
@@ -140,6 +141,21 @@ mod tests {
         assert_eq!(assign(&[0, 1, 2], &[Some(1), None, Some(2)], |_| true), [1, 0, 2], "a missing disk");
         assert_eq!(assign(&[0, 1, 2], &[Some(1), Some(2), Some(0)], |index| index < 2), [0, 1, 2], "one runs");
         assert_eq!(assign(&[0, 1], &[Some(5), Some(5)], |_| true), [0, 5], "two disks claim one number");
+    }
+
+    #[test]
+    fn disks_outside_the_directory_may_swap_paths() {
+        let folder = tempfile::tempdir().unwrap();
+        let layout = Layout::at(&folder.path().join("c")).unwrap();
+        let mut cluster = Cluster::create(&layout, &crate::cluster::tests::options()).unwrap();
+        cluster.disks.clear();
+        let [a, b] = ["a", "b"].map(|name| folder.path().join(name));
+        for (id, stored, actual) in [(0, &a, &b), (1, &b, &a)] {
+            let uuid = format_for_test(actual, Uuid::from_u128(7), id);
+            cluster.add_disk(&layout, stored.clone(), "ssd".into(), Some(id)).unwrap().uuid = Some(uuid);
+        }
+        assert_eq!(survey(&layout, &mut cluster), [Some(0), Some(1)]);
+        assert_eq!([&cluster.disks[0].device, &cluster.disks[1].device], [&b, &a]);
     }
 
     #[test]

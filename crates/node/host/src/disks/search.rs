@@ -3,6 +3,8 @@
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
+use cairn_disk::{FileDisk, OpenOptions};
+use cairn_store::FormatOptions;
 use uuid::Uuid;
 
 use super::identify::{Contents, identify, identify_all};
@@ -71,6 +73,16 @@ impl Search {
                 other.display()
             )),
         }
+    }
+
+    /// Makes and formats the file of a new OSD of `cairn up`, unless something is at its path. Blocks for seconds.
+    pub(crate) fn format_if_new(&self) -> Result<(), cairn_store::Error> {
+        if self.disk.uuid.is_some() || self.disk.size.is_none() || self.disk.device.symlink_metadata().is_ok() {
+            return Ok(());
+        }
+        let options = OpenOptions { path: self.disk.device.clone(), create_len: self.disk.size, read_only: false };
+        let format = FormatOptions { osd_uuid: Uuid::new_v4(), ring_len: None, force: false };
+        cairn_store::format(&FileDisk::open(&options).map_err(cairn_store::Error::Disk)?, &format)
     }
 
     fn is_foreign(&self, cluster: Uuid) -> bool {

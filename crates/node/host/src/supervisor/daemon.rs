@@ -58,7 +58,8 @@ impl Daemon {
     pub(super) async fn run(mut self) {
         let mut delay = self.delay;
         let mut running = self.board.known(&self.name).unwrap_or_default();
-        if running.process.is_none() {
+        if running.process.is_none() && self.after.is_some() {
+            self.stop.run_until_cancelled(self.format_ahead()).await;
             self.stop.run_until_cancelled(timeout(ORDER_TIMEOUT, self.predecessor_registered())).await;
         }
         while !self.stop.is_cancelled() {
@@ -97,6 +98,14 @@ impl Daemon {
                 delay = (delay * 2).min(MAX_DELAY);
             }
             running.restarts += 1;
+        }
+    }
+
+    /// Formatting takes most of an OSD's first start, and need not wait for the OSD before it.
+    async fn format_ahead(&self) {
+        let Some(search) = self.role.borrow().disk.clone() else { return };
+        if let Ok(Err(error)) = spawn_blocking(move || search.format_if_new()).await {
+            tracing::warn!(role = self.name, %error, "cannot format the file; the OSD will try");
         }
     }
 
