@@ -74,7 +74,8 @@ pub(crate) enum NodeError {
     NotMountable { device: PathBuf, kind: Filesystem, source: io::Error },
     #[error(
         "the {kind} filesystem has {unit}-byte {}, smaller than the device's {of_device}-byte sectors, so it cannot be \
-         mounted; run `cairn volume set {volume} --sector-size 512`",
+         mounted; run `cairn volume set {volume} --sector-size 512`, and repeat that if a mount attempt has the \
+         volume attached at that moment",
         if *kind == Filesystem::Ext4 { "blocks" } else { "sectors" }
     )]
     SectorSize { volume: String, kind: Filesystem, unit: u32, of_device: u32 },
