@@ -15,6 +15,7 @@
 //! `write-latency`, `sync-latency` (`us` microseconds), `full` (first writes to holes of a file find no room). `rate` is
 //! in calls of a million, all when not given; `from` and `to` choose calls that touch these bytes; `count` ends it.
 
+use std::ops::Range;
 use std::str::FromStr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -22,7 +23,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use rustix::io::Errno;
 
-use crate::{Access, Disk, Error};
+use crate::{Access, Disk, Error, Probe};
 
 /// Rates are in calls of so many.
 const MILLION: u64 = 1_000_000;
@@ -201,6 +202,14 @@ fn bit_of(random: u64, len: usize) -> (usize, u8) {
 impl Disk for FaultyDisk {
     fn len(&self) -> u64 {
         self.inner.len()
+    }
+
+    fn probe(&self) -> Result<Probe, Error> {
+        self.inner.probe()
+    }
+
+    fn next_hole(&self, offset: u64) -> Result<Option<Range<u64>>, Error> {
+        self.inner.next_hole(offset)
     }
 
     fn access(&self) -> Access {

@@ -5,16 +5,19 @@
 //! `fdatasync` gives the same promise.
 
 use std::io::IoSlice;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use cairn_buffer::{AlignedBuf, is_aligned};
-use rustix::fs::{Advice, FallocateFlags, FileType, FlockOperation, Mode, OFlags};
+use rustix::fs::{Advice, FallocateFlags, FileType, FlockOperation, Mode, OFlags, SeekFrom};
 use rustix::io::Errno;
 
-use crate::{Access, BLOCK, Disk, Error, Ring, check_range, write_zeros};
+use crate::extents::first_unallocated;
+use crate::{Access, BLOCK, Disk, Error, HostSpace, Probe, Ring, check_range, write_zeros};
 
 /// The kernel takes at most this many pieces in one call.
 pub(crate) const MAX_PIECES: usize = 1024;
@@ -34,8 +37,10 @@ pub struct OpenOptions {
 #[derive(Debug)]
 pub struct FileDisk {
     fd: OwnedFd,
-    len: u64,
+    len: AtomicU64,
     block_device: bool,
+    /// A block device that supports discard.
+    discards: bool,
     direct: bool,
     /// The kernel tells of what it could not write once: one sync at a time, and none after one that failed.
     sync_failed: Mutex<bool>,
@@ -60,7 +65,7 @@ impl FileDisk {
         if !block_device && !options.read_only {
             forget_pages(&fd).map_err(refused)?;
         }
-        let mut len = rustix::fs::seek(&fd, rustix::fs::SeekFrom::End(0)).map_err(refused)?;
+        let mut len = rustix::fs::seek(&fd, SeekFrom::End(0)).map_err(refused)?;
         if let (0, false, Some(wanted)) = (len, block_device, options.create_len) {
             rustix::fs::ftruncate(&fd, wanted).map_err(refused)?;
             rustix::fs::fsync(&fd).map_err(refused)?;
@@ -71,7 +76,8 @@ impl FileDisk {
         if len == 0 {
             return Err(refused(Errno::INVAL));
         }
-        Ok(Self { fd, len, block_device, direct, sync_failed: Mutex::new(false) })
+        let discards = block_device && supports_discard(stat.st_rdev);
+        Ok(Self { fd, len: AtomicU64::new(len), block_device, discards, direct, sync_failed: Mutex::new(false) })
     }
 
     fn write_all(&self, mut offset: u64, pieces: &[Bytes]) -> Result<(), Error> {
@@ -96,11 +102,32 @@ impl FileDisk {
 
 impl Disk for FileDisk {
     fn len(&self) -> u64 {
-        self.len
+        self.len.load(Ordering::Relaxed)
+    }
+
+    fn probe(&self) -> Result<Probe, Error> {
+        let failed = |errno| Error::Io { op: "stat", offset: 0, len: self.len(), errno };
+        let len = rustix::fs::seek(&self.fd, SeekFrom::End(0)).map_err(failed)? / BLOCK * BLOCK;
+        self.len.fetch_max(len, Ordering::Relaxed);
+        if self.block_device {
+            return Ok(Probe { len, thin: self.discards, host: None });
+        }
+        // Use alone does not allocate a whole file: most of the first MiB is never written, and nor is the reserve.
+        let allocated = rustix::fs::fstat(&self.fd).map_err(failed)?.st_blocks.cast_unsigned() * 512;
+        if allocated >= len {
+            return Ok(Probe { len, thin: false, host: None });
+        }
+        // Some FUSE filesystems and a tmpfs without a size limit report no size.
+        let host = rustix::fs::fstatvfs(&self.fd).ok().filter(|fs| fs.f_blocks > 0).map(|fs| HostSpace {
+            total: fs.f_blocks.saturating_mul(fs.f_frsize),
+            available: fs.f_bavail.saturating_mul(fs.f_frsize),
+            unallocated: len - allocated,
+        });
+        Ok(Probe { len, thin: true, host })
     }
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), Error> {
-        check_range("read", offset, buf.len() as u64, self.len)?;
+        check_range("read", offset, buf.len() as u64, self.len())?;
         if self.direct && !is_aligned(buf) {
             let mut bounce = AlignedBuf::zeroed(buf.len());
             self.read_at(offset, &mut bounce)?;
@@ -122,7 +149,7 @@ impl Disk for FileDisk {
 
     fn write_at(&self, offset: u64, pieces: &[Bytes]) -> Result<(), Error> {
         let len: usize = pieces.iter().map(Bytes::len).sum();
-        check_range("write", offset, len as u64, self.len)?;
+        check_range("write", offset, len as u64, self.len())?;
         if !self.direct || pieces.iter().all(|p| is_aligned(p) && p.len().is_multiple_of(BLOCK as usize)) {
             return self.write_all(offset, pieces);
         }
@@ -139,11 +166,11 @@ impl Disk for FileDisk {
         let mut failed = self.sync_failed.lock().unwrap_or_else(PoisonError::into_inner);
         let synced = if *failed { Err(Errno::IO) } else { rustix::fs::fdatasync(&self.fd) };
         *failed = synced.is_err();
-        synced.map_err(|errno| io_error("sync", 0, self.len, errno))
+        synced.map_err(|errno| io_error("sync", 0, self.len(), errno))
     }
 
     fn allocate(&self, offset: u64, len: u64) -> Result<(), Error> {
-        check_range("allocate", offset, len, self.len)?;
+        check_range("allocate", offset, len, self.len())?;
         match rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.fd, FallocateFlags::empty(), offset, len)) {
             Err(Errno::OPNOTSUPP) => write_zeros(self, offset, len),
             done => done.map_err(|errno| io_error("allocate", offset, len, errno)),
@@ -151,7 +178,7 @@ impl Disk for FileDisk {
     }
 
     fn discard(&self, offset: u64, len: u64) -> Result<(), Error> {
-        check_range("discard", offset, len, self.len)?;
+        check_range("discard", offset, len, self.len())?;
         if self.block_device {
             return block_discard(&self.fd, offset, len).map_err(|errno| io_error("discard", offset, len, errno));
         }
@@ -168,7 +195,7 @@ impl Disk for FileDisk {
             return Access::Inline;
         }
         // Container runtimes forbid io_uring unless they are told otherwise.
-        let ring = self.direct.then(|| Ring::new(self.fd.try_clone()?, self.len)).and_then(Result::ok);
+        let ring = self.direct.then(|| Ring::new(self.fd.try_clone()?, self.len())).and_then(Result::ok);
         ring.map_or(Access::Threads, |ring| Access::Ring(Box::new(ring)))
     }
 
@@ -178,8 +205,31 @@ impl Disk for FileDisk {
 
     /// Reads and writes name their places, so that the file's own position is free to be moved.
     fn has_hole(&self, offset: u64, len: u64) -> bool {
-        let next = || rustix::fs::seek(&self.fd, rustix::fs::SeekFrom::Hole(offset));
+        let next = || rustix::fs::seek(&self.fd, SeekFrom::Hole(offset));
         !self.block_device && next().is_ok_and(|hole| hole < offset.saturating_add(len))
+    }
+
+    fn next_hole(&self, mut offset: u64) -> Result<Option<Range<u64>>, Error> {
+        if self.block_device {
+            return Ok(None);
+        }
+        let len = self.len();
+        let seek = |to| match rustix::fs::seek(&self.fd, to) {
+            Ok(at) => Ok(at.min(len)),
+            // Nothing of that kind follows, or the filesystem cannot tell.
+            Err(Errno::NXIO | Errno::INVAL | Errno::OPNOTSUPP) => Ok(len),
+            Err(errno) => Err(io_error("seek", 0, len, errno)),
+        };
+        loop {
+            let start = seek(SeekFrom::Hole(offset))?;
+            if start == len {
+                return Ok(None);
+            }
+            offset = seek(SeekFrom::Data(start))?.max(start + 1);
+            if let Some(hole) = first_unallocated(&self.fd, start..offset) {
+                return Ok(Some(hole.start / BLOCK * BLOCK..hole.end.next_multiple_of(BLOCK)));
+            }
+        }
     }
 }
 
@@ -226,6 +276,13 @@ fn sync_directory(path: &Path) -> Result<(), Errno> {
     };
     let directory = rustix::fs::open(parent, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     rustix::fs::fsync(directory)
+}
+
+/// A partition has no queue of its own. Without sysfs, support is assumed: a refused discard does no harm.
+fn supports_discard(device: rustix::fs::Dev) -> bool {
+    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let limit = |queue| std::fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/{queue}/discard_max_bytes"));
+    !limit("queue").or_else(|_| limit("../queue")).is_ok_and(|bytes| bytes.trim() == "0")
 }
 
 fn block_discard(fd: &OwnedFd, offset: u64, len: u64) -> Result<(), Errno> {
@@ -281,6 +338,38 @@ mod tests {
         let disk = FileDisk::open(&options(dir.path().join("disk"))).unwrap();
         disk.allocate(4096, 512 << 10).unwrap();
         assert!((1024..2048).contains(&rustix::fs::fstat(&disk.fd).unwrap().st_blocks));
+    }
+
+    #[test]
+    fn a_discarded_range_is_a_hole() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FileDisk::open(&options(dir.path().join("disk"))).unwrap();
+        disk.write_at(0, &[Bytes::from(vec![1; 768 << 10])]).unwrap();
+        disk.discard(256 << 10, 256 << 10).unwrap();
+        disk.sync().unwrap();
+        let holes = [0, 512 << 10, 1 << 20].map(|offset| disk.next_hole(offset).unwrap());
+        assert_eq!(holes, [Some(256 << 10..512 << 10), Some(768 << 10..1 << 20), None]);
+
+        disk.allocate(256 << 10, 256 << 10).unwrap();
+        disk.allocate(896 << 10, 64 << 10).unwrap();
+        // tmpfs has no FIEMAP.
+        let maps_extents = rustix::fs::fstatfs(&disk.fd).unwrap().f_type != libc::TMPFS_MAGIC;
+        let expected = if maps_extents { 768 << 10..896 << 10 } else { 256 << 10..512 << 10 };
+        assert_eq!(disk.next_hole(0).unwrap(), Some(expected));
+    }
+
+    #[test]
+    fn a_probe_sees_preallocation_and_a_new_size() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FileDisk::open(&options(dir.path().join("disk"))).unwrap();
+        let sparse = disk.probe().unwrap();
+        assert!(sparse.thin && sparse.host.unwrap().unallocated == 1 << 20, "{sparse:?}");
+        disk.allocate(0, 1 << 20).unwrap();
+        assert_eq!(disk.probe().unwrap(), Probe { len: 1 << 20, thin: false, host: None });
+        rustix::fs::ftruncate(&disk.fd, (2 << 20) + 1).unwrap();
+        assert_eq!([disk.len(), disk.probe().unwrap().len, disk.len()], [1 << 20, 2 << 20, 2 << 20]);
+        rustix::fs::ftruncate(&disk.fd, 4096).unwrap();
+        assert_eq!([disk.probe().unwrap().len, disk.len()], [4096, 2 << 20]);
     }
 
     #[test]

@@ -7,11 +7,14 @@
 //!
 //! This is the only crate that opens block files. It never retries, never caches, and never decides what an error means.
 
+mod extents;
 mod faulty;
 mod file;
 mod huge_pages;
 mod ring;
 mod sim;
+
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -97,12 +100,42 @@ pub enum Access {
     Ring(Box<Ring>),
 }
 
+/// The state of a disk and of the storage under it, which others can change while the disk is open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Probe {
+    /// Current size in bytes, a multiple of [`BLOCK`].
+    pub len: u64,
+    /// Whether [`Disk::discard`] is useful. False for a fully allocated file and for a device without discard support.
+    pub thin: bool,
+    /// The filesystem under a file that is not fully allocated.
+    pub host: Option<HostSpace>,
+}
+
+/// Space of the filesystem under a thin file, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HostSpace {
+    /// Size of the filesystem.
+    pub total: u64,
+    /// Free space, without the part that is reserved for root.
+    pub available: u64,
+    /// What the file needs to become fully allocated.
+    pub unallocated: u64,
+}
+
 /// A device, or a file that plays one. All calls may come from several threads at once; calls that overlap in time
 /// have no order.
 #[allow(clippy::len_without_is_empty)] // a device without bytes cannot be opened
 pub trait Disk: Send + Sync + 'static {
-    /// Bytes, a multiple of [`BLOCK`], constant while open.
+    /// Bytes, a multiple of [`BLOCK`]. It never falls; only [`Disk::probe`] raises it.
     fn len(&self) -> u64;
+
+    /// Reads the current state without any data I/O. If the medium has grown, [`Disk::len`] follows it.
+    ///
+    /// # Errors
+    /// When the kernel does not give it.
+    fn probe(&self) -> Result<Probe, Error> {
+        Ok(Probe { len: self.len(), thin: false, host: None })
+    }
 
     /// Fills `buf` from `offset`.
     ///
@@ -166,6 +199,16 @@ pub trait Disk: Send + Sync + 'static {
     fn has_hole(&self, offset: u64, len: u64) -> bool {
         let _ = (offset, len);
         false
+    }
+
+    /// The first range of whole blocks at or after `offset` that may have no space on the filesystem. Where the
+    /// filesystem cannot tell them apart, it includes blocks that were allocated and never written.
+    ///
+    /// # Errors
+    /// When the filesystem fails.
+    fn next_hole(&self, offset: u64) -> Result<Option<Range<u64>>, Error> {
+        let _ = offset;
+        Ok(None)
     }
 }
 

@@ -59,6 +59,11 @@ impl Ring {
         Ok(Self { queues: IoUring::new(DEPTH)?, file, len, flights: BTreeMap::new(), spare: Vec::new() })
     }
 
+    /// Follows [`crate::Disk::len`] after the disk has grown.
+    pub fn set_len(&mut self, len: u64) {
+        self.len = len;
+    }
+
     /// Queues a read under an `id` that nothing under way has. `false`: not taken, ask [`crate::Disk::read_at`].
     pub fn read(&mut self, id: u64, offset: u64, len: usize, pool: &BufferPool) -> bool {
         self.take(id, offset, len, &[], || Kind::Read(pool.take(len)))

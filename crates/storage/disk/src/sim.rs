@@ -6,7 +6,7 @@
 //! index. A handle outlives its power: after a cut only a handle from [`SimDisk::power_on`] works, so that what an
 //! old life drops late cannot touch the medium.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -54,7 +54,7 @@ pub enum Injection {
     WriteError(u64),
     /// Reads that touch this byte fail, until it is written again.
     ReadError(u64),
-    /// Writes to blocks never written before fail for want of space (true), or no longer (false).
+    /// Writes to blocks that were never written, or were punched, fail for want of space (true), or no longer (false).
     Full(bool),
 }
 
@@ -82,6 +82,11 @@ struct Medium {
     read_errors: Vec<u64>,
     full: bool,
     prewrite: bool,
+    /// Discards punch holes.
+    thin: bool,
+    /// Punched blocks: now, and at the last sync.
+    holes: BTreeSet<u64>,
+    synced_holes: BTreeSet<u64>,
 }
 
 impl SimDisk {
@@ -103,6 +108,9 @@ impl SimDisk {
             read_errors: Vec::new(),
             full: false,
             prewrite: false,
+            thin: false,
+            holes: BTreeSet::new(),
+            synced_holes: BTreeSet::new(),
         };
         Self { medium: Arc::new(Mutex::new(medium)), len: len / BLOCK * BLOCK, life: 1 }
     }
@@ -113,6 +121,21 @@ impl SimDisk {
         let disk = Self::new(len, seed);
         disk.medium().prewrite = true;
         disk
+    }
+
+    /// A sparse disk on which a discard punches a hole, which [`Disk::next_hole`] reports. Until the next sync, a power
+    /// cut can bring back any of the old data, and can undo the filling of a hole with zeros.
+    #[must_use]
+    pub fn thin(len: u64, seed: u64) -> Self {
+        let disk = Self::sparse(len, seed);
+        disk.medium().thin = true;
+        disk
+    }
+
+    /// A handle on the same medium with another size.
+    #[must_use]
+    pub fn resized(&self, len: u64) -> Self {
+        Self { len: len / BLOCK * BLOCK, ..self.clone() }
     }
 
     fn medium(&self) -> MutexGuard<'_, Medium> {
@@ -214,6 +237,9 @@ impl SimDisk {
                 medium.durable.insert(page, now);
             }
         }
+        if range == (0..self.len) {
+            medium.synced_holes = medium.holes.clone();
+        }
         medium.syncs += 1;
         Ok(())
     }
@@ -268,12 +294,18 @@ impl Medium {
             }
         }
         self.seen = self.durable.clone();
+        self.holes.append(&mut self.synced_holes);
+        self.holes.retain(|page| self.durable.get(page).is_none_or(|page| **page == [0; BLOCK as usize]));
+        self.synced_holes = self.holes.clone();
     }
 
     fn write(&mut self, offset: u64, data: Bytes) {
         put(&mut self.seen, offset, &data);
         let (first, last) = (offset / BLOCK, (offset + data.len() as u64 - 1) / BLOCK);
         self.read_errors.retain(|page| !(first..=last).contains(page));
+        if self.thin {
+            self.holes.extract_if(first..=last, |_| true).for_each(drop);
+        }
         self.unsynced.push((offset, data));
     }
 }
@@ -321,7 +353,7 @@ impl Disk for SimDisk {
             medium.write_errors.remove(at);
             return Err(Error::Io { op: "write", offset, len: len as u64, errno: Errno::IO });
         }
-        if medium.full && pages.clone().any(|page| !medium.seen.contains_key(&page)) {
+        if medium.full && pages.clone().any(|page| !medium.seen.contains_key(&page) || medium.holes.contains(&page)) {
             return Err(Error::NoSpace { offset, len: len as u64 });
         }
         if len > 0 {
@@ -341,18 +373,28 @@ impl Disk for SimDisk {
         self.sync_range(offset..offset + pieces.iter().map(|piece| piece.len() as u64).sum::<u64>())
     }
 
-    /// Leaves rubbish: nobody may rely on what a discarded range reads as.
+    /// Leaves a hole on a thin disk, and garbage on any other.
     fn discard(&self, offset: u64, len: u64) -> Result<(), Error> {
         check_range("discard", offset, len, self.len)?;
         let mut medium = self.alive()?;
         let off = Self::count(&mut medium);
-        let fill = medium.next() as u8;
+        let fill = if medium.thin { 0 } else { medium.next() as u8 };
         medium.write(offset, Bytes::from(vec![fill; len as usize]));
+        if medium.thin {
+            medium.holes.extend(offset / BLOCK..(offset + len) / BLOCK);
+        }
         if off { Err(Error::PoweredOff) } else { Ok(()) }
     }
 
     fn wants_prewrite(&self) -> bool {
         self.medium().prewrite
+    }
+
+    fn next_hole(&self, offset: u64) -> Result<Option<Range<u64>>, Error> {
+        let medium = self.alive()?;
+        let Some(&first) = medium.holes.range(offset / BLOCK..).next() else { return Ok(None) };
+        let count = medium.holes.range(first..).zip(first..).take_while(|(page, next)| *page == next).count();
+        Ok(Some(first * BLOCK..(first + count as u64) * BLOCK))
     }
 }
 

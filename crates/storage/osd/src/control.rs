@@ -19,7 +19,7 @@ use crate::shard;
 /// How often an OSD reports; and after a report that had no news either way. With an attempt that is lost at a silent member,
 /// that is still less than the silence which the metadata service allows.
 const REPORT_MS: u64 = 1000;
-const IDLE_REPORT_MS: u64 = 2000;
+pub(crate) const IDLE_REPORT_MS: u64 = 2000;
 
 /// Questions that may wait; the core asks few, and each at most once at a time.
 pub(crate) const MOST_QUESTIONS: usize = 4096;
@@ -58,6 +58,10 @@ pub(crate) enum Fact {
     Scrub(Vec<meta::ScrubOrder>),
     /// The outcome of this order has arrived.
     ScrubReported(PgId, u64),
+    /// The disk has this many bytes now, and the store has another length.
+    DiskResized(u64),
+    /// From the disk monitor: retry what found no space, and begin a trim round if `trim`.
+    DiskTick { trim: bool },
     /// This life was declared dead.
     Dead,
     /// Stop in order.

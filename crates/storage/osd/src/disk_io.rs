@@ -1,6 +1,9 @@
 //! Performs what the store wants without letting the loop wait for a disk. Reads and writes go the cheapest way that the disk
 //! has. Syncs, bulk work in the background, and all else where it has none, go to a few threads, which hand the results back
 //! through a queue and the loop's waker. The store keeps every order that matters by itself.
+//!
+//! A write that finds no space is kept and repeated, and the store sees only that it takes long. Even an overwrite can
+//! need space: on a copy-on-write filesystem, in a sparse copy of the file, or on a thin-provisioned device.
 
 use std::collections::VecDeque;
 use std::os::fd::AsRawFd as _;
@@ -8,11 +11,11 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use cairn_disk::{Access, BufferPool, Disk};
+use cairn_disk::{Access, BufferPool, Disk, Error};
 use cairn_store::{Io, IoId, IoOp, IoResult};
 use mio::unix::SourceFd;
 use mio::{Interest, Registry, Token, Waker};
-use rustc_hash::FxHashMap;
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::spin::Spin;
 
@@ -35,6 +38,12 @@ pub(crate) struct DiskIo {
     threads: Vec<JoinHandle<()>>,
     started: FxHashMap<IoId, Instant>,
     spin: Spin,
+    /// Unfinished writes that are repeated if they find no space.
+    writes: FxHashMap<IoId, Io>,
+    /// Those that have found none, and those of them that wait for the next attempt.
+    stalled: FxHashSet<IoId>,
+    retries: Vec<Io>,
+    last_error: Option<(Instant, Error)>,
 }
 
 struct Shared {
@@ -101,8 +110,19 @@ impl DiskIo {
             let thread = std::thread::Builder::new().name(format!("disk-{number}")).stack_size(256 << 10);
             threads.push(thread.spawn(move || shared.work())?);
         }
-        let (started, spin) = (FxHashMap::default(), Spin::default());
-        Ok(Self { access, inline: Vec::new(), done: Vec::new(), shared, threads, started, spin })
+        Ok(Self {
+            access,
+            inline: Vec::new(),
+            done: Vec::new(),
+            shared,
+            threads,
+            started: FxHashMap::default(),
+            spin: Spin::default(),
+            writes: FxHashMap::default(),
+            stalled: FxHashSet::default(),
+            retries: Vec::new(),
+            last_error: None,
+        })
     }
 
     /// Takes these, to perform them in any order.
@@ -118,6 +138,8 @@ impl DiskIo {
         // A scrub's reads wait behind everything else for as long as it takes: their age says nothing about the disk.
         let counts = |io: &&Io| !(io.background && matches!(io.op, IoOp::Read { .. }));
         self.started.extend(batch.iter().filter(counts).map(|io| (io.id, now)));
+        let repeatable = |io: &&Io| !io.may_lack_space && matches!(io.op, IoOp::Write { .. });
+        self.writes.extend(batch.iter().filter(repeatable).map(|io| (io.id, io.clone())));
         match &mut self.access {
             _ if self.shared.disk.intercepts() => {}
             Access::Threads => {}
@@ -166,11 +188,51 @@ impl DiskIo {
         if let Access::Ring(ring) = &mut self.access {
             done.extend(std::iter::from_fn(|| ring.poll_done()).map(|(id, result)| (IoId(id), result)));
         }
-        for (id, _) in &*done {
+        done.retain(|(id, result)| {
+            match result {
+                Err(Error::NoSpace { .. }) if self.writes.contains_key(id) => {
+                    self.stalled.insert(*id);
+                    self.retries.push(self.writes[id].clone());
+                    return false;
+                }
+                // A disk may refuse a discard and be healthy.
+                Err(error @ Error::Io { op, .. }) if *op != "discard" => {
+                    self.last_error = Some((Instant::now(), error.clone()));
+                }
+                _ => {}
+            }
+            self.writes.remove(id);
+            self.stalled.remove(id);
             self.started.remove(id);
             self.spin.done(*id);
-        }
+            true
+        });
         done.drain(..)
+    }
+
+    /// Whether a write has found no space and has not succeeded since.
+    pub(crate) fn is_stalled(&self) -> bool {
+        !self.stalled.is_empty()
+    }
+
+    /// Repeats the writes that found no space.
+    pub(crate) fn retry_stalled(&mut self) {
+        let mut retries = std::mem::take(&mut self.retries);
+        if !retries.is_empty() {
+            self.hand_over(&mut retries);
+        }
+    }
+
+    /// The latest I/O error, and when it happened.
+    pub(crate) fn last_error(&self) -> Option<(Instant, Error)> {
+        self.last_error.clone()
+    }
+
+    /// Lets the ring use all of a disk that has grown.
+    pub(crate) fn follow_len(&mut self) {
+        if let Access::Ring(ring) = &mut self.access {
+            ring.set_len(self.shared.disk.len());
+        }
     }
 
     /// Operations that are not done.
@@ -239,5 +301,52 @@ impl Shared {
             }
             wanted = self.some.wait(wanted).expect("no holder panics");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use cairn_disk::{Injection, SimDisk};
+    use mio::{Events, Poll};
+
+    use super::*;
+
+    /// Waits for one completion, and returns what the store would get.
+    fn complete(poll: &mut Poll, disk_io: &mut DiskIo) -> Vec<(IoId, IoResult)> {
+        let mut events = Events::with_capacity(1);
+        poll.poll(&mut events, Some(Duration::from_secs(60))).unwrap();
+        assert!(!events.is_empty(), "the I/O did not complete");
+        disk_io.take_done().collect()
+    }
+
+    #[test]
+    fn a_write_without_space_waits_for_it_and_errors_are_remembered() {
+        let (disk, mut poll) = (SimDisk::sparse(1 << 20, 1), Poll::new().unwrap());
+        let waker = Arc::new(Waker::new(poll.registry(), Token(0)).unwrap());
+        let mut disk_io = DiskIo::start(Arc::new(disk.clone()), BufferPool::new(0), waker, poll.registry()).unwrap();
+        let op = IoOp::Write { offset: 0, pieces: [Bytes::from(vec![7; 4096])].into_iter().collect(), fua: true };
+        let write = Io { id: IoId(1), op, background: false, may_lack_space: false };
+        disk.inject(Injection::Full(true));
+        disk_io.submit(&mut vec![Io { may_lack_space: true, ..write.clone() }]);
+        assert!(matches!(complete(&mut poll, &mut disk_io)[..], [(_, Err(Error::NoSpace { .. }))]));
+        assert!(!disk_io.is_stalled());
+
+        disk_io.submit(&mut vec![write.clone()]);
+        for still_full in [true, false] {
+            assert_eq!(complete(&mut poll, &mut disk_io), []);
+            assert!(disk_io.is_stalled());
+            disk.inject(Injection::Full(still_full));
+            disk_io.retry_stalled();
+        }
+        assert_eq!(complete(&mut poll, &mut disk_io), [(IoId(1), Ok(Bytes::new()))]);
+        assert!(!disk_io.is_stalled() && disk_io.waiting() == 0 && disk_io.last_error().is_none());
+
+        disk.inject(Injection::ReadError(0));
+        disk_io.submit(&mut vec![Io { op: IoOp::Read { offset: 0, len: 4096 }, ..write }]);
+        assert!(matches!(complete(&mut poll, &mut disk_io)[..], [(_, Err(_))]));
+        assert!(matches!(disk_io.last_error(), Some((_, Error::Io { op: "read", .. }))));
     }
 }

@@ -12,6 +12,7 @@ mod control;
 mod disk_io;
 mod faults;
 mod figures;
+mod monitor;
 mod net;
 mod requests;
 mod shard;

@@ -15,13 +15,14 @@ use cairn_types::{Epoch, Feature, Incarnation, OsdId};
 use mio::{Events, Poll};
 use rustc_hash::FxHashMap;
 use rustix::time::{ClockId, clock_gettime};
-use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{mpsc, watch};
 
 use crate::carrier::{core_read, put_epoch, store_transaction};
 use crate::control::{Fact, Inbox, Question};
 use crate::disk_io::DiskIo;
 use crate::figures::Figures;
+use crate::monitor::DiskState;
 use crate::net::{Arrival, Network};
 use crate::requests::Requests;
 
@@ -88,6 +89,7 @@ pub(crate) struct Shard {
     /// While the upkeep waits: until when.
     upkeep_due: Option<Time>,
     stopping: Option<Instant>,
+    disk_state: watch::Sender<DiskState>,
 }
 
 /// CLOCK_BOOTTIME: leases must not stand still while the machine sleeps.
@@ -112,6 +114,7 @@ impl Shard {
         // Nothing is let in before there is known to be room for it.
         let told_room = room(&store.usage(), Room::ForData);
         core.handle_space(now(), told_room);
+        let disk_state = watch::Sender::new(DiskState::of(&store, &disk_io, told_room));
         Self {
             own,
             poll,
@@ -132,7 +135,13 @@ impl Shard {
             said_room: Room::ForData,
             upkeep_due: None,
             stopping: None,
+            disk_state,
         }
+    }
+
+    /// For the disk monitor.
+    pub(crate) fn disk_state(&self) -> watch::Receiver<DiskState> {
+        self.disk_state.subscribe()
     }
 
     /// Runs until it is told to stop, or must.
@@ -293,6 +302,21 @@ impl Shard {
                 }
             }
             Fact::ScrubReported(pg, order) => self.core.handle_scrub_reported(pg, order),
+            Fact::DiskResized(found) if found < self.store.device_len() => {
+                return Err(Ended::Failed(
+                    cairn_store::Error::Shrunk { found, was: self.store.device_len() }.to_string(),
+                ));
+            }
+            Fact::DiskResized(len) => {
+                self.disk_io.follow_len();
+                self.store.grow(len);
+            }
+            Fact::DiskTick { trim } => {
+                self.disk_io.retry_stalled();
+                if trim {
+                    self.store.trim();
+                }
+            }
             Fact::Dead => {
                 return Err(Ended::Failed("this life was declared dead; a restart registers a new one".into()));
             }
@@ -417,6 +441,10 @@ impl Shard {
         if room != self.told_room {
             self.told_room = room;
             self.core.handle_space(now, room);
+        }
+        let disk_state = DiskState::of(&self.store, &self.disk_io, room);
+        if *self.disk_state.borrow() != disk_state {
+            self.disk_state.send_replace(disk_state);
         }
         if !self.store.knows_room() {
             return;

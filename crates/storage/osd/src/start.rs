@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cairn_disk::{BufferPool, Disk, FileDisk, OpenOptions};
 use cairn_meta_client::{MapWatch, MetaClient, MetaError};
@@ -23,6 +24,7 @@ use crate::carrier::{core_pgs, epoch_note};
 use crate::control::{Control, Fact, Inbox, MOST_QUESTIONS};
 use crate::disk_io::DiskIo;
 use crate::faults::inject;
+use crate::monitor::{Monitor, raise_start_error};
 use crate::net::Network;
 use crate::shard::{Ended, Shard, now};
 use crate::socket::Listener;
@@ -100,7 +102,46 @@ pub enum Error {
 ///
 /// # Errors
 /// See [`Error`]. After one, starting again is safe: only the disk is believed.
-pub async fn run(mut config: Config, shutdown: CancellationToken) -> Result<(), Error> {
+pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
+    become_io_flusher();
+    loop {
+        let result = run_once(config.clone(), shutdown.clone()).await;
+        let Err(Error::Store(cairn_store::Error::Disk(error))) = &result else { return result };
+        // Health shows a condition only while its process runs.
+        let osd = registered_id(&config).await;
+        let waits_for_space = error.is_no_space();
+        if waits_for_space && osd.is_none() {
+            return result;
+        }
+        tracing::error!(device = %config.device.display(), %error, "cannot start the OSD");
+        raise_start_error(osd, &config.device, error);
+        let pause = if waits_for_space { NO_SPACE_RETRY } else { DISK_ERROR_DELAY };
+        let stopped = tokio::time::timeout(pause, shutdown.cancelled()).await.is_ok();
+        if stopped || !waits_for_space {
+            return result;
+        }
+    }
+}
+
+/// A volume attached on this host writes its dirty pages through this OSD. Without the flag, an allocation here can wait
+/// for that writeback, and so for itself. The flag is per thread; threads that start later inherit it.
+fn become_io_flusher() {
+    if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
+        tracing::warn!(
+            %error,
+            "cannot become an I/O flusher (needs CAP_SYS_RESOURCE); memory pressure may stall volumes on this host"
+        );
+    }
+}
+
+/// The OSD's number, if it has one and its superblock can be read.
+async fn registered_id(config: &Config) -> Option<OsdId> {
+    let options = OpenOptions { path: config.device.clone(), create_len: None, read_only: true };
+    let read = move || cairn_store::read_superblock(&FileDisk::open(&options).ok()?).ok()??.identity.osd;
+    tokio::task::spawn_blocking(read).await.ok()?
+}
+
+async fn run_once(mut config: Config, shutdown: CancellationToken) -> Result<(), Error> {
     let addresses = addresses(&config)?;
     // The map shows one way of writing each.
     config.listen = addresses.iter().map(Address::to_string).collect();
@@ -124,7 +165,7 @@ pub async fn run(mut config: Config, shutdown: CancellationToken) -> Result<(), 
         () = shutdown.cancelled() => return Ok(()),
     };
     let maps = client.watch_map();
-    serve(registered, disk, listeners, client, maps, shutdown).await
+    serve(registered, config.device, disk, listeners, client, maps, shutdown).await
 }
 
 /// An OSD that the metadata service knows.
@@ -179,7 +220,7 @@ async fn open(config: &Config) -> Result<(Arc<dyn Disk>, Opened), Error> {
 fn open_when_free(options: &OpenOptions) -> Result<FileDisk, cairn_disk::Error> {
     for _ in 0..40 {
         match FileDisk::open(options) {
-            Err(cairn_disk::Error::Busy { .. }) => std::thread::sleep(std::time::Duration::from_millis(50)),
+            Err(cairn_disk::Error::Busy { .. }) => std::thread::sleep(Duration::from_millis(50)),
             opened => return opened,
         }
     }
@@ -263,6 +304,7 @@ fn memories(opened: &Opened) -> Vec<meta::PgMemory> {
 
 async fn serve(
     registered: Registered,
+    device: PathBuf,
     disk: Arc<dyn Disk>,
     listeners: Vec<Listener>,
     client: MetaClient,
@@ -276,7 +318,8 @@ async fn serve(
     let local = Local { cluster, osd, incarnation, shards: 1, epoch, features: 0 };
     let registry = poll.registry().try_clone().map_err(Error::Loop)?;
     let network = Network::new(registry, listeners, local).map_err(Error::Loop)?;
-    let disk_io = DiskIo::start(disk, BufferPool::shared().clone(), waker, poll.registry()).map_err(Error::Loop)?;
+    let disk_io =
+        DiskIo::start(Arc::clone(&disk), BufferPool::shared().clone(), waker, poll.registry()).map_err(Error::Loop)?;
 
     let core_config = cairn_osd_core::Config::new(osd, incarnation, epoch);
     let seen = epoch_note(&opened.store);
@@ -290,8 +333,8 @@ async fn serve(
         tracing::error!(%object, offset, "a block rotted in the log; it will be repaired from a peer");
     }
     let (ask, questions) = mpsc::channel(MOST_QUESTIONS);
-    let control = Control { client, osd, incarnation, inbox: Arc::clone(&inbox) };
-    let control = tokio::spawn(control.run(questions, maps));
+    let control = Control { client: client.clone(), osd, incarnation, inbox: Arc::clone(&inbox) };
+    let control = tokio::spawn(control.run(questions, maps.clone()));
     let stop = tokio::spawn({
         let (inbox, shutdown) = (Arc::clone(&inbox), shutdown);
         async move {
@@ -299,7 +342,9 @@ async fn serve(
             inbox.put(Fact::Shutdown);
         }
     });
-    let shard = Shard::new(osd, poll, network, opened.store, core, disk_io, inbox, ask);
+    let shard = Shard::new(osd, poll, network, opened.store, core, disk_io, Arc::clone(&inbox), ask);
+    let monitor = Monitor { osd, incarnation, device, disk, state: shard.disk_state(), maps, client, inbox };
+    let monitor = tokio::spawn(monitor.run());
     let (done, ended) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new().name("shard-0".into()).spawn(move || {
         // Nobody waits for the answer when the whole process is ending.
@@ -309,6 +354,9 @@ async fn serve(
     let ended = ended.await;
     stop.abort();
     control.abort();
+    monitor.abort();
+    // The monitor holds the disk, and with it the lock.
+    let _ = monitor.await;
     if thread.join().is_err() {
         return Err(Error::Ended("the loop panicked; see the log".into()));
     }
@@ -318,6 +366,11 @@ async fn serve(
         Err(_) => Err(Error::Ended("the loop panicked; see the log".into())),
     }
 }
+
+/// Pause between starts while the filesystem has no space for the superblock.
+const NO_SPACE_RETRY: Duration = Duration::from_secs(2);
+/// How long an OSD whose disk fails at start stays alive to report that.
+const DISK_ERROR_DELAY: Duration = Duration::from_secs(10);
 
 /// The most layers that are named in one request.
 const LAYERS_AT_ONCE: usize = 4096;

@@ -2,9 +2,13 @@
 //! to is free, and opening the store finds that out anew, so that it can never disagree with them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// A run of blocks: (first, count).
 pub(crate) type Run = (u64, u64);
+
+/// Runs of at least this many blocks (256 KiB) are large. Only those are returned to the host.
+pub(crate) const LARGE_RUN: u64 = 64;
 
 /// Free runs, by place and by size.
 #[derive(Debug, Default, Clone)]
@@ -12,6 +16,9 @@ pub(crate) struct Allocator {
     by_start: BTreeMap<u64, u64>,
     by_len: BTreeSet<(u64, u64)>,
     free: u64,
+    /// Blocks in large runs, and the minimum of that since [`Allocator::reset_low_water`].
+    large: u64,
+    low_water: u64,
 }
 
 impl Allocator {
@@ -38,8 +45,44 @@ impl Allocator {
             out.push((start, taken));
             left -= taken;
         }
+        self.low_water = self.low_water.min(self.large);
         out.sort_unstable();
         Some(out)
+    }
+
+    /// Takes the blocks of `range` that are free, and returns them.
+    pub(crate) fn take_range(&mut self, range: Range<u64>) -> Vec<Run> {
+        let overlapping: Vec<Run> = self.runs_from(range.start).take_while(|(start, _)| *start < range.end).collect();
+        let mut out = Vec::new();
+        for (start, len) in overlapping {
+            let (first, end) = (start.max(range.start), (start + len).min(range.end));
+            self.remove(start, len);
+            self.give(start, first - start);
+            self.give(end, start + len - end);
+            out.push((first, end - first));
+        }
+        self.low_water = self.low_water.min(self.large);
+        out
+    }
+
+    /// The runs that end after `block`, in order. The first can start before it.
+    pub(crate) fn runs_from(&self, block: u64) -> impl Iterator<Item = Run> + '_ {
+        let before = self.by_start.range(..block).next_back().filter(|(start, len)| *start + *len > block);
+        before.into_iter().chain(self.by_start.range(block..)).map(|(start, len)| (*start, *len))
+    }
+
+    pub(crate) fn largest(&self) -> Option<Run> {
+        self.by_len.last().map(|(len, start)| (*start, *len))
+    }
+
+    /// Free blocks in large runs.
+    pub(crate) fn large_blocks(&self) -> u64 {
+        self.large
+    }
+
+    /// The minimum of [`Allocator::large_blocks`] since the previous call.
+    pub(crate) fn reset_low_water(&mut self) -> u64 {
+        std::mem::replace(&mut self.low_water, self.large)
     }
 
     /// Gives a run back. It must not be free already: that would be a bug that loses data, so it is asserted.
@@ -69,12 +112,14 @@ impl Allocator {
         self.by_start.insert(start, len);
         self.by_len.insert((len, start));
         self.free += len;
+        self.large += if len >= LARGE_RUN { len } else { 0 };
     }
 
     fn remove(&mut self, start: u64, len: u64) {
         self.by_start.remove(&start);
         self.by_len.remove(&(len, start));
         self.free -= len;
+        self.large -= if len >= LARGE_RUN { len } else { 0 };
     }
 }
 
@@ -174,6 +219,18 @@ mod tests {
         let runs = free.take(12).unwrap();
         assert_eq!(runs.iter().map(|(_, l)| l).sum::<u64>(), 12);
         assert_eq!(free.free_blocks(), 38);
+    }
+
+    #[test]
+    fn a_range_takes_only_its_free_blocks() {
+        let mut free = Allocator::default();
+        [(0, 100), (110, 10), (200, 100)].into_iter().for_each(|(start, len)| free.give(start, len));
+        assert_eq!((free.reset_low_water(), free.large_blocks()), (0, 200));
+        assert_eq!(free.take_range(90..250), [(90, 10), (110, 10), (200, 50)]);
+        assert_eq!(free.take_range(90..250), []);
+        assert_eq!(free.runs_from(89).collect::<Vec<_>>(), [(0, 90), (250, 50)]);
+        free.give(90, 160);
+        assert_eq!((free.reset_low_water(), free.large_blocks(), free.largest()), (90, 300, Some((0, 300))));
     }
 
     #[test]

@@ -32,7 +32,18 @@ pub enum Error {
         /// The first byte that is not zero.
         at: u64,
     },
-    /// The device is too small for what it must hold, or became smaller.
+    /// The device is smaller than its superblock says.
+    #[error(
+        "the disk has shrunk from {was} to {found} bytes, and an OSD cannot shrink; give the disk its old size back, \
+         or replace this OSD if the data at its end is gone"
+    )]
+    Shrunk {
+        /// Its size.
+        found: u64,
+        /// The size in the superblock.
+        was: u64,
+    },
+    /// The device is too small for what it must hold.
     #[error("the device has {found} bytes; {needed} are needed")]
     TooSmall {
         /// Its size.

@@ -131,7 +131,7 @@ pub fn read_superblock(disk: &dyn Disk) -> Result<Option<Superblock>, Error> {
     }
     match newest {
         Some(superblock) if superblock.device_len > disk.len() => {
-            Err(Error::TooSmall { found: disk.len(), needed: superblock.device_len })
+            Err(Error::Shrunk { found: disk.len(), was: superblock.device_len })
         }
         Some(superblock) => Ok(Some(superblock)),
         None => match unreadable {

@@ -20,6 +20,9 @@ pub struct Io {
     pub op: IoOp,
     /// Nobody waits for it yet: it may go after everything else, as long as it goes.
     pub background: bool,
+    /// The store handles a lack of space for this I/O. For any other write that error fails the store, so the driver
+    /// should repeat the write until it succeeds.
+    pub may_lack_space: bool,
 }
 
 /// What to do. A sync covers the writes whose results were handed in before it was given out; the store waits

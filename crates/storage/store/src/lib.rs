@@ -30,7 +30,7 @@ mod tests;
 pub use codec::Malformed;
 #[doc(hidden)]
 pub use engine::Imitator;
-pub use engine::{Config, Opened, Store, open, write_identity};
+pub use engine::{Config, MAX_GROWN_LEN, Opened, Store, open, write_identity};
 pub use error::Error;
 pub use format::{FormatOptions, MIN_AREA, MIN_RING, format, read_superblock};
 pub use io::{Io, IoId, IoOp, IoResult, Pieces};

@@ -84,7 +84,7 @@ pub struct Superblock {
     pub mount: u64,
     /// Who.
     pub identity: Identity,
-    /// Size of the device at format.
+    /// Size of the device at format, or when the store last grew.
     pub device_len: u64,
     /// Feature bits that older programs may ignore; none is known yet, unknown ones are kept.
     pub compat: u64,

@@ -85,6 +85,11 @@ impl Run {
         self.quarantine.len() + replaced + finished
     }
 
+    /// Blocks that were freed before it.
+    pub(super) fn quarantined(&self) -> usize {
+        self.quarantine.len()
+    }
+
     pub(super) fn epoch(&self) -> u64 {
         self.epoch
     }
@@ -334,6 +339,8 @@ impl Store {
         let Some(run) = self.checkpoint.take() else { return };
         let (root, nodes) = run.finished.expect("the superblock is written after the last node");
         self.superblock = run.superblock.expect("the superblock was written");
+        self.copies_agree = false;
+        self.trim.checkpointed();
         self.root = root;
         self.ring.used = self.ring.written - run.position.written;
         self.dirty.retire();
@@ -351,8 +358,8 @@ impl Store {
         self.wake();
     }
 
-    /// Blocks that can be taken again. A device is told of the longer runs first; a file keeps what it has, because
-    /// a hole would have to be written ahead anew.
+    /// Blocks that can be taken again. A device is told of the longer runs first. A file keeps them until `trim` finds
+    /// that they stay unused, because a hole has to be written ahead again.
     fn release(&mut self, mut blocks: Vec<u64>) {
         blocks.sort_unstable();
         for run in blocks.chunk_by(|a, b| a + 1 == *b) {
@@ -362,6 +369,9 @@ impl Store {
                 let discard = IoOp::Discard { offset: start * 4096, len: count * 4096 };
                 self.issue(discard, Purpose::Discard { start, count });
             } else {
+                if self.discards && count >= DISCARD_MIN {
+                    self.trim.discard_later(start..start + count);
+                }
                 self.free.give(start, count);
             }
         }

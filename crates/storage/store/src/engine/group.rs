@@ -133,7 +133,7 @@ impl Store {
             is_planted(Bug::FlushBeforeWrites) || (is_planted(Bug::FuaAfterWrites) && self.placed.is_empty());
         let whole = careless || !draft.transactions.iter().any(Planned::places_data);
         // The places that it names must not be holes again after a power cut.
-        let backed = self.synced_through == self.written_through;
+        let backed = self.synced_through == self.written_through && !self.prewrite.unsynced_holes;
         let fua = alone && whole && backed && !is_planted(Bug::AckUnflushed);
         self.syncing |= fua;
         let meta_len = (HEADER + draft.meta.bytes.len()) as u32;

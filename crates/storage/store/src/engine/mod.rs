@@ -24,6 +24,7 @@ mod deferred;
 mod dirty;
 mod draft;
 mod group;
+mod grow;
 mod imitate;
 mod inspect;
 mod open;
@@ -34,6 +35,8 @@ mod prewrite;
 mod read;
 mod replay;
 mod slice;
+mod trim;
+mod usage;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -56,9 +59,10 @@ use crate::mask::Secret;
 use crate::record::Origin;
 use crate::segment::{Block, ObjectInfo, Segment};
 use crate::superblock::{Identity, Superblock};
-use crate::transaction::{Output, Rejection, Token, Transaction, Usage};
+use crate::transaction::{Output, Rejection, Token, Transaction};
 use crate::tree::{NodeCache, NodeRef};
 
+pub use grow::MAX_GROWN_LEN;
 pub use imitate::Imitator;
 pub use open::{Opened, open, write_identity};
 
@@ -246,9 +250,11 @@ enum Purpose {
     Deferred { blocks: Range<u64> },
     Superblock,
     Conversion,
+    SuperblockCopy { device_len: u64, last: bool },
     Sync { waiters: Vec<Waiter> },
     Data { read: u64, first: usize, blocks: Range<u64> },
-    Prewrite { blocks: u64 },
+    Prewrite { start: u64, blocks: u64 },
+    Trim { start: u64, count: u64 },
     Discard { start: u64, count: u64 },
 }
 
@@ -256,6 +262,7 @@ enum Purpose {
 enum Waiter {
     Group,
     CheckpointData,
+    Grow { device_len: u64 },
 }
 
 /// The end of the log and what is known of it.
@@ -362,6 +369,11 @@ pub struct Store {
     /// What that was when the last sync began: above, a power cut may leave holes.
     synced_through: u64,
     prewrite: prewrite::Prewrite,
+    trim: trim::Trim,
+    /// The device length that the store grows to, if it is above the superblock's.
+    grow_to: u64,
+    /// Both copies of the superblock hold the current checkpoint.
+    copies_agree: bool,
 }
 
 impl Store {
@@ -459,7 +471,8 @@ impl Store {
         }
         match (purpose, result) {
             (Purpose::Data { read, first, blocks }, result) => self.data_read(read, first, blocks, result),
-            (Purpose::Prewrite { blocks }, result) => self.prewritten(blocks, result),
+            (Purpose::Prewrite { start, blocks }, result) => self.prewritten(start, blocks, result),
+            (Purpose::Trim { start, count }, _) => self.trimmed(start, count),
             (Purpose::Discard { start, count }, _) => self.discarded(start, count),
             (_, Err(error)) => self.fail(Error::Disk(error)),
             (Purpose::Record { synced }, Ok(_)) => self.record_written(synced),
@@ -469,6 +482,7 @@ impl Store {
             (Purpose::Deferred { blocks }, Ok(_)) => self.deferred_written(blocks),
             (Purpose::Superblock, Ok(_)) => self.checkpoint_durable(),
             (Purpose::Conversion, Ok(_)) => self.conversion_copy_durable(),
+            (Purpose::SuperblockCopy { device_len, last }, Ok(_)) => self.superblock_copy_durable(device_len, last),
             (Purpose::Sync { waiters }, Ok(_)) => self.synced(&waiters),
         }
     }
@@ -501,31 +515,6 @@ impl Store {
         &self.superblock.identity
     }
 
-    /// Room on the device. What a sparse file has no blocks for yet counts only when writing ahead has shown, in this
-    /// life, that the filesystem below gives some: after a start nobody knows.
-    #[must_use]
-    pub fn usage(&self) -> Usage {
-        let shard = self.superblock.shard();
-        let unwritten = if self.medium_gives_room() { self.area_end() - self.written_through } else { 0 };
-        let free = (self.free.free_blocks() + unwritten) * 4096;
-        let returning = self.checkpoint.as_ref().map_or(0, checkpoint::Run::returning);
-        let reclaiming = ((self.quarantine.len() + returning) as u64 + self.discarding) * 4096;
-        Usage { capacity: shard.area_len, used: shard.area_len - free, reclaiming, kept: self.floor_blocks() * 4096 }
-    }
-
-    /// Whether [`Store::usage`] is more than a beginning: right after a start nobody knows what a full filesystem below
-    /// would refuse.
-    #[must_use]
-    pub fn knows_room(&self) -> bool {
-        self.medium_gives_room() || self.medium_is_full()
-    }
-
-    /// The first block after the area.
-    fn area_end(&self) -> u64 {
-        let shard = self.superblock.shard();
-        (shard.area_start + shard.area_len) / 4096
-    }
-
     fn number(&mut self) -> (u64, Token) {
         let number = self.next_number;
         self.next_number += 1;
@@ -535,12 +524,11 @@ impl Store {
     fn issue(&mut self, op: IoOp, purpose: Purpose) {
         let id = IoId(self.next_io);
         self.next_io += 1;
-        let background = matches!(
-            purpose,
-            Purpose::Deferred { .. } | Purpose::NodeWrite | Purpose::Prewrite { .. } | Purpose::Discard { .. }
-        );
+        let may_lack_space =
+            matches!(purpose, Purpose::Prewrite { .. } | Purpose::Discard { .. } | Purpose::Trim { .. });
+        let background = may_lack_space || matches!(purpose, Purpose::Deferred { .. } | Purpose::NodeWrite);
         self.flight.insert(id, purpose);
-        self.io.push_back(Io { id, op, background });
+        self.io.push_back(Io { id, op, background, may_lack_space });
     }
 
     fn fail(&mut self, error: Error) {
@@ -556,6 +544,7 @@ impl Store {
         self.advance_requests();
         self.step_checkpoint();
         self.issue_deferred();
+        self.issue_trim();
         self.issue_prewrite();
         self.issue_sync();
     }
@@ -564,6 +553,7 @@ impl Store {
         self.plan_ready();
         self.plan_notes();
         self.step_conversion();
+        self.step_superblock_copy();
         self.build_group();
     }
 
@@ -571,6 +561,7 @@ impl Store {
         if !self.syncing && !self.want_sync.is_empty() {
             self.syncing = true;
             self.synced_through = self.written_through;
+            self.prewrite.unsynced_holes = false;
             let waiters = std::mem::take(&mut self.want_sync);
             self.issue(IoOp::Sync, Purpose::Sync { waiters });
         }
@@ -582,6 +573,7 @@ impl Store {
             match waiter {
                 Waiter::Group => self.group_durable(),
                 Waiter::CheckpointData => self.checkpoint_data_durable(),
+                Waiter::Grow { device_len } => self.grow_to = self.grow_to.max(*device_len),
             }
         }
     }

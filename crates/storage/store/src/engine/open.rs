@@ -75,7 +75,7 @@ pub fn open(disk: &dyn Disk, config: Config) -> Result<Opened, Error> {
     let mut store = Store::at_checkpoint(config, superblock);
     let mut kept = store.adopt(index);
     let lost = store.replay(disk, &log, &mut used, &nodes)?;
-    store.finish_open(disk, used);
+    store.finish_open(disk, used)?;
     write_superblock(disk, &store.superblock)?;
     let ids: BTreeSet<PgId> = store.pgs.keys().copied().collect();
     let mut pgs = BTreeMap::new();
@@ -276,6 +276,10 @@ impl Store {
             written_through: checkpoint.written_through,
             synced_through: checkpoint.written_through,
             prewrite: super::prewrite::Prewrite::default(),
+            trim: super::trim::Trim::default(),
+            grow_to: 0,
+            // Opening writes this checkpoint to the other copy.
+            copies_agree: true,
             superblock,
         }
     }
@@ -327,13 +331,18 @@ impl Store {
         Ok(LoadedPg { commit: pg.planned_commit, end: pg.planned_end, log, pending, attributes })
     }
 
-    /// What is not referred to is free. On a sparse file only what was written once counts as free.
-    fn finish_open(&mut self, disk: &dyn Disk, used: UsedMap) {
+    /// What is not referred to is free. On a sparse file only what was written once, and is no hole, counts as free.
+    fn finish_open(&mut self, disk: &dyn Disk, used: UsedMap) -> Result<(), Error> {
         let end = self.area_end();
         self.discards = !disk.wants_prewrite();
         let referred = used.highest().map_or(0, |block| block + 1);
         self.written_through = if disk.wants_prewrite() { self.written_through.max(referred) } else { end };
         self.synced_through = self.written_through;
         self.free = used.free_below(self.written_through);
+        if self.discards {
+            // Which free blocks were discarded is not recorded.
+            self.trim.discard_later(self.superblock.shard().area_start / 4096..end);
+        }
+        self.find_holes(disk)
     }
 }

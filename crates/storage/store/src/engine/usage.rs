@@ -1,0 +1,31 @@
+//! Space accounting, as the driver sees it.
+
+use super::{Store, checkpoint};
+use crate::transaction::Usage;
+
+impl Store {
+    /// Room on the device. What a sparse file has no blocks for yet counts only when writing ahead has shown, in this
+    /// life, that the filesystem below gives some: after a start nobody knows.
+    #[must_use]
+    pub fn usage(&self) -> Usage {
+        let shard = self.superblock.shard();
+        let unwritten = if self.medium_gives_room() { self.unwritten_blocks() } else { 0 };
+        let free = (self.free.free_blocks() + unwritten) * 4096;
+        let returning = self.checkpoint.as_ref().map_or(0, checkpoint::Run::returning);
+        let reclaiming = ((self.quarantine.len() + returning) as u64 + self.discarding) * 4096;
+        Usage { capacity: shard.area_len, used: shard.area_len - free, reclaiming, kept: self.floor_blocks() * 4096 }
+    }
+
+    /// Whether [`Store::usage`] is more than a beginning: right after a start nobody knows what a full filesystem below
+    /// would refuse.
+    #[must_use]
+    pub fn knows_room(&self) -> bool {
+        self.medium_gives_room() || self.medium_is_full()
+    }
+
+    /// The first block after the area.
+    pub(super) fn area_end(&self) -> u64 {
+        let shard = self.superblock.shard();
+        (shard.area_start + shard.area_len) / 4096
+    }
+}
