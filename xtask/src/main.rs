@@ -15,6 +15,7 @@ mod compat;
 mod conformance;
 mod demo;
 mod faults;
+mod fuzz;
 mod golden;
 mod image;
 mod machine;
@@ -61,6 +62,8 @@ enum Task {
     Sim(sim::Options),
     /// Plant each known bug in the code under simulation, and find it.
     Mutants(mutants::Options),
+    /// Run the fuzz targets of the decoders; a failure saves its input and prints the command that replays it.
+    Fuzz(fuzz::Options),
     /// Let hosts, processes, links and disks fail under clients that check every byte.
     Faults(faults::Options),
     /// Upgrade a running cluster from an old build (by default release 0.1.0), roll back, and finalize.
@@ -102,6 +105,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Tidy => tidy::run(),
         Task::Sim(options) => sim::run(&options),
         Task::Mutants(options) => mutants::run(&options),
+        Task::Fuzz(options) => fuzz::run(&options),
         Task::Faults(options) => faults::run(&options),
         Task::Compat(options) => compat::run(&options),
         Task::Golden(options) => golden::run(&options),

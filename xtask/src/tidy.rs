@@ -19,7 +19,7 @@ const IMPURE_WORDS: &[&str] =
     &["Instant::now", "SystemTime::now", "std::thread", "std::fs", "std::net", "HashMap", "HashSet", "rand::rng()"];
 
 /// The only crates with `unsafe`.
-const UNSAFE: &[&str] = &["buffer", "disk", "attach"];
+const UNSAFE: &[&str] = &["buffer", "disk", "attach", "fuzz"];
 
 /// Product lines beyond which a file's header must say why it is one room.
 const LONG_FILE: usize = 600;

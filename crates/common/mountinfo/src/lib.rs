@@ -74,6 +74,9 @@ fn unescape(mut field: &[u8]) -> PathBuf {
 }
 
 #[cfg(test)]
+mod fuzz;
+
+#[cfg(test)]
 mod tests {
     use std::os::unix::ffi::OsStrExt;
     use std::path::Path;

@@ -25,3 +25,6 @@ pub use id::{
 };
 pub use size::{BLOCK_SIZE, BLOCKS_PER_OBJECT, Bytes4k, MAX_PAYLOAD, OBJECT_SIZE};
 pub use version::{ClusterVersion, Feature, NotFinalized, UnsupportedFormat};
+
+#[cfg(test)]
+mod fuzz;

@@ -95,6 +95,9 @@ fn split(text: &str) -> Option<(u64, &str)> {
 }
 
 #[cfg(test)]
+mod fuzz;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -171,6 +171,9 @@ fn field(text: &str, what: &str, first: u32, last: u32, names: &[&str]) -> Resul
 }
 
 #[cfg(test)]
+mod fuzz;
+
+#[cfg(test)]
 mod tests {
     use super::{Schedule, TimeZone, Timestamp};
 

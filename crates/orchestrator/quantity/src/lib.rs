@@ -199,6 +199,9 @@ impl fmt::Display for Quantity {
 }
 
 #[cfg(test)]
+mod fuzz;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

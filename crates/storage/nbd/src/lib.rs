@@ -22,3 +22,6 @@ pub use transmission::{Command, MAX_DATA, Reply, Request, Ticket, descriptors};
 
 /// What clients should align to, bytes: what the storage underneath is made of.
 pub const PREFERRED_BLOCK: u32 = 4096;
+
+#[cfg(test)]
+mod fuzz;

@@ -1,5 +1,8 @@
 //! Every message survives the trip in any pieces; nothing that was cut or flipped on the way passes.
 
+#[path = "frames/fuzz.rs"]
+mod fuzz;
+
 use bytes::Bytes;
 use cairn_types::io::{BlockState, ClientOp, ClientReply, ClientRequest, ReadData, Refusal, ReplyBody};
 use cairn_types::peer::{

@@ -350,6 +350,9 @@ fn truth(value: &str) -> bool {
 }
 
 #[cfg(test)]
+mod fuzz;
+
+#[cfg(test)]
 mod tests {
     use super::{Streams, log_options, streams};
 

@@ -15,3 +15,6 @@ pub use session::Session;
 
 /// What to say of a kernel that cannot resend.
 pub(crate) const TOO_OLD: &str = "the kernel cannot resend FUSE requests; Linux 6.9 or later is needed";
+
+#[cfg(test)]
+mod fuzz;

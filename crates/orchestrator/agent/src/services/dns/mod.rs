@@ -248,6 +248,9 @@ fn servers(resolv_conf: &str) -> Vec<IpAddr> {
 }
 
 #[cfg(test)]
+mod fuzz;
+
+#[cfg(test)]
 mod tests {
     use serde_json::json;
 
