@@ -141,6 +141,7 @@ impl From<StoreError> for ApiError {
             StoreError::Compacted => ApiError::Expired(
                 "The provided resource version is too old: its history has been compacted.".to_owned(),
             ),
+            StoreError::TooLarge => ApiError::TooLarge(error.to_string()),
             StoreError::Future => ApiError::TooLargeResourceVersion { asked: 0, current: 0 },
             StoreError::Unavailable(_) => ApiError::Unavailable(error.to_string()),
         }

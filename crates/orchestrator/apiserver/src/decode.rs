@@ -3,6 +3,7 @@
 //!
 //! The wording is that of Go's decoder, because that is what users search for.
 
+use crate::limits::{MAX_LIST_LEN, MAX_REPORTED};
 use crate::quantity::{self, Quantity};
 use crate::schema::{Field, Kind, Message, Shape};
 use crate::time;
@@ -75,22 +76,25 @@ impl Walk {
             return Err(format!("exceeded max depth at {}", path.strict));
         }
         let top = depth == 0;
-        let mut gone: Vec<String> = Vec::new();
+        let is_typing = |name: &str| top && (name == "apiVersion" || name == "kind");
+        let mut prune = false;
         for (name, value) in map.iter_mut() {
-            if top && (name == "apiVersion" || name == "kind") {
+            if is_typing(name) {
                 continue;
             }
             match message.field(name) {
                 None => {
-                    path.inside(name, "", |path| self.unknown.push(format!("unknown field {:?}", path.strict)));
-                    gone.push(name.clone());
+                    if self.unknown.len() < MAX_REPORTED {
+                        path.inside(name, "", |path| self.unknown.push(format!("unknown field {:?}", path.strict)));
+                    }
+                    prune = true;
                 }
-                Some(_) if value.is_null() => gone.push(name.clone()),
+                Some(_) if value.is_null() => prune = true,
                 Some(field) => path.inside(name, name, |path| self.field(message, field, value, path, depth))?,
             }
         }
-        for name in gone {
-            map.shift_remove(&name);
+        if prune {
+            map.retain(|name, value| is_typing(name) || (!value.is_null() && message.field(name).is_some()));
         }
         Ok(())
     }
@@ -117,6 +121,13 @@ impl Walk {
                 let Value::Array(items) = value else {
                     return Err(wrong(value, path, format!("[]{}", go_type(field))));
                 };
+                if items.len() > MAX_LIST_LEN {
+                    return Err(format!(
+                        "{}: Too many: {}: must have at most {MAX_LIST_LEN} items",
+                        path.strict,
+                        items.len()
+                    ));
+                }
                 for (at, item) in items.iter_mut().enumerate() {
                     path.inside(&format!("[{at}]"), "", |path| self.single(owner, field, item, path, depth))?;
                 }
@@ -302,5 +313,17 @@ mod tests {
             text.starts_with("quantities must match") && text.contains("spec.resources.requests.storage"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn lists_and_reports_are_limited() {
+        use crate::limits::{MAX_LIST_LEN, MAX_REPORTED};
+        let pod = message("Pod").expect("Pod");
+        let finalizers = |count| conform(pod, &mut json!({"metadata": {"finalizers": vec!["a"; count]}}));
+        assert_eq!(finalizers(MAX_LIST_LEN), Ok(Vec::new()));
+        assert!(finalizers(MAX_LIST_LEN + 1).is_err_and(|why| why.starts_with("metadata.finalizers: Too many")));
+        let mut unknown = (0..=MAX_REPORTED).map(|at| (at.to_string(), at)).collect();
+        assert_eq!(conform(pod, &mut unknown).map(|reported| reported.len()), Ok(MAX_REPORTED));
+        assert_eq!(unknown, json!({}));
     }
 }

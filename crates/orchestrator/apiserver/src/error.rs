@@ -2,6 +2,7 @@
 //!
 //! Clients decide by `reason` and `details`, people read `message`: both are worded here and nowhere else.
 
+use crate::limits::MAX_REPORTED;
 use serde_json::{Value, json};
 
 /// One thing wrong with an object, at one place in it.
@@ -147,7 +148,7 @@ pub(crate) enum ApiError {
         causes: Vec<Cause>,
     },
     /// The object breaks rules.
-    #[error("{} {:?} is invalid: {}", subject.qualified(), subject.name, cause_list(causes))]
+    #[error("{} {:?} is invalid: {}", subject.qualified(), subject.name, cause_list(reported(causes)))]
     Invalid {
         /// The object; `kind` is the kind here.
         subject: Subject,
@@ -160,12 +161,12 @@ pub(crate) enum ApiError {
     /// A body in an encoding that is not understood here.
     #[error("{0}")]
     UnsupportedMediaType(String),
-    /// A body beyond the limit.
-    #[error("Request entity too large: limit is {limit}")]
-    TooLarge {
-        /// Bytes.
-        limit: usize,
-    },
+    /// A body, a patch or the resulting object exceeds a limit.
+    #[error("Request entity too large: {0}")]
+    TooLarge(String),
+    /// The client did not send its body in time.
+    #[error("Timeout: {0}")]
+    Timeout(String),
     /// More requests at once than the limit.
     #[error("too many requests in flight, please try again later")]
     TooManyRequests,
@@ -191,6 +192,10 @@ pub(crate) enum ApiError {
     Internal(String),
 }
 
+fn reported(causes: &[Cause]) -> &[Cause] {
+    &causes[..causes.len().min(MAX_REPORTED)]
+}
+
 fn cause_list(causes: &[Cause]) -> String {
     let shown: Vec<String> =
         causes
@@ -210,7 +215,7 @@ fn cause_list(causes: &[Cause]) -> String {
 }
 
 fn conflict_list(causes: &[Cause]) -> String {
-    match causes {
+    match reported(causes) {
         [one] => format!("{}: {}", one.message, one.field),
         many => {
             let mut by_owner: Vec<(&str, Vec<&str>)> = Vec::new();
@@ -238,13 +243,13 @@ impl ApiError {
             ApiError::MethodNotAllowed => 405,
             ApiError::AlreadyExists { .. } | ApiError::Conflict { .. } | ApiError::ApplyConflict { .. } => 409,
             ApiError::Expired(_) => 410,
-            ApiError::TooLarge { .. } => 413,
+            ApiError::TooLarge(_) => 413,
             ApiError::UnsupportedMediaType(_) => 415,
             ApiError::Invalid { .. } => 422,
             ApiError::TooManyRequests | ApiError::Disrupts { .. } => 429,
             ApiError::Internal(_) => 500,
             ApiError::Unavailable(_) => 503,
-            ApiError::TooLargeResourceVersion { .. } => 504,
+            ApiError::TooLargeResourceVersion { .. } | ApiError::Timeout(_) => 504,
         }
     }
 
@@ -258,13 +263,13 @@ impl ApiError {
             ApiError::AlreadyExists { .. } => "AlreadyExists",
             ApiError::Conflict { .. } | ApiError::ApplyConflict { .. } => "Conflict",
             ApiError::Expired(_) => "Expired",
-            ApiError::TooLarge { .. } => "RequestEntityTooLarge",
+            ApiError::TooLarge(_) => "RequestEntityTooLarge",
             ApiError::UnsupportedMediaType(_) => "UnsupportedMediaType",
             ApiError::Invalid { .. } => "Invalid",
             ApiError::TooManyRequests | ApiError::Disrupts { .. } => "TooManyRequests",
             ApiError::Internal(_) => "InternalError",
             ApiError::Unavailable(_) => "ServiceUnavailable",
-            ApiError::TooLargeResourceVersion { .. } => "Timeout",
+            ApiError::TooLargeResourceVersion { .. } | ApiError::Timeout(_) => "Timeout",
         }
     }
 
@@ -296,11 +301,11 @@ impl ApiError {
             | ApiError::Conflict { subject, .. } => about(subject),
             ApiError::Invalid { subject, causes } => {
                 let mut details = about(subject);
-                details["causes"] = causes.iter().map(Cause::to_value).collect();
+                details["causes"] = reported(causes).iter().map(Cause::to_value).collect();
                 details
             }
             ApiError::ApplyConflict { causes } => {
-                json!({"causes": causes.iter().map(Cause::to_value).collect::<Vec<_>>()})
+                json!({"causes": reported(causes).iter().map(Cause::to_value).collect::<Vec<_>>()})
             }
             ApiError::TooLargeResourceVersion { .. } => json!({
                 "causes": [{"reason": "ResourceVersionTooLarge", "message": "Too large resource version"}],

@@ -146,7 +146,9 @@ fn condition(text: &str) -> Result<Step, String> {
     let path = left.strip_prefix('@').ok_or_else(|| format!("a filter begins with '@', not as {text:?}"))?;
     let wanted = right.map(|right| match quoted(right) {
         Some(text) => Ok(Value::String(text.to_owned())),
-        None => serde_json::from_str(right).map_err(|_| format!("{right:?} is no value to compare with")),
+        None => {
+            crate::limits::parse_json(right.as_bytes()).map_err(|_| format!("{right:?} is no value to compare with"))
+        }
     });
     Ok(Step::Where(Path::parse(path)?, wanted.transpose()?))
 }

@@ -7,7 +7,7 @@
 //!
 //! Rooms: `registry` (what a kind is), `schema` (what its fields are), `api` (the verbs), `store` (etcd and the watch
 //! cache), `http` (the door), and pure parts: `access` (who may what), `decode`, `pb`, `patch`, `owners`, `selector`,
-//! `names`, `quantity`, `structure` (the schemas of kinds that others define), `jsonpath`.
+//! `names`, `quantity`, `structure` (the schemas of kinds that others define), `jsonpath`, `limits`.
 
 #![forbid(unsafe_code)]
 
@@ -15,8 +15,11 @@ mod access;
 mod api;
 mod decode;
 mod error;
+#[cfg(test)]
+mod fuzz;
 mod http;
 mod jsonpath;
+mod limits;
 mod names;
 mod object;
 mod owners;

@@ -1,7 +1,7 @@
 //! Reading and setting the parts of an object that every kind has.
 
 use serde_json::{Map, Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 /// Text at `pointer` (RFC 6901), empty if there is none.
 pub(crate) fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
@@ -82,6 +82,22 @@ pub(crate) fn copy_member(to: &mut Value, from: &Value, name: &str) {
             None => object.shift_remove(name),
         };
     }
+}
+
+/// Appends each of `more` that `items` does not have yet.
+pub(crate) fn union(items: &mut Vec<Value>, more: &[Value]) {
+    let mut present: HashSet<&Value> = items.iter().collect();
+    let missing: Vec<Value> = more.iter().filter(|item| present.insert(item)).cloned().collect();
+    items.extend(missing);
+}
+
+/// Removes the elements at these positions in one pass.
+pub(crate) fn remove_positions(items: &mut Vec<Value>, positions: &HashSet<usize>) {
+    let mut at = 0;
+    items.retain(|_| {
+        at += 1;
+        !positions.contains(&(at - 1))
+    });
 }
 
 /// Brings `apiVersion`, `kind` and `metadata` to the front, so that stored text can be given its revision unparsed.

@@ -5,9 +5,11 @@
 //! the fields that it changed to its own manager.
 
 mod fields;
+mod index;
 mod merge;
 
-use crate::error::Cause;
+use crate::error::{ApiError, Cause, Subject};
+use crate::limits::{MAX_REPORTED, truncated};
 use crate::object;
 use crate::schema::Message;
 use crate::time;
@@ -29,6 +31,25 @@ pub(crate) struct Manager {
 }
 
 impl Manager {
+    /// Checks the parameter `fieldManager` of a write.
+    pub(crate) fn check_name(name: &str, method: &http::Method) -> Result<(), ApiError> {
+        let cause = if name.len() > NAME_LIMIT {
+            let message = format!("Too long: may not be more than {NAME_LIMIT} bytes");
+            Cause { reason: "FieldValueTooLong", message, field: "fieldManager".to_owned() }
+        } else if name.contains(char::is_control) {
+            Cause::invalid("fieldManager", &json!(name), "must consist of printable characters")
+        } else {
+            return Ok(());
+        };
+        let kind = match method.as_str() {
+            "POST" => "CreateOptions",
+            "PATCH" => "PatchOptions",
+            _ => "UpdateOptions",
+        };
+        let subject = Subject { group: "meta.k8s.io".to_owned(), kind: kind.to_owned(), name: String::new() };
+        Err(ApiError::Invalid { subject, causes: vec![cause] })
+    }
+
     /// From the parameter, else from the program's name in `User-Agent`.
     pub(crate) fn name_from(parameter: Option<&str>, user_agent: &str) -> String {
         let name = parameter
@@ -53,12 +74,13 @@ impl Entry {
     }
 
     fn shown(&self) -> String {
-        let mut shown = format!("conflict with {:?}", self.manager.name);
+        let mut shown = format!("conflict with {:?}", truncated(&self.manager.name, NAME_LIMIT));
         if !self.manager.subresource.is_empty() {
             shown.push_str(&format!(" with subresource {:?}", self.manager.subresource));
         }
         if !self.applied {
-            shown.push_str(&format!(" using {} at {}", self.manager.api_version, self.time));
+            let [version, time] = [&self.manager.api_version, &self.time].map(|text| truncated(text, 512));
+            shown.push_str(&format!(" using {version} at {time}"));
         }
         shown
     }
@@ -152,22 +174,26 @@ pub(crate) fn apply(
     let mut entries = read(base);
     let before = entries.iter().position(|entry| entry.is_of(manager, true)).map(|at| entries.remove(at));
 
-    let mut causes = Vec::new();
-    for entry in &entries {
-        mine.conflicts(&entry.owned, Some(base), config, &mut |path| {
-            causes.push(Cause { reason: "FieldManagerConflict", message: entry.shown(), field: path });
-        });
-    }
-    if !causes.is_empty() && !force {
-        return Err(causes);
+    if !force && let Some(overwritten) = mine.overwritten(base, config) {
+        let mut causes = Vec::new();
+        for entry in &entries {
+            overwritten.conflicts(&entry.owned, &mut |path| {
+                // A path can be long, and causes beyond the limit are only counted.
+                let shown =
+                    if causes.len() < MAX_REPORTED { (entry.shown(), path.to_owned()) } else { Default::default() };
+                causes.push(Cause { reason: "FieldManagerConflict", message: shown.0, field: shown.1 });
+            });
+        }
+        if !causes.is_empty() {
+            return Err(causes);
+        }
     }
     let mut merged = base.clone();
     merge::merge(message, &mut merged, config);
     let mut others = Owned::default();
+    let taken = if force { mine.changed(base, config) } else { Owned::default() };
     for entry in &mut entries {
-        if force {
-            entry.owned.subtract(&mine.clone().leaves_that_differ(base, config));
-        }
+        entry.owned.subtract(&taken);
         others.add(&entry.owned);
     }
     if let Some(before) = &before {

@@ -106,3 +106,16 @@ fn names_of_managers() {
     assert_eq!(Manager::name_from(None, "csi-attacher/v4.12 (linux)"), "csi-attacher");
     assert_eq!(Manager::name_from(None, ""), "unknown");
 }
+
+#[test]
+fn the_longest_list_is_applied_disputed_and_pruned() {
+    let count = crate::limits::MAX_LIST_LEN;
+    let pod = |step: usize, ip: &str| {
+        let env: Value = (0..count).step_by(step).map(|at| json!({"name": at.to_string(), "value": ip})).collect();
+        json!({"spec": {"containers": [{"name": "c", "env": env}]}})
+    };
+    let made = by("me", None, pod(1, "a")).expect("made");
+    assert_eq!(by("other", Some(&made), pod(10, "b")).err().map(|causes| causes.len()), Some(count / 10));
+    let pruned = by("me", Some(&made), pod(10, "b")).expect("applied");
+    assert!(pruned["spec"] == pod(10, "b")["spec"]);
+}

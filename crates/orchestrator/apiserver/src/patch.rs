@@ -19,6 +19,28 @@ pub(crate) enum PatchError {
     /// The patch makes sense, but not for this object.
     #[error("{0}")]
     DoesNotApply(String),
+    /// The patch has too many operations, or applying it takes too much work.
+    #[error("{0}")]
+    TooLarge(String),
+}
+
+/// Steps that one patch may take. A patch can visit the same large list or map again and again, so the limits on the
+/// sizes of patch and object do not bound this.
+const MAX_WORK: usize = 16 << 20;
+
+/// The steps taken so far.
+#[derive(Default)]
+struct Work(usize);
+
+impl Work {
+    fn add(&mut self, steps: usize) -> Result<(), PatchError> {
+        self.0 += steps;
+        if self.0 <= MAX_WORK {
+            return Ok(());
+        }
+        let why = "the patch changes large lists or maps too many times; split it, or replace them whole";
+        Err(PatchError::TooLarge(why.to_owned()))
+    }
 }
 
 /// RFC 7386.
@@ -31,12 +53,12 @@ pub(crate) fn merge(target: &mut Value, patch: &Value) {
         *target = Value::Object(Map::new());
     }
     let members = target.as_object_mut().expect("made an object above");
-    for (key, change) in changes {
-        if change.is_null() {
-            members.shift_remove(key);
-        } else {
-            merge(members.entry(key).or_insert(Value::Null), change);
-        }
+    // One pass: each single removal would shift all later members.
+    if changes.values().any(Value::is_null) {
+        members.retain(|key, _| !changes.get(key).is_some_and(Value::is_null));
+    }
+    for (key, change) in changes.iter().filter(|(_, change)| !change.is_null()) {
+        merge(members.entry(key).or_insert(Value::Null), change);
     }
 }
 

@@ -3,6 +3,7 @@
 //! One walk over the schema table serves every kind. Only decoding: every client here accepts JSON answers. Input
 //! comes off the wire, so depth and counts are bounded and every length is checked.
 
+use crate::limits::{self, MAX_VALUES};
 use crate::schema::{Field, Kind, Message, Shape, message};
 use crate::time;
 use base64::Engine;
@@ -10,8 +11,6 @@ use serde_json::{Map, Value, json};
 
 const MAGIC: &[u8] = b"k8s\0";
 const MAX_DEPTH: usize = 64;
-/// More fields than this in one body are refused: a JSON object per byte of input would cost far more than the input.
-const MAX_VALUES: usize = 400_000;
 
 /// What an encoded body says it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +40,7 @@ pub(crate) enum PbError {
         what: &'static str,
     },
     /// Nested or repeated beyond the limits.
-    #[error("protobuf message is nested or repeated beyond the limit")]
+    #[error("the protobuf message has more than {MAX_VALUES} fields or {MAX_DEPTH} levels")]
     TooLarge,
     /// A kind without a field table.
     #[error("no protobuf description for kind {0:?}, send application/json instead")]
@@ -202,7 +201,7 @@ impl Transcoder {
                 if text.is_empty() {
                     return Ok(None);
                 }
-                serde_json::from_str(&text).map_err(|_| PbError::Malformed {
+                limits::parse_json(text.as_bytes()).map_err(|_| PbError::Malformed {
                     at,
                     within: reader.within,
                     what: "embedded JSON",

@@ -8,7 +8,7 @@ use crate::object::{list, map, text};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// One condition of a label selector.
+/// One condition of a label selector. Values are sorted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Requirement {
     In(String, Vec<String>),
@@ -35,6 +35,11 @@ impl Labels {
             .map(Labels)
     }
 
+    /// The number of conditions.
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     /// Whether every object matches.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -43,8 +48,8 @@ impl Labels {
     /// Whether an object with `labels` matches.
     pub(crate) fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
         self.0.iter().all(|requirement| match requirement {
-            Requirement::In(key, values) => labels.get(key).is_some_and(|have| values.contains(have)),
-            Requirement::NotIn(key, values) => labels.get(key).is_none_or(|have| !values.contains(have)),
+            Requirement::In(key, values) => labels.get(key).is_some_and(|have| values.binary_search(have).is_ok()),
+            Requirement::NotIn(key, values) => labels.get(key).is_none_or(|have| values.binary_search(have).is_err()),
             Requirement::Exists(key) => labels.contains_key(key),
             Requirement::Absent(key) => !labels.contains_key(key),
             Requirement::Greater(key, than) => number(labels, key).is_some_and(|have| have > *than),
@@ -105,7 +110,8 @@ fn requirement(part: &str) -> Result<Requirement, String> {
         let values = values
             .strip_suffix(')')
             .ok_or_else(|| format!("unable to parse requirement: found '{part}', expected: ')'"))?;
-        let values = values.split(',').map(|value| value.trim().to_owned()).collect();
+        let mut values: Vec<String> = values.split(',').map(|value| value.trim().to_owned()).collect();
+        values.sort_unstable();
         let mut words = head.split_whitespace();
         let key = words.next().unwrap_or_default().to_owned();
         match words.next() {

@@ -10,11 +10,15 @@ mod rules;
 
 pub(crate) use author::{review, speaks_cel};
 
+use crate::limits::{MAX_OBJECT_BYTES, MAX_REPORTED, Size, truncated};
 use crate::object::{list, map};
 use regex::Regex;
 use serde_json::{Map, Value};
 use std::collections::HashMap;
 use std::fmt;
+
+/// Bytes of a key in a message. Every message about what lies below the key repeats it.
+const MAX_NAME_SHOWN: usize = 512;
 
 /// A schema that was found to be in order, with its patterns compiled.
 #[derive(Debug)]
@@ -35,8 +39,8 @@ impl fmt::Display for Place<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Place::Top => Ok(()),
-            Place::Member(Place::Top, name) => f.write_str(name),
-            Place::Member(above, name) => write!(f, "{above}.{name}"),
+            Place::Member(Place::Top, name) => f.write_str(truncated(name, MAX_NAME_SHOWN)),
+            Place::Member(above, name) => write!(f, "{above}.{}", truncated(name, MAX_NAME_SHOWN)),
             Place::Element(above, at) => write!(f, "{above}[{at}]"),
         }
     }
@@ -94,9 +98,9 @@ impl Structure {
         unknown
     }
 
-    /// Sets what is absent and has a default.
+    /// Sets what is absent and has a default. Stops when the defaults alone make the object too large to be stored.
     pub(crate) fn fill(&self, object: &mut Value) {
-        fill(self.schema, object);
+        fill(self.schema, object, &mut 0);
     }
 }
 
@@ -131,31 +135,38 @@ fn members(schema: &Value, object: &mut Map<String, Value>, at: Place<'_>, unkno
             }
             None if open => true,
             None => {
-                unknown.push(format!("unknown field {:?}", Place::Member(&at, name).to_string()));
+                if unknown.len() < MAX_REPORTED {
+                    unknown.push(format!("unknown field {:?}", Place::Member(&at, name).to_string()));
+                }
                 false
             }
         }
     });
 }
 
-fn fill(schema: &Value, value: &mut Value) {
+/// `added` counts the bytes of the defaults set so far.
+fn fill(schema: &Value, value: &mut Value, added: &mut usize) {
+    if *added > MAX_OBJECT_BYTES {
+        return;
+    }
     match value {
         Value::Object(object) => {
             for (name, inner) in map(schema, "/properties").into_iter().flatten() {
                 if let Some(default) = inner.get("default").filter(|_| !object.contains_key(name)) {
+                    *added += name.len() + Size::of(default).bytes;
                     object.insert(name.clone(), default.clone());
                 }
                 if let Some(member) = object.get_mut(name) {
-                    fill(inner, member);
+                    fill(inner, member, added);
                 }
             }
             if let Some(others) = schema.get("additionalProperties").filter(|others| others.is_object()) {
-                object.values_mut().for_each(|member| fill(others, member));
+                object.values_mut().for_each(|member| fill(others, member, added));
             }
         }
         Value::Array(items) => {
             if let Some(inner) = schema.get("items") {
-                items.iter_mut().for_each(|item| fill(inner, item));
+                items.iter_mut().for_each(|item| fill(inner, item, added));
             }
         }
         _ => {}

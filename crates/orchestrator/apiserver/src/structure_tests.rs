@@ -145,3 +145,18 @@ fn others_see_fields() {
     assert_eq!(spec.field("tags").map(|tags| &tags.ownership), Some(&Ownership::Set));
     assert!(message.field("metadata").is_some());
 }
+
+#[test]
+fn defaults_and_causes_stop_at_their_limits() {
+    use crate::limits::{MAX_OBJECT_BYTES, MAX_REPORTED, check_object};
+    let text = json!({"type": "string", "default": "x".repeat(MAX_OBJECT_BYTES / 4)});
+    let item = json!({"type": "object", "required": ["a"], "properties": {"text": text}});
+    let schema = json!({"type": "object", "properties": {"list": {"type": "array", "items": item}}});
+    let structure = Structure::new(Box::leak(Box::new(schema)));
+    let mut object = json!({"list": vec![json!({}); 6]});
+    structure.fill(&mut object);
+    assert!(object["list"][5] == json!({}) && check_object(&object, None).is_err());
+    let mut causes = Vec::new();
+    structure.check(&json!({"list": vec![json!({}); MAX_REPORTED + 1]}), &mut causes);
+    assert_eq!(causes.len(), MAX_REPORTED);
+}

@@ -101,26 +101,23 @@ impl Rule {
         self.verbs.len().saturating_mul(objects.saturating_add(self.paths.len()))
     }
 
-    /// Each of them.
-    fn rights(&self) -> Vec<Attributes> {
-        let any = [String::new()];
-        let names = if self.names.is_empty() { &any[..] } else { &self.names[..] };
-        let mut all = Vec::new();
-        for verb in &self.verbs {
-            let right = || Attributes { verb: verb.clone(), ..Attributes::default() };
-            all.extend(self.paths.iter().map(|path| Attributes { path: path.clone(), ..right() }));
-            for group in &self.groups {
-                for resource in &self.resources {
-                    all.extend(names.iter().map(|name| Attributes {
-                        group: group.clone(),
-                        resource: resource.clone(),
-                        name: name.clone(),
-                        ..right()
-                    }));
-                }
-            }
-        }
-        all
+    /// Each of them, one at a time: every right holds copies of strings that may be long.
+    fn rights(&self) -> impl Iterator<Item = Attributes> {
+        static ANY: [String; 1] = [String::new()];
+        let names = if self.names.is_empty() { &ANY[..] } else { &self.names[..] };
+        self.verbs.iter().flat_map(move |verb| {
+            let right = move || Attributes { verb: verb.clone(), ..Attributes::default() };
+            let kinds = self.groups.iter().flat_map(|group| self.resources.iter().map(move |kind| (group, kind)));
+            let on_objects = kinds.flat_map(move |(group, resource)| {
+                names.iter().map(move |name| Attributes {
+                    group: group.clone(),
+                    resource: resource.clone(),
+                    name: name.clone(),
+                    ..right()
+                })
+            });
+            self.paths.iter().map(move |path| Attributes { path: path.clone(), ..right() }).chain(on_objects)
+        })
     }
 }
 

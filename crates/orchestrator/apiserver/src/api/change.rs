@@ -8,6 +8,7 @@ use super::{Api, Call, Served};
 use crate::error::ApiError;
 use crate::http::body;
 use crate::http::respond::{self, Body};
+use crate::limits;
 use crate::object;
 use crate::owners::{self, Manager};
 use crate::patch::{self, PatchError};
@@ -89,8 +90,7 @@ impl Api {
                 "a custom kind has no strategy for merging its lists: use a merge patch (kubectl patch --type merge)";
             return Err(ApiError::UnsupportedMediaType(message.to_owned()));
         }
-        let patch: Value = serde_json::from_slice(&call.body)
-            .map_err(|error| ApiError::BadRequest(format!("the patch is not JSON: {error}")))?;
+        let patch = body::parse_patch(&call.body)?;
         let kind = call.media_type().to_owned();
         let version = resource.api_version();
         let mut warnings = Vec::new();
@@ -187,6 +187,9 @@ impl Api {
             if let Some(manager) = edit.manager.filter(|_| resource.field_owners) {
                 owners::note_update(resource.message(), Some(&old), &given, &mut new, manager);
             }
+            if edit.part != Part::Decided {
+                limits::check_object(&new, Some(&old))?;
+            }
             check(resource, edit.part, &old, &new)?;
             let mut along = Vec::new();
             if edit.part == Part::Main && resource.gate.looks_at_update(&new, &old) {
@@ -269,6 +272,7 @@ fn answer(changed: &Stored, warnings: &[String]) -> Result<Response<Body>, ApiEr
 fn refused(resource: &Resource, name: &str, error: PatchError) -> ApiError {
     match error {
         PatchError::Malformed(why) => ApiError::BadRequest(why),
+        PatchError::TooLarge(why) => ApiError::TooLarge(why),
         PatchError::DoesNotApply(why) => {
             let cause = crate::error::Cause { reason: "FieldValueInvalid", message: why, field: String::new() };
             ApiError::Invalid { subject: resource.kind_subject(name), causes: vec![cause] }

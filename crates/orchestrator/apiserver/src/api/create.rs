@@ -4,6 +4,7 @@ use super::{Api, Call, Served};
 use crate::error::{ApiError, Cause, Subject};
 use crate::http::body;
 use crate::http::respond::{self, Body};
+use crate::limits;
 use crate::object;
 use crate::owners;
 use crate::registry::{self, Resource};
@@ -116,6 +117,7 @@ impl Api {
             object::metadata(&mut object).shift_remove("managedFields");
         }
         (resource.on_create)(&mut object);
+        limits::check_object(&object, None)?;
         registry::check_metadata(resource, &object, &mut causes);
         resource.check(&object, &mut causes);
         if causes.is_empty() {

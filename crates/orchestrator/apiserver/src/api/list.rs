@@ -4,6 +4,7 @@ use super::view::{View, list_metadata};
 use super::{Api, Call, Served};
 use crate::error::ApiError;
 use crate::http::respond::{self, Body};
+use crate::limits::{self, MAX_SELECTOR_TERMS};
 use crate::registry::Resource;
 use crate::selector::{Fields, Labels};
 use crate::store::Stored;
@@ -33,6 +34,11 @@ impl Selection {
             .map_err(|why| ApiError::BadRequest(format!("unable to parse label selector: {why}")))?;
         let fields =
             Fields::parse(call.query.one("fieldSelector").unwrap_or_default()).map_err(ApiError::BadRequest)?;
+        if labels.len().max(fields.names().count()) > MAX_SELECTOR_TERMS {
+            let why =
+                format!("a selector may have at most {MAX_SELECTOR_TERMS} terms; use `in` or `notin` for many values");
+            return Err(ApiError::BadRequest(why));
+        }
         for name in fields.names() {
             let known = matches!(name, "metadata.name" | "metadata.namespace")
                 || resource.selectable.iter().any(|(field, _)| *field == name);
@@ -210,7 +216,7 @@ fn token(revision: i64, start: &str) -> String {
 fn read_token(token: &str) -> Result<(i64, String), ApiError> {
     let bad = || ApiError::BadRequest("continue key is not valid".to_owned());
     let bytes = base64::engine::general_purpose::URL_SAFE_NO_PAD.decode(token).map_err(|_| bad())?;
-    let token: Value = serde_json::from_slice(&bytes).map_err(|_| bad())?;
+    let token: Value = limits::parse_json(&bytes).map_err(|_| bad())?;
     match (token["rv"].as_i64(), token["start"].as_str()) {
         (Some(revision), Some(start)) if revision > 0 => Ok((revision, start.to_owned())),
         _ => Err(bad()),

@@ -9,6 +9,7 @@ use crate::http::identity::User;
 use crate::http::respond::{self, Body};
 use crate::http::server::{Handler, unauthorized};
 use crate::http::target::{Objects, Query, Target};
+use crate::owners::Manager;
 use crate::registry::Sub;
 use crate::store::etcd::REQUEST_ID;
 use bytes::Bytes;
@@ -124,6 +125,9 @@ impl Api {
             false => Some(self.in_flight.try_acquire().map_err(|_| ApiError::TooManyRequests)?),
         };
         let method = request.method().clone();
+        if method != Method::GET {
+            Manager::check_name(query.one("fieldManager").unwrap_or_default(), &method)?;
+        }
         let (parts, incoming) = request.into_parts();
         let body = if method == Method::GET { Bytes::new() } else { body::read(incoming).await? };
         let call = Call { user, headers: parts.headers, query, body };

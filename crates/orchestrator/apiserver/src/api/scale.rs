@@ -33,8 +33,7 @@ impl Api {
         }
         let message = schema::message("Scale").expect("the table has it");
         let given: Value = if *method == Method::PATCH {
-            serde_json::from_slice(&call.body)
-                .map_err(|error| ApiError::BadRequest(format!("the patch is not JSON: {error}")))?
+            body::parse_patch(&call.body)?
         } else {
             body::parse(call.media_type(), &call.body)?
         };

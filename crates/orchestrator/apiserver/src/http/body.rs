@@ -1,24 +1,37 @@
 //! Request bodies: how much is read, and in which encodings.
 
+use super::respond::BoxError;
 use super::target::Query;
 use crate::decode;
 use crate::error::ApiError;
+use crate::limits::{self, MAX_BODY_BYTES, ParseError, Size};
 use crate::pb;
 use crate::schema::Message;
 use bytes::Bytes;
 use http::HeaderMap;
 use http_body_util::{BodyExt, Limited};
 use serde_json::Value;
+use std::time::Duration;
 
-/// As much as an etcd transaction takes, with room for JSON around it.
-const LIMIT: usize = 3 << 20;
+/// A request holds one of the server's in-flight slots while its body arrives. This is Kubernetes' request timeout.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads a body whole.
 pub(crate) async fn read(body: hyper::body::Incoming) -> Result<Bytes, ApiError> {
-    match Limited::new(body, LIMIT).collect().await {
-        Ok(collected) => Ok(collected.to_bytes()),
-        Err(error) if error.is::<http_body_util::LengthLimitError>() => Err(ApiError::TooLarge { limit: LIMIT }),
-        Err(error) => Err(ApiError::BadRequest(format!("the body could not be read: {error}"))),
+    read_within(body, READ_TIMEOUT).await
+}
+
+async fn read_within(
+    body: impl hyper::body::Body<Error: Into<BoxError>>,
+    timeout: Duration,
+) -> Result<Bytes, ApiError> {
+    match tokio::time::timeout(timeout, Limited::new(body, MAX_BODY_BYTES).collect()).await {
+        Ok(Ok(collected)) => Ok(collected.to_bytes()),
+        Ok(Err(error)) if error.is::<http_body_util::LengthLimitError>() => {
+            Err(ApiError::TooLarge(format!("limit is {MAX_BODY_BYTES}")))
+        }
+        Ok(Err(error)) => Err(ApiError::BadRequest(format!("the body could not be read: {error}"))),
+        Err(_) => Err(ApiError::Timeout(format!("the request body did not arrive within {timeout:?}; send it again"))),
     }
 }
 
@@ -31,19 +44,38 @@ pub(crate) fn media_type(headers: &HeaderMap) -> &str {
 /// A body as JSON, whatever it came in.
 pub(crate) fn parse(media_type: &str, body: &[u8]) -> Result<Value, ApiError> {
     match media_type {
-        "" | "application/json" | "*/*" => serde_json::from_slice(body).map_err(|error| {
-            ApiError::BadRequest(format!("the object provided is unrecognized (must be of type Object): {error}"))
-        }),
-        "application/yaml" | "application/apply-patch+yaml" => serde_json::from_slice(body)
-            .or_else(|_| serde_yaml_ng::from_slice(body))
-            .map_err(|error| ApiError::BadRequest(format!("error decoding YAML: {error}"))),
-        "application/vnd.kubernetes.protobuf" => pb::to_json(body).map_err(|error| match error {
-            pb::PbError::UnknownKind(_) => ApiError::UnsupportedMediaType(error.to_string()),
-            _ => ApiError::BadRequest(error.to_string()),
-        }),
+        "" | "application/json" | "*/*" => limits::parse_json(body)
+            .map_err(|error| refused("the object provided is unrecognized (must be of type Object)", error)),
+        "application/yaml" | "application/apply-patch+yaml" => match limits::parse_json(body) {
+            Err(ParseError::Syntax(_)) => limits::parse_yaml(body),
+            json => json,
+        }
+        .map_err(|error| refused("error decoding YAML", error)),
+        "application/vnd.kubernetes.protobuf" => {
+            let object = pb::to_json(body).map_err(|error| match error {
+                pb::PbError::UnknownKind(_) => ApiError::UnsupportedMediaType(error.to_string()),
+                pb::PbError::TooLarge => ApiError::TooLarge(error.to_string()),
+                _ => ApiError::BadRequest(error.to_string()),
+            })?;
+            // Embedded JSON adds values and levels that the transcoder does not count.
+            Size::of(&object).check(MAX_BODY_BYTES, Size::default())?;
+            Ok(object)
+        }
         other => Err(ApiError::UnsupportedMediaType(format!(
             "the body of the request was in an unknown format - accepted media types include: application/json, application/yaml, application/vnd.kubernetes.protobuf; got {other:?}"
         ))),
+    }
+}
+
+/// The body of a JSON patch, a merge patch or a strategic merge patch.
+pub(crate) fn parse_patch(body: &[u8]) -> Result<Value, ApiError> {
+    limits::parse_json(body).map_err(|error| refused("the patch is not JSON", error))
+}
+
+fn refused(context: &str, error: ParseError) -> ApiError {
+    match error {
+        ParseError::Syntax(why) => ApiError::BadRequest(format!("{context}: {why}")),
+        ParseError::Exceeded(exceeded) => exceeded.into(),
     }
 }
 
@@ -67,5 +99,17 @@ pub(crate) fn conform(
         other => Err(ApiError::BadRequest(format!(
             "fieldValidation parameter: Unsupported value: {other:?}: supported values: \"Ignore\", \"Strict\", \"Warn\""
         ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BoxError, Bytes, Duration, read_within};
+
+    #[tokio::test]
+    async fn a_body_that_never_ends_times_out() {
+        let stalled = futures::stream::pending::<Result<hyper::body::Frame<Bytes>, BoxError>>();
+        let error = read_within(http_body_util::StreamBody::new(stalled), Duration::ZERO).await.unwrap_err();
+        assert_eq!(error.code(), 504);
     }
 }

@@ -1,6 +1,7 @@
 //! Answers: JSON, errors as `Status`, streams.
 
 use crate::error::ApiError;
+use crate::limits::truncated;
 use bytes::Bytes;
 use futures::Stream;
 use futures::StreamExt;
@@ -9,6 +10,10 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Frame;
 use serde_json::Value;
+
+/// Bytes of one warning, and of all warnings of a response.
+const MAX_WARNING_BYTES: usize = 1024;
+const MAX_WARNINGS_BYTES: usize = 4096;
 
 /// Any error while a body is being sent.
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -64,9 +69,13 @@ pub(crate) fn failure(error: &ApiError) -> Response<Body> {
     response
 }
 
-/// Adds `Warning` headers, which kubectl prints.
+/// Adds `Warning` headers, which kubectl prints. Clients fail on very large headers, so the text is cut.
 pub(crate) fn warn(response: &mut Response<Body>, warnings: &[String]) {
+    let mut left = MAX_WARNINGS_BYTES;
     for warning in warnings {
+        let warning = truncated(warning, MAX_WARNING_BYTES);
+        let Some(rest) = left.checked_sub(warning.len()) else { break };
+        left = rest;
         let escaped = warning.replace('\\', "\\\\").replace('"', "\\\"");
         if let Ok(value) = HeaderValue::from_str(&format!("299 - \"{escaped}\"")) {
             response.headers_mut().append(header::WARNING, value);

@@ -1,9 +1,12 @@
 //! A set of fields of one object as a tree, in the form that `fieldsV1` has: `f:NAME` a member, `k:{..}` an element
 //! of a keyed list, `v:VALUE` an element of a set, `.` the thing itself.
 
+use super::index::{Children, key_value};
+use crate::limits::parse_json;
+use crate::object::remove_positions;
 use crate::schema::{Field, Message, Ownership, Shape};
 use serde_json::{Map, Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 /// A set of fields.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -131,9 +134,10 @@ impl Owned {
     fn differing(&self, old: Option<&Value>, new: &Value) -> Owned {
         let itself = self.itself && if self.inner.is_empty() { old != Some(new) } else { old.is_none() };
         let mut inner = BTreeMap::new();
+        let (mut old, mut new) = (Children::of(old), Children::of(Some(new)));
         for (key, owned) in &self.inner {
-            let Some(new) = child(new, key) else { continue };
-            let differs = owned.differing(old.and_then(|old| child(old, key)), new);
+            let Some(new) = new.get(key) else { continue };
+            let differs = owned.differing(old.get(key), new);
             if !differs.is_empty() {
                 inner.insert(key.clone(), differs);
             }
@@ -141,9 +145,16 @@ impl Owned {
         Owned { itself, inner }
     }
 
-    /// Of this set (all of `config`), the leaves whose value in `live` is another.
-    pub(super) fn leaves_that_differ(self, live: &Value, config: &Value) -> Owned {
-        self.differing(Some(live), config)
+    /// Of this set (all of `config`), the leaves that `live` has with another value; `None` if there are none.
+    pub(super) fn overwritten(&self, live: &Value, config: &Value) -> Option<Owned> {
+        if self.inner.is_empty() {
+            return (self.itself && live != config).then(Owned::leaf);
+        }
+        let (mut live, mut config) = (Children::of(Some(live)), Children::of(Some(config)));
+        let inner = self.inner.iter().filter_map(|(key, owned)| {
+            owned.overwritten(live.get(key)?, config.get(key)?).map(|leaves| (key.clone(), leaves))
+        });
+        Some(Owned { itself: false, inner: inner.collect() }).filter(|leaves| !leaves.is_empty())
     }
 
     /// Adds another set.
@@ -179,33 +190,21 @@ impl Owned {
         });
     }
 
-    /// Calls `found` with the path of each field of this set that `theirs` owns and whose live value is another.
-    pub(super) fn conflicts(
-        &self,
-        theirs: &Owned,
-        live: Option<&Value>,
-        config: &Value,
-        found: &mut dyn FnMut(String),
-    ) {
-        self.conflicts_at(theirs, live, config, &mut String::new(), found);
+    /// Calls `found` with the path of each field that is in both sets.
+    pub(super) fn conflicts(&self, theirs: &Owned, found: &mut dyn FnMut(&str)) {
+        self.conflicts_at(theirs, &mut String::new(), found);
     }
 
-    fn conflicts_at(
-        &self,
-        theirs: &Owned,
-        live: Option<&Value>,
-        config: &Value,
-        path: &mut String,
-        found: &mut dyn FnMut(String),
-    ) {
-        if self.itself && self.inner.is_empty() && theirs.itself && live.is_some_and(|live| live != config) {
-            found(path.clone());
+    /// Walks `theirs`, so that the sets of all managers together take one pass.
+    fn conflicts_at(&self, theirs: &Owned, path: &mut String, found: &mut dyn FnMut(&str)) {
+        if self.itself && theirs.itself {
+            found(path);
         }
-        for (key, owned) in &self.inner {
-            if let (Some(theirs), Some(config)) = (theirs.inner.get(key), child(config, key)) {
+        for (key, theirs) in &theirs.inner {
+            if let Some(owned) = self.inner.get(key) {
                 let at = path.len();
                 path.push_str(&spelled(key));
-                owned.conflicts_at(theirs, live.and_then(|live| child(live, key)), config, path, found);
+                owned.conflicts_at(theirs, path, found);
                 path.truncate(at);
             }
         }
@@ -214,80 +213,43 @@ impl Owned {
     /// Removes from `object` what is in this set and neither in `kept` (all of `config`) nor in `others`.
     pub(super) fn prune(&self, kept: &Owned, config: Option<&Value>, others: &Owned, object: &mut Value) {
         let nothing = Owned::default();
-        for (key, owned) in &self.inner {
-            let wanted = config.and_then(|config| child(config, key));
+        let (mut config, mut elements) = (Children::of(config), Children::of(Some(object)));
+        let positions: Vec<Option<usize>> = self.inner.keys().map(|key| elements.position(key)).collect();
+        let (mut gone_members, mut gone_elements) = (HashSet::new(), HashSet::new());
+        for ((key, owned), position) in self.inner.iter().zip(positions) {
+            let (name, wanted) = (key.strip_prefix("f:"), config.get(key));
             match (kept.inner.get(key), others.inner.get(key)) {
                 // What is there only with fields that nobody owns, as metadata with a name, is still wanted.
-                (None, None) if wanted.is_none() => remove(object, key),
+                (None, None) if wanted.is_none() => {
+                    gone_members.extend(name);
+                    gone_elements.extend(position);
+                }
                 (kept, others) if !owned.inner.is_empty() => {
-                    if let Some(child) = child_mut(object, key) {
+                    let child = match position {
+                        Some(at) => object.get_mut(at),
+                        None => name.and_then(|name| object.get_mut(name)),
+                    };
+                    if let Some(child) = child {
                         owned.prune(kept.unwrap_or(&nothing), wanted, others.unwrap_or(&nothing), child);
                     }
                 }
                 _ => {}
             }
         }
+        match object {
+            Value::Object(members) if !gone_members.is_empty() => {
+                members.retain(|name, _| !gone_members.contains(name.as_str()));
+            }
+            Value::Array(items) if !gone_elements.is_empty() => remove_positions(items, &gone_elements),
+            _ => {}
+        }
     }
 }
 
 /// `k:{"name":"a"}`: keys in alphabetical order, as everybody writes them.
 pub(super) fn element_key(keys: &[&str], item: &Value) -> String {
-    let named: BTreeMap<&str, Value> = keys.iter().map(|key| (*key, key_value(item, key))).collect();
+    let named: BTreeMap<&str, &Value> = keys.iter().map(|key| (*key, key_value(item, key))).collect();
     format!("k:{}", json!(named))
-}
-
-/// The value of a key; a port's protocol is TCP where none is said.
-fn key_value(item: &Value, key: &str) -> Value {
-    match item.get(key) {
-        Some(value) => value.clone(),
-        None if key == "protocol" => json!("TCP"),
-        None => Value::Null,
-    }
-}
-
-fn matches(item: &Value, keys: &Map<String, Value>) -> bool {
-    keys.iter().all(|(key, value)| key_value(item, key) == *value)
-}
-
-fn position(items: &[Value], key: &str) -> Option<usize> {
-    if let Some(keys) = key.strip_prefix("k:") {
-        let keys: Map<String, Value> = serde_json::from_str(keys).ok()?;
-        return items.iter().position(|item| matches(item, &keys));
-    }
-    let value: Value = serde_json::from_str(key.strip_prefix("v:")?).ok()?;
-    items.iter().position(|item| *item == value)
-}
-
-fn child<'a>(value: &'a Value, key: &str) -> Option<&'a Value> {
-    match value {
-        Value::Object(map) => map.get(key.strip_prefix("f:")?),
-        Value::Array(items) => position(items, key).map(|at| &items[at]),
-        _ => None,
-    }
-}
-
-fn child_mut<'a>(value: &'a mut Value, key: &str) -> Option<&'a mut Value> {
-    match value {
-        Value::Object(map) => map.get_mut(key.strip_prefix("f:")?),
-        Value::Array(items) => position(items, key).map(|at| &mut items[at]),
-        _ => None,
-    }
-}
-
-fn remove(value: &mut Value, key: &str) {
-    match value {
-        Value::Object(map) => {
-            if let Some(name) = key.strip_prefix("f:") {
-                map.shift_remove(name);
-            }
-        }
-        Value::Array(items) => {
-            if let Some(at) = position(items, key) {
-                items.remove(at);
-            }
-        }
-        _ => {}
-    }
 }
 
 /// `.spec`, `[name="a"]`, `["x"]`.
@@ -295,7 +257,7 @@ fn spelled(key: &str) -> String {
     if let Some(name) = key.strip_prefix("f:") {
         return format!(".{name}");
     }
-    if let Some(keys) = key.strip_prefix("k:").and_then(|keys| serde_json::from_str::<Map<String, Value>>(keys).ok()) {
+    if let Some(Ok(Value::Object(keys))) = key.strip_prefix("k:").map(|keys| parse_json(keys.as_bytes())) {
         let parts: Vec<String> = keys.iter().map(|(key, value)| format!("{key}={value}")).collect();
         return format!("[{}]", parts.join(","));
     }

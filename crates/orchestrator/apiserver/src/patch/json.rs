@@ -1,9 +1,11 @@
 //! RFC 6902, as lenient as the library behind Kubernetes: `replace` of an absent member adds it, because clients in
 //! the field rely on that. This is why no strict crate is used.
 
-use super::PatchError;
+use super::{PatchError, Work};
+use crate::limits::{Exceeded, MAX_BODY_BYTES, MAX_DEPTH, MAX_VALUES, Size};
 use serde_json::Value;
 
+/// As in Kubernetes.
 const MAX_OPERATIONS: usize = 10_000;
 
 /// Applies every operation, or none.
@@ -12,17 +14,54 @@ pub(crate) fn apply(target: &mut Value, patch: &Value) -> Result<(), PatchError>
         return Err(PatchError::Malformed("a JSON patch is an array of operations".to_owned()));
     };
     if operations.len() > MAX_OPERATIONS {
-        return Err(PatchError::Malformed(format!("a JSON patch may have at most {MAX_OPERATIONS} operations")));
+        let count = operations.len();
+        let why = format!("The allowed maximum operations in a JSON patch is {MAX_OPERATIONS}, got {count}");
+        return Err(PatchError::TooLarge(why));
     }
     let mut result = target.clone();
+    let mut used = Used::default();
     for operation in operations {
-        step(&mut result, operation)?;
+        step(&mut result, operation, &mut used)?;
     }
     *target = result;
     Ok(())
 }
 
-fn step(target: &mut Value, operation: &Value) -> Result<(), PatchError> {
+/// What the operations so far have used.
+#[derive(Default)]
+struct Used {
+    copied_bytes: usize,
+    copied_values: usize,
+    work: Work,
+}
+
+impl Used {
+    fn copy(&mut self, size: Size) -> Result<(), PatchError> {
+        self.copied_bytes += size.bytes;
+        self.copied_values += size.values;
+        if self.copied_bytes <= MAX_BODY_BYTES && self.copied_values <= MAX_VALUES {
+            return Ok(());
+        }
+        Err(PatchError::DoesNotApply(format!(
+            "the accumulated size of the copy operations exceeds the limit of {MAX_BODY_BYTES} bytes or {MAX_VALUES} values"
+        )))
+    }
+}
+
+fn levels(path: &str) -> usize {
+    path.matches('/').count()
+}
+
+/// Checked at each operation, because cloning or dropping a deep intermediate result would overflow the stack.
+fn check_depth(path: &str, size: Size) -> Result<(), PatchError> {
+    if levels(path) + size.depth <= MAX_DEPTH {
+        Ok(())
+    } else {
+        Err(PatchError::Malformed(Exceeded::Depth.to_string()))
+    }
+}
+
+fn step(target: &mut Value, operation: &Value, used: &mut Used) -> Result<(), PatchError> {
     let word = |name: &str| {
         operation[name]
             .as_str()
@@ -35,16 +74,20 @@ fn step(target: &mut Value, operation: &Value) -> Result<(), PatchError> {
             .cloned()
             .ok_or_else(|| PatchError::Malformed(format!("operation {op:?} needs a \"value\"")))
     };
+    let new_value = || {
+        let value = value()?;
+        check_depth(path, Size::of(&value)).map(|()| value)
+    };
     match op {
-        "add" => add(target, path, value()?),
+        "add" => add(target, path, new_value()?, &mut used.work),
         "replace" => match target.pointer_mut(path) {
             Some(slot) => {
-                *slot = value()?;
+                *slot = new_value()?;
                 Ok(())
             }
-            None => add(target, path, value()?),
+            None => add(target, path, new_value()?, &mut used.work),
         },
-        "remove" => remove(target, path).map(drop),
+        "remove" => remove(target, path, &mut used.work).map(drop),
         "test" => {
             let expected = value()?;
             if target.pointer(path).unwrap_or(&Value::Null) == &expected {
@@ -53,13 +96,23 @@ fn step(target: &mut Value, operation: &Value) -> Result<(), PatchError> {
             Err(PatchError::DoesNotApply(format!("testing value {path} failed")))
         }
         "move" => {
-            let moved = remove(target, word("from")?)?;
-            add(target, path, moved)
+            let from = word("from")?;
+            let moved = remove(target, from, &mut used.work)?;
+            if levels(path) > levels(from) {
+                let size = Size::of(&moved);
+                used.work.add(size.values)?;
+                check_depth(path, size)?;
+            }
+            add(target, path, moved, &mut used.work)
         }
         "copy" => {
             let from = word("from")?;
-            let copied = target.pointer(from).cloned().ok_or_else(|| missing("copy", from))?;
-            add(target, path, copied)
+            let source = target.pointer(from).ok_or_else(|| missing("copy", from))?;
+            let size = Size::of(source);
+            used.copy(size)?;
+            check_depth(path, size)?;
+            let copied = source.clone();
+            add(target, path, copied, &mut used.work)
         }
         other => Err(PatchError::Malformed(format!("unexpected JSON patch operation {other:?}"))),
     }
@@ -76,7 +129,7 @@ fn parent<'a>(target: &'a mut Value, path: &str, op: &str) -> Result<(&'a mut Va
     Ok((parent, last.replace("~1", "/").replace("~0", "~")))
 }
 
-fn add(target: &mut Value, path: &str, value: Value) -> Result<(), PatchError> {
+fn add(target: &mut Value, path: &str, value: Value, work: &mut Work) -> Result<(), PatchError> {
     if path.is_empty() {
         *target = value;
         return Ok(());
@@ -85,7 +138,10 @@ fn add(target: &mut Value, path: &str, value: Value) -> Result<(), PatchError> {
         (Value::Object(members), last) => drop(members.insert(last, value)),
         (Value::Array(items), last) if last == "-" => items.push(value),
         (Value::Array(items), last) => match last.parse::<usize>() {
-            Ok(at) if at <= items.len() => items.insert(at, value),
+            Ok(at) if at <= items.len() => {
+                work.add(shift_cost(items.len() - at))?;
+                items.insert(at, value);
+            }
             _ => {
                 return Err(PatchError::DoesNotApply(format!(
                     "add operation does not apply: index {last:?} out of bounds at {path:?}"
@@ -97,11 +153,22 @@ fn add(target: &mut Value, path: &str, value: Value) -> Result<(), PatchError> {
     Ok(())
 }
 
-fn remove(target: &mut Value, path: &str) -> Result<Value, PatchError> {
+/// Steps for moving the entries of a list or map by one place, which is mostly one `memmove`.
+fn shift_cost(elements: usize) -> usize {
+    elements / 4
+}
+
+fn remove(target: &mut Value, path: &str, work: &mut Work) -> Result<Value, PatchError> {
     let removed = match parent(target, path, "remove")? {
-        (Value::Object(members), last) => members.shift_remove(&last),
+        (Value::Object(members), last) => {
+            work.add(shift_cost(members.len()))?;
+            members.shift_remove(&last)
+        }
         (Value::Array(items), last) => match last.parse::<usize>() {
-            Ok(at) if at < items.len() => Some(items.remove(at)),
+            Ok(at) if at < items.len() => {
+                work.add(shift_cost(items.len() - at))?;
+                Some(items.remove(at))
+            }
             _ => None,
         },
         _ => None,
@@ -111,7 +178,8 @@ fn remove(target: &mut Value, path: &str) -> Result<Value, PatchError> {
 
 #[cfg(test)]
 mod tests {
-    use super::{PatchError, apply};
+    use super::{MAX_BODY_BYTES, MAX_DEPTH, MAX_OPERATIONS, MAX_VALUES, PatchError, apply};
+    use crate::patch::MAX_WORK;
     use serde_json::{Value, json};
 
     fn patched(target: Value, patch: Value) -> Result<Value, PatchError> {
@@ -159,5 +227,49 @@ mod tests {
             assert!(apply(&mut target, &patch).is_err(), "{patch}");
             assert_eq!(target, json!({"a": [1]}));
         }
+    }
+
+    fn repeated(target: &Value, operation: &Value, times: usize) -> Result<(), PatchError> {
+        patched(target.clone(), json!(vec![operation; times])).map(drop)
+    }
+
+    #[test]
+    fn operations_are_limited() {
+        let test = json!({"op": "test", "path": "", "value": 1});
+        assert_eq!(repeated(&json!(1), &test, MAX_OPERATIONS), Ok(()));
+        assert!(matches!(repeated(&json!(1), &test, MAX_OPERATIONS + 1), Err(PatchError::TooLarge(_))));
+    }
+
+    #[test]
+    fn copies_are_limited_by_their_accumulated_size() {
+        let copy = json!({"op": "copy", "from": "/a", "path": "/b"});
+        for source in [json!("x".repeat(MAX_BODY_BYTES / 16 - 2)), json!(vec![0; MAX_VALUES / 16 - 1])] {
+            let target = json!({"a": source});
+            assert_eq!(repeated(&target, &copy, 16), Ok(()));
+            assert!(matches!(repeated(&target, &copy, 17), Err(PatchError::DoesNotApply(_))));
+        }
+        // Each of these doubles the list: twelve copy 4 MiB in all.
+        let (target, double) = (json!(["x".repeat(1024)]), json!({"op": "copy", "from": "", "path": "/-"}));
+        assert_eq!(repeated(&target, &double, 11), Ok(()));
+        assert!(matches!(repeated(&target, &double, 12), Err(PatchError::DoesNotApply(_))));
+    }
+
+    #[test]
+    fn no_operation_nests_beyond_the_limit() {
+        let nested = |depth| (0..depth).fold(json!(0), |inner, _| json!([inner]));
+        let target = json!({"deep": nested(MAX_DEPTH - 1), "flat": [0]});
+        for op in ["add", "replace", "copy", "move"] {
+            let to = |path| json!({"op": op, "from": "/deep", "path": path, "value": nested(MAX_DEPTH - 1)});
+            assert_eq!(repeated(&target, &to("/flat"), 1), Ok(()), "{op}");
+            assert!(matches!(repeated(&target, &to("/flat/0"), 1), Err(PatchError::Malformed(_))), "{op}");
+        }
+    }
+
+    #[test]
+    fn repeated_changes_of_a_large_map_are_limited() {
+        let target: Value = (0..4 * 4096).map(|at| (at.to_string(), at)).collect();
+        let in_place = json!({"op": "move", "from": "/16383", "path": "/16383"});
+        assert_eq!(repeated(&target, &in_place, MAX_WORK / 4096), Ok(()));
+        assert!(matches!(repeated(&target, &in_place, MAX_WORK / 4096 + 1), Err(PatchError::TooLarge(_))));
     }
 }

@@ -94,3 +94,26 @@ fn nonsense_is_refused() {
         assert!(apply(message("Pod").expect("Pod"), &mut pod, &patch).is_err(), "{patch}");
     }
 }
+
+#[test]
+fn the_longest_list_is_merged_and_ordered_within_the_work_limit() {
+    let count = crate::limits::MAX_LIST_LEN;
+    let named = |at: usize| json!({"name": at.to_string()});
+    let pod = json!({"spec": {"volumes": (0..count).map(named).collect::<Value>()}});
+    let evens: Value = (0..count).step_by(2).rev().map(named).collect();
+    let merged = patched("Pod", pod, json!({"spec": {"volumes": evens, "$setElementOrder/volumes": evens}}));
+    let pairs: Value = (0..count).step_by(2).rev().flat_map(|at| [named(at), named(at + 1)]).collect();
+    assert!(merged["spec"]["volumes"] == pairs, "each odd element follows the even one before it");
+}
+
+#[test]
+fn repeated_visits_of_a_large_list_are_limited() {
+    let large = "x".repeat(crate::patch::MAX_WORK / 64 - 100);
+    let visits = |count| {
+        let mut pod = json!({"spec": {"containers": [{"name": "a", "env": [{"name": "K", "value": large}]}]}});
+        let patch = json!({"spec": {"containers": vec![json!({"name": "a", "env": []}); count]}});
+        apply(message("Pod").expect("Pod"), &mut pod, &patch)
+    };
+    assert_eq!(visits(63), Ok(()));
+    assert!(matches!(visits(64), Err(crate::patch::PatchError::TooLarge(_))));
+}

@@ -11,6 +11,7 @@ use crate::names;
 use crate::object::{child, default, is_deleting, list, name, text};
 use crate::structure;
 use serde_json::{Value, json};
+use std::collections::HashSet;
 
 /// Holds a definition until its objects are gone.
 pub(crate) const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
@@ -93,9 +94,10 @@ fn validate_definition(definition: &Value, causes: &mut Vec<Cause>) {
         let why = "must have exactly one version marked as storage version";
         causes.push(Cause::invalid("spec.versions", &json!(versions.len()), why));
     }
+    let mut seen = HashSet::new();
     for (at, version) in versions.iter().enumerate() {
         let path = format!("spec.versions[{at}]");
-        if versions[..at].iter().any(|other| other["name"] == version["name"]) {
+        if !seen.insert(&version["name"]) {
             causes.push(Cause::duplicate(format!("{path}.name"), &version["name"]));
         }
         validate_version(version, &path, causes);

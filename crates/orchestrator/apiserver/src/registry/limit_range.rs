@@ -10,6 +10,7 @@ use crate::quantity::Quantity;
 use cairn_quota::{Amounts, amounts, total};
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
+use std::collections::HashSet;
 
 const CLAIM: &str = "PersistentVolumeClaim";
 const TYPES: [&str; 3] = ["Container", CLAIM, "Pod"];
@@ -65,12 +66,13 @@ fn fill(amounts: &mut Map<String, Value>, from: &Map<String, Value>) -> Vec<Stri
 
 fn validate(range: &Value, causes: &mut Vec<Cause>) {
     let items = list(range, "/spec/limits");
+    let mut seen = HashSet::new();
     for (at, item) in items.iter().enumerate() {
         let path = format!("spec.limits[{at}]");
         if !TYPES.iter().any(|known| item["type"] == *known) {
             causes.push(Cause::not_supported(format!("{path}.type"), &item["type"], &TYPES));
         }
-        if items[..at].iter().any(|other| other["type"] == item["type"]) {
+        if !seen.insert(&item["type"]) {
             causes.push(Cause::duplicate(format!("{path}.type"), &item["type"]));
         }
         for field in ["default", "defaultRequest"] {

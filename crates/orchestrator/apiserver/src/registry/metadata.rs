@@ -5,6 +5,7 @@ use crate::error::Cause;
 use crate::names;
 use crate::object;
 use serde_json::{Value, json};
+use std::collections::HashSet;
 
 const ANNOTATIONS_LIMIT: usize = 256 << 10;
 
@@ -72,7 +73,7 @@ fn check_owners(object: &Value, causes: &mut Vec<Cause>) {
 /// What a change may not do to metadata.
 pub(crate) fn check_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     if object::is_deleting(old) {
-        let had = object::finalizers(old);
+        let had: HashSet<&Value> = object::finalizers(old).iter().collect();
         let added: Vec<&str> =
             object::finalizers(new).iter().filter(|f| !had.contains(f)).filter_map(Value::as_str).collect();
         if !added.is_empty() {

@@ -4,17 +4,18 @@ use crate::error::Cause;
 use crate::names;
 use crate::object::{list, text};
 use serde_json::{Value, json};
+use std::collections::HashSet;
 
 const SELECTS: [&str; 4] = ["DoesNotExist", "Exists", "In", "NotIn"];
 
 /// Spread constraints, and terms between pods, of a pod's spec.
 pub(super) fn validate(spec: &Value, causes: &mut Vec<Cause>) {
     let constraints = list(spec, "/topologySpreadConstraints");
+    let mut seen = HashSet::new();
     for (at, constraint) in constraints.iter().enumerate() {
         let path = format!("spec.topologySpreadConstraints[{at}]");
         validate_spread(constraint, &path, causes);
-        let same = |other: &Value| ["topologyKey", "whenUnsatisfiable"].iter().all(|f| other[*f] == constraint[*f]);
-        if constraints[..at].iter().any(same) {
+        if !seen.insert((&constraint["topologyKey"], &constraint["whenUnsatisfiable"])) {
             let both = json!([constraint["topologyKey"], constraint["whenUnsatisfiable"]]);
             causes.push(Cause::duplicate(format!("{path}.{{topologyKey, whenUnsatisfiable}}"), &both));
         }

@@ -5,7 +5,7 @@ use crate::names;
 use crate::object::{child, default, list, map, text};
 use crate::subnet::Subnet;
 use serde_json::{Map, Value, json};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
 
@@ -264,6 +264,7 @@ fn node_ports(service: &mut Value, old: Option<&Value>, others: &[&Value], seed:
     let of_others = others.iter().flat_map(|other| list(other, "/spec/ports"));
     let mut taken: BTreeSet<(i64, String)> = of_others.filter_map(node_port).collect();
     let before: &[Value] = old.map_or(&[], |old| list(old, "/spec/ports"));
+    let before: HashMap<_, _> = before.iter().rev().map(|one| ((one.get("port"), one.get("protocol")), one)).collect();
     let ports = child(service, "spec").get_mut("ports").and_then(Value::as_array_mut);
     let mut lacking = Vec::new();
     for (at, port) in ports.into_iter().flatten().enumerate() {
@@ -275,8 +276,8 @@ fn node_ports(service: &mut Value, old: Option<&Value>, others: &[&Value], seed:
             }
             continue;
         }
-        let same = |one: &&Value| one.get("port") == port.get("port") && one.get("protocol") == port.get("protocol");
-        let kept = before.iter().find(same).and_then(node_port).map(|(number, _)| number);
+        let same = before.get(&(port.get("port"), port.get("protocol")));
+        let kept = same.and_then(|one| node_port(one)).map(|(number, _)| number);
         let asked = port.get("nodePort").and_then(Value::as_i64).filter(|number| *number != 0).or(kept);
         let Some(number) = asked else {
             if needs_them {
@@ -299,7 +300,9 @@ fn node_ports(service: &mut Value, old: Option<&Value>, others: &[&Value], seed:
         let mut all = (0..count).map(|step| NODE_PORTS.start() + (begin + step) % count);
         match all.find(|number| taken.insert((*number, protocol(port)))) {
             Some(number) => drop(port.insert("nodePort".to_owned(), json!(number))),
-            None => causes.push(Cause::invalid("spec.ports", &json!(null), "every node port belongs to a Service")),
+            None => {
+                return causes.push(Cause::invalid("spec.ports", &json!(null), "every node port belongs to a Service"));
+            }
         }
     }
 }

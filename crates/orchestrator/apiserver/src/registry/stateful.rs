@@ -8,6 +8,7 @@ use crate::error::Cause;
 use crate::names;
 use crate::object::{child, default, list, map, name, text};
 use serde_json::{Value, json};
+use std::collections::HashSet;
 
 /// A set's name is in the host names of its pods and in the label of their revision, which have 63 characters.
 const NAME_LIMIT: usize = 52;
@@ -105,11 +106,12 @@ fn validate_strategy(spec: &Value, causes: &mut Vec<Cause>) {
 
 fn validate_claims(spec: &Value, causes: &mut Vec<Cause>) {
     let claims = list(spec, "/volumeClaimTemplates");
+    let mut seen = HashSet::new();
     for (at, claim) in claims.iter().enumerate() {
         let path = format!("spec.volumeClaimTemplates[{at}]");
         if let Err(why) = names::label(name(claim)) {
             causes.push(Cause::invalid(format!("{path}.metadata.name"), &json!(name(claim)), why));
-        } else if claims[..at].iter().any(|other| name(other) == name(claim)) {
+        } else if !seen.insert(name(claim)) {
             causes.push(Cause::duplicate(format!("{path}.metadata.name"), &json!(name(claim))));
         }
         beneath(&path, causes, |causes| storage::validate_claim(claim, causes));
@@ -120,8 +122,9 @@ fn validate_claims(spec: &Value, causes: &mut Vec<Cause>) {
 fn with_claims(spec: &Value) -> Value {
     let mut template = spec["template"].clone();
     let mut volumes = list(&template, "/spec/volumes").to_vec();
+    let mut named: HashSet<&str> = list(spec, "/template/spec/volumes").iter().map(|one| text(one, "/name")).collect();
     for claim in list(spec, "/volumeClaimTemplates").iter().map(name) {
-        if !volumes.iter().any(|volume| volume["name"] == claim) {
+        if named.insert(claim) {
             volumes.push(json!({"name": claim, "persistentVolumeClaim": {"claimName": claim}}));
         }
     }

@@ -8,7 +8,9 @@ use crate::names;
 use crate::object::{child, default, list, map, metadata, text};
 use crate::quantity::Quantity;
 use serde_json::{Value, json};
+use std::collections::HashSet;
 
+const CLASS_ANNOTATION: &str = "/metadata/annotations/volume.beta.kubernetes.io~1storage-class";
 const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 const VOLUME_MODES: [&str; 2] = ["Block", "Filesystem"];
 /// The sources that a volume may name; one of them, once.
@@ -138,6 +140,13 @@ pub(super) fn validate_claim(claim: &Value, causes: &mut Vec<Cause>) {
 /// Of a claim's spec, what may change: the volume's name while it is unset, the class while it is unset and unbound,
 /// the size of a bound claim (never below what it has), the attributes class.
 pub(super) fn validate_claim_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
+    // The annotation takes precedence over the field, and may be replaced by the field with the same value.
+    let (annotated, class) = (old.pointer(CLASS_ANNOTATION), new.pointer("/spec/storageClassName"));
+    let migrated = new.pointer(CLASS_ANNOTATION).is_none() && annotated == class;
+    if new.pointer(CLASS_ANNOTATION) != annotated && !migrated {
+        let field = "metadata.annotations[volume.beta.kubernetes.io/storage-class]";
+        causes.push(Cause::forbidden(field, "field is immutable"));
+    }
     let frozen = |claim: &Value| {
         let mut spec = claim["spec"].clone();
         if let Some(spec) = spec.as_object_mut() {
@@ -145,7 +154,7 @@ pub(super) fn validate_claim_update(new: &Value, old: &Value, causes: &mut Vec<C
             if text(old, "/spec/volumeName").is_empty() {
                 spec.shift_remove("volumeName");
             }
-            if old.pointer("/spec/storageClassName").is_none() {
+            if old.pointer("/spec/storageClassName").is_none() && (annotated.is_none() || annotated == class) {
                 spec.shift_remove("storageClassName");
             }
             if text(old, "/status/phase") == "Bound"
@@ -359,6 +368,7 @@ pub(super) fn validate_driver(driver: &Value, causes: &mut Vec<Cause>) {
 /// Each driver once, with the node's id in it.
 pub(super) fn validate_csi_node(node: &Value, causes: &mut Vec<Cause>) {
     let drivers = list(node, "/spec/drivers");
+    let mut seen = HashSet::new();
     for (at, driver) in drivers.iter().enumerate() {
         let path = format!("spec.drivers[{at}]");
         if text(driver, "/name").is_empty() {
@@ -369,7 +379,7 @@ pub(super) fn validate_csi_node(node: &Value, causes: &mut Vec<Cause>) {
         if text(driver, "/nodeID").is_empty() {
             causes.push(Cause::required(format!("{path}.nodeID"), ""));
         }
-        if drivers[..at].iter().any(|other| other["name"] == driver["name"]) {
+        if !seen.insert(&driver["name"]) {
             causes.push(Cause::duplicate(format!("{path}.name"), &driver["name"]));
         }
     }

@@ -85,3 +85,27 @@ fn classes_keep_their_parameters() {
         ["parameters: Forbidden: updates to parameters are forbidden."]
     );
 }
+
+#[test]
+fn the_class_that_an_annotation_names_cannot_change() {
+    let claim = |annotation: Option<&str>, field: Option<&str>| {
+        let mut claim = json!({"spec": {}});
+        if let Some(class) = annotation {
+            claim["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"] = json!(class);
+        }
+        if let Some(class) = field {
+            claim["spec"]["storageClassName"] = json!(class);
+        }
+        claim
+    };
+    let allowed = |old: &Value, new: Value| found(|causes| validate_claim_update(&new, old, causes)).is_empty();
+    let old = claim(Some("a"), None);
+    for (annotation, field) in [(Some("a"), None), (Some("a"), Some("a")), (None, Some("a"))] {
+        assert!(allowed(&old, claim(annotation, field)), "{annotation:?} {field:?}");
+    }
+    for (annotation, field) in [(Some("b"), None), (None, None), (Some("a"), Some("b")), (None, Some("b"))] {
+        assert!(!allowed(&old, claim(annotation, field)), "{annotation:?} {field:?}");
+    }
+    assert!(!allowed(&claim(None, Some("a")), claim(Some("b"), Some("a"))));
+    assert!(allowed(&claim(None, None), claim(None, Some("b"))));
+}

@@ -4,6 +4,7 @@
 //! key holds exactly what was to be written, the write was ours.
 
 use super::members::{Member, Members};
+use crate::limits::MAX_OBJECT_BYTES;
 use bytes::Bytes;
 use cairn_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use cairn_proto::etcdserverpb::kv_client::KvClient;
@@ -37,6 +38,9 @@ tokio::task_local! {
 /// Why the store did not do what was asked.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StoreError {
+    /// The value is larger than the store takes.
+    #[error("the object does not fit into the store's limit of {MAX_OBJECT_BYTES} bytes; split it into several")]
+    TooLarge,
     /// The revision asked for has been compacted away.
     #[error("the revision asked for has been compacted")]
     Compacted,
@@ -131,6 +135,9 @@ impl Etcd {
                 let compacted = status.message().contains("compacted");
                 return Err(if compacted { StoreError::Compacted } else { StoreError::Future });
             }
+            if status.code() == Code::InvalidArgument && status.message().contains("request is too large") {
+                return Err(StoreError::TooLarge);
+            }
             let transient = matches!(
                 status.code(),
                 Code::Unavailable
@@ -187,6 +194,9 @@ impl Etcd {
         lease: i64,
         along: &[Along],
     ) -> Result<Written, StoreError> {
+        if value.len() > MAX_OBJECT_BYTES {
+            return Err(StoreError::TooLarge);
+        }
         let put = |key: &str, value: &Bytes, lease: i64| {
             let key = Bytes::copy_from_slice(key.as_bytes());
             Op::RequestPut(PutRequest { key, value: value.clone(), lease, ..Default::default() })

@@ -2,6 +2,7 @@
 
 use super::{Place, Structure, says};
 use crate::error::Cause;
+use crate::limits::MAX_REPORTED;
 use crate::object::{list, map, text};
 use base64::Engine;
 use serde_json::{Map, Value, json};
@@ -21,7 +22,7 @@ impl Structure {
     }
 
     fn value(&self, schema: &Value, value: &Value, at: Place<'_>, causes: &mut Vec<Cause>) {
-        if value.is_null() && says(schema, "nullable") {
+        if causes.len() >= MAX_REPORTED || (value.is_null() && says(schema, "nullable")) {
             return;
         }
         if let Some(wanted) = other_type(schema, value) {
@@ -81,6 +82,9 @@ impl Structure {
         };
         let mut seen = BTreeSet::new();
         for (index, item) in items.iter().enumerate() {
+            if causes.len() >= MAX_REPORTED {
+                break;
+            }
             let place = Place::Element(&at, index);
             if let Some(identity) = identity(item)
                 && !seen.insert(identity.to_string())
@@ -95,7 +99,7 @@ impl Structure {
 
     fn members(&self, schema: &Value, members: &Map<String, Value>, at: Place<'_>, causes: &mut Vec<Cause>) {
         let required = list(schema, "/required").iter().filter_map(Value::as_str);
-        for name in required.filter(|name| !members.contains_key(*name)) {
+        for name in required.filter(|name| !members.contains_key(*name)).take(MAX_REPORTED) {
             causes.push(Cause::required(Place::Member(&at, name).to_string(), ""));
         }
         let count = members.len() as u64;

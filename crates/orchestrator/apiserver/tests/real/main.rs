@@ -5,6 +5,7 @@ mod chart;
 mod clients;
 mod definitions;
 mod kubectl;
+mod limits;
 mod servers;
 mod services;
 mod sidecars;
