@@ -1,6 +1,7 @@
 //! Volumes of the cluster: attached through the metadata service, read and written through the client.
 
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -175,7 +176,8 @@ struct ClusterDevice {
     parents: AtomicUsize,
     gate_sender: mpsc::UnboundedSender<SnapshotGate>,
     gates: std::sync::Mutex<Option<mpsc::UnboundedReceiver<SnapshotGate>>>,
-    last_error: std::sync::Mutex<Option<(Instant, IoError)>>,
+    /// The last failed request: when, why, and its bytes.
+    last_error: std::sync::Mutex<Option<(Instant, IoError, Range<u64>)>>,
     maps: MapWatch,
     meta: MetaClient,
     lane: Arc<Lane>,
@@ -215,30 +217,30 @@ impl BlockDevice for ClusterDevice {
 
     async fn read(&self, offset: u64, len: u32) -> Result<Bytes, IoError> {
         let session = self.session.read().await;
-        session.volume.read_at(offset, u64::from(len)).await.map_err(|error| self.failed(error))
+        session.volume.read_at(offset, u64::from(len)).await.map_err(|error| self.failed(error, offset, len.into()))
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
         let session = self.session.read().await;
-        session.volume.write_at(offset, data).await.map_err(|error| self.failed(error))
+        let len = data.len() as u64;
+        self.written(session.volume.write_at(offset, data).await, offset, len)
     }
 
     async fn zero(&self, offset: u64, len: u64, unmap: bool) -> Result<(), IoError> {
         let session = self.session.read().await;
-        session.volume.zero_at(offset, len, unmap).await.map_err(|error| self.failed(error))
+        self.written(session.volume.zero_at(offset, len, unmap).await, offset, len)
     }
 
     async fn allocated(&self, first: u64, count: u32) -> Result<Vec<bool>, IoError> {
         let [offset, len] = [first, u64::from(count)].map(|blocks| blocks * u64::from(BLOCK_SIZE));
         let session = self.session.read().await;
-        let states =
-            session.volume.status_at(offset, len, SnapId(0), true).await.map_err(|error| self.failed(error))?;
+        let states = session.volume.status_at(offset, len, SnapId(0), true).await.map_err(io_error)?;
         Ok(states.iter().map(|state| *state == cairn_client::DATA).collect())
     }
 
     async fn flush(&self) -> Result<(), IoError> {
         let session = self.session.read().await;
-        session.volume.flush().await.map_err(|error| self.failed(error))
+        session.volume.flush().await.map_err(io_error)
     }
 }
 
@@ -285,7 +287,7 @@ impl HeldDevice for ClusterDevice {
     }
 
     fn recent_error(&self) -> Option<IoError> {
-        let (at, error) = (*self.last_error.lock().unwrap_or_else(PoisonError::into_inner))?;
+        let (at, error, _) = self.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
         (at.elapsed() < ERROR_RETENTION).then_some(error)
     }
 
@@ -361,10 +363,19 @@ impl ClusterDevice {
         self.copying.lock().await
     }
 
-    fn failed(&self, error: VolumeError) -> IoError {
+    /// Overwriting is how an unreadable range is repaired, so it ends the report of that range.
+    fn written(&self, result: Result<(), VolumeError>, offset: u64, len: u64) -> Result<(), IoError> {
+        result.map_err(|error| self.failed(error, offset, len))?;
+        let mut last = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
+        last.take_if(|(_, _, range)| range.start < offset.saturating_add(len) && offset < range.end);
+        Ok(())
+    }
+
+    fn failed(&self, error: VolumeError, offset: u64, len: u64) -> IoError {
         let error = io_error(error);
         if matches!(error, IoError::Corrupt | IoError::Protocol) {
-            *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), error));
+            *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some((Instant::now(), error, offset..offset.saturating_add(len)));
         }
         error
     }
