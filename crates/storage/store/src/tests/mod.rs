@@ -4,6 +4,7 @@ mod basic;
 mod costs;
 mod crash;
 mod format;
+mod fuzz;
 mod grow;
 mod harness;
 mod inspect;
