@@ -18,8 +18,19 @@ use crate::shell;
 pub const IMAGE: &str = concat!("cairn.local/cairn:", env!("CARGO_PKG_VERSION"));
 
 /// What the CSI driver runs, and what its messages tell an administrator to run.
-const PROGRAMS: &[&str] =
-    &["mkfs.ext4", "e2fsck", "resize2fs", "mkfs.xfs", "xfs_growfs", "xfs_repair", "mkfs.btrfs", "btrfs"];
+const PROGRAMS: &[&str] = &[
+    "mkfs.ext4",
+    "e2fsck",
+    "resize2fs",
+    "mkfs.xfs",
+    "xfs_growfs",
+    "xfs_repair",
+    "mkfs.btrfs",
+    "btrfs",
+    "debugfs",
+    "fstrim",
+    "losetup",
+];
 
 /// Directories that a process may look for.
 const FOLDERS: &[&str] = &["bin", "dev", "etc", "proc", "run", "sys", "tmp", "usr/bin", "var/lib", "var/tmp"];

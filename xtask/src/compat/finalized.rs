@@ -24,7 +24,8 @@ const MOUNT: Range<usize> = 48..56;
 pub(super) fn old_daemons_refuse(cluster: &Cluster<'_>, host: usize) -> Result<()> {
     let hosts = cluster.hosts;
     let member = format!("meta-{}", host + 1);
-    let (member_args, osd_args) = (arguments(cluster, host, &member)?, arguments(cluster, host, "osd-0")?);
+    let member_args = arguments(cluster, host, &member)?;
+    let osd_args = arguments(cluster, host, &hosts.osd_role(host)?)?;
     cluster.cairn(&cluster.new, host, "down")?;
     let copy = hosts.root().join("before");
 

@@ -154,7 +154,7 @@ impl Fault {
         let name = |host: usize| format!("host {}", hosts.name(host));
         match self {
             Nothing => Ok(Injected::over("-", 3000)),
-            KillOsd => killed(hosts, host, "osd-0"),
+            KillOsd => killed(hosts, host, &hosts.osd_role(host)?),
             KillLeader => {
                 let (host, role) = hosts.leader(CLIENT)?;
                 let old = hosts.pid(host, &role)?;
@@ -180,7 +180,7 @@ impl Fault {
                 injected.hold += HELD_AGAIN;
                 Ok(injected)
             }
-            StopOsd => stopped(hosts, rng, host, "osd-0"),
+            StopOsd => stopped(hosts, rng, host, &hosts.osd_role(host)?),
             CrashHost => {
                 hosts.crash(host)?;
                 let hold = Duration::from_millis(1000 + rng.below(4000));
@@ -305,19 +305,20 @@ fn ill(hosts: &Hosts, host: usize, how: &str, hold_ms: u64) -> Result<Injected> 
     // Only some requests go wrong, and an OSD that leads few groups has few.
     let proof: Deed = Box::new(move |_| until("a failure of the disk", 30, || Ok((so_far() > 0).then_some(()))));
     let heal = move |_: &Hosts| std::fs::remove_file(&file).context("cannot end the disk's faults");
-    let on = format!("osd-0 of host {}", hosts.name(host));
+    let on = format!("{} of host {}", hosts.osd_role(host)?, hosts.name(host));
     Ok(Injected { on, hold: Duration::from_millis(hold_ms), proof, heal: Box::new(heal) })
 }
 
 /// The disk of an OSD does something wrong that no OSD survives; its next life finds a good disk.
 fn deadly(hosts: &Hosts, host: usize, how: &str) -> Result<Injected> {
-    let (old, file) = (hosts.pid(host, "osd-0")?, hosts.disk_faults(host));
+    let role = hosts.osd_role(host)?;
+    let (old, file) = (hosts.pid(host, &role)?, hosts.disk_faults(host));
     std::fs::write(&file, how).context("cannot write the disk's faults")?;
-    let dies = until("the end of the OSD", 30, || Ok((hosts.pid(host, "osd-0")? != old).then_some(())));
+    let dies = until("the end of the OSD", 30, || Ok((hosts.pid(host, &role)? != old).then_some(())));
     std::fs::remove_file(&file).context("cannot end the disk's faults")?;
     dies?;
-    let mut injected = Injected::over(format!("osd-0 of host {}", hosts.name(host)), 2500);
-    injected.proof = Box::new(move |hosts| another(hosts, host, "osd-0", old));
+    let mut injected = Injected::over(format!("{role} of host {}", hosts.name(host)), 2500);
+    injected.proof = Box::new(move |hosts| another(hosts, host, &role, old));
     Ok(injected)
 }
 

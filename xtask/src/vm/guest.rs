@@ -104,7 +104,26 @@ fn exercise(cluster: &Cluster, exporter: &str, report: &mut Report) -> Result<()
         let _open = File::open(&device)?;
         Ok(((), refused(cluster, &["volume", "detach", exporter], "still in use")?))
     })?;
+    report.step("512-byte sectors, through a kill", None, || small_sectors(cluster, exporter))?;
     report.step("detached, attached for reading only, detached", None, || read_only(cluster, exporter, &device))
+}
+
+/// Direct I/O of parts of blocks, on a device that a restarted daemon has taken over.
+fn small_sectors(cluster: &Cluster, exporter: &str) -> Result<((), String)> {
+    cairn(cluster, &["volume", "create", "small", "--size", "8Mi", "--sector-size", "512"])?;
+    let device = path(&cluster.cairn_json(&["volume", "attach", "small", "--exporter", exporter])?)?;
+    cluster.kill("attach")?;
+    let sectors = "/tmp/sectors";
+    fs::write(sectors, [7; 9 * 512])?;
+    let (from, to) = (format!("if={sectors}"), format!("of={}", device.display()));
+    capture(Command::new("dd").args([&from, &to, "bs=512", "seek=3", "oflag=direct"]))?;
+    let mut bytes = [0; 16 * 512];
+    File::open(&device)?.read_exact(&mut bytes)?;
+    let expected = |at: usize| if (3..12).contains(&(at / 512)) { 7 } else { 0 };
+    ensure!(bytes.iter().enumerate().all(|(at, byte)| *byte == expected(at)), "other sectors were written");
+    cairn(cluster, &["volume", "detach", "small"])?;
+    cairn(cluster, &["volume", "rm", "small"])?;
+    Ok(((), String::new()))
 }
 
 /// What a command says that fails with these words.
