@@ -421,9 +421,13 @@ spec:
             requests: {cpu: 1m, memory: 16Mi}
           volumeMounts:
             - {name: run, mountPath: /run/cairn}
+            # Before a snapshot, a filesystem is frozen through its device node.
+            - {name: dev, mountPath: /dev}
       volumes:
         - name: run
           hostPath: {path: /run/cairn, type: DirectoryOrCreate}
+        - name: dev
+          hostPath: {path: /dev, type: Directory}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
@@ -565,6 +569,8 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: CAIRN_TRIM_INTERVAL
+              value: "24h"
             - name: CAIRN_META
               value: "cairn-meta-0.cairn-meta:7400,cairn-meta-1.cairn-meta:7400,cairn-meta-2.cairn-meta:7400"
           livenessProbe:
@@ -702,7 +708,8 @@ spec:
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+            # For PR_SET_IO_FLUSHER: the node's own block devices may wait for this process while memory is short.
+            capabilities: {drop: [ALL], add: [SYS_RESOURCE]}
             seccompProfile: {type: RuntimeDefault}
           resources:
             requests:
