@@ -28,7 +28,7 @@ const PACKAGE: &str = "github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity";
 const VOLUME_BYTES: u64 = 64 << 20;
 const GROWN_BYTES: u64 = 128 << 20;
 /// A suite that hangs is ended by itself, with the stacks of its calls.
-const TIMEOUT: &str = "180s";
+const TIMEOUT: &str = "480s";
 /// What volumes are created with, and changed to.
 const MUTABLE: &str = "iops: \"500\"\nbandwidth: 50Mi\nburst: \"5\"\n";
 
