@@ -300,7 +300,9 @@ async fn a_pg_record_of_another_version_stops_the_osd_before_it_registers() {
         *store.identity()
     };
 
-    let registered_again = |map: &ClusterMap| map.osds.values().any(|osd| osd.incarnation > identity.incarnation);
+    // From the map: the OSD may have been stopped before it wrote its incarnation to the disk.
+    let first = cluster.maps.borrow().osds.values().map(|osd| osd.incarnation).max().unwrap();
+    let registered_again = |map: &ClusterMap| map.osds.values().any(|osd| osd.incarnation > first);
     let stop = CancellationToken::new();
     let _stop_on_panic = stop.clone().drop_guard();
     let error = tokio::select! {
