@@ -32,7 +32,7 @@ pub(crate) fn volume_device(attach: &Path) -> Option<String> {
     std::fs::read_dir("/sys/block").into_iter().flatten().flatten().find_map(|device| {
         let ours = ["loop/backing_file", "backend"].iter().any(|name| {
             let name = std::fs::read_to_string(device.path().join(name)).unwrap_or_default();
-            name.trim_start_matches('/').starts_with(&prefix)
+            name.rsplit('/').next().is_some_and(|name| name.starts_with(&prefix))
         });
         ours.then(|| device.path().display().to_string())
     })

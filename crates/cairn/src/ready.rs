@@ -1,14 +1,19 @@
 //! `cairn ready`: whether a daemon that was just started has taken up its work. For whoever restarts many of them one after
 //! the other, as a Kubernetes startup probe, and may not stop the next one before.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use cairn_proto::attach::ListRequest;
+use cairn_proto::attach::attach_daemon_client::AttachDaemonClient;
 use cairn_types::OsdId;
 use cairn_types::map::ClusterMap;
 use clap::Subcommand;
 
 use crate::admin::Metadata;
 use crate::failure::{Code, Failure, Outcome};
+
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Which daemon.
 #[derive(Subcommand)]
@@ -30,6 +35,15 @@ pub(crate) enum Ready {
     },
     /// The attach daemon: it serves its devices, and answers on its socket.
     Attach {
+        /// Its unix socket.
+        #[arg(long)]
+        socket: PathBuf,
+        /// Ask the process that has this --status-socket instead. It also has to be able to make block devices.
+        #[arg(long, value_name = "PATH")]
+        status_socket: Option<PathBuf>,
+    },
+    /// The keeper of this host or container: it has taken over the descriptors of an earlier one.
+    Keeper {
         /// Its unix socket.
         #[arg(long)]
         socket: PathBuf,
@@ -59,14 +73,26 @@ pub(crate) async fn run(daemon: Ready) -> Outcome {
                 return not_yet(format!("{osd} has still to catch up in {lacking} placement groups"));
             }
         }
-        Ready::Attach { socket } => {
-            // It listens once every device that it found is served again.
-            if let Err(error) = tokio::net::UnixStream::connect(&socket).await {
-                return not_yet(format!("{} does not answer: {error}", socket.display()));
-            }
+        Ready::Attach { status_socket: Some(socket), .. } => {
+            cairn_attach::attach_readiness(&socket).await.or_else(not_yet)?
         }
+        Ready::Attach { socket, status_socket: None } => match unserved_volumes(&socket).await {
+            Ok(0) => {}
+            Ok(count) => return not_yet(format!("{count} of its volumes are not served yet")),
+            Err(error) => return not_yet(format!("{} does not answer: {error}", socket.display())),
+        },
+        Ready::Keeper { socket } => cairn_attach::keeper_readiness(&socket).or_else(not_yet)?,
     }
     Ok(())
+}
+
+async fn unserved_volumes(socket: &Path) -> Result<usize, Box<dyn std::error::Error>> {
+    let address = format!("unix://{}", std::path::absolute(socket)?.display());
+    let list = async {
+        let exports = AttachDaemonClient::connect(address).await?.list(ListRequest {}).await?.into_inner().exports;
+        Ok(exports.iter().filter(|export| export.state == cairn_attach::RECONNECTING).count())
+    };
+    tokio::time::timeout(ATTACH_TIMEOUT, list).await?
 }
 
 fn not_yet(why: impl Into<String>) -> Outcome {

@@ -48,9 +48,20 @@ impl Exporters {
         }
         let mut fitting: Vec<_> = self.0.iter().filter(|exporter| exporter.makes_block_device()).collect();
         fitting.sort_by_key(|exporter| present != Some(exporter.name()));
+        for exporter in &fitting {
+            if probe(exporter).await.is_ok() {
+                return Ok(Arc::clone(exporter));
+            }
+        }
+        // A module is loaded only where the kernel has no other way.
         let mut why = Vec::new();
         for exporter in fitting {
-            match probe(exporter).await {
+            let loading = exporter.clone();
+            let loaded = blocking(move || {
+                loading.load_driver();
+                loading.probe()
+            });
+            match loaded.await {
                 Ok(()) => return Ok(exporter.clone()),
                 Err(error) => why.push(error.to_string()),
             }
@@ -66,6 +77,8 @@ async fn probe(exporter: &Arc<dyn Exporter>) -> Result<(), ExportError> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
     use async_trait::async_trait;
     use cairn_types::VolumeId;
 
@@ -73,11 +86,14 @@ mod tests {
     use crate::device::SharedDevice;
     use crate::exporter::{Endpoint, Export, ExportSpec};
 
+    const LOADABLE: &str = "its module can be loaded";
+
     /// One that is only ever chosen.
     struct Named {
         name: &'static str,
         block: bool,
         lacks: Option<&'static str>,
+        loaded: AtomicBool,
     }
 
     #[async_trait]
@@ -92,7 +108,12 @@ mod tests {
 
         fn probe(&self) -> Result<(), ExportError> {
             let unavailable = |why: &str| ExportError::Unavailable { exporter: self.name, reason: why.to_owned() };
-            self.lacks.map_or(Ok(()), |why| Err(unavailable(why)))
+            let lacks = self.lacks.filter(|why| *why != LOADABLE || !self.loaded.load(Ordering::Relaxed));
+            lacks.map_or(Ok(()), |why| Err(unavailable(why)))
+        }
+
+        fn load_driver(&self) {
+            self.loaded.store(true, Ordering::Relaxed);
         }
 
         async fn export(&self, _: &ExportSpec, _: SharedDevice) -> Result<Box<dyn Export>, ExportError> {
@@ -114,9 +135,9 @@ mod tests {
 
     fn exporters(fuse: Option<&'static str>, nbd: Option<&'static str>) -> Exporters {
         Exporters(vec![
-            Arc::new(Named { name: "fuse-loop", block: true, lacks: fuse }),
-            Arc::new(Named { name: "kernel-nbd", block: true, lacks: nbd }),
-            Arc::new(Named { name: "nbd-socket", block: false, lacks: None }),
+            Arc::new(Named { name: "fuse-loop", block: true, lacks: fuse, loaded: false.into() }),
+            Arc::new(Named { name: "kernel-nbd", block: true, lacks: nbd, loaded: false.into() }),
+            Arc::new(Named { name: "nbd-socket", block: false, lacks: None, loaded: false.into() }),
         ])
     }
 
@@ -129,6 +150,15 @@ mod tests {
         assert_eq!(chosen(exporters(None, None), "", Some("kernel-nbd")).await, "kernel-nbd", "it is there already");
         assert_eq!(chosen(exporters(None, None), "", Some("nbd-socket")).await, "fuse-loop");
         assert_eq!(exporters(Some("old"), None).usable().await, ["kernel-nbd", "nbd-socket"]);
+    }
+
+    #[tokio::test]
+    async fn a_driver_is_loaded_only_where_nothing_else_works() {
+        for (fuse, usable) in [(None, "fuse-loop"), (Some("old"), "kernel-nbd")] {
+            let exporters = exporters(fuse, Some(LOADABLE));
+            assert_eq!(exporters.choose("", None).await.unwrap().name(), usable);
+            assert_eq!(exporters.usable().await, [usable, "nbd-socket"]);
+        }
     }
 
     #[tokio::test]

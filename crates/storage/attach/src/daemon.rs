@@ -28,6 +28,8 @@ use crate::source::{Held, HeldDevice, SourceError, VolumeSource, Want};
 
 /// Volumes on one node.
 pub(crate) const MAX_EXPORTS: usize = crate::keeper::MAX_ENTRIES;
+/// The state of an export that a predecessor left and that is not served yet.
+pub const RECONNECTING: &str = "reconnecting";
 /// How long the session of a volume may take to end.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(2);
 /// How long a daemon that stops goes on serving while it cannot leave to others what its successor needs.
@@ -413,7 +415,7 @@ impl Daemon {
     fn shown(&self, volume: VolumeId, record: Record) -> Shown {
         let slot = self.slots.lock().unwrap_or_else(PoisonError::into_inner).get(&volume).cloned();
         let state = slot.and_then(|slot| slot.active()).map(|active| active.listed_state().as_str());
-        Shown { volume, record, state: state.unwrap_or("reconnecting") }
+        Shown { volume, record, state: state.unwrap_or(RECONNECTING) }
     }
 
     pub(crate) fn active(&self) -> Vec<(VolumeId, Arc<Active>)> {

@@ -15,6 +15,9 @@ use crate::numbered;
 
 /// A request that has waited this long is reported. A failover takes less.
 const STALL_THRESHOLD: Duration = Duration::from_secs(10);
+/// Begins the detail of a failure that lasts as long as the mount. `cairn operator` parses it and the subject, and restarts the
+/// pods that use the volume on this node.
+const NEEDS_REMOUNT: &str = "needs a new mount: ";
 
 /// Details by kind and subject.
 type Problems = BTreeMap<(ConditionKind, String), String>;
@@ -43,7 +46,7 @@ impl Reporter {
                 (ConditionKind::VolumeIoStalled, stall),
                 (ConditionKind::VolumeFlattenFailed, flatten_failures.get(&volume).cloned()),
             ];
-            let subject = || format!("volume `{}`", record.name);
+            let subject = || format!("volume `{}` on node `{}`", record.name, daemon.node);
             problems.extend(
                 found.into_iter().filter_map(|(kind, detail)| detail.map(|detail| ((kind, subject()), detail))),
             );
@@ -74,12 +77,17 @@ fn failure(active: &Active) -> Option<String> {
         // A takeover is deliberate, and the device that it leaves behind is a problem only for a user of that device.
         ExportState::Fenced if active.export.state() == ExportState::Serving && !is_mounted(active) => return None,
         ExportState::Fenced => {
-            format!("{} returns I/O errors: this node was fenced, or another node took the volume over", place(active))
+            format!(
+                "{NEEDS_REMOUNT}{} returns I/O errors: this node was fenced, or another node took the volume over",
+                place(active)
+            )
         }
-        ExportState::Failed => format!("{} is gone: it was detached, or its connection was aborted", place(active)),
+        ExportState::Failed => {
+            format!("{NEEDS_REMOUNT}{} is gone: it was detached, or its connection was aborted", place(active))
+        }
         ExportState::Serving => match active.lost_device() {
             Some(lost) => format!(
-                "{} was lost in a restart, is still in use and returns I/O errors; the volume's device is now {}",
+                "{NEEDS_REMOUNT}{} was lost in a restart, is still in use and returns I/O errors; the volume's device is now {}",
                 lost.display(),
                 place(active)
             ),

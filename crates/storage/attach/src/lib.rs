@@ -3,7 +3,7 @@
 //!
 //! `csi/` asks it over a unix socket. It never decides who may hold a volume (the metadata service does), never
 //! formats and never mounts anything for a user. `unsafe` is confined to the loop device's ioctls, to the rings of ublk,
-//! to the freeze worker's ioctls and signals, to registering descriptors with the runtime, and to receiving
+//! to the freeze worker's ioctls, to signals and peer credentials, to registering descriptors with the runtime, and to receiving
 //! into memory that was not cleared.
 
 mod addresses;
@@ -12,9 +12,11 @@ mod choice;
 pub mod cluster;
 mod daemon;
 pub mod device;
+mod device_node;
 pub mod exporter;
 mod freeze;
 pub mod fuse;
+mod handover;
 mod health;
 pub mod keeper;
 mod lanes;
@@ -26,6 +28,7 @@ mod numbered;
 mod overlay;
 mod pacing;
 pub mod process;
+mod readiness;
 mod record;
 mod resume;
 mod run;
@@ -35,7 +38,9 @@ pub mod source;
 mod status;
 mod ublk;
 
+pub use daemon::RECONNECTING;
 pub use freeze::worker::run_freeze_worker;
-pub use keeper::{KeeperConfig, run_keeper};
+pub use keeper::{KeeperConfig, keeper_readiness, run_keeper};
+pub use readiness::attach_readiness;
 pub use record::put_in_place;
 pub use run::{Config, Error, run, run_with, teardown};

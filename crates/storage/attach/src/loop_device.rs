@@ -12,6 +12,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::device_node::{self, Class};
 use crate::exporter::ExportError;
 use crate::numbered;
 
@@ -86,7 +87,7 @@ pub struct LoopDevice {
 /// # Errors
 /// What opening its control device said.
 pub fn probe() -> io::Result<()> {
-    open(Path::new("/dev/loop-control"), true).map(drop)
+    open_control().map(drop)
 }
 
 impl LoopDevice {
@@ -96,8 +97,7 @@ impl LoopDevice {
     /// # Errors
     /// When there is no free device or the driver refuses.
     pub fn bind(file: impl AsFd, name: &str, read_only: bool, sector_size: u32) -> Result<Self, ExportError> {
-        let control =
-            open(Path::new("/dev/loop-control"), true).map_err(ExportError::system("opening /dev/loop-control"))?;
+        let control = open_control().map_err(ExportError::system("opening /dev/loop-control"))?;
         // Between asking for a free one and binding it somebody else may take it.
         for _ in 0..64 {
             // SAFETY: this request takes no argument.
@@ -153,13 +153,13 @@ impl LoopDevice {
         numbered::attribute(&self.name(), "loop/backing_file")
     }
 
-    /// Whether it is bound to a file of this name, in whatever folder.
+    /// Whether it is bound to a file whose path ends with these components.
     ///
     /// # Errors
     /// When the kernel cannot be asked.
     pub fn is_of(self, file: &str) -> io::Result<bool> {
         let path = self.backing_file()?;
-        Ok(path.is_some_and(|path| Path::new(&path).file_name().is_some_and(|name| name == file)))
+        Ok(path.is_some_and(|path| Path::new(&path).ends_with(file)))
     }
 
     fn name(self) -> String {
@@ -257,7 +257,7 @@ impl LoopDevice {
     }
 
     fn open(self, write: bool) -> io::Result<File> {
-        open(&self.path(), write)
+        open(&device_node::ensure(Class::Block, &self.name())?, write)
     }
 }
 
@@ -288,6 +288,10 @@ pub(crate) fn clear_views(base: &Path) -> Result<Vec<File>, ExportError> {
         }
     }
     Ok(views)
+}
+
+fn open_control() -> io::Result<File> {
+    open(&device_node::ensure(Class::Misc, "loop-control")?, true)
 }
 
 fn open(path: &Path, write: bool) -> io::Result<File> {

@@ -11,11 +11,14 @@
 use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
+use crate::device_node::{self, Class};
 use crate::exporter::ExportError;
 use crate::netlink::{Attributes, Family};
 use crate::numbered;
@@ -45,6 +48,8 @@ const LOOKS_EVERY: Duration = Duration::from_secs(5);
 /// How long requests wait for a successor before they fail: after that a machine can be shut down again.
 const WAITS_FOR_SUCCESSOR: Duration = Duration::from_secs(600);
 
+static HOST_NETWORK: OnceLock<PathBuf> = OnceLock::new();
+
 /// One device, by number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NbdDevice {
@@ -68,13 +73,32 @@ pub(crate) struct Shape<'a> {
 /// Whether the driver answers.
 ///
 /// # Errors
-/// `NotFound` when its module is not loaded, or in another network namespace than the machine's first.
+/// `NotFound` when its module is not loaded, or it cannot be reached from this network namespace.
 pub(crate) fn probe() -> io::Result<()> {
     driver().map(drop)
 }
 
+/// Before Linux 6.4 the driver answers only in the host's network namespace. Names the file of that namespace, for this process.
+pub(crate) fn set_host_network(namespace: &Path) {
+    HOST_NETWORK.get_or_init(|| namespace.to_owned());
+}
+
+/// Has the kernel run the host's `modprobe nbd`, and waits for it. [`probe`] tells the result.
+///
+/// When a process with CAP_SYS_MODULE asks for a network interface that does not exist, the kernel loads the module of that name
+/// (`dev_load` in `net/core/dev_ioctl.c`). So a container needs neither the host's modules nor a modprobe that can read them.
+pub(crate) fn load_module() {
+    if let Ok(socket) = UnixDatagram::unbound() {
+        // It fails also when the module has been loaded, since nbd is no interface.
+        let _ = rustix::net::netdevice::name_to_index(&socket, "nbd");
+    }
+}
+
 fn driver() -> io::Result<Family> {
-    Family::open("nbd")
+    match (Family::open("nbd"), HOST_NETWORK.get()) {
+        (Err(error), Some(namespace)) if error.kind() == io::ErrorKind::NotFound => Family::open_in(namespace, "nbd"),
+        (opened, _) => opened,
+    }
 }
 
 impl NbdDevice {
@@ -106,6 +130,8 @@ impl NbdDevice {
             let reason = "the kernel's nbd driver does not keep names of devices; Linux 5.14 or later is needed".into();
             return Err(ExportError::Unavailable { exporter: "kernel-nbd", reason });
         }
+        device_node::ensure(Class::Block, &self.node())
+            .map_err(ExportError::system("creating the nbd device's node"))?;
         let clock = format!("/sys/block/{}/queue/io_timeout", self.node());
         std::fs::write(clock, LOOKS_EVERY.as_millis().to_string())
             .map_err(ExportError::system("setting how often the nbd driver looks for lost requests"))

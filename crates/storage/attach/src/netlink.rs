@@ -3,10 +3,13 @@
 //! The kernel executes a command while it is being sent, so the answer is there when sending returns: nothing here
 //! waits. Numbers are native-endian. Sources: netlink(7), `include/uapi/linux/genetlink.h`.
 
+use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// The family that knows the others' numbers, and what is asked of it.
 const CONTROL: u16 = 16;
@@ -87,6 +90,21 @@ impl Family {
         let answer = control.ask(GET_FAMILY, &Attributes::default().text(FAMILY_NAME, name))?;
         let id = answer.find(FAMILY_ID).and_then(|value| number(value, 0)).ok_or(io::ErrorKind::InvalidData)?;
         Ok(Self { id, ..control })
+    }
+
+    /// Like `open`, in the network namespace of this file. A socket stays in the namespace in which it was made, so only a
+    /// short-lived thread enters it.
+    pub(crate) fn open_in(namespace: &Path, name: &str) -> io::Result<Self> {
+        let open = || {
+            let enter = |file: File| Ok(move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?);
+            File::open(namespace).and_then(enter).map_err(|error| {
+                io::Error::other(format!("cannot enter the network namespace {}: {error}", namespace.display()))
+            })?;
+            Self::open(name)
+        };
+        std::thread::scope(|scope| {
+            std::thread::Builder::new().spawn_scoped(scope, open)?.join().expect("opening a socket does not panic")
+        })
     }
 
     /// Has a command executed; what it answers may be nothing.
@@ -185,5 +203,14 @@ mod tests {
     fn this_kernel_knows_its_own_families() {
         assert!(Family::open("nlctrl").is_ok_and(|family| family.id == CONTROL));
         assert_eq!(Family::open("no-such-family").unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+
+    #[test]
+    fn a_namespace_that_cannot_be_entered_is_not_taken_for_a_missing_driver() {
+        assert!(Family::open_in(Path::new("/proc/self/ns/net"), "nlctrl").is_ok());
+        for wrong in ["/no-such-file", "/proc/self/ns/uts"] {
+            let error = Family::open_in(Path::new(wrong), "nlctrl").unwrap_err();
+            assert!(error.kind() == io::ErrorKind::Other && error.to_string().contains(wrong), "{error}");
+        }
     }
 }

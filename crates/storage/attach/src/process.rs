@@ -1,8 +1,10 @@
 //! What a process on the block I/O path tells the kernel about itself, so that reclaiming memory never waits for
 //! the very process that must write the memory out.
 //!
-//! None of it is required to work: without the privileges a warning says what is missing.
+//! None of it is required to work: without the privileges a warning says what is missing. The keeper's stop signals are here too.
 
+use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::sync::Once;
 
 /// Marks the calling thread, and threads and children it makes later, as one that serves block I/O: its own
@@ -31,4 +33,37 @@ pub fn protect(role: &str) {
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "-999") {
         tracing::warn!(%error, role, "cannot lower the OOM score (needs CAP_SYS_RESOURCE)");
     }
+}
+
+/// A descriptor that becomes readable at SIGTERM or SIGINT. Call it before any other thread is started.
+///
+/// Process 1 of a container needs this, because the kernel discards the signals that it neither handles nor blocks.
+///
+/// # Errors
+/// When the kernel refuses the descriptor.
+pub fn stop_signals() -> io::Result<OwnedFd> {
+    // SAFETY: `signals` is initialised by `sigemptyset` and outlives the calls. `signalfd` returns a new descriptor or -1.
+    unsafe {
+        let mut signals = std::mem::zeroed();
+        libc::sigemptyset(&raw mut signals);
+        libc::sigaddset(&raw mut signals, libc::SIGTERM);
+        libc::sigaddset(&raw mut signals, libc::SIGINT);
+        libc::pthread_sigmask(libc::SIG_BLOCK, &raw const signals, std::ptr::null_mut());
+        match libc::signalfd(-1, &raw const signals, libc::SFD_CLOEXEC) {
+            -1 => Err(io::Error::last_os_error()),
+            descriptor => Ok(OwnedFd::from_raw_fd(descriptor)),
+        }
+    }
+}
+
+/// Whether the process at the other end of a unix socket is in this PID namespace. The kernel reports process 0 otherwise,
+/// which rustix's type for credentials cannot hold.
+pub(crate) fn is_peer_visible(socket: &OwnedFd) -> bool {
+    let mut peer = libc::ucred { pid: 0, uid: 0, gid: 0 };
+    let mut len = size_of::<libc::ucred>() as libc::socklen_t;
+    // SAFETY: the kernel writes at most `len` bytes into `peer`, all of whose bit patterns are valid.
+    let result = unsafe {
+        libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_PEERCRED, (&raw mut peer).cast(), &raw mut len)
+    };
+    result == 0 && peer.pid != 0
 }

@@ -1,6 +1,7 @@
 //! Starting and stopping the daemon, and clearing away what it left when nobody will start it again.
 
 use std::net::IpAddr;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,15 +20,18 @@ use crate::cluster::Cluster;
 use crate::daemon::{Daemon, DaemonError};
 use crate::exporter::fuse_loop::FuseLoop;
 use crate::exporter::kernel_nbd::KernelNbd;
+use crate::exporter::mark::{self, Mark};
 use crate::exporter::nbd_socket::NbdSocket;
 use crate::exporter::ublk::Ublk;
 use crate::freeze::journal::{self, Journal};
 use crate::freeze::worker;
+use crate::handover::{self, Successor};
 use crate::keeper::KeeperClient;
 use crate::lanes::Lanes;
+use crate::readiness::{Phase, Readiness};
 use crate::service::Service;
 use crate::source::VolumeSource;
-use crate::{process, socket};
+use crate::{nbd_device, process, socket};
 
 /// How long a predecessor may take to die.
 const PREDECESSOR_PATIENCE: Duration = Duration::from_secs(30);
@@ -53,6 +57,13 @@ pub struct Config {
     pub location: Location,
     /// By which a network fence knows the node. Nothing: the one from which it talks to the metadata members.
     pub addresses: Vec<IpAddr>,
+    /// Take the devices over from a daemon that runs in the same directory, and hand them over to the next one. After a
+    /// handover the process executes itself again with the same arguments.
+    pub take_over: bool,
+    /// A unix socket on which this process says whether it is ready.
+    pub status_socket: Option<PathBuf>,
+    /// The file of the host's network namespace, if the daemon runs in another.
+    pub host_netns: Option<PathBuf>,
 }
 
 /// Why the daemon ended.
@@ -148,8 +159,53 @@ fn no_threads(source: std::io::Error) -> Error {
 }
 
 async fn serve(config: Config, source: Arc<dyn VolumeSource>, shutdown: CancellationToken) -> Result<(), Error> {
-    let _lock = own_directory(&config.dir, &shutdown).await?;
-    let exporters = exporters(&config.dir, &config.keeper_socket)?;
+    let dir = config.dir.clone();
+    let failed = |step| {
+        let path = dir.clone();
+        move |source| Error::System { step, path, source }
+    };
+    let readiness = Readiness::new();
+    if let Some(path) = &config.status_socket {
+        let failed = |source| Error::System { step: "listening", path: path.clone(), source };
+        tokio::spawn(readiness.clone().serve(socket::listen_private(path).map_err(failed)?));
+    }
+    if let Some(namespace) = &config.host_netns {
+        nbd_device::set_host_network(namespace);
+    }
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(failed("making the directory"))?;
+    let lock = std::fs::File::create(dir.join("lock")).map_err(failed("opening the lock file"))?;
+    let exporters = exporters(&dir, &config.keeper_socket, Some(&config.node))?;
+    if !config.take_over {
+        // A predecessor that was just killed may still be on its way out.
+        let locked = tokio::time::timeout(PREDECESSOR_PATIENCE, handover::wait_for(&lock));
+        match shutdown.run_until_cancelled(locked).await {
+            Some(Ok(locked)) => locked.map_err(failed("locking the directory"))?,
+            Some(Err(_)) => return Err(Error::AlreadyRunning(dir)),
+            None => return Ok(()),
+        }
+        return serve_locked(config, source, exporters, &readiness, shutdown).await;
+    }
+
+    let successor =
+        Successor { config: &config, source: source.as_ref(), exporters: &exporters, readiness: &readiness };
+    let Some(locked) = shutdown.run_until_cancelled(successor.acquire(&lock)).await else { return Ok(()) };
+    locked.map_err(failed("locking the directory"))?;
+    // A successor may be waiting, and must not start while a thread of this process can still write.
+    std::mem::forget(lock);
+    let stop = shutdown.child_token();
+    handover::listen(&config, stop.clone()).map_err(failed("listening for a successor"))?;
+    serve_locked(config, source, exporters, &readiness, stop).await?;
+    if shutdown.is_cancelled() { Ok(()) } else { Err(failed("restarting as a standby")(handover::become_standby())) }
+}
+
+async fn serve_locked(
+    config: Config,
+    source: Arc<dyn VolumeSource>,
+    exporters: Exporters,
+    readiness: &Readiness,
+    shutdown: CancellationToken,
+) -> Result<(), Error> {
+    readiness.set(Phase::Waiting("registering with the metadata service".into()));
     let keeper = KeeperClient::new(&config.keeper_socket);
     let daemon = Daemon::new(config.node.0.clone(), config.dir.clone(), source, exporters, keeper, shutdown.clone())?;
     // Before the node registers, takes a generation or clears anything away.
@@ -163,7 +219,7 @@ async fn serve(config: Config, source: Arc<dyn VolumeSource>, shutdown: Cancella
     let failed = |source| Error::System { step: "listing freeze journals", path: config.dir.clone(), source };
     daemon.freezer.recover_all().map_err(failed)?;
     let daemon = Arc::new(daemon);
-    if !register(&daemon).await {
+    if !register(&daemon, readiness).await {
         return Ok(());
     }
     daemon.start().await?;
@@ -172,6 +228,7 @@ async fn serve(config: Config, source: Arc<dyn VolumeSource>, shutdown: Cancella
 
     let failed = |source| Error::System { step: "listening", path: config.socket.clone(), source };
     let listener = socket::listen_private(&config.socket).map_err(failed)?;
+    readiness.set(Phase::Started(daemon.clone()));
     tracing::info!(socket = %config.socket.display(), node = %config.node, "attach ready");
     let server = tonic::transport::Server::builder()
         .add_service(AttachDaemonServer::new(Service { daemon: daemon.clone(), location: config.location }))
@@ -187,7 +244,7 @@ async fn serve(config: Config, source: Arc<dyn VolumeSource>, shutdown: Cancella
 }
 
 /// Tells the metadata service of this node, however long that takes; false when told to stop meanwhile.
-async fn register(daemon: &Daemon) -> bool {
+async fn register(daemon: &Daemon, readiness: &Readiness) -> bool {
     let mut pause = Duration::from_millis(100);
     loop {
         let registered = tokio::select! {
@@ -196,52 +253,27 @@ async fn register(daemon: &Daemon) -> bool {
         };
         match registered {
             Ok(()) => return true,
-            Err(error) => tracing::warn!(%error, "the metadata service does not take this node's registration yet"),
+            Err(error) => {
+                tracing::warn!(%error, "the metadata service does not take this node's registration yet");
+                readiness.set(Phase::Waiting(format!("cannot register with the metadata service: {error}")));
+            }
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(Duration::from_secs(2));
     }
 }
 
-fn exporters(dir: &Path, keeper: &Path) -> Result<Exporters, Error> {
+/// Without a node they take every device that is named after the directory for their own, and make none.
+fn exporters(dir: &Path, keeper: &Path, node: Option<&NodeName>) -> Result<Exporters, Error> {
     let failed = |source| Error::System { step: "resolving the directory", path: dir.to_owned(), source };
-    let instance = instance(&dir.canonicalize().map_err(failed)?);
+    let shared = node.is_some() && mark::may_share_kernel();
+    let mark = Mark::new(dir.canonicalize().map_err(failed)?, node.map_or("", |node| &node.0), shared);
     Ok(Exporters(vec![
-        Arc::new(FuseLoop::new(&instance, KeeperClient::new(keeper))),
-        Arc::new(KernelNbd::new(&instance)),
-        Arc::new(Ublk::new(&instance)),
+        Arc::new(FuseLoop::new(mark.clone(), KeeperClient::new(keeper))),
+        Arc::new(KernelNbd::new(mark.clone())),
+        Arc::new(Ublk::new(mark)),
         Arc::new(NbdSocket::new(dir.join("nbd"))),
     ]))
-}
-
-/// Tells the daemons of one machine apart, in the same way after each restart: FNV-1a of the directory's path.
-fn instance(dir: &Path) -> String {
-    let bytes = dir.as_os_str().as_encoded_bytes();
-    let hash = bytes
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3));
-    format!("{:012x}", hash >> 16)
-}
-
-/// Makes the directory and locks it. A predecessor that was just killed may still be on its way out.
-async fn own_directory(dir: &Path, shutdown: &CancellationToken) -> Result<std::fs::File, Error> {
-    use std::os::unix::fs::DirBuilderExt;
-    let failed = |step| move |source| Error::System { step, path: dir.to_owned(), source };
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed("making the directory"))?;
-    let lock = std::fs::File::create(dir.join("lock")).map_err(failed("opening the lock file"))?;
-    let deadline = tokio::time::Instant::now() + PREDECESSOR_PATIENCE;
-    loop {
-        match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => return Ok(lock),
-            Err(rustix::io::Errno::WOULDBLOCK) if tokio::time::Instant::now() < deadline => {}
-            Err(rustix::io::Errno::WOULDBLOCK) => return Err(Error::AlreadyRunning(dir.to_owned())),
-            Err(error) => return Err(failed("locking the directory")(error.into())),
-        }
-        tokio::select! {
-            () = shutdown.cancelled() => return Err(Error::AlreadyRunning(dir.to_owned())),
-            () = tokio::time::sleep(Duration::from_millis(20)) => {}
-        }
-    }
 }
 
 /// Removes whatever a daemon that no longer runs left of its devices: connections, block devices, filesystems mounted
@@ -257,7 +289,7 @@ pub async fn teardown(dir: &Path, keeper_socket: &Path) -> Result<(), Error> {
     let lock = std::fs::File::create(dir.join("lock")).map_err(failed("opening the lock file"))?;
     flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| Error::AlreadyRunning(dir.to_owned()))?;
     let start = |error: crate::exporter::ExportError| Error::Start(error.to_string());
-    for exporter in exporters(dir, keeper_socket)?.0 {
+    for exporter in exporters(dir, keeper_socket, None)?.0 {
         for volume in exporter.remains().await.map_err(start)? {
             exporter.tear_down(volume).await.map_err(start)?;
         }
@@ -269,16 +301,4 @@ pub async fn teardown(dir: &Path, keeper_socket: &Path) -> Result<(), Error> {
         }
     }
     std::fs::remove_dir_all(dir).map_err(failed("removing the directory"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_instance_is_short_and_stays() {
-        assert_eq!(instance(Path::new("/var/lib/cairn/attach")), instance(Path::new("/var/lib/cairn/attach")));
-        assert_ne!(instance(Path::new("/a")), instance(Path::new("/b")));
-        assert_eq!(instance(Path::new("/a")).len(), 12);
-    }
 }

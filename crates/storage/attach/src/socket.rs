@@ -1,7 +1,7 @@
 //! A unix socket that nobody but its owner can ever have dialled.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, chmod};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, listen, socket_with};
@@ -23,4 +23,12 @@ pub(crate) fn listen_private(path: &Path) -> io::Result<UnixListener> {
     chmod(path, Mode::RUSR | Mode::WUSR)?;
     listen(&socket, 128)?;
     UnixListener::from_std(socket.into())
+}
+
+/// `PATH.SUFFIX`.
+pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut path = path.as_os_str().to_owned();
+    path.push(".");
+    path.push(suffix);
+    path.into()
 }

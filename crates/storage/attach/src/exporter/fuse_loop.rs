@@ -1,8 +1,8 @@
 //! A loop device over a FUSE file that we serve: needs Linux 6.9 and no module.
 //!
 //! What must outlive this process is one descriptor (the FUSE connection), held by the keeper under
-//! `fuse-loop/<instance>/<volume>`; the loop device and the detached mount live in the kernel. The file's name
-//! carries the instance and the volume, so that a loop device is known as ours whatever state was lost.
+//! `fuse-loop/<instance>/<volume>`; the loop device and the detached mount live in the kernel. The file's path
+//! carries the node, the instance and the volume, so that a loop device is known as ours whatever state was lost.
 //!
 //! Order of making: connection, keeper, loop device, keeper again with its number. Order of removal: loop device,
 //! connection, keeper. Whatever a crash leaves in between, `sweep` finds by the keeper's list or by the file's name.
@@ -23,6 +23,7 @@ use super::{
     check_unclaimed, free, in_time,
 };
 use crate::device::SharedDevice;
+use crate::device_node::{self, Class};
 use crate::fuse::{self, Connection, Session};
 use crate::keeper::{KeeperClient, KeeperError, Kept};
 use crate::loop_device::{self, LoopDevice};
@@ -77,19 +78,19 @@ struct FuseLoopExport {
 struct Names {
     volume: VolumeId,
     kept: String,
+    /// The loop device's file, relative to the root of its FUSE mount.
     file: String,
 }
 
 impl FuseLoop {
-    /// `instance` tells several daemons on one machine apart: at most 16 characters, the same after a restart.
-    #[must_use]
-    pub fn new(instance: &str, keeper: KeeperClient) -> Self {
-        Self { mark: Mark::new(instance), keeper }
+    pub(crate) fn new(mark: Mark, keeper: KeeperClient) -> Self {
+        Self { mark, keeper }
     }
 
+    /// The names of a new export.
     fn names(&self, volume: VolumeId) -> Names {
         let kept = format!("{NAME}/{}/{}", self.mark.instance(), volume.0);
-        Names { volume, kept, file: self.mark.of(volume) }
+        Names { volume, kept, file: format!("{}/{}", self.mark.folder(), self.mark.of(volume)) }
     }
 
     fn volume_of_kept(&self, kept: &str) -> Option<VolumeId> {
@@ -101,10 +102,21 @@ impl FuseLoop {
         self.mark.volume(Path::new(path).file_name()?.to_str()?)
     }
 
-    fn loops_of(&self, volume: VolumeId) -> Result<Vec<LoopDevice>, ExportError> {
-        let bound = loop_device::bound(|path| self.volume_of_file(path) == Some(volume))
+    /// This node's loop devices, each with its volume and its file.
+    fn loops(&self) -> Result<Vec<(VolumeId, LoopDevice, String)>, ExportError> {
+        let bound = loop_device::bound(|path| self.volume_of_file(path).is_some())
             .map_err(ExportError::system("listing loop devices"))?;
-        Ok(bound.into_iter().map(|(device, _)| device).collect())
+        let is_ours = self.mark.ownership()?;
+        let ours = bound.into_iter().filter_map(|(device, path)| {
+            let (volume, file) = (self.volume_of_file(&path)?, path.trim_start_matches('/'));
+            let folder = file.rsplit_once('/').map(|(folder, _)| folder);
+            is_ours(volume, &device.path(), folder).then(|| (volume, device, file.to_owned()))
+        });
+        Ok(ours.collect())
+    }
+
+    fn loops_of(&self, volume: VolumeId) -> Result<Vec<(LoopDevice, String)>, ExportError> {
+        Ok(self.loops()?.into_iter().filter(|(of, ..)| *of == volume).map(|(_, device, file)| (device, file)).collect())
     }
 
     fn shown(&self, names: Names, parts: Parts, session: Session, served: SharedDevice) -> FuseLoopExport {
@@ -113,7 +125,7 @@ impl FuseLoop {
         FuseLoopExport { names, keeper, note, connection, session, device, served, removed }
     }
 
-    fn take_over(&self, spec: &ExportSpec, endpoint: &Endpoint) -> Result<Parts, ExportError> {
+    fn take_over(&self, spec: &ExportSpec, endpoint: &Endpoint) -> Result<(Names, Parts), ExportError> {
         let nothing = |reason: String| ExportError::NothingToResume { volume: spec.volume, reason };
         let names = self.names(spec.volume);
         let fetched = present(self.keeper.fetch(&names.kept))?.flatten();
@@ -124,14 +136,16 @@ impl FuseLoop {
         if *endpoint != Endpoint::Device(device.path()) || note.read_only != spec.read_only {
             return Err(nothing(format!("the keeper knows it as {} in another way", device.path().display())));
         }
-        if !device.is_of(&names.file).map_err(ExportError::system("looking at the loop device"))? {
+        // In any folder: release 0.1.0 made none, and the node may have had another name.
+        let file = device.backing_file().map_err(ExportError::system("looking at the loop device"))?;
+        let Some(file) = file.filter(|file| self.volume_of_file(file) == Some(spec.volume)) else {
             return Err(nothing(format!("{} is not bound to it any more", device.path().display())));
-        }
+        };
         let connection = Connection::taken_over(descriptor, note.connection);
         if connection.has_ended().map_err(ExportError::system("checking the FUSE connection"))? {
             return Err(nothing("its FUSE connection was aborted".into()));
         }
-        Ok((connection, note, device))
+        Ok((Names { file: file.trim_start_matches('/').to_owned(), ..names }, (connection, note, device)))
     }
 }
 
@@ -163,7 +177,9 @@ impl Exporter for FuseLoop {
         let closed = |what: &str, error: std::io::Error| {
             unavailable(format!("{what} cannot be opened ({error}); load the module, and run as root"))
         };
-        OpenOptions::new().read(true).write(true).open("/dev/fuse").map_err(|error| closed("/dev/fuse", error))?;
+        let fuse = device_node::ensure(Class::Misc, "fuse");
+        fuse.and_then(|node| OpenOptions::new().read(true).write(true).open(node))
+            .map_err(|error| closed("/dev/fuse", error))?;
         loop_device::probe().map_err(|error| closed("/dev/loop-control", error))?;
         match fuse::can_resend() {
             Ok(true) => Ok(()),
@@ -175,7 +191,7 @@ impl Exporter for FuseLoop {
     async fn export(&self, spec: &ExportSpec, device: SharedDevice) -> Result<Box<dyn Export>, ExportError> {
         let names = self.names(spec.volume);
         let making = {
-            let source = names.file.clone();
+            let source = self.mark.of(spec.volume);
             blocking(move || Connection::make(&source)).await?
         };
         let mut session = Session::start(making.device().clone(), &names.file, spec.read_only, device.clone())?;
@@ -198,9 +214,8 @@ impl Exporter for FuseLoop {
         endpoint: &Endpoint,
         device: SharedDevice,
     ) -> Result<Box<dyn Export>, ExportError> {
-        let names = self.names(spec.volume);
         let (this, wanted, at) = (self.clone(), spec.clone(), endpoint.clone());
-        let parts = blocking(move || this.take_over(&wanted, &at)).await?;
+        let (names, parts) = blocking(move || this.take_over(&wanted, &at)).await?;
         let (connection, ..) = &parts;
         let session = Session::resume(connection.device().clone(), &names.file, spec.read_only, device.clone())?;
         let export = self.shown(names, parts, session, device);
@@ -221,7 +236,7 @@ impl Exporter for FuseLoop {
     async fn check_idle(&self, volume: VolumeId) -> Result<(), ExportError> {
         let this = self.clone();
         let devices = blocking(move || this.loops_of(volume)).await?;
-        check_unclaimed(devices.into_iter().map(LoopDevice::path).collect()).await
+        check_unclaimed(devices.into_iter().map(|(device, _)| device.path()).collect()).await
     }
 
     async fn sweep(&self, volume: VolumeId) -> Result<(), ExportError> {
@@ -229,9 +244,9 @@ impl Exporter for FuseLoop {
         blocking(move || {
             // The last descriptor of a connection that nobody serves: closing it fails whatever waits in it.
             present(this.keeper.release(&names.kept))?;
-            for device in this.loops_of(volume)? {
+            for (device, file) in this.loops_of(volume)? {
                 drop(loop_device::clear_views(&device.path())?);
-                if !device.clear(&names.file, CLOSE_PATIENCE)? {
+                if !device.clear(&file, CLOSE_PATIENCE)? {
                     tracing::warn!(%volume, device = %device.path().display(), "dead, and cleared at its last close");
                 }
             }
@@ -245,7 +260,7 @@ impl Exporter for FuseLoop {
         blocking(move || {
             // First the connection: a filesystem whose device fails lets itself be unmounted at once.
             present(this.keeper.release(&names.kept))?;
-            this.loops_of(volume)?.iter().try_for_each(|device| mounts::unmount_all(&device.path()))
+            this.loops_of(volume)?.iter().try_for_each(|(device, _)| mounts::unmount_all(&device.path()))
         })
         .await?;
         self.sweep(volume).await
@@ -255,10 +270,8 @@ impl Exporter for FuseLoop {
         let this = self.clone();
         blocking(move || {
             let kept = present(this.keeper.list())?.unwrap_or_default();
-            let bound = loop_device::bound(|path| this.volume_of_file(path).is_some())
-                .map_err(ExportError::system("listing loop devices"))?;
             let mut found: Vec<_> = kept.iter().filter_map(|kept| this.volume_of_kept(&kept.name)).collect();
-            found.extend(bound.iter().filter_map(|(_, path)| this.volume_of_file(path)));
+            found.extend(this.loops()?.into_iter().map(|(volume, ..)| volume));
             found.sort_unstable();
             found.dedup();
             Ok(found)
@@ -426,7 +439,7 @@ impl Export for FuseLoopExport {
         let (keeper, descriptor) = (self.keeper.clone(), self.connection.device().clone());
         let kept = Kept { name: self.names.kept.clone(), metadata: self.note.encode() };
         blocking(move || {
-            if keeper.fetch(&kept.name)?.is_none() {
+            if keeper.fetch(&kept.name)?.is_none_or(|(held, _)| held != kept) {
                 tracing::warn!(name = kept.name, "the keeper had lost a descriptor; it holds it again");
                 keeper.put(kept, descriptor)?;
             }

@@ -45,16 +45,21 @@ pub struct KernelNbd {
 }
 
 impl KernelNbd {
-    /// `instance` tells several daemons on one machine apart: at most 16 characters, the same after a restart.
-    #[must_use]
-    pub fn new(instance: &str) -> Self {
-        Self { mark: Mark::new(instance) }
+    pub(crate) fn new(mark: Mark) -> Self {
+        Self { mark }
+    }
+
+    /// This node's devices.
+    fn devices(&self) -> Result<Vec<(VolumeId, NbdDevice)>, ExportError> {
+        let found = nbd_device::connected(|name| self.mark.volume(name).is_some());
+        let found = found.map_err(ExportError::system("listing nbd devices"))?;
+        let is_ours = self.mark.ownership()?;
+        let named = found.into_iter().filter_map(|(device, name)| Some((self.mark.volume(&name)?, device)));
+        Ok(named.filter(|(volume, device)| is_ours(*volume, &device.path(), None)).collect())
     }
 
     fn devices_of(&self, volume: VolumeId) -> Result<Vec<NbdDevice>, ExportError> {
-        let found = nbd_device::connected(|name| self.mark.volume(name) == Some(volume));
-        let found = found.map_err(ExportError::system("listing nbd devices"))?;
-        Ok(found.into_iter().map(|(device, _)| device).collect())
+        Ok(self.devices()?.into_iter().filter(|(of, _)| *of == volume).map(|(_, device)| device).collect())
     }
 
     fn shown(&self, volume: VolumeId, device: NbdDevice, server: Server, served: SharedDevice) -> KernelNbdExport {
@@ -115,14 +120,18 @@ impl Exporter for KernelNbd {
         nbd_device::probe().map_err(|error| {
             let reason = match error.kind() {
                 ErrorKind::NotFound => {
-                    "the kernel's nbd driver does not answer; load it with `modprobe nbd`, and run in the machine's own \
-                     network namespace"
+                    "the kernel's nbd driver does not answer; load it with `modprobe nbd`; before Linux 6.4, also run in \
+                     the host's network namespace or give --host-netns"
                         .to_owned()
                 }
                 _ => format!("the kernel's nbd driver cannot be asked ({error}); run as root"),
             };
             ExportError::Unavailable { exporter: NAME, reason }
         })
+    }
+
+    fn load_driver(&self) {
+        nbd_device::load_module();
     }
 
     async fn export(&self, spec: &ExportSpec, device: SharedDevice) -> Result<Box<dyn Export>, ExportError> {
@@ -180,9 +189,7 @@ impl Exporter for KernelNbd {
     async fn remains(&self) -> Result<Vec<VolumeId>, ExportError> {
         let this = self.clone();
         blocking(move || {
-            let found = nbd_device::connected(|name| this.mark.volume(name).is_some());
-            let found = found.map_err(ExportError::system("listing nbd devices"))?;
-            let mut volumes: Vec<_> = found.iter().filter_map(|(_, name)| this.mark.volume(name)).collect();
+            let mut volumes: Vec<_> = this.devices()?.into_iter().map(|(volume, _)| volume).collect();
             volumes.sort_unstable();
             volumes.dedup();
             Ok(volumes)

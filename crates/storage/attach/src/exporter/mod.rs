@@ -5,7 +5,7 @@
 
 pub mod fuse_loop;
 pub mod kernel_nbd;
-mod mark;
+pub(crate) mod mark;
 mod nbd_connection;
 pub mod nbd_socket;
 mod nbd_stream;
@@ -114,6 +114,9 @@ pub trait Exporter: Send + Sync + 'static {
     /// # Errors
     /// [`ExportError::Unavailable`], with what is missing.
     fn probe(&self) -> Result<(), ExportError>;
+
+    /// Has the kernel load its driver. Called only when no exporter can make a block device. Blocks.
+    fn load_driver(&self) {}
 
     /// Shows the volume. When it fails nothing of it is left.
     ///

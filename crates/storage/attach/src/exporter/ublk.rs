@@ -27,14 +27,26 @@ pub const NAME: &str = "ublk";
 pub struct Ublk(Mark);
 
 impl Ublk {
-    /// `instance` tells several daemons on one machine apart, and is the same after a restart.
-    #[must_use]
-    pub fn new(instance: &str) -> Self {
-        Self(Mark::new(instance))
+    pub(crate) fn new(mark: Mark) -> Self {
+        Self(mark)
+    }
+
+    /// This node's devices, with their labels.
+    async fn devices(&self) -> Result<Vec<(UblkDevice, u64)>, ExportError> {
+        let mark = self.0.clone();
+        blocking(move || {
+            let mut found = ublk::devices().map_err(ExportError::system("listing ublk devices"))?;
+            let is_ours = mark.ownership()?;
+            found.retain(|(device, label)| {
+                mark.labelled(*label).is_some_and(|volume| is_ours(volume, &device.path(), None))
+            });
+            Ok(found)
+        })
+        .await
     }
 
     async fn devices_of(&self, volume: VolumeId) -> Result<Vec<(UblkDevice, u64)>, ExportError> {
-        let mut found = ask("listing ublk devices", ublk::devices).await?;
+        let mut found = self.devices().await?;
         found.retain(|(_, label)| self.0.labelled(*label) == Some(volume));
         Ok(found)
     }
@@ -110,8 +122,10 @@ impl Exporter for Ublk {
 
     async fn remains(&self) -> Result<Vec<VolumeId>, ExportError> {
         // Where the driver cannot be asked its devices are other people's, and no reason not to start.
-        let found = ask("listing ublk devices", || ublk::probe().map_or(Ok(Vec::new()), |()| ublk::devices())).await?;
-        Ok(found.iter().filter_map(|(_, label)| self.0.labelled(*label)).collect())
+        if blocking(|| Ok(ublk::probe().is_err())).await? {
+            return Ok(Vec::new());
+        }
+        Ok(self.devices().await?.iter().filter_map(|(_, label)| self.0.labelled(*label)).collect())
     }
 }
 

@@ -33,6 +33,8 @@ use crate::keeper::{self, KeeperClient};
 const THAW_TIMEOUT: Duration = Duration::from_secs(3);
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LONGEST_RETRY: Duration = Duration::from_secs(30);
+/// The longest pause while no worker can be started, as when the keeper is being replaced.
+const KEEPER_RETRY: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
 pub(crate) struct Freezer {
@@ -162,7 +164,10 @@ impl Freezer {
             match attempt.await {
                 Ok(true) => return,
                 Ok(false) => {}
-                Err(error) => tracing::error!(%volume, %error, "cannot thaw yet"),
+                Err(error) => {
+                    tracing::error!(%volume, %error, "cannot thaw yet");
+                    pause = pause.min(KEEPER_RETRY);
+                }
             }
             sleep(pause).await;
             pause = (pause * 2).min(LONGEST_RETRY);
@@ -191,8 +196,7 @@ impl Freezer {
             match keeper.start_freeze_worker(&theirs) {
                 Ok(()) => {}
                 Err(error) if std::process::id() == 1 => {
-                    let remedy =
-                        "drain this node and delete its cairn-keeper pod, so that the current release replaces it";
+                    let remedy = "try again when this node's cairn-keeper pod runs the current release";
                     return Err(io::Error::other(format!("{error}; {remedy}")));
                 }
                 // A keeper that answers late may still start one, so this worker gets a socket of its own.

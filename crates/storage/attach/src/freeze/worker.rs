@@ -1,14 +1,15 @@
 //! The freeze worker, `cairn freeze-worker`: one process for one flush, freeze and thaw of a disk's filesystems.
 //!
 //! Its standard input is a socket to the daemon. It receives one [`Request`] with the journal's descriptor, answers with
-//! lines of [`Progress`], and thaws when the daemon closes the socket or dies. The keeper starts it and outlives upgrades,
-//! so both messages must stay compatible with every earlier release.
+//! lines of [`Progress`], and thaws when the daemon closes the socket or dies. The keeper starts it and may be of another
+//! release, so both messages must stay compatible with every earlier release.
 
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -19,6 +20,11 @@ use super::journal::Journal;
 
 /// A filesystem is thawed after this time even if the daemon has not asked for that.
 pub(super) const MAX_FROZEN: Duration = Duration::from_secs(10);
+/// Long enough for a flush, a freeze and [`MAX_FROZEN`].
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Workers that this process has started and that still run.
+static CHILDREN: AtomicUsize = AtomicUsize::new(0);
 
 /// `_IOWR('X', 119, int)` and `_IOWR('X', 120, int)` of `include/uapi/linux/fs.h`.
 const FIFREEZE: u32 = 0xc004_5877;
@@ -50,7 +56,20 @@ pub(crate) fn spawn(socket: OwnedFd) -> io::Result<()> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0("cairn").arg("freeze-worker").stdin(socket).stdout(Stdio::null()).process_group(0);
     let mut child = command.spawn()?;
-    std::thread::Builder::new().name("reaper".into()).spawn(move || child.wait()).map(drop)
+    CHILDREN.fetch_add(1, Ordering::Relaxed);
+    let reap = move || {
+        drop(child.wait());
+        CHILDREN.fetch_sub(1, Ordering::Relaxed);
+    };
+    std::thread::Builder::new().name("reaper".into()).spawn(reap).map(drop)
+}
+
+/// Waits for the workers that this process has started. The exit of a container's process 1 would kill them before they thaw.
+pub(crate) fn wait_for_children() {
+    let running = || Ok(CHILDREN.load(Ordering::Relaxed) > 0);
+    if !crate::numbered::ends_within(EXIT_TIMEOUT, running).unwrap_or(false) {
+        tracing::warn!("exiting while a freeze worker runs; the attach daemon thaws what it leaves frozen");
+    }
 }
 
 /// Starts a worker as a child of this process, and returns the socket to it.

@@ -36,6 +36,8 @@ const NOTIFY_RESEND: i32 = 7;
 pub(super) const ROOT: u64 = 1;
 /// The one file's node.
 pub(super) const FILE: u64 = 2;
+/// The node of the folder that the file lies in.
+pub(super) const FOLDER: u64 = 3;
 
 /// One request of the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -198,7 +200,7 @@ pub(super) fn init_reply(kernel_flags: u64, max_background: u16) -> Vec<u8> {
     push32(&mut out, &[MAJOR, MINOR, 0, flags as u32]);
     push16(&mut out, &[max_background, max_background]);
     push32(&mut out, &[MAX_IO as u32, 1]);
-    push16(&mut out, &[(MAX_IO / 4096) as u16, 0]);
+    push16(&mut out, &[(MAX_IO / rustix::param::page_size()) as u16, 0]);
     out.resize(64, 0);
     out
 }
@@ -246,7 +248,7 @@ pub(super) fn statfs_reply(size: u64) -> Vec<u8> {
 }
 
 fn push_attributes(out: &mut Vec<u8>, attributes: Attributes) {
-    let directory = attributes.node == ROOT;
+    let directory = matches!(attributes.node, ROOT | FOLDER);
     let mode = match (directory, attributes.read_only) {
         (true, _) => libc::S_IFDIR | 0o500,
         (false, true) => libc::S_IFREG | 0o400,

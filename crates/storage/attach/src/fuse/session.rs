@@ -20,7 +20,7 @@ use tokio::task::coop::{consume_budget, unconstrained};
 use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-use super::abi::{self, Attributes, FILE, Op, ROOT, Request, WRITE_DATA};
+use super::abi::{self, Attributes, FILE, FOLDER, Op, ROOT, Request, WRITE_DATA};
 use super::landing::Landing;
 use crate::device::{IoError, SharedDevice};
 use crate::exporter::{ExportError, ExportState};
@@ -81,7 +81,7 @@ impl AsRawFd for SharedFd {
 }
 
 impl Session {
-    /// Serves a new connection.
+    /// Serves a new connection. `file` is `NAME` or `FOLDER/NAME`.
     ///
     /// # Errors
     /// When the descriptor cannot be polled.
@@ -253,10 +253,10 @@ impl Server {
         let unique = request.unique;
         match request.op {
             Op::Init { major, minor, flags } => self.greet(unique, (major, minor), flags, greet),
-            Op::Lookup { name } if request.node == ROOT && name == self.file.as_bytes() => {
-                self.answer(unique, Ok(&abi::entry_reply(self.attributes(FILE))));
-            }
-            Op::Lookup { .. } => self.answer(unique, Err(libc::ENOENT)),
+            Op::Lookup { name } => match self.look_up(request.node, name) {
+                Some(node) => self.answer(unique, Ok(&abi::entry_reply(self.attributes(node)))),
+                None => self.answer(unique, Err(libc::ENOENT)),
+            },
             Op::Attributes => self.answer(unique, Ok(&abi::attributes_reply(self.attributes(request.node)))),
             Op::Open { directory } => self.answer(unique, Ok(&abi::open_reply(directory))),
             Op::Statfs => self.answer(unique, Ok(&abi::statfs_reply(self.device.size()))),
@@ -289,6 +289,16 @@ impl Server {
             self.answer(unique, Err(libc::EPROTO));
             greet.send_replace(Greeting::Refused);
         }
+    }
+
+    fn look_up(&self, parent: u64, name: &[u8]) -> Option<u64> {
+        let (node, expected) = match (parent, self.file.split_once('/')) {
+            (ROOT, None) => (FILE, self.file.as_str()),
+            (ROOT, Some((folder, _))) => (FOLDER, folder),
+            (FOLDER, Some((_, file))) => (FILE, file),
+            _ => return None,
+        };
+        (name == expected.as_bytes()).then_some(node)
     }
 
     fn attributes(&self, node: u64) -> Attributes {

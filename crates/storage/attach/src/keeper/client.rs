@@ -9,19 +9,54 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connec
 
 use super::packet::{Reply, Request};
 use super::server::{receive, send};
-use super::{KeeperError, Kept};
+use super::{KeeperError, Kept, sockets};
+
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The keeper behind one socket.
 #[derive(Clone, Debug)]
 pub struct KeeperClient {
     socket: PathBuf,
+    timeout: Duration,
+    /// If the keeper in charge has died, the newest of the others is asked.
+    falls_back: bool,
+}
+
+/// Whether a keeper of this process's PID namespace has finished its takeover. During a rolling update the keeper of the old
+/// pod answers too, and must not make the new pod ready.
+///
+/// # Errors
+/// Why it is not ready.
+pub fn keeper_readiness(socket: &Path) -> Result<(), String> {
+    let numbered =
+        sockets::numbers(socket).unwrap_or_default().into_iter().map(|number| sockets::numbered(socket, number));
+    let mut keepers = numbered.chain([socket.to_owned()]).map(|path| KeeperClient::direct(&path));
+    let own = keepers.find(|keeper| keeper.dial().is_ok_and(|peer| crate::process::is_peer_visible(&peer)));
+    let own = own.ok_or_else(|| format!("no keeper of this host or container listens on {}", socket.display()))?;
+    own.list().map(drop).map_err(|error| format!("the keeper does not answer yet: {error}"))
 }
 
 impl KeeperClient {
     /// Nothing is dialled yet.
     #[must_use]
     pub fn new(socket: &Path) -> Self {
-        Self { socket: socket.to_owned() }
+        Self { socket: socket.to_owned(), timeout: TIMEOUT, falls_back: true }
+    }
+
+    /// Asks only the keeper that listens on this very path.
+    pub(super) fn direct(socket: &Path) -> Self {
+        Self { falls_back: false, ..Self::new(socket) }
+    }
+
+    pub(super) fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    pub(super) fn is_running(&self) -> Result<bool, KeeperError> {
+        match self.dial() {
+            Err(error) if error.is_absence() => Ok(false),
+            dialled => dialled.map(|_| true),
+        }
     }
 
     /// Leaves a duplicate of a descriptor; an entry of the same name is replaced.
@@ -90,16 +125,31 @@ impl KeeperClient {
     }
 
     fn dial(&self) -> Result<OwnedFd, KeeperError> {
+        match self.connect(&self.socket) {
+            Err(error) if self.falls_back && error.is_absence() => {}
+            connected => return connected,
+        }
+        let unreachable = |source| KeeperError::Unreachable { socket: self.socket.display().to_string(), source };
+        for number in sockets::numbers(&self.socket).map_err(unreachable)? {
+            match self.connect(&sockets::numbered(&self.socket, number)) {
+                Err(error) if error.is_absence() => {}
+                connected => return connected,
+            }
+        }
+        // Another keeper may have taken over since they were listed.
+        self.connect(&self.socket)
+    }
+
+    fn connect(&self, socket: &Path) -> Result<OwnedFd, KeeperError> {
         let unreachable = |error: rustix::io::Errno| KeeperError::Unreachable {
-            socket: self.socket.display().to_string(),
+            socket: socket.display().to_string(),
             source: error.into(),
         };
         let peer =
             socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None).map_err(unreachable)?;
-        let patience = Some(Duration::from_secs(5));
-        set_socket_timeout(&peer, Timeout::Recv, patience).map_err(unreachable)?;
-        set_socket_timeout(&peer, Timeout::Send, patience).map_err(unreachable)?;
-        let address = SocketAddrUnix::new(&self.socket).map_err(unreachable)?;
+        set_socket_timeout(&peer, Timeout::Recv, Some(self.timeout)).map_err(unreachable)?;
+        set_socket_timeout(&peer, Timeout::Send, Some(self.timeout)).map_err(unreachable)?;
+        let address = SocketAddrUnix::new(socket).map_err(unreachable)?;
         connect(&peer, &address).map_err(unreachable)?;
         Ok(peer)
     }
@@ -117,7 +167,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("keeper.sock");
         let (stop, stopped) = std::io::pipe().unwrap();
-        let config = KeeperConfig { socket: socket.clone(), stop: Some(stop.into()) };
+        let config = KeeperConfig { socket: socket.clone(), stop: Some(stop.into()), handover_timeout: Duration::ZERO };
         let keeper = std::thread::spawn(move || run_keeper(config));
         let client = KeeperClient::new(&socket);
         while client.list().is_err() {

@@ -3,7 +3,7 @@
 //! A FUSE connection lives as long as anybody has its descriptor open. `attach` gives the keeper a duplicate of each,
 //! under a name and with a few bytes of metadata; its successor fetches them and has the kernel send again what was
 //! in flight. The keeper never looks into descriptors or metadata, never reads from a descriptor, and keeps nothing
-//! on disk. It is one thread and so small that there is no reason to restart it: only `cairn reset` ends it.
+//! on disk. A keeper that starts beside a running one takes its descriptors and its socket over; see [`takeover`].
 //!
 //! It also starts the freeze workers, which must not share the container of `attach`.
 //!
@@ -12,8 +12,10 @@
 mod client;
 mod packet;
 mod server;
+mod sockets;
+mod takeover;
 
-pub use client::KeeperClient;
+pub use client::{KeeperClient, keeper_readiness};
 pub use server::{KeeperConfig, run_keeper};
 pub(crate) use server::{receive, send};
 
@@ -64,6 +66,9 @@ pub enum KeeperError {
     /// The keeper is of release 0.1.0, or cannot start a process.
     #[error("the keeper is too old to start a freeze worker, or failed to")]
     NoWorker,
+    /// The running keeper's descriptors could not be copied. It keeps them, and its socket.
+    #[error("cannot take over from the running keeper, which stays in charge: {0}")]
+    Takeover(Box<Self>),
     /// Name or metadata exceed their bounds.
     #[error("name or metadata are longer than the keeper takes")]
     TooLong,
@@ -78,6 +83,11 @@ pub enum KeeperError {
 }
 
 impl KeeperError {
+    /// For `map_err`.
+    fn system<E: Into<std::io::Error>>(step: &'static str) -> impl FnOnce(E) -> Self {
+        move |source| Self::System { step, source: source.into() }
+    }
+
     /// Whether it says that no keeper runs at all.
     #[must_use]
     pub fn is_absence(&self) -> bool {
@@ -89,3 +99,5 @@ impl KeeperError {
 
 #[cfg(test)]
 mod fuzz;
+#[cfg(test)]
+mod takeover_tests;

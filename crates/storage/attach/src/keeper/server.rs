@@ -1,18 +1,19 @@
 //! The keeper's process: a loop of accept, one packet, one answer.
 
-use std::collections::BTreeMap;
 use std::io::{IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags, SocketAddrUnix, SocketFlags, SocketType, accept_with, bind, listen, recvmsg, sendmsg, socket_with,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+    SocketFlags, accept_with, recvmsg, sendmsg,
 };
 
 use super::packet::{MAX_PACKET, Reply, Request};
+use super::takeover::{Entries, Entry, Instance};
 use super::{KeeperError, Kept, MAX_ENTRIES};
 
 /// Where the keeper listens and when it ends.
@@ -22,54 +23,56 @@ pub struct KeeperConfig {
     pub socket: PathBuf,
     /// Becomes readable (or its other end closes) when the keeper shall end; without one it runs until it is killed.
     pub stop: Option<OwnedFd>,
+    /// How long it serves on after that while it holds descriptors that no later keeper has. May be zero.
+    pub handover_timeout: Duration,
 }
 
-struct Entry {
-    metadata: Vec<u8>,
-    descriptor: OwnedFd,
-}
-
-/// Holds descriptors until it is told to stop. Whatever it holds is closed when it returns, which ends the
-/// connections that nobody else has open.
+/// Takes over from a running keeper, if there is one, and holds descriptors until it is told to stop. Whatever it holds is
+/// closed when it returns, which ends the connections that nobody else has open.
 ///
 /// # Errors
-/// When the socket cannot be made.
+/// When the socket cannot be made, or a running keeper does not answer.
 pub fn run_keeper(config: KeeperConfig) -> Result<(), KeeperError> {
     crate::process::protect("keeper");
-    let listener = listen_on(&config)?;
-    tracing::info!(socket = %config.socket.display(), "keeper ready");
-    let mut entries = BTreeMap::new();
-    while wait(&listener, config.stop.as_ref())? {
-        match accept_with(&listener, SocketFlags::CLOEXEC) {
+    let mut entries = Entries::new();
+    let (instance, listener) = Instance::take_over(&config.socket, &mut entries)?;
+    tracing::info!(socket = %config.socket.display(), taken_over = entries.len(), "keeper ready");
+    serve_until(config.stop.as_ref(), &listener, &instance, &mut entries)?;
+
+    tracing::info!(descriptors = entries.len(), "keeper: asked to stop");
+    let (retired, retiring) = std::io::pipe().map_err(KeeperError::system("making a pipe"))?;
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            if let Err(error) = instance.retire(config.handover_timeout) {
+                tracing::warn!(%error, "keeper: cannot give up the socket");
+            }
+            drop(retiring);
+        });
+        serve_until(Some(&retired.into()), &listener, &instance, &mut entries)
+    })?;
+    // First the descriptors, so that a thaw does not wait for a device that only this process keeps alive.
+    drop((listener, entries));
+    crate::freeze::worker::wait_for_children();
+    Ok(())
+}
+
+fn serve_until(
+    stop: Option<&OwnedFd>,
+    listener: &OwnedFd,
+    instance: &Instance,
+    entries: &mut Entries,
+) -> Result<(), KeeperError> {
+    while wait(listener, stop)? {
+        match accept_with(listener, SocketFlags::CLOEXEC) {
             Ok(peer) => {
-                if let Err(error) = serve(&peer, &mut entries) {
+                if let Err(error) = serve(&peer, instance, entries) {
                     tracing::warn!(%error, "keeper: a request failed");
                 }
             }
             Err(error) => tracing::warn!(%error, "keeper: accept failed"),
         }
     }
-    drop(std::fs::remove_file(&config.socket));
     Ok(())
-}
-
-fn listen_on(config: &KeeperConfig) -> Result<OwnedFd, KeeperError> {
-    let system = |step| move |error: rustix::io::Errno| KeeperError::System { step, source: error.into() };
-    match std::fs::remove_file(&config.socket) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(KeeperError::System { step: "removing the old socket", source: error });
-        }
-        _ => {}
-    }
-    let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
-        .map_err(system("making a socket"))?;
-    let address = SocketAddrUnix::new(&config.socket).map_err(system("the socket's path"))?;
-    // The mode is set before anybody can connect: connecting needs a listener.
-    bind(&socket, &address).map_err(system("binding the socket"))?;
-    let mode = rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR;
-    rustix::fs::chmod(&config.socket, mode).map_err(system("restricting the socket"))?;
-    listen(&socket, 64).map_err(system("listening"))?;
-    Ok(socket)
 }
 
 /// Waits for a connection; false when told to stop.
@@ -85,16 +88,16 @@ fn wait(listener: &OwnedFd, stop: Option<&OwnedFd>) -> Result<bool, KeeperError>
     }
 }
 
-fn serve(peer: &OwnedFd, entries: &mut BTreeMap<String, Entry>) -> Result<(), KeeperError> {
+fn serve(peer: &OwnedFd, instance: &Instance, entries: &mut Entries) -> Result<(), KeeperError> {
     // A peer that connects and says nothing must not hold up the others.
-    let patience = Some(std::time::Duration::from_secs(2));
+    let patience = Some(Duration::from_secs(2));
     for side in [rustix::net::sockopt::Timeout::Recv, rustix::net::sockopt::Timeout::Send] {
         rustix::net::sockopt::set_socket_timeout(peer, side, patience)
             .map_err(|error| KeeperError::System { step: "a socket timeout", source: error.into() })?;
     }
     let Some((packet, descriptor)) = receive(peer)? else { return Ok(()) };
     let (reply, descriptor) = match Request::decode(&packet) {
-        Ok(request) => answer(request, descriptor, entries),
+        Ok(request) => answer(request, descriptor, instance, entries),
         Err(error) => {
             tracing::warn!(%error, "keeper: refused a packet");
             (Reply::Refused, None)
@@ -103,17 +106,19 @@ fn serve(peer: &OwnedFd, entries: &mut BTreeMap<String, Entry>) -> Result<(), Ke
     send(peer, &reply.encode()?, descriptor)
 }
 
-fn answer(
+fn answer<'a>(
     request: Request,
     descriptor: Option<OwnedFd>,
-    entries: &mut BTreeMap<String, Entry>,
-) -> (Reply, Option<BorrowedFd<'_>>) {
+    instance: &Instance,
+    entries: &'a mut Entries,
+) -> (Reply, Option<BorrowedFd<'a>>) {
     match (request, descriptor) {
-        (Request::Put(Kept { name, metadata }), Some(descriptor)) => {
-            if entries.len() >= MAX_ENTRIES && !entries.contains_key(&name) {
+        (Request::Put(kept), Some(descriptor)) => {
+            if entries.len() >= MAX_ENTRIES && !entries.contains_key(&kept.name) {
                 return (Reply::Full, None);
             }
-            entries.insert(name, Entry { metadata, descriptor });
+            instance.mirror(|keeper| keeper.put(kept.clone(), &descriptor));
+            entries.insert(kept.name, Entry { metadata: kept.metadata, descriptor });
             (Reply::Done, None)
         }
         (Request::StartFreezeWorker, Some(socket)) => match crate::freeze::worker::spawn(socket) {
@@ -132,6 +137,7 @@ fn answer(
             None => (Reply::Absent, None),
         },
         (Request::Release(name), _) => {
+            instance.mirror(|keeper| keeper.release(&name));
             entries.remove(&name);
             (Reply::Done, None)
         }

@@ -12,9 +12,10 @@ use io_uring::{IoUring, opcode, squeue, types};
 use rustix::ioctl::opcode::{read, read_write};
 
 use super::{DEPTH, SECTOR};
+use crate::device_node::{self, Class};
 use crate::numbered;
 
-const CONTROL: &str = "/dev/ublk-control";
+const CONTROL: &str = "ublk-control";
 /// The oldest Linux that this was seen working with. Before 6.11 a device that is open cannot be deleted without waiting.
 const OLDEST: [u32; 2] = [6, 12];
 
@@ -157,6 +158,7 @@ impl UblkDevice {
     pub(crate) fn start(self, shape: Shape) -> io::Result<()> {
         self.command(SET_PARAMETERS, &mut shape.parameters())?;
         self.command(START, &mut [])?;
+        device_node::ensure(Class::Block, &self.node())?;
         std::fs::write(format!("/sys/block/{}/queue/io_timeout", self.node()), LOOKS_EVERY.as_millis().to_string())
     }
 
@@ -206,7 +208,7 @@ impl UblkDevice {
 
     /// The server's end, which one process at a time can have open.
     pub(super) fn open(self) -> io::Result<File> {
-        File::options().read(true).write(true).open(format!("/dev/ublkc{}", self.number))
+        File::options().read(true).write(true).open(device_node::ensure(Class::Ublk, &format!("ublkc{}", self.number))?)
     }
 
     fn node(self) -> String {
@@ -215,7 +217,7 @@ impl UblkDevice {
 
     /// One command on a ring of its own. The driver reads or fills `argument`.
     fn command(self, command: u32, argument: &mut [u8]) -> io::Result<()> {
-        let control = File::options().read(true).write(true).open(CONTROL)?;
+        let control = File::options().read(true).write(true).open(device_node::ensure(Class::Misc, CONTROL)?)?;
         let mut ring = IoUring::<squeue::Entry128>::builder().build(1)?;
         let mut lent = argument.to_vec();
         let address = if lent.is_empty() { 0 } else { lent.as_mut_ptr() as u64 };

@@ -3,5 +3,6 @@
 mod handover;
 mod identity;
 mod nbd_socket;
+mod rolling_update;
 mod support;
 mod versions;

@@ -46,6 +46,9 @@ pub(crate) fn set_holder(dir: &Path, volume: u64, generation: u64) {
 #[async_trait]
 impl VolumeSource for FileSource {
     async fn register_node(&self) -> Result<(), SourceError> {
+        if self.dir.join("refuse-register").exists() {
+            return Err(SourceError::Unreachable("no leader".into()));
+        }
         Ok(())
     }
 
@@ -55,6 +58,9 @@ impl VolumeSource for FileSource {
 
     async fn attach(&self, want: &Want) -> Result<Held, SourceError> {
         let volume = want.volume;
+        if self.dir.join("refuse-attach").exists() {
+            return Err(SourceError::Unreachable("no leader".into()));
+        }
         if !self.dir.join(format!("{}.data", volume.0)).exists() {
             let message = format!("there is no volume with id {}", volume.0);
             return Err(SourceError::Refused { code: tonic::Code::NotFound, message });
@@ -265,6 +271,9 @@ impl Place {
             meta: Vec::new(),
             location: Location { zone: name(), rack: name(), host: "node-1".into() },
             addresses: Vec::new(),
+            take_over: false,
+            status_socket: None,
+            host_netns: None,
         }
     }
 }
@@ -292,8 +301,15 @@ pub(crate) fn play_role() {
     let (Ok(role), Ok(place)) = (std::env::var(ROLE), std::env::var(PLACE)) else { return };
     let place = PathBuf::from(place);
     match role.as_str() {
-        "keeper" => cairn_attach::run_keeper(KeeperConfig { socket: place.join("keeper.sock"), stop: None }).unwrap(),
-        "attach" => {
+        "keeper" => {
+            let config =
+                KeeperConfig { socket: place.join("keeper.sock"), stop: None, handover_timeout: Duration::ZERO };
+            cairn_attach::run_keeper(config).unwrap();
+        }
+        // `pod-NAME` is an attach daemon as the chart starts it, with the status socket `pod-NAME.sock`.
+        name if name == "attach" || name.starts_with("pod-") => {
+            let status_socket = (name != "attach").then(|| place.join(format!("{name}.sock")));
+            let config = Config { take_over: status_socket.is_some(), status_socket, ..Place::config(&place) };
             let delay = Duration::from_millis(if place.join("slow").exists() { 20 } else { 0 });
             let source = Arc::new(FileSource { dir: place.join("volumes"), delay });
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -305,7 +321,7 @@ pub(crate) fn play_role() {
                     term.recv().await;
                     stopping.cancel();
                 });
-                cairn_attach::run_with(Place::config(&place), source, shutdown).await.unwrap();
+                cairn_attach::run_with(config, source, shutdown).await.unwrap();
             });
         }
         other => panic!("no role `{other}`"),
