@@ -47,22 +47,20 @@ pub(super) fn validate_daemon_set(set: &Value, causes: &mut Vec<Cause>) {
 
 fn validate_rolling(rolling: &Value, causes: &mut Vec<Cause>) {
     let path = "spec.updateStrategy.rollingUpdate";
-    let unavailable = &rolling["maxUnavailable"];
-    match amount(unavailable) {
-        None => {
+    let [unavailable, surge] = ["maxUnavailable", "maxSurge"].map(|field| {
+        let found = amount(&rolling[field]);
+        if found.is_none() {
             let why = "must be a number, or a percentage from 1% to 100%";
-            causes.push(Cause::invalid(format!("{path}.maxUnavailable"), unavailable, why));
+            causes.push(Cause::invalid(format!("{path}.{field}"), &rolling[field], why));
         }
-        Some(0) => {
-            let why = "cannot be 0 when `maxSurge` is 0";
-            causes.push(Cause::invalid(format!("{path}.maxUnavailable"), unavailable, why));
-        }
-        Some(_) => {}
-    }
-    if amount(&rolling["maxSurge"]) != Some(0) {
-        let why = "two pods of a set on one node are not served here: leave it 0, and say maxUnavailable";
-        causes.push(Cause::forbidden(format!("{path}.maxSurge"), why));
-    }
+        found
+    });
+    let (field, why) = match (unavailable, surge) {
+        (Some(0), Some(0)) => ("maxUnavailable", "cannot be 0 when `maxSurge` is 0"),
+        (Some(1..), Some(1..)) => ("maxSurge", "may not be set when `maxUnavailable` is not 0"),
+        _ => return,
+    };
+    causes.push(Cause::invalid(format!("{path}.{field}"), &rolling[field], why));
 }
 
 /// `3` or `30%`.
@@ -109,6 +107,7 @@ mod tests {
             (rolling(json!({"maxUnavailable": 0})), vec![format!("{path}.maxUnavailable")]),
             (rolling(json!({"maxUnavailable": "many"})), vec![format!("{path}.maxUnavailable")]),
             (rolling(json!({"maxSurge": 1})), vec![format!("{path}.maxSurge")]),
+            (rolling(json!({"maxSurge": "10%", "maxUnavailable": 0})), vec![]),
         ] {
             assert_eq!(found(strategy, pod.clone()), fields);
         }

@@ -16,7 +16,7 @@ use crate::base::reconcile::{Context, Look};
 use crate::base::world::World;
 use crate::base::{children, owned};
 use crate::workloads::history::history;
-use plan::{REVISION, plan, revision};
+use plan::{REVISION, plan, revision, surges};
 
 /// Looks at a daemon set, and does what its plan says.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
@@ -46,13 +46,19 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
 }
 
 /// A pod's name follows from set and node, so that there is only one. A pod that was let go keeps the one it had.
+/// With `maxSurge`, the name of a pod that is being replaced is skipped too.
 fn name_for(world: &World, set: &DaemonSet, node: &str) -> String {
     let mut own = format!("{}/{node}", set.uid().unwrap_or_default());
+    let surging = set.spec.as_ref().filter(|spec| surges(spec)).map(|spec| revision(&spec.template));
+    let is_replaced = |pod: &Pod| {
+        surging.is_some()
+            && (pod.metadata.deletion_timestamp.is_some() || pod.labels().get(REVISION) != surging.as_ref())
+    };
     loop {
         own = children::digest(&own);
         let name = format!("{}-{own}", set.name_any());
         let there = world.pods.get(&ObjectRef::new(&name).within(&set.namespace().unwrap_or_default()));
-        if there.is_none_or(|pod| owned::is_of(&pod.metadata, &set.metadata)) {
+        if there.is_none_or(|pod| owned::is_of(&pod.metadata, &set.metadata) && !is_replaced(&pod)) {
             return name;
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::{DaemonSet, DaemonSetSpec, DaemonSetStatus};
-use k8s_openapi::api::core::v1::{Node, Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::{Node, Pod, PodCondition, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
@@ -24,7 +24,7 @@ const RETRY: Duration = Duration::from_secs(10);
 pub(super) struct Plan {
     pub(super) status: DaemonSetStatus,
     pub(super) remove: Vec<Arc<Pod>>,
-    /// Nodes that lack a pod.
+    /// Nodes that get a new pod.
     pub(super) make: Vec<String>,
     /// When time alone will change this.
     pub(super) again: Option<Duration>,
@@ -33,6 +33,21 @@ pub(super) struct Plan {
 /// Names a template by its contents.
 pub(super) fn revision(template: &PodTemplateSpec) -> String {
     digest(&serde_json::to_string(template).unwrap_or_default())
+}
+
+/// Whether a node's new pod starts before its old one is deleted.
+pub(super) fn surges(spec: &DaemonSetSpec) -> bool {
+    let strategy = spec.update_strategy.as_ref().filter(|strategy| strategy.type_.as_deref() != Some("OnDelete"));
+    let surge = strategy.and_then(|strategy| strategy.rolling_update.as_ref()?.max_surge.as_ref());
+    surge.is_some_and(|surge| scaled(surge, 100) > 0)
+}
+
+/// A percentage is rounded up.
+fn scaled(amount: &IntOrString, total: usize) -> usize {
+    match amount {
+        IntOrString::Int(count) => usize::try_from(*count).unwrap_or(0),
+        IntOrString::String(text) => (total * text.trim_end_matches('%').parse().unwrap_or(0)).div_ceil(100),
+    }
 }
 
 /// The node that a pod is for: the one it is on, or the one that its affinity names.
@@ -48,11 +63,15 @@ fn is_leaving(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
 
+fn ready_condition(pod: &Pod) -> Option<&PodCondition> {
+    pod.status.as_ref()?.conditions.as_ref()?.iter().find(|one| one.type_ == "Ready" && one.status == "True")
+}
+
 /// Makes the plan.
 pub(super) fn plan(set: &DaemonSet, nodes: &[Arc<Node>], pods: &[Arc<Pod>], now: Timestamp) -> Option<Plan> {
     let spec = set.spec.as_ref().filter(|_| set.metadata.deletion_timestamp.is_none())?;
-    let mut counting =
-        Counting { spec, revision: revision(&spec.template), now, plan: Plan::default(), old: Vec::new(), down: 0 };
+    let revision = revision(&spec.template);
+    let mut counting = Counting { spec, revision, now, plan: Plan::default(), old: Vec::new(), down: 0, starting: 0 };
     let wanted = tolerant(spec.template.spec.clone().unwrap_or_default());
     let mut by_node: BTreeMap<&str, Vec<&Arc<Pod>>> = BTreeMap::new();
     for pod in pods {
@@ -90,6 +109,8 @@ struct Counting<'a> {
     old: Vec<Arc<Pod>>,
     /// Nodes that should have a working pod and have none.
     down: usize,
+    /// With `maxSurge`: nodes whose new pod does not work yet, beside an old one that does.
+    starting: usize,
 }
 
 impl Counting<'_> {
@@ -104,7 +125,7 @@ impl Counting<'_> {
     /// A node that should have one pod.
     fn node(&mut self, name: String, here: &[&Arc<Pod>]) {
         self.plan.status.desired_number_scheduled += 1;
-        if here.is_empty() {
+        if here.is_empty() || (surges(self.spec) && here.iter().all(|pod| is_leaving(pod))) {
             self.down += 1;
             self.plan.make.push(name);
             return;
@@ -125,9 +146,18 @@ impl Counting<'_> {
             self.down += 1;
             return;
         };
+        let is_old = |pod: &Pod| pod.labels().get(REVISION) != Some(&self.revision);
+        let (old, new) =
+            (alive.iter().copied().find(|pod| is_old(pod)), alive.iter().copied().find(|pod| !is_old(pod)));
+        let is_old = is_old(pod);
+        if let (Some(old), Some(new), true) = (old, new, surges(self.spec)) {
+            alive.retain(|pod| !Arc::ptr_eq(pod, old) && !Arc::ptr_eq(pod, new));
+            self.remove(&alive);
+            return self.pair(old, new);
+        }
         self.remove(surplus);
-        let is_old = pod.labels().get(REVISION) != Some(&self.revision);
         let works = self.works(pod);
+        self.plan.status.number_ready += i32::from(ready_condition(pod).is_some());
         *self.plan.status.updated_number_scheduled.get_or_insert(0) += i32::from(!is_old);
         match (works, is_old) {
             (true, true) => self.old.push(Arc::clone(pod)),
@@ -142,17 +172,25 @@ impl Counting<'_> {
         }
     }
 
+    /// A node with an old and a new pod. It counts as updated once the old one is deleted.
+    fn pair(&mut self, old: &Arc<Pod>, new: &Pod) {
+        let (old_is_ready, new_works) = (ready_condition(old).is_some(), self.works(new));
+        self.plan.status.number_ready += i32::from(old_is_ready || ready_condition(new).is_some());
+        self.down += usize::from(!old_is_ready && !new_works);
+        if old_is_ready && !new_works {
+            self.starting += 1;
+        } else {
+            self.remove(&[old]);
+        }
+    }
+
     fn since(&self, then: Option<Timestamp>) -> Duration {
         then.map_or(Duration::MAX, |then| Duration::try_from(self.now.duration_since(then)).unwrap_or_default())
     }
 
     /// Whether a pod has been ready for long enough.
     fn works(&mut self, pod: &Pod) -> bool {
-        let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-        let Some(ready) = conditions.iter().find(|one| one.type_ == "Ready" && one.status == "True") else {
-            return false;
-        };
-        self.plan.status.number_ready += 1;
+        let Some(ready) = ready_condition(pod) else { return false };
         let needed = Duration::from_secs(self.spec.min_ready_seconds.unwrap_or(0).try_into().unwrap_or(0));
         let wait = needed.saturating_sub(self.since(ready.last_transition_time.as_ref().map(|time| time.0)));
         if !wait.is_zero() {
@@ -166,22 +204,20 @@ impl Counting<'_> {
         self.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete")
     }
 
-    /// How many nodes may be without a working pod while pods are replaced; a percentage is rounded up.
+    /// On how many nodes pods may be replaced at once.
     fn allowance(&self) -> usize {
         let rolling = self.spec.update_strategy.as_ref().and_then(|strategy| strategy.rolling_update.as_ref());
         let desired = usize::try_from(self.plan.status.desired_number_scheduled).unwrap_or(0);
-        match rolling.and_then(|rolling| rolling.max_unavailable.as_ref()) {
-            None => 1,
-            Some(IntOrString::Int(count)) => usize::try_from(*count).unwrap_or(0),
-            Some(IntOrString::String(text)) => {
-                let percent: usize = text.trim_end_matches('%').parse().unwrap_or(0);
-                (desired * percent).div_ceil(100)
-            }
-        }
+        let most = rolling
+            .and_then(|rolling| if surges(self.spec) { &rolling.max_surge } else { &rolling.max_unavailable }.as_ref());
+        most.map_or(1, |most| scaled(most, desired))
     }
 
     fn finish(mut self) -> Plan {
-        if self.rolls() {
+        if surges(self.spec) {
+            let more = self.allowance().saturating_sub(self.starting);
+            self.plan.make.extend(self.old.iter().filter_map(|pod| target(pod)).map(str::to_owned).take(more));
+        } else if self.rolls() {
             let more = self.allowance().saturating_sub(self.down);
             self.plan.remove.extend(self.old.drain(..).take(more));
         }

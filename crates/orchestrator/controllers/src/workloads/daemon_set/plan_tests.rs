@@ -86,6 +86,22 @@ fn pods_are_replaced_as_fast_as_the_set_allows() {
 }
 
 #[test]
+fn with_a_surge_the_old_pod_stays_until_the_new_one_works() {
+    let surging = set(json!({"updateStrategy": {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}}));
+    let step = |on_a: &[Arc<Pod>]| {
+        let plan = planned(&surging, &[on_a, &[pod("b", false, true), pod("c", false, true)]].concat());
+        let removed: Vec<_> = plan.remove.iter().map(|pod| pod.labels()[REVISION].clone()).collect();
+        (plan.make.concat(), removed.concat(), plan.status.number_ready)
+    };
+    assert_eq!(step(&[pod("a", false, true)]), ("a".into(), String::new(), 3));
+    assert_eq!(step(&[pod("a", false, true), pod("a", true, false)]), (String::new(), String::new(), 3));
+    assert_eq!(step(&[pod("a", false, true), pod("a", true, true)]), ("b".into(), "old".into(), 3));
+    let mut deleted = Pod::clone(&pod("a", true, true));
+    deleted.metadata.deletion_timestamp = deleted.metadata.creation_timestamp.clone();
+    assert_eq!(step(&[Arc::new(deleted)]), ("ab".into(), String::new(), 2), "it is replaced while it terminates");
+}
+
+#[test]
 fn ready_for_long_enough_is_what_counts() {
     let careful = set(json!({"minReadySeconds": 15}));
     let plan_ = planned(&careful, &[pod("a", true, true), pod("b", true, true), pod("c", true, true)]);
