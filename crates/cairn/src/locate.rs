@@ -3,6 +3,7 @@
 //! It runs before them as an init container, so that a daemon that is started again needs no API server.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use k8s_openapi::api::core::v1::Node;
@@ -13,6 +14,10 @@ use crate::failure::{Failure, Outcome};
 /// Each file, and the label that it is made of.
 const LABELS: [(&str, &str); 2] = [("zone", "topology.kubernetes.io/zone"), ("rack", "topology.cairn.dev/rack")];
 
+/// A request through a Service that is not routed yet gets no answer at all.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
 /// Flags of `cairn locate`.
 #[derive(Args)]
 pub(crate) struct Locate {
@@ -21,16 +26,37 @@ pub(crate) struct Locate {
     /// Where the files `zone` and `rack` are written, for --zone=@FILE and --rack=@FILE.
     #[arg(long)]
     into: PathBuf,
+    /// Wait while the API server cannot be reached or refuses the request.
+    #[arg(long)]
+    wait: bool,
 }
 
 pub(crate) async fn run(flags: Locate) -> Outcome {
-    let node = Api::<Node>::all(Client::try_default().await?).get(&flags.node).await?;
+    let nodes = Api::<Node>::all(Client::try_default().await?);
+    let node = if flags.wait { wait_for_node(&nodes, &flags.node).await } else { nodes.get(&flags.node).await? };
     for (name, label) in LABELS {
         let (file, place) = (flags.into.join(name), node.labels().get(label).map_or("default", String::as_str));
         std::fs::write(&file, place).map_err(Failure::while_(format!("writing {}", file.display())))?;
         println!("{name} {place}");
     }
     Ok(())
+}
+
+/// Every error can pass: at install the account's role may not be bound yet, and a node may be registering again.
+async fn wait_for_node(nodes: &Api<Node>, name: &str) -> Node {
+    let mut reported = String::new();
+    loop {
+        let problem = match tokio::time::timeout(REQUEST_TIMEOUT, nodes.get(name)).await {
+            Ok(Ok(node)) => return node,
+            Ok(Err(error)) => Failure::from(error).message,
+            Err(_) => "the API server does not answer".to_owned(),
+        };
+        if problem != reported {
+            eprintln!("waiting for node {name}: {problem}");
+            reported = problem;
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
 }
 
 /// A zone or a rack as a flag has it: its name, `@` and a file with its name, or nothing where it is not known.

@@ -78,6 +78,18 @@ impl Wanted {
     }
 }
 
+/// The likely cause of the fallback to threads.
+fn why_no_io_uring() -> &'static str {
+    let read = |file| std::fs::read_to_string(file).unwrap_or_default();
+    if read("/proc/sys/kernel/io_uring_disabled").trim() == "2" {
+        "the sysctl kernel.io_uring_disabled forbids io_uring"
+    } else if read("/proc/self/status").contains("Seccomp:\t2") {
+        "a seccomp profile is active, and default profiles forbid io_uring; see the chart's osds[].seccompProfile"
+    } else {
+        "io_uring or direct I/O is not available for this disk"
+    }
+}
+
 impl DiskIo {
     pub(crate) fn start(
         disk: Arc<dyn Disk>,
@@ -86,7 +98,7 @@ impl DiskIo {
         registry: &Registry,
     ) -> std::io::Result<Self> {
         let access = disk.access();
-        let way = match &access {
+        let engine = match &access {
             Access::Threads => "threads",
             Access::Inline => "plain calls",
             Access::Ring(ring) => {
@@ -95,7 +107,10 @@ impl DiskIo {
                 "io_uring"
             }
         };
-        tracing::info!("the disk is read and written by {way}");
+        match access {
+            Access::Threads => tracing::info!(engine, reason = why_no_io_uring(), "disk I/O engine"),
+            _ => tracing::info!(engine, "disk I/O engine"),
+        }
         let shared = Arc::new(Shared {
             disk,
             pool,

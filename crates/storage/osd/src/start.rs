@@ -18,6 +18,7 @@ use cairn_types::{Epoch, Incarnation, OsdId, SnapId, VolumeId};
 use mio::{Poll, Token, Waker};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
+use tonic::Code;
 use uuid::Uuid;
 
 use crate::carrier::{core_pgs, epoch_note};
@@ -84,7 +85,7 @@ pub enum Error {
     /// The device holds a record in a format that this build does not read.
     #[error("cannot use {0}: {1}")]
     Format(PathBuf, cairn_types::UnsupportedFormat),
-    /// The metadata service refused or cannot be reached.
+    /// The metadata service refused.
     #[error("cannot register with the metadata service: {0}")]
     Meta(#[from] MetaError),
     /// The metadata service answered nonsense.
@@ -252,7 +253,14 @@ async fn register(
         more_layers: !layers.is_empty(),
         ..meta::RegisterOsdRequest::default()
     };
-    let reply = name_itself(client, request, layers).await?;
+    let reply = loop {
+        match name_itself(client, request.clone(), layers.clone()).await {
+            // A registration that was applied without its reply only uses up an incarnation.
+            Err(error) if is_temporary(&error) => tracing::warn!(%error, "waiting for the metadata service"),
+            reply => break reply?,
+        }
+        tokio::time::sleep(REGISTER_RETRY).await;
+    };
     let cluster =
         uuid_from("the cluster's uuid", &reply.cluster).map_err(|error| Error::Unreadable(error.to_string()))?;
     let (osd, incarnation) = (OsdId(reply.id), Incarnation(reply.incarnation));
@@ -260,6 +268,11 @@ async fn register(
     cairn_store::write_identity(disk, &mut opened.store, identity)?;
     tracing::info!(%osd, %incarnation, replayed = opened.replayed, "registered");
     Ok(Registered { opened, osd, incarnation, cluster, epoch: Epoch(reply.epoch) })
+}
+
+/// No member answers, its name does not resolve, or there is no leader. A refusal of this OSD ends the start instead.
+fn is_temporary(error: &MetaError) -> bool {
+    [Code::Unavailable, Code::DeadlineExceeded, Code::Aborted].contains(&error.code())
 }
 
 /// Registers. Metadata that may not know all layers that the disk holds ask for them first, and register with the last.
@@ -367,6 +380,8 @@ async fn serve(
     }
 }
 
+/// Pause between registrations, each of which retries for 10 s.
+const REGISTER_RETRY: Duration = Duration::from_millis(200);
 /// Pause between starts while the filesystem has no space for the superblock.
 const NO_SPACE_RETRY: Duration = Duration::from_secs(2);
 /// How long an OSD whose disk fails at start stays alive to report that.
