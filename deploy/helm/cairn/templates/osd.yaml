@@ -1,5 +1,15 @@
 {{- range $set := .Values.osds }}
 {{- $part := printf "osd-%s" $set.name }}
+{{- /* One container for each disk. A file is named after its entry, so that another entry's count does not rename it. */}}
+{{- $disks := list }}
+{{- $slots := list }}
+{{- range $entry, $disk := $set.disks }}
+{{- range until (int ($disk.count | default 1)) }}
+{{- $disks = append $disks (dict "entry" $entry "size" $disk.size "class" ($disk.class | default "ssd")) }}
+{{- $slots = append $slots (ternary nil (omit $disk "count") (hasKey $disk "size")) }}
+{{- end }}
+{{- end }}
+{{- if gt (len $disks) 64 }}{{ fail (printf "the OSD set %s has more than 64 disks; split it" $set.name) }}{{ end }}
 ---
 # The OSDs of each node, one container for each disk. Who an OSD is stands on its disk: a pod that comes back is the same one.
 apiVersion: apps/v1
@@ -15,6 +25,12 @@ spec:
       {{- include "cairn.selector" (dict "part" $part) | nindent 6 }}
   # One node after the other, each only once the one before has every write that it missed (the startup probe).
   updateStrategy:
+    {{- if gt (len $.Values.osds) 1 }}
+    # Several DaemonSets would roll side by side, so the operator restarts their pods.
+    type: OnDelete
+    {{- else }}
+    type: RollingUpdate
+    {{- end }}
     rollingUpdate: {maxUnavailable: 1}
   template:
     metadata:
@@ -25,6 +41,8 @@ spec:
       {{- include "cairn.pod" $ | nindent 6 }}
       {{- include "cairn.located" $ | nindent 6 }}
       priorityClassName: {{ $.Values.priorityClasses.node }}
+      securityContext:
+        {{- include "cairn.hostPathAccess" $ | nindent 8 }}
       {{- with $set.nodeSelector }}
       nodeSelector:
         {{- toYaml . | nindent 8 }}
@@ -34,18 +52,19 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
       containers:
-        {{- range $i, $disk := $set.disks }}
+        {{- range $i, $disk := $disks }}
         - name: osd-{{ $i }}
           {{- include "cairn.image" $ | nindent 10 }}
           args:
             - osd
-            {{- if $disk.device }}
-            - --device={{ $disk.device }}
-            {{- else }}
-            - --device=/data/{{ $set.name }}-{{ $i }}.img
+            {{- if $disk.size }}
+            - --device=/data/{{ $set.name }}-{{ $disk.entry }}.img
             - --size={{ $disk.size }}
+            {{- else }}
+            - --slot={{ $set.name }}-{{ $i }}
+            - {{ printf "--slots=%s" (toJson $slots) | quote }}
             {{- end }}
-            - --device-class={{ $disk.class | default "ssd" }}
+            - --device-class={{ $disk.class }}
             - --meta=$(CAIRN_META)
             - --listen=$(CAIRN_OSD_ADDRESS)
             - --host=$(NODE_NAME)
@@ -75,15 +94,15 @@ spec:
             tcpSocket: {port: osd-{{ $i }}}
             failureThreshold: 6
           securityContext:
-            {{- if $disk.device }}
+            {{- if not $disk.size }}
             # A block device of the machine is open to nobody else.
             privileged: true
             {{- else }}
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             # For PR_SET_IO_FLUSHER: the node's own block devices may wait for this process while memory is short.
-            capabilities: {drop: [ALL], add: [SYS_RESOURCE]}
-            seccompProfile: {type: RuntimeDefault}
+            capabilities: {drop: [ALL]{{ if ne (toString $.Values.ioFlusher) "false" }}, add: [SYS_RESOURCE]{{ end }}}
+            seccompProfile: {{ $set.seccompProfile | default (dict "type" "RuntimeDefault") | toJson }}
             {{- end }}
           {{- with $set.resources }}
           resources:
@@ -91,10 +110,10 @@ spec:
           {{- end }}
           volumeMounts:
             - {name: place, mountPath: /place, readOnly: true}
-            {{- if $disk.device }}
-            - {name: dev, mountPath: /dev}
-            {{- else }}
+            # The files, and the record of which disk belongs to which container.
             - {name: data, mountPath: /data}
+            {{- if not $disk.size }}
+            - {name: dev, mountPath: /dev}
             {{- end }}
         {{- end }}
       volumes:

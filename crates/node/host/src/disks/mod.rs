@@ -3,6 +3,7 @@
 mod identify;
 pub mod numbering;
 mod search;
+pub mod slots;
 
 #[cfg(test)]
 pub(crate) use identify::format_for_test;

@@ -140,7 +140,7 @@ fn is_device(path: &Path) -> bool {
 
 /// The block devices that could be an OSD's. One that has holders is a path or member of another (multipath, RAID), and
 /// shows the same superblock.
-fn block_devices(sysfs: &Path, dev: &Path) -> Vec<PathBuf> {
+pub(super) fn block_devices(sysfs: &Path, dev: &Path) -> Vec<PathBuf> {
     let mut entries = children(sysfs);
     entries.sort();
     let has_size = |entry: &Path| std::fs::read_to_string(entry.join("size")).is_ok_and(|size| size.trim() != "0");
@@ -164,7 +164,7 @@ fn is_skipped(entry: &Path, depth: usize) -> bool {
         || below.any(|lower| is_skipped(&lower, depth + 1))
 }
 
-fn children(folder: &Path) -> Vec<PathBuf> {
+pub(super) fn children(folder: &Path) -> Vec<PathBuf> {
     std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
