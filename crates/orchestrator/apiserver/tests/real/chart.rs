@@ -28,6 +28,7 @@ fn typed(object: &Value) -> Value {
         "Namespace" => through::<core::v1::Namespace>(object),
         "NetworkPolicy" => through::<networking::v1::NetworkPolicy>(object),
         "PodDisruptionBudget" => through::<policy::v1::PodDisruptionBudget>(object),
+        "ResourceQuota" => through::<core::v1::ResourceQuota>(object),
         "Role" => through::<rbac::v1::Role>(object),
         "RoleBinding" => through::<rbac::v1::RoleBinding>(object),
         "Service" => through::<core::v1::Service>(object),
