@@ -17,6 +17,8 @@ pub(super) fn run(package: &Path) -> Result<()> {
     capture(Command::new("dpkg-deb").arg("--extract").arg(package).arg(&tree))?;
     unit(&tree)?;
     manual(&tree)?;
+    let help = capture(Command::new(tree.join("usr/bin/kubectl-cairn")).arg("--help"))?;
+    ensure!(help.contains("Usage: kubectl cairn"), "the kubectl plugin prints another help: {help}");
     tour(&tree.join("usr/bin"), folder.path())?;
     println!("the package passed its checks");
     Ok(())

@@ -1,4 +1,4 @@
-//! `cargo xtask package`: the Debian package, with the binary, its systemd unit, shell completions and man pages.
+//! `cargo xtask package`: the Debian package, with the binary, kubectl plugin, systemd unit, completions and man pages.
 
 mod check;
 
@@ -73,6 +73,7 @@ fn make(binary: &Path, into: &Path, compression: &str) -> Result<PathBuf> {
     fs::create_dir_all(tree.join("usr/bin"))?;
     let program = tree.join("usr/bin/cairn");
     capture(Command::new("strip").arg("--strip-debug").arg("-o").arg(&program).arg(binary))?;
+    std::os::unix::fs::symlink("cairn", tree.join("usr/bin/kubectl-cairn"))?;
     for (shell, place) in COMPLETIONS {
         write(place, capture(Command::new(&program).args(["completion", shell]))?.as_bytes(), 0o644)?;
     }

@@ -47,6 +47,8 @@ pub(crate) use snapshot::{SnapshotVerb, run as snapshot};
 pub(crate) use status::local::explain as explain_outage;
 pub(crate) use status::{HealthVerb, health, status};
 pub(crate) use transfer::bench::{Bench, run as bench};
+pub(crate) use transfer::files::{Output, Source, open as open_input};
+pub(crate) use transfer::frames;
 pub(crate) use trash::{TrashVerb, run as trash};
 pub(crate) use volume::{VolumeVerb, all as all_volumes, attach_daemon, find as find_volume, run as volume};
 pub(crate) use volume_group::{VolumeGroupVerb, run as volume_group};

@@ -4,7 +4,8 @@
 //! refused, unless it is only flattened or moved: that its holder does. What only reads does so from a snapshot.
 
 pub(super) mod bench;
-mod files;
+pub(super) mod files;
+pub(crate) mod frames;
 mod hold;
 mod import;
 mod in_use;
@@ -52,6 +53,9 @@ pub(crate) struct Export {
     /// Do not flush and freeze a mounted filesystem for the temporary snapshot.
     #[arg(long, conflicts_with = "snapshot")]
     no_freeze: bool,
+    /// Send the export to `kubectl cairn`, which writes the file.
+    #[arg(long, hide = true)]
+    framed: bool,
 }
 
 /// What `diff` is told.
@@ -249,7 +253,7 @@ pub(crate) async fn export(options: &Export, target: &Target) -> Outcome {
     let cluster = Cluster::new(target.connect()?.0);
     let volume = find(&cluster.client, &options.volume).await?;
     let from = cluster.snapshot(&volume, options.from.as_deref()).await?;
-    let mut out = Output::create(&options.file).await?;
+    let mut out = if options.framed { Output::framed() } else { Output::create(&options.file).await? };
     let mut temporary = None;
     let written = async {
         let name = match &options.snapshot {

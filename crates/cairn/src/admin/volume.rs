@@ -375,7 +375,7 @@ async fn take_on_size(target: &Target, volume: &meta::Volume) -> Outcome {
 }
 
 pub(crate) async fn attach_daemon(target: &Target) -> Result<AttachDaemonClient<Channel>, Failure> {
-    let socket = target.dir.join("run/attach.sock");
+    let socket = std::env::var_os("CAIRN_ATTACH_SOCKET").map_or_else(|| target.dir.join("run/attach.sock"), Into::into);
     AttachDaemonClient::connect(format!("unix://{}", socket.display())).await.map_err(|error| {
         let message = format!("the attach daemon does not answer on {}: {error}", socket.display());
         Failure::new(Code::Unreachable, message)

@@ -11,18 +11,20 @@ use tokio::fs::{File, OpenOptions};
 use tokio::io::{AsyncRead, AsyncSeekExt as _, AsyncWriteExt as _, Stdout};
 use tokio_util::io::StreamReader;
 
+use super::frames;
 use crate::failure::{Code, Failure};
 
 /// Zeros written to a pipe at once.
-const ZEROS: &[u8] = &[0; 1 << 20];
+pub(super) const ZEROS: &[u8] = &[0; 1 << 20];
 
 enum Place {
     File { file: File, name: PathBuf, part: PathBuf },
     Pipe(Stdout),
+    Framed(Stdout),
 }
 
 /// Where an export goes.
-pub(super) struct Output {
+pub(crate) struct Output {
     place: Place,
     at: u64,
     /// Zeros that are still a hole.
@@ -33,7 +35,7 @@ pub(super) struct Output {
 
 impl Output {
     /// Of a file beside which it is written until it is whole, or `-`.
-    pub(super) async fn create(name: &str) -> Result<Self, Failure> {
+    pub(crate) async fn create(name: &str) -> Result<Self, Failure> {
         let place = if name == "-" {
             Place::Pipe(tokio::io::stdout())
         } else {
@@ -49,10 +51,20 @@ impl Output {
         Ok(Self { place, at: 0, hole: 0, bytes: 0 })
     }
 
+    /// Standard output, read by `kubectl cairn`.
+    pub(super) fn framed() -> Self {
+        Self { place: Place::Framed(tokio::io::stdout()), at: 0, hole: 0, bytes: 0 }
+    }
+
     /// Everything is durable under its name; or nothing is left of it. Gives how many bytes were written.
-    pub(super) async fn end(mut self, whole: bool) -> Result<u64, Failure> {
+    pub(crate) async fn end(mut self, whole: bool) -> Result<u64, Failure> {
         match &mut self.place {
-            Place::Pipe(out) => out.flush().await.map_err(Failure::while_("cannot write to standard output"))?,
+            Place::Framed(out) if whole => {
+                frames::write_end(out).await.map_err(Failure::while_("cannot send the export"))?
+            }
+            Place::Pipe(out) | Place::Framed(out) => {
+                out.flush().await.map_err(Failure::while_("cannot write to standard output"))?
+            }
             Place::File { file, name, part } => {
                 let saved = async {
                     file.flush().await?;
@@ -77,6 +89,7 @@ impl Sink for Output {
     async fn write(&mut self, data: Bytes) -> std::io::Result<()> {
         match &mut self.place {
             Place::Pipe(out) => out.write_all(&data).await?,
+            Place::Framed(out) => frames::write_data(out, &data).await?,
             Place::File { file, .. } => {
                 if self.hole > 0 {
                     self.at += std::mem::take(&mut self.hole);
@@ -91,6 +104,9 @@ impl Sink for Output {
     }
 
     async fn zeros(&mut self, len: u64) -> std::io::Result<()> {
+        if let Place::Framed(out) = &mut self.place {
+            return frames::write_zeros(out, len).await;
+        }
         let Place::Pipe(out) = &mut self.place else {
             self.hole += len;
             return Ok(());
@@ -109,18 +125,30 @@ impl Sink for Output {
 pub(super) type Input = Box<dyn AsyncRead + Unpin + Send>;
 
 /// The input of an import.
-pub(super) struct Source {
+pub(crate) struct Source {
     pub(super) input: Input,
     /// The length of a file or a block device; `None` for a pipe.
     pub(super) len: Option<u64>,
+    /// The end of a file. Zeros for a pipe or a shorter file.
+    pub(super) tail: [u8; TRAILER_LEN],
+}
+
+impl Source {
     /// What the end of a file reveals about its format.
-    pub(super) trailer: Option<Trailer>,
+    pub(super) fn trailer(&self) -> Option<Trailer> {
+        Trailer::of(&self.tail, self.len?.checked_sub(TRAILER_LEN as u64)?)
+    }
+}
+
+/// Standard input, written by `kubectl cairn`.
+pub(super) async fn open_framed() -> Result<Source, Failure> {
+    frames::receive_import(read_ahead(std::io::stdin())).await.map_err(Failure::while_("cannot read the input"))
 }
 
 /// Opens a file, or standard input for `-`.
-pub(super) fn open(name: &str) -> Result<Source, Failure> {
+pub(crate) fn open(name: &str) -> Result<Source, Failure> {
     if name == "-" {
-        return Ok(Source { input: read_ahead(std::io::stdin()), len: None, trailer: None });
+        return Ok(Source { input: read_ahead(std::io::stdin()), len: None, tail: [0; TRAILER_LEN] });
     }
     let cannot = || Failure::while_::<std::io::Error>(format!("cannot read {name}"));
     let mut file = std::fs::File::open(name).map_err(cannot())?;
@@ -132,13 +160,11 @@ pub(super) fn open(name: &str) -> Result<Source, Failure> {
     if len.is_some() {
         file.rewind().map_err(cannot())?;
     }
-    let mut trailer = None;
+    let mut tail = [0; TRAILER_LEN];
     if let Some(offset) = len.and_then(|len| len.checked_sub(TRAILER_LEN as u64)) {
-        let mut last = [0; TRAILER_LEN];
-        file.read_exact_at(&mut last, offset).map_err(cannot())?;
-        trailer = Trailer::of(&last, offset);
+        file.read_exact_at(&mut tail, offset).map_err(cannot())?;
     }
-    Ok(Source { input: read_ahead(file), len, trailer })
+    Ok(Source { input: read_ahead(file), len, tail })
 }
 
 /// Reads on a detached thread, at most 4 MiB ahead. Tokio's own file I/O would keep an interrupted command from exiting

@@ -52,6 +52,9 @@ pub(crate) struct Import {
     /// The logical sector size. By default it is what the imported partition table or filesystem needs, or else 4096.
     #[arg(long, value_name = "512|4096", value_parser = sector_size)]
     sector_size: Option<u32>,
+    /// Receive the input from `kubectl cairn`, which reads the file.
+    #[arg(long, hide = true)]
+    framed: bool,
 }
 
 /// One run of the command.
@@ -64,8 +67,9 @@ struct Job<'a> {
 
 pub(crate) async fn import(options: &Import, target: &Target) -> Outcome {
     let cluster = Cluster::new(target.connect()?.0);
-    let Source { mut input, len, trailer } = files::open(&options.file)?;
-    let job = Job { cluster, options, is_file: len.is_some() };
+    let source = if options.framed { files::open_framed().await? } else { files::open(&options.file)? };
+    let (trailer, Source { mut input, len, .. }) = (source.trailer(), source);
+    let job = Job { cluster, options, is_file: len.is_some() && !options.framed };
     let start = match trailer {
         _ if options.raw => Ok(Start { content: Content::Raw, bytes: Bytes::new() }),
         Some(Trailer::Container(container)) => Err(TransferError::Container(container)),

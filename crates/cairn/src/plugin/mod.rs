@@ -1,0 +1,122 @@
+//! `kubectl cairn`: this binary under the name `kubectl-cairn` runs the admin commands on a cluster that the chart installed.
+
+mod exec;
+mod kubectl;
+mod route;
+
+use std::fs::File;
+use std::io::Write;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+
+use clap::error::ErrorKind;
+use clap::{Args, Command, CommandFactory, FromArgMatches};
+use rustix::fs::{MemfdFlags, memfd_create};
+
+pub(crate) use self::exec::stop_with_plugin;
+use self::route::{Options, Place, Route};
+use crate::Cli;
+use crate::failure::{Code, Failure, Outcome};
+
+/// kubectl looks for a program of this name on the PATH.
+const NAME: &str = "kubectl-cairn";
+
+const OPTIONS_HELP: &str = "\
+Cluster options:
+  -n, --namespace <NAME>   Cairn's namespace; by default it is searched for
+      --context <NAME>     The kubeconfig's context
+      --kubeconfig <FILE>  By default that of kubectl
+      --node <NAME>        Run on this node: for `disk`, and for volumes that are attached there";
+
+/// Flags of `cairn kubectl-plugin`.
+#[derive(Args)]
+pub(crate) struct Install {
+    /// A directory on the PATH.
+    #[arg(long, value_name = "DIR", default_value = "/usr/local/bin")]
+    into: PathBuf,
+}
+
+/// Links this binary into a directory under the plugin's name.
+pub(crate) fn install(options: &Install) -> Outcome {
+    let binary = std::env::current_exe().map_err(Failure::while_("cannot find this binary"))?;
+    let link = options.into.join(NAME);
+    if std::fs::canonicalize(&link).ok().as_ref() != Some(&binary) {
+        std::os::unix::fs::symlink(&binary, &link).map_err(|error| {
+            let message = format!("cannot create {}: {error}; remove it, or choose another --into", link.display());
+            Failure::new(Code::Failed, message)
+        })?;
+    }
+    println!("{} is installed; try `kubectl cairn status`", link.display());
+    Ok(())
+}
+
+/// Whether this process was started as the plugin.
+pub(crate) fn is_invoked() -> bool {
+    std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with(NAME))
+}
+
+/// Parses arguments without the program's name.
+fn command() -> Command {
+    let cli = Cli::command().no_binary_name(true).bin_name("kubectl cairn").after_help(OPTIONS_HELP);
+    cli.mut_subcommands(|command| {
+        let is_hidden = !route::is_offered(command.get_name());
+        command.hide(is_hidden)
+    })
+}
+
+/// The exit code.
+pub(crate) fn run() -> Result<u8, Failure> {
+    let usage = |message: String| command().error(ErrorKind::InvalidValue, message);
+    let args = std::env::args_os().skip(1).map(|arg| arg.into_string().map_err(|arg| format!("{arg:?} is not UTF-8")));
+    let split = args.collect::<Result<Vec<_>, _>>().and_then(route::split);
+    let (options, args) = split.unwrap_or_else(|message| usage(message).exit());
+    let route = route::route(&command().get_matches_from(&args), options.node.as_deref());
+    let route = route.unwrap_or_else(|message| usage(message).exit());
+    let runtime = crate::roles::runtime(1)?;
+    let code = runtime.block_on(async {
+        match route {
+            Route::Exec(place, transfer) => {
+                exec::run(&options, &kubectl::find(&options, &place).await?[0], args, transfer).await
+            }
+            Route::Offline => run_here(args).await,
+            Route::Forwarded => crate::until_signal(forwarded(&options, args)).await,
+            Route::Explain => {
+                let kubeconfig = current_kubeconfig(&options).await?;
+                let flag = format!("--kubeconfig=/proc/self/fd/{}", kubeconfig.as_raw_fd());
+                crate::until_signal(forwarded(&options, route::with_flags(args, [flag]))).await
+            }
+        }
+    });
+    runtime.shutdown_background();
+    code
+}
+
+async fn run_here(args: Vec<String>) -> Result<u8, Failure> {
+    let cli = Cli::from_arg_matches(&command().get_matches_from(args)).unwrap_or_else(|error| error.exit());
+    sigpipe::reset();
+    crate::command(cli.verb).await.map(|()| 0)
+}
+
+async fn forwarded(options: &Options, args: Vec<String>) -> Result<u8, Failure> {
+    let members = kubectl::find(options, &Place::Meta).await?;
+    let mut forwards = futures::future::join_all(members.iter().map(|member| kubectl::forward(options, member))).await;
+    let addresses: Vec<&str> = forwards.iter().flatten().map(|(_, address)| address.as_str()).collect();
+    if addresses.is_empty() {
+        return forwards.remove(0).map(|_| 0);
+    }
+    // A cluster of this machine in the default directory is another one.
+    run_here(route::with_flags(args, [format!("--meta={}", addresses.join(",")), "--dir=/nonexistent".to_owned()]))
+        .await
+}
+
+/// The chosen context as one self-contained kubeconfig. It has credentials, so it stays in memory.
+async fn current_kubeconfig(options: &Options) -> Result<File, Failure> {
+    let mut view = kubectl::command(options);
+    view.args(["config", "view", "--minify", "--flatten"]);
+    let text = kubectl::capture(&mut view, "cannot read the kubeconfig; check --kubeconfig and --context").await?;
+    let keep = || -> std::io::Result<File> {
+        let mut file = File::from(memfd_create("kubeconfig", MemfdFlags::CLOEXEC)?);
+        file.write_all(&text).map(|()| file)
+    };
+    keep().map_err(Failure::while_("cannot keep the kubeconfig in memory"))
+}

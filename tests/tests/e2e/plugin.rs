@@ -1,0 +1,81 @@
+//! `kubectl cairn` with a stand-in for kubectl, whose only pod is a directory of this machine. The scenario `platform` of
+//! `cargo xtask kubernetes` uses the real one.
+
+use std::io::Write;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result};
+use cairn_tests::{Cluster, UpOptions, binary, capture, noise, output, until};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
+/// `CUT_IN` and `CUT_OUT` break the connection after that many bytes.
+const KUBECTL: &str = r#"#!/bin/bash
+case $1 in
+get) echo "$PODS" ;;
+port-forward) echo "Forwarding from $MEMBER -> 7400"; exec sleep 600 ;;
+exec)
+    while [ "$1" != -- ]; do shift; done; shift
+    cd pod; export CAIRN_META=$MEMBER
+    if [ -n "$CUT_IN" ]; then head -c "$CUT_IN" | "$@"
+    elif [ -n "$CUT_OUT" ]; then "$@" | { head -c "$CUT_OUT"; cat > /dev/null; }
+    else "$@"; fi
+    code=$?
+    [ $code = 0 ] || echo "command terminated with exit code $code" >&2
+    exit $code ;;
+esac
+"#;
+
+#[test]
+fn the_plugin_passes_on_exit_codes_local_files_and_interruptions() -> Result<()> {
+    let options = UpOptions { storage_only: true, members: Some(1), osds: Some(1), ..UpOptions::default() };
+    let (mut cluster, folder) = (Cluster::up(options)?, tempfile::tempdir()?);
+    let file = |name: &str| folder.path().join(name);
+    std::fs::create_dir(file("pod"))?;
+    std::fs::write(file("kubectl"), KUBECTL)?;
+    std::fs::set_permissions(file("kubectl"), std::fs::Permissions::from_mode(0o755))?;
+    symlink(binary()?, file("cairn"))?;
+    capture(Command::new(binary()?).args(["kubectl-plugin", "--into"]).arg(folder.path()))?;
+    let members = cluster.cairn_json(&["meta", "ls"])?;
+    let member = members[0]["address"].as_str().context("no member")?;
+    let pods = json!({"items": [{
+        "metadata": {"namespace": "cairn", "name": "cairn-meta-0"},
+        "spec": {"containers": [{"name": "meta"}]},
+        "status": {"containerStatuses": [{"name": "meta", "state": {"running": {}}}]},
+    }]});
+    let plugin = |line: &str| {
+        let mut command = Command::new(file("kubectl-cairn"));
+        command.args(line.split(' ')).current_dir(folder.path()).env_clear();
+        command.env("PATH", format!("{}:/usr/bin:/bin", folder.path().display()));
+        command.env("MEMBER", member).env("PODS", pods.to_string());
+        command
+    };
+    let code = |command: &mut Command| anyhow::Ok(output(command)?.status.code());
+    let volumes = || anyhow::Ok(cluster.cairn_json(&["volume", "ls"])?.as_array().map(Vec::len));
+
+    let missing = output(&mut plugin("volume info none -n cairn"))?;
+    assert_eq!((missing.status.code(), String::from_utf8(missing.stderr)?.lines().count()), (Some(4), 1));
+    assert_eq!(code(&mut plugin("reset --yes"))?, Some(2));
+    assert_eq!(code(plugin("status").env("PODS", r#"{"items": []}"#))?, Some(3));
+
+    noise(&file("in"), 1, 7)?;
+    std::fs::File::options().write(true).open(file("in"))?.set_len(8 << 20)?;
+    assert_eq!(code(plugin("volume import in v").env("CUT_IN", "500000"))?, Some(1));
+    assert_eq!(volumes()?, Some(0), "a truncated import leaves no volume");
+    capture(&mut plugin("volume import in v"))?;
+    assert_eq!(code(plugin("volume export v out").env("CUT_OUT", "500000"))?, Some(3));
+    assert!(!file("out").exists() && !file("out.part").exists());
+    assert!(capture(&mut plugin("volume export v out"))?.starts_with("volume v exported to out: 1 MiB of 8 MiB"));
+    assert!(std::fs::read(file("out"))? == std::fs::read(file("in"))?);
+    capture(&mut plugin("meta backup backup"))?;
+    assert!(file("backup").exists() && std::fs::read_dir(file("pod"))?.count() == 0);
+
+    let mut import = plugin("volume import - stalled --size 8Mi --raw").stdin(Stdio::piped()).spawn()?;
+    let mut input = import.stdin.take().context("no pipe")?;
+    input.write_all(&[1; 4096])?;
+    until("the import to begin", 60, || Ok((volumes()? == Some(2)).then_some(())))?;
+    kill_process(Pid::from_child(&import), Signal::INT)?;
+    assert_eq!((import.wait()?.code(), volumes()?), (Some(1), Some(1)));
+    cluster.reset()
+}
