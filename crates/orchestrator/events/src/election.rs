@@ -1,4 +1,4 @@
-//! Of several processes that do the same work one leads: whoever holds a Lease in `kube-system`.
+//! Of several processes that do the same work one leads: the holder of a Lease.
 //!
 //! A leader that cannot renew gives up before anybody else may take over. That spares the cluster double work; it is no fence.
 //! What a paused leader still sends is stopped, where it matters, by the revisions that its writes name.
@@ -23,14 +23,13 @@ const BEAT: Duration = Duration::from_secs(2);
 
 /// Somebody else may lead by now.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "the Lease kube-system/{0} could not be renewed, so another may lead now; started again, this process stands by"
-)]
+#[error("the Lease {0} could not be renewed, so another may lead now; started again, this process stands by")]
 pub struct Deposed(String);
 
 /// One candidate.
 pub struct Election {
     leases: Api<Lease>,
+    namespace: String,
     name: String,
     candidate: String,
     heartbeat: Heartbeat,
@@ -39,12 +38,19 @@ pub struct Election {
 }
 
 impl Election {
-    /// For the Lease of this name. No two living processes are the same `candidate`; a successor of that name leads on at once.
+    /// For the Lease of this name in `kube-system`. No two living processes are the same `candidate`; a successor of that name
+    /// leads on at once.
     #[must_use]
     pub fn new(client: Client, name: &str, candidate: &str) -> Self {
-        let leases = Api::namespaced(client, "kube-system");
+        Self::in_namespace(client, "kube-system", name, candidate)
+    }
+
+    /// Like [`Self::new`], for a Lease in another namespace.
+    #[must_use]
+    pub fn in_namespace(client: Client, namespace: &str, name: &str, candidate: &str) -> Self {
         Self {
-            leases,
+            leases: Api::namespaced(client, namespace),
+            namespace: namespace.to_owned(),
             name: name.to_owned(),
             candidate: candidate.to_owned(),
             heartbeat: Heartbeat::default(),
@@ -72,7 +78,7 @@ impl Election {
                 done = &mut work => return Ok(done),
             }
         }
-        Err(Deposed(self.name.clone()))
+        Err(Deposed(format!("{}/{}", self.namespace, self.name)))
     }
 
     /// Lets another take over without waiting for the term to end, if that can be said in a moment.
