@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 mod addons;
+mod authority;
 mod call;
 mod capability;
 mod capacity;
@@ -17,6 +18,7 @@ mod error;
 mod fields;
 mod filesystem;
 mod handles;
+mod health;
 mod identity;
 mod node;
 mod parameters;

@@ -1,5 +1,6 @@
 //! Starting and stopping the driver.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use cairn_meta_client::{MetaClient, MetaError};
@@ -14,17 +15,22 @@ use cairn_proto::csi_addons::reclaimspace::reclaim_space_controller_server::Recl
 use cairn_proto::csi_addons::reclaimspace::reclaim_space_node_server::ReclaimSpaceNodeServer;
 use cairn_proto::csi_addons::volumegroup::controller_server::ControllerServer as VolumeGroupServer;
 use cairn_proto::registration::registration_server::RegistrationServer;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, UnixStream};
 use tokio::task::JoinSet;
+use tokio_stream::StreamExt;
 use tokio_stream::wrappers::UnixListenerStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
-use tonic::transport::server::Router;
+use tonic::transport::server::{Connected, Router};
 
 use crate::addons::AddonsService;
+use crate::authority::with_valid_authority;
 use crate::controller::{ControllerService, FenceService, GroupService};
+use crate::health::Health;
 use crate::identity::IdentityService;
 use crate::node::NodeService;
-use crate::registration::{self, RegistrationService};
+use crate::registration::Registration;
 use crate::snapshot_metadata::SnapshotMetadataService;
 use crate::socket::listen_private;
 
@@ -58,6 +64,8 @@ pub struct Config {
     pub attach: PathBuf,
     /// The plugin registry of the agent or kubelet; without one the driver announces itself to nobody.
     pub registration_dir: Option<PathBuf>,
+    /// Where `/healthz` and `/readyz` are served over HTTP, if anywhere.
+    pub health: Option<SocketAddr>,
     /// Which halves.
     pub mode: Mode,
     /// How often the node half trims each mounted filesystem; zero turns it off.
@@ -76,6 +84,14 @@ pub enum Error {
         /// The socket.
         path: PathBuf,
         /// What the machine said.
+        source: std::io::Error,
+    },
+    /// The port for health probes could not be opened.
+    #[error("cannot listen for health probes on {address}: {source}; choose another address with --health")]
+    Health {
+        /// As configured.
+        address: SocketAddr,
+        /// The cause.
         source: std::io::Error,
     },
     /// A socket stopped serving.
@@ -99,28 +115,47 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     if let Some(controller) = controller {
         background.spawn(controller.flatten_in_background(stop.clone()));
     }
-    if let Some(node) = node {
+    if let Some(node) = node.clone() {
         background.spawn(node.trim_in_background(config.trim_interval, stop.clone()));
     }
-    let served = serve_sockets(config, router, shutdown).await;
+    let served = serve_sockets(config, router, node, shutdown).await;
     stop.cancel();
     background.join_all().await;
     served
 }
 
-async fn serve_sockets(config: Config, services: Router, shutdown: CancellationToken) -> Result<(), Error> {
+async fn serve_sockets(
+    config: Config,
+    services: Router,
+    node: Option<NodeService>,
+    shutdown: CancellationToken,
+) -> Result<(), Error> {
     let endpoint = path_of(&config.endpoint);
-    let driver = serve(endpoint.clone(), services, shutdown.clone());
-    let announced = match config.registration_dir.filter(|_| config.mode != Mode::Controller) {
-        None => return driver?.await,
-        Some(directory) => registration::socket_in(&directory),
-    };
-    // Announced once the driver listens: whoever sees the announcement may call it.
-    let driver = driver?;
-    let router = Server::builder().add_service(RegistrationServer::new(RegistrationService { endpoint }));
-    let registration = serve(announced, router, shutdown.clone())?;
+    let registry = config.registration_dir.filter(|_| node.is_some());
+    let registration = registry.map(|registry| Registration::new(endpoint.clone(), &registry));
+    // Dropping the set ends the task.
+    let mut probes = JoinSet::new();
+    if let Some(address) = config.health {
+        let listener = TcpListener::bind(address).await.map_err(|source| Error::Health { address, source })?;
+        probes.spawn(Health { endpoint: endpoint.clone(), registration: registration.clone() }.serve(listener));
+    }
+    let driver = serve(endpoint, services, std::convert::identity, shutdown.clone())?;
+    let Some((registration, node)) = registration.zip(node) else { return driver.await };
+    let registration = register(registration, node, shutdown.clone());
     let (driver, registration) = tokio::join!(ends_both(driver, &shutdown), ends_both(registration, &shutdown));
     driver.and(registration)
+}
+
+/// Serves the registration socket, but only once NodeGetInfo can be answered: after a failed registration the kubelet
+/// backs off for up to two minutes.
+async fn register(registration: Registration, node: NodeService, shutdown: CancellationToken) -> Result<(), Error> {
+    if shutdown.run_until_cancelled(node.wait_for_attach()).await.is_none() {
+        return Ok(());
+    }
+    let router = Server::builder().add_service(RegistrationServer::new(registration.clone()));
+    let serving = serve(registration.socket().to_owned(), router, with_valid_authority, shutdown)?;
+    registration.mark_offered();
+    serving.await
 }
 
 /// The gRPC services, and the halves that this process runs.
@@ -154,16 +189,18 @@ fn services(config: &Config) -> Result<(Router, Option<ControllerService>, Optio
 }
 
 /// Listens at once; the future serves until told to stop and removes the socket.
-fn serve(
+fn serve<S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static>(
     path: PathBuf,
     router: Router,
+    wrap: fn(UnixStream) -> S,
     shutdown: CancellationToken,
 ) -> Result<impl Future<Output = Result<(), Error>>, Error> {
     let listener = listen_private(&path).map_err(|source| Error::Listen { path: path.clone(), source })?;
     tracing::info!(socket = %path.display(), "listening");
     Ok(async move {
         let stop = shutdown.clone().cancelled_owned();
-        let serving = router.serve_with_incoming_shutdown(UnixListenerStream::new(listener), stop);
+        let connections = UnixListenerStream::new(listener).map(move |accepted| accepted.map(wrap));
+        let serving = router.serve_with_incoming_shutdown(connections, stop);
         let served = tokio::select! {
             served = serving => served.map_err(|source| Error::Serve { path: path.clone(), source }),
             () = async { shutdown.cancelled().await; tokio::time::sleep(STOP_PATIENCE).await } => Ok(()),

@@ -1,11 +1,22 @@
-//! A unix socket that nobody but its owner can ever have dialled.
+//! Unix sockets: a listener that only its owner can connect to, and gRPC channels.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use hyper_util::rt::TokioIo;
 use rustix::fs::{Mode, chmod};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, listen, socket_with};
-use tokio::net::UnixListener;
+use tokio::net::{UnixListener, UnixStream};
+use tonic::transport::{Channel, Endpoint, Uri};
+
+/// Connects at the first call, and again after the connection was lost.
+pub(crate) fn lazy_channel(path: PathBuf) -> Channel {
+    let connect = tower::service_fn(move |_: Uri| {
+        let path = path.clone();
+        async move { UnixStream::connect(path).await.map(TokioIo::new) }
+    });
+    Endpoint::from_static("http://socket.invalid").connect_with_connector_lazy(connect)
+}
 
 /// Listens with mode 0600, set between binding and listening. A socket file that a dead process left is replaced,
 /// missing directories are made.

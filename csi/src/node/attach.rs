@@ -9,17 +9,22 @@ use cairn_proto::attach::{
 };
 use cairn_types::VolumeId;
 use cairn_types::volume::AttachMode;
-use hyper_util::rt::TokioIo;
-use tonic::transport::{Channel, Endpoint, Uri};
+use tokio::time::Instant;
+use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::NodeError;
+use crate::socket::lazy_channel;
 
 /// An export waits until every earlier holder is fenced off.
 const EXPORT_PATIENCE: Duration = Duration::from_secs(90);
 /// An unexport flushes first.
 const UNEXPORT_PATIENCE: Duration = Duration::from_secs(60);
 const PATIENCE: Duration = Duration::from_secs(20);
+/// Between attempts to reach a daemon that is starting.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Between warnings that it is still awaited.
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Dials when it is first asked, and again after the daemon was restarted.
 #[derive(Clone)]
@@ -30,12 +35,7 @@ pub(super) struct Attach {
 
 impl Attach {
     pub(super) fn new(socket: PathBuf) -> Self {
-        let path = socket.clone();
-        let connect = tower::service_fn(move |_: Uri| {
-            let path = path.clone();
-            async move { tokio::net::UnixStream::connect(path).await.map(TokioIo::new) }
-        });
-        let channel = Endpoint::from_static("http://attach.invalid").connect_with_connector_lazy(connect);
+        let channel = lazy_channel(socket.clone());
         Self { socket, client: AttachDaemonClient::new(channel) }
     }
 
@@ -48,6 +48,18 @@ impl Attach {
     pub(super) async fn info(&self) -> Result<InfoReply, NodeError> {
         let mut client = self.client.clone();
         self.finish(client.info(within(InfoRequest {}, PATIENCE))).await
+    }
+
+    /// Returns once the daemon answers.
+    pub(super) async fn wait_until_up(&self) {
+        let mut warn_at = Instant::now() + WARN_INTERVAL / 10;
+        while let Err(error) = self.info().await {
+            if Instant::now() >= warn_at {
+                tracing::warn!(%error, "waiting for the attach daemon");
+                warn_at = Instant::now() + WARN_INTERVAL;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
     }
 
     /// The volume as a block device of this node.

@@ -81,6 +81,11 @@ impl NodeService {
         Calls { attach, turns, records, growth_failures, request_id: request_id.to_owned(), meta, handles }
     }
 
+    /// Returns once NodeGetInfo can be answered.
+    pub(crate) async fn wait_for_attach(&self) {
+        self.attach.wait_until_up().await;
+    }
+
     /// As a network fence knows this node.
     pub(crate) async fn as_fence_client(&self) -> Result<GetFenceClientsResponse, NodeError> {
         let alone = |address: String| {
@@ -164,7 +169,14 @@ impl Node for NodeService {
     }
 
     /// Fails while nobody knows where the node stands: what is answered becomes labels, which are not taken back.
-    async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> Result<Response<NodeGetInfoResponse>, Status> {
+    async fn node_get_info(
+        &self,
+        request: Request<NodeGetInfoRequest>,
+    ) -> Result<Response<NodeGetInfoResponse>, Status> {
+        // The stock registrar exits if this call fails, so wait for as long as still leaves time to report the cause.
+        if let Some(timeout) = call::timeout(&request) {
+            let _ = tokio::time::timeout(timeout / 4 * 3, self.wait_for_attach()).await;
+        }
         let InfoReply { zone, rack, host, .. } = self.attach.info().await.map_err(CsiError::from)?;
         Ok(Response::new(NodeGetInfoResponse {
             node_id: self.node.clone(),

@@ -6,6 +6,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
+use rustix::io::Errno;
+
 use super::{NodeError, mounts, tool};
 
 /// The sysfs directory of a block device node.
@@ -41,12 +44,30 @@ pub(super) fn view_at(node: &Path) -> Option<PathBuf> {
 pub(super) fn create(device: &Path) -> Result<PathBuf, NodeError> {
     let sector_size = std::fs::File::open(device).and_then(|file| Ok(rustix::fs::ioctl_blksszget(file)?));
     let sector_size = sector_size.map_err(NodeError::system("reading the sector size", device))?;
+    create_missing_node()?;
     let mut losetup = Command::new("losetup");
     // Direct I/O keeps the base device's page cache out of the way.
     losetup.args(["--find", "--show", "--read-only", "--direct-io=on", "--sector-size", &sector_size.to_string()]);
     let output = tool::run(losetup.arg(device))?;
     let view = output.lines().find(|line| line.starts_with("/dev/")).ok_or(NodeError::NoLoopDevice)?;
     Ok(view.into())
+}
+
+/// Creates the node of the next free loop device where `/dev` is not a devtmpfs, as in kind: the kernel adds none there.
+fn create_missing_node() -> Result<(), NodeError> {
+    let output = tool::run(Command::new("losetup").arg("--find"))?;
+    let name = output.split_whitespace().find_map(|word| word.strip_prefix("/dev/")).ok_or(NodeError::NoLoopDevice)?;
+    let node = Path::new("/dev").join(name);
+    if node.exists() {
+        return Ok(());
+    }
+    let numbers = attribute(&Path::new("/sys/block").join(name), "dev").unwrap_or_default();
+    let numbers = numbers.split_once(':').and_then(|(major, minor)| Some((major.parse().ok()?, minor.parse().ok()?)));
+    let (major, minor) = numbers.ok_or(NodeError::NoLoopDevice)?;
+    match mknodat(CWD, &node, FileType::BlockDevice, Mode::RUSR | Mode::WUSR, makedev(major, minor)) {
+        Ok(()) | Err(Errno::EXIST) => Ok(()),
+        Err(error) => Err(NodeError::system("creating the device node", &node)(error)),
+    }
 }
 
 fn views_of(device: &Path) -> Vec<PathBuf> {

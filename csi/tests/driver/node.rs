@@ -3,6 +3,7 @@
 
 mod handles;
 mod mounting;
+mod registration;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -13,7 +14,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::support::{Driver, block, dial, filesystem, mount};
+use crate::support::{Driver, block, filesystem, mount};
 use cairn_csi::Mode;
 use cairn_proto::attach::attach_daemon_server::{AttachDaemon, AttachDaemonServer};
 use cairn_proto::attach::{
@@ -135,6 +136,14 @@ struct Machine {
     driver: Driver,
 }
 
+fn start_attach(dir: &Path) -> Files {
+    let files = Files { dir: dir.to_owned(), ..Files::default() };
+    let listener = tokio::net::UnixListener::bind(dir.join("attach.sock")).unwrap();
+    let server = tonic::transport::Server::builder().add_service(AttachDaemonServer::new(files.clone()));
+    tokio::spawn(server.serve_with_incoming(tokio_stream::wrappers::UnixListenerStream::new(listener)));
+    files
+}
+
 impl Machine {
     async fn start() -> Self {
         Self::start_with(Vec::new()).await
@@ -143,10 +152,7 @@ impl Machine {
     /// With the addresses of the metadata members.
     async fn start_with(meta: Vec<String>) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let files = Files { dir: dir.path().to_owned(), ..Files::default() };
-        let listener = tokio::net::UnixListener::bind(dir.path().join("attach.sock")).unwrap();
-        let server = tonic::transport::Server::builder().add_service(AttachDaemonServer::new(files.clone()));
-        tokio::spawn(server.serve_with_incoming(tokio_stream::wrappers::UnixListenerStream::new(listener)));
+        let files = start_attach(dir.path());
         let driver = Driver::start(dir.path(), Mode::Node, meta).await;
         Self { dir, files, driver }
     }
@@ -696,10 +702,4 @@ async fn bad_calls_get_the_code_and_the_words_for_it() {
     let place = [("zone", "north"), ("rack", "default"), ("host", "node-1")]
         .map(|(level, name)| (format!("topology.cairn.dev/{level}"), name.to_owned()));
     assert_eq!(info.accessible_topology.unwrap().segments, place.into());
-
-    let announced = dial(lonely.path().join("plugins_registry/csi.cairn.dev-reg.sock")).await;
-    let mut registration = cairn_proto::registration::registration_client::RegistrationClient::new(announced);
-    let about = registration.get_info(cairn_proto::registration::InfoRequest {}).await.unwrap().into_inner();
-    assert_eq!((about.r#type.as_str(), about.name.as_str()), ("CSIPlugin", "csi.cairn.dev"));
-    assert_eq!(about.endpoint, lonely.path().join("csi/csi.sock").display().to_string());
 }

@@ -1,5 +1,6 @@
 //! What the tests stand on: the driver on its socket, dialled as a sidecar or an agent dials it.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -20,12 +21,22 @@ pub(crate) struct Driver {
 
 impl Driver {
     pub(crate) async fn start(dir: &Path, mode: Mode, meta: Vec<String>) -> Self {
+        Self::start_with_health(dir, mode, meta, None).await
+    }
+
+    pub(crate) async fn start_with_health(
+        dir: &Path,
+        mode: Mode,
+        meta: Vec<String>,
+        health: Option<SocketAddr>,
+    ) -> Self {
         let config = Config {
             endpoint: dir.join("csi/csi.sock"),
             node: "node-1".into(),
             meta,
             attach: dir.join("attach.sock"),
             registration_dir: (mode != Mode::Controller).then(|| dir.join("plugins_registry")),
+            health,
             mode,
             trim_interval: Duration::ZERO,
         };
