@@ -2,6 +2,7 @@
 //! is asked; one that does not lead asks the leader. The tasks here turn that memory into commands while this member leads.
 
 mod members;
+mod probes;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,6 +18,7 @@ use cairn_proto::meta_raft::{LeaseQuestion, LeaseTimes};
 use cairn_types::map::{Osd, SnapPhase};
 use cairn_types::{Incarnation, OsdId, SnapId};
 use tokio::sync::Notify;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
@@ -304,6 +306,7 @@ impl Leader {
         let mut tended = Tended::default();
         let mut taking = BTreeMap::new();
         let mut seen = Seen::default();
+        let mut probes = JoinSet::new();
         loop {
             self.next_look().await;
             if !self.gateway.leadership().surely {
@@ -320,6 +323,7 @@ impl Leader {
                 let Ok(newer) = self.gateway.look(Seen::of).await else { continue };
                 seen = newer;
             }
+            self.probe_unreported(&seen.up, &mut probes);
             self.report_silent(&seen.up, osd_silence, now).await;
             if let Some(payload) = tended.due(&self.gateway).await {
                 self.tell("tend placement and the trash", payload).await;

@@ -17,6 +17,9 @@ const DRIFT: Duration = Duration::from_secs(10);
 const LATELY: Duration = Duration::from_secs(3);
 /// A process that looks at the clock twice a second and finds this much gone was paused.
 const PAUSE: Duration = Duration::from_secs(1);
+/// For this long after a member begins to lead, an OSD that listens but has not reported yet is not silent. Twice the 30 s
+/// for which Kubernetes' DNS caches an answer by default.
+const DISCOVERY_GRACE: Duration = Duration::from_secs(60);
 
 /// What the map says of the OSD that reports.
 #[derive(Clone, Copy, Debug)]
@@ -41,12 +44,14 @@ pub(crate) struct Liveness {
     /// When the clock was looked at last.
     awake: Option<Instant>,
     osds: BTreeMap<u32, Known>,
+    /// When each probed OSD last accepted a connection.
+    listening: BTreeMap<u32, Instant>,
 }
 
 impl Liveness {
     /// This member begins to lead: nothing is known, and nobody is late yet.
     pub(crate) fn begin(&mut self, now: Instant) {
-        *self = Self { since: Some(now), awake: self.awake, osds: BTreeMap::new() };
+        *self = Self { since: Some(now), awake: self.awake, ..Self::default() };
     }
 
     /// Whether this process stood still since it was asked last.
@@ -104,10 +109,24 @@ impl Liveness {
         }
     }
 
+    /// Those of `osds` that may still be looking for this leader.
+    pub(crate) fn unreported(&self, osds: impl Iterator<Item = u32>, now: Instant) -> Vec<u32> {
+        match self.since {
+            Some(since) if now < since + DISCOVERY_GRACE => osds.filter(|id| !self.osds.contains_key(id)).collect(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// An OSD of [`Self::unreported`] has accepted a connection.
+    pub(crate) fn note_listening(&mut self, id: u32, now: Instant) {
+        self.listening.insert(id, now);
+    }
+
     /// Whether an OSD that should be reporting has not for this long.
     pub(crate) fn is_silent(&self, id: u32, incarnation: u64, limit: Duration, now: Instant) -> bool {
         let Some(since) = self.since else { return false };
-        let heard = self.osds.get(&id).filter(|known| known.incarnation >= incarnation).map_or(since, |k| k.heard);
+        let reported = self.osds.get(&id).filter(|known| known.incarnation >= incarnation).map(|known| known.heard);
+        let heard = reported.or_else(|| self.listening.get(&id).copied()).unwrap_or(since);
         now.saturating_duration_since(heard.max(since)) >= limit
     }
 }
@@ -183,6 +202,26 @@ mod tests {
         assert!(liveness.hear(used(16 << 20), UP, start));
         liveness.take_news(start);
         assert!(liveness.hear(used(17 << 20), UP, start + DRIFT));
+    }
+
+    #[test]
+    fn listening_replaces_a_report_only_before_the_first_one_and_for_a_limited_time() {
+        let (mut liveness, start) = (Liveness::default(), Instant::now());
+        let limit = Duration::from_secs(5);
+        liveness.begin(start);
+        assert_eq!(liveness.unreported([4, 5].into_iter(), start), [4, 5]);
+        liveness.note_listening(4, start + limit / 2);
+        assert_eq!([4, 5].map(|id| liveness.is_silent(id, 2, limit, start + limit)), [false, true]);
+        assert!(liveness.is_silent(4, 2, limit, start + limit / 2 + limit), "it stopped listening");
+
+        liveness.hear(report(7), UP, start + limit);
+        assert_eq!(liveness.unreported([4, 5].into_iter(), start + limit), [5]);
+        liveness.note_listening(4, start + limit * 2);
+        assert!(
+            liveness.is_silent(4, 2, limit, start + limit * 2),
+            "it has found the leader, and must go on reporting"
+        );
+        assert!(liveness.unreported([4, 5].into_iter(), start + DISCOVERY_GRACE).is_empty());
     }
 
     #[test]

@@ -444,7 +444,8 @@ impl Member {
         };
         let router = Server::builder()
             .max_concurrent_streams(STREAMS)
-            .http2_keepalive_interval(Some(Duration::from_secs(30)))
+            // Node recovery waits for the Announce streams of a lost node to end.
+            .http2_keepalive_interval(Some(Duration::from_secs(10)))
             .http2_keepalive_timeout(Some(Duration::from_secs(5)))
             .add_service(RaftServer::new(raft).max_decoding_message_size(MAX_FRAME_BYTES))
             .add_service(MetaServer::from_arc(Arc::clone(&meta)).max_decoding_message_size(MAX_REQUEST_BYTES))

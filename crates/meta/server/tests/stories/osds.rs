@@ -89,6 +89,36 @@ async fn a_silent_osd_is_declared_down_and_comes_back_when_it_reports() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_with_a_host_name_declares_down_only_the_osd_that_does_not_listen() {
+    let tune = |config: &mut Config| {
+        config.osd_silence = Duration::from_secs(3);
+        config.members[0].1 = config.listen.replace("127.0.0.1", "localhost");
+    };
+    let mut cluster = Cluster::start_tuned(1, tune).await;
+    cluster.leader().await;
+    // Neither reports. The first would be declared down first; the second has a port that refuses connections.
+    let listening = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let refusing = tokio::net::TcpSocket::new_v4().unwrap();
+    refusing.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let mut meta = cluster.meta(0);
+    for (n, address) in [(1, listening.local_addr().unwrap()), (2, refusing.local_addr().unwrap())] {
+        let mut request = osd(n.into(), n);
+        request.addresses = vec![format!("tcp:{address}")];
+        meta.register_osd(request).await.unwrap();
+    }
+    cluster.stop(0).await;
+    cluster.restart(0).await;
+    cluster.leader().await;
+    let mut updates = cluster.meta(0).watch_map(WatchMapRequest::default()).await.unwrap().into_inner();
+    let mut map = ClusterMap::default();
+    while map.osds.values().all(|osd| osd.up) {
+        apply_update(&mut map, next(&mut updates).await).unwrap();
+    }
+    assert_eq!(map.osds.values().map(|osd| osd.up).collect::<Vec<_>>(), [true, false]);
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_attach_waits_until_an_osd_of_every_group_knows_of_it() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
