@@ -33,10 +33,10 @@ imagePullSecrets:
 {{- range $i := until (int .Values.meta.replicas) }}{{ if $i }},{{ end }}cairn-meta-{{ $i }}.cairn-meta:7400{{ end }}
 {{- end }}
 
-{{/* The cluster, for the daemons and for whoever runs `cairn` in a pod. */}}
+{{/* Where the daemons and the CLI find the metadata service: each member, then the Service in meta-clients.yaml. */}}
 {{- define "cairn.env" -}}
 - name: CAIRN_META
-  value: {{ include "cairn.members" . | quote }}
+  value: "{{ include "cairn.members" . }},cairn-meta-clients:7400"
 {{- end }}
 
 {{/* For a pod whose daemons must know where its node stands: they find it in /place. */}}
@@ -45,7 +45,7 @@ serviceAccountName: cairn-locate
 initContainers:
   - name: locate
     {{- include "cairn.image" . | nindent 4 }}
-    args: [locate, "$(NODE_NAME)", --into=/place]
+    args: [locate, "$(NODE_NAME)", --into=/place, --wait]
     env:
       - name: NODE_NAME
         valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -78,38 +78,75 @@ resources:
 {{- if kindIs "bool" .asked }}{{ if .asked }}true{{ end }}{{ else if .root.Capabilities.APIVersions.Has .api }}true{{ end }}
 {{- end }}
 
-{{/* Flags that all sidecars of the controller half know. */}}
-{{- define "cairn.sidecar" -}}
-- --csi-address=/csi/csi.sock
+{{/* Whether an optional sidecar is on: (dict "root" $ "name" NAME), "true" or nothing. --reuse-values may lack the block. */}}
+{{- define "cairn.sidecarEnabled" -}}
+{{- if dig "sidecars" .name false .root.Values.csi }}true{{ end }}
+{{- end }}
+
+{{/*
+The controller's socket. The containers of a pod share /dev/shm. An emptyDir of any medium would make `kubectl drain`
+ask for --delete-emptydir-data.
+*/}}
+{{- define "cairn.controllerSocket" -}}
+/dev/shm/csi.sock
+{{- end }}
+
+{{/*
+Flags for each sidecar that elects a leader. A standby notices the last renewal, and later the end of the 15 s lease, up to
+2.2 retry periods late: with 2 s it leads at most 24 s after the leader was lost, with the default of 5 s after 37 s.
+*/}}
+{{- define "cairn.electedSidecar" -}}
+- --csi-address={{ include "cairn.controllerSocket" . }}
 - --leader-election
+- --leader-election-retry-period=2s
+{{- end }}
+
+{{/* Flags of the provisioner, attacher, resizer and snapshotter. */}}
+{{- define "cairn.sidecar" -}}
+{{ include "cairn.electedSidecar" . }}
 - --kube-api-qps={{ .Values.csi.kubeApiQps }}
 - --kube-api-burst={{ mul 2 .Values.csi.kubeApiQps }}
 {{- end }}
 
-{{/* The controller half itself, which every sidecar calls over a socket of the pod. It holds nothing, so there may be many. */}}
+{{/* Ports and probes of a container that runs `cairn csi --health=0.0.0.0:9808`. The stock livenessprobe listens on 9809. */}}
+{{- define "cairn.csiProbes" -}}
+ports:
+  - {name: healthz, containerPort: 9808}
+readinessProbe:
+  httpGet: {path: /readyz, port: healthz}
+  periodSeconds: 3
+  timeoutSeconds: 5
+livenessProbe:
+  httpGet: {path: /healthz, port: {{ if include "cairn.sidecarEnabled" (dict "root" . "name" "livenessProbe") }}9809{{ else }}healthz{{ end }}}
+  initialDelaySeconds: 10
+  timeoutSeconds: 5
+  failureThreshold: 5
+{{- end }}
+
+{{/* The driver's controller half, which the sidecars of its pod call. It is stateless, so any number may run. */}}
 {{- define "cairn.controller" -}}
 - name: csi
   {{- include "cairn.image" . | nindent 2 }}
-  args: [csi, --mode=controller, --endpoint=/csi/csi.sock, --meta=$(CAIRN_META), "--metrics=127.0.0.1:7490"]
+  args:
+    - csi
+    - --mode=controller
+    - --endpoint={{ include "cairn.controllerSocket" . }}
+    - --meta=$(CAIRN_META)
+    - --health=0.0.0.0:9808
+    - --metrics=127.0.0.1:7490
   env:
     {{- include "cairn.env" . | nindent 4 }}
-  ports:
-    - {name: healthz, containerPort: 9808}
-  livenessProbe:
-    httpGet: {path: /healthz, port: healthz}
-    initialDelaySeconds: 10
-    timeoutSeconds: 5
-    failureThreshold: 5
+  {{- include "cairn.csiProbes" . | nindent 2 }}
   securityContext:
     {{- include "cairn.unprivileged" . | nindent 4 }}
   resources:
     requests: {cpu: 10m, memory: 64Mi}
-  volumeMounts:
-    - {name: socket, mountPath: /csi}
+{{- if include "cairn.sidecarEnabled" (dict "root" . "name" "livenessProbe") }}
 - name: liveness-probe
   image: {{ .Values.csi.registry }}/{{ .Values.csi.images.livenessProbe }}
-  args: [--csi-address=/csi/csi.sock, --health-port=9808]
+  args: [--csi-address={{ include "cairn.controllerSocket" . }}, --health-port=9809]
   {{- include "cairn.sidecarRest" . | nindent 2 }}
+{{- end }}
 {{- end }}
 
 {{/* What is the same for every sidecar's container. */}}
@@ -118,8 +155,6 @@ securityContext:
   {{- include "cairn.unprivileged" . | nindent 2 }}
 resources:
   requests: {cpu: 10m, memory: 32Mi}
-volumeMounts:
-  - {name: socket, mountPath: /csi}
 {{- end }}
 
 {{/* The pod of a controller half: (dict "root" $ "account" NAME "part" PART). Containers follow. */}}
@@ -129,16 +164,45 @@ serviceAccountName: {{ .account }}
 priorityClassName: {{ .root.Values.priorityClasses.cluster }}
 # One user for all, because the socket is open to its owner alone.
 securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532}
+# Replace a replica on a lost node at once, not after the default 300 s: no volume moves without an attacher.
+tolerations:
+  - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 5}
+  - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 0}
+# Keep the standby on another node than the leader, also after a rollout, if another node can take it.
 topologySpreadConstraints:
   - maxSkew: 1
     topologyKey: kubernetes.io/hostname
-    whenUnsatisfiable: ScheduleAnyway
+    whenUnsatisfiable: DoNotSchedule
+    nodeTaintsPolicy: Honor
+    matchLabelKeys: [pod-template-hash]
     labelSelector:
       matchLabels:
         {{- include "cairn.selector" (dict "part" .part) | nindent 8 }}
-volumes:
-  - name: socket
-    emptyDir: {}
+{{- end }}
+
+{{/* The fields of the StorageClass that Kubernetes does not let change. See replace-classes.yaml. */}}
+{{- define "cairn.storageClassFields" -}}
+provisioner: csi.cairn.dev
+reclaimPolicy: {{ .Values.storageClass.reclaimPolicy }}
+volumeBindingMode: Immediate
+parameters:
+  pool: {{ .Values.pool.name | quote }}
+  csi.storage.k8s.io/fstype: {{ .Values.storageClass.fsType }}
+  {{- with .Values.storageClass.parameters }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- end }}
+
+{{/* The same for one entry of volumeAttributesClasses.classes. */}}
+{{- define "cairn.attributesClassFields" -}}
+driverName: csi.cairn.dev
+parameters:
+  {{- toYaml .parameters | nindent 2 }}
+{{- end }}
+
+{{/* Whether the chart has VolumeAttributesClasses: "true" or nothing. */}}
+{{- define "cairn.hasAttributesClasses" -}}
+{{- include "cairn.served" (dict "root" . "asked" .Values.volumeAttributesClasses.enabled "api" "storage.k8s.io/v1/VolumeAttributesClass") }}
 {{- end }}
 
 {{/* Rules bound to one ServiceAccount: (dict "root" $ "name" NAME "account" NAME). The rules follow. */}}

@@ -1,4 +1,4 @@
-{{- if include "cairn.served" (dict "root" $ "asked" .Values.volumeAttributesClasses.enabled "api" "storage.k8s.io/v1/VolumeAttributesClass") }}
+{{- if include "cairn.hasAttributesClasses" . }}
 {{- range .Values.volumeAttributesClasses.classes }}
 ---
 apiVersion: storage.k8s.io/v1
@@ -7,8 +7,6 @@ metadata:
   name: {{ .name }}
   labels:
     {{- include "cairn.labels" $ | nindent 4 }}
-driverName: csi.cairn.dev
-parameters:
-  {{- toYaml .parameters | nindent 2 }}
+{{ include "cairn.attributesClassFields" . }}
 {{- end }}
 {{- end }}

@@ -18,13 +18,5 @@ metadata:
     {{- include "cairn.labels" . | nindent 4 }}
   annotations:
     storageclass.kubernetes.io/is-default-class: {{ .Values.storageClass.default | quote }}
-provisioner: csi.cairn.dev
-reclaimPolicy: {{ .Values.storageClass.reclaimPolicy }}
-volumeBindingMode: Immediate
 allowVolumeExpansion: true
-parameters:
-  pool: {{ .Values.pool.name }}
-  csi.storage.k8s.io/fstype: {{ .Values.storageClass.fsType }}
-  {{- with .Values.storageClass.parameters }}
-  {{- toYaml . | nindent 2 }}
-  {{- end }}
+{{ include "cairn.storageClassFields" . }}

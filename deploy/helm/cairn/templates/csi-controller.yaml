@@ -34,6 +34,8 @@ spec:
             {{- include "cairn.sidecar" . | nindent 12 }}
             # Fencing the node that had the volume before may take as long.
             - --timeout=60s
+            # Attaching to a node that has returned is refused until its fence is lifted. The default backoff reaches 5 min.
+            - --retry-interval-max=10s
           {{- include "cairn.sidecarRest" . | nindent 10 }}
         - name: resizer
           image: {{ .Values.csi.registry }}/{{ .Values.csi.images.resizer }}
@@ -42,10 +44,13 @@ spec:
             # Volumes grow while they are in use, so it need not see pods.
             - --handle-volume-inuse-error=false
           {{- include "cairn.sidecarRest" . | nindent 10 }}
+        {{- if include "cairn.sidecarEnabled" (dict "root" $ "name" "healthMonitor") }}
         - name: health-monitor
           image: {{ .Values.csi.registry }}/{{ .Values.csi.images.healthMonitor }}
-          args: [--csi-address=/csi/csi.sock, --leader-election]
+          args:
+            {{- include "cairn.electedSidecar" . | nindent 12 }}
           {{- include "cairn.sidecarRest" . | nindent 10 }}
+        {{- end }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -56,6 +61,7 @@ metadata:
     {{- include "cairn.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       {{- include "cairn.selector" (dict "part" "csi-controller") | nindent 6 }}

@@ -1,3 +1,5 @@
+{{- $registrar := include "cairn.sidecarEnabled" (dict "root" $ "name" "registrar") }}
+{{- $livenessProbe := include "cairn.sidecarEnabled" (dict "root" $ "name" "livenessProbe") }}
 # The node half of the CSI driver: filesystems and mounts. It holds nothing, and may be restarted at any moment.
 apiVersion: apps/v1
 kind: DaemonSet
@@ -29,10 +31,15 @@ spec:
           args:
             - csi
             - --mode=node
-            - --endpoint=/csi/csi.sock
+            # The kubelet is told this path, so it is the same as on the node.
+            - --endpoint={{ .Values.kubeletDir }}/plugins/csi.cairn.dev/csi.sock
+            {{- if not $registrar }}
+            - --registration-dir={{ .Values.kubeletDir }}/plugins_registry
+            {{- end }}
             - --node=$(NODE_NAME)
             - --attach=/run/cairn/attach.sock
             - --meta=$(CAIRN_META)
+            - --health=0.0.0.0:9808
             - --metrics=127.0.0.1:7490
           env:
             - name: NODE_NAME
@@ -40,22 +47,16 @@ spec:
             - name: CAIRN_TRIM_INTERVAL
               value: {{ ternary .Values.csi.trimInterval "24h" (hasKey .Values.csi "trimInterval") | quote }}
             {{- include "cairn.env" . | nindent 12 }}
-          livenessProbe:
-            httpGet: {path: /healthz, port: healthz}
-            initialDelaySeconds: 10
-            timeoutSeconds: 5
-            failureThreshold: 5
-          ports:
-            - {name: healthz, containerPort: 9808}
+          {{- include "cairn.csiProbes" . | nindent 10 }}
           # It mounts filesystems where the kubelet and the pods see them.
           securityContext: {privileged: true}
           resources:
             requests: {cpu: 10m, memory: 64Mi}
           volumeMounts:
-            - {name: plugin, mountPath: /csi}
             - {name: dev, mountPath: /dev}
             - {name: run, mountPath: /run/cairn}
             - {name: kubelet, mountPath: {{ .Values.kubeletDir }}, mountPropagation: Bidirectional}
+        {{- if $registrar }}
         - name: registrar
           image: {{ .Values.csi.registry }}/{{ .Values.csi.images.registrar }}
           args:
@@ -68,19 +69,26 @@ spec:
           volumeMounts:
             - {name: plugin, mountPath: /csi}
             - {name: registration, mountPath: /registration}
+        {{- end }}
+        {{- if $livenessProbe }}
         - name: liveness-probe
           image: {{ .Values.csi.registry }}/{{ .Values.csi.images.livenessProbe }}
-          args: [--csi-address=/csi/csi.sock, --health-port=9808]
+          args: [--csi-address=/csi/csi.sock, --health-port=9809]
           securityContext: {privileged: true}
           resources:
             requests: {cpu: 5m, memory: 16Mi}
           volumeMounts:
             - {name: plugin, mountPath: /csi}
+        {{- end }}
       volumes:
+        {{- if or $registrar $livenessProbe }}
         - name: plugin
           hostPath: {path: {{ .Values.kubeletDir }}/plugins/csi.cairn.dev, type: DirectoryOrCreate}
+        {{- end }}
+        {{- if $registrar }}
         - name: registration
           hostPath: {path: {{ .Values.kubeletDir }}/plugins_registry, type: Directory}
+        {{- end }}
         - name: kubelet
           hostPath: {path: {{ .Values.kubeletDir }}, type: Directory}
         - name: dev

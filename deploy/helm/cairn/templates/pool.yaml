@@ -1,4 +1,3 @@
-{{- $args := list "pool" "create" .Values.pool.name (printf "--size=%v" .Values.pool.size) (printf "--failure-domain=%s" .Values.pool.failureDomain) "--if-not-exists" "--wait" }}
 # What the Job below says of the cluster once it has begun. While there is that ConfigMap no metadata member begins another
 # one, wherever it comes up. It is not the chart's, and stays when that is removed, as the members' directories do.
 apiVersion: v1
@@ -63,45 +62,51 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: cairn-pool}
 subjects:
   - {kind: ServiceAccount, name: cairn-pool, namespace: {{ .Release.Namespace }}}
 ---
-# Makes the first pool as soon as there are OSDs enough for it. A Job cannot be changed, so another one has another name.
+# Creates the first pool as soon as there are enough OSDs. A Job is immutable, so its name has a hash of its whole spec.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: cairn-pool-{{ printf "%s %v %s" (include "cairn.image" .) $args (include "cairn.members" .) | sha256sum | trunc 8 }}
+  name: cairn-pool-{{ include "cairn.poolJob" . | sha256sum | trunc 8 }}
   namespace: {{ .Release.Namespace }}
   labels:
     {{- include "cairn.labels" . | nindent 4 }}
+    app.kubernetes.io/component: pool
 spec:
-  ttlSecondsAfterFinished: 3600
-  # What it waits for may take long.
-  backoffLimit: 1000000
-  template:
-    metadata:
-      labels:
-        {{- include "cairn.labels" . | nindent 8 }}
-        app.kubernetes.io/component: pool
-    spec:
-      {{- include "cairn.pod" . | nindent 6 }}
-      serviceAccountName: cairn-pool
-      restartPolicy: OnFailure
-      securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532}
-      volumes:
-        - name: files
-          configMap: {name: cairn-pool}
-      # Before there is a pool, so that no cluster without the mark has data.
-      initContainers:
-        - name: begun
-          {{- include "cairn.image" . | nindent 10 }}
-          args: [status, --wait]
-          {{- include "cairn.jobRest" . | nindent 10 }}
-        - name: mark
-          {{- include "cairn.image" . | nindent 10 }}
-          args: [apply, --filename=/files/mark.yaml, --kubeconfig=/files/kubeconfig]
-          {{- include "cairn.jobRest" . | nindent 10 }}
-          volumeMounts:
-            - {name: files, mountPath: /files}
-      containers:
-        - name: pool
-          {{- include "cairn.image" . | nindent 10 }}
-          args: {{ toJson $args }}
-          {{- include "cairn.jobRest" . | nindent 10 }}
+  {{- include "cairn.poolJob" . | nindent 2 }}
+
+{{- define "cairn.poolJob" -}}
+{{- $args := list "pool" "create" .Values.pool.name (printf "--size=%v" .Values.pool.size) (printf "--failure-domain=%s" .Values.pool.failureDomain) "--if-not-exists" "--wait" -}}
+ttlSecondsAfterFinished: 3600
+# What it waits for may take long.
+backoffLimit: 1000000
+template:
+  metadata:
+    labels:
+      {{- include "cairn.labels" . | nindent 6 }}
+      app.kubernetes.io/component: pool
+  spec:
+    {{- include "cairn.pod" . | nindent 4 }}
+    serviceAccountName: cairn-pool
+    restartPolicy: OnFailure
+    securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532}
+    volumes:
+      - name: files
+        configMap: {name: cairn-pool}
+    # Before there is a pool, so that no cluster without the mark has data.
+    initContainers:
+      - name: begun
+        {{- include "cairn.image" . | nindent 8 }}
+        args: [status, --wait]
+        {{- include "cairn.jobRest" . | nindent 8 }}
+      - name: mark
+        {{- include "cairn.image" . | nindent 8 }}
+        args: [apply, --filename=/files/mark.yaml, --kubeconfig=/files/kubeconfig]
+        {{- include "cairn.jobRest" . | nindent 8 }}
+        volumeMounts:
+          - {name: files, mountPath: /files}
+    containers:
+      - name: pool
+        {{- include "cairn.image" . | nindent 8 }}
+        args: {{ toJson $args }}
+        {{- include "cairn.jobRest" . | nindent 8 }}
+{{- end }}

@@ -51,6 +51,7 @@ rules:
   - {apiGroups: [storage.k8s.io], resources: [volumeattributesclasses], verbs: [get, list, watch]}
 ---
 {{ include "cairn.binding" (dict "root" $ "name" "cairn-csi-resizer" "account" "cairn-csi-controller") }}
+{{- if include "cairn.sidecarEnabled" (dict "root" $ "name" "healthMonitor") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -63,3 +64,4 @@ rules:
   - {apiGroups: [""], resources: [events], verbs: [get, list, watch, create, patch]}
 ---
 {{ include "cairn.binding" (dict "root" $ "name" "cairn-csi-health-monitor" "account" "cairn-csi-controller") }}
+{{- end }}
