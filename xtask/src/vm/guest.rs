@@ -10,6 +10,7 @@ use anyhow::{Context, Result, bail, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, device_len, output};
 use serde_json::Value;
 
+use super::Suite;
 use super::writer::{Writer, Written};
 use crate::report::Report;
 
@@ -18,15 +19,15 @@ pub(super) const HELD: &str = "== every step held in the guest";
 
 const KILLS: u32 = 3;
 const MIB: u64 = 1 << 20;
-const MOUNT_POINT: &str = "/tmp/volume";
+pub(super) const MOUNT_POINT: &str = "/tmp/volume";
 /// The exporters under test with their modules, the one that is preferred last.
 const EXPORTERS: [(&str, &str); 2] = [(UBLK, "/modules/ublk_drv.ko"), ("kernel-nbd", "/modules/nbd.ko")];
 const UBLK: &str = "ublk";
 
 /// Tells it; where a step does not hold, the logs are shown too.
-pub(super) fn run() -> Result<()> {
+pub(super) fn run(suite: Suite) -> Result<()> {
     let mut report = Report::default();
-    let told = tell(&mut report);
+    let told = tell(suite, &mut report);
     report.print();
     if let Err(error) = told {
         let logs = "tail -n 40 /var/tmp/cairn-*-logs/attach.log; dmesg | tail -n 40";
@@ -37,11 +38,14 @@ pub(super) fn run() -> Result<()> {
     Ok(())
 }
 
-fn tell(report: &mut Report) -> Result<()> {
+fn tell(suite: Suite, report: &mut Report) -> Result<()> {
     let mut cluster = report.step("a cluster of one", None, || {
         let options = UpOptions { storage_only: true, members: Some(1), osds: Some(1), ..UpOptions::default() };
         Ok((Cluster::up(options)?, fs::read_to_string("/proc/sys/kernel/osrelease")?.trim().to_owned()))
     })?;
+    if suite == Suite::Pod {
+        return super::pod::run(&cluster, report);
+    }
     if kernel()? >= (6, 9) {
         report.step("csi-sanity: a mounted ext4 grows", None, || {
             crate::conformance::growth(&cluster, Path::new("/bin/csi-sanity")).map(|()| ((), String::new()))
@@ -140,7 +144,7 @@ fn refused(cluster: &Cluster, args: &[&str], words: &str) -> Result<String> {
 }
 
 /// Its version, as far as features go by it.
-fn kernel() -> Result<(u32, u32)> {
+pub(super) fn kernel() -> Result<(u32, u32)> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let mut numbers = release.split(['.', '-']).map_while(|part| part.parse().ok());
     numbers.next().zip(numbers.next()).with_context(|| format!("what version is {release}?"))
@@ -187,6 +191,11 @@ fn write_through_kills(cluster: &Cluster, volume: &str, device: &Path, report: &
         let pause = writer.goes_on(50, 120)?;
         Ok(((), format!("longest pause {} ms", pause.as_millis())))
     })?;
+    report.step("the filesystem is frozen for a snapshot, and thawed", None, || {
+        let snapshot = cluster.cairn_json(&["snapshot", "create", volume, "--volume", volume])?;
+        ensure!(snapshot["freeze"] == "frozen", "{snapshot}");
+        Ok(((), format!("longest pause {} ms", writer.goes_on(20, 120)?.as_millis())))
+    })?;
     report.step("the volume grows under the mounted filesystem", None, || {
         let resize = ["volume", "resize", volume, "--size", "192Mi"];
         if volume == UBLK {
@@ -226,16 +235,16 @@ fn cairn(cluster: &Cluster, args: &[&str]) -> Result<()> {
     capture(&mut cluster.cairn(args)).map(drop)
 }
 
-fn path(exported: &Value) -> Result<PathBuf> {
+pub(super) fn path(exported: &Value) -> Result<PathBuf> {
     Ok(PathBuf::from(exported["device"].as_str().context("no device is named")?))
 }
 
-fn mount(device: &Path) -> Result<()> {
+pub(super) fn mount(device: &Path) -> Result<()> {
     fs::create_dir_all(MOUNT_POINT)?;
     capture(Command::new("mount").args(["-t", "ext4", "-o", "errors=remount-ro"]).arg(device).arg(MOUNT_POINT))
         .map(drop)
 }
 
-fn unmount() -> Result<()> {
+pub(super) fn unmount() -> Result<()> {
     capture(Command::new("umount").arg(MOUNT_POINT)).map(drop)
 }

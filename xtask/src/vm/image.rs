@@ -10,6 +10,8 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use cairn_tests::{capture, find_program};
 
+use super::Suite;
+
 /// The first of these that there is names the newest kernel of this Debian. The default one of Debian 12 has no ublk.
 const KERNELS: [&str; 2] = ["linux-image-6.12-amd64", "linux-image-amd64"];
 /// In this order, each after what it depends on. ext4 asks for crc32c by another name than its module's.
@@ -26,8 +28,8 @@ const BORROWING: &str = "9pnet_virtio 9p overlay veth br_netfilter nft_compat nf
 /// What a guest does.
 #[derive(Clone, Copy)]
 pub(super) enum Story<'a> {
-    /// That of the block devices, with this binary.
-    Devices(&'a Path),
+    /// A suite, with this binary.
+    Suite(Suite, &'a Path),
     /// A line of shell, in the checkout.
     Line(&'a str),
 }
@@ -43,7 +45,9 @@ pub(super) struct Image {
 /// Makes them in a folder, with the kernel of this package or else of this Debian.
 pub(super) fn make(folder: &Path, story: Story<'_>, package: Option<&Path>) -> Result<Image> {
     let unpacked = folder.join("kernel");
-    let package = package.map_or_else(|| fetch_kernel(folder), |package| Ok(package.to_owned()))?;
+    // Debian 12's default kernel is older than 6.4, so its nbd driver answers only in the host's network namespace.
+    let kernels = if matches!(story, Story::Suite(Suite::Pod, _)) { &KERNELS[1..] } else { &KERNELS[..] };
+    let package = package.map_or_else(|| fetch_kernel(folder, kernels), |package| Ok(package.to_owned()))?;
     capture(Command::new("dpkg-deb").arg("-x").arg(&package).arg(&unpacked))?;
     let booted = fs::read_dir(unpacked.join("boot")).with_context(|| format!("{} has no kernel", package.display()))?;
     let names = booted.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
@@ -59,7 +63,8 @@ pub(super) fn make(folder: &Path, story: Story<'_>, package: Option<&Path>) -> R
     let busybox = find_program("busybox").context("busybox is missing; Debian's package busybox-static has it")?;
     fs::copy(busybox, root.join("bin/busybox"))?;
     let (first, more) = match story {
-        Story::Devices(cairn) => {
+        Story::Suite(suite, cairn) => {
+            fs::write(root.join("suite"), format!("{suite:?}").to_lowercase())?;
             programs(cairn, &root)?;
             (include_str!("init.sh"), "")
         }
@@ -81,10 +86,10 @@ pub(super) fn make(folder: &Path, story: Story<'_>, package: Option<&Path>) -> R
     Ok(Image { kernel: unpacked.join("boot").join(format!("vmlinuz-{release}")), release, initramfs })
 }
 
-/// The newest kernel's package, which is never installed.
-fn fetch_kernel(folder: &Path) -> Result<PathBuf> {
-    let depends =
-        KERNELS.map(|name| capture(Command::new("apt-cache").args(["depends", name])).unwrap_or_default()).concat();
+/// The package of the first of these kernels that apt knows. It is never installed.
+fn fetch_kernel(folder: &Path, kernels: &[&str]) -> Result<PathBuf> {
+    let depends = |name: &&str| capture(Command::new("apt-cache").args(["depends", name])).unwrap_or_default();
+    let depends: String = kernels.iter().map(depends).collect();
     let name = depends.lines().find_map(|line| line.trim().strip_prefix("Depends: ")?.strip_prefix("linux-image-"));
     let name = format!("linux-image-{}", name.context("apt knows no kernel; `apt-get update` may help")?);
     println!("fetching {name}, which is unpacked and not installed");

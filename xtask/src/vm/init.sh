@@ -7,7 +7,9 @@
 export PATH=/bin CAIRN_BIN=/bin/cairn HOME=/tmp
 while read -r module; do insmod "/modules/$module.ko" || echo "cannot load $module"; done < /modules/order
 hostname guest
-ifconfig lo 127.0.0.1 up
-mkfs.ext4 -q /dev/vda && mount /dev/vda /var/tmp && xtask vm --inside
+suite=$(cat /suite)
+[ "$suite" = pod ] && isolate="unshare -n"
+mkfs.ext4 -q /dev/vda && mount /dev/vda /var/tmp &&
+    $isolate sh -c "ifconfig lo 127.0.0.1 up && xtask vm --inside --suite $suite"
 sync
 poweroff -f

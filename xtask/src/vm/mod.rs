@@ -6,6 +6,7 @@
 
 mod guest;
 mod image;
+mod pod;
 mod writer;
 
 use std::fs::File;
@@ -17,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use cairn_tests::interrupt;
-use clap::Args;
+use clap::{Args, ValueEnum};
 
 use crate::binary::{self, Profile};
 use crate::machine::{self, Need, Package};
@@ -36,12 +37,24 @@ const SILENCE: Duration = Duration::from_secs(900);
 /// All of it, in a processor that is emulated by a busy one.
 const LIMIT: Duration = Duration::from_secs(3600);
 
+/// What one guest tests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Suite {
+    /// Every exporter, on Debian's newest kernel.
+    Devices,
+    /// The attach daemon as the chart runs it, on Debian's default kernel.
+    Pod,
+}
+
 #[derive(Args)]
 pub(crate) struct Options {
     /// The story itself, within the guest.
     #[arg(long, hide = true)]
     inside: bool,
-    /// A kernel's package instead of this Debian's newest: linux-image-....deb.
+    /// Only this suite. Each boots a guest of its own.
+    #[arg(long, value_enum, conflicts_with = "run")]
+    suite: Option<Suite>,
+    /// A kernel's package instead of this Debian's: linux-image-....deb.
     #[arg(long, value_name = "PATH")]
     kernel: Option<PathBuf>,
     /// Instead of the story: a line of shell, in a guest that has cgroup v2 and reads this machine's files.
@@ -52,18 +65,20 @@ pub(crate) struct Options {
 /// Boots the guest and follows it to its end.
 pub(crate) fn run(options: &Options) -> Result<()> {
     if options.inside {
-        return guest::run();
+        return guest::run(options.suite.unwrap_or(Suite::Devices));
     }
     machine::prepare(Need::Run)?;
     machine::install(&[&QEMU])?;
     interrupt::install()?;
-    let cairn;
-    let story = if let Some(line) = &options.run {
-        image::Story::Line(line)
-    } else {
-        cairn = binary::cairn(Profile::Dev)?;
-        image::Story::Devices(&cairn)
-    };
+    if let Some(line) = &options.run {
+        return boot(image::Story::Line(line), options);
+    }
+    let cairn = binary::cairn(Profile::Dev)?;
+    let suites = options.suite.as_ref().map_or(Suite::value_variants(), std::slice::from_ref);
+    suites.iter().try_for_each(|suite| boot(image::Story::Suite(*suite, &cairn), options))
+}
+
+fn boot(story: image::Story<'_>, options: &Options) -> Result<()> {
     let folder = Folder::make()?;
     let image = image::make(&folder.0, story, options.kernel.as_deref())?;
     let disk = folder.0.join("disk");
