@@ -1,5 +1,5 @@
 # Volumes as block devices, on every node. The keeper holds the devices' descriptors: while it runs, the attach daemon can be
-# stopped and started at will, and pods only see a pause. So it has a DaemonSet of its own, which no upgrade restarts.
+# stopped and started at will, and pods only see a pause. In both DaemonSets a new pod starts beside the old one and takes over.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -11,7 +11,9 @@ spec:
   selector:
     matchLabels:
       {{- include "cairn.selector" (dict "part" "keeper") | nindent 6 }}
-  updateStrategy: {type: OnDelete}
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxSurge: 25%, maxUnavailable: 0}
   template:
     metadata:
       labels:
@@ -23,10 +25,18 @@ spec:
       priorityClassName: {{ .Values.priorityClasses.node }}
       tolerations:
         - operator: Exists
+      # The wait for a successor, and then up to 15 s for a filesystem that is frozen for a snapshot.
+      terminationGracePeriodSeconds: 50
       containers:
         - name: keeper
           {{- include "cairn.image" . | nindent 10 }}
-          args: [keeper, --socket=/run/cairn/keeper.sock]
+          args: [keeper, --socket=/run/cairn/keeper.sock, --handover-timeout=30]
+          # No readiness probe: Kubernetes deletes an old pod that is not ready without waiting for the new one.
+          startupProbe:
+            exec: {command: [cairn, ready, keeper, --socket=/run/cairn/keeper.sock]}
+            periodSeconds: 1
+            timeoutSeconds: 15
+            failureThreshold: 1000000
           # It has devices' descriptors given to it over a socket, and may never be chosen when memory is short.
           securityContext: {privileged: true}
           resources:
@@ -53,7 +63,8 @@ spec:
     matchLabels:
       {{- include "cairn.selector" (dict "part" "attach") | nindent 6 }}
   updateStrategy:
-    rollingUpdate: {maxUnavailable: 1}
+    type: RollingUpdate
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   template:
     metadata:
       labels:
@@ -78,6 +89,9 @@ spec:
             - --zone=@/place/zone
             - --rack=@/place/rack
             - --address=$(HOST_IPS)
+            - --take-over
+            - --status-socket=/run/cairn-attach-status.sock
+            - --host-netns=/host/proc/1/ns/net
             - --metrics=127.0.0.1:7490
           env:
             - name: NODE_NAME
@@ -86,10 +100,13 @@ spec:
             - name: HOST_IPS
               valueFrom: {fieldRef: {fieldPath: status.hostIPs}}
             {{- include "cairn.env" . | nindent 12 }}
-          # It listens once every device that it found is served again.
+          # Ready once it serves this node's volumes and can make block devices; the pod's events say why it is not. The
+          # status socket is in the container's own filesystem, so the old pod cannot answer for the new one.
           startupProbe:
-            exec: {command: [cairn, ready, attach, --socket=/run/cairn/attach.sock]}
+            exec:
+              command: [cairn, ready, attach, --socket=/run/cairn/attach.sock, --status-socket=/run/cairn-attach-status.sock]
             periodSeconds: 1
+            timeoutSeconds: 15
             failureThreshold: 1000000
           # FUSE, loop devices, and a way to keep its memory.
           securityContext: {privileged: true}
@@ -101,11 +118,15 @@ spec:
             - {name: dev, mountPath: /dev}
             - {name: run, mountPath: /run/cairn}
             - {name: attach, mountPath: {{ .Values.dataDir }}/attach}
+            # Before Linux 6.4 the nbd driver answers only in the host's network namespace.
+            - {name: proc, mountPath: /host/proc, readOnly: true}
       volumes:
         - {name: place, emptyDir: {}}
         - name: dev
           hostPath: {path: /dev, type: Directory}
         - name: run
           hostPath: {path: /run/cairn, type: DirectoryOrCreate}
+        - name: proc
+          hostPath: {path: /proc, type: Directory}
         - name: attach
           hostPath: {path: {{ .Values.dataDir }}/attach, type: DirectoryOrCreate}
