@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod admin;
+mod disk;
 mod example;
 mod explain;
 mod failure;
@@ -11,7 +12,9 @@ mod kube;
 mod locate;
 mod manual;
 mod output;
+mod plugin;
 mod ready;
+mod replace_classes;
 mod roles;
 mod size;
 mod start;
@@ -29,7 +32,7 @@ use crate::admin::{
     Gc, GroupVerb, HealthVerb, MetaVerb, NodeVerb, OsdVerb, PgVerb, PoolVerb, SnapshotVerb, Target, TrashVerb,
     VolumeGroupVerb, VolumeVerb,
 };
-use crate::failure::{Code, Outcome};
+use crate::failure::{Code, Failure, Outcome};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -166,13 +169,20 @@ enum Verb {
         #[command(flatten)]
         role: Option<roles::MetaDaemon>,
     },
-    /// Whether a daemon that was just started has taken up its work: meta, osd, attach. For startup probes.
+    /// Whether a daemon that was just started has taken up its work: meta, osd, attach, keeper. For startup probes.
     Ready {
         #[command(subcommand)]
         daemon: ready::Ready,
     },
     /// Write down the zone and the rack of a Kubernetes node, from its labels.
     Locate(locate::Locate),
+    /// The chart's hook: deletes its classes whose immutable fields change, so that Helm can create them again.
+    #[command(hide = true)]
+    ReplaceClasses(replace_classes::ReplaceClasses),
+    /// The disks of a Kubernetes node: ls, add. Use it as `kubectl cairn --node NAME disk`.
+    Disk(disk::Disk),
+    /// Install this binary as the plugin `kubectl cairn`.
+    KubectlPlugin(plugin::Install),
     /// Why a claim, a pod, a volume or a node does not work: the first broken link of what it depends on, and the remedy.
     Explain(explain::Explain),
     /// Print example manifests: `cairn example claim pod | kubectl apply -f -`.
@@ -191,9 +201,8 @@ enum Verb {
 }
 
 fn main() -> ExitCode {
-    let cli = Cli::parse();
-    match run(cli.verb) {
-        Ok(()) => ExitCode::SUCCESS,
+    match if plugin::is_invoked() { plugin::run() } else { run(Cli::parse().verb).map(|()| 0) } {
+        Ok(code) => ExitCode::from(code),
         Err(failure) => {
             cairn_host::logs::report_fatal_error(&failure.message);
             // `eprintln!` would panic where the log is on a full filesystem.
@@ -214,12 +223,31 @@ fn run(verb: Verb) -> Outcome {
         }
         other => {
             sigpipe::reset();
+            plugin::stop_with_plugin();
             let target = storage_target(&other).cloned();
-            roles::runtime(1)?.block_on(command(other)).map_err(|failure| match &target {
+            // The first process of a container gets only the signals that it handles.
+            let is_init = std::process::id() == 1;
+            let work = command(other);
+            let work = async { if is_init { until_signal(work).await } else { work.await } };
+            roles::runtime(1)?.block_on(work).map_err(|failure| match &target {
                 Some(target) if failure.code == Code::Unreachable => admin::explain_outage(failure, target),
                 _ => failure,
             })
         }
+    }
+}
+
+/// Drops the work on SIGTERM or SIGINT, after a second in which it can clean up if it handles them itself.
+async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let stop = tokio_util::sync::CancellationToken::new();
+    roles::stop_on_signals(stop.clone()).map_err(Failure::while_("cannot handle signals"))?;
+    let stopped = async {
+        stop.cancelled().await;
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    };
+    tokio::select! {
+        outcome = work => outcome,
+        () = stopped => Err(Failure::new(Code::Failed, "stopped by a signal")),
     }
 }
 
@@ -263,7 +291,10 @@ async fn command(verb: Verb) -> Outcome {
         Verb::Osd { verb: Some(verb), .. } => admin::osd(verb).await,
         Verb::Meta { verb: Some(verb), .. } => admin::meta(verb).await,
         Verb::Locate(flags) => locate::run(flags).await,
+        Verb::Disk(options) => disk::run(options),
+        Verb::KubectlPlugin(options) => plugin::install(&options),
         Verb::Ready { daemon } => ready::run(daemon).await,
+        Verb::ReplaceClasses(flags) => replace_classes::run(flags).await,
         Verb::Explain(asked) => explain::run(asked).await,
         Verb::Example(options) => example::run(&options),
         Verb::Completion(options) => manual::completion(&options, Cli::command()),

@@ -1,7 +1,10 @@
 //! The roles as command lines: from flags to each library's configuration, and a runtime to run it on.
 
 mod candidate;
+mod maintenance;
+mod operator;
 mod orchestrator;
+mod slot;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -28,6 +31,8 @@ pub(crate) enum Role {
     Attach(Attach),
     /// Run the CSI driver.
     Csi(Csi),
+    /// Run the operator, which recovers from failures and paces maintenance on Kubernetes.
+    Operator(operator::Operator),
     /// Run the API server.
     Apiserver(Apiserver),
     /// Run the controllers.
@@ -41,6 +46,12 @@ pub(crate) enum Role {
     /// Freeze and thaw filesystems for one snapshot. The keeper or `attach` starts it.
     #[command(hide = true)]
     FreezeWorker,
+    /// Stand for a node's OSDs during a drain. The operator starts it.
+    #[command(hide = true)]
+    OsdGuard(maintenance::OsdGuard),
+    /// Report the directories of metadata members on a node. The operator starts it.
+    #[command(hide = true)]
+    MetaScan(maintenance::MetaScan),
 }
 
 /// The page of a long-running role.
@@ -59,8 +70,17 @@ pub(crate) struct OsdDaemon {
     #[arg(long)]
     metrics: Option<cairn_metrics::Listen>,
     /// Its disk: a block device, or a file that is made when it is not there.
-    #[arg(long)]
-    device: PathBuf,
+    #[arg(long, required_unless_present = "slot")]
+    device: Option<PathBuf>,
+    /// Instead of --device: its place in an OSD set of the chart, as SET-NUMBER. It waits until the slot has a disk.
+    #[arg(long, value_parser = slot::parse, requires = "slots", conflicts_with_all = ["device", "size"])]
+    slot: Option<(String, usize)>,
+    /// With --slot: the set's disks, as a JSON list of the chart's entries.
+    #[arg(long, value_name = "JSON", requires = "slot")]
+    slots: Option<String>,
+    /// With --slot: the directory that records which disk belongs to which slot.
+    #[arg(long, value_name = "DIR", default_value = crate::disk::SLOTS_DIR)]
+    slots_dir: PathBuf,
     /// Size of a new file: 10Gi.
     #[arg(long, value_parser = size::parse)]
     size: Option<u64>,
@@ -135,9 +155,12 @@ pub(crate) struct MetaDaemon {
 pub(crate) struct Keeper {
     #[command(flatten)]
     page: Page,
-    /// Its unix socket.
+    /// Its unix socket. If a keeper listens there, this one takes over from it.
     #[arg(long)]
     socket: PathBuf,
+    /// After SIGTERM, how many seconds it waits for another keeper to take its descriptors over.
+    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    handover_timeout: u64,
 }
 
 /// Flags of the attach daemon.
@@ -164,6 +187,15 @@ pub(crate) struct Attach {
     /// from which it talks to the metadata members, which in a pod is the pod's.
     #[arg(long, value_delimiter = ',')]
     address: Vec<IpAddr>,
+    /// Take the devices over from an attach daemon that runs with the same --dir and --socket, and hand them to the next one.
+    #[arg(long)]
+    take_over: bool,
+    /// A unix socket of this process alone, for `cairn ready attach --status-socket`.
+    #[arg(long, value_name = "PATH")]
+    status_socket: Option<PathBuf>,
+    /// In a container: the host's network namespace, such as /host/proc/1/ns/net. The nbd driver needs it before Linux 6.4.
+    #[arg(long, value_name = "PATH")]
+    host_netns: Option<PathBuf>,
     /// Its rack, or @FILE that names it.
     #[arg(long, default_value = "default", value_parser = place)]
     rack: String,
@@ -195,6 +227,9 @@ pub(crate) struct Csi {
     /// Where it announces itself to the agent (or a kubelet).
     #[arg(long)]
     registration_dir: Option<PathBuf>,
+    /// Serve /healthz and /readyz over HTTP on this address, such as 0.0.0.0:9808, for kubelet probes.
+    #[arg(long, value_name = "ADDRESS")]
+    health: Option<std::net::SocketAddr>,
     /// How often the node half trims each mounted filesystem, such as 12h or 7d; 0 turns it off.
     #[arg(long, env = "CAIRN_TRIM_INTERVAL", default_value = "24h", value_parser = trim_interval)]
     trim_interval: u64,
@@ -265,6 +300,9 @@ pub(crate) fn run(role: Role) -> Outcome {
         Role::Csi(flags) => {
             flags.check().and_then(|()| serve(1, "csi", flags.page.metrics.clone(), |stop| csi(flags, stop)))
         }
+        Role::Operator(flags) => serve(1, "operator", flags.page.metrics.clone(), |stop| operator::run(flags, stop)),
+        Role::OsdGuard(flags) => serve(1, "osd-guard", None, |stop| maintenance::guard(flags, stop)),
+        Role::MetaScan(flags) => maintenance::scan(&flags),
         Role::Apiserver(flags) => serve(2, "apiserver", flags.page.metrics.clone(), |stop| apiserver(flags, stop)),
         Role::Controllers(flags) => {
             serve(1, "controllers", flags.page.metrics.clone(), |stop| controllers(flags, stop))
@@ -333,7 +371,7 @@ fn allow_open_files() {
     }
 }
 
-fn stop_on_signals(stop: CancellationToken) -> std::io::Result<tokio::task::JoinHandle<()>> {
+pub(crate) fn stop_on_signals(stop: CancellationToken) -> std::io::Result<tokio::task::JoinHandle<()>> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -369,12 +407,19 @@ async fn meta(flags: MetaDaemon, stop: CancellationToken) -> Result<(), cairn_me
     cairn_meta::run(config, stop).await
 }
 
-async fn osd(flags: OsdDaemon, stop: CancellationToken) -> Result<(), cairn_osd::Error> {
+async fn osd(flags: OsdDaemon, stop: CancellationToken) -> Outcome {
+    let device = match &flags.slot {
+        Some((set, index)) => match stop.run_until_cancelled(slot::wait_for_disk(&flags, set, *index)).await {
+            Some(device) => device?,
+            None => return Ok(()),
+        },
+        None => flags.device.clone().expect("--device is required without --slot"),
+    };
     announce(&flags.meta, DaemonKind::Osd, &flags.host, flags.listen.first().map_or("", String::as_str));
     let config = cairn_osd::Config {
-        device: flags.device,
+        device,
         size: flags.size,
-        formatted: flags.formatted,
+        formatted: flags.formatted || flags.slot.is_some(),
         meta: flags.meta,
         listen: flags.listen,
         location: Location { zone: flags.zone, rack: flags.rack, host: flags.host },
@@ -382,11 +427,12 @@ async fn osd(flags: OsdDaemon, stop: CancellationToken) -> Result<(), cairn_osd:
         insecure_listen: flags.insecure_listen,
         disk_faults: flags.inject_disk_faults,
     };
-    cairn_osd::run(config, stop).await
+    cairn_osd::run(config, stop).await.map_err(|error| Failure::new(Code::Failed, error.to_string()))
 }
 
 /// One thread, and another for its page where that is asked for: what it keeps never waits for a reader of figures.
 fn keeper(flags: Keeper) -> Outcome {
+    let stop = cairn_attach::process::stop_signals().map_err(Failure::while_("cannot handle signals"))?;
     if let Some(listen) = flags.page.metrics {
         std::thread::spawn(move || {
             let page = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -399,7 +445,8 @@ fn keeper(flags: Keeper) -> Outcome {
             }
         });
     }
-    let config = cairn_attach::KeeperConfig { socket: flags.socket, stop: None };
+    let handover_timeout = std::time::Duration::from_secs(flags.handover_timeout);
+    let config = cairn_attach::KeeperConfig { socket: flags.socket, stop: Some(stop), handover_timeout };
     cairn_attach::run_keeper(config).map_err(|error| Failure::new(Code::Failed, error.to_string()))
 }
 
@@ -413,6 +460,9 @@ async fn attach(flags: Attach, stop: CancellationToken) -> Result<(), cairn_atta
         meta: flags.meta,
         location: Location { zone: flags.zone, rack: flags.rack, host: flags.node },
         addresses: flags.address,
+        take_over: flags.take_over,
+        status_socket: flags.status_socket,
+        host_netns: flags.host_netns,
     };
     cairn_attach::run(config, stop).await
 }
@@ -425,6 +475,7 @@ async fn csi(flags: Csi, stop: CancellationToken) -> Result<(), cairn_csi::Error
         meta: flags.meta,
         attach: flags.attach.unwrap_or_default(),
         registration_dir: flags.registration_dir,
+        health: flags.health,
         trim_interval: std::time::Duration::from_secs(flags.trim_interval),
         mode: match flags.mode {
             Half::Controller => cairn_csi::Mode::Controller,

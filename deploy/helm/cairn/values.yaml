@@ -18,13 +18,12 @@ kubeletDir: /var/lib/kubelet
 meta:
   # 1, 3 or 5. With three the service survives the loss of one.
   replicas: 3
-  # Empty: in dataDir of the node that a member runs on. One that comes up elsewhere joins anew by itself while the others are
-  # a majority, and otherwise waits for the directories. A StorageClass of node-local disks brings each back to its own;
-  # never one of Cairn's.
+  # Empty: in dataDir of the member's node, to which the operator sends its pod. Otherwise a StorageClass that is not
+  # Cairn's. Cannot be changed after the installation.
   storageClassName: ""
   # With storageClassName: how much to claim.
   storage: 10Gi
-  # With one member and no class: the node that has its directory, as {kubernetes.io/hostname: NODE}.
+  # The nodes on which members may run.
   nodeSelector: {}
   resources:
     requests: {cpu: 100m, memory: 128Mi}
@@ -40,6 +39,13 @@ osds:
       # A whole blank disk instead (the container is privileged then):
       # - device: /dev/nvme1n1
       #   class: nvme
+      # Disks by stable id, by filter or by node (docs/operating/kubernetes-platforms.md):
+      # - device: /dev/disk/by-id/nvme-SAMSUNG_*
+      #   match: {minSize: 1Ti, rotational: false}
+      #   count: 2
+      # - nodes: {node-1: /dev/disk/by-id/wwn-0x5002538e00000001}
+    # Of OSDs in files. The runtime's default forbids io_uring, so they use threads; {type: Unconfined} allows it.
+    seccompProfile: {type: RuntimeDefault}
     resources:
       requests: {cpu: 250m, memory: 512Mi}
 
@@ -86,21 +92,48 @@ csi:
   kubeApiQps: 100
   # How often each mounted filesystem is trimmed, which returns the space of deleted files: such as 12h or 7d. 0 turns it off.
   trimInterval: 24h
+  # Optional stock sidecars. Without them the driver registers itself with the kubelet and answers its own probes, and the
+  # operator reports the condition of volumes.
+  sidecars:
+    registrar: false
+    livenessProbe: false
+    healthMonitor: false
   registry: registry.k8s.io/sig-storage
   images:
     provisioner: csi-provisioner:v6.3.0
     attacher: csi-attacher:v4.12.0
-    resizer: csi-resizer:v2.2.1
+    resizer: csi-resizer:v2.2.0
     snapshotter: csi-snapshotter:v8.6.0
     healthMonitor: csi-external-health-monitor-controller:v0.18.0
     registrar: csi-node-driver-registrar:v2.17.0
     livenessProbe: livenessprobe:v2.19.0
+
+# See docs/operating/kubernetes-failures.md.
+operator:
+  # One works, the others stand by. By default 2, or 1 with a single metadata member.
+  replicas: null
+  # Fence a node that both Kubernetes and Cairn have lost, and let its pods with Cairn volumes start elsewhere.
+  nodeRecovery: true
+  # Restart a pod that has a controller when one of its volumes has lost its device.
+  restartPods: true
+  # Make a drain wait until the node's OSDs are ok to stop (docs/operating/kubernetes-maintenance.md).
+  drainProtection: true
 
 # Both are Kubernetes' own: pods of these classes are the last that a node stops when it shuts down, so that others can
 # still write to their volumes.
 priorityClasses:
   node: system-node-critical
   cluster: system-cluster-critical
+  # A ResourceQuota without limits that covers both classes. GKE refuses the pods without one.
+  quota: true
+
+# Gives OSDs in files CAP_SYS_RESOURCE, which keeps them going when memory is short. Turn it off where the nodes themselves run
+# in containers without that capability.
+ioFlusher: true
+
+seLinux:
+  # Of unprivileged pods that use dataDir. Empty: the runtime's default; then label dataDir container_file_t on each node.
+  type: spc_t
 
 networkPolicy:
   # The links between the daemons are not encrypted, and whoever reaches them can do everything: only Cairn's own pods may,

@@ -1,6 +1,6 @@
 //! `cairn osd ok-to-stop`: whether every PG stays at or above `min_size` without the given OSDs.
 
-use cairn_host::availability::{ShortPg, below_min_size, current_map, describe};
+use cairn_availability::{ShortPg, below_min_size, current_map, describe};
 use cairn_types::OsdId;
 use serde_json::json;
 

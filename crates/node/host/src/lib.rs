@@ -6,7 +6,6 @@
 
 #![forbid(unsafe_code)]
 
-pub mod availability;
 pub mod cluster;
 pub mod diagnosis;
 pub mod disks;

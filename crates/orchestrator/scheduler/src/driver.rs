@@ -245,7 +245,9 @@ impl Scheduler {
     fn is_ours(&self, pod: &Pod) -> bool {
         let name = pod.spec.as_ref().and_then(|spec| spec.scheduler_name.as_deref()).unwrap_or(NAME);
         let assumed = pod.uid().is_some_and(|uid| self.assumed.contains_key(&uid));
+        let gated = pod.spec.iter().any(|spec| spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()));
         name == NAME
+            && !gated
             && node_name(pod).is_none()
             && !assumed
             && !has_ended(pod)

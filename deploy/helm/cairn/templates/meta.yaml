@@ -39,6 +39,15 @@ spec:
       {{- include "cairn.pod" . | nindent 6 }}
       automountServiceAccountToken: false
       priorityClassName: {{ .Values.priorityClasses.cluster }}
+      {{- if not .Values.meta.storageClassName }}
+      securityContext:
+        {{- include "cairn.hostPathAccess" . | nindent 8 }}
+      {{- end }}
+      {{- if not .Values.meta.storageClassName }}
+      # The operator removes it, once it has sent the pod to the node that has the member's directory.
+      schedulingGates:
+        - name: cairn.dev/meta-placement
+      {{- end }}
       {{- with .Values.meta.nodeSelector }}
       nodeSelector:
         {{- toYaml . | nindent 8 }}
@@ -66,7 +75,7 @@ spec:
             - --dir=/data/$(POD_NAME)
             - --listen=0.0.0.0:7400
             - --advertise=$(POD_NAME).cairn-meta:7400
-            - --peers=$(CAIRN_META)
+            - --peers={{ include "cairn.members" . }}
             - --insecure-listen
             - --metrics=127.0.0.1:7490
           env:
@@ -120,7 +129,8 @@ metadata:
   labels:
     {{- include "cairn.labels" . | nindent 4 }}
 spec:
-  maxUnavailable: 1
+  {{- /* After a drain the node may be deleted, and a single member's directory with it. */}}
+  maxUnavailable: {{ ternary 0 1 (and (eq (int .Values.meta.replicas) 1) (not .Values.meta.storageClassName) (dig "drainProtection" true (.Values.operator | default dict))) }}
   selector:
     matchLabels:
       {{- include "cairn.selector" (dict "part" "meta") | nindent 6 }}

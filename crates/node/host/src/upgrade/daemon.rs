@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cairn_availability::{current_map, is_up};
 use cairn_meta_client::MetaClient;
 use cairn_proto::attach::ListRequest;
 use cairn_proto::attach::attach_daemon_client::AttachDaemonClient;
@@ -13,7 +14,6 @@ use cairn_types::map::{ClusterMap, Osd};
 use tokio::net::{TcpStream, UnixStream};
 
 use super::members;
-use crate::availability::{current_map, is_up};
 use crate::roles::{self, RoleKind};
 use crate::{Cluster, Layout};
 

@@ -1,12 +1,12 @@
 //! The check before each restart: the metadata service keeps its quorum, and every PG keeps `min_size` copies.
 
+use cairn_availability::{below_min_size, current_map, describe, is_up, keeps_quorum};
 use cairn_meta_client::MetaClient;
 use cairn_proto::meta::{StatusReply, StatusRequest};
 use cairn_types::map::ClusterMap;
 
 use super::daemon::{Daemon, Kind};
 use super::{UpgradeError, members};
-use crate::availability::{below_min_size, current_map, describe, is_up, keeps_quorum};
 
 /// The cluster at one moment, confirmed by a quorum.
 pub(super) struct View {

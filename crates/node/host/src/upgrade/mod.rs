@@ -243,7 +243,7 @@ impl HostUpgrade {
 
     /// The names of the members and OSDs that do not serve.
     async fn unready(&self, daemons: &[Daemon]) -> Vec<String> {
-        let map = timeout(OPTIONAL_CALL_TIMEOUT, crate::availability::current_map(&self.client)).await;
+        let map = timeout(OPTIONAL_CALL_TIMEOUT, cairn_availability::current_map(&self.client)).await;
         let map = map.ok().and_then(Result::ok);
         let mut unready = Vec::new();
         for daemon in daemons {

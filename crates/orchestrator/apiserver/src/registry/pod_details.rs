@@ -35,8 +35,8 @@ pub(super) fn validate(spec: &Value, causes: &mut Vec<Cause>) {
             causes.push(Cause::forbidden(format!("spec.{field}"), LEFT_OUT));
         }
     }
-    if !spec["schedulingGates"][0].is_null() {
-        causes.push(Cause::forbidden("spec.schedulingGates", LEFT_OUT));
+    if !spec["schedulingGates"][0].is_null() && spec["nodeName"].as_str().is_some_and(|name| !name.is_empty()) {
+        causes.push(Cause::forbidden("spec.nodeName", "cannot be set while the pod has scheduling gates"));
     }
     security(&spec["securityContext"], "spec.securityContext", causes);
     for (path, one) in each(spec, "spec", "volumes") {
@@ -226,7 +226,7 @@ mod tests {
     #[test]
     fn a_pods_mistakes_are_named() {
         for (spec, field) in [
-            (json!({"schedulingGates": [{"name": "wait"}]}), "spec.schedulingGates"),
+            (json!({"schedulingGates": [{"name": "wait"}], "nodeName": "a"}), "spec.nodeName"),
             (json!({"hostUsers": false}), "spec.hostUsers"),
             (json!({"resources": {"limits": {"cpu": "1"}}}), "spec.resources"),
             (json!({"volumes": [{"hostPath": {"type": "Dir"}}]}), "spec.volumes[0].hostPath.type"),

@@ -299,6 +299,14 @@ pub(super) fn validate_update(new: &Value, old: &Value, causes: &mut Vec<Cause>)
         put_back(fields, before, "tolerations");
     }
     put_back(fields, before, "activeDeadlineSeconds");
+    // Gates can only be removed. Until the last one is, a pod without an affinity can be given one.
+    let gates = list(before, "/schedulingGates");
+    if list(&new["spec"], "/schedulingGates").iter().all(|gate| gates.contains(gate)) {
+        put_back(fields, before, "schedulingGates");
+    }
+    if !gates.is_empty() && before.get("affinity").is_none() {
+        put_back(fields, before, "affinity");
+    }
     if now != *before {
         let changed: Vec<&str> = now
             .as_object()

@@ -77,3 +77,14 @@ fn little_of_a_pod_changes() {
     let verdict = change(|pod| pod["spec"]["hostNetwork"] = json!(true));
     assert!(verdict[0].ends_with("changed: spec.hostNetwork"), "{verdict:?}");
 }
+
+#[test]
+fn a_gated_pod_can_be_placed_and_released() {
+    let plain = pod(json!({"containers": [{"name": "a", "image": "i:1"}]}));
+    let (mut gated, mut placed) = (plain.clone(), plain.clone());
+    gated["spec"]["schedulingGates"] = json!([{"name": "wait"}]);
+    placed["spec"]["affinity"] = json!({"nodeAffinity": {}});
+    let refusals = |old: &Value, new: &Value| found(|causes| validate_update(new, old, causes)).len();
+    assert_eq!([refusals(&gated, &plain), refusals(&gated, &placed)], [0, 0]);
+    assert_eq!([refusals(&plain, &gated), refusals(&plain, &placed)], [1, 1]);
+}

@@ -1,5 +1,7 @@
 //! Whether stopping OSDs or a metadata member would stop I/O. Computed on the client, so it works with any release.
 
+#![forbid(unsafe_code)]
+
 use std::collections::BTreeMap;
 
 use cairn_meta_client::{MetaClient, MetaError};
@@ -28,7 +30,8 @@ pub struct ShortPg {
 }
 
 /// Whether an OSD is up and not known to have exited.
-pub(crate) fn is_up(map: &ClusterMap, osd: OsdId) -> bool {
+#[must_use]
+pub fn is_up(map: &ClusterMap, osd: OsdId) -> bool {
     map.osds.get(&osd).is_some_and(|osd| osd.up && osd.incarnation > osd.dead_through)
 }
 
@@ -74,7 +77,8 @@ pub fn describe(short: &[ShortPg]) -> String {
 }
 
 /// Whether a majority of `voters` still answers without `stopping`.
-pub(crate) fn keeps_quorum(voters: usize, answering: &[u64], stopping: u64) -> bool {
+#[must_use]
+pub fn keeps_quorum(voters: usize, answering: &[u64], stopping: u64) -> bool {
     answering.iter().filter(|member| **member != stopping).count() > voters / 2
 }
 
