@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -35,6 +35,8 @@ const PURPOSE: &str = "fs-maintenance";
 const ORIGIN_LABEL: &str = "cairn.io/fs-state";
 /// How long an OSD may take for one answer during a rollback.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// The kernel takes mount times from a clock that advances once per tick.
+const KERNEL_CLOCK_LAG: Duration = Duration::from_millis(50);
 
 /// The safety snapshots of a volume, oldest first. A volume that does not exist has none.
 pub(crate) async fn safety_snapshots(client: &MetaClient, volume: VolumeId) -> Result<Vec<meta::Snapshot>, MetaError> {
@@ -83,6 +85,7 @@ where
         Ok(Superblock::of(device)?.stamp())
     });
     let origin = Origin { generation: exported.generation, stamp: stamp.await? };
+    tokio::time::sleep(until_stamp_is_past(origin.stamp, SystemTime::now())).await;
     let snapshot = meta::CreateSnapshotRequest {
         mutation: None,
         name: format!("{PURPOSE}-{}-{}", exported.volume, uuid::Uuid::new_v4().simple()),
@@ -101,6 +104,13 @@ where
     }
     delete(client, &snapshot).await?;
     done.map_err(|cause| NodeError::RolledBack(Box::new(cause)))
+}
+
+/// How long to wait so that any later mount has another stamp. Mount times are whole seconds and e2fsck resets the count, so
+/// a mount in the same second could repeat `stamp`, and what it wrote would be rolled back.
+fn until_stamp_is_past(stamp: MountStamp, now: SystemTime) -> Duration {
+    let past = UNIX_EPOCH + Duration::from_secs(u64::from(stamp.time) + 1) + KERNEL_CLOCK_LAG;
+    past.duration_since(now).unwrap_or_default().min(Duration::from_secs(1) + KERNEL_CLOCK_LAG)
 }
 
 /// Finishes what a killed plugin left of an operation on this volume. `raw` is set for a block volume.
@@ -339,6 +349,13 @@ mod tests {
             assert_eq!(decide(BEFORE, now, true, false), (Delete, RollBack));
         }
         assert_eq!(decide(BEFORE, Content::Unrecognized, false, false), (RollBack, RollBack));
+    }
+
+    #[test]
+    fn no_tool_starts_in_the_second_of_the_last_mount() {
+        let wait = |millis| until_stamp_is_past(BEFORE, UNIX_EPOCH + Duration::from_millis(millis)).as_millis();
+        assert_eq!([1_000_000, 1_000_900, 1_001_050, 2_000_000].map(wait), [1050, 150, 0, 0]);
+        assert_eq!(wait(5000), 1050, "a mount time in the future must not stall the stage");
     }
 
     #[test]
