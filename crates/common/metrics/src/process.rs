@@ -7,7 +7,6 @@ use prometheus_client::metrics::gauge::ConstGauge;
 
 /// Kernel ticks per second, as `/proc` counts them on every Linux.
 const TICKS: f64 = 100.0;
-const PAGE_BYTES: i64 = 4096;
 
 /// The process itself.
 #[derive(Debug)]
@@ -40,7 +39,11 @@ fn stat() -> Option<(f64, i64, i64)> {
     let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
     let number = |at: usize| fields.get(at).and_then(|field| field.parse::<i64>().ok());
     let cpu_s = (number(11)? + number(12)?) as f64 / TICKS;
-    Some((cpu_s, number(17)?, number(21)? * PAGE_BYTES))
+    // `stat` counts memory in pages, whose size depends on the kernel.
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let kib: i64 = resident.split_whitespace().next()?.parse().ok()?;
+    Some((cpu_s, number(17)?, kib << 10))
 }
 
 #[cfg(test)]
