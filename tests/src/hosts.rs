@@ -229,11 +229,23 @@ impl Hosts {
     /// # Errors
     /// When it does not become so, with what is wrong.
     pub fn healthy(&self, host: usize, seconds: u64) -> Result<f64> {
+        self.healthy_except(host, seconds, None)
+    }
+
+    /// The same, but the health check with the code `tolerated` may remain.
+    ///
+    /// # Errors
+    /// As [`Self::healthy`].
+    pub fn healthy_except(&self, host: usize, seconds: u64, tolerated: Option<&str>) -> Result<f64> {
         let start = std::time::Instant::now();
+        let only_tolerated = |health: &Value| match health["checks"].as_array().map(Vec::as_slice) {
+            Some([check]) => tolerated.is_some_and(|code| check["code"] == code),
+            _ => false,
+        };
         loop {
             interrupt::check()?;
             let health = self.json(host, &["health"]);
-            if health.as_ref().is_ok_and(|health| health["status"] == "OK") {
+            if health.as_ref().is_ok_and(|health| health["status"] == "OK" || only_tolerated(health)) {
                 return Ok(start.elapsed().as_secs_f64());
             }
             if start.elapsed().as_secs() >= seconds {

@@ -47,6 +47,26 @@ const FILES: &[(&str, &str)] = &[
 /// # Errors
 /// When a program that belongs into the image is not on this machine, or a file cannot be written.
 pub fn build(binary: &Path, folder: &Path) -> Result<PathBuf> {
+    build_as(IMAGE, binary, folder)
+}
+
+/// Makes an archive with busybox and these static programs in `/`, to stand in for an image that cannot be pulled.
+/// `folder` is emptied and worked in.
+///
+/// # Errors
+/// When busybox is missing, or a file cannot be written.
+pub fn wrap(name: &str, programs: &[&Path], entrypoint: &[&str], folder: &Path) -> Result<PathBuf> {
+    let root = skeleton(folder)?;
+    tools(&root)?;
+    for program in programs {
+        let place = root.join(program.file_name().context("a program needs a file name")?);
+        std::fs::copy(program, place).with_context(|| format!("cannot copy {}", program.display()))?;
+    }
+    pack(folder, &root, name, json!({"Env": ["PATH=/usr/bin:/bin"], "Entrypoint": entrypoint}))
+}
+
+/// The directories and small files of every image. Returns their root.
+fn skeleton(folder: &Path) -> Result<PathBuf> {
     let _ = std::fs::remove_dir_all(folder);
     let root = folder.join("root");
     for dir in FOLDERS {
@@ -58,6 +78,15 @@ pub fn build(binary: &Path, folder: &Path) -> Result<PathBuf> {
     for (name, text) in FILES {
         std::fs::write(root.join(name), text)?;
     }
+    Ok(root)
+}
+
+/// As [`build`], under another name.
+///
+/// # Errors
+/// As [`build`].
+pub fn build_as(name: &str, binary: &Path, folder: &Path) -> Result<PathBuf> {
+    let root = skeleton(folder)?;
     shell::capture(Command::new("strip").arg("--strip-debug").arg("-o").arg(root.join("usr/bin/cairn")).arg(binary))?;
     let mut taken = BTreeSet::from([binary.to_owned()]);
     for name in PROGRAMS {
@@ -75,7 +104,7 @@ pub fn build(binary: &Path, folder: &Path) -> Result<PathBuf> {
     taken.insert(tools(&root)?);
     std::fs::copy("/etc/mke2fs.conf", root.join("etc/mke2fs.conf")).context("cannot copy /etc/mke2fs.conf")?;
     licences(&root, &taken)?;
-    pack(folder, &root)
+    pack(folder, &root, name, json!({"Env": ["PATH=/usr/bin:/bin"], "Entrypoint": ["cairn"], "Cmd": ["--help"]}))
 }
 
 /// What these programs load, the loader included.
@@ -125,7 +154,7 @@ fn licences(root: &Path, taken: &BTreeSet<PathBuf>) -> Result<()> {
 }
 
 /// One layer, how to run it, and the index that names it. Equal contents give equal digests.
-fn pack(folder: &Path, root: &Path) -> Result<PathBuf> {
+fn pack(folder: &Path, root: &Path, name: &str, process: Value) -> Result<PathBuf> {
     let (layout, layer) = (folder.join("layout"), folder.join("layer.tar"));
     std::fs::create_dir_all(layout.join("blobs/sha256"))?;
     tar(&layer, root, &["."])?;
@@ -139,7 +168,7 @@ fn pack(folder: &Path, root: &Path) -> Result<PathBuf> {
     let config = json!({
         "architecture": architecture,
         "os": "linux",
-        "config": {"Env": ["PATH=/usr/bin:/bin"], "Entrypoint": ["cairn"], "Cmd": ["--help"]},
+        "config": process,
         "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
     });
     let config = document(&layout, &config, "application/vnd.oci.image.config.v1+json")?;
@@ -147,8 +176,8 @@ fn pack(folder: &Path, root: &Path) -> Result<PathBuf> {
     let manifest = json!({"schemaVersion": 2, "mediaType": kind, "config": config, "layers": [layer]});
     let mut manifest = document(&layout, &manifest, kind)?;
     manifest["platform"] = platform;
-    let (_, tag) = IMAGE.rsplit_once(':').expect("it has a tag");
-    manifest["annotations"] = json!({"io.containerd.image.name": IMAGE, "org.opencontainers.image.ref.name": tag});
+    let (_, tag) = name.rsplit_once(':').with_context(|| format!("the image name {name} has no tag"))?;
+    manifest["annotations"] = json!({"io.containerd.image.name": name, "org.opencontainers.image.ref.name": tag});
     std::fs::write(layout.join("index.json"), json!({"schemaVersion": 2, "manifests": [manifest]}).to_string())?;
     std::fs::write(layout.join("oci-layout"), r#"{"imageLayoutVersion":"1.0.0"}"#)?;
     let archive = folder.join("cairn.tar");

@@ -1,7 +1,7 @@
-//! Work that only computes, run at idle priority while the tests that mostly wait are running.
+//! Programs that run beside the tests. Those that only compute get idle priority, since the tests mostly wait.
 //!
-//! Each job prints to its own file in `target/logs`. The terminal gets one line when a job ends, and the whole output
-//! of the failed ones after the last.
+//! Each job prints to its own file in `target/logs`. The terminal gets one line when a job ends, and after the last
+//! the whole output of those that failed or had normal priority.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -19,11 +19,17 @@ pub(crate) struct Job {
     command: Command,
     /// The job fails beyond ten times this.
     target: Option<Duration>,
+    idle: bool,
 }
 
 impl Job {
     pub(crate) fn new(name: &'static str, command: Command) -> Self {
-        Self { name, command, target: None }
+        Self { name, command, target: None, idle: true }
+    }
+
+    /// For a test on real processes, whose timeouts would expire at idle priority.
+    pub(crate) fn at_normal_priority(self) -> Self {
+        Self { idle: false, ..self }
     }
 
     pub(crate) fn with_target(self, target: Duration) -> Self {
@@ -36,7 +42,7 @@ impl Job {
         let file = log.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| File::create(&log));
         let file = file.with_context(|| format!("cannot write {}", log.display()))?;
         let mut chrt = Command::new("chrt");
-        chrt.args(["--idle", "0"]);
+        chrt.args([if self.idle { "--idle" } else { "--other" }, "0"]);
         let mut command = binary::under(chrt, &self.command);
         let status = command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).status();
         let status = status.context("cannot start chrt; Debian's package util-linux has it")?;
@@ -62,6 +68,9 @@ pub(crate) fn beside(jobs: &[Job], foreground: impl FnOnce() -> Result<()>) -> R
         }
         (outcome, background.join().expect("running a job does not panic"))
     });
+    for job in jobs.iter().filter(|job| !job.idle && failures.iter().all(|(name, _)| *name != job.name)) {
+        println!("\n---- {}\n{}", job.name, printed(job.name));
+    }
     for (name, error) in &failures {
         println!("\n---- {name}\n{}{name}: {error:#}", printed(name));
     }
@@ -104,6 +113,15 @@ mod tests {
         assert!(error.starts_with("these failed: job/fails, job/missing, job/slow;"), "{error}");
         assert_eq!(failed, "why\n");
         assert!(passed.starts_with("heard\n") && passed.contains("SCHED_IDLE"), "{passed}");
+    }
+
+    #[test]
+    fn a_job_can_have_normal_priority() {
+        let outcome = beside(&[shell("job/normal", "chrt --pid $$").at_normal_priority()], || Ok(()));
+        let output = printed("job/normal");
+        fs::remove_file(log("job/normal")).unwrap();
+        outcome.unwrap();
+        assert!(output.contains("SCHED_OTHER"), "{output}");
     }
 
     #[test]

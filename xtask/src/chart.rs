@@ -87,7 +87,7 @@ fn render(helm: &Path, about: &str, flags: &[&str]) -> Result<String> {
 }
 
 /// The one on the PATH, or one in the user's cache, brought there once by npm.
-fn installed() -> Result<PathBuf> {
+pub(crate) fn installed() -> Result<PathBuf> {
     if let Some(helm) = find_program("helm") {
         return Ok(helm);
     }

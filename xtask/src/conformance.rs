@@ -35,9 +35,13 @@ const MUTABLE: &str = "iops: \"500\"\nbandwidth: 50Mi\nburst: \"5\"\n";
 /// The spec in which a mounted ext4 grows, which the kernel allows only with CAP_SYS_RESOURCE.
 const GROWTH: &str = "should work if node-expand is called after node-publish";
 
+/// The spec that `--short` leaves out.
+const ATTACH_LIMIT: &str = "should fail when publishing more volumes than the node max attach limit";
+
 /// Why a spec may be skipped: what the suite says, and what is behind it.
 const MAY_SKIP: &[(&str, &str)] = &[
     (GROWTH, "on ext4 only, for want of CAP_SYS_RESOURCE; `cargo xtask vm` runs it"),
+    (ATTACH_LIMIT, "the longest spec; it runs without --short"),
     ("ControllerGetVolumeHealth not supported", "a call of CSI 1.13; the driver speaks 1.12"),
     ("ControllerListVolumeHealth not supported", "a call of CSI 1.13; the driver speaks 1.12"),
     ("NodeGetVolumeHealth not supported", "a call of CSI 1.13; the driver speaks 1.12"),
@@ -46,11 +50,20 @@ const MAY_SKIP: &[(&str, &str)] = &[
     ("pending", "switched off by the suite itself"),
 ];
 
-#[derive(Args, Default)]
+#[derive(Args)]
 pub(crate) struct Options {
     /// Use this csi-sanity instead of installing one into the user's cache.
     #[arg(long, value_name = "PATH")]
     csi_sanity: Option<PathBuf>,
+    /// Leave out the longest spec, which attaches as many volumes as a node may have.
+    #[arg(long)]
+    short: bool,
+}
+
+impl Options {
+    pub(crate) fn for_suite(full: bool) -> Self {
+        Self { csi_sanity: None, short: !full }
+    }
 }
 
 /// What volumes show themselves as, in the suite's words and in ours.
@@ -64,7 +77,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         })?,
         None => installed()?,
     };
-    with(&suite)
+    with(&suite, options.short)
 }
 
 /// The spec [`GROWTH`] alone, for a machine that can run it.
@@ -74,7 +87,7 @@ pub(crate) fn growth(cluster: &Cluster, suite: &Path) -> Result<()> {
     Ok(())
 }
 
-fn with(suite: &Path) -> Result<()> {
+fn with(suite: &Path, short: bool) -> Result<()> {
     machine::prepare(Need::Run)?;
     machine::check_host()?;
     binary::cairn(Profile::Dev)?;
@@ -82,8 +95,9 @@ fn with(suite: &Path) -> Result<()> {
     let grows = capabilities(None)?.effective.contains(CapabilitySet::SYS_RESOURCE);
     let mut results = Vec::new();
     for (kind, shown) in KINDS {
-        let filter = (kind == "mount" && !grows).then(|| format!("-ginkgo.skip={GROWTH}"));
-        results.push((shown, against(&cluster, suite, kind, filter)?));
+        let skipped = [(GROWTH, kind == "mount" && !grows), (ATTACH_LIMIT, short)];
+        let filters = skipped.iter().filter(|(_, skip)| *skip).map(|(spec, _)| format!("-ginkgo.skip={spec}"));
+        results.push((shown, against(&cluster, suite, kind, filters)?));
     }
     print(&results);
     cluster.reset()?;
@@ -121,7 +135,7 @@ fn go() -> Option<PathBuf> {
 }
 
 /// One run of the suite. Whatever it left on the machine or in the cluster is an error.
-fn against(cluster: &Cluster, suite: &Path, kind: &str, filter: Option<String>) -> Result<Outcome> {
+fn against(cluster: &Cluster, suite: &Path, kind: &str, filters: impl IntoIterator<Item = String>) -> Result<Outcome> {
     let socket = cluster.dir().join("run/csi.sock");
     until("the CSI driver's socket", 30, || Ok(socket.exists().then_some(())))?;
     let folder = cluster.dir().join(format!("sanity-{kind}"));
@@ -150,7 +164,7 @@ fn against(cluster: &Cluster, suite: &Path, kind: &str, filter: Option<String>) 
             .arg(format!("-csi.testvolumeexpandsize={GROWN_BYTES}"))
             .arg(format!("-ginkgo.timeout={TIMEOUT}"))
             .args(["-ginkgo.seed=1", "-ginkgo.no-color"])
-            .args(filter)
+            .args(filters)
             .current_dir(&folder),
     );
     let seconds = start.elapsed().as_secs_f64();

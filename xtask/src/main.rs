@@ -18,6 +18,7 @@ mod faults;
 mod fuzz;
 mod golden;
 mod image;
+mod kubernetes;
 mod machine;
 mod mutants;
 mod old_build;
@@ -76,6 +77,8 @@ enum Task {
     Conformance(conformance::Options),
     /// Run the stock CSI sidecars against the API server and the driver, in place of the built-in controllers.
     Sidecars(sidecars::Options),
+    /// Install the chart on real Kubernetes, in namespaces of this machine, and run failure scenarios there.
+    Kubernetes(kubernetes::Options),
     /// Make the image that Kubernetes runs, and run it.
     Image(image::Options),
     /// Make the Debian package, and check it.
@@ -112,6 +115,7 @@ fn run(task: Task) -> anyhow::Result<()> {
         Task::Bench(options) => bench::run(&options),
         Task::Conformance(options) => conformance::run(&options),
         Task::Sidecars(options) => sidecars::run(&options),
+        Task::Kubernetes(options) => kubernetes::run(&options),
         Task::Image(options) => image::run(&options),
         Task::Package(options) => package::run(&options),
         Task::Chart(options) => chart::run(&options),

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use crate::background::{self, Job};
 use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
-use crate::{bench, compat, conformance, demo, faults, package, tools};
+use crate::{bench, compat, conformance, demo, kubernetes, package, tools};
 
 /// Seeds of the simulation in the short and in the full form, and what the full form may take on an idle machine.
 const SHORT_SEEDS: &str = "100";
@@ -62,8 +62,8 @@ pub(crate) fn run(options: &Options, mut background: Vec<Job>) -> Result<()> {
     }
     bench::short()?;
     if options.full {
-        // Only here: it needs a second build.
-        return compat::run(&compat::Options::for_suite(options.release));
+        // Only here: both need a build of release 0.1.0.
+        return compat::run(&compat::Options::for_suite(options.release)).and(kubernetes::full());
     }
     println!("\nThe short form passed. `cargo xtask test --full` runs every test at full length.");
     Ok(())
@@ -73,25 +73,35 @@ pub(crate) fn run(options: &Options, mut background: Vec<Job>) -> Result<()> {
 fn real_processes(tests: &Tests, options: &Options) -> Result<()> {
     let skipped = if options.no_e2e { format!("{SIMULATED} | {END_TO_END}") } else { SIMULATED.to_owned() };
     let on_etcd = cairn_tests::run(&mut tests.command(&format!("not ({skipped})"))?);
-    println!("\nThe API server's tests again, with the metadata service in place of etcd:");
-    on_etcd.and(cairn_tests::run(tests.command(API_SERVER)?.env("STAND_META", &tests.cairn)))?;
+    let on_cairn = || {
+        println!("\nThe API server's tests again, with the metadata service in place of etcd:");
+        cairn_tests::run(tests.command(API_SERVER)?.env("STAND_META", &tests.cairn))
+    };
     if options.no_e2e {
-        return Ok(());
+        return on_etcd.and(on_cairn());
     }
-    demo::run(&demo::Options::for_ci())?;
-    package::short()?;
-    conformance::run(&conformance::Options::default())?;
-    faults::run(&faults::Options::for_suite(options.full))
+    // The short form has each kind of fault once. The run mostly waits, so it shares the machine.
+    let mut faults = task(&["faults", "--minutes", if options.full { "3" } else { "0" }]);
+    faults.env("CAIRN_BIN", &tests.cairn);
+    let stages = background::beside(&[Job::new("faults", faults).at_normal_priority()], || {
+        on_cairn()?;
+        demo::run(&demo::Options::for_ci())?;
+        package::short()?;
+        conformance::run(&conformance::Options::for_suite(options.full))?;
+        // The full form runs it later, with the other scenarios.
+        if options.full { Ok(()) } else { kubernetes::smoke() }
+    });
+    on_etcd.and(stages)
+}
+
+/// This program with other arguments. Not by its path: building the workspace replaces its file.
+fn task(args: &[&str]) -> Command {
+    let mut command = Command::new(format!("/proc/{}/exe", std::process::id()));
+    command.args(args);
+    command
 }
 
 fn simulations(tests: &Tests, full: bool) -> Result<[Job; 3]> {
-    // Not by its path: building the workspace replaces this program's file.
-    let xtask = format!("/proc/{}/exe", std::process::id());
-    let task = |args: &[&str]| {
-        let mut command = Command::new(&xtask);
-        command.args(args);
-        command
-    };
     let seeds = Job::new("simulation", task(&["sim", "--seeds", if full { FULL_SEEDS } else { SHORT_SEEDS }]));
     Ok([
         Job::new("store and simulation tests", tests.command(SIMULATED)?),

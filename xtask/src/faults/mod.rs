@@ -38,13 +38,6 @@ pub(crate) struct Options {
     release: bool,
 }
 
-impl Options {
-    /// The short form has each kind of fault once; the full form goes on for three minutes.
-    pub(crate) fn for_suite(full: bool) -> Self {
-        Self { minutes: if full { 3.0 } else { 0.0 }, seed: None, only: Vec::new(), json: false, release: false }
-    }
-}
-
 fn minutes(text: &str) -> Result<f64, String> {
     let minutes = text.parse().map_err(|error| format!("{error}"))?;
     match (0.0..=7.0 * 24.0 * 60.0).contains(&minutes) {
@@ -245,7 +238,8 @@ fn one(
     (injected.proof)(hosts).context("the fault had no effect")?;
     let held = history.now() - began;
     (injected.heal)(hosts)?;
-    let healthy = hosts.healthy(CLIENT, CONVERGES_S)?;
+    // This warning stays for a minute after the last error. `last_check` waits for it to clear.
+    let healthy = hosts.healthy_except(CLIENT, CONVERGES_S, Some("OSD_DISK_ERROR"))?;
     if let Some(host) = host {
         observers.begin(host, hosts, history)?;
     }

@@ -1,5 +1,5 @@
 //! `cargo xtask sidecars`: the programs of the Kubernetes CSI project, as they are, serve the claims of a cluster that was
-//! started with `--external-csi`. It neither fetches nor builds them, and so is no part of the gate.
+//! started with `--external-csi`. They are built as for `cargo xtask kubernetes`.
 
 mod programs;
 
@@ -11,9 +11,10 @@ use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, root, until};
 use clap::Args;
 
+use crate::kubernetes::programs::{Programs as Source, SIDECARS, SNAPSHOTTERS, STAND_IN};
 use crate::report::Report;
 use crate::{binary, machine};
-use programs::{ELECTED, PROBE, PROVISIONER, Programs, REGISTRAR, is_healthy};
+use programs::{ELECTED, MONITOR, PROBE, PROVISIONER, Programs, REGISTRAR, is_healthy};
 
 /// Seconds that anything may take.
 const PATIENCE: u64 = 90;
@@ -40,25 +41,26 @@ parameters: {iops: '900'}
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// The folder with csi-provisioner, csi-attacher, csi-resizer, csi-snapshotter, snapshot-controller,
-    /// csi-node-driver-registrar, livenessprobe and csi-external-health-monitor-controller, and in `crd/` the files of
-    /// external-snapshotter's `client/config/crd`.
+    /// Take programs from this folder instead of building them. csi-node-driver-registrar, livenessprobe and
+    /// csi-external-health-monitor-controller are not built, and run only if they are there.
     #[arg(long, value_name = "DIR")]
-    bin: PathBuf,
+    bin: Option<PathBuf>,
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let folder = std::path::absolute(&options.bin)?;
-    let needed = ELECTED.iter().map(|one| one.0).chain([REGISTRAR, PROBE, "crd/kustomization.yaml"]);
-    let missing: Vec<&str> = needed.filter(|name| !folder.join(name).is_file()).collect();
-    ensure!(missing.is_empty(), "{} lacks {}; see docs/operating/sidecars.md", folder.display(), missing.join(", "));
+    let source = Source::new(options.bin.as_deref())?;
+    source.built(SIDECARS)?;
+    source.built(SNAPSHOTTERS)?;
+    if source.given(REGISTRAR).is_none() {
+        source.built([STAND_IN])?;
+    }
     machine::check_host()?;
     binary::cairn(binary::Profile::Dev)?;
     cairn_tests::interrupt::install()?;
     let mut cluster = Cluster::up(UpOptions { external_csi: true, ..UpOptions::default() })?;
     ensure!(cluster.has_kubectl(), "this needs kubectl: install it, or name it in KUBECTL");
     let mut report = Report::default();
-    let told = story(&cluster, &folder, &mut report);
+    let told = story(&cluster, &source, &mut report);
     report.print();
     if told.is_err() {
         println!("{}", kubectl(&cluster, "get events,pvc,pv,volumeattachments,vs,pods").unwrap_or_default());
@@ -66,29 +68,36 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     told.and_then(|()| cluster.reset())
 }
 
-fn story(cluster: &Cluster, folder: &Path, report: &mut Report) -> Result<()> {
-    let mut programs = Programs::new(cluster, folder)?;
+fn story(cluster: &Cluster, source: &Source, report: &mut Report) -> Result<()> {
+    let mut programs = Programs::new(cluster, source)?;
+    let absent: Vec<&str> = [REGISTRAR, PROBE, MONITOR].into_iter().filter(|name| !programs.has(name)).collect();
+    if !absent.is_empty() {
+        report.fact("not run, because --bin does not have them", absent.join(", "));
+    }
     let mut step = |name: &str, action: &dyn Fn(&mut Programs<'_>) -> Result<()>| {
         report.step(name, None, || {
             let done = action(&mut programs);
             programs.check().and(done).map(|()| ((), String::new()))
         })
     };
-    step("the upstream definitions are established", &|_| definitions(cluster, folder))?;
+    step("the upstream definitions are established", &|_| definitions(cluster, &source.snapshot_crds()?))?;
     step("without sidecars nothing is made or registered", &|_| alone(cluster))?;
-    step("the driver is probed and registered", &|programs| node(cluster, programs))?;
-    step("six leaders are elected, capacity is published", &|programs| leaders(cluster, programs))?;
+    step("the driver is registered", &|programs| node(cluster, programs))?;
+    step("leaders are elected, capacity is published", &|programs| leaders(cluster, programs))?;
     step("claims are bound and attached, pods write", &|_| attach(cluster))?;
     step("volumes grow in use, and change their class", &|_| grow(cluster))?;
     step("a snapshot, a claim from it, and a clone", &|_| copy(cluster))?;
+    step("a snapshot of a 1G claim is restored into 1G", &|_| restore_decimal_size(cluster))?;
     step("a second provisioner takes over", &|programs| take_over(cluster, programs))?;
     step("volumes are detached", &|_| delete(cluster, "pods", "volumeattachments"))?;
-    step("the health monitor tells of silent OSDs", &|_| monitor(cluster))?;
+    if !absent.contains(&MONITOR) {
+        step("the health monitor tells of silent OSDs", &|_| monitor(cluster))?;
+    }
     step("everything is deleted", &|_| clear(cluster))
 }
 
 fn definitions(cluster: &Cluster, folder: &Path) -> Result<()> {
-    cairn_tests::run(cluster.kube(&["apply", "-k"]).arg(folder.join("crd")))?;
+    cairn_tests::run(cluster.kube(&["apply", "-k"]).arg(folder))?;
     kubectl(cluster, "wait --for=condition=Established crd --all").map(drop)
 }
 
@@ -102,17 +111,24 @@ fn alone(cluster: &Cluster) -> Result<()> {
 
 fn node(cluster: &Cluster, programs: &mut Programs<'_>) -> Result<()> {
     let health = |of, wanted| until("the health", PATIENCE, || Ok((is_healthy(of)? == wanted).then_some(())));
-    let probe = programs.on_node(PROBE)?;
-    health(probe, true)?;
-    stopped(cluster, &["csi"], || health(probe, false))?;
-    health(probe, true)?;
-    health(programs.on_node(REGISTRAR)?, true)?;
+    if programs.has(PROBE) {
+        let probe = programs.on_node(PROBE)?;
+        health(probe, true)?;
+        stopped(cluster, &["csi"], || health(probe, false))?;
+        health(probe, true)?;
+    }
+    if programs.has(REGISTRAR) {
+        health(programs.on_node(REGISTRAR)?, true)?;
+    } else {
+        programs.stand_in()?;
+    }
     shows(cluster, "csinodes", ".items[*].spec.drivers[*].name", "csi.cairn.dev")
 }
 
 fn leaders(cluster: &Cluster, programs: &mut Programs<'_>) -> Result<()> {
-    ELECTED.into_iter().try_for_each(|one| programs.elect(one))?;
-    sees(cluster, "-n cairn leases", ".items[*].spec.holderIdentity", |all| all.split(' ').count() == ELECTED.len())?;
+    let elected: Vec<_> = ELECTED.into_iter().filter(|one| programs.has(one.0)).collect();
+    elected.iter().try_for_each(|one| programs.elect(*one))?;
+    sees(cluster, "-n cairn leases", ".items[*].spec.holderIdentity", |all| all.split(' ').count() == elected.len())?;
     sees(cluster, "-n cairn csistoragecapacities", ".items[*].capacity", |room| !matches!(room, "" | "0"))
 }
 
@@ -152,6 +168,19 @@ fn copy(cluster: &Cluster) -> Result<()> {
         let found = in_pod_on(cluster, claim, "cat /data/file")?;
         ensure!(found == expected, "{claim} has {found:?} and not {expected:?}");
     }
+    Ok(())
+}
+
+/// 1G is no multiple of the volume's block size, and the provisioner refuses a claim below the snapshot's `restoreSize`.
+fn restore_decimal_size(cluster: &Cluster) -> Result<()> {
+    let renamed =
+        |text: &str| text.replace("1Gi", "1G").replace(": data\n", ": decimal\n").replace("restored", "same-size");
+    apply(cluster, &renamed(&example("claim")?))?;
+    in_pod_on(cluster, "decimal", "echo kept > /data/file; sync")?;
+    let objects = renamed(&example("snapshot")?);
+    apply(cluster, objects.rsplit_once("---\n").context("the example has no clone at its end")?.0)?;
+    let found = in_pod_on(cluster, "same-size", "cat /data/file")?;
+    ensure!(found == "kept\n", "the restored claim has {found:?}");
     Ok(())
 }
 

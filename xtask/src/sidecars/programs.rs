@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -12,10 +12,12 @@ use cairn_tests::{Cluster, root};
 use serde_json::{Value, json};
 
 use super::{apply, kubectl};
+use crate::kubernetes::programs::{Programs as Source, STAND_IN};
 
 pub(super) const PROVISIONER: &str = "csi-provisioner";
 pub(super) const PROBE: &str = "livenessprobe";
 pub(super) const REGISTRAR: &str = "csi-node-driver-registrar";
+pub(super) const MONITOR: &str = "csi-external-health-monitor-controller";
 const CONTROLLER: &str = "cairn-csi-controller";
 
 /// Those that elect a leader: the program, its account in the chart, and flags of its own. The snapshot controller belongs to
@@ -24,7 +26,7 @@ pub(super) const ELECTED: [(&str, Option<&str>, &str); 6] = [
     (PROVISIONER, Some(CONTROLLER), "--extra-create-metadata --enable-capacity --capacity-ownerref-level=-1"),
     ("csi-attacher", Some(CONTROLLER), ""),
     ("csi-resizer", Some(CONTROLLER), "--handle-volume-inuse-error=false"),
-    ("csi-external-health-monitor-controller", Some(CONTROLLER), "--list-volumes-interval=2s"),
+    (MONITOR, Some(CONTROLLER), "--list-volumes-interval=2s"),
     ("csi-snapshotter", Some("cairn-csi-snapshotter"), ""),
     ("snapshot-controller", None, ""),
 ];
@@ -32,14 +34,14 @@ pub(super) const ELECTED: [(&str, Option<&str>, &str); 6] = [
 /// The running programs; killed when dropped.
 pub(super) struct Programs<'a> {
     cluster: &'a Cluster,
-    folder: &'a Path,
+    source: &'a Source,
     running: Vec<(&'static str, Child, PathBuf)>,
     started: u32,
 }
 
 impl<'a> Programs<'a> {
     /// Makes the accounts and their roles; starts nothing.
-    pub(super) fn new(cluster: &'a Cluster, folder: &'a Path) -> Result<Self> {
+    pub(super) fn new(cluster: &'a Cluster, source: &'a Source) -> Result<Self> {
         let kinds = ["Namespace", "ServiceAccount", "Role", "RoleBinding", "ClusterRole", "ClusterRoleBinding"];
         let wanted = |line: &str| line.strip_prefix("kind: ").is_some_and(|kind| kinds.contains(&kind));
         for file in ["cairn.yaml", "snapshots.yaml"] {
@@ -53,7 +55,28 @@ impl<'a> Programs<'a> {
             cluster,
             &format!("-n cairn create rolebinding capacity --role=capacity --serviceaccount=cairn:{CONTROLLER}"),
         )?;
-        Ok(Self { cluster, folder, running: Vec::new(), started: 0 })
+        // The plain manifests have no health monitor. Its other rights are the provisioner's too.
+        if source.given(MONITOR).is_some() {
+            kubectl(cluster, "create clusterrole monitor --verb=get,list,watch,create,patch --resource=pods,events")?;
+            let binding = "create clusterrolebinding monitor --clusterrole=monitor";
+            kubectl(cluster, &format!("{binding} --serviceaccount=cairn:{CONTROLLER}"))?;
+        }
+        Ok(Self { cluster, source, running: Vec::new(), started: 0 })
+    }
+
+    /// Whether it is built here, or the user has given it.
+    pub(super) fn has(&self, name: &str) -> bool {
+        ![PROBE, REGISTRAR, MONITOR].contains(&name) || self.source.given(name).is_some()
+    }
+
+    /// Registers the driver where there is no stock registrar.
+    pub(super) fn stand_in(&mut self) -> Result<()> {
+        self.start(STAND_IN, &format!("--csi-address={} {}", self.socket(), self.registration()))
+    }
+
+    fn registration(&self) -> String {
+        let registry = self.cluster.dir().join("agent/plugins_registry");
+        format!("--kubelet-registration-path={} --plugin-registration-path={}", self.socket(), registry.display())
     }
 
     /// Starts one of [`ELECTED`].
@@ -71,8 +94,7 @@ impl<'a> Programs<'a> {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let mut flags = format!("--csi-address={} --http-endpoint={address}", self.socket());
         if name == REGISTRAR {
-            flags += &format!(" --kubelet-registration-path={}", self.socket());
-            flags += &format!(" --plugin-registration-path={}/agent/plugins_registry", self.cluster.dir().display());
+            flags += &format!(" {}", self.registration());
         }
         self.start(name, &flags).map(|()| address)
     }
@@ -105,7 +127,7 @@ impl<'a> Programs<'a> {
         // Candidates know each other by their host names, so each gets one of its own, as in a pod.
         let named = format!("echo {name}-{} > /proc/sys/kernel/hostname && exec \"$0\" \"$@\"", self.started);
         let mut command = Command::new("unshare");
-        command.args(["--uts", "/bin/sh", "-c", &named]).arg(self.folder.join(name));
+        command.args(["--uts", "/bin/sh", "-c", &named]).args(self.source.built([name])?);
         command.args(flags.split_whitespace()).env_clear().env("NAMESPACE", "cairn");
         let child = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
         self.running.push((name, child.with_context(|| format!("cannot start {name}"))?, path));
