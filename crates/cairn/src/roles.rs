@@ -415,7 +415,6 @@ async fn osd(flags: OsdDaemon, stop: CancellationToken) -> Outcome {
         },
         None => flags.device.clone().expect("--device is required without --slot"),
     };
-    announce(&flags.meta, DaemonKind::Osd, &flags.host, flags.listen.first().map_or("", String::as_str));
     let config = cairn_osd::Config {
         device,
         size: flags.size,
@@ -427,6 +426,7 @@ async fn osd(flags: OsdDaemon, stop: CancellationToken) -> Outcome {
         insecure_listen: flags.insecure_listen,
         disk_faults: flags.inject_disk_faults,
     };
+    announce(&config.meta, DaemonKind::Osd, &config.location.host, &config.map_address().unwrap_or_default());
     cairn_osd::run(config, stop).await.map_err(|error| Failure::new(Code::Failed, error.to_string()))
 }
 

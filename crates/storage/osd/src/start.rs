@@ -53,6 +53,14 @@ pub struct Config {
     pub disk_faults: Option<PathBuf>,
 }
 
+impl Config {
+    /// The first listen address as the cluster map spells it. The metadata service matches announcements to OSDs by it.
+    #[must_use]
+    pub fn map_address(&self) -> Option<String> {
+        self.listen.first()?.parse::<Address>().ok().map(|address| address.to_string())
+    }
+}
+
 /// Why an OSD does not start, or ended.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

@@ -18,6 +18,12 @@ pub(super) fn smoke(k: &Kube) -> Result<()> {
             set["spec"]["volumeClaimTemplates"][0]["spec"]["volumeMode"] = json!("Block")
         })?,
     ];
+    k.until("every daemon to announce its build", TIMEOUT_SECONDS, || {
+        let status = k.cairn_json("upgrade status")?;
+        let daemons = status["daemons"].as_array().context("no list of daemons")?;
+        ensure!(daemons.iter().all(|daemon| daemon["state"] == "current"), "{status}");
+        Ok(Some(()))
+    })?;
     let deleted = Instant::now();
     k.kubectl("delete pods --all --wait=false")?;
     for writer in &writers {
