@@ -33,6 +33,23 @@ spec:
             matchLabels:
               app.kubernetes.io/part-of: cairn
 ---
+# GKE admits a pod of a critical priority class only if a quota of its namespace covers that class. This one has no `hard`, so it
+# limits nothing, and pods do not wait for the quota controller to count them.
+apiVersion: v1
+kind: ResourceQuota
+metadata:
+  name: cairn-critical-pods
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: ["system-node-critical","system-cluster-critical"]}
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -45,6 +62,7 @@ metadata:
     app.kubernetes.io/managed-by: Helm
 spec:
   maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       app.kubernetes.io/part-of: cairn
@@ -61,7 +79,7 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
     app.kubernetes.io/managed-by: Helm
 spec:
-  maxUnavailable: 1
+  maxUnavailable: 0
   selector:
     matchLabels:
       app.kubernetes.io/part-of: cairn
@@ -72,6 +90,17 @@ apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: cairn-locate
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: cairn-operator
   namespace: cairn
   labels:
     app.kubernetes.io/part-of: cairn
@@ -101,6 +130,21 @@ metadata:
     app.kubernetes.io/instance: cairn
     app.kubernetes.io/version: "0.1.0"
     app.kubernetes.io/managed-by: Helm
+---
+# The pods that the operator starts on single nodes. This ConfigMap owns them and the budget `cairn-osd`.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: cairn-maintenance
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+data:
+  guard.json: '{"metadata":{"annotations":{"cluster-autoscaler.kubernetes.io/safe-to-evict":"true"},"labels":{"app.kubernetes.io/component":"guard","app.kubernetes.io/part-of":"cairn"}},"spec":{"automountServiceAccountToken":false,"containers":[{"args":["osd-guard","--meta=$(CAIRN_META)","--health=0.0.0.0:9808"],"env":[{"name":"CAIRN_META","value":"cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"}],"image":"cairn.local/cairn:0.1.0","imagePullPolicy":"IfNotPresent","name":"guard","readinessProbe":{"failureThreshold":1,"httpGet":{"path":"/readyz","port":9808},"periodSeconds":3,"timeoutSeconds":5},"resources":{"requests":{"cpu":"1m","memory":"16Mi"}},"securityContext":{"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"readOnlyRootFilesystem":true,"seccompProfile":{"type":"RuntimeDefault"}}}],"enableServiceLinks":false,"priorityClassName":"system-node-critical","securityContext":{"runAsGroup":65532,"runAsNonRoot":true,"runAsUser":65532},"tolerations":[{"effect":"NoExecute","operator":"Exists"}]}}'
+  scan.json: '{"metadata":{"labels":{"app.kubernetes.io/component":"scan","app.kubernetes.io/part-of":"cairn"}},"spec":{"automountServiceAccountToken":false,"containers":[{"args":["meta-scan","/data","--into=/dev/termination-log"],"image":"cairn.local/cairn:0.1.0","imagePullPolicy":"IfNotPresent","name":"scan","resources":{"requests":{"cpu":"1m","memory":"16Mi"}},"securityContext":{"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"readOnlyRootFilesystem":true,"seccompProfile":{"type":"RuntimeDefault"}},"volumeMounts":[{"mountPath":"/data","name":"data","readOnly":true}]}],"enableServiceLinks":false,"priorityClassName":"system-cluster-critical","restartPolicy":"Never","securityContext":{"seLinuxOptions":{"type":"spc_t"}},"tolerations":[{"operator":"Exists"}],"volumes":[{"hostPath":{"path":"/var/lib/cairn/meta","type":"DirectoryOrCreate"},"name":"data"}]}}'
 ---
 # What the Job below says of the cluster once it has begun. While there is that ConfigMap no metadata member begins another
 # one, wherever it comes up. It is not the chart's, and stays when that is removed, as the members' directories do.
@@ -149,12 +193,12 @@ metadata:
     app.kubernetes.io/managed-by: Helm
   annotations:
     storageclass.kubernetes.io/is-default-class: "true"
+allowVolumeExpansion: true
 provisioner: csi.cairn.dev
 reclaimPolicy: Delete
 volumeBindingMode: Immediate
-allowVolumeExpansion: true
 parameters:
-  pool: default
+  pool: "default"
   csi.storage.k8s.io/fstype: ext4
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -168,6 +212,25 @@ metadata:
     app.kubernetes.io/managed-by: Helm
 rules:
   - {apiGroups: [""], resources: [nodes], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: cairn-operator
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - {apiGroups: [""], resources: [nodes, pods], verbs: [get, list, watch]}
+  - {apiGroups: [""], resources: [persistentvolumes], verbs: [list, watch]}
+  - {apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [events], verbs: [get, create, patch]}
+  - {apiGroups: [""], resources: [pods], verbs: [delete]}
+  # To take a lost node's volumes out of its volumesInUse, and to mark its pods that have finalizers as failed.
+  - {apiGroups: [""], resources: [nodes/status, pods/status], verbs: [patch]}
+  - {apiGroups: [storage.k8s.io], resources: [volumeattachments], verbs: [delete]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -224,19 +287,6 @@ rules:
   - {apiGroups: [storage.k8s.io], resources: [volumeattributesclasses], verbs: [get, list, watch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole
-metadata:
-  name: cairn-csi-health-monitor
-  labels:
-    app.kubernetes.io/part-of: cairn
-    app.kubernetes.io/instance: cairn
-    app.kubernetes.io/version: "0.1.0"
-    app.kubernetes.io/managed-by: Helm
-rules:
-  - {apiGroups: [""], resources: [persistentvolumes, persistentvolumeclaims], verbs: [get, list, watch]}
-  - {apiGroups: [""], resources: [events], verbs: [get, list, watch, create, patch]}
----
-apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
 metadata:
   name: cairn-locate
@@ -248,6 +298,19 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cairn-locate}
 subjects:
   - {kind: ServiceAccount, name: cairn-locate, namespace: cairn}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: cairn-operator
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cairn-operator}
+subjects:
+  - {kind: ServiceAccount, name: cairn-operator, namespace: cairn}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -289,17 +352,53 @@ subjects:
   - {kind: ServiceAccount, name: cairn-csi-controller, namespace: cairn}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRoleBinding
+kind: Role
 metadata:
-  name: cairn-csi-health-monitor
+  name: cairn-maintenance
+  namespace: cairn
   labels:
     app.kubernetes.io/part-of: cairn
     app.kubernetes.io/instance: cairn
     app.kubernetes.io/version: "0.1.0"
     app.kubernetes.io/managed-by: Helm
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cairn-csi-health-monitor}
-subjects:
-  - {kind: ServiceAccount, name: cairn-csi-controller, namespace: cairn}
+rules:
+  - {apiGroups: [""], resources: [pods], verbs: [create, patch, delete]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [cairn-maintenance], verbs: [get]}
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [cairn-meta-nodes, cairn-osds-out], verbs: [get, update]}
+  - {apiGroups: [apps], resources: [statefulsets], resourceNames: [cairn-meta], verbs: [get]}
+  - {apiGroups: [apps], resources: [daemonsets, controllerrevisions], verbs: [list]}
+  - {apiGroups: [policy], resources: [poddisruptionbudgets], resourceNames: [cairn-osd], verbs: [get, patch, delete]}
+  # `create` cannot be restricted by name.
+  - {apiGroups: [""], resources: [configmaps], verbs: [create]}
+  - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [create]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: cairn-operator
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [get, list, watch, create, update, delete]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: cairn-operator-fences
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+rules:
+  - {apiGroups: [""], resources: [configmaps], resourceNames: [cairn-operator-fences], verbs: [get, update]}
+  # RBAC cannot limit creation to one name.
+  - {apiGroups: [""], resources: [configmaps], verbs: [create]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -332,6 +431,48 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
+  name: cairn-maintenance
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: cairn-maintenance}
+subjects:
+  - {kind: ServiceAccount, name: cairn-operator, namespace: cairn}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: cairn-operator
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: cairn-operator}
+subjects:
+  - {kind: ServiceAccount, name: cairn-operator, namespace: cairn}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: cairn-operator-fences
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: cairn-operator-fences}
+subjects:
+  - {kind: ServiceAccount, name: cairn-operator, namespace: cairn}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
   name: cairn-pool
   namespace: cairn
   labels:
@@ -357,6 +498,25 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: cairn-csi-contr
 subjects:
   - {kind: ServiceAccount, name: cairn-csi-controller, namespace: cairn}
 ---
+# A fixed address for the metadata service. The members' own names resolve to pod addresses, and DNS caches keep those for up
+# to 30 s after a pod was replaced. A client that fails to reach a member by name tries this address next.
+apiVersion: v1
+kind: Service
+metadata:
+  name: cairn-meta-clients
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  selector:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/component: meta
+  ports:
+    - {name: meta, port: 7400}
+---
 # The metadata service. Each member is known by its pod's name; what a member loses with its directory the others give back.
 apiVersion: v1
 kind: Service
@@ -379,7 +539,7 @@ spec:
     - {name: meta, port: 7400}
 ---
 # Volumes as block devices, on every node. The keeper holds the devices' descriptors: while it runs, the attach daemon can be
-# stopped and started at will, and pods only see a pause. So it has a DaemonSet of its own, which no upgrade restarts.
+# stopped and started at will, and pods only see a pause. In both DaemonSets a new pod starts beside the old one and takes over.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -395,7 +555,9 @@ spec:
     matchLabels:
       app.kubernetes.io/part-of: cairn
       app.kubernetes.io/component: keeper
-  updateStrategy: {type: OnDelete}
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate: {maxSurge: 25%, maxUnavailable: 0}
   template:
     metadata:
       labels:
@@ -410,11 +572,19 @@ spec:
       priorityClassName: system-node-critical
       tolerations:
         - operator: Exists
+      # The wait for a successor, and then up to 15 s for a filesystem that is frozen for a snapshot.
+      terminationGracePeriodSeconds: 50
       containers:
         - name: keeper
           image: cairn.local/cairn:0.1.0
           imagePullPolicy: IfNotPresent
-          args: [keeper, --socket=/run/cairn/keeper.sock]
+          args: [keeper, --socket=/run/cairn/keeper.sock, --handover-timeout=30]
+          # No readiness probe: Kubernetes deletes an old pod that is not ready without waiting for the new one.
+          startupProbe:
+            exec: {command: [cairn, ready, keeper, --socket=/run/cairn/keeper.sock]}
+            periodSeconds: 1
+            timeoutSeconds: 15
+            failureThreshold: 1000000
           # It has devices' descriptors given to it over a socket, and may never be chosen when memory is short.
           securityContext: {privileged: true}
           resources:
@@ -445,7 +615,8 @@ spec:
       app.kubernetes.io/part-of: cairn
       app.kubernetes.io/component: attach
   updateStrategy:
-    rollingUpdate: {maxUnavailable: 1}
+    type: RollingUpdate
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   template:
     metadata:
       labels:
@@ -461,7 +632,7 @@ spec:
         - name: locate
           image: cairn.local/cairn:0.1.0
           imagePullPolicy: IfNotPresent
-          args: [locate, "$(NODE_NAME)", --into=/place]
+          args: [locate, "$(NODE_NAME)", --into=/place, --wait]
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -489,6 +660,9 @@ spec:
             - --zone=@/place/zone
             - --rack=@/place/rack
             - --address=$(HOST_IPS)
+            - --take-over
+            - --status-socket=/run/cairn-attach-status.sock
+            - --host-netns=/host/proc/1/ns/net
             - --metrics=127.0.0.1:7490
           env:
             - name: NODE_NAME
@@ -497,11 +671,14 @@ spec:
             - name: HOST_IPS
               valueFrom: {fieldRef: {fieldPath: status.hostIPs}}
             - name: CAIRN_META
-              value: "cairn-meta-0.cairn-meta:7400"
-          # It listens once every device that it found is served again.
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+          # Ready once it serves this node's volumes and can make block devices; the pod's events say why it is not. The
+          # status socket is in the container's own filesystem, so the old pod cannot answer for the new one.
           startupProbe:
-            exec: {command: [cairn, ready, attach, --socket=/run/cairn/attach.sock]}
+            exec:
+              command: [cairn, ready, attach, --socket=/run/cairn/attach.sock, --status-socket=/run/cairn-attach-status.sock]
             periodSeconds: 1
+            timeoutSeconds: 15
             failureThreshold: 1000000
           # FUSE, loop devices, and a way to keep its memory.
           securityContext: {privileged: true}
@@ -513,12 +690,16 @@ spec:
             - {name: dev, mountPath: /dev}
             - {name: run, mountPath: /run/cairn}
             - {name: attach, mountPath: /var/lib/cairn/attach}
+            # Before Linux 6.4 the nbd driver answers only in the host's network namespace.
+            - {name: proc, mountPath: /host/proc, readOnly: true}
       volumes:
         - {name: place, emptyDir: {}}
         - name: dev
           hostPath: {path: /dev, type: Directory}
         - name: run
           hostPath: {path: /run/cairn, type: DirectoryOrCreate}
+        - name: proc
+          hostPath: {path: /proc, type: Directory}
         - name: attach
           hostPath: {path: /var/lib/cairn/attach, type: DirectoryOrCreate}
 ---
@@ -561,10 +742,13 @@ spec:
           args:
             - csi
             - --mode=node
-            - --endpoint=/csi/csi.sock
+            # The kubelet is told this path, so it is the same as on the node.
+            - --endpoint=/var/lib/kubelet/plugins/csi.cairn.dev/csi.sock
+            - --registration-dir=/var/lib/kubelet/plugins_registry
             - --node=$(NODE_NAME)
             - --attach=/run/cairn/attach.sock
             - --meta=$(CAIRN_META)
+            - --health=0.0.0.0:9808
             - --metrics=127.0.0.1:7490
           env:
             - name: NODE_NAME
@@ -572,48 +756,27 @@ spec:
             - name: CAIRN_TRIM_INTERVAL
               value: "24h"
             - name: CAIRN_META
-              value: "cairn-meta-0.cairn-meta:7400"
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+          ports:
+            - {name: healthz, containerPort: 9808}
+          readinessProbe:
+            httpGet: {path: /readyz, port: healthz}
+            periodSeconds: 3
+            timeoutSeconds: 5
           livenessProbe:
             httpGet: {path: /healthz, port: healthz}
             initialDelaySeconds: 10
             timeoutSeconds: 5
             failureThreshold: 5
-          ports:
-            - {name: healthz, containerPort: 9808}
           # It mounts filesystems where the kubelet and the pods see them.
           securityContext: {privileged: true}
           resources:
             requests: {cpu: 10m, memory: 64Mi}
           volumeMounts:
-            - {name: plugin, mountPath: /csi}
             - {name: dev, mountPath: /dev}
             - {name: run, mountPath: /run/cairn}
             - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
-        - name: registrar
-          image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.17.0
-          args:
-            - --csi-address=/csi/csi.sock
-            - --kubelet-registration-path=/var/lib/kubelet/plugins/csi.cairn.dev/csi.sock
-          # SELinux lets nobody else use the socket of a privileged container.
-          securityContext: {privileged: true}
-          resources:
-            requests: {cpu: 5m, memory: 16Mi}
-          volumeMounts:
-            - {name: plugin, mountPath: /csi}
-            - {name: registration, mountPath: /registration}
-        - name: liveness-probe
-          image: registry.k8s.io/sig-storage/livenessprobe:v2.19.0
-          args: [--csi-address=/csi/csi.sock, --health-port=9808]
-          securityContext: {privileged: true}
-          resources:
-            requests: {cpu: 5m, memory: 16Mi}
-          volumeMounts:
-            - {name: plugin, mountPath: /csi}
       volumes:
-        - name: plugin
-          hostPath: {path: /var/lib/kubelet/plugins/csi.cairn.dev, type: DirectoryOrCreate}
-        - name: registration
-          hostPath: {path: /var/lib/kubelet/plugins_registry, type: Directory}
         - name: kubelet
           hostPath: {path: /var/lib/kubelet, type: Directory}
         - name: dev
@@ -639,6 +802,7 @@ spec:
       app.kubernetes.io/component: osd-default
   # One node after the other, each only once the one before has every write that it missed (the startup probe).
   updateStrategy:
+    type: RollingUpdate
     rollingUpdate: {maxUnavailable: 1}
   template:
     metadata:
@@ -655,7 +819,7 @@ spec:
         - name: locate
           image: cairn.local/cairn:0.1.0
           imagePullPolicy: IfNotPresent
-          args: [locate, "$(NODE_NAME)", --into=/place]
+          args: [locate, "$(NODE_NAME)", --into=/place, --wait]
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
@@ -667,6 +831,8 @@ spec:
           volumeMounts:
             - {name: place, mountPath: /place}
       priorityClassName: system-node-critical
+      securityContext:
+        seLinuxOptions: {type: "spc_t"}
       containers:
         - name: osd-0
           image: cairn.local/cairn:0.1.0
@@ -692,7 +858,7 @@ spec:
             - name: CAIRN_OSD_ADDRESS
               value: tcp:[$(POD_IP)]:7410
             - name: CAIRN_META
-              value: "cairn-meta-0.cairn-meta:7400"
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
           ports:
             - {name: osd-0, containerPort: 7410}
           startupProbe:
@@ -710,9 +876,10 @@ spec:
             readOnlyRootFilesystem: true
             # For PR_SET_IO_FLUSHER: the node's own block devices may wait for this process while memory is short.
             capabilities: {drop: [ALL], add: [SYS_RESOURCE]}
-            seccompProfile: {type: RuntimeDefault}
+            seccompProfile: {"type":"RuntimeDefault"}
           volumeMounts:
             - {name: place, mountPath: /place, readOnly: true}
+            # The files, and the record of which disk belongs to which container.
             - {name: data, mountPath: /data}
         - name: osd-1
           image: cairn.local/cairn:0.1.0
@@ -738,7 +905,7 @@ spec:
             - name: CAIRN_OSD_ADDRESS
               value: tcp:[$(POD_IP)]:7411
             - name: CAIRN_META
-              value: "cairn-meta-0.cairn-meta:7400"
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
           ports:
             - {name: osd-1, containerPort: 7411}
           startupProbe:
@@ -756,9 +923,10 @@ spec:
             readOnlyRootFilesystem: true
             # For PR_SET_IO_FLUSHER: the node's own block devices may wait for this process while memory is short.
             capabilities: {drop: [ALL], add: [SYS_RESOURCE]}
-            seccompProfile: {type: RuntimeDefault}
+            seccompProfile: {"type":"RuntimeDefault"}
           volumeMounts:
             - {name: place, mountPath: /place, readOnly: true}
+            # The files, and the record of which disk belongs to which container.
             - {name: data, mountPath: /data}
         - name: osd-2
           image: cairn.local/cairn:0.1.0
@@ -784,7 +952,7 @@ spec:
             - name: CAIRN_OSD_ADDRESS
               value: tcp:[$(POD_IP)]:7412
             - name: CAIRN_META
-              value: "cairn-meta-0.cairn-meta:7400"
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
           ports:
             - {name: osd-2, containerPort: 7412}
           startupProbe:
@@ -802,9 +970,10 @@ spec:
             readOnlyRootFilesystem: true
             # For PR_SET_IO_FLUSHER: the node's own block devices may wait for this process while memory is short.
             capabilities: {drop: [ALL], add: [SYS_RESOURCE]}
-            seccompProfile: {type: RuntimeDefault}
+            seccompProfile: {"type":"RuntimeDefault"}
           volumeMounts:
             - {name: place, mountPath: /place, readOnly: true}
+            # The files, and the record of which disk belongs to which container.
             - {name: data, mountPath: /data}
       volumes:
         - {name: place, emptyDir: {}}
@@ -844,27 +1013,41 @@ spec:
       priorityClassName: system-cluster-critical
       # One user for all, because the socket is open to its owner alone.
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532}
+      # Replace a replica on a lost node at once, not after the default 300 s: no volume moves without an attacher.
+      tolerations:
+        - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 5}
+        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 0}
+      # Keep the standby on another node than the leader, also after a rollout, if another node can take it.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels:
               app.kubernetes.io/part-of: cairn
               app.kubernetes.io/component: csi-controller
-      volumes:
-        - name: socket
-          emptyDir: {}
       containers:
         - name: csi
           image: cairn.local/cairn:0.1.0
           imagePullPolicy: IfNotPresent
-          args: [csi, --mode=controller, --endpoint=/csi/csi.sock, --meta=$(CAIRN_META), "--metrics=127.0.0.1:7490"]
+          args:
+            - csi
+            - --mode=controller
+            - --endpoint=/dev/shm/csi.sock
+            - --meta=$(CAIRN_META)
+            - --health=0.0.0.0:9808
+            - --metrics=127.0.0.1:7490
           env:
             - name: CAIRN_META
-              value: "cairn-meta-0.cairn-meta:7400"
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
           ports:
             - {name: healthz, containerPort: 9808}
+          readinessProbe:
+            httpGet: {path: /readyz, port: healthz}
+            periodSeconds: 3
+            timeoutSeconds: 5
           livenessProbe:
             httpGet: {path: /healthz, port: healthz}
             initialDelaySeconds: 10
@@ -877,25 +1060,12 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           resources:
             requests: {cpu: 10m, memory: 64Mi}
-          volumeMounts:
-            - {name: socket, mountPath: /csi}
-        - name: liveness-probe
-          image: registry.k8s.io/sig-storage/livenessprobe:v2.19.0
-          args: [--csi-address=/csi/csi.sock, --health-port=9808]
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-            seccompProfile: {type: RuntimeDefault}
-          resources:
-            requests: {cpu: 10m, memory: 32Mi}
-          volumeMounts:
-            - {name: socket, mountPath: /csi}
         - name: provisioner
           image: registry.k8s.io/sig-storage/csi-provisioner:v6.3.0
           args:
-            - --csi-address=/csi/csi.sock
+            - --csi-address=/dev/shm/csi.sock
             - --leader-election
+            - --leader-election-retry-period=2s
             - --kube-api-qps=100
             - --kube-api-burst=200
             # The volume's labels say which claim it is for.
@@ -908,17 +1078,18 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           resources:
             requests: {cpu: 10m, memory: 32Mi}
-          volumeMounts:
-            - {name: socket, mountPath: /csi}
         - name: attacher
           image: registry.k8s.io/sig-storage/csi-attacher:v4.12.0
           args:
-            - --csi-address=/csi/csi.sock
+            - --csi-address=/dev/shm/csi.sock
             - --leader-election
+            - --leader-election-retry-period=2s
             - --kube-api-qps=100
             - --kube-api-burst=200
             # Fencing the node that had the volume before may take as long.
             - --timeout=60s
+            # Attaching to a node that has returned is refused until its fence is lifted. The default backoff reaches 5 min.
+            - --retry-interval-max=10s
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -926,13 +1097,12 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           resources:
             requests: {cpu: 10m, memory: 32Mi}
-          volumeMounts:
-            - {name: socket, mountPath: /csi}
         - name: resizer
-          image: registry.k8s.io/sig-storage/csi-resizer:v2.2.1
+          image: registry.k8s.io/sig-storage/csi-resizer:v2.2.0
           args:
-            - --csi-address=/csi/csi.sock
+            - --csi-address=/dev/shm/csi.sock
             - --leader-election
+            - --leader-election-retry-period=2s
             - --kube-api-qps=100
             - --kube-api-burst=200
             # Volumes grow while they are in use, so it need not see pods.
@@ -944,20 +1114,88 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           resources:
             requests: {cpu: 10m, memory: 32Mi}
-          volumeMounts:
-            - {name: socket, mountPath: /csi}
-        - name: health-monitor
-          image: registry.k8s.io/sig-storage/csi-external-health-monitor-controller:v0.18.0
-          args: [--csi-address=/csi/csi.sock, --leader-election]
+---
+# The operator: node recovery, dead volumes, placement of metadata members, OSD disruptions. One replica leads.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: cairn-operator
+  namespace: cairn
+  labels:
+    app.kubernetes.io/part-of: cairn
+    app.kubernetes.io/instance: cairn
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+spec:
+  replicas: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/part-of: cairn
+      app.kubernetes.io/component: operator
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/part-of: cairn
+        app.kubernetes.io/instance: cairn
+        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/managed-by: Helm
+        app.kubernetes.io/component: operator
+    spec:
+      enableServiceLinks: false
+      serviceAccountName: cairn-operator
+      priorityClassName: system-cluster-critical
+      securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532}
+      tolerations:
+        - {key: node-role.kubernetes.io/control-plane, operator: Exists, effect: NoSchedule}
+        # If all replicas were on a lost node, a new one starts elsewhere at once.
+        - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 5}
+        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 0}
+      # On different nodes, as far as there are nodes that can take them.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          matchLabelKeys: [pod-template-hash]
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/part-of: cairn
+              app.kubernetes.io/component: operator
+      containers:
+        - name: operator
+          image: cairn.local/cairn:0.1.0
+          imagePullPolicy: IfNotPresent
+          args:
+            - operator
+            - --namespace=cairn
+            - --leader-elect=$(POD_NAME)
+            - --meta=$(CAIRN_META)
+            - --health=0.0.0.0:9808
+            - --metrics=127.0.0.1:7490
+            - --node-recovery=true
+            - --restart-pods=true
+          env:
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: CAIRN_META
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
+          ports:
+            - {name: healthz, containerPort: 9808}
+          readinessProbe:
+            httpGet: {path: /readyz, port: healthz}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          livenessProbe:
+            httpGet: {path: /healthz, port: healthz}
+            timeoutSeconds: 5
+            failureThreshold: 6
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
             seccompProfile: {type: RuntimeDefault}
           resources:
-            requests: {cpu: 10m, memory: 32Mi}
-          volumeMounts:
-            - {name: socket, mountPath: /csi}
+            requests: {cpu: 10m, memory: 64Mi}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -990,6 +1228,11 @@ spec:
       enableServiceLinks: false
       automountServiceAccountToken: false
       priorityClassName: system-cluster-critical
+      securityContext:
+        seLinuxOptions: {type: "spc_t"}
+      # The operator removes it, once it has sent the pod to the node that has the member's directory.
+      schedulingGates:
+        - name: cairn.dev/meta-placement
       tolerations:
         - {key: node-role.kubernetes.io/control-plane, operator: Exists, effect: NoSchedule}
         # A member waits for its node; a node that is gone for good is deleted, and its member then begins elsewhere.
@@ -1015,14 +1258,14 @@ spec:
             - --dir=/data/$(POD_NAME)
             - --listen=0.0.0.0:7400
             - --advertise=$(POD_NAME).cairn-meta:7400
-            - --peers=$(CAIRN_META)
+            - --peers=cairn-meta-0.cairn-meta:7400
             - --insecure-listen
             - --metrics=127.0.0.1:7490
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: CAIRN_META
-              value: "cairn-meta-0.cairn-meta:7400"
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
           ports:
             - {name: meta, containerPort: 7400}
           # An upgrade stops the next member only once this one votes again.
@@ -1056,17 +1299,18 @@ spec:
         - name: data
           hostPath: {path: /var/lib/cairn/meta, type: DirectoryOrCreate}
 ---
-# Makes the first pool as soon as there are OSDs enough for it. A Job cannot be changed, so another one has another name.
+# Creates the first pool as soon as there are enough OSDs. A Job is immutable, so its name has a hash of its whole spec.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: cairn-pool-c28605fb
+  name: cairn-pool-49d44a85
   namespace: cairn
   labels:
     app.kubernetes.io/part-of: cairn
     app.kubernetes.io/instance: cairn
     app.kubernetes.io/version: "0.1.0"
     app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/component: pool
 spec:
   ttlSecondsAfterFinished: 3600
   # What it waits for may take long.
@@ -1095,7 +1339,7 @@ spec:
           args: [status, --wait]
           env:
             - name: CAIRN_META
-              value: "cairn-meta-0.cairn-meta:7400"
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -1109,7 +1353,7 @@ spec:
           args: [apply, --filename=/files/mark.yaml, --kubeconfig=/files/kubeconfig]
           env:
             - name: CAIRN_META
-              value: "cairn-meta-0.cairn-meta:7400"
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -1126,7 +1370,7 @@ spec:
           args: ["pool","create","default","--size=3","--failure-domain=osd","--if-not-exists","--wait"]
           env:
             - name: CAIRN_META
-              value: "cairn-meta-0.cairn-meta:7400"
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

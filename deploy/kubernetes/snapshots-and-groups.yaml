@@ -99,27 +99,41 @@ spec:
       priorityClassName: system-cluster-critical
       # One user for all, because the socket is open to its owner alone.
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532}
+      # Replace a replica on a lost node at once, not after the default 300 s: no volume moves without an attacher.
+      tolerations:
+        - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 5}
+        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 0}
+      # Keep the standby on another node than the leader, also after a rollout, if another node can take it.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          matchLabelKeys: [pod-template-hash]
           labelSelector:
             matchLabels:
               app.kubernetes.io/part-of: cairn
               app.kubernetes.io/component: csi-snapshotter
-      volumes:
-        - name: socket
-          emptyDir: {}
       containers:
         - name: csi
           image: cairn.local/cairn:0.1.0
           imagePullPolicy: IfNotPresent
-          args: [csi, --mode=controller, --endpoint=/csi/csi.sock, --meta=$(CAIRN_META), "--metrics=127.0.0.1:7490"]
+          args:
+            - csi
+            - --mode=controller
+            - --endpoint=/dev/shm/csi.sock
+            - --meta=$(CAIRN_META)
+            - --health=0.0.0.0:9808
+            - --metrics=127.0.0.1:7490
           env:
             - name: CAIRN_META
-              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-1.cairn-meta:7400,cairn-meta-2.cairn-meta:7400"
+              value: "cairn-meta-0.cairn-meta:7400,cairn-meta-1.cairn-meta:7400,cairn-meta-2.cairn-meta:7400,cairn-meta-clients:7400"
           ports:
             - {name: healthz, containerPort: 9808}
+          readinessProbe:
+            httpGet: {path: /readyz, port: healthz}
+            periodSeconds: 3
+            timeoutSeconds: 5
           livenessProbe:
             httpGet: {path: /healthz, port: healthz}
             initialDelaySeconds: 10
@@ -132,25 +146,12 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           resources:
             requests: {cpu: 10m, memory: 64Mi}
-          volumeMounts:
-            - {name: socket, mountPath: /csi}
-        - name: liveness-probe
-          image: registry.k8s.io/sig-storage/livenessprobe:v2.19.0
-          args: [--csi-address=/csi/csi.sock, --health-port=9808]
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-            seccompProfile: {type: RuntimeDefault}
-          resources:
-            requests: {cpu: 10m, memory: 32Mi}
-          volumeMounts:
-            - {name: socket, mountPath: /csi}
         - name: snapshotter
           image: registry.k8s.io/sig-storage/csi-snapshotter:v8.6.0
           args:
-            - --csi-address=/csi/csi.sock
+            - --csi-address=/dev/shm/csi.sock
             - --leader-election
+            - --leader-election-retry-period=2s
             - --kube-api-qps=100
             - --kube-api-burst=200
             - --feature-gates=CSIVolumeGroupSnapshot=true
@@ -161,8 +162,6 @@ spec:
             seccompProfile: {type: RuntimeDefault}
           resources:
             requests: {cpu: 10m, memory: 32Mi}
-          volumeMounts:
-            - {name: socket, mountPath: /csi}
 ---
 apiVersion: groupsnapshot.storage.k8s.io/v1
 kind: VolumeGroupSnapshotClass
