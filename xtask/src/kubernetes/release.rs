@@ -128,7 +128,8 @@ impl Kube {
         let metadata = json!({"name": name, "namespace": "kube-system"});
         let container =
             json!({"name": name, "image": stock_image(name)?, "args": ["--feature-gates=CSIVolumeGroupSnapshot=true"]});
-        let template = json!({"metadata": {"labels": {"app": name}}, "spec": {"serviceAccountName": name, "containers": [container]}});
+        let pod = json!({"serviceAccountName": name, "containers": [container]});
+        let template = json!({"metadata": {"labels": {"app": name}}, "spec": pod});
         let items = json!([
             {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata},
             {

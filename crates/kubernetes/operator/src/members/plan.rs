@@ -73,7 +73,10 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn has_quorum(&self) -> bool {
-        let votes = |pod: &&PodState| matches!(pod, PodState::Bound { node, ready: true, terminating: false } if self.nodes.contains_key(node));
+        let votes = |pod: &&PodState| match pod {
+            PodState::Bound { node, ready: true, terminating: false } => self.nodes.contains_key(node),
+            _ => false,
+        };
         self.members.values().filter(votes).count() > self.members.len() / 2
     }
 

@@ -164,7 +164,10 @@ fn a_scan_is_complete_when_every_node_has_reported_failed_or_timed_out() {
 #[test]
 fn the_patch_only_adds_to_what_the_pod_has() {
     let zone = json!([{"key": "zone", "operator": "Exists"}]);
-    let required = |terms| json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}});
+    let required = |terms| {
+        let selector = json!({"nodeSelectorTerms": terms});
+        json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": selector}})
+    };
     let pod: Pod = from_value(json!({"spec": {
         "containers": [],
         "schedulingGates": [{"name": GATE}, {"name": "other"}],

@@ -222,7 +222,8 @@ fn a_pod_is_outdated_by_the_newest_revision_of_an_observed_on_delete_set() {
     let revision = |hash, number: i64| from_value(json!({"metadata": metadata(hash), "revision": number})).unwrap();
     let outdated = |strategy: &str, observed: i64| {
         let status = json!({"observedGeneration": observed, "currentNumberScheduled": 2, "desiredNumberScheduled": 2});
-        let set = json!({"metadata": {"uid": "u", "generation": 3}, "spec": {"updateStrategy": {"type": strategy}}, "status": status});
+        let spec = json!({"updateStrategy": {"type": strategy}});
+        let set = json!({"metadata": {"uid": "u", "generation": 3}, "spec": spec, "status": status});
         let view = View::of(
             &[],
             &[pod("x"), pod("y")],
