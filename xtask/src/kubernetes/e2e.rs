@@ -62,7 +62,9 @@ pub(super) fn run(k: &Kube) -> Result<()> {
     let mut command = Command::new(k.dir.join("ginkgo"));
     command.arg(format!("--procs={}", options.parallel.map_or(4, u8::from)));
     command.args(["--timeout=3h", "--fail-on-empty", "--silence-skips", "--no-color", "--json-report=e2e.json"]);
-    command.arg("--output-dir").arg(&reports).args(options.focus.iter().map(|focus| format!("--focus={focus}")));
+    command.arg("--output-dir").arg(&reports);
+    // The program also contains specs that have nothing to do with storage. Ginkgo would join a second --focus with "or".
+    command.arg(format!("--focus=External Storage.*(?:{})", options.focus.as_deref().unwrap_or_default()));
     for (specs, why) in LEFT_OUT {
         println!("left out, because {why}: {specs}");
         command.arg(format!("--skip={specs}"));
