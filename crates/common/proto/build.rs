@@ -36,7 +36,7 @@ fn secretive_messages(descriptors: &prost_types::FileDescriptorSet) -> Vec<Strin
         .collect()
 }
 
-/// A Debug for each of them that names the message and shows nothing of it; a file for each package.
+/// Writes one file per package with a `Debug` impl for each of these messages that prints only the message name.
 fn write_redacted(messages: &[String]) -> std::io::Result<()> {
     let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets OUT_DIR for build scripts"));
     for package in SECRETIVE {

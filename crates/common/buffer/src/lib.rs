@@ -1,4 +1,4 @@
-//! Memory that O_DIRECT accepts: aligned to 4 KiB, handed back to a bounded pool when the last slice of it is gone.
+//! Buffers for O_DIRECT: aligned to 4 KiB, and returned to a bounded pool when their last slice is dropped.
 //!
 //! The payload of a write is copied once, into one of these, and only sliced after that (`Bytes::from_owner`).
 
@@ -9,13 +9,13 @@ use std::sync::{Arc, LazyLock, Mutex, Weak};
 
 use bytes::Bytes;
 
-/// What memory is aligned to, and what its lengths are multiples of.
+/// Alignment of every buffer, in bytes. Lengths are multiples of it too.
 const BLOCK: usize = 4096;
 
 /// Idle bytes that [`BufferPool::shared`] keeps.
 const SHARED: usize = 24 << 20;
 
-/// A size that none of so many requests was for is not kept any more.
+/// A size class is freed once it has gone unused for this many requests to the pool.
 const STALE: u64 = 1 << 14;
 
 /// Whole blocks of memory, aligned to a block.
@@ -95,7 +95,7 @@ impl std::fmt::Debug for AlignedBuf {
     }
 }
 
-/// Owned memory without a view on it; frees itself.
+/// An owned allocation that is freed on drop.
 struct Memory {
     start: NonNull<u8>,
     capacity: usize,
@@ -120,7 +120,7 @@ struct Shelf {
 struct Free {
     bytes: usize,
     by_size: std::collections::BTreeMap<usize, Stack>,
-    /// Counts the buffers that were asked for.
+    /// Number of buffer requests so far: the clock for `STALE`.
     asked: u64,
 }
 
@@ -132,7 +132,7 @@ struct Stack {
 }
 
 impl Shelf {
-    /// Beyond the bound, the size goes that was not asked for the longest.
+    /// Adds an idle buffer. Over the limit, frees buffers of the least recently requested size.
     fn put(&self, memory: Memory) {
         let mut free = self.free.lock().expect("no panic happens under this lock");
         free.bytes += memory.capacity;
@@ -140,7 +140,7 @@ impl Shelf {
         while free.bytes > self.limit {
             let stacks = free.by_size.values_mut().filter(|stack| !stack.idle.is_empty());
             let stalest = stacks.min_by_key(|stack| stack.asked_last).and_then(|stack| stack.idle.pop());
-            free.bytes -= stalest.expect("bytes are counted of buffers").capacity;
+            free.bytes -= stalest.expect("a non-zero byte count implies an idle buffer").capacity;
         }
     }
 
@@ -159,14 +159,14 @@ impl Shelf {
     }
 }
 
-/// A bounded shelf of buffers of power-of-two sizes. Beyond the bound memory goes back to the allocator.
+/// A bounded pool of buffers with power-of-two sizes. Memory over the limit returns to the allocator.
 #[derive(Clone)]
 pub struct BufferPool {
     shelf: Arc<Shelf>,
 }
 
 impl BufferPool {
-    /// The one of this process: what a socket gave back, the disk takes next.
+    /// The process-wide pool, shared by network and disk I/O.
     #[must_use]
     pub fn shared() -> &'static Self {
         static POOL: LazyLock<BufferPool> = LazyLock::new(|| BufferPool::new(SHARED));
@@ -199,7 +199,7 @@ impl BufferPool {
         }
     }
 
-    /// The same bytes in memory of their own.
+    /// Copies `data` into a buffer from the pool.
     #[must_use]
     pub fn copy(&self, data: &[u8]) -> Bytes {
         let mut buffer = self.take(data.len());
@@ -216,7 +216,7 @@ impl std::fmt::Debug for BufferPool {
     }
 }
 
-/// Whether the kernel takes this memory for O_DIRECT as it is.
+/// Whether `data` is aligned as O_DIRECT requires.
 #[must_use]
 pub fn is_aligned(data: &[u8]) -> bool {
     (data.as_ptr() as usize).is_multiple_of(BLOCK)

@@ -1,8 +1,8 @@
-//! What a daemon counts, and the page on which Prometheus reads it: text exposition over HTTP on a loopback port or a
-//! unix socket, only where it was asked for.
+//! A daemon's metrics registry and its Prometheus endpoint: the text format over HTTP, on a loopback port or a Unix socket.
+//! The endpoint is off unless it is configured.
 //!
-//! Nothing here runs by itself: a figure is either a counter that its owner adds to, or is asked for when somebody reads
-//! the page. An idle daemon costs nothing more with it than without.
+//! There is no background work. A metric is either updated by its owner or computed when the endpoint is scraped, so metrics
+//! cost an idle daemon nothing.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Pieces of work with a name, a result and a duration: requests, reconciliations, calls.
+//! Counts and latency histograms for named operations, such as requests, reconciles and calls.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn seconds() -> Histogram {
     Histogram::new(BUCKETS)
 }
 
-/// Counts pieces of work on this process' page. The names and results must be few: each is a line of the page.
+/// Records operations in the process's registry. Keep names and results few: each combination is a time series.
 #[derive(Clone, Debug)]
 pub struct Outcomes {
     done: Family<Outcome, Counter>,
@@ -35,18 +35,18 @@ pub struct Outcomes {
 }
 
 impl Outcomes {
-    /// `cairn_<name>_total` and `cairn_<name>_seconds`; `None` where there is no page.
+    /// Registers `cairn_<name>_total` and `cairn_<name>_seconds`. Returns `None` if metrics are disabled.
     #[must_use]
     pub fn on_page(name: &str, help: &str) -> Option<Self> {
         let page = installed()?;
         let seconds = Family::new_with_constructor(seconds as fn() -> Histogram);
         let outcomes = Self { done: Family::default(), seconds };
         page.add(name, help, outcomes.done.clone());
-        page.add(&format!("{name}_seconds"), "How long it took", outcomes.seconds.clone());
+        page.add(&format!("{name}_seconds"), "Duration in seconds", outcomes.seconds.clone());
         Some(outcomes)
     }
 
-    /// One more of `what` ended like this after so long.
+    /// Records one operation `what` with its result and duration.
     pub fn done(&self, what: &str, result: &str, took: Duration) {
         let outcome = Outcome { what: what.to_owned(), result: result.to_owned() };
         self.done.get_or_create(&outcome).inc();

@@ -1,4 +1,4 @@
-//! The page, and its listener.
+//! The metrics registry and its HTTP listener.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -23,16 +23,16 @@ use tokio_util::sync::CancellationToken;
 use crate::process::Process;
 
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-/// Readers at a time; more wait.
+/// Maximum number of concurrent scrapes. Further clients wait.
 const READERS: usize = 8;
-/// How long a reader may take over its request.
+/// Time limit for one client's request.
 const PATIENCE: Duration = Duration::from_secs(10);
 const PREFIX: &str = "cairn";
 
-/// Where the page is served.
+/// The address of the metrics endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Listen {
-    /// A loopback address: the page is plain text for whoever reaches it.
+    /// A loopback address. The endpoint has no authentication and no TLS.
     Tcp(SocketAddr),
     /// A unix socket.
     Unix(PathBuf),
@@ -53,8 +53,8 @@ impl FromStr for Listen {
         match address.ip().is_loopback() {
             true => Ok(Self::Tcp(address)),
             false => Err(format!(
-                "{address} can be reached from other machines, and the page has no authentication; use a loopback \
-                 address or a unix socket, and let an agent on this host read it"
+                "{address} can be reached from other machines, and the metrics endpoint has no authentication; use a loopback \
+                 address or a unix socket, and let an agent on this host scrape it"
             )),
         }
     }
@@ -69,34 +69,34 @@ impl std::fmt::Display for Listen {
     }
 }
 
-/// Why there is no page.
+/// Why the metrics endpoint could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The address is taken, or not this machine's.
+    /// The address is in use or does not belong to this machine.
     #[error("cannot serve metrics on {0}: {1}")]
     Listen(Listen, std::io::Error),
 }
 
-/// What one daemon counts. Clones share it.
+/// A daemon's metrics registry. Clones share it.
 #[derive(Clone)]
 pub struct Metrics(Arc<Mutex<Registry>>);
 
-/// One process, one page.
+/// The process-wide registry.
 static PAGE: OnceLock<Metrics> = OnceLock::new();
 
-/// The page of this process; `None`: nobody asked for one, and nothing need be counted.
+/// Returns the process-wide registry, or `None` if metrics are disabled.
 #[must_use]
 pub fn installed() -> Option<&'static Metrics> {
     PAGE.get()
 }
 
-/// Makes this the process' page; a second one changes nothing.
+/// Sets the process-wide registry. Later calls have no effect.
 pub fn install(metrics: &Metrics) {
     let _ = PAGE.set(metrics.clone());
 }
 
 impl Metrics {
-    /// The figures of a daemon of this role, its process' own already among them.
+    /// Creates the registry for a daemon with this role. It includes the process metrics.
     #[must_use]
     pub fn new(role: &'static str) -> Self {
         let labels = [("role".into(), role.into())].into_iter();
@@ -105,12 +105,12 @@ impl Metrics {
         Self(Arc::new(Mutex::new(registry)))
     }
 
-    /// Adds one figure under `cairn_<role's part>_<name>`; it is counted where it was made.
+    /// Registers a metric as `cairn_<role's part>_<name>`. The caller keeps a clone and updates it.
     pub fn add(&self, name: &str, help: &str, metric: impl Metric) {
         self.registry(|registry| registry.sub_registry_with_prefix(PREFIX).register(name, help, metric));
     }
 
-    /// Adds figures that are looked up when the page is read.
+    /// Registers a collector whose metrics are computed on each scrape.
     pub fn ask(&self, collector: impl Collector + 'static) {
         self.registry(|registry| registry.sub_registry_with_prefix(PREFIX).register_collector(Box::new(collector)));
     }
@@ -119,7 +119,7 @@ impl Metrics {
         work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The page as it is now.
+    /// Renders the current metrics in the text format.
     #[must_use]
     pub fn text(&self) -> String {
         let mut text = String::new();
@@ -128,10 +128,10 @@ impl Metrics {
         text
     }
 
-    /// Serves the page until `shutdown`. A socket that an earlier life left is replaced.
+    /// Serves the metrics until `shutdown`. Replaces a stale socket left by a previous process.
     ///
     /// # Errors
-    /// When it cannot listen there.
+    /// If the address cannot be bound.
     pub async fn serve(self, listen: Listen, shutdown: CancellationToken) -> Result<(), Error> {
         let failed = |error| Error::Listen(listen.clone(), error);
         let readers = Arc::new(Semaphore::new(READERS));
@@ -155,7 +155,7 @@ impl Metrics {
         Ok(())
     }
 
-    /// Answers one reader in a task of its own; too many wait for their turn.
+    /// Serves one connection in its own task. Waits while the concurrency limit is reached.
     async fn welcome<S>(&self, readers: &Arc<Semaphore>, accepted: std::io::Result<S>)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -183,8 +183,8 @@ impl Metrics {
     fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         let (status, text) = match (request.method(), request.uri().path()) {
             (&Method::GET, "/metrics") => (StatusCode::OK, self.text()),
-            (&Method::GET, _) => (StatusCode::NOT_FOUND, "the page is /metrics\n".to_owned()),
-            _ => (StatusCode::METHOD_NOT_ALLOWED, "this page is only read\n".to_owned()),
+            (&Method::GET, _) => (StatusCode::NOT_FOUND, "not found; metrics are at /metrics\n".to_owned()),
+            _ => (StatusCode::METHOD_NOT_ALLOWED, "method not allowed; use GET\n".to_owned()),
         };
         let mut response = Response::new(Full::new(Bytes::from(text)));
         *response.status_mut() = status;

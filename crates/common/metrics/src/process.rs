@@ -1,4 +1,4 @@
-//! What the kernel says of this process, read when the page is.
+//! Process metrics, read from `/proc` on each scrape.
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 /// Kernel ticks per second, as `/proc` counts them on every Linux.
 const TICKS: f64 = 100.0;
 
-/// The process itself.
+/// Collects the metrics of the current process.
 #[derive(Debug)]
 pub(crate) struct Process;
 

@@ -20,7 +20,7 @@ pub struct Mount {
     pub filesystem: String,
     /// This mount, or the whole filesystem, takes no writes.
     pub read_only: bool,
-    /// The filesystem takes no writes though this mount would let them pass: the kernel stopped them after an error.
+    /// The mount is read-write, but the kernel made the filesystem read-only after an error.
     pub forced_read_only: bool,
 }
 

@@ -1,11 +1,10 @@
-//! Exceptions from the hash, for balance: PGs are few, so chance alone spreads them unevenly (with 64 on each OSD, by a
-//! tenth and more), and the fullest OSD decides how much a cluster can hold.
+//! The balancer: exceptions to hashed placement. With few PGs, hashing spreads them unevenly (by 10% or more at 64 PGs per
+//! OSD), and the fullest OSD limits the usable capacity of the cluster.
 //!
-//! An exception says that of one PG one OSD stands in for another. It never puts two copies into one failure domain and
-//! never names an OSD that the pool may not use: [`Placer::amend`] passes over one that would, so that an exception that
-//! the map has outgrown does nothing. [`Placer::balance`] takes one PG at a time from the OSD that has most above its share
-//! to the one that has most below it, in an order that depends on nothing but the map, and stops after as many steps as it
-//! was allowed.
+//! An exception replaces one OSD with another in one PG. It never puts two copies in one failure domain and never uses an OSD
+//! that the pool may not use: [`Placer::amend`] skips such an exception, so one that a map change has made invalid has no
+//! effect. [`Placer::balance`] moves one PG at a time from the OSD furthest above its share to the one furthest below it. The
+//! order depends only on the map, and the number of steps is bounded.
 
 use std::collections::BTreeMap;
 
@@ -13,23 +12,23 @@ use cairn_types::OsdId;
 
 use crate::Placer;
 
-/// Of one PG, one OSD stands in for another.
+/// Replaces one OSD with another in one PG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Exception {
-    /// Where the copy would lie.
+    /// The OSD that the hash chose.
     pub from: OsdId,
-    /// Where it lies.
+    /// The OSD that stores the copy instead.
     pub to: OsdId,
 }
 
 /// The exceptions of one pool, by PG.
 pub type Exceptions = BTreeMap<u32, Vec<Exception>>;
 
-/// One copy of one PG, as shares are counted.
+/// One PG copy in the fixed-point unit of shares.
 const COPY: i64 = 1 << 16;
-/// An OSD may be off its share by this part, or by one copy.
+/// An OSD may deviate from its share by 1/`TOLERANCE`, or by one copy.
 const TOLERANCE: i64 = 20;
-/// Pairs of OSDs looked at for one step.
+/// Maximum number of OSD pairs considered in one step.
 const PAIRS: usize = 256;
 
 /// How far OSDs are from their share of PG copies.
@@ -42,7 +41,7 @@ pub struct Spread {
 }
 
 impl Placer {
-    /// Applies a PG's exceptions to what the hash says. Gives the ones that had an effect.
+    /// Applies a PG's exceptions to its hashed placement. Returns those that had an effect.
     pub fn amend(&self, placed: &mut [OsdId], exceptions: &[Exception]) -> Vec<Exception> {
         let mut applied = Vec::new();
         for exception in exceptions {
@@ -77,7 +76,7 @@ impl Placer {
         shares
     }
 
-    /// Where every PG lies, exceptions applied.
+    /// The OSDs of every PG, with exceptions applied.
     fn all_placed(&self, pg_count: u32, exceptions: &Exceptions) -> Vec<Vec<OsdId>> {
         let one = |index| {
             let mut placed = self.place_what_fits(index);
@@ -87,13 +86,13 @@ impl Placer {
         (0..pg_count).map(one).collect()
     }
 
-    /// How even the PGs lie.
+    /// Measures how evenly the PGs are distributed.
     #[must_use]
     pub fn spread(&self, pg_count: u32, exceptions: &Exceptions) -> Spread {
         self.spread_of(pg_count, &self.all_placed(pg_count, exceptions))
     }
 
-    /// The same, for whoever knows where each of them lies.
+    /// Like [`Self::spread`], for a caller that already has the placement of each PG.
     #[must_use]
     pub fn spread_of<'a>(&self, pg_count: u32, placed: impl IntoIterator<Item = &'a Vec<OsdId>>) -> Spread {
         let scale = Scale::new(self.shares(pg_count), placed);
@@ -102,8 +101,8 @@ impl Placer {
         Spread { permille: permille.max().unwrap_or(0), uneven: scale.off.keys().any(|osd| scale.is_off(*osd)) }
     }
 
-    /// The exceptions after at most `most` more steps towards balance: each moves one copy of one PG. What is given are
-    /// those of all PGs that have any.
+    /// Takes at most `most` balancing steps, each of which moves one copy of one PG. Returns the pool's complete set of
+    /// exceptions.
     #[must_use]
     pub fn balance(&self, pg_count: u32, exceptions: &Exceptions, most: usize) -> Exceptions {
         let mut all = Exceptions::new();
@@ -121,7 +120,7 @@ impl Placer {
             scale.shift(from, to);
             let of_pg = all.entry(index as u32).or_default();
             match of_pg.iter().position(|exception| exception.to == from) {
-                // Back where the hash wants it, or on to a third place: one exception at most for each copy.
+                // The copy returns to its hashed OSD or moves to a third one: each copy has at most one exception.
                 Some(at) if of_pg[at].from == to => drop(of_pg.remove(at)),
                 Some(at) => of_pg[at].to = to,
                 None => of_pg.push(Exception { from, to }),
@@ -131,7 +130,7 @@ impl Placer {
         all
     }
 
-    /// A copy that lies where there are too many and may lie where there are too few: PG, place in its list, and where to.
+    /// Finds a copy to move from an overfull OSD to an underfull one. Returns the PG, the index in its list and the target.
     fn next_step(&self, placed: &[Vec<OsdId>], scale: &Scale) -> Option<(usize, usize, OsdId)> {
         let mut rising: Vec<_> = scale.off.iter().map(|(osd, off)| (*off, *osd, scale.is_off(*osd))).collect();
         rising.sort_unstable();
@@ -153,7 +152,7 @@ impl Placer {
     }
 }
 
-/// How far each OSD is off its share.
+/// Each OSD's deviation from its share.
 struct Scale {
     shares: BTreeMap<OsdId, i64>,
     off: BTreeMap<OsdId, i64>,

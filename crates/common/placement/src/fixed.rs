@@ -105,7 +105,7 @@ pub(crate) fn fair(weights: &[u64], n: usize) -> Vec<Chance> {
     }
 }
 
-/// What [`fair`] aims at: for each domain, how much of a copy it gets of every PG, in 1/2^32.
+/// The target of [`fair`]: each domain's expected number of copies per PG, in units of 1/2^32.
 pub(crate) fn shares(weights: &[u64], n: usize) -> Vec<u64> {
     let whole = 1u64 << 32;
     let mut shares = vec![0; weights.len()];

@@ -1,6 +1,6 @@
-//! Where the copies of a placement group belong: straw2 over failure domains, a pure function of the map.
+//! PG placement: straw2 over failure domains, as a pure function of the cluster map.
 //!
-//! [`Placer::place`] answers, for one PG of one pool, as many OSDs as the pool has copies, each in another failure domain.
+//! [`Placer::place`] returns one OSD for each copy of a PG, each in a different failure domain.
 //!
 //! 1. *Domains.* Every failure domain draws a straw for the PG, and the `n` shortest win. A straw depends only on the PG, the
 //!    domain's name and its own chance, so a change elsewhere in the cluster does not reorder the others: what moves is what
@@ -14,11 +14,11 @@
 //! Picking `n` shortest straws with plain weights would give heavy domains less than their share, because none can win
 //! twice; so the chances are made such that each wins in proportion to its capacity (`fixed::fair`).
 //!
-//! Hashing spreads a few PGs unevenly. [`Placer::balance`] finds the exceptions that put it right, and
-//! [`Placer::amend`] applies those that still make sense (`balance`).
+//! Hashing spreads a small number of PGs unevenly. [`Placer::balance`] computes exceptions that correct this, and
+//! [`Placer::amend`] applies those that are still valid (`balance`).
 //!
-//! All arithmetic is on integers: no float whose last bit depends on the machine (`fixed`). Nothing here allocates an id,
-//! decides who is alive, or has state. The functions are part of the format: changing them moves data.
+//! All arithmetic is on integers, so every machine computes the same result (`fixed`). The crate has no state, allocates no
+//! ids and does not track liveness. The functions are part of the format: changing them moves data.
 
 #![forbid(unsafe_code)]
 
@@ -41,7 +41,7 @@ pub use balance::{Exception, Exceptions, Spread};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{wanted} copies on different {}s, but only {have} of those can be used", .level.as_str())]
 pub struct TooFewDomains {
-    /// Copies.
+    /// Number of copies that the pool requires.
     pub wanted: usize,
     /// Domains that have at least one OSD for the pool.
     pub have: usize,
@@ -58,7 +58,7 @@ pub struct Placer {
     /// Subtrees that must not share two copies, and how they compete.
     domains: Vec<(Node, Chance)>,
     weights: BTreeMap<OsdId, u64>,
-    /// Which of them each OSD lies in.
+    /// Each OSD's index in `domains`.
     domain_of: BTreeMap<OsdId, usize>,
     names: Names,
 }
@@ -70,8 +70,8 @@ impl Placer {
         Self::standing_in(map, pool, &Names::new())
     }
 
-    /// The same, where some OSDs took the place of others: each draws under the number of the one that it stands for, so
-    /// that on the same host and with the same weight it gets exactly what the other had.
+    /// Like [`Self::new`], for a map in which some OSDs replaced others. A replacement draws with the id of the OSD that it
+    /// replaced, so on the same host and with the same weight it gets exactly the same PGs.
     #[must_use]
     pub fn standing_in(map: &ClusterMap, pool: &Pool, names: &BTreeMap<OsdId, OsdId>) -> Self {
         let fits = |class: &str| pool.device_class.as_ref().is_none_or(|wanted| wanted == class);

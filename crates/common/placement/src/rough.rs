@@ -1,7 +1,8 @@
-//! Who can win a draw at all, told from the first bits of each hash, so that exact logarithms are taken only of close calls.
+//! Fast path for draws: bounds each straw from the leading bits of its hash, and computes exact logarithms only for close
+//! candidates.
 //!
-//! No part of the format: the winners are exactly those of `fixed`. That rests on `neglog2` never rising with its argument, which
-//! holds because each of its steps keeps the order of two mantissas until their digits differ.
+//! This is not part of the format, because the winners are exactly those of `fixed`. That relies on `neglog2` being
+//! non-increasing, which holds because each of its steps keeps the order of two mantissas until their digits differ.
 
 use crate::fixed::{self, Chance, neglog2};
 
@@ -18,12 +19,12 @@ static LOGS: [i64; STEPS + 1] = {
     logs
 };
 
-/// The `wanted` entries with the shortest straws, in no order; of equal ones those with the lesser names.
+/// The `wanted` entries with the shortest straws, unordered. Ties go to the smaller name.
 pub(crate) fn shortest<T>(pg: u64, entries: &[T], wanted: usize, of: impl Fn(&T) -> (u64, Chance)) -> Vec<&T> {
     if wanted == 0 || wanted >= entries.len() {
         return entries.iter().take(wanted).collect();
     }
-    // The least upper bounds so far, rising: who is surely beyond the last of them has lost.
+    // The smallest upper bounds so far, ascending. An entry whose lower bound exceeds the last one cannot win.
     let mut best = vec![i64::MAX; wanted];
     let mut close = Vec::with_capacity(8 * wanted);
     for entry in entries {
@@ -46,7 +47,7 @@ pub(crate) fn shortest<T>(pg: u64, entries: &[T], wanted: usize, of: impl Fn(&T)
     close[..wanted].iter().map(|(_, entry)| *entry).collect()
 }
 
-/// Between which a straw lies; one by weight, which never meets the other kinds, without its last 48 bits.
+/// Lower and upper bound of a straw. Straws by weight are never compared with other kinds and omit their low 48 bits.
 fn bounds(hash: u64, chance: Chance) -> (i64, i64) {
     let log = |value: u64| {
         let step = (value >> (64 - BITS)) as usize;

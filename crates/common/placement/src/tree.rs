@@ -28,7 +28,7 @@ impl Node {
         }
     }
 
-    /// Every OSD here, with its weight.
+    /// Appends every OSD in this subtree, with its weight.
     pub(crate) fn osds(&self, found: &mut Vec<(OsdId, u64)>) {
         match self {
             Self::Osd { id, weight, .. } => found.push((*id, *weight)),
@@ -36,7 +36,7 @@ impl Node {
         }
     }
 
-    /// The OSD that a PG finds here: one child wins at each level.
+    /// Selects the PG's OSD in this subtree: one child wins at each level.
     pub(crate) fn descend(&self, pg: u64) -> OsdId {
         match self {
             Self::Osd { id, .. } => *id,
@@ -61,7 +61,7 @@ fn depth(level: FailureDomain) -> usize {
     }
 }
 
-/// The numbers under which OSDs draw, where they are not their own: see [`crate::Placer::standing_in`].
+/// The ids that replacement OSDs use in draws. See [`crate::Placer::standing_in`].
 pub(crate) type Names = BTreeMap<OsdId, OsdId>;
 
 /// One subtree per failure domain, in the order of their paths.
@@ -96,7 +96,7 @@ fn bucket(name: u64, depth: usize, members: &[&Osd], names: &Names) -> Node {
     Node::Bucket { name, weight: children.iter().map(Node::weight).sum(), children }
 }
 
-/// An OSD's straws do not depend on where it stands: moved to another host, it keeps what it can.
+/// An OSD's straws do not depend on its location, so it keeps as many PGs as possible when it moves to another host.
 fn leaf(osd: &Osd, names: &Names) -> Node {
     let name = names.get(&osd.id).unwrap_or(&osd.id);
     Node::Osd { name: fixed::hash(u64::from(name.0), 2), weight: osd.weight.into(), id: osd.id }

@@ -1,8 +1,7 @@
-//! Between the messages of `cairn.meta.v1` and the checked nouns of `cairn_types`: OSDs, pools, PGs, volumes, and
-//! the cluster map with its deltas.
+//! Conversions between `cairn.meta.v1` messages and the validated types of `cairn_types`: OSDs, pools, PGs, volumes, and the
+//! cluster map with its deltas.
 //!
-//! Towards messages it cannot fail. From messages it fails with a sentence, because they came off a wire or a disk.
-//! Nothing here decides anything.
+//! Conversion to a message cannot fail. Conversion from a message validates it, because it came from the network or a disk.
 
 use cairn_types::map::{
     Born, ClusterMap, FailureDomain, Location, OlderCopy, Osd, PgConfig, Pool, Settings, SnapPhase,
@@ -18,7 +17,7 @@ use uuid::Uuid;
 
 use crate::meta;
 
-/// Why a message is not what it claims to be.
+/// Why a message is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConvertError {
     /// An enum value that a later release added. Reading it as a default could do the wrong thing.
@@ -26,34 +25,34 @@ pub enum ConvertError {
         "{what} has the value {value}, which this build does not know; upgrade this program to the cluster's release"
     )]
     UnknownValue {
-        /// The field.
+        /// Name of the field.
         what: &'static str,
-        /// Its number.
+        /// The unknown enum value.
         value: i32,
     },
-    /// A field without which the message means nothing.
+    /// A required field is absent.
     #[error("{0} is missing")]
     Missing(&'static str),
     /// An identifier of the wrong length.
     #[error("{what} must have 16 bytes and has {len}")]
     NotSixteenBytes {
-        /// Which field.
+        /// Name of the field.
         what: &'static str,
-        /// As received.
+        /// Length received, in bytes.
         len: usize,
     },
-    /// A word that names no failure domain.
+    /// An unknown failure domain name.
     #[error(transparent)]
     FailureDomain(#[from] UnknownFailureDomain),
     /// A number outside its range.
     #[error("{what} is {value}, which is out of range")]
     OutOfRange {
-        /// Which field.
+        /// Name of the field.
         what: &'static str,
-        /// As received.
+        /// Value received.
         value: u64,
     },
-    /// A delta that does not continue the map at hand: ask again from the map's own epoch.
+    /// A delta arrived without a map to apply it to. Request the update again from the map's own epoch.
     #[error("the map update is a delta, but there is no map yet to apply it to")]
     DeltaWithoutMap,
 }
@@ -185,7 +184,7 @@ impl TryFrom<meta::Pool> for Pool {
             device_class: Some(pool.device_class).filter(|class| !class.is_empty()),
             object_size: power("a pool's object size", pool.object_size)?,
             pg_count: power("a pool's number of PGs", pool.pg_count)?,
-            pg_target: power("the number of PGs that a pool is to have", pool.pg_target.max(pool.pg_count))?,
+            pg_target: power("a pool's target number of PGs", pool.pg_target.max(pool.pg_count))?,
         })
     }
 }
@@ -293,7 +292,7 @@ impl From<meta::VolumeFence> for (VolumeId, VolumeFence) {
 }
 
 impl meta::Volume {
-    /// Under which id its objects lie, and OSDs know it.
+    /// The id under which OSDs store the volume's objects.
     #[must_use]
     pub fn data_id(&self) -> VolumeId {
         VolumeId(if self.data == 0 { self.id } else { self.data })
@@ -301,14 +300,14 @@ impl meta::Volume {
 }
 
 impl meta::Snapshot {
-    /// Under which id its volume's objects lie.
+    /// The id under which OSDs store the objects of its volume.
     #[must_use]
     pub fn data_id(&self) -> VolumeId {
         VolumeId(if self.data == 0 { self.volume } else { self.data })
     }
 }
 
-/// A snapshot's place in the list of its volume.
+/// Builds a snapshot's entry in its volume's snapshot list.
 #[must_use]
 pub fn snapshot_mark(id: SnapId, phase: SnapPhase) -> meta::SnapshotMark {
     let phase = match phase {
@@ -320,7 +319,7 @@ pub fn snapshot_mark(id: SnapId, phase: SnapPhase) -> meta::SnapshotMark {
     meta::SnapshotMark { id: id.0, phase: phase.into() }
 }
 
-/// Where a snapshot stands; one of an unknown phase is on its way.
+/// Converts a snapshot phase. An unknown phase counts as in progress.
 #[must_use]
 pub fn snap_phase(phase: meta::SnapshotPhase) -> SnapPhase {
     match phase {
@@ -365,7 +364,7 @@ impl TryFrom<meta::AttachMode> for AttachMode {
     }
 }
 
-/// Reads an attach mode as it lies in a message.
+/// Converts the attach mode field of a message.
 ///
 /// # Errors
 /// When it is unspecified or unknown.
@@ -400,8 +399,8 @@ impl TryFrom<meta::Attachment> for Attachment {
 
 impl TryFrom<meta::Volume> for Volume {
     type Error = ConvertError;
-    /// `next_generation` is the metadata service's own business and not in the message: here it is the newest
-    /// attachment's successor.
+    /// `next_generation` is internal to the metadata service and not in the message. It is set to the successor of the newest
+    /// attachment's generation.
     fn try_from(volume: meta::Volume) -> Result<Self, ConvertError> {
         let attachments: Result<Vec<Attachment>, _> = volume.attachments.into_iter().map(TryInto::try_into).collect();
         let attachments = attachments?;
@@ -433,7 +432,7 @@ impl From<&Settings> for meta::Settings {
 }
 
 impl From<meta::Settings> for Settings {
-    /// A number that is 0 means its default.
+    /// A field that is 0 takes its default.
     fn from(settings: meta::Settings) -> Self {
         let or = |value: u32, default: u32| if value == 0 { default } else { value };
         let usual = Self::default();
@@ -451,7 +450,7 @@ impl From<meta::Settings> for Settings {
 }
 
 impl From<&ClusterMap> for meta::MapUpdate {
-    /// The whole map.
+    /// Builds a full update.
     fn from(map: &ClusterMap) -> Self {
         Self {
             epoch: map.epoch.0,
@@ -482,7 +481,7 @@ impl TryFrom<meta::MapUpdate> for ClusterMap {
     }
 }
 
-/// Brings a map up to date. An update that is not newer than the map changes nothing: the answer says whether it did.
+/// Applies an update and returns whether the map changed. An update that is not newer than the map is ignored.
 ///
 /// # Errors
 /// When the update is malformed, or is a delta while the map is empty; the map is then as before.

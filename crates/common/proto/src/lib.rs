@@ -1,7 +1,7 @@
 //! Generated protobuf types and gRPC stubs of every protocol Cairn speaks: its own (`meta`, `attach`), and those
 //! of others, written out in `proto/` as far as they are used (etcd v3, CSI v1 and its add-ons, CRI v1, plugin registration).
 //!
-//! Nothing here decides anything. `bytes` fields are `Bytes`, so that payloads are sliced and not copied.
+//! `bytes` fields are `Bytes`, so payloads are sliced instead of copied.
 
 #![forbid(unsafe_code)]
 
@@ -38,8 +38,8 @@ macro_rules! generated {
     };
 }
 
-/// The generator writes paths between packages relative to the packages' own depth, so those that speak of each
-/// other's messages stand at their full depth.
+/// Generated code refers to other packages by relative path, so packages that use each other's messages are nested at their
+/// full depth.
 mod cairn {
     pub(crate) mod meta {
         generated!(
@@ -48,7 +48,7 @@ mod cairn {
         );
         pub(crate) mod raft {
             generated!(
-                /// `cairn.meta.raft.v1`: metadata members among themselves.
+                /// `cairn.meta.raft.v1`: traffic between metadata members.
                 v1, "cairn.meta.raft.v1"
             );
         }
@@ -62,11 +62,11 @@ generated!(
     attach, "cairn.attach.v1"
 );
 generated!(
-    /// etcd v3: the records of the key-value space.
+    /// etcd v3: key-value records.
     mvccpb, "mvccpb"
 );
 generated!(
-    /// etcd v3: the calls.
+    /// etcd v3: services and their messages.
     etcdserverpb, "etcdserverpb"
 );
 generated!(
@@ -78,7 +78,7 @@ generated!(
     registration, "pluginregistration"
 );
 
-/// The same, where messages carry secrets: those have a Debug that shows nothing.
+/// Includes a package whose messages carry secrets, together with their redacted `Debug` impls.
 macro_rules! secretive {
     ($(#[$doc:meta])* $name:ident, $package:literal) => {
         $(#[$doc])*
@@ -95,26 +95,26 @@ secretive!(
     csi, "csi.v1"
 );
 
-/// CSI-Addons: what Kubernetes asks of storage beyond CSI.
+/// CSI-Addons: storage operations for Kubernetes that CSI does not cover.
 pub mod csi_addons {
     generated!(
-        /// `identity`: which of it a driver has.
+        /// `identity`: the add-ons that a driver supports.
         identity, "identity"
     );
     secretive!(
-        /// `reclaimspace`: space that is not needed.
+        /// `reclaimspace`: freeing unused space.
         reclaimspace, "reclaimspace"
     );
     secretive!(
-        /// `fence`: networks that are kept off.
+        /// `fence`: network fencing.
         fence, "fence"
     );
     secretive!(
-        /// `volumegroup`: volumes that belong together.
+        /// `volumegroup`: volume groups.
         volumegroup, "volumegroup"
     );
 
-    /// As the generated code spells the package from here.
+    /// The path by which the generated code refers to the CSI package.
     mod csi {
         pub(super) use crate::csi as v1;
     }

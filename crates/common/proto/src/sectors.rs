@@ -1,4 +1,4 @@
-//! The logical sector size of a volume or snapshot, for which the wire's 0 means a whole block.
+//! The logical sector size of a volume or snapshot. On the wire, 0 means 4096 bytes.
 
 use cairn_types::BLOCK_SIZE;
 

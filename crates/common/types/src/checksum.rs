@@ -1,9 +1,9 @@
-//! The checksum that goes with a block of a volume from the client to the disk and back.
+//! The end-to-end checksum of a volume block, from the client to the disk and back.
 //!
-//! It must also tell a block from the one it replaced, whatever a guest puts there, and so it is no CRC: all blocks that
-//! end in the CRC of their other bytes have one and the same CRC (decision 0104).
+//! It must distinguish a block from the one it replaced, for any guest data. That rules out a CRC: all blocks that end in the
+//! CRC of their other bytes have the same CRC (decision 0104).
 
-/// One for each block of some data. Those of a small write need no allocation, wherever it is copied.
+/// One checksum per block. Up to four are stored inline, so a small write needs no allocation.
 pub type Checksums = smallvec::SmallVec<[u32; 4]>;
 
 /// The low 32 bits of XXH3 (64 bits, seed 0) over `block`. Part of the disk format and of the protocol.

@@ -1,7 +1,7 @@
 //! CSI handles: the ids by which Kubernetes refers to volumes, snapshots and groups of either.
 //!
 //! A scoped handle is `<cluster uuid>-<number>`. A numeric handle is the number alone, so it does not say which cluster
-//! issued it. Objects created before [`Feature::ScopedHandles`] was enabled keep their numeric handles for life.
+//! issued it. Objects created before [`Feature::ScopedHandles`] was enabled keep their numeric handles permanently.
 
 use std::fmt;
 
@@ -80,9 +80,9 @@ pub enum HandleError {
 pub struct FirstIds {
     /// The cluster version.
     pub version: ClusterVersion,
-    /// Of volumes and volume groups.
+    /// First id of volumes and volume groups.
     pub volume: u64,
-    /// Of snapshots and snapshot groups.
+    /// First id of snapshots and snapshot groups.
     pub snapshot: u64,
 }
 

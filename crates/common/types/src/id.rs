@@ -1,6 +1,6 @@
-//! Identifiers and counters, each a type of its own, so that an epoch is never compared with a generation.
+//! Identifiers and counters. Each is a distinct type, so an epoch cannot be compared with a generation.
 //!
-//! None of them is ever reused: a wiped disk is a new OSD, a deleted volume's id stays dead.
+//! Ids are never reused: a wiped disk becomes a new OSD, and a deleted volume's id is retired.
 
 use std::fmt;
 
@@ -40,7 +40,7 @@ counter!(
     PoolId(u32), "pool-"
 );
 counter!(
-    /// A volume, or the snapshot history that carries its name.
+    /// A volume together with its snapshots.
     VolumeId(u64), "vol-"
 );
 counter!(
@@ -56,11 +56,11 @@ counter!(
     ConfVersion(u64), "c"
 );
 counter!(
-    /// One holding of one volume. A data session carries it, every replica checks it (I8).
+    /// Identifies one attachment of a volume. The data session carries it and every replica checks it (I8).
     Generation(u64), "g"
 );
 counter!(
-    /// One life of one OSD process. Dead incarnations never return.
+    /// Identifies one run of an OSD process. A dead incarnation never returns.
     Incarnation(u64), "i"
 );
 counter!(
@@ -73,7 +73,7 @@ counter!(
 );
 
 impl SnapId {
-    /// In what a client asks: the volume as it is now, not one of its snapshots.
+    /// In a client request: the current content of the volume, as opposed to a snapshot.
     pub const HEAD: SnapId = SnapId(u64::MAX);
 }
 
@@ -82,7 +82,7 @@ impl SnapId {
 pub struct PgId {
     /// The pool it belongs to.
     pub pool: PoolId,
-    /// Its number within the pool, below the pool's `pg_count`; of a half, while the others split, below twice that.
+    /// Its index in the pool: below `pg_count`, or below twice that for a child PG while a split is in progress.
     pub index: u32,
 }
 
@@ -139,7 +139,7 @@ impl fmt::Debug for SessionId {
 /// One request of one session. A resend carries the same id, and is executed once (I6).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct RequestId {
-    /// Whose request.
+    /// The session that sent the request.
     pub session: SessionId,
     /// Its number within the session, from 1, strictly rising.
     pub seq: u64,
@@ -147,9 +147,9 @@ pub struct RequestId {
 
 /// One object of one volume: `object_size` bytes of it. Never reused.
 ///
-/// On disk and in the log it is one *layer*: what was written under one snapshot context, which is to say after that
-/// snapshot and before the next one. A snapshot sees the layers below it, the newest that knows a block first; the head
-/// sees all of them. In what a client asks it is such a *view*.
+/// On disk and in the log, the id names a *layer*: the blocks written under one snapshot context, that is, after that
+/// snapshot and before the next. A snapshot reads each block from the newest layer below it that has the block. The head
+/// reads from all layers. In a client request, the id names such a *view*.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ObjectId {
     /// The pool that stores it.
@@ -158,7 +158,7 @@ pub struct ObjectId {
     pub volume: VolumeId,
     /// Offset within the volume in units of the object size.
     pub index: u64,
-    /// Of a layer: the context of its writes, 0 before the first snapshot. Of a view: the snapshot, or
+    /// For a layer: the snapshot context of its writes, 0 before the first snapshot. For a view: the snapshot, or
     /// [`SnapId::HEAD`].
     pub snapshot: SnapId,
 }
@@ -192,8 +192,8 @@ impl ObjectId {
         self.at(other.snapshot) == other
     }
 
-    /// The hash that decides its PG and its place in the index: of (volume, index) only, so that layers lie beside each
-    /// other. A 64-bit finaliser (splitmix64); part of the format, fixed for life.
+    /// The hash that determines the object's PG and its position in the index. It covers only (volume, index), so the layers
+    /// of an object are adjacent. It uses the splitmix64 finaliser and is part of the format: it must never change.
     #[must_use]
     pub fn hash(&self) -> u64 {
         object_hash(self.volume, self.index)

@@ -1,4 +1,4 @@
-//! What clients ask of OSDs and what they are answered: the data path's nouns, before `wire` makes frames of them.
+//! Client requests to OSDs and their replies. `wire` encodes them as frames.
 
 use bytes::Bytes;
 
@@ -14,7 +14,7 @@ pub struct ClientRequest {
     /// Every request of the session with a sequence at or below this one has been answered and will not be
     /// resent: replies up to here may be forgotten (I6).
     pub acked_through: u64,
-    /// Ties log lines together.
+    /// Correlates log lines.
     pub trace: TraceId,
     /// The PG the client computed from the map.
     pub pg: PgId,
@@ -22,33 +22,33 @@ pub struct ClientRequest {
     pub c: ConfVersion,
     /// The map epoch the client knows.
     pub epoch: Epoch,
-    /// The volume.
+    /// The volume that the request addresses.
     pub volume: VolumeId,
-    /// The holding under which the client acts.
+    /// The generation of the client's attachment.
     pub generation: Generation,
     /// The snapshot context of the write: the newest snapshot the client knows of.
     pub snap_context: SnapId,
-    /// What to do.
+    /// The operation to execute.
     pub op: ClientOp,
 }
 
-/// What a client can ask. Offsets are within the object; offset and length are whole blocks.
+/// A client operation. Offsets are relative to the object. Offsets and lengths are multiples of the block size.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientOp {
     /// Answered with data and its checksums; absent blocks read as zeros and are marked so.
     Read {
-        /// Which object.
+        /// The target object.
         object: ObjectId,
-        /// Bytes from its start.
+        /// Offset in the object, in bytes.
         offset: u32,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
     },
     /// Replaces whole blocks.
     Write {
-        /// Which object.
+        /// The target object.
         object: ObjectId,
-        /// Bytes from its start.
+        /// Offset in the object, in bytes.
         offset: u32,
         /// Whole blocks.
         data: Bytes,
@@ -57,22 +57,22 @@ pub enum ClientOp {
     },
     /// Makes the range read as zeros; `unmap` also gives the space back and forgets that it was ever written.
     Zero {
-        /// Which object.
+        /// The target object.
         object: ObjectId,
-        /// Bytes from its start.
+        /// Offset in the object, in bytes.
         offset: u32,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
         /// Discard: the blocks become absent. Otherwise they become explicit zeros.
         unmap: bool,
     },
-    /// Answered with what each block is, and without its data.
+    /// Returns the state of each block, without its data.
     Status {
-        /// Which object, as it is in which view.
+        /// The object and the view to inspect.
         object: ObjectId,
-        /// Bytes from its start.
+        /// Offset in the object, in bytes.
         offset: u32,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
         /// Only what was written after this snapshot: blocks that did not change since are absent. 0: everything.
         since: SnapId,
@@ -80,7 +80,7 @@ pub enum ClientOp {
 }
 
 impl ClientOp {
-    /// The object it is about.
+    /// The object that the operation addresses.
     #[must_use]
     pub fn object(&self) -> ObjectId {
         match self {
@@ -112,9 +112,9 @@ impl ClientOp {
 /// The answer to one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientReply {
-    /// Whose answer.
+    /// The request that this reply answers.
     pub id: RequestId,
-    /// What came of it.
+    /// The result, or the reason why the request was rejected.
     pub result: Result<ReplyBody, Refusal>,
 }
 
@@ -132,14 +132,14 @@ pub enum ReplyBody {
 /// Data that was read, with the checksum that was stored for each block.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ReadData {
-    /// Whole blocks; absent and zero blocks are zeros here. Nothing at all where only states are asked for.
+    /// Whole blocks, with absent and zero blocks as zeros. Empty if only block states were requested.
     pub data: Bytes,
-    /// One per block.
+    /// The state of each block.
     pub blocks: Vec<BlockState>,
 }
 
 impl ReadData {
-    /// This where it knows what is there, and elsewhere what lies below; `below` begins at this block of it.
+    /// Overlays this on `below`, which supplies the blocks that are absent here. `below` starts at block `first` of this.
     #[must_use]
     pub fn over(self, below: &Self, first: u32) -> Self {
         let Self { data, mut blocks } = self;
@@ -158,16 +158,16 @@ impl ReadData {
     }
 }
 
-/// What one 4 KiB block is, by an explicit record (I10).
+/// The explicitly recorded state of one 4 KiB block (I10).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum BlockState {
     /// Never written, or discarded; a clone reads its parent here.
     Absent,
-    /// Written as zeros; or discarded where an older layer may know the block.
+    /// Written as zeros, or discarded while an older layer may have the block.
     Zero,
     /// Data with this checksum.
     Data {
-        /// Of the stored bytes.
+        /// Checksum of the stored bytes.
         checksum: u32,
     },
 }
@@ -182,7 +182,7 @@ pub enum Refusal {
         epoch: Epoch,
     },
     /// The client's map is older than the primary's interval: wait for the map at `epoch`, then resend.
-    #[error("the request was made for an older interval than {epoch} has")]
+    #[error("the request uses a PG interval that is stale at {epoch}")]
     StaleMap {
         /// The epoch the OSD has.
         epoch: Epoch,
@@ -190,8 +190,8 @@ pub enum Refusal {
     /// Too many requests wait at this OSD: resend after a while.
     #[error("the OSD is busy")]
     Busy,
-    /// Another holder took the volume over: this session is finished for good.
-    #[error("another holder took the volume over")]
+    /// Another attachment took the volume over. This session is permanently fenced.
+    #[error("another attachment took the volume over")]
     Fenced,
     /// The generation may only read.
     #[error("the volume is attached read-only")]
@@ -205,11 +205,11 @@ pub enum Refusal {
     /// No copy with a matching checksum could be found.
     #[error("no copy of the block has a matching checksum")]
     Corrupt,
-    /// The OSDs of this PG have no room left.
+    /// The OSDs of this PG have no free space.
     #[error("the OSDs of this placement group are full; add capacity or delete volumes")]
     NoSpace,
     /// At or below the session's acked-through mark: it was executed, and its reply is forgotten.
-    #[error("the request was acknowledged before")]
+    #[error("the request was already acknowledged")]
     AlreadyAcked,
     /// The request itself is wrong: unaligned, too long, checksums that do not fit the data.
     #[error("the request is malformed")]

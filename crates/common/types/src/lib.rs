@@ -1,8 +1,8 @@
-//! The nouns of Cairn: identifiers, epochs, sizes, the cluster map, volumes, and the requests of the data path.
+//! Cairn's shared types: identifiers, epochs, sizes, the cluster map, volumes and data-path requests.
 //!
-//! Everybody may stand on this crate; it stands on nothing of ours. It knows no I/O, no clock and no wire
-//! format: `wire` and `proto` turn these types into bytes. A value of one of these types has been checked where
-//! it was made, so that no room behind the doors has to check it again.
+//! Any crate may depend on this one, and it depends on no other Cairn crate. It has no I/O, clock or wire format: `wire` and
+//! `proto` encode these types. Values are validated when they are constructed, so code that receives one need not check it
+//! again.
 
 #![forbid(unsafe_code)]
 

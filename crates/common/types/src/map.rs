@@ -1,4 +1,4 @@
-//! The cluster map: who stores what. One value of it is one epoch; Raft decides the next.
+//! The cluster map: which OSDs store which data. Each version of it is an epoch, committed through Raft.
 //!
 //! The map is a plain value. Placement reads it as a pure function; OSDs and clients follow it by watch.
 
@@ -13,32 +13,31 @@ use crate::{
     ClusterVersion, ConfVersion, Epoch, Feature, Generation, Incarnation, OsdId, PgId, PoolId, SnapId, VolumeId,
 };
 
-/// Everything an OSD or a client must know to find data and to refuse what is stale.
+/// What OSDs and clients need to locate data and to reject stale requests.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClusterMap {
-    /// Rises with every change.
+    /// Increases with every change.
     pub epoch: Epoch,
-    /// Fixed for the life of the cluster.
+    /// The cluster's id. It never changes.
     pub cluster: Uuid,
-    /// The lowest data-path protocol version that may still be spoken.
+    /// The lowest data-path protocol version that is still allowed.
     pub min_protocol: u16,
     /// All OSDs that exist, dead ones too until they are removed.
     pub osds: BTreeMap<OsdId, Osd>,
-    /// All pools.
+    /// All pools, by id.
     pub pools: BTreeMap<PoolId, Pool>,
     /// The configuration of every PG of every pool.
     pub pgs: BTreeMap<PgId, PgConfig>,
-    /// What each volume's fence lets through; a volume without attachments has an empty set.
+    /// The fencing state of each volume. A volume without attachments has no valid generations.
     pub volumes: BTreeMap<VolumeId, VolumeFence>,
-    /// What the administrator set for the whole cluster.
+    /// Cluster-wide settings.
     pub settings: Settings,
     /// Gates new formats and behaviour; see [`Self::allows`].
     #[serde(default)]
     pub cluster_version: ClusterVersion,
 }
 
-/// How data may move, for the whole cluster. The flags are for maintenance: each stops something the cluster does by
-/// itself, until it is unset.
+/// Cluster-wide settings for data movement. Each maintenance flag disables one automatic action until it is unset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     /// An OSD that stays down stays in placement.
@@ -53,10 +52,10 @@ pub struct Settings {
     pub noautoscale: bool,
     /// After this many seconds a down OSD is taken out of placement.
     pub down_out_s: u32,
-    /// The most PGs that may be filled from nothing at one OSD, and by one primary. PGs that have all their copies and
-    /// only move get half of it.
+    /// Maximum number of concurrent backfills to one OSD, and from one primary. PGs that have all their copies and are only
+    /// being moved get half of this limit.
     pub backfills: u32,
-    /// Recovery and movement give way when clients wait longer than this, in milliseconds.
+    /// Recovery and rebalancing are throttled when client latency exceeds this many milliseconds.
     pub client_latency_ms: u32,
 }
 
@@ -76,13 +75,13 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// How many PGs may be filled at one OSD. `urgent`: of those that lack a copy.
+    /// The backfill limit per OSD. `urgent` selects the limit for PGs that lack a copy.
     #[must_use]
     pub fn fills(&self, urgent: bool) -> u32 {
         if urgent { self.backfills.max(1) } else { (self.backfills / 2).max(1) }
     }
 
-    /// The flags that are set, by the words that set them.
+    /// The names of the flags that are set, as the CLI spells them.
     #[must_use]
     pub fn flags(&self) -> Vec<&'static str> {
         let all = [
@@ -96,32 +95,32 @@ impl Settings {
     }
 }
 
-/// One OSD as the map knows it.
+/// An OSD's entry in the map.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Osd {
-    /// Its number.
+    /// The OSD's id.
     pub id: OsdId,
     /// The identity written on its disk (I16).
     pub uuid: Uuid,
-    /// The life that is registered now.
+    /// The currently registered incarnation.
     pub incarnation: Incarnation,
     /// The highest incarnation proven dead: it exited, or a later one registered.
     pub dead_through: Incarnation,
-    /// Where it listens: `unix:/path` or `tcp:address:port`; a dialler takes the first it can use.
+    /// Listen addresses, `unix:/path` or `tcp:address:port`. A peer connects to the first one that it can use.
     pub addresses: Vec<String>,
     /// Serving, as far as is known.
     pub up: bool,
-    /// Placement counts it. Out = its data moves elsewhere.
+    /// Whether the OSD is in placement. If it is out, its data moves to other OSDs.
     pub placed: bool,
     /// Placement weight, 1.0 = 1 TiB, in 1/65536.
     pub weight: u32,
-    /// Where it stands.
+    /// Its position in the failure-domain tree.
     pub location: Location,
     /// "ssd", "hdd", "nvme", ...; pools may ask for one.
     pub device_class: String,
-    /// Bytes it can store.
+    /// Capacity in bytes.
     pub capacity: u64,
-    /// Bytes it said it stores, at its last report.
+    /// Bytes used, as of its last report.
     pub used: u64,
     /// The newest epoch it has durably acknowledged.
     pub acked_epoch: Epoch,
@@ -133,11 +132,11 @@ pub const WEIGHT_ONE: u32 = 1 << 16;
 /// The place of an OSD in the failure-domain tree root > zone > rack > host > osd.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Location {
-    /// Default "default".
+    /// Zone name. The default is "default".
     pub zone: String,
-    /// Default "default".
+    /// Rack name. The default is "default".
     pub rack: String,
-    /// The machine.
+    /// Host name.
     pub host: String,
 }
 
@@ -155,7 +154,7 @@ pub enum FailureDomain {
 }
 
 impl FailureDomain {
-    /// The word users write.
+    /// The name used in the CLI and in class parameters.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -180,7 +179,7 @@ impl std::str::FromStr for FailureDomain {
     }
 }
 
-/// A failure domain that is none.
+/// A string that does not name a failure domain.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a failure domain; use one of osd, host, rack, zone")]
 pub struct UnknownFailureDomain(pub String);
@@ -188,13 +187,13 @@ pub struct UnknownFailureDomain(pub String);
 /// A pool: redundancy and placement shared by many volumes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
-    /// Its number.
+    /// The pool's id.
     pub id: PoolId,
-    /// Unique.
+    /// Unique within the cluster.
     pub name: String,
     /// Copies of each object.
     pub size: u32,
-    /// Copies without which the pool serves no I/O.
+    /// Minimum number of in-sync copies that a PG needs to serve I/O.
     pub min_size: u32,
     /// Where copies must differ.
     pub failure_domain: FailureDomain,
@@ -204,29 +203,28 @@ pub struct Pool {
     pub object_size: u32,
     /// PGs, a power of two; splits only double it.
     pub pg_count: u32,
-    /// What `pg_count` is to be. While it is more, each PG splits in two by itself, when it is ready; when all have, there
-    /// are twice as many.
+    /// Target for `pg_count`. While it is larger, each PG splits in two when it is ready. `pg_count` doubles once all have split.
     pub pg_target: u32,
 }
 
 impl Pool {
-    /// The PGs split at present.
+    /// Whether a PG split is in progress.
     #[must_use]
     pub fn is_splitting(&self) -> bool {
         self.pg_target > self.pg_count
     }
 
-    /// How many PGs there are when all have split that do so at present.
+    /// The number of PGs after the current split completes.
     #[must_use]
     pub fn next_pg_count(&self) -> u32 {
         if self.is_splitting() { self.pg_count * 2 } else { self.pg_count }
     }
 }
 
-/// Who serves one PG, as one compare-and-swap in Raft left it.
+/// The membership of one PG. It changes only by compare-and-swap in Raft.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PgConfig {
-    /// Its version.
+    /// The version of this configuration.
     pub c: ConfVersion,
     /// The `c` at which the present primary's interval began. A request is refused as stale only when it knows
     /// an older interval (I7).
@@ -237,32 +235,32 @@ pub struct PgConfig {
     pub isr: Vec<OsdId>,
     /// The in-sync set and the members catching up by log or dirty extents: these receive every write.
     pub acting: Vec<OsdId>,
-    /// Members that are being filled from nothing.
+    /// Members that are being backfilled.
     pub backfill: Vec<OsdId>,
-    /// What placement wants.
+    /// The OSDs that placement selects for the PG.
     pub up: Vec<OsdId>,
-    /// Where this PG was split off another, for ever.
+    /// The PG's origin, if it was split off another PG. It is kept permanently.
     pub born: Option<Born>,
-    /// All who were in sync were lost, and the in-sync set of that configuration has what was left: its log goes on here, and
-    /// no copy from before counts beside it.
+    /// Set after every in-sync member was lost and the PG was restarted from what remained. The log of that configuration's
+    /// in-sync set continues from this point, and earlier copies are no longer valid.
     pub anew: Option<LogPoint>,
-    /// Whole copies that are not in sync, the newest last: what is left should all who are in sync be lost.
+    /// Complete but out-of-date copies, newest last. They are the fallback if every in-sync member is lost.
     pub older: Vec<OlderCopy>,
 }
 
-/// A copy of a PG that was in sync.
+/// A copy of a PG that used to be in sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct OlderCopy {
-    /// Who has it.
+    /// The OSD that stores the copy.
     pub osd: OsdId,
-    /// Since then it lacks what was written, seconds since 1970.
+    /// Unix time in seconds. The copy lacks the writes made since then.
     pub until_s: u64,
 }
 
-/// How a PG began that was split off another: with what every in-sync member of that one had, and it had nothing open.
+/// The origin of a PG that was split off a parent. At the split, the parent had no uncommitted entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Born {
-    /// The number of the PG that it was split off, in the same pool.
+    /// The index of the parent PG, in the same pool.
     pub from: u32,
     /// The first configuration of both after the split.
     pub c: ConfVersion,
@@ -270,7 +268,7 @@ pub struct Born {
     pub at: LogPoint,
 }
 
-/// What the OSDs let through for one volume.
+/// The per-volume state that OSDs check requests against.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeFence {
     /// The pool that holds its objects.
@@ -281,40 +279,40 @@ pub struct VolumeFence {
     pub read_only: BTreeSet<Generation>,
     /// The volume is deleted: primaries remove its objects and report each PG purged.
     pub purging: bool,
-    /// Its snapshots, those that are being taken and those that are going included.
+    /// Its snapshots, including those that are being created or deleted.
     pub snapshots: BTreeMap<SnapId, SnapPhase>,
-    /// The context that holders of a shared volume have at least, though its snapshot may have gone again before one of them
-    /// heard of it: what that one wrote below would be hidden by what the others wrote above.
+    /// The minimum snapshot context for writers of a shared volume. It stays even if its snapshot is deleted before a writer
+    /// learns of it: otherwise that writer's data would land in a lower layer, hidden by the other writers' data.
     pub context: SnapId,
-    /// What its holders keep to. OSDs do not look at it.
+    /// I/O limits that attached nodes enforce. OSDs ignore them.
     pub limits: VolumeLimits,
-    /// Who has it alone is to bring it to another pool. Nor do they look at this.
+    /// The exclusively attached node should migrate the volume to another pool. OSDs ignore this.
     pub moving: bool,
 }
 
-/// Where a snapshot stands in its life.
+/// The lifecycle phase of a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum SnapPhase {
-    /// Its holders are finishing what they have under way; from then on they write with its context.
+    /// Attached nodes are completing in-flight writes. Their later writes use the snapshot's context.
     Taking,
-    /// The holders of several volumes, or several of one, are finishing what they have under way; who has finished begins
-    /// no write until it is no longer so.
+    /// Quiescing, for a group snapshot or a shared volume. Each attached node completes its in-flight writes and starts no
+    /// new ones until this phase ends.
     Halting,
-    /// It holds what was acknowledged before; nobody writes with an older context any more.
+    /// The snapshot contains all writes acknowledged before it. No client writes with an older context any more.
     Ready,
-    /// It is deleted, or could not be taken: what was written after it is joined with what was written before.
+    /// Deleting, on request or because creation failed. The layers before and after it are being merged.
     Going,
 }
 
 impl VolumeFence {
-    /// The context that every writer has at least.
+    /// The minimum snapshot context of any writer.
     #[must_use]
     pub fn oldest_context(&self) -> SnapId {
         let ready = self.snapshots.iter().rev().find(|(_, phase)| **phase == SnapPhase::Ready);
         ready.map_or(SnapId(0), |(id, _)| *id).max(self.context)
     }
 
-    /// The newest snapshot that is or will be, of those up to this one; 0 when there is none.
+    /// The newest existing or pending snapshot at or before `through`, or 0 if there is none.
     #[must_use]
     pub fn newest_through(&self, through: SnapId) -> SnapId {
         let mut older = self.snapshots.range(..=through).rev();
@@ -345,12 +343,11 @@ impl ClusterMap {
             self.pgs.get(&pg).map(|config| (pg, config))
         };
         let pool = self.pools.get(&pool)?;
-        // A half that is not there yet is still in the whole.
+        // Until the child PG exists, its objects are still in the parent.
         of(pool.next_pg_count()).or_else(|| of(pool.pg_count))
     }
 
-    /// In how many parts the pool's objects lie, of which this PG is one: its objects are those whose hash leaves the PG's
-    /// number when it is divided by this.
+    /// The modulus of this PG: it stores the objects whose hash modulo this value equals the PG's index.
     #[must_use]
     pub fn parts(&self, pg: PgId) -> u32 {
         let Some(pool) = self.pools.get(&pg.pool) else { return 1 };
@@ -359,7 +356,7 @@ impl ClusterMap {
         if is_split { pool.next_pg_count() } else { pool.pg_count }
     }
 
-    /// Whether an OSD is down, and out of placement besides: nobody counts on its disk any more.
+    /// Whether an OSD is both down and out of placement, so the cluster no longer relies on its disk.
     #[must_use]
     pub fn is_gone(&self, osd: OsdId) -> bool {
         self.osds.get(&osd).is_none_or(|osd| !osd.placed && (!osd.up || osd.incarnation <= osd.dead_through))

@@ -1,8 +1,7 @@
-//! What OSDs say to each other: replication, leases, activation and recovery, before `wire` makes frames of it.
+//! Messages between OSDs: replication, leases, activation and recovery. `wire` encodes them, and `osd-core` handles them.
 //!
-//! The log's nouns live here too, because they cross the network and the disk unchanged: an entry that a replica
-//! stores is the entry its primary ordered. Nothing in this file decides anything; `osd-core` does.
-//! All of it is one room, so that what two OSDs agree on is read, and changed, in one place.
+//! The PG log types are here too, because an entry crosses the network and reaches the disk unchanged. The types are
+//! kept in one file so that the protocol between OSDs is read and changed in one place.
 
 use bytes::Bytes;
 
@@ -16,7 +15,7 @@ use crate::{
 /// The most log entries one message carries.
 pub const MAX_ENTRIES: usize = 1024;
 
-/// The most objects a dirty map names; a member that missed more is filled from nothing.
+/// Maximum number of objects in a dirty map. A member that missed more is backfilled.
 pub const MAX_DIRTY_OBJECTS: usize = 4096;
 
 // ---------------------------------------------------------------------------------------------------- the log
@@ -48,15 +47,15 @@ pub struct LogEntry {
     pub prev: u64,
     /// The epoch at which the primary found the generation valid.
     pub epoch: Epoch,
-    /// Whose request this executes; the default for what the primary does of its own accord.
+    /// The client request that this entry executes. The default value for entries that the primary originates.
     pub request: RequestId,
     /// The session's acked-through mark (I6).
     pub acked_through: u64,
-    /// The volume's holding; every replica checks it (I8). 0 for what the primary does of its own accord.
+    /// The attachment's generation, checked by every replica (I8). 0 for entries that the primary originates.
     pub generation: Generation,
     /// The snapshot context of the write.
     pub snap_context: SnapId,
-    /// What changes.
+    /// The change to apply.
     pub op: EntryOp,
 }
 
@@ -65,27 +64,27 @@ pub struct LogEntry {
 pub enum EntryOp {
     /// Replaces whole blocks; the length is that of `checksums`.
     Write {
-        /// Which object.
+        /// The target object.
         object: ObjectId,
-        /// Bytes from its start.
+        /// Offset in the object, in bytes.
         offset: u32,
         /// The checksum of each block, as the client made it.
         checksums: Checksums,
     },
     /// Makes blocks explicit zeros, or absent.
     Zero {
-        /// Which object.
+        /// The target object.
         object: ObjectId,
-        /// Bytes from its start.
+        /// Offset in the object, in bytes.
         offset: u32,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
         /// The blocks become absent, as if never written.
         unmap: bool,
     },
     /// Removes the whole object: its volume is deleted.
     Remove {
-        /// Which object.
+        /// The target object.
         object: ObjectId,
     },
 }
@@ -186,7 +185,7 @@ impl LogEntry {
 /// A log entry with the data it writes; the data of anything but a write is empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Logged {
-    /// The entry.
+    /// The log entry.
     pub entry: LogEntry,
     /// Whole blocks, as many as the entry has checksums.
     pub data: Bytes,
@@ -201,7 +200,7 @@ pub struct Run {
     pub offset: u32,
     /// Bytes, whole blocks.
     pub len: u32,
-    /// What the blocks are.
+    /// The state and data of the blocks.
     pub content: RunContent,
 }
 
@@ -216,7 +215,7 @@ pub enum RunContent {
     Data {
         /// `len` bytes.
         data: Bytes,
-        /// One per block.
+        /// One checksum per block.
         checksums: Checksums,
     },
 }
@@ -322,49 +321,49 @@ impl BlockSet {
 
 // ---------------------------------------------------------------------------------------------------- messages
 
-/// Everything one OSD says to another. A connection is bound to one incarnation at each end; what arrives from an
-/// earlier incarnation than the newest one known is dropped.
+/// A message between OSDs. A connection is bound to one incarnation at each end. Messages from an incarnation older than the
+/// newest known one are dropped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerMessage {
-    /// "I live", and a request for a lease.
+    /// A liveness signal, which may also request a lease.
     Heartbeat(Heartbeat),
-    /// The answer, sent at once: "so do I", and the grant.
+    /// The immediate reply to a heartbeat, which may grant the lease.
     HeartbeatReply(HeartbeatReply),
-    /// About one PG.
+    /// A message about one PG.
     Pg {
-        /// Which.
+        /// The PG that the message is about.
         pg: PgId,
         /// The sender's configuration of it. An older one than the receiver's is dropped, a newer one waits for
         /// the receiver's map (I1).
         c: ConfVersion,
         /// The primary's activation this belongs to: unique over all activations of all incarnations of one OSD.
         attempt: u64,
-        /// What.
+        /// The message itself.
         body: PgMessage,
     },
 }
 
-/// What an OSD's store has room for, least first. Whatever may go on longer than another finds what that one left: data
-/// cannot take the room of zeros, nor zeros that of joins, which give back what they take. So a full cluster can always
-/// be emptied.
+/// Which operations an OSD's store has free space for, from fullest to emptiest. Each level has a reserve: data cannot use
+/// the space reserved for zeros, and zeros cannot use the space reserved for snapshot merges, which free what they use. A
+/// full cluster can therefore always be emptied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Room {
-    /// Only for what takes none: removals and discards.
+    /// Only operations that need no space: removals and discards.
     None,
-    /// For joining the layers of a deleted snapshot, too.
+    /// Also merging the layers of a deleted snapshot.
     ForJoins,
-    /// For zeros, too: what a discard leaves above a snapshot or in a clone.
+    /// Also explicit zeros, which a discard writes above a snapshot or in a clone.
     ForZeros,
-    /// For everything.
+    /// All operations.
     #[default]
     ForData,
 }
 
 impl Room {
-    /// All of them, by the byte that stands for each between OSDs.
+    /// All levels, indexed by their wire code.
     pub const BY_CODE: [Self; 4] = [Self::ForData, Self::ForZeros, Self::ForJoins, Self::None];
 
-    /// Its place there.
+    /// The wire code: the level's index in [`Self::BY_CODE`].
     #[must_use]
     pub fn code(self) -> u8 {
         Self::ForData as u8 - self as u8
@@ -376,13 +375,13 @@ impl Room {
 pub struct Heartbeat {
     /// The sender's clock, nanoseconds; meaningless to the receiver, who echoes it. The lease counts from here.
     pub sent_at: u64,
-    /// The sender's map.
+    /// The sender's map epoch.
     pub epoch: Epoch,
     /// The sender is primary of a PG whose in-sync set has the receiver, and wants its lease.
     pub want_lease: bool,
     /// Age of the sender's oldest unfinished disk operation, milliseconds.
     pub oldest_io_ms: u32,
-    /// What the sender has room for.
+    /// The sender's free-space level.
     pub room: Room,
     /// Commit points of PGs that the sender is primary of and shares with the receiver, where they moved.
     pub commits: Vec<PgCommit>,
@@ -391,9 +390,9 @@ pub struct Heartbeat {
 /// The commit point of one PG, as its primary knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PgCommit {
-    /// Which PG.
+    /// The PG that the commit point belongs to.
     pub pg: PgId,
-    /// Under which configuration.
+    /// The primary's configuration of the PG.
     pub c: ConfVersion,
     /// The activation in which the receiver was aligned.
     pub attempt: u64,
@@ -406,19 +405,19 @@ pub struct PgCommit {
 pub struct HeartbeatReply {
     /// `sent_at` of the heartbeat that is answered.
     pub echo: u64,
-    /// The incarnation that sent that heartbeat: a grant is for one life only.
+    /// The incarnation that sent the heartbeat. A grant is valid for that incarnation only.
     pub echo_incarnation: Incarnation,
-    /// The grantor's map. The holder applies it before it uses the grant.
+    /// The grantor's map epoch. The lease holder applies that map before it uses the grant.
     pub epoch: Epoch,
     /// A lease was asked for and is granted.
     pub lease: bool,
     /// Age of the sender's oldest unfinished disk operation, milliseconds.
     pub oldest_io_ms: u32,
-    /// What the sender has room for.
+    /// The sender's free-space level.
     pub room: Room,
 }
 
-/// What OSDs say about one PG.
+/// A message between OSDs about one PG.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PgMessage {
     // ---- order
@@ -438,7 +437,7 @@ pub enum PgMessage {
     },
     /// Member to primary: this entry's generation is fenced at my epoch, I will not persist it.
     Fenced {
-        /// The entry.
+        /// Log position of the rejected entry.
         seq: u64,
         /// The epoch that fences it.
         epoch: Epoch,
@@ -447,13 +446,13 @@ pub enum PgMessage {
     // ---- activation
     /// Primary to member: where does your log end?
     QueryLog,
-    /// Member to primary.
+    /// Member to primary: the reply to [`PgMessage::QueryLog`].
     LogReport(LogReport),
     /// Primary to member: send the entries after one position through another.
     FetchLog {
-        /// Exclusive.
+        /// Start position, exclusive.
         after: u64,
-        /// Inclusive.
+        /// End position, inclusive.
         through: u64,
     },
     /// Member to primary: some or all of what was asked for, in order, from its beginning.
@@ -476,23 +475,23 @@ pub enum PgMessage {
     Push(Push),
     /// Member to primary: the push is persisted.
     PushAck {
-        /// Of the [`Push`].
+        /// The id of the [`Push`].
         id: u64,
     },
-    /// To any member of the in-sync set: what do you have here? For repair of a block that rotted.
+    /// To any in-sync member: send your copy of this range. Used to repair a corrupt block.
     Pull {
-        /// Echoed.
+        /// Echoed in the reply.
         id: u64,
-        /// Which object.
+        /// The target object.
         object: ObjectId,
-        /// Bytes from its start.
+        /// Offset in the object, in bytes.
         offset: u32,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
     },
     /// The answer; `None` where the copy asked for does not match its checksums either.
     PullReply {
-        /// Of the [`PgMessage::Pull`].
+        /// The id of the [`PgMessage::Pull`].
         id: u64,
         /// The whole range asked for, in order.
         runs: Option<Vec<Run>>,
@@ -503,7 +502,7 @@ pub enum PgMessage {
     ScrubAsk(ScrubAsk),
     /// Member to primary: the description.
     ScrubFound(ScrubFound),
-    /// Primary to member of the in-sync set: these blocks of yours are not what the log says.
+    /// Primary to in-sync member: repair these blocks, which differ from the log.
     Mend(Mend),
 }
 
@@ -514,11 +513,11 @@ pub struct LogReport {
     pub commit: LogPoint,
     /// The entries above it, in order; the last one is the log's end.
     pub tail: Vec<LogPoint>,
-    /// The content up to `commit` is whole but for what recovery still owes. False: the content is worth nothing.
+    /// Whether the content is complete up to `commit`, apart from blocks still being recovered. If not, it is unusable.
     pub usable: bool,
     /// Blocks are still missing from an unfinished recovery. No receiver reads it; it stays for the wire format.
     pub missing: bool,
-    /// A fill from nothing that was interrupted and can go on. `usable` is false meanwhile.
+    /// Progress of an interrupted backfill that can be resumed. `usable` is false while this is set.
     pub filled: Option<Filled>,
 }
 
@@ -530,12 +529,12 @@ impl LogReport {
     }
 }
 
-/// How far a fill from nothing has come.
+/// The progress of a backfill.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filled {
-    /// At the reported commit point everything through this object is there,
+    /// At the reported commit point, all objects up to and including this one are present.
     pub through: ObjectKey,
-    /// but for these blocks: at most [`MAX_DIRTY_OBJECTS`] objects.
+    /// Blocks that are still missing from those objects. At most [`MAX_DIRTY_OBJECTS`] objects.
     pub missing: Vec<(ObjectId, BlockSet)>,
 }
 
@@ -548,7 +547,7 @@ pub struct StartRecovery {
     pub base: LogPoint,
     /// What the member misses at `base`.
     pub missing: Missing,
-    /// The dup table at `base` (I6).
+    /// The duplicate-request table at `base` (I6).
     pub dups: Vec<SessionDups>,
     /// What every other absent member misses, which each member of the in-sync set keeps.
     pub absent: Vec<AbsentMember>,
@@ -559,17 +558,17 @@ pub struct StartRecovery {
 pub enum Missing {
     /// These blocks of these objects.
     Blocks(Vec<(ObjectId, BlockSet)>),
-    /// All of it: the member empties the PG first and is then filled in key order.
+    /// Everything. The member clears the PG and is then backfilled in key order.
     Everything,
-    /// The rest of the fill that the member has reported: everything after its cursor, and these blocks. Those after the
-    /// cursor have changed since: what the member has of them does not count.
+    /// The rest of the backfill that the member reported: everything after its cursor, plus these blocks. Listed blocks after
+    /// the cursor have changed since, so the member's copies of them are invalid.
     Rest(Vec<(ObjectId, BlockSet)>),
 }
 
 /// The executed requests of one session that its client may still resend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionDups {
-    /// Whose.
+    /// The client's session.
     pub session: SessionId,
     /// The volume the session writes to.
     pub volume: VolumeId,
@@ -584,7 +583,7 @@ pub struct SessionDups {
 /// What is known of a member that left the in-sync set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AbsentMember {
-    /// Who.
+    /// The absent member.
     pub osd: OsdId,
     /// The log from the commit point to the end when it left: it had everything up to the first of these.
     pub anchor: Vec<LogPoint>,
@@ -597,20 +596,20 @@ pub struct AbsentMember {
 pub struct Push {
     /// Echoed in the acknowledgement; unique within the attempt.
     pub id: u64,
-    /// Which object.
+    /// The target object.
     pub object: ObjectId,
     /// In order, not overlapping.
     pub runs: Vec<Run>,
-    /// In a fill from nothing: this and every object before it (in key order) is complete with this push.
+    /// During backfill: with this push, all objects up to and including the cursor (in key order) are complete.
     pub cursor: Option<BackfillCursor>,
 }
 
-/// How far a fill from nothing has come, in the store's key order.
+/// The position of a backfill, in the store's key order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum BackfillCursor {
     /// Everything up to and including this object.
     Through(ObjectKey),
-    /// Everything.
+    /// The backfill is complete.
     End,
 }
 
@@ -629,7 +628,7 @@ impl ObjectKey {
         Self { hash: object.hash().reverse_bits(), object }
     }
 
-    /// The object.
+    /// The object that this key identifies.
     #[must_use]
     pub fn object(&self) -> ObjectId {
         self.object
@@ -641,11 +640,11 @@ impl ObjectKey {
 /// One PG as its OSD sees it: for status views and tests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PgStatus {
-    /// Which.
+    /// The PG's id.
     pub pg: PgId,
     /// The configuration in force here.
     pub c: ConfVersion,
-    /// What this OSD does for it.
+    /// This OSD's role in the PG.
     pub state: PgState,
     /// The log's end.
     pub end: LogPoint,
@@ -657,16 +656,16 @@ pub struct PgStatus {
     pub recovering: Vec<OsdId>,
     /// Client requests waiting or in flight.
     pub requests: u32,
-    /// A scrub that this primary has under way: whether it reads data.
+    /// Set while this primary runs a scrub: true for a deep scrub.
     pub scrubbing: Option<bool>,
     /// Blocks of which the last scrub of this primary knew no good copy.
     pub damaged_blocks: u64,
 }
 
-/// What an OSD does for a PG.
+/// An OSD's role in a PG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PgState {
-    /// No member any more; the data is kept until it is told otherwise.
+    /// No longer a member. The OSD keeps the data until it is told to delete it.
     Stray,
     /// Member, not the primary.
     Replica,

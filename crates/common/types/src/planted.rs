@@ -1,23 +1,23 @@
-//! Bugs planted on purpose, so that simulation and crash enumeration can show that they would find them. A crate that has
-//! some names them with [`planted_bugs!`](crate::planted_bugs) and has a feature `planted`, which nothing that ships turns
-//! on. With it one bug can be chosen at run time; without it every question is answered "no" when the program is compiled.
+//! Injected bugs, which show that the simulation and the crash tests detect real ones. A crate declares its bugs with
+//! [`planted_bugs!`](crate::planted_bugs) and has a `planted` feature, which release builds never enable. With the feature,
+//! one bug can be selected at run time. Without it, every check is the constant `false`.
 
-/// Makes `Bug`, `planted(Bug)` and, with the feature `planted`, `plant(Option<Bug>)`. A line is a bug, with its doc and the
-/// name it is asked for by.
+/// Defines `Bug`, `planted(Bug)` and, with the `planted` feature, `plant(Option<Bug>)`. Each line declares one bug, with its
+/// doc comment and the name that selects it.
 #[macro_export]
 macro_rules! planted_bugs {
     ($($(#[doc = $doc:literal])* $name:ident, $text:literal;)*) => {
-        /// One planted bug.
+        /// A bug that can be injected.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Bug {
             $($(#[doc = $doc])* $name,)*
         }
 
         impl Bug {
-            /// All of them.
+            /// Every bug of this crate.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
-            /// The name it is asked for by.
+            /// The name that selects the bug.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
@@ -40,7 +40,7 @@ macro_rules! planted_bugs {
             CHOSEN.load(std::sync::atomic::Ordering::Relaxed) == bug as u32
         }
 
-        // The tests of a crate run beside one another: each has its own choice.
+        // A crate's tests run in parallel, so each thread selects its own bug.
         #[cfg(all(feature = "planted", test))]
         thread_local! {
             static CHOSEN: std::cell::Cell<Option<Bug>> = const { std::cell::Cell::new(None) };

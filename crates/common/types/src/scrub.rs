@@ -1,5 +1,5 @@
-//! What members of a PG tell each other in a scrub, and what comes of it: the state of each block as an index has it,
-//! and whether the bytes were found to match. Nothing in this file decides anything; `osd-core` does.
+//! Scrub messages and results: each block's state in a member's index, and whether its data matches the checksum. The scrub
+//! logic is in `osd-core`.
 
 use std::collections::BTreeMap;
 
@@ -24,12 +24,12 @@ pub enum BlockCopy {
     Absent,
     /// Explicit zeros.
     Zero,
-    /// Data with this checksum in the index; of a deep scrub: and in the bytes.
+    /// Data with this checksum in the index. In a deep scrub, the data was also verified against it.
     Data {
         /// As logged when the block was written.
         checksum: u32,
     },
-    /// The bytes do not match this checksum, or the medium does not give them.
+    /// The data does not match this checksum, or cannot be read.
     Rotten {
         /// As logged when the block was written.
         checksum: u32,
@@ -39,7 +39,7 @@ pub enum BlockCopy {
 }
 
 impl BlockCopy {
-    /// What the index says of it.
+    /// The block's state according to the index.
     #[must_use]
     pub fn state(self) -> Option<BlockState> {
         match self {
@@ -57,10 +57,10 @@ impl BlockCopy {
     }
 }
 
-/// Primary to member: what do you have of the next objects?
+/// Primary to member: describe your copies of the next objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubAsk {
-    /// Echoed; unique among the scrubs of the PG by one life of its primary.
+    /// Echoed in the reply. Unique per PG and incarnation of the primary.
     pub id: u64,
     /// Read the data too.
     pub deep: bool,
@@ -73,7 +73,7 @@ pub struct ScrubAsk {
 /// The answer to a [`ScrubAsk`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScrubFound {
-    /// Of the question.
+    /// The id of the request.
     pub id: u64,
     /// Every entry up to this position is contained; later ones may be.
     pub at: u64,
@@ -83,50 +83,50 @@ pub struct ScrubFound {
     pub end: bool,
 }
 
-/// Primary to member: your index differs from the log in these blocks; fetch them anew.
+/// Primary to member: your index differs from the log in these blocks; fetch them again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mend {
-    /// Which object.
+    /// The object to repair.
     pub object: ObjectId,
-    /// Bytes from its start, and what the log says is there. In order.
+    /// Each block's byte offset and its state according to the log, in order.
     pub blocks: Vec<(u32, BlockState)>,
 }
 
 /// What one scrub of one PG found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScrubOutcome {
-    /// Which PG.
+    /// The scrubbed PG.
     pub pg: PgId,
-    /// Data was read too.
+    /// Whether this was a deep scrub, which also reads the data.
     pub deep: bool,
-    /// The order it answers.
+    /// The number of the scrub request that this result answers.
     pub order: u64,
-    /// Objects compared.
+    /// Number of objects compared.
     pub objects: u64,
     /// Blocks compared: those that any member has.
     pub blocks: u64,
     /// Bad copies found, by the OSD that holds them.
     pub found: BTreeMap<OsdId, u64>,
-    /// Copies of those that are good again.
+    /// Number of bad copies that were repaired.
     pub repaired: u64,
     /// Blocks of which no good copy is known: the first [`MAX_DAMAGED`].
     pub damaged: Vec<DamagedBlock>,
-    /// How many there are in all.
+    /// Total number of damaged blocks.
     pub damaged_count: u64,
-    /// Orphans, objects of volumes that the map does not have: how many of each, of the first [`MAX_ORPHANED`] volumes.
+    /// Objects of volumes that are not in the map, counted per volume for the first [`MAX_ORPHANED`] volumes.
     pub orphans: BTreeMap<VolumeId, u64>,
-    /// How many there are in all.
+    /// Total number of orphaned objects.
     pub orphan_count: u64,
 }
 
 /// A block that cannot be read any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DamagedBlock {
-    /// Which object.
+    /// The object that contains the block.
     pub object: ObjectId,
-    /// Bytes from its start.
+    /// Offset in the object, in bytes.
     pub offset: u32,
-    /// What is wrong.
+    /// The kind of damage.
     pub damage: Damage,
 }
 

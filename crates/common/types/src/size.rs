@@ -25,17 +25,17 @@ pub enum Misaligned {
     /// Offset or length is not a multiple of the block size.
     #[error("the range {offset}+{len} is not made of whole 4096-byte blocks")]
     Unaligned {
-        /// As given.
+        /// Requested offset in bytes.
         offset: u64,
-        /// As given.
+        /// Requested length in bytes.
         len: u64,
     },
     /// The range ends beyond 2^64.
     #[error("the range {offset}+{len} overflows")]
     Overflow {
-        /// As given.
+        /// Requested offset in bytes.
         offset: u64,
-        /// As given.
+        /// Requested length in bytes.
         len: u64,
     },
 }
@@ -56,19 +56,19 @@ impl Bytes4k {
         Ok(Self { offset, len })
     }
 
-    /// First byte.
+    /// Offset of the first byte.
     #[must_use]
     pub fn offset(self) -> u64 {
         self.offset
     }
 
-    /// Bytes.
+    /// Length in bytes.
     #[must_use]
     pub fn len(self) -> u64 {
         self.len
     }
 
-    /// No bytes at all.
+    /// Whether the length is zero.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.len == 0

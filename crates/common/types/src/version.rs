@@ -90,7 +90,7 @@ impl ClusterVersion {
         self >= feature.version()
     }
 
-    /// The same, as a result.
+    /// Like [`Self::allows`], but returns an error that names the required version.
     ///
     /// # Errors
     /// When the upgrade that enables `feature` is not finalized.

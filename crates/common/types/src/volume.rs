@@ -6,16 +6,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Generation, NodeName, PoolId, SessionId, SnapId, VolumeId};
 
-/// What is asked for when a volume is made; checked, so that the size is whole blocks and the name printable.
+/// The parameters of a new volume, validated: the size is whole blocks and the name is printable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSpec {
     /// Unique within the cluster; at most 128 bytes.
     pub name: String,
-    /// Where its objects go.
+    /// The pool that stores its objects.
     pub pool: PoolId,
     /// Bytes, a multiple of the block size, above zero.
     pub size: u64,
-    /// The admin's and the orchestrator's own notes.
+    /// Labels set by the administrator or the orchestrator.
     pub labels: BTreeMap<String, String>,
 }
 
@@ -24,49 +24,49 @@ pub struct VolumeSpec {
 pub struct Volume {
     /// Never reused.
     pub id: VolumeId,
-    /// What was asked for, with the size as it is now.
+    /// The creation parameters, with the current size.
     pub spec: VolumeSpec,
     /// The newest snapshot: the context that writes carry.
     pub snap_context: SnapId,
     /// The next generation to hand out.
     pub next_generation: Generation,
-    /// The holders of today. A single one unless the volume is attached for several.
+    /// Current attachments. At most one, unless the volume is attached shared or read-only.
     pub attachments: Vec<Attachment>,
-    /// Seconds since 1970, as the proposer's clock said.
+    /// Unix time in seconds, by the proposer's clock.
     pub created_at_s: u64,
 }
 
-/// What a holder of a volume may do. 0: no limit.
+/// I/O limits for each attachment of a volume. 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeLimits {
     /// Reads, writes and discards a second.
     pub iops: u64,
     /// Bytes read and written a second.
     pub bandwidth: u64,
-    /// What an idle holder saves up, in seconds of both.
+    /// Burst allowance that an idle attachment accumulates, in seconds at both rates.
     pub burst_s: u32,
 }
 
-/// How a holder may use the volume.
+/// How an attached node may use the volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AttachMode {
-    /// One holder, reading and writing.
+    /// One attachment, for reading and writing.
     Exclusive,
-    /// Reading only; any number of holders.
+    /// Any number of attachments, for reading only.
     ReadOnly,
-    /// Several holders, each reading and writing: raw block for applications that coordinate by themselves.
+    /// Several read-write attachments: raw block for applications that coordinate their own access.
     Shared,
 }
 
-/// One holding of a volume: who may write to it, under which generation.
+/// An attachment of a volume: the node that may access it, and under which generation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
     /// Every OSD rejects requests of a generation that is not in the valid set.
     pub generation: Generation,
-    /// The node that holds it.
+    /// The attached node.
     pub node: NodeName,
     /// The data session that writes under this generation.
     pub session: SessionId,
-    /// How.
+    /// Exclusive, shared or read-only.
     pub mode: AttachMode,
 }

@@ -1,5 +1,5 @@
-//! What the balancer promises, measured: within a twentieth or one copy of each OSD's share, failure domains kept, few
-//! moves, bounded steps; and that one OSD can take the place of another.
+//! Tests the balancer: each OSD ends within 5% or one copy of its share, failure domains are respected, moves are few and
+//! steps are bounded. Also tests OSD replacement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -155,8 +155,8 @@ fn an_osd_that_stands_for_another_gets_exactly_what_that_one_had() {
 }
 
 proptest! {
-    /// Whatever the cluster: domains are never shared, nobody gets a copy twice, only usable OSDs are used, no step makes
-    /// it worse, and the same map gives the same exceptions.
+    /// In any cluster: copies never share a domain or an OSD, only usable OSDs are chosen, no step worsens the balance, and
+    /// the same map gives the same exceptions.
     #[test]
     fn balance_never_breaks_what_placement_promises(
         places in proptest::collection::vec((0u32..6, 1u32..200_000), 2..16),

@@ -1,4 +1,4 @@
-//! What placement promises, measured: balance, movement, separation.
+//! Tests the properties of placement: balance, data movement and separation of copies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
