@@ -3,7 +3,7 @@
 //! Every event marks the groups it touches; `poll_output` lets those carry on once all events of the driver's turn
 //! are in, so that what arrived together leaves together.
 
-mod rest;
+mod tick;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use cairn_types::scrub::BlockCopy;
 use cairn_types::{Epoch, Incarnation, ObjectId, OsdId, PgId};
 
 use crate::Time;
-use crate::fills::Fills;
+use crate::backfills::BackfillSlots;
+use crate::cleanup::Cleanup;
 use crate::outbox::{Outbox, PersistFor};
 use crate::output::{
     CasOutcome, CasToken, Config, ConnId, InspectToken, ListToken, LoadedPg, Output, PersistToken, ReadFailure,
@@ -23,7 +24,6 @@ use crate::output::{
 };
 use crate::peers::{HEARTBEAT_MS, Peers};
 use crate::pg::{Ctx, LoadError, Pg, check_record_versions, is_ahead};
-use crate::upkeep::Upkeep;
 
 /// Client requests that wait for a newer map.
 const MAX_WAITING: usize = 1024;
@@ -37,8 +37,8 @@ pub struct OsdCore {
     map: Arc<ClusterMap>,
     pgs: BTreeMap<PgId, Pg>,
     peers: Peers,
-    fills: Fills,
-    upkeep: Upkeep,
+    backfills: BackfillSlots,
+    cleanup: Cleanup,
     out: Outbox,
     attempts: u64,
     now: Time,
@@ -47,9 +47,9 @@ pub struct OsdCore {
     /// Groups that had a deadline after their last event: a turn costs nothing for the others.
     timed: BTreeSet<PgId>,
     /// Some group wants its configuration changed.
-    wishing: bool,
+    proposal_wanted: bool,
     next_tick: Option<Time>,
-    rest: rest::Rest,
+    tick_state: tick::TickState,
     /// Spreads the first tick, so that OSDs that start together do not beat together.
     phase_ms: u64,
     waiting: VecDeque<(ConnId, ClientRequest)>,
@@ -71,16 +71,16 @@ impl OsdCore {
             map: Arc::default(),
             pgs: BTreeMap::new(),
             peers,
-            fills: Fills::default(),
-            upkeep: Upkeep::default(),
+            backfills: BackfillSlots::default(),
+            cleanup: Cleanup::default(),
             out: Outbox::default(),
             attempts: 0,
             now,
             touched: Vec::new(),
             timed: BTreeSet::new(),
-            wishing: false,
+            proposal_wanted: false,
             next_tick: None,
-            rest: rest::Rest::default(),
+            tick_state: tick::TickState::default(),
             phase_ms: cairn_types::id::mix(seed) % HEARTBEAT_MS,
             waiting: VecDeque::new(),
             early: VecDeque::new(),
@@ -143,8 +143,8 @@ impl OsdCore {
         let me = self.config.osd;
         let map = Arc::clone(&self.map);
         self.peers.handle_map(self.now, &map, watched(&map, me));
-        self.fills = Fills::of(&map, me);
-        self.upkeep = Upkeep::of(&map);
+        self.backfills = BackfillSlots::of(&map, me);
+        self.cleanup = Cleanup::of(&map);
         self.follow_map();
         self.out.persist_epoch(self.now, map.epoch);
         if self.pgs.is_empty() {
@@ -152,13 +152,13 @@ impl OsdCore {
         } else if self.next_tick.is_none() {
             self.next_tick = Some(self.now.plus_ms(self.phase_ms));
         }
-        self.hear_what_waited();
+        self.replay_deferred();
     }
 
     /// What came before the map, or the half of a group, that it is about.
-    fn hear_what_waited(&mut self) {
-        for (from, life, message) in std::mem::take(&mut self.early) {
-            self.handle_peer(self.now, from, life, message);
+    fn replay_deferred(&mut self) {
+        for (from, incarnation, message) in std::mem::take(&mut self.early) {
+            self.handle_peer(self.now, from, incarnation, message);
         }
         for (conn, request) in std::mem::take(&mut self.waiting) {
             self.handle_client(self.now, conn, request);
@@ -171,7 +171,7 @@ impl OsdCore {
         if self.stopped {
             return;
         }
-        self.stir();
+        self.note_activity();
         let epoch = self.map.epoch;
         let unready = epoch < self.config.registered;
         if unready || is_ahead(&request, epoch, self.map.pgs.get(&request.pg)) {
@@ -195,7 +195,7 @@ impl OsdCore {
         if self.stopped {
             return;
         }
-        let (before, standing) = (self.peers.incarnation(from), self.peers.standing(self.now, from));
+        let (before, peer_state) = (self.peers.incarnation(from), self.peers.peer_state(self.now, from));
         if !self.peers.handle_heard(self.now, from, incarnation) {
             if !self.map.osds.contains_key(&from) {
                 self.keep_early(from, incarnation, message);
@@ -210,7 +210,7 @@ impl OsdCore {
             PeerMessage::HeartbeatReply(reply) => {
                 self.need_map(reply.epoch);
                 self.peers.handle_heartbeat_reply(from, &reply, self.map.epoch);
-                self.note_beat();
+                self.note_heartbeat();
             }
             PeerMessage::Pg { pg, .. } if self.pgs.contains_key(&pg) => {
                 self.with(pg, |pg, ctx| pg.handle_peer(ctx, from, incarnation, message));
@@ -218,7 +218,7 @@ impl OsdCore {
             PeerMessage::Pg { .. } => self.keep_early(from, incarnation, message),
         }
         // Most heartbeats change nothing, and a walk over all groups would hold up the request that comes next.
-        if self.peers.standing(self.now, from) != standing {
+        if self.peers.peer_state(self.now, from) != peer_state {
             self.touch_shared(from);
         }
     }
@@ -232,7 +232,7 @@ impl OsdCore {
                 self.with(id, |pg, ctx| pg.handle_durable(ctx, durable));
                 if self.splitting && durable.is_split_step() {
                     self.follow_map();
-                    self.hear_what_waited();
+                    self.replay_deferred();
                 }
             }
             Some(PersistFor::Epoch(epoch)) => self.out.push(Output::AckEpoch { epoch }),
@@ -280,7 +280,7 @@ impl OsdCore {
     pub fn handle_connection_lost(&mut self, now: Time, osd: OsdId) {
         self.now = self.now.max(now);
         self.peers.handle_lost(self.now, osd);
-        self.stir();
+        self.note_activity();
         // Whoever lives answers at once, on a new connection.
         self.beat(osd);
     }
@@ -315,7 +315,7 @@ impl OsdCore {
         if std::mem::replace(&mut self.room, room) != room && !self.stopped {
             // Whoever sends data here learns it at once, not with the next heartbeat.
             for osd in self.peers.watched().collect::<Vec<_>>() {
-                self.say_beat(osd);
+                self.send_heartbeat(osd);
             }
         }
     }
@@ -329,9 +329,9 @@ impl OsdCore {
         let ids = std::mem::take(&mut self.timed);
         let due = ids.into_iter().filter_map(|id| self.with(id, |pg, ctx| pg.deadline(ctx))).min();
         if due.is_some() {
-            self.stir();
+            self.note_activity();
         }
-        self.next_tick.into_iter().chain(due).chain(self.out.pace.due(self.now)).min()
+        self.next_tick.into_iter().chain(due).chain(self.out.throttle.due(self.now)).min()
     }
 
     // ------------------------------------------------------------------------------------------------ orders
@@ -340,7 +340,7 @@ impl OsdCore {
     pub fn poll_output(&mut self) -> Option<Output> {
         loop {
             if let Some(output) = self.out.pop() {
-                self.note_order(&output);
+                self.note_output(&output);
                 return Some(output);
             }
             if self.touched.is_empty() || self.stopped {
@@ -357,7 +357,7 @@ impl OsdCore {
                 }
             }
             self.touched.drain(..round);
-            if std::mem::take(&mut self.wishing) {
+            if std::mem::take(&mut self.proposal_wanted) {
                 self.propose();
             }
         }
@@ -430,7 +430,7 @@ impl OsdCore {
 
     /// Every group follows the map, as soon as it has split.
     fn follow_map(&mut self) {
-        let led = self.led();
+        let led_pgs = self.led_pgs();
         let unready = self.split_groups();
         let me = self.config.osd;
         for (id, config) in self.map.pgs.iter().filter(|(id, _)| !unready.contains(id)) {
@@ -441,7 +441,7 @@ impl OsdCore {
         for id in self.pgs.keys().copied().filter(|id| !unready.contains(id)).collect::<Vec<_>>() {
             self.with(id, |pg, ctx| pg.handle_map(ctx));
         }
-        self.tell_of_the_lead(&led);
+        self.announce_primary_changes(&led_pgs);
         self.splitting = !unready.is_empty();
     }
 
@@ -453,8 +453,8 @@ impl OsdCore {
             own: &self.config,
             map: &self.map,
             peers: &self.peers,
-            fills: &mut self.fills,
-            upkeep: &self.upkeep,
+            backfills: &mut self.backfills,
+            cleanup: &self.cleanup,
             out: &mut self.out,
             room: self.room,
             full: self.room < Room::ForData,
@@ -464,7 +464,7 @@ impl OsdCore {
         if pg.deadline(&ctx).is_some() {
             self.timed.insert(id);
         }
-        self.wishing |= pg.wanted_change().is_some();
+        self.proposal_wanted |= pg.wanted_change().is_some();
         if pg.is_touched() {
             self.touched.push(id);
         }
@@ -474,7 +474,7 @@ impl OsdCore {
     fn handle_heartbeat(&mut self, from: OsdId, beat: &Heartbeat) {
         self.need_map(beat.epoch);
         if beat.room != self.peers.room(from) {
-            self.stir();
+            self.note_activity();
         }
         let own = HeartbeatReply {
             echo: 0,
@@ -489,34 +489,35 @@ impl OsdCore {
         for news in &beat.commits {
             self.with(news.pg, |pg, _| pg.handle_commit(from, news));
         }
-        self.note_beat();
+        self.note_heartbeat();
     }
 
     fn beat(&mut self, osd: OsdId) {
         if !self.stopped && self.peers.watched().any(|other| other == osd) {
-            self.say_beat(osd);
+            self.send_heartbeat(osd);
         }
     }
 
     /// The groups that this OSD orders.
-    fn led(&self) -> BTreeSet<PgId> {
+    fn led_pgs(&self) -> BTreeSet<PgId> {
         self.pgs.iter().filter(|(_, pg)| pg.is_primary()).map(|(id, _)| *id).collect()
     }
 
     /// A lead that changes hands on purpose must not wait for a heartbeat: whoever lost it says at once that it knows,
     /// whoever got it asks at once for leases, and asks those that may still hold a lease of its own.
-    fn tell_of_the_lead(&mut self, led: &BTreeSet<PgId>) {
-        let now = self.led();
-        let lost = led.difference(&now).filter_map(|id| self.map.pgs.get(id)?.primary);
-        let got = now.difference(led).filter_map(|id| self.pgs.get(id)).flat_map(|pg| pg.others().chain(pg.awaited()));
+    fn announce_primary_changes(&mut self, led_pgs: &BTreeSet<PgId>) {
+        let now = self.led_pgs();
+        let lost = led_pgs.difference(&now).filter_map(|id| self.map.pgs.get(id)?.primary);
+        let got =
+            now.difference(led_pgs).filter_map(|id| self.pgs.get(id)).flat_map(|pg| pg.others().chain(pg.awaited()));
         for osd in lost.chain(got).filter(|osd| *osd != self.config.osd).collect::<BTreeSet<_>>() {
-            self.say_beat(osd);
+            self.send_heartbeat(osd);
         }
     }
 
-    fn say_beat(&mut self, osd: OsdId) {
+    fn send_heartbeat(&mut self, osd: OsdId) {
         let want_lease = self.pgs.values().any(|pg| pg.wants_lease_of(osd));
-        let commits = self.pgs.values_mut().filter_map(|pg| pg.commit_news(osd)).collect();
+        let commits = self.pgs.values_mut().filter_map(|pg| pg.commit_update(osd)).collect();
         let beat = Heartbeat {
             sent_at: self.now.0,
             epoch: self.map.epoch,
@@ -560,9 +561,9 @@ impl OsdCore {
         }
     }
 
-    fn keep_early(&mut self, from: OsdId, life: Incarnation, message: PeerMessage) {
+    fn keep_early(&mut self, from: OsdId, incarnation: Incarnation, message: PeerMessage) {
         if matches!(message, PeerMessage::Pg { .. }) && self.early.len() < MAX_EARLY {
-            self.early.push_back((from, life, message));
+            self.early.push_back((from, incarnation, message));
         }
     }
 

@@ -11,16 +11,16 @@
 
 #![forbid(unsafe_code)]
 
+mod backfills;
+mod cleanup;
 mod core;
-mod fills;
 mod outbox;
 pub mod output;
-mod pace;
 mod peers;
 mod pg;
 pub mod planted;
+mod throttle;
 pub mod time;
-mod upkeep;
 
 pub use core::OsdCore;
 pub use output::{

@@ -10,8 +10,8 @@ use crate::Time;
 use crate::output::{
     CasToken, ConnId, InspectToken, ListToken, Output, PersistToken, PgChange, ReadToken, Transaction,
 };
-use crate::pace::Pace;
 use crate::pg::{Durable, InspectFor, ListFor, ReadFor};
+use crate::throttle::Throttle;
 
 /// Inspections at the store at once, over all PGs; more wait here.
 const INSPECTIONS: usize = 2;
@@ -39,7 +39,7 @@ pub(crate) struct Outbox {
     /// Members that are being recovered, over all PGs.
     reservations: BTreeSet<(PgId, OsdId)>,
     /// How fast recovery copies beside clients.
-    pub(crate) pace: Pace,
+    pub(crate) throttle: Throttle,
     /// PGs that are being scrubbed by this OSD as their primary.
     scrubs: BTreeSet<PgId>,
     /// PGs whose clients wait because of a split.
@@ -89,7 +89,7 @@ impl Outbox {
     pub(crate) fn read_done(&mut self, now: Time, token: ReadToken) -> Option<(PgId, ReadFor)> {
         let (began, pg, what) = self.reads.remove(&token)?;
         if matches!(what, ReadFor::Client { .. }) {
-            self.pace.client(now, began);
+            self.throttle.client(now, began);
         }
         Some((pg, what))
     }
@@ -125,8 +125,8 @@ impl Outbox {
     }
 
     /// A place among the PGs that may be scrubbed at once.
-    pub(crate) fn reserve_scrub(&mut self, pg: PgId, most: usize) -> bool {
-        self.scrubs.contains(&pg) || (self.scrubs.len() < most && self.scrubs.insert(pg))
+    pub(crate) fn reserve_scrub(&mut self, pg: PgId, max: usize) -> bool {
+        self.scrubs.contains(&pg) || (self.scrubs.len() < max && self.scrubs.insert(pg))
     }
 
     /// Gives that place back.
@@ -135,8 +135,8 @@ impl Outbox {
     }
 
     /// A place among the PGs that may split at once.
-    pub(crate) fn reserve_split(&mut self, pg: PgId, most: usize) -> bool {
-        self.splits.contains(&pg) || (self.splits.len() < most && self.splits.insert(pg))
+    pub(crate) fn reserve_split(&mut self, pg: PgId, max: usize) -> bool {
+        self.splits.contains(&pg) || (self.splits.len() < max && self.splits.insert(pg))
     }
 
     /// Gives that place back.
@@ -169,9 +169,9 @@ impl Outbox {
     }
 
     /// A place among the members that may be recovered at once; kept until `keep_reservations` finds it unused.
-    pub(crate) fn reserve(&mut self, pg: PgId, osd: OsdId, most: usize) -> bool {
+    pub(crate) fn reserve(&mut self, pg: PgId, osd: OsdId, max: usize) -> bool {
         let have = self.reservations.contains(&(pg, osd));
-        have || (self.reservations.len() < most && self.reservations.insert((pg, osd)))
+        have || (self.reservations.len() < max && self.reservations.insert((pg, osd)))
     }
 
     /// Gives back the places that are not used any more.

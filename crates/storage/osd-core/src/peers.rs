@@ -28,7 +28,7 @@ const SILENCE_MAX_MS: u64 = 3000;
 /// A lost connection counts as failure when nothing was heard again after this.
 const LOST_MS: u64 = 200;
 /// A disk operation that takes longer than this makes its OSD unfit to lead or to be waited for.
-pub(crate) const SICK_MS: u64 = 1000;
+pub(crate) const SLOW_DISK_MS: u64 = 1000;
 /// Between reports of the same failure.
 const REPORT_MS: u64 = 1000;
 
@@ -61,17 +61,17 @@ struct Peer {
 
 /// All that a heartbeat can change of what groups wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct PeerState {
     failed: bool,
     leased: bool,
-    sick: bool,
+    slow_disk: bool,
     epoch: Epoch,
     room: Room,
 }
 
 /// A grant of ours that a new primary must wait out, unless its holder is proven not to use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Outstanding {
+pub(crate) struct OutstandingGrant {
     pub(crate) holder: OsdId,
     pub(crate) incarnation: Incarnation,
     pub(crate) until: Time,
@@ -118,7 +118,7 @@ impl Peers {
                 granted: Some((osd.incarnation, started.plus_ms(GRANT_MS))).filter(|_| !planted(Bug::ForgetGrants)),
             });
             if osd.incarnation > peer.incarnation {
-                peer.new_life(now, osd.incarnation);
+                peer.new_incarnation(now, osd.incarnation);
             }
             peer.dead = osd.incarnation <= osd.dead_through;
             peer.up = osd.up && !peer.dead;
@@ -146,7 +146,7 @@ impl Peers {
             return false;
         }
         if incarnation > peer.incarnation {
-            peer.new_life(now, incarnation);
+            peer.new_incarnation(now, incarnation);
         }
         peer.heard = now;
         peer.lost = None;
@@ -281,11 +281,11 @@ impl Peers {
         self.peers.get(&osd).map_or(Room::default(), |peer| peer.room)
     }
 
-    pub(crate) fn standing(&self, now: Time, osd: OsdId) -> Option<Standing> {
-        self.peers.get(&osd).map(|peer| Standing {
+    pub(crate) fn peer_state(&self, now: Time, osd: OsdId) -> Option<PeerState> {
+        self.peers.get(&osd).map(|peer| PeerState {
             failed: peer.failed(now, self.silence_ms()).is_some(),
             leased: now < peer.held_until,
-            sick: u64::from(peer.oldest_io_ms) >= SICK_MS,
+            slow_disk: u64::from(peer.oldest_io_ms) >= SLOW_DISK_MS,
             epoch: peer.epoch,
             room: peer.room,
         })
@@ -307,17 +307,17 @@ impl Peers {
     }
 
     /// All grants that may still be used by others.
-    pub(crate) fn outstanding(&self, now: Time) -> Vec<Outstanding> {
+    pub(crate) fn outstanding(&self, now: Time) -> Vec<OutstandingGrant> {
         let grants = self.peers.iter().filter_map(|(id, peer)| {
             let (incarnation, until) = peer.granted?;
-            (until > now).then_some(Outstanding { holder: *id, incarnation, until })
+            (until > now).then_some(OutstandingGrant { holder: *id, incarnation, until })
         });
         grants.collect()
     }
 
     /// Whether a grant can no longer serve a primary that was replaced at epoch `since`: it ran out, its holder is
     /// proven dead, or its holder has applied that map.
-    pub(crate) fn is_spent(&self, now: Time, grant: &Outstanding, since: Epoch, map: &ClusterMap) -> bool {
+    pub(crate) fn is_spent(&self, now: Time, grant: &OutstandingGrant, since: Epoch, map: &ClusterMap) -> bool {
         let refused = |peer: &Peer| peer.refused && planted(Bug::RefusalIsDeath);
         now >= grant.until
             || map.is_dead(grant.holder, grant.incarnation)
@@ -326,7 +326,7 @@ impl Peers {
 }
 
 impl Peer {
-    fn new_life(&mut self, now: Time, incarnation: Incarnation) {
+    fn new_incarnation(&mut self, now: Time, incarnation: Incarnation) {
         self.incarnation = incarnation;
         self.heard = now;
         self.lost = None;

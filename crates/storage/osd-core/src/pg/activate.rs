@@ -47,7 +47,7 @@ impl Pg {
         let interval = self.config.interval;
         match &mut self.primary {
             Some(primary) if primary.interval == interval && primary.is_active() && primary.cut_above.is_none() => {
-                self.go_on_leading(ctx);
+                self.continue_interval(ctx);
             }
             Some(primary) if primary.interval == interval => {
                 let mut fresh = Primary::new(ctx.next_attempt(), interval, primary.since, primary.grants.clone());
@@ -68,7 +68,7 @@ impl Pg {
     fn activate(&mut self, ctx: &mut Ctx<'_>, fresh: Primary) {
         self.step_down(ctx);
         self.primary = Some(Box::new(fresh));
-        self.meet_members(ctx);
+        self.sync_members(ctx);
     }
 
     /// Collects anew under the same configuration: nothing was ordered under it yet.
@@ -85,8 +85,8 @@ impl Pg {
     }
 
     /// The same interval goes on under a newer configuration.
-    fn go_on_leading(&mut self, ctx: &mut Ctx<'_>) {
-        self.meet_members(ctx);
+    fn continue_interval(&mut self, ctx: &mut Ctx<'_>) {
+        self.sync_members(ctx);
         let c = self.config.c;
         let isr = self.config.isr.clone();
         let primary = self.primary.as_mut().expect("lead is called with one");
@@ -103,7 +103,7 @@ impl Pg {
     }
 
     /// Everybody with a part in the configuration, and nobody else.
-    fn meet_members(&mut self, ctx: &Ctx<'_>) {
+    fn sync_members(&mut self, ctx: &Ctx<'_>) {
         let me = self.me;
         let config = &self.config;
         let all = config.acting.iter().chain(&config.isr).chain(&config.backfill).copied().filter(|osd| *osd != me);
@@ -137,7 +137,7 @@ impl Pg {
         }
     }
 
-    fn condemn(&mut self, osd: OsdId) {
+    fn mark_corrupt(&mut self, osd: OsdId) {
         if let Some(member) = self.primary.as_mut().and_then(|primary| primary.members.get_mut(&osd)) {
             member.corrupt = true;
         }
@@ -158,7 +158,7 @@ impl Pg {
         let short = reports.iter().filter(|(_, r)| !r.usable || r.end().seq() < known).map(|(osd, _)| *osd);
         let short = short.collect::<Vec<_>>();
         if !short.is_empty() {
-            short.into_iter().for_each(|osd| self.condemn(osd));
+            short.into_iter().for_each(|osd| self.mark_corrupt(osd));
         } else if self.log.end().seq() < known {
             // This OSD lost what it had acknowledged: it must not lead.
             self.usable = false;
@@ -191,7 +191,7 @@ impl Pg {
     fn fetch_from(&mut self, ctx: &mut Ctx<'_>, osd: OsdId, longest: &LogReport) {
         let at = self.agreed(longest).filter(|point| point.seq() >= self.log.commit());
         let Some(at) = at else {
-            self.condemn(osd);
+            self.mark_corrupt(osd);
             return;
         };
         self.cut_back(ctx, at.seq());
@@ -235,14 +235,14 @@ impl Pg {
             return;
         }
         for logged in entries {
-            if self.log.end().seq() < through.seq() && self.continues(&logged) && self.is_sound(&logged) {
+            if self.log.end().seq() < through.seq() && self.continues(&logged) && self.is_valid_entry(&logged) {
                 self.append(ctx, vec![logged]);
             }
         }
         if self.log.end() == through {
             self.align_all(ctx, own);
         } else if self.log.end().seq() >= through.seq() {
-            self.condemn(source);
+            self.mark_corrupt(source);
             self.primary.as_mut().expect("fetching").phase = Phase::Collecting;
         } else {
             self.ask_for_more(ctx);
@@ -256,7 +256,7 @@ impl Pg {
         let agreed = reports.iter().map(|(osd, report)| (*osd, self.agreed(report)));
         let agreed = agreed.map(|(osd, at)| (osd, at.filter(|point| point.seq() >= commit))).collect::<Vec<_>>();
         if let Some((osd, _)) = agreed.iter().find(|(_, at)| at.is_none()) {
-            self.condemn(*osd);
+            self.mark_corrupt(*osd);
             self.primary.as_mut().expect("activating").phase = Phase::Collecting;
             return;
         }
@@ -285,7 +285,7 @@ impl Pg {
             let floor = acked.max(self.log.commit());
             match self.agreed(&report).filter(|point| point.seq() >= floor && report.usable) {
                 Some(at) => self.start_member(ctx, osd, at, PgMessage::Align { at }),
-                None => self.condemn(osd),
+                None => self.mark_corrupt(osd),
             }
         }
     }

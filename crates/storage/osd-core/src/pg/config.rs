@@ -44,7 +44,7 @@ impl Pg {
         self.cleared &= !self.is_member();
         self.note_departures(&old);
         let born = self.follow_birth(ctx);
-        let begun = self.begin_anew(&old);
+        let begun = self.adopt_local_copy(&old);
         let mut transaction = begun.unwrap_or_else(|| self.transaction());
         transaction.attributes.extend(born);
         transaction.attributes.push(self.membership(ctx.map.epoch));
@@ -59,9 +59,9 @@ impl Pg {
                 self.replica.forget_primary();
             }
         }
-        for (from, life, message) in std::mem::take(&mut self.parked) {
-            if life >= ctx.peers.incarnation(from) {
-                self.handle_peer(ctx, from, life, message);
+        for (from, incarnation, message) in std::mem::take(&mut self.parked) {
+            if incarnation >= ctx.peers.incarnation(from) {
+                self.handle_peer(ctx, from, incarnation, message);
             }
         }
     }
@@ -69,7 +69,7 @@ impl Pg {
     /// All who were in sync are lost, and what this member has is the PG from now on: also what nobody had committed, and
     /// what is old where it was being brought up to date. Its log goes on at a point that no other copy has. So whoever is
     /// brought back is filled from nothing, whatever it may have of what is lost.
-    fn begin_anew(&mut self, old: &PgConfig) -> Option<Transaction> {
+    fn adopt_local_copy(&mut self, old: &PgConfig) -> Option<Transaction> {
         // Whoever joined the in-sync set since has taken part in that configuration, or in a later one. Where the records made no
         // sense nobody knows what is here.
         let readable = self.unread.is_none() && (self.usable || old.c > ConfVersion(0));
@@ -121,7 +121,7 @@ impl Pg {
         }
         self.drop_scrub(ctx);
         let Some(primary) = self.primary.take() else { return };
-        for (conn, id) in primary.disband(ctx.out) {
+        for (conn, id) in primary.abandon(ctx.out) {
             ctx.out.reply(conn, id, Err(refusal));
         }
         self.log.drop_data(self.log.commit());

@@ -22,9 +22,9 @@ use super::order::Primary;
 use super::read::as_runs;
 use super::{Ctx, ListFor, Pg, ReadFor};
 use crate::Time;
+use crate::cleanup::Cleanup;
 use crate::output::{Output, ReadFailure};
 use crate::planted::{Bug, planted};
-use crate::upkeep::Upkeep;
 
 /// An object is read and moved in so many parts.
 const SLICES: u32 = 16;
@@ -34,7 +34,7 @@ const FINER: u32 = 8;
 /// later while walks move nothing. It ends where it has left so many.
 const SOON_MS: u64 = 250;
 const AGAIN_MS: u64 = 5000;
-const MOST_LEFT: usize = 1024;
+const MAX_SKIPPED: usize = 1024;
 /// A report is made again when the map does not show it after this long.
 const REPORT_MS: u64 = 15_000;
 
@@ -65,7 +65,7 @@ struct Moving {
 struct Walk {
     volume: VolumeId,
     /// The snapshots that were going when it began.
-    going: BTreeSet<SnapId>,
+    deleting: BTreeSet<SnapId>,
     from: Option<ObjectKey>,
     stage: Stage,
     moving: Option<Moving>,
@@ -97,9 +97,9 @@ fn lowest(object: ObjectId) -> ObjectKey {
 }
 
 /// Snapshots that are going, of the volumes of one pool.
-fn all_going(upkeep: &Upkeep, pool: PoolId) -> &BTreeMap<VolumeId, BTreeSet<SnapId>> {
+fn deleting_snapshots(cleanup: &Cleanup, pool: PoolId) -> &BTreeMap<VolumeId, BTreeSet<SnapId>> {
     static NONE: BTreeMap<VolumeId, BTreeSet<SnapId>> = BTreeMap::new();
-    upkeep.chores(pool).map_or(&NONE, |chores| &chores.going)
+    cleanup.for_pool(pool).map_or(&NONE, |work| &work.deleting)
 }
 
 impl Join {
@@ -114,7 +114,7 @@ impl Join {
         if self.joined.get(&object.volume).is_some_and(|joined| joined.contains(&layer)) {
             return true;
         }
-        let walk = self.walk.as_ref().filter(|walk| walk.volume == object.volume && walk.going.contains(&layer));
+        let walk = self.walk.as_ref().filter(|walk| walk.volume == object.volume && walk.deleting.contains(&layer));
         let Some(walk) = walk else { return false };
         let key = lowest(object);
         if walk.left.contains(&key) {
@@ -165,14 +165,14 @@ impl Join {
 
 impl Pg {
     fn may_join(&self) -> bool {
-        let may = |primary: &Primary| primary.is_active() && primary.cut_above.is_none() && !primary.is_hushed();
+        let may = |primary: &Primary| primary.is_active() && primary.cut_above.is_none() && !primary.is_quiesced();
         self.primary.as_deref().is_some_and(may) && !self.is_held()
     }
 
     /// Joins a little more of what is to be joined.
     pub(super) fn advance_join(&mut self, ctx: &mut Ctx<'_>) {
         let at_rest = |join: &Join| join.walk.is_none() && join.joined.is_empty();
-        if ctx.upkeep.chores(self.id.pool).is_none() && self.primary.as_ref().is_some_and(|p| at_rest(&p.join)) {
+        if ctx.cleanup.for_pool(self.id.pool).is_none() && self.primary.as_ref().is_some_and(|p| at_rest(&p.join)) {
             return;
         }
         let (pool, may) = (self.id.pool, self.may_join() && self.room(ctx) >= Room::ForJoins);
@@ -184,23 +184,23 @@ impl Pg {
             return;
         }
         if join.walk.is_none() {
-            let all = all_going(ctx.upkeep, pool);
+            let all = deleting_snapshots(ctx.cleanup, pool);
             join.joined.retain(|volume, joined| {
-                joined.retain(|id| all.get(volume).is_some_and(|going| going.contains(id)));
+                joined.retain(|id| all.get(volume).is_some_and(|deleting| deleting.contains(id)));
                 !joined.is_empty()
             });
             join.reported.retain(|volume, _| join.joined.contains_key(volume));
-            let due = |(volume, going): &(&VolumeId, &BTreeSet<SnapId>)| {
-                join.joined.get(*volume).is_none_or(|joined| !joined.is_superset(going))
+            let due = |(volume, deleting): &(&VolumeId, &BTreeSet<SnapId>)| {
+                join.joined.get(*volume).is_none_or(|joined| !joined.is_superset(deleting))
             };
             let mut next = all.range((Bound::Excluded(join.last), Bound::Unbounded)).chain(all.range(..=join.last));
-            if let Some((volume, going)) = next.find(due).filter(|_| join.not_before <= ctx.now) {
-                let (volume, going) = (*volume, going.clone());
+            if let Some((volume, deleting)) = next.find(due).filter(|_| join.not_before <= ctx.now) {
+                let (volume, deleting) = (*volume, deleting.clone());
                 let number = ctx.next_attempt();
                 let stage = Stage::Listing { number, limit: ctx.own.page, written: BTreeSet::new() };
                 join.last = volume;
                 join.walk =
-                    Some(Walk { volume, going, from: None, stage, moving: None, after: 0, left: BTreeSet::new() });
+                    Some(Walk { volume, deleting, from: None, stage, moving: None, after: 0, left: BTreeSet::new() });
                 ctx.out.list(self.id, None, ctx.own.page, ListFor::Join { number });
             } else {
                 self.report_joined(ctx);
@@ -261,7 +261,7 @@ impl Pg {
         }
         let volume = walk.volume;
         groups.retain(|key, layers| {
-            key.object().volume == volume && layers.iter().any(|layer| walk.going.contains(layer))
+            key.object().volume == volume && layers.iter().any(|layer| walk.deleting.contains(layer))
         });
         walk.stage = Stage::Page { todo: groups, through, at_end };
         self.touched = true;
@@ -278,7 +278,7 @@ impl Pg {
                 if *committed <= commit {
                     let walk = primary.join.walk.take().expect("matched above");
                     if walk.left.is_empty() {
-                        primary.join.joined.entry(walk.volume).or_default().extend(walk.going);
+                        primary.join.joined.entry(walk.volume).or_default().extend(walk.deleting);
                         primary.join.reported.remove(&walk.volume);
                     } else {
                         let longer = if walk.after > 0 { 0 } else { primary.join.pause_ms * 2 };
@@ -310,15 +310,15 @@ impl Pg {
                     self.touched = true;
                     return;
                 };
-                let going = all_going(ctx.upkeep, self.id.pool).get(&walk.volume);
-                let goes = |layer: &SnapId| going.is_some_and(|going| going.contains(layer));
+                let deleting = deleting_snapshots(ctx.cleanup, self.id.pool).get(&walk.volume);
+                let goes = |layer: &SnapId| deleting.is_some_and(|deleting| deleting.contains(layer));
                 let Some(layer) = layers.iter().copied().find(goes) else {
                     let key = *key;
                     todo.remove(&key);
                     self.touched = true;
                     return;
                 };
-                if ctx.out.pace.take(ctx.now, slice, ctx.map.settings.client_latency_ms).is_err() {
+                if ctx.out.throttle.take(ctx.now, slice, ctx.map.settings.client_latency_ms).is_err() {
                     return;
                 }
                 walk.moving = Some(Moving { key: *key, layer, offset: 0, reading: None });
@@ -349,7 +349,7 @@ impl Pg {
             if let Stage::Page { todo, .. } = &mut walk.stage {
                 todo.remove(&key);
             }
-            if walk.left.len() > MOST_LEFT {
+            if walk.left.len() > MAX_SKIPPED {
                 join.walk = None;
                 join.not_before = ctx.now.plus_ms(AGAIN_MS);
             }
@@ -358,7 +358,7 @@ impl Pg {
             return;
         }
         if moving.offset > 0 {
-            ctx.out.pace.charge(len);
+            ctx.out.throttle.charge(len);
         }
         join.reads += 1;
         moving.reading = Some(join.reads);

@@ -66,7 +66,7 @@ impl Pg {
                 Record::Anchor(osd, points) => pg.absents.restore_anchor(osd, points),
                 Record::Dirty(osd, object, blocks) => pg.absents.restore_dirty(osd, object, blocks),
                 Record::Missing(object, blocks) => pg.missing.restore_blocks(object, blocks),
-                Record::Fill(fill) => pg.missing.restore_fill(fill),
+                Record::Backfill(fill) => pg.missing.restore_backfill(fill),
                 Record::Fresh(object, blocks) => pg.missing.restore_fresh(object, blocks),
                 Record::Born(born) => pg.born = Some(born),
             }

@@ -19,7 +19,7 @@ const MESSAGE_BYTES: usize = 64 << 10;
 /// Data of committed entries that is kept for members outside the in-sync set that lag.
 const LAG_BYTES: usize = 16 << 20;
 /// A member that fell behind, or was removed as too slow, is left alone for this long.
-pub(super) const REST_MS: u64 = 1000;
+pub(super) const BACKOFF_MS: u64 = 1000;
 
 /// How far the conversation with a member has come.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub(super) enum Step {
 /// See the file's head.
 #[derive(Debug)]
 pub(super) struct Member {
-    pub(super) life: Incarnation,
+    pub(super) incarnation: Incarnation,
     pub(super) attempt: u64,
     pub(super) step: Step,
     /// Persisted there through here, by its own word, in this attempt or an earlier one.
@@ -56,13 +56,13 @@ pub(super) struct Member {
     pub(super) corrupt: bool,
     pub(super) recovery: Option<Recovery>,
     /// Not spoken to before this instant.
-    rest_until: Time,
+    backoff_until: Time,
 }
 
 impl Member {
-    pub(super) fn new(now: Time, life: Incarnation) -> Self {
+    pub(super) fn new(now: Time, incarnation: Incarnation) -> Self {
         Self {
-            life,
+            incarnation,
             attempt: 0,
             step: Step::Fresh,
             acked: 0,
@@ -73,7 +73,7 @@ impl Member {
             told_commit: 0,
             corrupt: false,
             recovery: None,
-            rest_until: Time(0),
+            backoff_until: Time(0),
         }
     }
 
@@ -82,10 +82,10 @@ impl Member {
     }
 
     /// Begins the conversation anew, after a rest where it was the member's fault.
-    pub(super) fn reset(&mut self, now: Time, rest_ms: u64) {
+    pub(super) fn reset(&mut self, now: Time, backoff_ms: u64) {
         self.step = Step::Fresh;
         self.recovery = None;
-        self.rest_until = now.plus_ms(rest_ms);
+        self.backoff_until = now.plus_ms(backoff_ms);
         self.owes_since = None;
     }
 
@@ -126,12 +126,12 @@ impl Pg {
                 member.reset(ctx.now, 0);
                 continue;
             }
-            let life = ctx.peers.incarnation(*osd);
-            if member.life != life {
-                member.life = life;
+            let incarnation = ctx.peers.incarnation(*osd);
+            if member.incarnation != incarnation {
+                member.incarnation = incarnation;
                 member.reset(ctx.now, 0);
             }
-            let ready = matches!(member.step, Step::Fresh) && ctx.now >= member.rest_until;
+            let ready = matches!(member.step, Step::Fresh) && ctx.now >= member.backoff_until;
             let there = !ctx.peers.is_down(ctx.now, *osd) || isr.contains(osd) && ctx.peers.is_reachable(ctx.now, *osd);
             if ready && there {
                 member.attempt = ctx.next_attempt();
@@ -218,7 +218,7 @@ impl Pg {
                 }
                 if entries.is_empty() || member.sent < self.log.base().seq() {
                     // What it needs is not kept any more: its dirty map knows.
-                    member.reset(ctx.now, REST_MS);
+                    member.reset(ctx.now, BACKOFF_MS);
                     break;
                 }
                 member.sent += entries.len() as u64;
@@ -247,7 +247,7 @@ impl Pg {
         for member in primary.members.values_mut() {
             let Some(after) = member.needs_after().filter(|after| *after < commit) else { continue };
             if self.log.data_bytes() > LAG_BYTES {
-                member.reset(now, REST_MS);
+                member.reset(now, BACKOFF_MS);
             } else {
                 floor = floor.min(after);
             }
@@ -278,7 +278,7 @@ impl Pg {
     }
 
     /// The commit point, for a member that was not told the present one: rides on a heartbeat.
-    pub(crate) fn commit_news(&mut self, to: OsdId) -> Option<cairn_types::peer::PgCommit> {
+    pub(crate) fn commit_update(&mut self, to: OsdId) -> Option<cairn_types::peer::PgCommit> {
         let (pg, c, commit) = (self.id, self.config.c, self.log.commit());
         let member = self.primary.as_mut()?.members.get_mut(&to)?;
         if !member.is_streaming() || member.told_commit >= commit {

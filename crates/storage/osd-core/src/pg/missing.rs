@@ -8,19 +8,19 @@ use cairn_types::peer::{BlockSet, EntryOp, Filled, LogEntry, MAX_DIRTY_OBJECTS, 
 use cairn_types::{BLOCK_SIZE, ObjectId};
 
 use super::changed::mark;
-use super::record::{self, Attribute, Fill};
+use super::record::{self, Attribute, Backfill};
 use crate::planted::{Bug, planted};
 
 /// See the file's head.
 #[derive(Debug, Default)]
 pub(crate) struct Missing {
     blocks: BTreeMap<ObjectId, BlockSet>,
-    fill: Option<Filling>,
+    fill: Option<BackfillState>,
     changes: Vec<Attribute>,
 }
 
 #[derive(Debug, Default)]
-struct Filling {
+struct BackfillState {
     through: Option<ObjectKey>,
     /// Blocks past the cursor that committed writes have put here already.
     fresh: BTreeMap<ObjectId, BlockSet>,
@@ -33,7 +33,7 @@ impl Missing {
     }
 
     /// A fill from nothing is under way.
-    pub(crate) fn is_filling(&self) -> bool {
+    pub(crate) fn is_backfilling(&self) -> bool {
         self.fill.is_some()
     }
 
@@ -74,15 +74,15 @@ impl Missing {
     }
 
     /// Begins a fill from nothing, in place of what was known before.
-    pub(crate) fn begin_fill(&mut self) {
+    pub(crate) fn begin_backfill(&mut self) {
         self.forget();
-        self.fill = Some(Filling::default());
-        self.changes.push(record::fill(Some(Fill { through: None })));
+        self.fill = Some(BackfillState::default());
+        self.changes.push(record::fill(Some(Backfill { through: None })));
     }
 
     /// How far a fill has come that was interrupted; `None` where there is none to go on with. What an entry covers that is
     /// still `open` was passed over by the cursor, and is missing if that entry is cut.
-    pub(crate) fn filled_so_far<'a>(
+    pub(crate) fn backfill_progress<'a>(
         &self,
         open: impl Iterator<Item = &'a LogEntry>,
         object_size: u32,
@@ -96,7 +96,7 @@ impl Missing {
     /// Goes on with a fill that was interrupted. These blocks are missing now, in place of what was known before, whatever
     /// was written there ahead of the cursor. They are known by name after the cursor too: if the fill is interrupted again,
     /// nobody else remembers that this member has something there that is gone. Found by the simulation.
-    pub(crate) fn resume_fill(&mut self, blocks: Vec<(ObjectId, BlockSet)>) {
+    pub(crate) fn resume_backfill(&mut self, blocks: Vec<(ObjectId, BlockSet)>) {
         let Some(mut fill) = self.fill.take() else { return };
         for (object, changed) in &blocks {
             let Some(fresh) = fill.fresh.get_mut(object) else { continue };
@@ -228,7 +228,7 @@ impl Missing {
             fill.fresh.remove(&object);
             self.changes.push(record::fresh(object, None));
         }
-        self.changes.push(record::fill(Some(Fill { through })));
+        self.changes.push(record::fill(Some(Backfill { through })));
     }
 
     /// What must go with the next transaction.
@@ -242,7 +242,7 @@ impl Missing {
     }
 
     /// From disk.
-    pub(crate) fn restore_fill(&mut self, fill: Fill) {
+    pub(crate) fn restore_backfill(&mut self, fill: Backfill) {
         self.fill.get_or_insert_default().through = fill.through;
     }
 
@@ -311,7 +311,7 @@ mod tests {
     #[test]
     fn a_fill_never_overwrites_what_was_written_ahead_of_it() {
         let mut missing = Missing::default();
-        missing.begin_fill();
+        missing.begin_backfill();
         assert!(missing.lacks(object(1), 0, BLOCK_SIZE));
         missing.written(&EntryOp::Write { object: object(1), offset: BLOCK_SIZE, checksums: vec![0].into() }, 4 << 20);
         let landing = missing.landing(object(1), &[run(0, 3)], |_| false);

@@ -35,12 +35,12 @@ use cairn_types::scrub::BlockCopy;
 use cairn_types::{ConfVersion, Epoch, Incarnation, ObjectId, OsdId, PgId};
 
 use crate::Time;
-use crate::fills::Fills;
+use crate::backfills::BackfillSlots;
+use crate::cleanup::Cleanup;
 use crate::outbox::Outbox;
 use crate::output::{Config, ConnId, ReadFailure};
 use crate::peers::Peers;
 use crate::planted::{Bug, planted};
-use crate::upkeep::Upkeep;
 
 pub(crate) use inspect::InspectFor;
 pub use load::{LoadError, Remembered, remembered};
@@ -56,8 +56,8 @@ pub(crate) struct Ctx<'a> {
     pub(crate) own: &'a Config,
     pub(crate) map: &'a ClusterMap,
     pub(crate) peers: &'a Peers,
-    pub(crate) fills: &'a mut Fills,
-    pub(crate) upkeep: &'a Upkeep,
+    pub(crate) backfills: &'a mut BackfillSlots,
+    pub(crate) cleanup: &'a Cleanup,
     pub(crate) out: &'a mut Outbox,
     /// What this OSD's store has room for,
     pub(crate) room: Room,
@@ -113,7 +113,7 @@ pub(crate) enum ReadFor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ListFor {
     /// A member that is filled from nothing, in which attempt.
-    Fill { to: OsdId, attempt: u64 },
+    Backfill { to: OsdId, attempt: u64 },
     /// This member empties itself, in which attempt.
     Empty { attempt: u64 },
     /// The removal of deleted volumes; numbered, because one that was given up may be followed by another.
@@ -245,7 +245,13 @@ impl Pg {
     }
 
     /// What another OSD says about this PG.
-    pub(crate) fn handle_peer(&mut self, ctx: &mut Ctx<'_>, from: OsdId, life: Incarnation, message: PeerMessage) {
+    pub(crate) fn handle_peer(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        from: OsdId,
+        incarnation: Incarnation,
+        message: PeerMessage,
+    ) {
         let PeerMessage::Pg { c, attempt, body, .. } = message else { return };
         if c < self.config.c {
             if let (true, PgMessage::Replicate { entries, .. }) = (planted(Bug::AckOldConfiguration), &body)
@@ -259,7 +265,7 @@ impl Pg {
         if c > self.config.c {
             if self.parked.len() < MAX_PARKED {
                 let message = PeerMessage::Pg { pg: self.id, c, attempt, body };
-                self.parked.push_back((from, life, message));
+                self.parked.push_back((from, incarnation, message));
             }
             return;
         }
@@ -343,7 +349,7 @@ impl Pg {
     pub(crate) fn handle_list(&mut self, ctx: &mut Ctx<'_>, what: ListFor, objects: Vec<ObjectId>) {
         self.touched = true;
         match what {
-            ListFor::Fill { to, attempt } => self.fill_listed(ctx, to, attempt, objects),
+            ListFor::Backfill { to, attempt } => self.backfill_listed(ctx, to, attempt, objects),
             ListFor::Empty { attempt } => self.empty_listed(ctx, attempt, objects),
             ListFor::Purge { number } => self.purge_listed(ctx, number, objects),
             ListFor::Join { number } => self.join_listed(ctx, number, objects),

@@ -17,13 +17,13 @@ use super::member::Member;
 use super::propose::Proposal;
 use super::purge::Purge;
 use super::read::ReadyRead;
-use super::split::Hush;
+use super::split::Quiesce;
 use super::store::checksums_match;
 use super::{Ctx, Pg};
 use crate::Time;
 use crate::outbox::Outbox;
 use crate::output::ConnId;
-use crate::peers::Outstanding;
+use crate::peers::OutstandingGrant;
 use crate::planted::{Bug, planted};
 
 /// Replies kept for one session that never says what it received.
@@ -38,7 +38,7 @@ pub(super) struct Primary {
     pub(super) interval: ConfVersion,
     pub(super) phase: Phase,
     /// Grants of ours to earlier primaries, and the epoch at which those ceased to be.
-    pub(super) grants: Vec<Outstanding>,
+    pub(super) grants: Vec<OutstandingGrant>,
     pub(super) since: Epoch,
     pub(super) members: BTreeMap<OsdId, Member>,
     pub(super) proposal: Option<Proposal>,
@@ -61,11 +61,11 @@ pub(super) struct Primary {
     pub(super) ready: Vec<ReadyRead>,
     pub(super) purge: Purge,
     pub(super) join: Join,
-    pub(super) hush: Hush,
+    pub(super) quiesce: Quiesce,
 }
 
 impl Primary {
-    pub(super) fn new(serial: u64, interval: ConfVersion, since: Epoch, grants: Vec<Outstanding>) -> Self {
+    pub(super) fn new(serial: u64, interval: ConfVersion, since: Epoch, grants: Vec<OutstandingGrant>) -> Self {
         Self {
             serial,
             interval,
@@ -84,14 +84,14 @@ impl Primary {
             ready: Vec::new(),
             purge: Purge::default(),
             join: Join::default(),
-            hush: Hush::default(),
+            quiesce: Quiesce::default(),
         }
     }
 
     /// Nothing is ordered now, because the PG is about to split, or may have.
-    pub(super) fn is_hushed(&self) -> bool {
-        let hushed = self.hush.is_on() || self.proposal.as_ref().is_some_and(Proposal::splits);
-        hushed && !planted(Bug::SplitWhileOrdering)
+    pub(super) fn is_quiesced(&self) -> bool {
+        let quiesced = self.quiesce.is_on() || self.proposal.as_ref().is_some_and(Proposal::splits);
+        quiesced && !planted(Bug::SplitWhileOrdering)
     }
 
     pub(super) fn is_active(&self) -> bool {
@@ -103,7 +103,7 @@ impl Primary {
     }
 
     /// Gives up everything; gives who waits for an answer.
-    pub(super) fn disband(mut self: Box<Self>, out: &mut Outbox) -> Vec<(ConnId, RequestId)> {
+    pub(super) fn abandon(mut self: Box<Self>, out: &mut Outbox) -> Vec<(ConnId, RequestId)> {
         self.release_bytes(out, u64::MAX);
         let queued = self.queue.into_iter().map(|(conn, request, _)| (conn, request.id));
         let ready = self.ready.into_iter().map(|read| (read.conn, read.id));
@@ -185,7 +185,7 @@ impl Pg {
             self.start_read(ctx, conn, &request);
             return Ok(());
         }
-        if primary.is_hushed() || primary.join.holds(request.op.object()) {
+        if primary.is_quiesced() || primary.join.holds(request.op.object()) {
             primary.queue.push_back((conn, request, came));
             return Ok(());
         }
@@ -317,7 +317,7 @@ impl Pg {
         let primary = self.primary.as_mut().expect("only a primary commits");
         // One that waited behind a join is ordered after others that came later.
         if let Some(came) = primary.bytes.range(..=through).map(|(_, (_, came))| *came).min() {
-            ctx.out.pace.client(ctx.now, came);
+            ctx.out.throttle.client(ctx.now, came);
         }
         primary.release_bytes(ctx.out, through);
         for (conn, id) in primary.waiting.extract_if(..=through, |_, _| true).flat_map(|(_, waiting)| waiting) {
@@ -352,7 +352,7 @@ impl Pg {
 
     /// What waited for the activation.
     pub(super) fn drain_queue(&mut self, ctx: &mut Ctx<'_>) {
-        let may = |p: &Primary| p.is_active() && p.cut_above.is_none() && !p.is_hushed();
+        let may = |p: &Primary| p.is_active() && p.cut_above.is_none() && !p.is_quiesced();
         if self.is_held() || !self.primary.as_deref().is_some_and(may) {
             return;
         }

@@ -12,7 +12,7 @@ use super::order::Primary;
 use super::{Ctx, Pg};
 use crate::Time;
 use crate::output::{CasToken, Output, PgChange, PgDecision};
-use crate::peers::SICK_MS;
+use crate::peers::SLOW_DISK_MS;
 use crate::planted::{Bug, planted};
 
 /// After a refusal.
@@ -84,9 +84,9 @@ impl Pg {
             Some(_) => {}
             None if ctx.now < primary.propose_after => {}
             None => {
-                if let Some(change) = self.wish(ctx) {
+                if let Some(change) = self.desired_change(ctx) {
                     let filled = |osd: &&OsdId| self.config.acting.contains(osd) || self.config.backfill.contains(osd);
-                    ctx.fills.ask(change.backfill.iter().filter(|osd| !filled(osd)));
+                    ctx.backfills.ask(change.backfill.iter().filter(|osd| !filled(osd)));
                     let (sets, splits) = (vec![change.isr.clone()], change.split_at.is_some());
                     let proposal =
                         Proposal { change, stage: Stage::Wanted, epoch: ctx.map.epoch, doubtful: false, sets, splits };
@@ -101,26 +101,27 @@ impl Pg {
         PgChange { pg: self.id, expect_c: self.config.c, primary, isr, acting, backfill, split_at: None }
     }
 
-    fn wish(&self, ctx: &Ctx<'_>) -> Option<PgChange> {
+    fn desired_change(&self, ctx: &Ctx<'_>) -> Option<PgChange> {
         let primary = self.primary.as_ref().filter(|primary| !self.is_as_placed(ctx, primary))?;
         let changed = self
             .without_failed(ctx)
-            .or_else(|| self.with_another_leader(ctx))
+            .or_else(|| self.with_other_primary(ctx))
             .or_else(|| primary.cut_above.map(|_| self.config.clone()))
             .or_else(|| if primary.is_active() { self.with_joined(ctx) } else { None })
             .or_else(|| self.without_lost(ctx))
             .or_else(|| if primary.is_active() { self.with_returned(ctx) } else { None })
             .or_else(|| if primary.is_active() { self.without_surplus(ctx) } else { None })
-            .or_else(|| self.with_first_leading(ctx));
-        changed.map(|config| self.as_change(config)).or_else(|| self.split_wish())
+            .or_else(|| self.with_preferred_primary(ctx));
+        changed.map(|config| self.as_change(config)).or_else(|| self.split_change())
     }
 
     /// Every copy is well and where placement wants it: nothing is to be wished for, as after nearly every request.
     fn is_as_placed(&self, ctx: &Ctx<'_>, primary: &Primary) -> bool {
         let PgConfig { up, isr, .. } = &self.config;
         let placed = up.first() == Some(&self.me) && up.len() == isr.len() && up.iter().all(|osd| isr.contains(osd));
-        let well = ctx.out.oldest_io_ms(ctx.now) < SICK_MS && !primary.members.values().any(|m| m.is_stalled(ctx.now));
-        placed && well && !primary.hush.is_on() && self.is_whole(ctx, primary)
+        let well =
+            ctx.out.oldest_io_ms(ctx.now) < SLOW_DISK_MS && !primary.members.values().any(|m| m.is_stalled(ctx.now));
+        placed && well && !primary.quiesce.is_on() && self.is_whole(ctx, primary)
     }
 
     /// In-sync members that are down, contradict themselves, or hold everybody up.
@@ -153,7 +154,7 @@ impl Pg {
     fn without_lost(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
         let primary = self.primary.as_ref()?;
         let stuck = !primary.is_active() || self.log.commit() < self.log.end().seq();
-        let well = self.usable && ctx.out.oldest_io_ms(ctx.now) < SICK_MS;
+        let well = self.usable && ctx.out.oldest_io_ms(ctx.now) < SLOW_DISK_MS;
         let lost = self.lost(ctx);
         if lost.is_empty() || !stuck || !well {
             return None;
@@ -167,16 +168,20 @@ impl Pg {
 
     /// Can be brought back, or filled.
     fn is_fit(&self, ctx: &Ctx<'_>, osd: OsdId) -> bool {
-        !ctx.peers.is_down(ctx.now, osd) && !ctx.peers.is_full(osd) && u64::from(ctx.peers.oldest_io_ms(osd)) < SICK_MS
+        !ctx.peers.is_down(ctx.now, osd)
+            && !ctx.peers.is_full(osd)
+            && u64::from(ctx.peers.oldest_io_ms(osd)) < SLOW_DISK_MS
     }
 
     /// This OSD's disk is sick, or its copy is: another in-sync member leads.
-    fn with_another_leader(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
-        if self.usable && ctx.out.oldest_io_ms(ctx.now) < SICK_MS {
+    fn with_other_primary(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
+        if self.usable && ctx.out.oldest_io_ms(ctx.now) < SLOW_DISK_MS {
             return None;
         }
         let fit = |osd: &&OsdId| {
-            **osd != self.me && !ctx.peers.is_down(ctx.now, **osd) && u64::from(ctx.peers.oldest_io_ms(**osd)) < SICK_MS
+            **osd != self.me
+                && !ctx.peers.is_down(ctx.now, **osd)
+                && u64::from(ctx.peers.oldest_io_ms(**osd)) < SLOW_DISK_MS
         };
         let leader = *self.config.isr.iter().find(fit)?;
         let rest = without(&self.config, &[self.me]);
@@ -203,7 +208,7 @@ impl Pg {
                         || member.recovery.as_ref().is_some_and(|recovery| recovery.is_whole(settled)))
                     && ctx.peers.holds_lease(ctx.now, *osd)
                     && !ctx.peers.is_down(ctx.now, *osd)
-                    && u64::from(ctx.peers.oldest_io_ms(*osd)) < SICK_MS
+                    && u64::from(ctx.peers.oldest_io_ms(*osd)) < SLOW_DISK_MS
             })
         };
         let outside = primary.members.keys().copied().filter(|osd| !self.config.isr.contains(osd));
@@ -243,7 +248,7 @@ impl Pg {
         // Filling from nothing is reserved at both ends; groups that lack a copy come before those that only move.
         let living = self.config.isr.iter().filter(|osd| !ctx.peers.is_down(ctx.now, **osd));
         let urgent = living.count() < self.size;
-        new.retain(|osd| ctx.fills.allow(*osd, urgent));
+        new.retain(|osd| ctx.backfills.allow(*osd, urgent));
         if known.is_empty() && new.is_empty() {
             return None;
         }
@@ -270,7 +275,7 @@ impl Pg {
     /// The lead goes back to the member that placement names first: the primary answers all reads, and an OSD that was away
     /// would never get its share of them again. Not at once, because who has just come back may go again; and not under a scrub
     /// or a split, which would begin anew.
-    fn with_first_leading(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
+    fn with_preferred_primary(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
         let first = *self.config.up.first().filter(|first| **first != self.me && self.config.isr.contains(first))?;
         let stood = ctx.now.ms_since(self.steady_since) >= ctx.own.lead_back_ms;
         let allowed = !ctx.map.settings.nobalance && !ctx.map.settings.norebalance;

@@ -38,18 +38,18 @@ impl Pg {
     /// Removes a little more of what is deleted.
     pub(super) fn advance_purge(&mut self, ctx: &mut Ctx<'_>) {
         let at_rest = |purge: &Purge| purge.walk.is_none() && purge.reported.is_empty();
-        if ctx.upkeep.chores(self.id.pool).is_none() && self.primary.as_ref().is_some_and(|p| at_rest(&p.purge)) {
+        if ctx.cleanup.for_pool(self.id.pool).is_none() && self.primary.as_ref().is_some_and(|p| at_rest(&p.purge)) {
             return;
         }
         let (pool, commit, held) = (self.id.pool, self.log.commit(), self.is_held());
         let (cost, bound_ms) = (self.removal_bytes(), ctx.map.settings.client_latency_ms);
         let Some(primary) = &mut self.primary else { return };
-        if !primary.is_active() || primary.cut_above.is_some() || held || primary.is_hushed() {
+        if !primary.is_active() || primary.cut_above.is_some() || held || primary.is_quiesced() {
             return;
         }
         let purge = &mut primary.purge;
         if purge.walk.is_none() {
-            let wanted = ctx.upkeep.chores(pool).into_iter().flat_map(|chores| &chores.purging).copied();
+            let wanted = ctx.cleanup.for_pool(pool).into_iter().flat_map(|work| &work.purging).copied();
             purge.reported.retain(|volume, _| ctx.map.volumes.contains_key(volume));
             let due =
                 |volume: &VolumeId| purge.reported.get(volume).is_none_or(|at| ctx.now.ms_since(*at) >= REPORT_MS);
@@ -58,7 +58,7 @@ impl Pg {
         match &mut purge.walk {
             Some((_, walk @ Walk::After { .. })) => {
                 let Walk::After { key, committed } = *walk else { return };
-                if committed <= commit && ctx.out.pace.take_spare(ctx.now, cost, bound_ms).is_ok() {
+                if committed <= commit && ctx.out.throttle.take_spare(ctx.now, cost, bound_ms).is_ok() {
                     let number = ctx.next_attempt();
                     *walk = Walk::Listing { number };
                     ctx.out.list(self.id, key, ctx.own.page, ListFor::Purge { number });
@@ -82,7 +82,7 @@ impl Pg {
 
     /// Some of the PG's objects, in key order.
     pub(super) fn purge_listed(&mut self, ctx: &mut Ctx<'_>, number: u64, objects: Vec<ObjectId>) {
-        let may = |primary: &Primary| primary.is_active() && primary.cut_above.is_none() && !primary.is_hushed();
+        let may = |primary: &Primary| primary.is_active() && primary.cut_above.is_none() && !primary.is_quiesced();
         let active = self.primary.as_deref().is_some_and(may) && !self.is_held();
         let walk = self.primary.as_ref().and_then(|primary| primary.purge.walk.as_ref());
         let Some((volume, Walk::Listing { number: awaited })) = walk else { return };
@@ -97,7 +97,7 @@ impl Pg {
         let last = objects.last().copied().map(ObjectKey::new);
         let at_end = objects.len() < ctx.own.page;
         for object in objects.into_iter().filter(|object| object.volume == volume) {
-            ctx.out.pace.charge(self.removal_bytes());
+            ctx.out.throttle.charge(self.removal_bytes());
             let entry = self.next_entry(ctx, EntryOp::Remove { object });
             self.append(ctx, vec![Logged { entry, data: bytes::Bytes::new() }]);
         }

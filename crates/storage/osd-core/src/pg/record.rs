@@ -28,7 +28,7 @@ pub(crate) enum Record {
     Anchor(OsdId, Vec<LogPoint>),
     Dirty(OsdId, ObjectId, BlockSet),
     Missing(ObjectId, BlockSet),
-    Fill(Fill),
+    Backfill(Backfill),
     Fresh(ObjectId, BlockSet),
     Born(Born),
 }
@@ -50,7 +50,7 @@ pub(crate) struct Membership {
 
 /// How far a fill from nothing has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Fill {
+pub(crate) struct Backfill {
     /// Everything through this object is there.
     pub(crate) through: Option<ObjectKey>,
 }
@@ -135,7 +135,7 @@ pub(crate) fn fresh(object: ObjectId, blocks: Option<&BlockSet>) -> Attribute {
     (key, blocks.map(blocks_value))
 }
 
-pub(crate) fn fill(record: Option<Fill>) -> Attribute {
+pub(crate) fn fill(record: Option<Backfill>) -> Attribute {
     let value = record.map(|fill| {
         let mut w = Writer::new();
         match fill.through {
@@ -219,7 +219,7 @@ fn parse(kind: u8, k: &mut Reader<'_>, v: &mut Reader<'_>) -> Option<Record> {
         b'h' => Record::Born(Born { from: v.u32()?, c: ConfVersion(v.u64()?), at: v.point()? }),
         b'b' => {
             let through = if v.u8()? == 1 { Some(ObjectKey::new(v.object()?)) } else { None };
-            Record::Fill(Fill { through })
+            Record::Backfill(Backfill { through })
         }
         _ => return None,
     })
@@ -326,7 +326,7 @@ mod tests {
         assert_eq!(back(missing(object, Some(&blocks))), Record::Missing(object, blocks.clone()));
         assert_eq!(back(fresh(object, Some(&blocks))), Record::Fresh(object, blocks));
         for through in [None, Some(ObjectKey::new(object))] {
-            assert_eq!(back(fill(Some(Fill { through }))), Record::Fill(Fill { through }));
+            assert_eq!(back(fill(Some(Backfill { through }))), Record::Backfill(Backfill { through }));
         }
     }
 

@@ -2,7 +2,7 @@
 //! order where not. Meanwhile they take every new entry, so a push lands only where it is still wanted.
 //!
 //! A fill that was interrupted goes on after its cursor, by whoever leads then, where it is known what has changed
-//! since: `docs/decisions/0101-fills-go-on.md`.
+//! since: `docs/decisions/0101-backfills-go-on.md`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -58,7 +58,7 @@ enum Stage {
 }
 
 #[derive(Debug)]
-enum Fill {
+enum Backfill {
     /// The next listing begins here.
     After(Option<ObjectKey>),
     Listing,
@@ -68,7 +68,7 @@ enum Fill {
 #[derive(Debug)]
 pub(super) struct Recovery {
     todo: VecDeque<Piece>,
-    fill: Option<Fill>,
+    fill: Option<Backfill>,
     /// Objects after the cursor that have changed since the fill was interrupted. What the member has of one must go even
     /// where nothing is left here, and no listing names it.
     changed: BTreeSet<ObjectKey>,
@@ -85,8 +85,8 @@ impl Recovery {
         let mut changed = BTreeSet::new();
         let (blocks, fill) = match missing {
             Missing::Blocks(blocks) => (blocks.as_slice(), None),
-            Missing::Everything => (&[][..], Some(Fill::After(None))),
-            Missing::Rest(blocks) => (blocks.as_slice(), Some(Fill::After(cursor))),
+            Missing::Everything => (&[][..], Some(Backfill::After(None))),
+            Missing::Rest(blocks) => (blocks.as_slice(), Some(Backfill::After(cursor))),
         };
         for (object, blocks) in blocks {
             let key = ObjectKey::new(*object);
@@ -131,7 +131,7 @@ impl Pg {
         let outside = members.filter(|osd| !self.in_force().any(|isr| isr.contains(osd))).collect::<Vec<_>>();
         for osd in outside {
             self.begin(ctx, osd);
-            self.carry_on(ctx, osd);
+            self.continue_recovery(ctx, osd);
         }
     }
 
@@ -142,7 +142,7 @@ impl Pg {
             return;
         }
         let base = self.log.commit_point();
-        let (rewind_to, missing) = self.what_it_lacks(osd, report, base);
+        let (rewind_to, missing) = self.missing_for(osd, report, base);
         let recovery = Recovery::new(&missing, report.filled.as_ref().map(|filled| filled.through));
         if !matches!(missing, Missing::Blocks(_)) {
             // What it once had is worth nothing as a base. While that is remembered, it does not count as one that is filled, and
@@ -160,8 +160,8 @@ impl Pg {
 
     /// A delta needs a point that both logs have, at or above all the member knows to be committed, and a dirty map
     /// that goes back at least that far.
-    fn what_it_lacks(&self, osd: OsdId, report: &LogReport, base: LogPoint) -> (LogPoint, Missing) {
-        if let Some(blocks) = self.rest_of_fill(report, base) {
+    fn missing_for(&self, osd: OsdId, report: &LogReport, base: LogPoint) -> (LogPoint, Missing) {
+        if let Some(blocks) = self.backfill_remainder(report, base) {
             return (report.commit, Missing::Rest(blocks));
         }
         let everything = (base, Missing::Everything);
@@ -181,7 +181,7 @@ impl Pg {
 
     /// What a member lacks beside everything after its cursor: what it says itself, and what has changed since the last
     /// entry that it knows to be committed. `None`: no fill was interrupted, or nobody knows what has changed since.
-    fn rest_of_fill(&self, report: &LogReport, base: LogPoint) -> Option<Vec<(ObjectId, BlockSet)>> {
+    fn backfill_remainder(&self, report: &LogReport, base: LogPoint) -> Option<Vec<(ObjectId, BlockSet)>> {
         let filled = report.filled.as_ref().filter(|_| report.commit.seq() <= base.seq())?;
         let mut lacking: Blocks = filled.missing.iter().cloned().collect();
         if !self.log.holds(report.commit) {
@@ -194,7 +194,7 @@ impl Pg {
         (lacking.len() <= MAX_DIRTY_OBJECTS).then(|| lacking.into_iter().collect())
     }
 
-    fn carry_on(&mut self, ctx: &mut Ctx<'_>, osd: OsdId) {
+    fn continue_recovery(&mut self, ctx: &mut Ctx<'_>, osd: OsdId) {
         let (id, c, commit, end) = (self.id, self.config.c, self.log.commit(), self.log.end().seq());
         let member = self.primary.as_mut().and_then(|primary| primary.members.get_mut(&osd));
         let Some(member) = member.filter(|member| member.is_streaming()) else { return };
@@ -206,10 +206,10 @@ impl Pg {
             recovery.next_id += 1;
         }
         if recovery.todo.is_empty()
-            && let Some(Fill::After(after)) = recovery.fill
+            && let Some(Backfill::After(after)) = recovery.fill
         {
-            recovery.fill = Some(Fill::Listing);
-            ctx.out.list(id, after, ctx.own.page, ListFor::Fill { to: osd, attempt });
+            recovery.fill = Some(Backfill::Listing);
+            ctx.out.list(id, after, ctx.own.page, ListFor::Backfill { to: osd, attempt });
         }
         let mut wanted = Vec::new();
         for (push, (piece, stage)) in &mut recovery.under_way {
@@ -222,7 +222,7 @@ impl Pg {
             *stage = if wanted.len() > before {
                 Stage::Waiting(ctx.now.plus_ms(REREAD_MS))
             } else if !piece.ranges.is_empty()
-                && let Err(later) = ctx.out.pace.take(ctx.now, piece.bytes(), ctx.map.settings.client_latency_ms)
+                && let Err(later) = ctx.out.throttle.take(ctx.now, piece.bytes(), ctx.map.settings.client_latency_ms)
             {
                 Stage::Waiting(later)
             } else {
@@ -296,7 +296,7 @@ impl Pg {
     }
 
     /// Objects of the PG, in key order, for a fill.
-    pub(super) fn fill_listed(&mut self, ctx: &Ctx<'_>, to: OsdId, attempt: u64, objects: Vec<ObjectId>) {
+    pub(super) fn backfill_listed(&mut self, ctx: &Ctx<'_>, to: OsdId, attempt: u64, objects: Vec<ObjectId>) {
         let size = self.object_size;
         let Some(recovery) = self.recovery_of(to, attempt) else { return };
         let at_end = objects.len() < ctx.own.page;
@@ -321,7 +321,7 @@ impl Pg {
             let end = Piece { object: nothing, ranges: Vec::new(), cursor: Some(BackfillCursor::End) };
             recovery.todo.push_back(end);
         } else {
-            recovery.fill = Some(Fill::After(last));
+            recovery.fill = Some(Backfill::After(last));
         }
     }
 
@@ -359,8 +359,8 @@ impl Pg {
 
     /// When a primary has something to do that no event brings.
     pub(super) fn primary_deadline(&self, ctx: &Ctx<'_>) -> Option<Time> {
-        let hush = self.primary.as_ref().and_then(|primary| primary.hush.deadline());
-        let due = self.activation_deadline().into_iter().chain(self.proposal_deadline()).chain(hush);
+        let quiesce = self.primary.as_ref().and_then(|primary| primary.quiesce.deadline());
+        let due = self.activation_deadline().into_iter().chain(self.proposal_deadline()).chain(quiesce);
         due.filter(|at| *at > ctx.now).min()
     }
 }

@@ -20,7 +20,7 @@ const WINDOW: usize = 4;
 /// The longest range fetched at once.
 const PIECE: u32 = 256 << 10;
 /// Asked again, or another member asked, after this long.
-const PATIENCE_MS: u64 = 1000;
+const PULL_TIMEOUT_MS: u64 = 1000;
 /// A block that no member could give is tried again after this long.
 const RETRY_MS: u64 = 5000;
 /// A block that an open entry covers is looked at again after this long.
@@ -38,7 +38,7 @@ struct Job {
     len: u32,
     expected: Option<Expected>,
     /// The index is being asked for that.
-    looking: bool,
+    inspecting: bool,
     /// Asked in this round.
     tried: BTreeSet<OsdId>,
     /// Said that they do not have it.
@@ -46,7 +46,7 @@ struct Job {
     asked: Option<(OsdId, u64)>,
     wake: Time,
     /// Every in-sync member refused.
-    hopeless: bool,
+    unrepairable: bool,
 }
 
 /// An answer to another member that counts once everything in it is committed.
@@ -154,7 +154,7 @@ impl Pg {
             Some(primary) => primary.is_active(),
             None => self.replica.is_aligned(),
         };
-        aligned && self.usable && self.config.isr.contains(&self.me) && !self.missing.is_filling()
+        aligned && self.usable && self.config.isr.contains(&self.me) && !self.missing.is_backfilling()
     }
 
     fn ask_peers(&mut self, ctx: &mut Ctx<'_>) {
@@ -164,14 +164,14 @@ impl Pg {
         let others = others.filter(|osd| *osd != self.me && !in_sync.contains(osd)).collect::<Vec<_>>();
         // While members are missing, one of them may have what nobody else has.
         let held = self.is_held();
-        let is_busy = |job: &&Job| job.looking || (job.asked.is_some() && job.wake > ctx.now);
+        let is_busy = |job: &&Job| job.inspecting || (job.asked.is_some() && job.wake > ctx.now);
         let mut under_way = self.repair.jobs.values().filter(is_busy).count();
         for ((object, offset), job) in &mut self.repair.jobs {
-            if job.looking || job.wake > ctx.now || under_way >= WINDOW {
+            if job.inspecting || job.wake > ctx.now || under_way >= WINDOW {
                 continue;
             }
             let Some(expected) = &job.expected else {
-                job.looking = true;
+                job.inspecting = true;
                 under_way += 1;
                 let what = InspectFor::Repair { c: self.config.c, object: *object, offset: *offset };
                 ctx.out.inspect(self.id, *object, (*offset, job.len), false, what);
@@ -185,17 +185,17 @@ impl Pg {
                 self.repair.next_id += 1;
                 job.tried.insert(*peer);
                 job.asked = Some((*peer, self.repair.next_id));
-                job.wake = ctx.now.plus_ms(PATIENCE_MS);
+                job.wake = ctx.now.plus_ms(PULL_TIMEOUT_MS);
                 under_way += 1;
                 let body = PgMessage::Pull { id: self.repair.next_id, object: *object, offset: *offset, len: job.len };
                 ctx.out.send(*peer, self.id, self.config.c, 0, body);
             } else if !held && in_sync.iter().all(|osd| job.refused.contains(osd)) {
                 let (len, wake) = (job.len, ctx.now.plus_ms(RETRY_MS));
-                *job = Job { len, wake, hopeless: true, ..Job::default() };
+                *job = Job { len, wake, unrepairable: true, ..Job::default() };
             } else {
                 // Somebody who may have it does not answer: until it does, or leaves the in-sync set.
                 job.tried.clone_from(&job.refused);
-                job.wake = ctx.now.plus_ms(PATIENCE_MS);
+                job.wake = ctx.now.plus_ms(PULL_TIMEOUT_MS);
             }
         }
     }
@@ -210,9 +210,9 @@ impl Pg {
         };
         let expected = copies.iter().enumerate().map(state).collect::<Expected>();
         // A job of another length in the same place has asked for itself.
-        let fits = |job: &&mut Job| job.looking && expected.len() == (job.len / BLOCK_SIZE) as usize;
+        let fits = |job: &&mut Job| job.inspecting && expected.len() == (job.len / BLOCK_SIZE) as usize;
         if let Some(job) = self.repair.jobs.get_mut(&(object, offset)).filter(fits) {
-            job.looking = false;
+            job.inspecting = false;
             job.expected = Some(expected);
         }
     }
@@ -222,10 +222,10 @@ impl Pg {
             let (object, offset, len) = (read.request.object, read.request.offset, read.request.len);
             let lacking = self.missing.lacking(object, offset, len);
             let of_object = self.repair.jobs.range((object, 0)..=(object, u32::MAX));
-            let mut hopeless = of_object.filter(|(_, job)| job.hopeless).map(|((_, at), job)| (*at, job.len));
+            let mut unrepairable = of_object.filter(|(_, job)| job.unrepairable).map(|((_, at), job)| (*at, job.len));
             if lacking.is_empty() {
                 self.read_again(ctx, read);
-            } else if hopeless
+            } else if unrepairable
                 .any(|(at, len)| (at..at + len).step_by(BLOCK_SIZE as usize).any(|at| lacking.contains(at)))
             {
                 ctx.out.reply(read.conn, read.request.id, Err(Refusal::Corrupt));
@@ -298,7 +298,7 @@ impl Pg {
     pub(super) fn handle_pull_reply(&mut self, ctx: &mut Ctx<'_>, from: OsdId, id: u64, runs: Option<Vec<Run>>) {
         let runs = runs.unwrap_or_default();
         // Damage on the way says nothing of that copy: it is asked for again, like one that was lost.
-        if !runs.iter().all(|run| self.is_sound_run(run)) {
+        if !runs.iter().all(|run| self.is_valid_run(run)) {
             return;
         }
         let asked = self.repair.jobs.iter().find(|(_, job)| job.asked == Some((from, id)));

@@ -26,7 +26,7 @@ pub(super) struct Replica {
     /// Entries that wait for a newer map.
     early: Option<(u64, Vec<Logged>)>,
     /// The old content goes; then this begins.
-    emptying: Option<Afterwards>,
+    emptying: Option<AfterEmptying>,
     next_push: u64,
     /// Pushes left blocks to open entries, the last of them at this position.
     left_to: u64,
@@ -34,9 +34,9 @@ pub(super) struct Replica {
 
 /// What follows when the old content is gone.
 #[derive(Debug)]
-enum Afterwards {
+enum AfterEmptying {
     /// A fill from nothing.
-    Fill(Box<StartRecovery>),
+    Backfill(Box<StartRecovery>),
     /// Nothing: the group lives elsewhere.
     Nothing,
 }
@@ -72,11 +72,11 @@ impl Pg {
         let report = LogReport {
             commit: self.log.commit_point(),
             tail: self.log.points_after(self.log.commit()),
-            usable: self.usable && !self.missing.is_filling(),
+            usable: self.usable && !self.missing.is_backfilling(),
             // Informational. The primary computes a recovery from its own dirty map, which covers whatever an interrupted
             // recovery left, and an in-sync member fetches its bad blocks itself.
             missing: !self.missing.is_empty(),
-            filled: if self.usable { self.missing.filled_so_far(open, self.object_size) } else { None },
+            filled: if self.usable { self.missing.backfill_progress(open, self.object_size) } else { None },
         };
         ctx.out.send(from, self.id, self.config.c, attempt, PgMessage::LogReport(report));
     }
@@ -159,7 +159,7 @@ impl Pg {
     }
 
     fn may_follow(&self, logged: &Logged, end: LogPoint) -> bool {
-        logged.entry.version >= end.version && logged.entry.version.c <= self.config.c && self.is_sound(logged)
+        logged.entry.version >= end.version && logged.entry.version.c <= self.config.c && self.is_valid_entry(logged)
     }
 
     /// An entry whose generation is not valid here: wait for the map, or refuse it for good.
@@ -233,13 +233,13 @@ impl Pg {
             Missing::Blocks(_) | Missing::Rest(_) => {
                 let at = start.rewind_to;
                 let fits = self.log.holds(at) && at.seq() >= self.log.commit() && at.seq() <= start.base.seq();
-                let fits = fits && self.missing.is_filling() == matches!(start.missing, Missing::Rest(_));
+                let fits = fits && self.missing.is_backfilling() == matches!(start.missing, Missing::Rest(_));
                 if fits && self.usable {
                     self.begin_recovery(ctx, start);
                 }
             }
             Missing::Everything => {
-                self.empty(ctx, Afterwards::Fill(Box::new(start)));
+                self.empty(ctx, AfterEmptying::Backfill(Box::new(start)));
             }
         }
     }
@@ -254,11 +254,11 @@ impl Pg {
         // A life that ended while it emptied the group left the rest for this one.
         let done = self.cleared || self.replica.emptying.is_some();
         if whole && !self.is_member() && !done && !config.up.contains(&self.me) {
-            self.empty(ctx, Afterwards::Nothing);
+            self.empty(ctx, AfterEmptying::Nothing);
         }
     }
 
-    fn empty(&mut self, ctx: &mut Ctx<'_>, afterwards: Afterwards) {
+    fn empty(&mut self, ctx: &mut Ctx<'_>, afterwards: AfterEmptying) {
         self.usable = false;
         self.log.rewind(self.log.commit());
         let mut transaction = self.transaction();
@@ -277,8 +277,8 @@ impl Pg {
         }
         if objects.is_empty() {
             match self.replica.emptying.take() {
-                Some(Afterwards::Fill(start)) => self.begin_recovery(ctx, *start),
-                Some(Afterwards::Nothing) => self.cleared = true,
+                Some(AfterEmptying::Backfill(start)) => self.begin_recovery(ctx, *start),
+                Some(AfterEmptying::Nothing) => self.cleared = true,
                 None => {}
             }
             return;
@@ -306,8 +306,8 @@ impl Pg {
         self.log.restart(start.base);
         match start.missing {
             Missing::Blocks(blocks) => self.missing.begin_blocks(blocks),
-            Missing::Everything => self.missing.begin_fill(),
-            Missing::Rest(blocks) => self.missing.resume_fill(blocks),
+            Missing::Everything => self.missing.begin_backfill(),
+            Missing::Rest(blocks) => self.missing.resume_backfill(blocks),
         }
         self.usable = true;
         self.drop_unread();
@@ -333,7 +333,7 @@ impl Pg {
         if self.takes_nothing(ctx) && push.runs.iter().any(|run| !matches!(run.content, RunContent::Absent)) {
             return;
         }
-        if !push.runs.iter().all(|run| self.is_sound_run(run)) {
+        if !push.runs.iter().all(|run| self.is_valid_run(run)) {
             return;
         }
         // Who is not being filled any more does not know that a block is missing because such an entry was cut. The primary

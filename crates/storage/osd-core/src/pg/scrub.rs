@@ -28,7 +28,7 @@ const DEEP_BYTES: u32 = 4 << 20;
 /// Asked again when a member has not answered for this long.
 const RESEND_MS: u64 = 2000;
 /// Between looks at a step that cannot go on.
-const LOOK_MS: u64 = 200;
+const POLL_MS: u64 = 200;
 /// Clients that asked something this recently come first ...
 const QUIET_MS: u64 = 20;
 /// ... but a step begins this long after the one before, however busy they are.
@@ -36,7 +36,7 @@ const PAUSE_MS: u64 = 100;
 /// A step is given up when nothing got better in this many rounds, and there is no good copy of what is bad ...
 const ROUNDS: u32 = 5;
 /// ... or nothing got better for this long.
-const HOPELESS_MS: u64 = 8000;
+const NO_PROGRESS_TIMEOUT_MS: u64 = 8000;
 /// An outcome is reported again after this long without an answer.
 const REPORT_MS: u64 = 10_000;
 
@@ -180,7 +180,7 @@ impl Pg {
 
     /// A step whose members changed begins anew; one that waits for an answer asks again.
     fn check_step(&mut self, ctx: &mut Ctx<'_>) {
-        let (id, c, wake) = (self.id, self.config.c, ctx.now.plus_ms(LOOK_MS));
+        let (id, c, wake) = (self.id, self.config.c, ctx.now.plus_ms(POLL_MS));
         let Some(run) = &mut self.scrub.run else { return };
         let Some(step) = &mut run.step else { return };
         let members = self.primary.iter().flat_map(|primary| &primary.members);
@@ -219,7 +219,7 @@ impl Pg {
         for osd in in_sync.iter().filter(|osd| **osd != me) {
             let member = self.primary.as_ref().and_then(|primary| primary.members.get(osd));
             let Some(member) = member.filter(|member| member.is_streaming()) else {
-                run.wake = ctx.now.plus_ms(LOOK_MS);
+                run.wake = ctx.now.plus_ms(POLL_MS);
                 return;
             };
             asked.insert(*osd, member.attempt);
@@ -361,10 +361,10 @@ impl Pg {
         run.rounds += 1;
         let damaged = verdict.damaged.iter().map(|block| (block.object, block.offset)).collect::<BTreeSet<_>>();
         let all_damaged = run.still_bad.iter().all(|(_, object, at)| damaged.contains(&(*object, *at)));
-        let waited = all_damaged || ctx.now.ms_since(run.better_at) >= HOPELESS_MS;
-        let hopeless = run.rounds >= ROUNDS && waited;
-        if !run.still_bad.is_empty() && !hopeless {
-            run.wake = ctx.now.plus_ms(LOOK_MS * u64::from(run.rounds.min(ROUNDS)));
+        let waited = all_damaged || ctx.now.ms_since(run.better_at) >= NO_PROGRESS_TIMEOUT_MS;
+        let unrepairable = run.rounds >= ROUNDS && waited;
+        if !run.still_bad.is_empty() && !unrepairable {
+            run.wake = ctx.now.plus_ms(POLL_MS * u64::from(run.rounds.min(ROUNDS)));
             return self.send_mends(ctx, verdict.mends);
         }
         let repaired = run.bad.len() - run.bad.intersection(&run.still_bad).count();

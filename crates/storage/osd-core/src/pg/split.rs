@@ -19,36 +19,36 @@ use crate::output::PgChange;
 use crate::planted::{Bug, planted};
 
 /// How long nothing is ordered while what was ordered is waited for.
-const HUSH_MS: u64 = 250;
+const QUIESCE_TIMEOUT_MS: u64 = 250;
 /// After that, or after a split that was refused; longer each time.
-const REST_MS: u64 = 2000;
+const BACKOFF_MS: u64 = 2000;
 /// So many times that is doubled.
-const PATIENCE: u32 = 5;
+const MAX_BACKOFF_DOUBLINGS: u32 = 5;
 /// PGs that one OSD lets split at once: their clients wait meanwhile.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_SPLITS: usize = 4;
 
 /// Nothing is ordered for a moment, so that the log has an end.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Hush {
+pub(super) struct Quiesce {
     since: Option<Time>,
     not_before: Time,
     /// How often it was in vain.
     failed: u32,
 }
 
-impl Hush {
+impl Quiesce {
     pub(super) fn is_on(self) -> bool {
         self.since.is_some()
     }
 
     fn end(&mut self, now: Time) {
-        let rest = REST_MS << self.failed.min(PATIENCE);
+        let rest = BACKOFF_MS << self.failed.min(MAX_BACKOFF_DOUBLINGS);
         *self = Self { since: None, not_before: now.plus_ms(rest), failed: self.failed + 1 };
     }
 
     /// When it is given up, at the latest.
     pub(super) fn deadline(self) -> Option<Time> {
-        self.since.map(|since| since.plus_ms(HUSH_MS))
+        self.since.map(|since| since.plus_ms(QUIESCE_TIMEOUT_MS))
     }
 }
 
@@ -81,16 +81,19 @@ impl Pg {
     pub(super) fn advance_split(&mut self, ctx: &mut Ctx<'_>) {
         let wanted = self.is_to_split(ctx);
         let Some(primary) = &mut self.primary else { return };
-        let hush = &mut primary.hush;
-        match hush.since {
+        let quiesce = &mut primary.quiesce;
+        match quiesce.since {
             // The proposal itself keeps everybody quiet.
-            Some(_) if primary.proposal.as_ref().is_some_and(super::propose::Proposal::splits) => hush.end(ctx.now),
-            Some(since) if !wanted || ctx.now.ms_since(since) >= HUSH_MS => {
-                hush.end(ctx.now);
+            Some(_) if primary.proposal.as_ref().is_some_and(super::propose::Proposal::splits) => quiesce.end(ctx.now),
+            Some(since) if !wanted || ctx.now.ms_since(since) >= QUIESCE_TIMEOUT_MS => {
+                quiesce.end(ctx.now);
                 self.drain_queue(ctx);
             }
-            None if wanted && ctx.now >= hush.not_before && ctx.out.reserve_split(self.id, AT_ONCE) => {
-                hush.since = Some(ctx.now);
+            None if wanted
+                && ctx.now >= quiesce.not_before
+                && ctx.out.reserve_split(self.id, MAX_CONCURRENT_SPLITS) =>
+            {
+                quiesce.since = Some(ctx.now);
             }
             Some(_) | None => {}
         }
@@ -102,7 +105,7 @@ impl Pg {
     /// Its clients wait because of a split.
     pub(crate) fn is_about_to_split(&self) -> bool {
         let splits = |primary: &Primary| primary.proposal.as_ref().is_some_and(super::propose::Proposal::splits);
-        self.primary.as_deref().is_some_and(|primary| primary.hush.is_on() || splits(primary))
+        self.primary.as_deref().is_some_and(|primary| primary.quiesce.is_on() || splits(primary))
     }
 
     /// The pool is to have more PGs, this one has not split, and every copy is whole.
@@ -128,8 +131,8 @@ impl Pg {
     }
 
     /// The split, once everything that was ordered is committed and on every member.
-    pub(super) fn split_wish(&self) -> Option<PgChange> {
-        let primary = self.primary.as_ref().filter(|primary| primary.hush.is_on())?;
+    pub(super) fn split_change(&self) -> Option<PgChange> {
+        let primary = self.primary.as_ref().filter(|primary| primary.quiesce.is_on())?;
         let end = self.log.end();
         let settled =
             self.log.commit() == end.seq() && primary.members.values().all(|member| member.acked >= end.seq());
@@ -205,7 +208,7 @@ impl Pg {
         // Who left the in-sync set since, and what it has, was not followed through the split: nobody is known to be absent.
         self.config.isr = ctx.map.pgs.get(&self.id).map(|now| now.isr.clone()).unwrap_or_default();
         self.absents.clear();
-        let has_all = self.usable && !self.missing.is_filling() && self.log.end() == born.at;
+        let has_all = self.usable && !self.missing.is_backfilling() && self.log.end() == born.at;
         let has_all = has_all || planted(Bug::SplitStale);
         let mut gone = Vec::new();
         if has_all {

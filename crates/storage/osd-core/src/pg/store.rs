@@ -95,8 +95,8 @@ impl Pg {
     /// An idle PG tells the store its commit point too, so that nothing stays pending for ever.
     pub(super) fn store_idle_commit(&mut self, ctx: &mut Ctx<'_>) {
         let busy = ctx.now.ms_since(ctx.out.appended_at) < IDLE_COMMIT_MS;
-        let patience = if busy { BUSY_COMMIT_MS } else { IDLE_COMMIT_MS };
-        if self.stored_commit < self.log.commit() && ctx.now.ms_since(self.stored_at) >= patience {
+        let limit = if busy { BUSY_COMMIT_MS } else { IDLE_COMMIT_MS };
+        if self.stored_commit < self.log.commit() && ctx.now.ms_since(self.stored_at) >= limit {
             let transaction = self.transaction();
             self.store(ctx, transaction, Durable::default());
         }
@@ -117,14 +117,14 @@ impl Pg {
             return;
         }
         // A member that takes entries is not left behind for a while, but not waited for without end.
-        let patience = self.log.commit().saturating_sub(8 * keep as u64);
-        let through = (self.log.commit() - keep as u64).min(self.needed_after().max(patience));
+        let limit = self.log.commit().saturating_sub(8 * keep as u64);
+        let through = (self.log.commit() - keep as u64).min(self.needed_after().max(limit));
         if through <= self.log.base().seq() {
             return;
         }
         let before = self.log.base();
         let gone = self.log.trim(through);
-        if self.may_fill() {
+        if self.may_backfill() {
             let entries = gone.iter().map(|kept| &kept.entry);
             self.changed.fold(before, entries, self.log.base(), self.object_size);
         } else {
@@ -145,7 +145,7 @@ impl Pg {
     }
 
     /// Somebody is filled from nothing, or is to be: wanted, not in sync, and not remembered as absent.
-    fn may_fill(&self) -> bool {
+    fn may_backfill(&self) -> bool {
         let config = &self.config;
         let mut all = config.acting.iter().chain(&config.backfill).chain(&config.up);
         all.any(|osd| !config.isr.contains(osd) && self.absents.of(*osd).is_none())
@@ -164,7 +164,7 @@ impl Pg {
 
     /// Whether an entry from another OSD can be this object store's at all: aligned, inside the object, with data
     /// that matches its checksums. What does not is damage on the way, never asserted.
-    pub(super) fn is_sound(&self, logged: &Logged) -> bool {
+    pub(super) fn is_valid_entry(&self, logged: &Logged) -> bool {
         let (offset, len) = logged.entry.op.range();
         let inside = match &logged.entry.op {
             EntryOp::Remove { .. } => true,
@@ -183,7 +183,7 @@ impl Pg {
     }
 
     /// The same of content.
-    pub(super) fn is_sound_run(&self, run: &Run) -> bool {
+    pub(super) fn is_valid_run(&self, run: &Run) -> bool {
         let inside = run.len > 0
             && run.offset.is_multiple_of(BLOCK_SIZE)
             && run.len.is_multiple_of(BLOCK_SIZE)

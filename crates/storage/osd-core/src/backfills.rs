@@ -10,38 +10,38 @@ use cairn_types::map::ClusterMap;
 
 /// See the file's head.
 #[derive(Debug, Default)]
-pub(crate) struct Fills {
+pub(crate) struct BackfillSlots {
     at: BTreeMap<OsdId, u32>,
-    led: u32,
+    led_pgs: u32,
     urgent: u32,
     moving: u32,
-    rests: bool,
+    norebalance: bool,
 }
 
-impl Fills {
+impl BackfillSlots {
     /// As the map shows them, for groups that `me` leads.
     pub(crate) fn of(map: &ClusterMap, me: OsdId) -> Self {
         let settings = &map.settings;
-        let mut fills = Self {
+        let mut backfills = Self {
             urgent: settings.fills(true),
             moving: settings.fills(false),
-            rests: settings.norebalance,
+            norebalance: settings.norebalance,
             ..Self::default()
         };
         // A group that nobody leads fills nobody.
         for config in map.pgs.values().filter(|config| config.primary.is_some() && !config.backfill.is_empty()) {
-            fills.led += u32::from(config.primary == Some(me));
+            backfills.led_pgs += u32::from(config.primary == Some(me));
             for osd in &config.backfill {
-                *fills.at.entry(*osd).or_default() += 1;
+                *backfills.at.entry(*osd).or_default() += 1;
             }
         }
-        fills
+        backfills
     }
 
     /// Whether a group may ask to have this OSD filled. `urgent`: it lacks a copy.
     pub(crate) fn allow(&self, osd: OsdId, urgent: bool) -> bool {
-        let most = if urgent { self.urgent } else { self.moving };
-        (urgent || !self.rests) && self.led < most && self.at.get(&osd).copied().unwrap_or(0) < most
+        let max = if urgent { self.urgent } else { self.moving };
+        (urgent || !self.norebalance) && self.led_pgs < max && self.at.get(&osd).copied().unwrap_or(0) < max
     }
 
     /// A group asks: until the next map, it counts as if it had been granted.
@@ -51,7 +51,7 @@ impl Fills {
             *self.at.entry(*osd).or_default() += 1;
             any = true;
         }
-        self.led += u32::from(any);
+        self.led_pgs += u32::from(any);
     }
 }
 
@@ -74,21 +74,21 @@ mod tests {
 
     #[test]
     fn both_ends_are_bounded_and_what_lacks_a_copy_comes_first() {
-        let mut fills = Fills::of(&map(4, &[(1, 5), (1, 6)]), OsdId(1));
-        assert!(!fills.allow(OsdId(7), false), "it leads two fills, half of what is allowed in need");
-        assert!(fills.allow(OsdId(7), true));
-        fills.ask([OsdId(7)].iter());
-        fills.ask([OsdId(7)].iter());
-        assert!(!fills.allow(OsdId(8), true), "what was asked for counts");
-        let fills = Fills::of(&map(4, &[(2, 5), (3, 5), (4, 5), (2, 5)]), OsdId(1));
-        assert!(!fills.allow(OsdId(5), true) && fills.allow(OsdId(6), true));
+        let mut backfills = BackfillSlots::of(&map(4, &[(1, 5), (1, 6)]), OsdId(1));
+        assert!(!backfills.allow(OsdId(7), false), "it leads two fills, half of what is allowed in need");
+        assert!(backfills.allow(OsdId(7), true));
+        backfills.ask([OsdId(7)].iter());
+        backfills.ask([OsdId(7)].iter());
+        assert!(!backfills.allow(OsdId(8), true), "what was asked for counts");
+        let backfills = BackfillSlots::of(&map(4, &[(2, 5), (3, 5), (4, 5), (2, 5)]), OsdId(1));
+        assert!(!backfills.allow(OsdId(5), true) && backfills.allow(OsdId(6), true));
     }
 
     #[test]
     fn norebalance_holds_what_has_all_its_copies_and_nothing_else() {
         let mut map = map(4, &[]);
         map.settings.norebalance = true;
-        let fills = Fills::of(&map, OsdId(1));
-        assert!(!fills.allow(OsdId(5), false) && fills.allow(OsdId(5), true));
+        let backfills = BackfillSlots::of(&map, OsdId(1));
+        assert!(!backfills.allow(OsdId(5), false) && backfills.allow(OsdId(5), true));
     }
 }

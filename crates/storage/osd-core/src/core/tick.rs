@@ -9,25 +9,25 @@ use cairn_types::peer::PeerMessage;
 
 use super::OsdCore;
 use crate::Time;
-use crate::fills::Fills;
+use crate::backfills::BackfillSlots;
 use crate::output::Output;
 use crate::peers::HEARTBEAT_MS;
 use crate::pg::Pg;
 
 /// Between ticks at rest.
-const REST_MS: u64 = 1000;
+const IDLE_TICK_MS: u64 = 1000;
 /// Nothing has happened for so long before.
-const CALM_MS: u64 = 3000;
+const IDLE_AFTER_MS: u64 = 3000;
 
 /// In a calm, groups get a tick only so often. What waits in them by then waits for many seconds.
-const WALK_MS: u64 = 4000;
+const IDLE_PG_TICK_MS: u64 = 4000;
 
 /// See the file's head.
 #[derive(Debug, Default)]
-pub(super) struct Rest {
-    ticked: Time,
-    stirred: Time,
-    walked: Time,
+pub(super) struct TickState {
+    last_tick: Time,
+    last_activity: Time,
+    last_pg_tick: Time,
 }
 
 impl OsdCore {
@@ -38,16 +38,16 @@ impl OsdCore {
             return;
         }
         if let Some(due) = self.next_tick.filter(|due| *due <= self.now) {
-            let walks = self.note_tick();
+            let tick_pgs = self.note_tick();
             self.peers.handle_lag(self.now, self.now.ms_since(due));
-            if !walks {
-                return self.peers.watched().collect::<Vec<_>>().into_iter().for_each(|osd| self.say_beat(osd));
+            if !tick_pgs {
+                return self.peers.watched().collect::<Vec<_>>().into_iter().for_each(|osd| self.send_heartbeat(osd));
             }
             // What was asked for and refused since the last map holds no place.
-            self.fills = Fills::of(&self.map, self.config.osd);
+            self.backfills = BackfillSlots::of(&self.map, self.config.osd);
             let awaited = self.pgs.values().flat_map(Pg::awaited);
             for osd in self.peers.watched().chain(awaited).collect::<BTreeSet<_>>() {
-                self.say_beat(osd);
+                self.send_heartbeat(osd);
             }
             for id in self.pgs.keys().copied().collect::<Vec<_>>() {
                 self.with(id, |pg, ctx| pg.handle_tick(ctx));
@@ -61,49 +61,49 @@ impl OsdCore {
     }
 
     /// Something happens: ticks come at their usual pace.
-    pub(super) fn stir(&mut self) {
-        self.rest.stirred = self.now;
-        let usual = self.rest.ticked.plus_ms(HEARTBEAT_MS).max(self.now);
-        if self.rest.ticked > Time(0) && self.next_tick > Some(usual) {
-            self.put_tick(usual);
+    pub(super) fn note_activity(&mut self) {
+        self.tick_state.last_activity = self.now;
+        let usual = self.tick_state.last_tick.plus_ms(HEARTBEAT_MS).max(self.now);
+        if self.tick_state.last_tick > Time(0) && self.next_tick > Some(usual) {
+            self.schedule_tick(usual);
         }
     }
 
     /// An order goes out.
-    pub(super) fn note_order(&mut self, output: &Output) {
+    pub(super) fn note_output(&mut self, output: &Output) {
         use PeerMessage::{Heartbeat, HeartbeatReply};
         if !matches!(output, Output::SendPeer { message: Heartbeat(_) | HeartbeatReply(_), .. }) {
-            self.stir();
+            self.note_activity();
         }
     }
 
     /// A tick begins. Whether it is one for the groups too.
     fn note_tick(&mut self) -> bool {
-        if !self.peers.all_answered(self.rest.ticked) || self.out.oldest_io_ms(self.now) > 0 {
-            self.rest.stirred = self.now;
+        if !self.peers.all_answered(self.tick_state.last_tick) || self.out.oldest_io_ms(self.now) > 0 {
+            self.tick_state.last_activity = self.now;
         }
-        self.rest.ticked = self.now;
+        self.tick_state.last_tick = self.now;
         self.next_tick = Some(self.now.plus_ms(HEARTBEAT_MS));
-        let walks = !self.is_calm() || self.now.ms_since(self.rest.walked) >= WALK_MS;
-        if walks {
-            self.rest.walked = self.now;
+        let tick_pgs = !self.is_idle() || self.now.ms_since(self.tick_state.last_pg_tick) >= IDLE_PG_TICK_MS;
+        if tick_pgs {
+            self.tick_state.last_pg_tick = self.now;
         }
-        walks
+        tick_pgs
     }
 
     /// A heartbeat came, or the answer to one.
-    pub(super) fn note_beat(&mut self) {
-        if self.is_calm() && self.next_tick > Some(self.now) && self.peers.all_answered(self.rest.ticked) {
-            let ticked = self.rest.ticked;
-            self.put_tick(ticked.next_whole_ms(REST_MS).max(ticked.plus_ms(HEARTBEAT_MS)));
+    pub(super) fn note_heartbeat(&mut self) {
+        if self.is_idle() && self.next_tick > Some(self.now) && self.peers.all_answered(self.tick_state.last_tick) {
+            let last_tick = self.tick_state.last_tick;
+            self.schedule_tick(last_tick.next_whole_ms(IDLE_TICK_MS).max(last_tick.plus_ms(HEARTBEAT_MS)));
         }
     }
 
-    fn is_calm(&self) -> bool {
-        self.now.ms_since(self.rest.stirred) >= CALM_MS
+    fn is_idle(&self) -> bool {
+        self.now.ms_since(self.tick_state.last_activity) >= IDLE_AFTER_MS
     }
 
-    fn put_tick(&mut self, at: Time) {
+    fn schedule_tick(&mut self, at: Time) {
         self.next_tick = Some(at);
         self.peers.ask_next_at(at);
     }

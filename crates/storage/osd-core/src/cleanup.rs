@@ -8,35 +8,35 @@ use cairn_types::{PoolId, SnapId, VolumeId};
 
 /// What there is to be done for the volumes of one pool.
 #[derive(Debug, Default)]
-pub(crate) struct Chores {
+pub(crate) struct PoolCleanup {
     /// Volumes that are deleted.
     pub(crate) purging: BTreeSet<VolumeId>,
     /// Snapshots that are going, of volumes that stay.
-    pub(crate) going: BTreeMap<VolumeId, BTreeSet<SnapId>>,
+    pub(crate) deleting: BTreeMap<VolumeId, BTreeSet<SnapId>>,
 }
 
 /// See the file's head.
 #[derive(Debug, Default)]
-pub(crate) struct Upkeep(BTreeMap<PoolId, Chores>);
+pub(crate) struct Cleanup(BTreeMap<PoolId, PoolCleanup>);
 
-impl Upkeep {
+impl Cleanup {
     /// As the map shows it.
     pub(crate) fn of(map: &ClusterMap) -> Self {
-        let mut upkeep = BTreeMap::<PoolId, Chores>::new();
+        let mut cleanup = BTreeMap::<PoolId, PoolCleanup>::new();
         for (volume, fence) in &map.volumes {
             if fence.purging {
-                upkeep.entry(fence.pool).or_default().purging.insert(*volume);
+                cleanup.entry(fence.pool).or_default().purging.insert(*volume);
                 continue;
             }
             for (id, _) in fence.snapshots.iter().filter(|(_, phase)| **phase == SnapPhase::Going) {
-                upkeep.entry(fence.pool).or_default().going.entry(*volume).or_default().insert(*id);
+                cleanup.entry(fence.pool).or_default().deleting.entry(*volume).or_default().insert(*id);
             }
         }
-        Self(upkeep)
+        Self(cleanup)
     }
 
     /// Of one pool; `None` when there is nothing to be done.
-    pub(crate) fn chores(&self, pool: PoolId) -> Option<&Chores> {
+    pub(crate) fn for_pool(&self, pool: PoolId) -> Option<&PoolCleanup> {
         self.0.get(&pool)
     }
 }
@@ -63,10 +63,10 @@ mod tests {
             ]),
             ..ClusterMap::default()
         };
-        let upkeep = Upkeep::of(&map);
-        assert!(upkeep.chores(PoolId(1)).is_none());
-        let chores = upkeep.chores(PoolId(2)).expect("two of its volumes are at work");
-        assert_eq!(chores.purging, BTreeSet::from([VolumeId(3)]));
-        assert_eq!(chores.going, BTreeMap::from([(VolumeId(2), BTreeSet::from([SnapId(6), SnapId(8)]))]));
+        let cleanup = Cleanup::of(&map);
+        assert!(cleanup.for_pool(PoolId(1)).is_none());
+        let work = cleanup.for_pool(PoolId(2)).expect("two of its volumes are at work");
+        assert_eq!(work.purging, BTreeSet::from([VolumeId(3)]));
+        assert_eq!(work.deleting, BTreeMap::from([(VolumeId(2), BTreeSet::from([SnapId(6), SnapId(8)]))]));
     }
 }

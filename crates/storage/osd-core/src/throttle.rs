@@ -13,25 +13,25 @@
 use crate::Time;
 
 /// Bytes per second with which copying begins while clients work.
-const BEGIN: u64 = 8 << 20;
+const INITIAL_RATE: u64 = 8 << 20;
 /// It never falls below this, and never counts above that.
-const FLOOR: u64 = 4 << 20;
-const CEILING: u64 = 4 << 30;
+const MIN_RATE: u64 = 4 << 20;
+const MAX_RATE: u64 = 4 << 30;
 /// How long one look at the clients takes.
 const WINDOW_MS: u64 = 100;
 /// What was not copied for so long may be made up for at once, and no more.
-const SAVED_MS: u64 = 20;
+const BURST_MS: u64 = 20;
 /// Without a request for so long there are no clients.
 const IDLE_MS: u64 = 500;
 
 /// See the file's head.
 #[derive(Debug)]
-pub(crate) struct Pace {
+pub(crate) struct Throttle {
     rate: u64,
     /// From here on it grows slowly.
-    careful: u64,
+    slow_growth_from: u64,
     /// Bytes that may be copied at once; negative after a piece larger than that.
-    room: i64,
+    budget: i64,
     filled_at: Time,
     window: Time,
     /// The slowest request of this window, if one was done in it.
@@ -41,14 +41,14 @@ pub(crate) struct Pace {
     waits: Option<Time>,
 }
 
-impl Default for Pace {
+impl Default for Throttle {
     fn default() -> Self {
         let (filled_at, window) = (Time(0), Time(0));
-        Self { rate: BEGIN, careful: CEILING, room: 0, filled_at, window, slowest_ms: None, heard: None, waits: None }
+        Self { rate: INITIAL_RATE, slow_growth_from: MAX_RATE, budget: 0, filled_at, window, slowest_ms: None, heard: None, waits: None }
     }
 }
 
-impl Pace {
+impl Throttle {
     /// A client's request that began then is done.
     pub(crate) fn client(&mut self, now: Time, began: Time) {
         self.slowest_ms = self.slowest_ms.max(Some(now.ms_since(began)));
@@ -57,7 +57,7 @@ impl Pace {
 
     /// A piece goes on that was begun with room: whoever comes next waits the longer.
     pub(crate) fn charge(&mut self, bytes: u32) {
-        self.room -= i64::from(bytes);
+        self.budget -= i64::from(bytes);
     }
 
     /// Takes room for a piece. Otherwise: when to ask again.
@@ -67,22 +67,22 @@ impl Pace {
 
     /// The same of room that nobody else has wanted for a while: a large deletion must not keep a group short of a copy.
     pub(crate) fn take_spare(&mut self, now: Time, bytes: u32, bound_ms: u32) -> Result<(), Time> {
-        self.take_above(now, bytes, bound_ms, SAVED_MS / 2)
+        self.take_above(now, bytes, bound_ms, BURST_MS / 2)
     }
 
     fn take_above(&mut self, now: Time, bytes: u32, bound_ms: u32, saved_ms: u64) -> Result<(), Time> {
-        self.turn(now, u64::from(bound_ms));
+        self.refill(now, u64::from(bound_ms));
         if self.heard.is_none_or(|at| now.ms_since(at) >= IDLE_MS) {
             // What nobody felt is not paid off when clients are back.
-            self.room = self.room.max(0);
+            self.budget = self.budget.max(0);
             return Ok(());
         }
         let least = (self.rate * saved_ms / 1000) as i64;
-        if self.room > least {
-            self.room -= i64::from(bytes);
+        if self.budget > least {
+            self.budget -= i64::from(bytes);
             return Ok(());
         }
-        let missing = (least + 1 - self.room) as u64;
+        let missing = (least + 1 - self.budget) as u64;
         let until = now.plus_ms((missing * 1000).div_ceil(self.rate).max(1));
         self.waits = Some(self.waits.map_or(until, |at| at.min(until)));
         Err(until)
@@ -93,11 +93,11 @@ impl Pace {
         self.waits.filter(|at| *at > now)
     }
 
-    fn turn(&mut self, now: Time, bound_ms: u64) {
+    fn refill(&mut self, now: Time, bound_ms: u64) {
         let since = now.0.saturating_sub(self.filled_at.0);
         let more = u128::from(self.rate) * u128::from(since) / 1_000_000_000;
-        let most = (self.rate * SAVED_MS / 1000) as i64;
-        self.room = self.room.saturating_add(i64::try_from(more).unwrap_or(i64::MAX)).min(most);
+        let most = (self.rate * BURST_MS / 1000) as i64;
+        self.budget = self.budget.saturating_add(i64::try_from(more).unwrap_or(i64::MAX)).min(most);
         self.filled_at = now;
         let waited = self.waits.is_some_and(|at| at <= now);
         if waited {
@@ -112,18 +112,18 @@ impl Pace {
             (self.window, self.slowest_ms) = (now, None);
             return;
         }
-        self.judge(bound_ms);
+        self.adjust_rate(bound_ms);
         (self.window, self.slowest_ms) = (now, None);
     }
 
-    fn judge(&mut self, bound_ms: u64) {
+    fn adjust_rate(&mut self, bound_ms: u64) {
         let Some(slowest_ms) = self.slowest_ms else { return };
         if slowest_ms > bound_ms {
-            self.careful = self.rate / 4 * 3;
-            self.rate = (self.rate / 2).max(FLOOR);
+            self.slow_growth_from = self.rate / 4 * 3;
+            self.rate = (self.rate / 2).max(MIN_RATE);
         } else if slowest_ms <= bound_ms / 2 {
-            let step = if self.rate < self.careful { self.rate / 4 } else { self.rate / 64 };
-            self.rate = (self.rate + step).min(CEILING);
+            let step = if self.rate < self.slow_growth_from { self.rate / 4 } else { self.rate / 64 };
+            self.rate = (self.rate + step).min(MAX_RATE);
         }
     }
 }
@@ -139,113 +139,113 @@ mod tests {
     }
 
     /// Copies whatever it is allowed for so long, while each request of a client takes what `latency` makes of the rate.
-    fn copied(pace: &mut Pace, from: u64, lasts: u64, latency: impl Fn(u64) -> u64) -> u64 {
+    fn copied(throttle: &mut Throttle, from: u64, lasts: u64, latency: impl Fn(u64) -> u64) -> u64 {
         let mut bytes = 0;
         for at in from..from + lasts {
             let mut now = 0;
-            while now < 1 << 30 && pace.take(ms(at), PIECE, 20).is_ok() {
+            while now < 1 << 30 && throttle.take(ms(at), PIECE, 20).is_ok() {
                 now += u64::from(PIECE);
             }
             bytes += now;
-            let took = latency(pace.rate);
-            pace.client(ms(at), ms(at.saturating_sub(took)));
+            let took = latency(throttle.rate);
+            throttle.client(ms(at), ms(at.saturating_sub(took)));
         }
         bytes
     }
 
     #[test]
     fn without_clients_nothing_is_held_back() {
-        let mut pace = Pace::default();
-        assert!((0..10_000).all(|_| pace.take(ms(0), PIECE, 20).is_ok()));
+        let mut throttle = Throttle::default();
+        assert!((0..10_000).all(|_| throttle.take(ms(0), PIECE, 20).is_ok()));
     }
 
     #[test]
     fn what_was_done_without_clients_is_not_owed_later() {
-        let mut pace = Pace::default();
+        let mut throttle = Throttle::default();
         for _ in 0..10_000 {
-            assert!(pace.take(ms(0), PIECE, 20).is_ok());
-            pace.charge(PIECE);
+            assert!(throttle.take(ms(0), PIECE, 20).is_ok());
+            throttle.charge(PIECE);
         }
-        pace.client(ms(1), ms(1));
-        assert!(pace.take(ms(100), PIECE, 20).is_ok());
+        throttle.client(ms(1), ms(1));
+        assert!(throttle.take(ms(100), PIECE, 20).is_ok());
     }
 
     #[test]
     fn copying_comes_before_what_takes_spare_room() {
-        let mut pace = Pace::default();
-        copied(&mut pace, 0, 10, |_| 15);
+        let mut throttle = Throttle::default();
+        copied(&mut throttle, 0, 10, |_| 15);
         for at in 10..1000 {
-            assert!(pace.take_spare(ms(at), PIECE, 20).is_err());
-            copied(&mut pace, at, 1, |_| 15);
+            assert!(throttle.take_spare(ms(at), PIECE, 20).is_err());
+            copied(&mut throttle, at, 1, |_| 15);
         }
-        let Err(until) = pace.take_spare(ms(1000), PIECE, 20) else { panic!("there is no room") };
-        assert!(pace.take_spare(until, PIECE, 20).is_ok());
+        let Err(until) = throttle.take_spare(ms(1000), PIECE, 20) else { panic!("there is no room") };
+        assert!(throttle.take_spare(until, PIECE, 20).is_ok());
     }
 
     #[test]
     fn it_settles_below_what_makes_clients_wait() {
-        let mut pace = Pace::default();
+        let mut throttle = Throttle::default();
         // A disk that takes 100 MB/s beside clients, and makes them wait for 50 ms above that.
         let latency = |rate| if rate > 100_000_000 { 50 } else { 1 };
-        copied(&mut pace, 0, 2000, latency);
-        let bytes = copied(&mut pace, 2000, 10_000, latency) / 10;
+        copied(&mut throttle, 0, 2000, latency);
+        let bytes = copied(&mut throttle, 2000, 10_000, latency) / 10;
         assert!((40_000_000..110_000_000).contains(&bytes), "{bytes} bytes a second");
     }
 
     #[test]
     fn near_the_bound_it_stays() {
-        let mut pace = Pace::default();
+        let mut throttle = Throttle::default();
         // Within the bound, but only just.
         let latency = |rate| if rate > 50_000_000 { 15 } else { 1 };
-        copied(&mut pace, 0, 5000, latency);
-        let rate = pace.rate;
+        copied(&mut throttle, 0, 5000, latency);
+        let rate = throttle.rate;
         assert!((50_000_001..63_000_000).contains(&rate), "{rate} bytes a second");
-        copied(&mut pace, 5000, 5000, latency);
-        assert_eq!(pace.rate, rate, "neither faster nor slower");
+        copied(&mut throttle, 5000, 5000, latency);
+        assert_eq!(throttle.rate, rate, "neither faster nor slower");
     }
 
     #[test]
     fn clients_seldom_feel_where_the_bound_is() {
-        let mut pace = Pace::default();
+        let mut throttle = Throttle::default();
         let felt = std::cell::Cell::new(0);
         let latency = |rate| {
             let slow = rate > 100_000_000;
             felt.set(felt.get() + u32::from(slow));
             if slow { 50 } else { 1 }
         };
-        copied(&mut pace, 0, 2000, latency);
+        copied(&mut throttle, 0, 2000, latency);
         felt.set(0);
-        let bytes = copied(&mut pace, 2000, 20_000, latency) / 20;
+        let bytes = copied(&mut throttle, 2000, 20_000, latency) / 20;
         assert!(felt.get() <= 20 * 100, "{} of 20000 requests were slow", felt.get());
         assert!(bytes > 60_000_000, "{bytes} bytes a second");
     }
 
     #[test]
     fn after_a_pause_copying_begins_no_faster() {
-        let mut pace = Pace::default();
-        pace.client(ms(0), ms(0));
-        while pace.take(ms(1), PIECE, 20).is_ok() {}
+        let mut throttle = Throttle::default();
+        throttle.client(ms(0), ms(0));
+        while throttle.take(ms(1), PIECE, 20).is_ok() {}
         // Clients are heard of meanwhile, and nothing is copied.
-        pace.client(ms(10_000), ms(10_000));
-        let at_once = (0..100).take_while(|_| pace.take(ms(10_000), PIECE, 20).is_ok()).count();
+        throttle.client(ms(10_000), ms(10_000));
+        let at_once = (0..100).take_while(|_| throttle.take(ms(10_000), PIECE, 20).is_ok()).count();
         assert_eq!(at_once, 1);
     }
 
     #[test]
     fn clients_that_always_wait_do_not_stop_it() {
-        let mut pace = Pace::default();
-        copied(&mut pace, 0, 2000, |_| 500);
-        let bytes = copied(&mut pace, 2000, 10_000, |_| 500) / 10;
-        assert!((FLOOR / 2..FLOOR * 2).contains(&bytes), "{bytes} bytes a second");
+        let mut throttle = Throttle::default();
+        copied(&mut throttle, 0, 2000, |_| 500);
+        let bytes = copied(&mut throttle, 2000, 10_000, |_| 500) / 10;
+        assert!((MIN_RATE / 2..MIN_RATE * 2).contains(&bytes), "{bytes} bytes a second");
     }
 
     #[test]
     fn whoever_is_refused_knows_when_to_ask_again() {
-        let mut pace = Pace::default();
-        pace.client(ms(0), ms(0));
-        while pace.take(ms(1), PIECE, 20).is_ok() {}
-        let Err(until) = pace.take(ms(1), PIECE, 20) else { panic!("there is no room") };
-        assert_eq!(pace.due(ms(1)), Some(until));
-        assert!(pace.take(until, PIECE, 20).is_ok());
+        let mut throttle = Throttle::default();
+        throttle.client(ms(0), ms(0));
+        while throttle.take(ms(1), PIECE, 20).is_ok() {}
+        let Err(until) = throttle.take(ms(1), PIECE, 20) else { panic!("there is no room") };
+        assert_eq!(throttle.due(ms(1)), Some(until));
+        assert!(throttle.take(until, PIECE, 20).is_ok());
     }
 }
