@@ -63,13 +63,13 @@ pub enum Injection {
 pub struct SimDisk {
     medium: Arc<Mutex<Medium>>,
     len: u64,
-    life: u64,
+    power_cycle: u64,
 }
 
 #[derive(Debug, Clone)]
 struct Medium {
     random: u64,
-    life: u64,
+    power_cycle: u64,
     powered: bool,
     io_index: u64,
     syncs: u64,
@@ -95,7 +95,7 @@ impl SimDisk {
     pub fn new(len: u64, seed: u64) -> Self {
         let medium = Medium {
             random: seed,
-            life: 1,
+            power_cycle: 1,
             powered: true,
             io_index: 0,
             syncs: 0,
@@ -112,7 +112,7 @@ impl SimDisk {
             holes: BTreeSet::new(),
             synced_holes: BTreeSet::new(),
         };
-        Self { medium: Arc::new(Mutex::new(medium)), len: len / BLOCK * BLOCK, life: 1 }
+        Self { medium: Arc::new(Mutex::new(medium)), len: len / BLOCK * BLOCK, power_cycle: 1 }
     }
 
     /// The same, which says that it [wants to be written ahead](Disk::wants_prewrite).
@@ -155,19 +155,19 @@ impl SimDisk {
     pub fn power_on(&self, policy: CrashPolicy) -> Self {
         let mut medium = self.medium();
         medium.settle(policy);
-        medium.life += 1;
+        medium.power_cycle += 1;
         medium.powered = true;
         medium.power_off_at = None;
         medium.sync_error_in = None;
         medium.write_errors.clear();
-        Self { medium: Arc::clone(&self.medium), len: self.len, life: medium.life }
+        Self { medium: Arc::clone(&self.medium), len: self.len, power_cycle: medium.power_cycle }
     }
 
     /// A separate disk with the same contents, the same unsynced writes and the same future randomness.
     #[must_use]
     pub fn fork(&self) -> Self {
         let copy = self.medium().clone();
-        Self { medium: Arc::new(Mutex::new(copy)), len: self.len, life: self.life }
+        Self { medium: Arc::new(Mutex::new(copy)), len: self.len, power_cycle: self.power_cycle }
     }
 
     /// Plans a fault.
@@ -215,7 +215,7 @@ impl SimDisk {
 
     fn alive(&self) -> Result<MutexGuard<'_, Medium>, Error> {
         let medium = self.medium();
-        if medium.powered && medium.life == self.life { Ok(medium) } else { Err(Error::PoweredOff) }
+        if medium.powered && medium.power_cycle == self.power_cycle { Ok(medium) } else { Err(Error::PoweredOff) }
     }
 
     /// Makes the writes durable that touch these bytes.

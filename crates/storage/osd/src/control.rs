@@ -22,11 +22,11 @@ const REPORT_MS: u64 = 1000;
 pub(crate) const IDLE_REPORT_MS: u64 = 2000;
 
 /// Questions that may wait; the core asks few, and each at most once at a time.
-pub(crate) const MOST_QUESTIONS: usize = 4096;
+pub(crate) const MAX_CONTROL_REQUESTS: usize = 4096;
 
 /// What the loop asks.
 #[derive(Debug)]
-pub(crate) enum Question {
+pub(crate) enum ControlRequest {
     /// These compare-and-swaps, as one command.
     Propose(CasToken, Vec<PgChange>),
     /// Say that this OSD is down.
@@ -49,7 +49,7 @@ pub(crate) enum Question {
 
 /// What the loop learns.
 #[derive(Debug)]
-pub(crate) enum Fact {
+pub(crate) enum ControlEvent {
     /// A newer map.
     Map(Arc<ClusterMap>),
     /// What came of a proposal.
@@ -70,30 +70,30 @@ pub(crate) enum Fact {
 
 /// Facts for the loop, and the waker that tells it so.
 pub(crate) struct Inbox {
-    facts: Mutex<Vec<Fact>>,
+    events: Mutex<Vec<ControlEvent>>,
     waker: Arc<Waker>,
 }
 
 impl Inbox {
     pub(crate) fn new(waker: Arc<Waker>) -> Self {
-        Self { facts: Mutex::default(), waker }
+        Self { events: Mutex::default(), waker }
     }
 
-    pub(crate) fn put(&self, fact: Fact) {
-        let mut facts = self.facts.lock().expect("no holder panics");
+    pub(crate) fn put(&self, event: ControlEvent) {
+        let mut events = self.events.lock().expect("no holder panics");
         // Only the newest map counts: a slow loop does not collect old ones.
-        if matches!(fact, Fact::Map(_)) {
-            facts.retain(|fact| !matches!(fact, Fact::Map(_)));
+        if matches!(event, ControlEvent::Map(_)) {
+            events.retain(|event| !matches!(event, ControlEvent::Map(_)));
         }
-        facts.push(fact);
-        drop(facts);
+        events.push(event);
+        drop(events);
         if let Err(error) = self.waker.wake() {
             tracing::error!(%error, "cannot wake the loop");
         }
     }
 
-    pub(crate) fn take(&self) -> Vec<Fact> {
-        std::mem::take(&mut *self.facts.lock().expect("no holder panics"))
+    pub(crate) fn take(&self) -> Vec<ControlEvent> {
+        std::mem::take(&mut *self.events.lock().expect("no holder panics"))
     }
 }
 
@@ -115,26 +115,26 @@ struct Report {
 
 impl Control {
     /// Serves the loop's questions and feeds it maps, until the channel closes.
-    pub(crate) async fn run(self, mut questions: mpsc::Receiver<Question>, mut maps: MapWatch) {
+    pub(crate) async fn run(self, mut requests: mpsc::Receiver<ControlRequest>, mut maps: MapWatch) {
         let this = Arc::new(self);
         let mut tasks = JoinSet::new();
         let (report, reports) = tokio::sync::watch::channel(Report::default());
         tasks.spawn(Arc::clone(&this).report_forever(reports));
         loop {
             tokio::select! {
-                question = questions.recv() => match question {
-                    Some(Question::Acknowledge(epoch)) => {
+                request = requests.recv() => match request {
+                    Some(ControlRequest::Acknowledge(epoch)) => {
                         report.send_if_modified(|report| std::mem::replace(&mut report.acked, epoch) != epoch);
                     }
-                    Some(Question::Disk { used, oldest_io_ms }) => {
+                    Some(ControlRequest::Disk { used, oldest_io_ms }) => {
                         // Goes along with the next report; not a reason for one.
                         report.send_if_modified(|report| {
                             (report.used, report.oldest_io_ms) = (used, oldest_io_ms);
                             false
                         });
                     }
-                    Some(question) => {
-                        tasks.spawn(Arc::clone(&this).ask(question));
+                    Some(request) => {
+                        tasks.spawn(Arc::clone(&this).ask(request));
                     }
                     None => break,
                 },
@@ -143,7 +143,7 @@ impl Control {
                         break;
                     }
                     let map = Arc::clone(&maps.borrow_and_update());
-                    this.inbox.put(Fact::Map(map));
+                    this.inbox.put(ControlEvent::Map(map));
                 }
                 Some(_) = tasks.join_next() => {}
             }
@@ -151,32 +151,32 @@ impl Control {
         tasks.shutdown().await;
     }
 
-    async fn ask(self: Arc<Self>, question: Question) {
-        let outcome = match question {
-            Question::Propose(token, changes) => {
+    async fn ask(self: Arc<Self>, request: ControlRequest) {
+        let outcome = match request {
+            ControlRequest::Propose(token, changes) => {
                 let outcome = self.propose(changes).await;
-                self.inbox.put(Fact::Decided(token, outcome));
+                self.inbox.put(ControlEvent::Decided(token, outcome));
                 return;
             }
-            Question::Down(osd, incarnation, evidence) => {
+            ControlRequest::Down(osd, incarnation, evidence) => {
                 let evidence = match evidence {
                     DownEvidence::Silent => meta::DownEvidence::Silent,
                     DownEvidence::Refused => meta::DownEvidence::Refused,
                 };
                 self.client.osd_is_down(Some(self.osd), osd, incarnation, evidence).await.map(|_| ())
             }
-            Question::Purged(volume, pg, snapshots, interval) => {
+            ControlRequest::Purged(volume, pg, snapshots, interval) => {
                 self.client.purged((self.osd, self.incarnation), (volume, pg), &snapshots, interval).await
             }
-            Question::Scrubbed(outcome) => {
+            ControlRequest::Scrubbed(outcome) => {
                 let (pg, order) = (outcome.pg, outcome.order);
                 let reported = self.client.report_scrub(self.scrub_report(&outcome)).await;
                 if reported.is_ok() {
-                    self.inbox.put(Fact::ScrubReported(pg, order));
+                    self.inbox.put(ControlEvent::ScrubReported(pg, order));
                 }
                 reported.map(|_| ())
             }
-            Question::Acknowledge(_) | Question::Disk { .. } => return,
+            ControlRequest::Acknowledge(_) | ControlRequest::Disk { .. } => return,
         };
         if let Err(error) = outcome {
             tracing::warn!(%error, "a report to the metadata service failed; the core repeats it if it still holds");
@@ -250,8 +250,8 @@ impl Control {
                 oldest_io_ms: report.oldest_io_ms.into(),
             };
             match self.client.report_osd(request).await {
-                Ok(reply) if reply.dead => self.inbox.put(Fact::Dead),
-                Ok(reply) if !reply.scrubs.is_empty() => self.inbox.put(Fact::Scrub(reply.scrubs)),
+                Ok(reply) if reply.dead => self.inbox.put(ControlEvent::Dead),
+                Ok(reply) if !reply.scrubs.is_empty() => self.inbox.put(ControlEvent::Scrub(reply.scrubs)),
                 Ok(_) if same => pause = IDLE_REPORT_MS,
                 Ok(_) => {}
                 Err(error) => tracing::debug!(%error, "the report did not reach the metadata service"),

@@ -50,13 +50,13 @@ struct Shared {
     disk: Arc<dyn Disk>,
     pool: BufferPool,
     waker: Arc<Waker>,
-    wanted: Mutex<Wanted>,
+    wanted: Mutex<WorkQueue>,
     some: Condvar,
     done: Mutex<Vec<(IoId, IoResult)>>,
 }
 
 #[derive(Default)]
-struct Wanted {
+struct WorkQueue {
     urgent: VecDeque<Io>,
     background: VecDeque<Io>,
     /// Threads that are busy with background work.
@@ -64,7 +64,7 @@ struct Wanted {
     stop: bool,
 }
 
-impl Wanted {
+impl WorkQueue {
     fn take(&mut self) -> Option<Io> {
         if let Some(io) = self.urgent.pop_front() {
             return Some(io);
@@ -148,7 +148,7 @@ impl DiskIo {
         let now = Instant::now();
         match &batch[..] {
             [io] if self.started.is_empty() && is_quick_read(io) => self.spin.begin(io.id, now),
-            _ => self.spin.call_off(),
+            _ => self.spin.cancel(),
         }
         // A scrub's reads wait behind everything else for as long as it takes: their age says nothing about the disk.
         let counts = |io: &&Io| !(io.background && matches!(io.op, IoOp::Read { .. }));
@@ -177,9 +177,9 @@ impl DiskIo {
     }
 
     /// Ends a turn of the loop. Whether the next has to follow without waiting.
-    pub(crate) fn end_turn(&mut self) -> std::io::Result<bool> {
+    pub(crate) fn end_iteration(&mut self) -> std::io::Result<bool> {
         if let Access::Ring(ring) = &mut self.access {
-            return Ok(!ring.submit()? || self.spin.goes_on(Instant::now));
+            return Ok(!ring.submit()? || self.spin.should_spin(Instant::now));
         }
         let Shared { disk, pool, .. } = &*self.shared;
         self.done.extend(self.inline.drain(..).map(|io| (io.id, io.op.perform(disk.as_ref(), pool))));

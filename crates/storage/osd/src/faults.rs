@@ -8,7 +8,7 @@ use cairn_disk::{Disk, FaultyDisk, parse_faults};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// How soon a changed file counts.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Puts the faults of the file in front of the disk. They are looked at anew until the guard is dropped.
 pub(crate) fn inject(disk: Arc<dyn Disk>, file: PathBuf) -> (Arc<dyn Disk>, DropGuard) {
@@ -18,18 +18,18 @@ pub(crate) fn inject(disk: Arc<dyn Disk>, file: PathBuf) -> (Arc<dyn Disk>, Drop
     );
     let faulty = Arc::new(FaultyDisk::new(disk, u64::from(std::process::id())));
     let mut known = String::new();
-    take(&file, &faulty, &mut known);
+    reload(&file, &faulty, &mut known);
     let tally = file.with_extension("happened");
-    let mut told = 0;
+    let mut written = 0;
     let stop = CancellationToken::new();
     let (stopped, watched) = (stop.clone(), Arc::clone(&faulty));
     tokio::spawn(async move {
-        let mut clock = tokio::time::interval(LOOK_EVERY);
+        let mut clock = tokio::time::interval(POLL_INTERVAL);
         while !stopped.is_cancelled() {
             tokio::select! {
                 _ = clock.tick() => {
-                    take(&file, &watched, &mut known);
-                    tell(&tally, watched.happened(), &mut told);
+                    reload(&file, &watched, &mut known);
+                    write_tally(&tally, watched.happened(), &mut written);
                 }
                 () = stopped.cancelled() => {}
             }
@@ -39,7 +39,7 @@ pub(crate) fn inject(disk: Arc<dyn Disk>, file: PathBuf) -> (Arc<dyn Disk>, Drop
 }
 
 /// Takes over what the file says, if it changed. A missing file says nothing; nonsense changes nothing.
-fn take(file: &Path, disk: &FaultyDisk, known: &mut String) {
+fn reload(file: &Path, disk: &FaultyDisk, known: &mut String) {
     let text = match std::fs::read_to_string(file) {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
@@ -59,12 +59,12 @@ fn take(file: &Path, disk: &FaultyDisk, known: &mut String) {
 }
 
 /// Leaves the number of faults that happened, for whoever must know that they did.
-fn tell(tally: &Path, happened: u64, told: &mut u64) {
-    if happened == *told {
+fn write_tally(tally: &Path, happened: u64, written: &mut u64) {
+    if happened == *written {
         return;
     }
     match std::fs::write(tally, happened.to_string()) {
-        Ok(()) => *told = happened,
+        Ok(()) => *written = happened,
         Err(error) => tracing::warn!(file = %tally.display(), %error, "cannot leave the number of faults"),
     }
 }
@@ -83,14 +83,14 @@ mod tests {
         let mut known = String::new();
         for (text, fails) in [("sync-error", true), ("explode", true), ("# none", false), ("sync-error", true)] {
             std::fs::write(&file, text).unwrap();
-            take(&file, &disk, &mut known);
+            reload(&file, &disk, &mut known);
             assert_eq!(disk.sync().is_err(), fails, "{text}");
         }
-        let (tally, mut told) = (file.with_extension("happened"), 0);
-        tell(&tally, disk.happened(), &mut told);
-        assert_eq!((std::fs::read_to_string(&tally).unwrap(), told), (disk.happened().to_string(), disk.happened()));
+        let (tally, mut written) = (file.with_extension("happened"), 0);
+        write_tally(&tally, disk.happened(), &mut written);
+        assert_eq!((std::fs::read_to_string(&tally).unwrap(), written), (disk.happened().to_string(), disk.happened()));
         std::fs::remove_file(&file).unwrap();
-        take(&file, &disk, &mut known);
+        reload(&file, &disk, &mut known);
         assert!(disk.sync().is_ok());
     }
 }

@@ -7,11 +7,11 @@
 
 #![forbid(unsafe_code)]
 
-mod carrier;
 mod control;
+mod convert;
 mod disk_io;
 mod faults;
-mod figures;
+mod metrics;
 mod monitor;
 mod net;
 mod requests;

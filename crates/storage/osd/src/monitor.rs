@@ -14,7 +14,7 @@ use cairn_types::{Feature, Incarnation, NotFinalized, OsdId};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::control::{Fact, IDLE_REPORT_MS, Inbox};
+use crate::control::{ControlEvent, IDLE_REPORT_MS, Inbox};
 use crate::disk_io::DiskIo;
 use crate::shard;
 
@@ -97,13 +97,13 @@ impl Observation<'_> {
     }
 
     /// What the loop has to do.
-    fn facts(&self) -> impl Iterator<Item = Fact> + use<> {
+    fn control_events(&self) -> impl Iterator<Item = ControlEvent> + use<> {
         let (state, probe) = (self.state, self.probe.as_ref().ok());
         let grown = |len: u64| self.may_grow == Some(true) && len.min(MAX_GROWN_LEN) > state.device_len;
         let resized = probe.map(|probe| probe.len).filter(|len| *len < state.device_len || grown(*len));
         let trim = state.wants_trim && probe.is_some_and(|probe| probe.thin);
-        let tick = (trim || state.host_full).then_some(Fact::DiskTick { trim });
-        resized.map(Fact::DiskResized).into_iter().chain(tick)
+        let tick = (trim || state.host_full).then_some(ControlEvent::DiskTick { trim });
+        resized.map(ControlEvent::DiskResized).into_iter().chain(tick)
     }
 }
 
@@ -159,7 +159,7 @@ impl Monitor {
             let probe = self.disk.probe();
             let seen =
                 Observation { device: &self.device, state: &state, probe: &probe, may_grow, now: Instant::now() };
-            seen.facts().for_each(|fact| self.inbox.put(fact));
+            seen.control_events().for_each(|control_event| self.inbox.put(control_event));
             let findings = seen.findings(&published);
             self.publish(&published, &findings);
             published = findings;
@@ -268,7 +268,9 @@ mod tests {
         let outcome = |device_len, len, may_grow| {
             let (state, probe) = (DiskState { device_len, ..state() }, Ok(Probe { len, thin: false, host: None }));
             let seen = Observation { may_grow, ..observe(&state, &probe) };
-            let resized = seen.facts().any(|fact| matches!(fact, Fact::DiskResized(to) if to == len));
+            let resized = seen
+                .control_events()
+                .any(|control_event| matches!(control_event, ControlEvent::DiskResized(to) if to == len));
             (resized, seen.findings(&Findings::default()).unused)
         };
         assert_eq!(outcome(GIB, GIB, Some(true)), (false, None));
@@ -283,10 +285,10 @@ mod tests {
 
     #[test]
     fn only_a_thin_disk_is_trimmed_and_an_idle_loop_is_not_woken() {
-        let ticks = |state, probe| observe(&state, &probe).facts().collect::<Vec<_>>();
+        let ticks = |state, probe| observe(&state, &probe).control_events().collect::<Vec<_>>();
         let surplus = DiskState { wants_trim: true, ..state() };
         assert!(ticks(state(), thin(GIB)).is_empty());
-        assert!(matches!(ticks(surplus.clone(), thin(GIB))[..], [Fact::DiskTick { trim: true }]));
+        assert!(matches!(ticks(surplus.clone(), thin(GIB))[..], [ControlEvent::DiskTick { trim: true }]));
         assert!(ticks(surplus, Ok(Probe { len: 4 * GIB, thin: false, host: None })).is_empty());
     }
 }

@@ -18,29 +18,29 @@ use mio::{Interest, Registry, Token};
 use crate::socket::{Listener, Readable, Socket};
 
 /// The first token of connections; below are the waker and the listeners.
-const FIRST: usize = 1024;
+const FIRST_CONNECTION_TOKEN: usize = 1024;
 
 /// Clients beyond this are refused: each may hold buffers. OSDs are not counted.
-const MOST_CLIENTS: usize = 4096;
+const MAX_CLIENTS: usize = 4096;
 
 /// Whoever dials has a place beyond those of the clients until it has said who it is: it may be an OSD.
-const MOST_STRANGERS: usize = 256;
+const MAX_HANDSHAKES: usize = 256;
 
 /// Where the system gives us no connection, those who wait for one are looked at again after this.
-const LOOK_AGAIN_MS: u64 = 500;
+const ACCEPT_RETRY_MS: u64 = 500;
 
 /// An OSD whose connection failed is dialled again after this, doubled up to the longest pause.
-const FIRST_PAUSE_MS: u64 = 20;
-const LONGEST_PAUSE_MS: u64 = 1000;
+const MIN_BACKOFF_MS: u64 = 20;
+const MAX_BACKOFF_MS: u64 = 1000;
 
 /// Whoever dialled and has not said who it is by then is hung up on: its place is wanted by others.
-const INTRODUCTION_MS: u64 = 10_000;
+const HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
 
 /// A dial that is not decided in this time has failed.
-const DIAL_MS: u64 = 1000;
+const DIAL_TIMEOUT_MS: u64 = 1000;
 
 /// Messages that wait for a connection to an OSD to open.
-const MOST_WAITING: usize = 4096;
+const MAX_WAITING: usize = 4096;
 
 /// An incompatible peer keeps dialling, so it is logged at most this often.
 const MISMATCH_LOG_MS: u64 = 10_000;
@@ -75,11 +75,11 @@ pub(crate) struct Network {
     /// Empty between reads; its memory is kept.
     events: Vec<Event>,
     /// Who dialled, and until when it may say who it is: the first is due first.
-    strangers: VecDeque<(Time, usize)>,
+    handshakes: VecDeque<(Time, usize)>,
     /// Connections of strangers and of clients.
-    guests: usize,
+    client_slots: usize,
     /// Somebody waits to be let in, and no event will say so again.
-    look_again: Option<Time>,
+    accept_retry_at: Option<Time>,
     next_mismatch_log: Time,
 }
 
@@ -101,7 +101,7 @@ enum Side {
 }
 
 impl Side {
-    fn is_guest(self) -> bool {
+    fn uses_client_slot(self) -> bool {
         matches!(self, Self::Unknown | Self::Client)
     }
 }
@@ -130,15 +130,15 @@ impl Network {
             registry,
             listeners,
             local,
-            next: FIRST,
+            next: FIRST_CONNECTION_TOKEN,
             connections: BTreeMap::new(),
             peers: BTreeMap::new(),
             unfinished: VecDeque::new(),
             unsent: Vec::new(),
             events: Vec::new(),
-            strangers: VecDeque::new(),
-            guests: 0,
-            look_again: None,
+            handshakes: VecDeque::new(),
+            client_slots: 0,
+            accept_retry_at: None,
             next_mismatch_log: Time(0),
         })
     }
@@ -213,7 +213,7 @@ impl Network {
     /// Handles one readiness event.
     pub(crate) fn handle_ready(&mut self, now: Time, event: &mio::event::Event, arrivals: &mut Vec<Arrival>) {
         let token = event.token().0;
-        if token < FIRST {
+        if token < FIRST_CONNECTION_TOKEN {
             self.accept(now, token - 1);
             return;
         }
@@ -237,10 +237,10 @@ impl Network {
 
     /// Dials that took too long fail; peers with waiting messages are dialled again; strangers are hung up on, and let in.
     pub(crate) fn handle_timeout(&mut self, now: Time, arrivals: &mut Vec<Arrival>) {
-        if self.look_again.take_if(|at| *at <= now).is_some() {
+        if self.accept_retry_at.take_if(|at| *at <= now).is_some() {
             (0..self.listeners.len()).for_each(|listener| self.accept(now, listener));
         }
-        while let Some((_, token)) = self.strangers.pop_front_if(|(until, _)| *until <= now) {
+        while let Some((_, token)) = self.handshakes.pop_front_if(|(until, _)| *until <= now) {
             if self.connections.get(&token).is_some_and(|open| open.side == Side::Unknown) {
                 tracing::info!("somebody connected and did not say who it is; hanging up");
                 self.close(token);
@@ -259,8 +259,8 @@ impl Network {
 
     /// When [`Self::handle_timeout`] is due.
     pub(crate) fn poll_timeout(&self) -> Option<Time> {
-        let stranger = self.strangers.front().map(|(until, _)| *until);
-        self.peers.values().filter_map(Peer::due).chain(stranger).chain(self.look_again).min()
+        let handshake = self.handshakes.front().map(|(until, _)| *until);
+        self.peers.values().filter_map(Peer::due).chain(handshake).chain(self.accept_retry_at).min()
     }
 
     fn accept(&mut self, now: Time, listener: usize) {
@@ -272,17 +272,17 @@ impl Network {
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept connections");
-                    self.look_again = Some(now.plus_ms(LOOK_AGAIN_MS));
+                    self.accept_retry_at = Some(now.plus_ms(ACCEPT_RETRY_MS));
                     return;
                 }
             };
-            if self.guests >= MOST_CLIENTS + MOST_STRANGERS {
-                tracing::warn!("{} clients and strangers are connected; one more was refused", self.guests);
+            if self.client_slots >= MAX_CLIENTS + MAX_HANDSHAKES {
+                tracing::warn!("{} clients and strangers are connected; one more was refused", self.client_slots);
                 continue;
             }
             let connection = Connection::accept(self.local, Limits::default());
             match self.open(socket, connection, Side::Unknown) {
-                Ok(token) => self.strangers.push_back((now.plus_ms(INTRODUCTION_MS), token)),
+                Ok(token) => self.handshakes.push_back((now.plus_ms(HANDSHAKE_TIMEOUT_MS), token)),
                 Err(error) => tracing::warn!(%error, "cannot watch a connection"),
             }
         }
@@ -295,7 +295,7 @@ impl Network {
         let interest = if dialled { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
         self.registry.register(&mut socket, Token(token), interest)?;
         self.connections.insert(token, Open { socket, connection, side, writing: dialled });
-        self.guests += usize::from(side.is_guest());
+        self.client_slots += usize::from(side.uses_client_slot());
         Ok(token)
     }
 
@@ -311,8 +311,8 @@ impl Network {
         };
         // Each attempt takes the next address: the first that works is the best one for both sides.
         let address = self.peers.get(&osd).and_then(|peer| {
-            let turn = peer.failures as usize % peer.addresses.len().max(1);
-            peer.addresses.get(turn).cloned()
+            let index = peer.failures as usize % peer.addresses.len().max(1);
+            peer.addresses.get(index).cloned()
         });
         let Some(address) = address else { return self.pause(now, osd) };
         let opened = Socket::connect(&address)
@@ -320,7 +320,7 @@ impl Network {
         match opened {
             Ok(token) => {
                 let peer = self.peers.get_mut(&osd).expect("looked up above");
-                peer.state = Dial::Dialling { token, deadline: now.plus_ms(DIAL_MS) };
+                peer.state = Dial::Dialling { token, deadline: now.plus_ms(DIAL_TIMEOUT_MS) };
             }
             Err(error) => {
                 if is_refusal(&error) {
@@ -385,20 +385,20 @@ impl Network {
                 if self.peers.get(&id).is_some_and(|peer| incarnation < peer.incarnation) =>
             {
                 tracing::info!(osd = %id, %incarnation, "an earlier life dialled; hanging up");
-                self.hang_up(token, CloseReason::DeadIncarnation);
+                self.close_with_reason(token, CloseReason::DeadIncarnation);
             }
             (Event::Hello(Hello { identity: Identity::Client { .. }, .. }), Side::Unknown)
-                if self.guests > MOST_CLIENTS =>
+                if self.client_slots > MAX_CLIENTS =>
             {
-                tracing::warn!("{MOST_CLIENTS} clients are connected; one more was refused");
-                self.hang_up(token, CloseReason::TooManyConnections);
+                tracing::warn!("{MAX_CLIENTS} clients are connected; one more was refused");
+                self.close_with_reason(token, CloseReason::TooManyConnections);
             }
             (Event::Hello(hello), Side::Unknown) => {
                 self.unsent.push(token);
                 open.side = match hello.identity {
                     Identity::Client { .. } => Side::Client,
                     Identity::Osd { id, incarnation } => {
-                        self.guests -= 1;
+                        self.client_slots -= 1;
                         // The core does, and has it sent anew where it is damaged.
                         open.connection.set_payload_check(PayloadCheck::ByReceiver);
                         Side::PeerIn(id, incarnation)
@@ -462,10 +462,10 @@ impl Network {
         let _ = open.connection.on_writable(&mut open.socket);
         match side {
             Side::PeerOut(osd) => self.fail_peer(now, osd, arrivals),
-            Side::PeerIn(osd, life) => {
+            Side::PeerIn(osd, incarnation) => {
                 self.close(token);
                 // The end of an earlier life's connection may be noticed late, and says nothing of the one after it.
-                if self.peers.get(&osd).is_none_or(|peer| peer.incarnation <= life) {
+                if self.peers.get(&osd).is_none_or(|peer| peer.incarnation <= incarnation) {
                     arrivals.push(Arrival::PeerLost(osd));
                 }
             }
@@ -491,7 +491,7 @@ impl Network {
 
     fn pause(&mut self, now: Time, osd: OsdId) {
         let Some(peer) = self.peers.get_mut(&osd) else { return };
-        let pause = (FIRST_PAUSE_MS << peer.failures.min(10)).min(LONGEST_PAUSE_MS);
+        let pause = (MIN_BACKOFF_MS << peer.failures.min(10)).min(MAX_BACKOFF_MS);
         peer.failures = peer.failures.saturating_add(1);
         peer.waiting.clear();
         peer.state = Dial::Idle { not_before: now.plus_ms(pause) };
@@ -504,7 +504,7 @@ impl Network {
     }
 
     /// It learns the reason if it still listens.
-    fn hang_up(&mut self, token: usize, reason: CloseReason) {
+    fn close_with_reason(&mut self, token: usize, reason: CloseReason) {
         let Some(open) = self.connections.get_mut(&token) else { return };
         open.connection.close(reason);
         let _ = open.connection.on_writable(&mut open.socket);
@@ -513,7 +513,7 @@ impl Network {
 
     fn close(&mut self, token: usize) {
         if let Some(mut open) = self.connections.remove(&token) {
-            self.guests -= usize::from(open.side.is_guest());
+            self.client_slots -= usize::from(open.side.uses_client_slot());
             let _ = self.registry.deregister(&mut open.socket);
         }
     }
@@ -531,7 +531,7 @@ impl Peer {
 
 /// The oldest are the first to have lost their meaning.
 fn wait(waiting: &mut VecDeque<PeerMessage>, message: PeerMessage) {
-    if waiting.len() >= MOST_WAITING {
+    if waiting.len() >= MAX_WAITING {
         waiting.clear();
     }
     waiting.push_back(message);
@@ -580,19 +580,21 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let socket = folder.path().join("osd.sock");
         let (mut poll, mut network) = listening(&socket);
-        network.guests = MOST_CLIENTS;
+        network.client_slots = MAX_CLIENTS;
         let client = Identity::Client { session: SessionId(1), volume: VolumeId(1), generation: Generation(1) };
         let osd = Identity::Osd { id: OsdId(2), incarnation: Incarnation(1) };
         let _dialled = [dial(&socket, client), dial(&socket, osd)];
         let (mut events, mut arrivals) = (Events::with_capacity(8), Vec::new());
-        while network.next < FIRST + 2 || network.connections.values().any(|open| open.side == Side::Unknown) {
+        while network.next < FIRST_CONNECTION_TOKEN + 2
+            || network.connections.values().any(|open| open.side == Side::Unknown)
+        {
             poll.poll(&mut events, Some(Duration::from_secs(60))).unwrap();
             assert!(!events.is_empty(), "nothing comes any more");
             events.iter().for_each(|event| network.handle_ready(Time(0), event, &mut arrivals));
         }
         let sides: Vec<Side> = network.connections.values().map(|open| open.side).collect();
         assert_eq!(sides, [Side::PeerIn(OsdId(2), Incarnation(1))]);
-        assert_eq!(network.guests, MOST_CLIENTS, "whoever has gone is counted no more");
+        assert_eq!(network.client_slots, MAX_CLIENTS, "whoever has gone is counted no more");
     }
 
     #[test]
@@ -616,7 +618,7 @@ mod tests {
         let socket = folder.path().join("osd.sock");
         let (_poll, mut network) = listening(&socket);
         let _waiting = UnixStream::connect(&socket).unwrap();
-        network.look_again = Some(Time(5));
+        network.accept_retry_at = Some(Time(5));
         assert_eq!(network.poll_timeout(), Some(Time(5)));
         for (now, connected) in [(4, 0), (5, 1)] {
             network.handle_timeout(Time(now), &mut Vec::new());

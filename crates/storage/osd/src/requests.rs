@@ -5,13 +5,13 @@ use cairn_types::io::{ClientReply, ClientRequest};
 use cairn_types::{PgId, TraceId};
 use rustc_hash::FxHashMap;
 
-use crate::figures::{Figures, Work};
+use crate::metrics::{Metrics, Work};
 
 /// A request that took this long is worth a line.
 const SLOW_MS: u64 = 1000;
 
 /// Requests that are followed; the core refuses before there are as many.
-const MOST: usize = 1 << 16;
+const MAX_TRACKED: usize = 1 << 16;
 
 #[derive(Debug)]
 struct Request {
@@ -25,16 +25,16 @@ struct Request {
 #[derive(Default)]
 pub(crate) struct Requests {
     under_way: FxHashMap<(ConnId, u64), Request>,
-    figures: Option<Figures>,
+    metrics: Option<Metrics>,
 }
 
 impl Requests {
-    pub(crate) fn counted(figures: Option<Figures>) -> Self {
-        Self { figures, ..Self::default() }
+    pub(crate) fn counted(metrics: Option<Metrics>) -> Self {
+        Self { metrics, ..Self::default() }
     }
 
-    pub(crate) fn figures(&self) -> Option<&Figures> {
-        self.figures.as_ref()
+    pub(crate) fn metrics(&self) -> Option<&Metrics> {
+        self.metrics.as_ref()
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -43,7 +43,7 @@ impl Requests {
 
     pub(crate) fn begin(&mut self, now: Time, conn: ConnId, request: &ClientRequest) {
         tracing::debug!(trace = %request.trace, pg = %request.pg, seq = request.id.seq, "request");
-        if self.under_way.len() < MOST {
+        if self.under_way.len() < MAX_TRACKED {
             let work = Work::of(&request.op);
             let followed = Request { trace: request.trace, pg: request.pg, since: now, work };
             self.under_way.insert((conn, request.id.seq), followed);
@@ -54,8 +54,8 @@ impl Requests {
         let Some(request) = self.under_way.remove(&(conn, reply.id.seq)) else { return };
         let Request { trace, pg, since, work } = request;
         let ms = now.ms_since(since);
-        if let Some(figures) = &self.figures {
-            figures.done(work, now.0.saturating_sub(since.0), reply.result.is_err());
+        if let Some(metrics) = &self.metrics {
+            metrics.done(work, now.0.saturating_sub(since.0), reply.result.is_err());
         }
         if let Err(refusal) = &reply.result {
             tracing::debug!(%trace, %pg, ms, %refusal, "refused");

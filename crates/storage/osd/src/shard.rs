@@ -18,10 +18,10 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, watch};
 
-use crate::carrier::{core_read, put_epoch, store_transaction};
-use crate::control::{Fact, Inbox, Question};
+use crate::control::{ControlEvent, ControlRequest, Inbox};
+use crate::convert::{core_read, put_epoch, store_transaction};
 use crate::disk_io::DiskIo;
-use crate::figures::Figures;
+use crate::metrics::Metrics;
 use crate::monitor::DiskState;
 use crate::net::{Arrival, Network};
 use crate::requests::Requests;
@@ -30,10 +30,10 @@ use crate::requests::Requests;
 const EVENTS: usize = 256;
 
 /// Turns in a row that go on with work at hand, without a look at the sockets: a write is answered, a copy is done.
-const UNLOOKED_TURNS: u32 = 2;
+const MAX_UNPOLLED_ITERATIONS: u32 = 2;
 
 /// How long the store's upkeep waits for the next write, behind which it would hide.
-const UPKEEP_PATIENCE_MS: u64 = 5;
+const BACKGROUND_DELAY_MS: u64 = 5;
 
 /// Below this many free bytes, or this part of the device, writes are refused; what is left is for deletes, trims
 /// and the index.
@@ -41,10 +41,10 @@ const RESERVE: u64 = 64 << 20;
 const RESERVE_PART: u64 = 32;
 
 /// How often the disk's use is told, while there is anything to do at all.
-const TELL_EVERY: Duration = Duration::from_millis(500);
+const USAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a stop waits for what is under way.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How the loop ended.
 #[derive(Debug)]
@@ -72,22 +72,22 @@ pub(crate) struct Shard {
     core: OsdCore,
     disk_io: DiskIo,
     inbox: Arc<Inbox>,
-    ask: mpsc::Sender<Question>,
+    ask: mpsc::Sender<ControlRequest>,
     /// The newest epoch that is durable here, until that is said.
-    unsaid: Option<Epoch>,
+    unacked_epoch: Option<Epoch>,
     purposes: FxHashMap<Token, Purpose>,
     /// Empty between turns; their memory is kept.
     arrivals: Vec<Arrival>,
     batch: Vec<Io>,
     requests: Requests,
-    told: Option<Instant>,
+    reported_at: Option<Instant>,
     /// Bytes used and the age of the oldest operation, as the next report has them.
-    told_disk: (u64, u32),
-    told_room: Room,
+    reported_disk: (u64, u32),
+    core_room: Room,
     /// What the log says. A file that is written ahead of its use looks full at first, which is nobody's concern.
-    said_room: Room,
+    logged_room: Room,
     /// While the upkeep waits: until when.
-    upkeep_due: Option<Time>,
+    background_due: Option<Time>,
     stopping: Option<Instant>,
     disk_state: watch::Sender<DiskState>,
 }
@@ -108,13 +108,13 @@ impl Shard {
         mut core: OsdCore,
         disk_io: DiskIo,
         inbox: Arc<Inbox>,
-        ask: mpsc::Sender<Question>,
+        ask: mpsc::Sender<ControlRequest>,
     ) -> Self {
         store.set_secret(uuid::Uuid::new_v4().as_u128());
         // Nothing is let in before there is known to be room for it.
-        let told_room = room(&store.usage(), Room::ForData);
-        core.handle_space(now(), told_room);
-        let disk_state = watch::Sender::new(DiskState::of(&store, &disk_io, told_room));
+        let core_room = room(&store.usage(), Room::ForData);
+        core.handle_space(now(), core_room);
+        let disk_state = watch::Sender::new(DiskState::of(&store, &disk_io, core_room));
         Self {
             own,
             poll,
@@ -124,16 +124,16 @@ impl Shard {
             disk_io,
             inbox,
             ask,
-            unsaid: None,
+            unacked_epoch: None,
             purposes: FxHashMap::default(),
             arrivals: Vec::new(),
             batch: Vec::new(),
-            requests: Requests::counted(Figures::on_page()),
-            told: None,
-            told_disk: (0, 0),
-            told_room,
-            said_room: Room::ForData,
-            upkeep_due: None,
+            requests: Requests::counted(Metrics::register_on_page()),
+            reported_at: None,
+            reported_disk: (0, 0),
+            core_room,
+            logged_room: Room::ForData,
+            background_due: None,
             stopping: None,
             disk_state,
         }
@@ -147,14 +147,14 @@ impl Shard {
     /// Runs until it is told to stop, or must.
     pub(crate) fn run(mut self) -> Ended {
         let mut events = Events::with_capacity(EVENTS);
-        let (mut more, mut unlooked) = (false, 0);
+        let (mut more, mut unpolled) = (false, 0);
         loop {
             let due = self.core.poll_timeout();
             events.clear();
-            if more && unlooked < UNLOOKED_TURNS {
-                unlooked += 1;
+            if more && unpolled < MAX_UNPOLLED_ITERATIONS {
+                unpolled += 1;
             } else {
-                unlooked = 0;
+                unpolled = 0;
                 let wait = if more { Some(Duration::ZERO) } else { self.wait(due) };
                 // A result in the ring interrupts the wait.
                 if let Err(error) = self.poll.poll(&mut events, wait)
@@ -163,7 +163,7 @@ impl Shard {
                     return Ended::Failed(format!("the loop cannot wait for events: {error}"));
                 }
             }
-            match self.turn(&events, due) {
+            match self.iterate(&events, due) {
                 Ok(unfinished) => more = unfinished,
                 Err(ended) => return ended,
             }
@@ -172,16 +172,16 @@ impl Shard {
 
     /// Until the next deadline of anybody.
     fn wait(&self, core: Option<Time>) -> Option<Duration> {
-        let deadlines = [core, self.network.poll_timeout(), self.upkeep_due];
+        let deadlines = [core, self.network.poll_timeout(), self.background_due];
         let next = deadlines.into_iter().flatten().min();
         let until = next.map(|at| Duration::from_nanos(at.0.saturating_sub(now().0)));
         // A stop is waited for in small steps, and so is room for what must be said; both are rare.
-        let stepwise = self.stopping.is_some() || self.unsaid.is_some();
+        let stepwise = self.stopping.is_some() || self.unacked_epoch.is_some();
         if stepwise { Some(Duration::from_millis(10)) } else { until }
     }
 
     /// One turn; whether there is more to do at once. `due` is the core's deadline from before it.
-    fn turn(&mut self, events: &Events, due: Option<Time>) -> Result<bool, Ended> {
+    fn iterate(&mut self, events: &Events, due: Option<Time>) -> Result<bool, Ended> {
         let began = now();
         let mut arrivals = std::mem::take(&mut self.arrivals);
         for event in events {
@@ -191,15 +191,15 @@ impl Shard {
         }
         let unfinished = self.network.handle_unfinished(began, &mut arrivals);
         self.network.handle_timeout(began, &mut arrivals);
-        let facts = self.inbox.take();
+        let control_events = self.inbox.take();
         for (id, result) in self.disk_io.take_done() {
             self.store.handle_io(id, result);
         }
         // After everything that came: this thread may have stood still until it came, and a lease that ended meanwhile must
         // not be held, nor one be granted from before.
         let now = now();
-        for fact in facts {
-            self.handle_fact(now, fact)?;
+        for control_event in control_events {
+            self.handle_control_event(now, control_event)?;
         }
         if due.is_some_and(|due| due <= now) {
             self.core.handle_timeout(now);
@@ -208,27 +208,27 @@ impl Shard {
             self.settle(now, &mut arrivals, Store::poll_io)?;
         } else {
             self.settle(now, &mut arrivals, Store::poll_urgent_io)?;
-            self.keep_up(now)?;
+            self.run_background(now)?;
         }
         self.arrivals = arrivals;
         self.acknowledge();
-        self.tell(now);
+        self.report_usage(now);
         self.stopped()?;
         Ok(self.start_io()? || unfinished)
     }
 
     /// The store's upkeep, if possible while the disk works on a record.
-    fn keep_up(&mut self, now: Time) -> Result<(), Ended> {
-        if self.store.upkeep_may_wait() && now < *self.upkeep_due.get_or_insert(now.plus_ms(UPKEEP_PATIENCE_MS)) {
+    fn run_background(&mut self, now: Time) -> Result<(), Ended> {
+        if self.store.upkeep_may_wait() && now < *self.background_due.get_or_insert(now.plus_ms(BACKGROUND_DELAY_MS)) {
             return Ok(());
         }
-        self.upkeep_due = None;
+        self.background_due = None;
         self.start_io()?;
         self.settle(now, &mut Vec::new(), Store::poll_io)
     }
 
     fn start_io(&mut self) -> Result<bool, Ended> {
-        self.disk_io.end_turn().map_err(|error| Ended::Failed(format!("the disk takes no more I/O: {error}")))
+        self.disk_io.end_iteration().map_err(|error| Ended::Failed(format!("the disk takes no more I/O: {error}")))
     }
 
     /// Core and store work until neither has an order left, and everything is submitted and sent.
@@ -248,13 +248,13 @@ impl Shard {
                 stored = self.store.poll_output();
             }
             while let Some(output) = self.core.poll_output() {
-                self.carry_out(now, output, arrivals)?;
+                self.handle_output(now, output, arrivals)?;
             }
             // Others can work on it while the store does.
             self.network.flush(now, arrivals);
             self.batch.extend(std::iter::from_fn(|| poll_io(&mut self.store)));
-            if let Some(figures) = self.requests.figures().filter(|_| !self.batch.is_empty()) {
-                figures.submitted(&self.batch);
+            if let Some(metrics) = self.requests.metrics().filter(|_| !self.batch.is_empty()) {
+                metrics.submitted(&self.batch);
             }
             self.disk_io.submit(&mut self.batch);
             stored = self.store.poll_output();
@@ -272,8 +272,8 @@ impl Shard {
             }
             Arrival::ClientGone(conn) => self.requests.forget(conn),
             Arrival::Peer(osd, incarnation, message) => {
-                if let Some(figures) = self.requests.figures() {
-                    figures.heard(&message);
+                if let Some(metrics) = self.requests.metrics() {
+                    metrics.peer_message(&message);
                 }
                 self.core.handle_peer(now, osd, incarnation, message);
             }
@@ -282,11 +282,11 @@ impl Shard {
         }
     }
 
-    fn handle_fact(&mut self, now: Time, fact: Fact) -> Result<(), Ended> {
-        match fact {
-            Fact::Map(map) => {
-                if let Some(figures) = self.requests.figures() {
-                    figures.follow(&map, self.own);
+    fn handle_control_event(&mut self, now: Time, control_event: ControlEvent) -> Result<(), Ended> {
+        match control_event {
+            ControlEvent::Map(map) => {
+                if let Some(metrics) = self.requests.metrics() {
+                    metrics.set_map(&map, self.own);
                 }
                 if map.allows(Feature::MaskedWal) {
                     self.store.convert_log();
@@ -294,40 +294,40 @@ impl Shard {
                 self.network.handle_peers(map.epoch, peers(&map, self.own));
                 self.core.handle_map(now, map);
             }
-            Fact::Decided(token, outcome) => self.core.handle_cas(now, token, &outcome),
-            Fact::Scrub(orders) => {
+            ControlEvent::Decided(token, outcome) => self.core.handle_cas(now, token, &outcome),
+            ControlEvent::Scrub(orders) => {
                 for order in orders {
                     let pg = order.pg.unwrap_or_default().into();
                     self.core.handle_scrub(now, pg, order.deep, order.order);
                 }
             }
-            Fact::ScrubReported(pg, order) => self.core.handle_scrub_reported(pg, order),
-            Fact::DiskResized(found) if found < self.store.device_len() => {
+            ControlEvent::ScrubReported(pg, order) => self.core.handle_scrub_reported(pg, order),
+            ControlEvent::DiskResized(found) if found < self.store.device_len() => {
                 return Err(Ended::Failed(
                     cairn_store::Error::Shrunk { found, was: self.store.device_len() }.to_string(),
                 ));
             }
-            Fact::DiskResized(len) => {
+            ControlEvent::DiskResized(len) => {
                 self.disk_io.follow_len();
                 self.store.grow(len);
             }
-            Fact::DiskTick { trim } => {
+            ControlEvent::DiskTick { trim } => {
                 self.disk_io.retry_stalled();
                 if trim {
                     self.store.trim();
                 }
             }
-            Fact::Dead => {
+            ControlEvent::Dead => {
                 return Err(Ended::Failed("this life was declared dead; a restart registers a new one".into()));
             }
-            Fact::Shutdown => {
+            ControlEvent::Shutdown => {
                 self.stopping.get_or_insert_with(Instant::now);
             }
         }
         Ok(())
     }
 
-    fn carry_out(&mut self, now: Time, output: Output, arrivals: &mut Vec<Arrival>) -> Result<(), Ended> {
+    fn handle_output(&mut self, now: Time, output: Output, arrivals: &mut Vec<Arrival>) -> Result<(), Ended> {
         match output {
             Output::Persist { token, transaction } => {
                 if !transaction.append.is_empty() || !transaction.content.is_empty() {
@@ -358,19 +358,19 @@ impl Shard {
                 self.requests.end(now, conn, &reply);
                 self.network.reply(conn, reply, arrivals);
             }
-            Output::ProposePgs { token, changes } => self.question(Question::Propose(token, changes)),
+            Output::ProposePgs { token, changes } => self.send_control(ControlRequest::Propose(token, changes)),
             Output::ReportDown { osd, incarnation, evidence } => {
                 tracing::warn!(%osd, %incarnation, ?evidence, "does not answer");
-                self.question(Question::Down(osd, incarnation, evidence));
+                self.send_control(ControlRequest::Down(osd, incarnation, evidence));
             }
             Output::ReportPurged { volume, pg, snapshots, interval } => {
-                self.question(Question::Purged(volume, pg, snapshots, interval));
+                self.send_control(ControlRequest::Purged(volume, pg, snapshots, interval));
             }
             Output::ReportScrub { outcome } => {
-                note_scrub(&outcome);
-                self.question(Question::Scrubbed(outcome));
+                log_scrub(&outcome);
+                self.send_control(ControlRequest::Scrubbed(outcome));
             }
-            Output::AckEpoch { epoch } => self.unsaid = Some(epoch),
+            Output::AckEpoch { epoch } => self.unacked_epoch = Some(epoch),
             // The watch delivers every map as it comes; there is nothing faster to ask.
             Output::NeedMap { epoch } => tracing::debug!(%epoch, "waiting for a newer map"),
             Output::Stop { reason } => return Err(Ended::Failed(reason.to_string())),
@@ -417,56 +417,56 @@ impl Shard {
 
     /// A question that finds no room is dropped: the channel is long, and the core asks again. Of a proposal it does so once the
     /// outcome is known to be unknown.
-    fn question(&self, question: Question) {
-        let Err(error) = self.ask.try_send(question) else { return };
+    fn send_control(&self, request: ControlRequest) {
+        let Err(error) = self.ask.try_send(request) else { return };
         tracing::warn!(%error, "the metadata service is too far behind; a question was dropped");
-        if let TrySendError::Full(Question::Propose(token, _)) = error {
-            self.inbox.put(Fact::Decided(token, CasOutcome::Unknown));
+        if let TrySendError::Full(ControlRequest::Propose(token, _)) = error {
+            self.inbox.put(ControlEvent::Decided(token, CasOutcome::Unknown));
         }
     }
 
     /// The core says once that an epoch is durable, and fences wait for it: it is said as soon as there is room.
     fn acknowledge(&mut self) {
-        if let Some(epoch) = self.unsaid
-            && !matches!(self.ask.try_send(Question::Acknowledge(epoch)), Err(TrySendError::Full(_)))
+        if let Some(epoch) = self.unacked_epoch
+            && !matches!(self.ask.try_send(ControlRequest::Acknowledge(epoch)), Err(TrySendError::Full(_)))
         {
-            self.unsaid = None;
+            self.unacked_epoch = None;
         }
     }
 
     /// Tells the core whether there is room, and the metadata service how much is used.
-    fn tell(&mut self, now: Time) {
+    fn report_usage(&mut self, now: Time) {
         let usage = self.store.usage();
-        let room = room(&usage, self.told_room);
-        if room != self.told_room {
-            self.told_room = room;
+        let room = room(&usage, self.core_room);
+        if room != self.core_room {
+            self.core_room = room;
             self.core.handle_space(now, room);
         }
         let disk_state = DiskState::of(&self.store, &self.disk_io, room);
         if *self.disk_state.borrow() != disk_state {
             self.disk_state.send_replace(disk_state);
         }
-        if !self.store.knows_room() {
+        if !self.store.usage_is_known() {
             return;
         }
-        if room != self.said_room {
-            self.said_room = room;
-            say_room(room, usage.available());
+        if room != self.logged_room {
+            self.logged_room = room;
+            log_space_level(room, usage.available());
         }
-        if self.told.is_none_or(|at| at.elapsed() >= TELL_EVERY) {
-            self.told = Some(Instant::now());
+        if self.reported_at.is_none_or(|at| at.elapsed() >= USAGE_INTERVAL) {
+            self.reported_at = Some(Instant::now());
             if room < Room::ForData {
                 // While nobody may write, nothing else would find out that there is room again.
                 self.store.request_checkpoint();
             }
             let used = usage.used.saturating_sub(usage.reclaiming);
             let oldest_io_ms = self.disk_io.oldest_ms();
-            if let Some(figures) = self.requests.figures() {
-                figures.tell(&usage, self.requests.len(), self.disk_io.waiting(), oldest_io_ms);
+            if let Some(metrics) = self.requests.metrics() {
+                metrics.set_usage(&usage, self.requests.len(), self.disk_io.waiting(), oldest_io_ms);
             }
             let disk = (used, oldest_io_ms);
-            if disk != self.told_disk && self.ask.try_send(Question::Disk { used, oldest_io_ms }).is_ok() {
-                self.told_disk = disk;
+            if disk != self.reported_disk && self.ask.try_send(ControlRequest::Disk { used, oldest_io_ms }).is_ok() {
+                self.reported_disk = disk;
             }
         }
     }
@@ -474,7 +474,7 @@ impl Shard {
     /// A stop waits for what is under way: nothing is lost without it, but the next start has less to replay.
     fn stopped(&mut self) -> Result<(), Ended> {
         let Some(since) = self.stopping else { return Ok(()) };
-        if self.store.is_idle() || since.elapsed() >= STOP_PATIENCE {
+        if self.store.is_idle() || since.elapsed() >= STOP_TIMEOUT {
             return Err(Ended::Shutdown);
         }
         Ok(())
@@ -495,7 +495,7 @@ fn room(usage: &Usage, before: Room) -> Room {
     usage.room(RESERVE.max(usage.capacity / RESERVE_PART).min(usage.capacity / 4), before)
 }
 
-fn say_room(room: Room, available: u64) {
+fn log_space_level(room: Room, available: u64) {
     match room {
         Room::ForData => tracing::info!(available, "there is room for writes"),
         Room::ForZeros => {
@@ -510,7 +510,7 @@ fn say_room(room: Room, available: u64) {
     }
 }
 
-fn note_scrub(outcome: &ScrubOutcome) {
+fn log_scrub(outcome: &ScrubOutcome) {
     let ScrubOutcome { pg, deep, objects, blocks, repaired, damaged_count, .. } = outcome;
     let found = outcome.found.values().sum::<u64>();
     if *damaged_count > 0 {
@@ -547,7 +547,7 @@ mod tests {
     use super::*;
 
     /// A loop of its own, whose questions find room for one.
-    fn shard() -> (Shard, mpsc::Receiver<Question>) {
+    fn shard() -> (Shard, mpsc::Receiver<ControlRequest>) {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(16 << 20, 1));
         let format = FormatOptions { osd_uuid: Uuid::from_u128(7), ring_len: Some(2 << 20), force: false };
         cairn_store::format(disk.as_ref(), &format).unwrap();
@@ -560,8 +560,8 @@ mod tests {
         let network = Network::new(poll.registry().try_clone().unwrap(), Vec::new(), local).unwrap();
         let disk_io = DiskIo::start(disk, BufferPool::new(0), waker, poll.registry()).unwrap();
         let (core, _) = OsdCore::load(Config::new(osd, incarnation, epoch), 1, now(), Epoch(0), Vec::new());
-        let (ask, questions) = mpsc::channel(1);
-        (Shard::new(osd, poll, network, opened.store, core, disk_io, inbox, ask), questions)
+        let (ask, control_requests) = mpsc::channel(1);
+        (Shard::new(osd, poll, network, opened.store, core, disk_io, inbox, ask), control_requests)
     }
 
     #[test]
@@ -569,7 +569,7 @@ mod tests {
         let (mut shard, _questions) = shard();
         for (cluster_version, converts) in [(ClusterVersion::FIRST, false), (Feature::MaskedWal.version(), true)] {
             let map = ClusterMap { cluster_version, ..ClusterMap::clone(shard.core.map()) };
-            assert!(shard.handle_fact(now(), Fact::Map(Arc::new(map))).is_ok());
+            assert!(shard.handle_control_event(now(), ControlEvent::Map(Arc::new(map))).is_ok());
             let is_superblock = |io: Io| matches!(io.op, IoOp::Write { offset, .. } if COPIES.contains(&offset));
             assert_eq!(std::iter::from_fn(|| shard.store.poll_io()).any(is_superblock), converts);
         }
@@ -577,17 +577,17 @@ mod tests {
 
     #[test]
     fn nothing_that_the_core_waits_for_is_lost_for_want_of_room() {
-        let (mut shard, mut questions) = shard();
-        shard.question(Question::Propose(CasToken(1), Vec::new()));
+        let (mut shard, mut control_requests) = shard();
+        shard.send_control(ControlRequest::Propose(CasToken(1), Vec::new()));
         assert!(shard.inbox.take().is_empty(), "its outcome is still to come");
-        shard.question(Question::Propose(CasToken(2), Vec::new()));
-        assert!(matches!(shard.inbox.take()[..], [Fact::Decided(CasToken(2), CasOutcome::Unknown)]));
-        shard.unsaid = Some(Epoch(3));
+        shard.send_control(ControlRequest::Propose(CasToken(2), Vec::new()));
+        assert!(matches!(shard.inbox.take()[..], [ControlEvent::Decided(CasToken(2), CasOutcome::Unknown)]));
+        shard.unacked_epoch = Some(Epoch(3));
         shard.acknowledge();
-        assert_eq!(shard.unsaid, Some(Epoch(3)), "there is no room to say it");
-        assert!(matches!(questions.try_recv(), Ok(Question::Propose(CasToken(1), _))));
+        assert_eq!(shard.unacked_epoch, Some(Epoch(3)), "there is no room to say it");
+        assert!(matches!(control_requests.try_recv(), Ok(ControlRequest::Propose(CasToken(1), _))));
         shard.acknowledge();
-        assert_eq!(shard.unsaid, None);
-        assert!(matches!(questions.try_recv(), Ok(Question::Acknowledge(Epoch(3)))));
+        assert_eq!(shard.unacked_epoch, None);
+        assert!(matches!(control_requests.try_recv(), Ok(ControlRequest::Acknowledge(Epoch(3)))));
     }
 }

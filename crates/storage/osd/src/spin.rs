@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use cairn_store::IoId;
 
 /// The longest spin.
-const PATIENCE: Duration = Duration::from_micros(150);
+const MAX_SPIN: Duration = Duration::from_micros(150);
 
 /// After spins in vain, up to so many reads are slept through before the next trial.
-const MOST_SKIPPED: u32 = 1023;
+const MAX_SKIPPED: u32 = 1023;
 
 /// The read that is waited for, and how the last ones went.
 #[derive(Debug, Default)]
@@ -25,12 +25,12 @@ impl Spin {
     pub(crate) fn begin(&mut self, id: IoId, now: Instant) {
         match self.skip.checked_sub(1) {
             Some(rest) => self.skip = rest,
-            None => self.awaited = Some((id, now + PATIENCE)),
+            None => self.awaited = Some((id, now + MAX_SPIN)),
         }
     }
 
     /// More I/O has come: the processor is of better use to others.
-    pub(crate) fn call_off(&mut self) {
+    pub(crate) fn cancel(&mut self) {
         self.awaited = None;
     }
 
@@ -42,9 +42,9 @@ impl Spin {
     }
 
     /// Whether to look again instead of sleeping.
-    pub(crate) fn goes_on(&mut self, now: impl FnOnce() -> Instant) -> bool {
+    pub(crate) fn should_spin(&mut self, now: impl FnOnce() -> Instant) -> bool {
         if self.awaited.take_if(|(_, until)| now() >= *until).is_some() {
-            self.skipped = (2 * self.skipped + 1).min(MOST_SKIPPED);
+            self.skipped = (2 * self.skipped + 1).min(MAX_SKIPPED);
             self.skip = self.skipped;
         }
         self.awaited.is_some()
@@ -60,10 +60,10 @@ mod tests {
         let began = Instant::now();
         let spun = |id: &IoId| {
             spin.begin(*id, began);
-            let spun = spin.goes_on(|| began);
-            assert_eq!(spin.goes_on(|| began + takes), spun && takes < PATIENCE);
+            let spun = spin.should_spin(|| began);
+            assert_eq!(spin.should_spin(|| began + takes), spun && takes < MAX_SPIN);
             spin.done(*id);
-            assert!(!spin.goes_on(|| began), "nothing is under way");
+            assert!(!spin.should_spin(|| began), "nothing is under way");
             spun
         };
         (0..reads).map(IoId).filter(spun).count()
@@ -71,10 +71,10 @@ mod tests {
 
     #[test]
     fn a_slow_disk_is_slept_through_until_it_is_fast_again() {
-        let (mut spin, fast, slow) = (Spin::default(), PATIENCE / 2, PATIENCE * 2);
+        let (mut spin, fast, slow) = (Spin::default(), MAX_SPIN / 2, MAX_SPIN * 2);
         assert_eq!(spins(&mut spin, 100, fast), 100);
         assert!(spins(&mut spin, 10_000, slow) < 20);
-        spins(&mut spin, MOST_SKIPPED.into(), fast);
+        spins(&mut spin, MAX_SKIPPED.into(), fast);
         assert_eq!(spins(&mut spin, 100, fast), 100);
         spins(&mut spin, 1, slow);
         assert_eq!(spins(&mut spin, 100, fast), 99, "one slow read is soon forgotten");
@@ -84,8 +84,8 @@ mod tests {
     fn more_work_ends_a_spin_and_says_nothing_of_the_disk() {
         let (mut spin, now) = (Spin::default(), Instant::now());
         spin.begin(IoId(0), now);
-        spin.call_off();
-        assert!(!spin.goes_on(|| now + PATIENCE * 2));
+        spin.cancel();
+        assert!(!spin.should_spin(|| now + MAX_SPIN * 2));
         assert_eq!(spins(&mut spin, 1, Duration::ZERO), 1);
     }
 }

@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use uuid::Uuid;
 
-use crate::carrier::{core_pgs, epoch_note};
-use crate::control::{Control, Fact, Inbox, MOST_QUESTIONS};
+use crate::control::{Control, ControlEvent, Inbox, MAX_CONTROL_REQUESTS};
+use crate::convert::{core_pgs, stored_epoch};
 use crate::disk_io::DiskIo;
 use crate::faults::inject;
 use crate::monitor::{Monitor, raise_start_error};
@@ -254,7 +254,7 @@ async fn register(
         ..meta::RegisterOsdRequest::default()
     };
     let reply = loop {
-        match name_itself(client, request.clone(), layers.clone()).await {
+        match register_with_layers(client, request.clone(), layers.clone()).await {
             // A registration that was applied without its reply only uses up an incarnation.
             Err(error) if is_temporary(&error) => tracing::warn!(%error, "waiting for the metadata service"),
             reply => break reply?,
@@ -276,7 +276,7 @@ fn is_temporary(error: &MetaError) -> bool {
 }
 
 /// Registers. Metadata that may not know all layers that the disk holds ask for them first, and register with the last.
-async fn name_itself(
+async fn register_with_layers(
     client: &MetaClient,
     request: meta::RegisterOsdRequest,
     layers: Vec<Vec<meta::HeldLayers>>,
@@ -302,7 +302,7 @@ fn in_parts(layers: &BTreeSet<(VolumeId, SnapId)>) -> Vec<Vec<meta::HeldLayers>>
         snapshots: held.iter().map(|(_, snapshot)| snapshot.0).collect(),
     };
     let part = |part: &[(VolumeId, SnapId)]| part.chunk_by(|one, next| one.0 == next.0).map(of_volume).collect();
-    all.chunks(LAYERS_AT_ONCE).map(part).collect()
+    all.chunks(MAX_LAYERS_PER_REQUEST).map(part).collect()
 }
 
 /// The newest configuration of each PG that the disk has seen.
@@ -335,7 +335,7 @@ async fn serve(
         DiskIo::start(Arc::clone(&disk), BufferPool::shared().clone(), waker, poll.registry()).map_err(Error::Loop)?;
 
     let core_config = cairn_osd_core::Config::new(osd, incarnation, epoch);
-    let seen = epoch_note(&opened.store);
+    let seen = stored_epoch(&opened.store);
     // The seed only spreads heartbeats: what identifies this life is as good as random.
     let seed = u64::from(osd.0) << 32 | incarnation.0;
     let (core, damaged) = OsdCore::load(core_config, seed, now(), seen, core_pgs(opened.pgs));
@@ -345,14 +345,14 @@ async fn serve(
     for (object, offset) in opened.lost {
         tracing::error!(%object, offset, "a block rotted in the log; it will be repaired from a peer");
     }
-    let (ask, questions) = mpsc::channel(MOST_QUESTIONS);
+    let (ask, control_requests) = mpsc::channel(MAX_CONTROL_REQUESTS);
     let control = Control { client: client.clone(), osd, incarnation, inbox: Arc::clone(&inbox) };
-    let control = tokio::spawn(control.run(questions, maps.clone()));
+    let control = tokio::spawn(control.run(control_requests, maps.clone()));
     let stop = tokio::spawn({
         let (inbox, shutdown) = (Arc::clone(&inbox), shutdown);
         async move {
             shutdown.cancelled().await;
-            inbox.put(Fact::Shutdown);
+            inbox.put(ControlEvent::Shutdown);
         }
     });
     let shard = Shard::new(osd, poll, network, opened.store, core, disk_io, Arc::clone(&inbox), ask);
@@ -388,7 +388,7 @@ const NO_SPACE_RETRY: Duration = Duration::from_secs(2);
 const DISK_ERROR_DELAY: Duration = Duration::from_secs(10);
 
 /// The most layers that are named in one request.
-const LAYERS_AT_ONCE: usize = 4096;
+const MAX_LAYERS_PER_REQUEST: usize = 4096;
 
 #[cfg(test)]
 mod tests {

@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 /// Nothing here takes longer, on a busy machine either.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const MIB: u64 = 1 << 20;
 
 struct Running<E> {
@@ -29,7 +29,7 @@ struct Running<E> {
 impl<E: std::fmt::Display> Running<E> {
     async fn stop(self) {
         self.stop.cancel();
-        if let Err(error) = tokio::time::timeout(PATIENCE, self.task).await.unwrap().unwrap() {
+        if let Err(error) = tokio::time::timeout(TIMEOUT, self.task).await.unwrap().unwrap() {
             panic!("{error}");
         }
     }
@@ -97,7 +97,7 @@ impl Cluster {
 
     async fn wait(&self, what: &str, mut holds: impl FnMut(&ClusterMap) -> bool) -> Arc<ClusterMap> {
         let mut maps = self.maps.clone();
-        let found = tokio::time::timeout(PATIENCE, maps.wait_for(|map| holds(map))).await;
+        let found = tokio::time::timeout(TIMEOUT, maps.wait_for(|map| holds(map))).await;
         match found {
             Ok(map) => Arc::clone(&map.unwrap()),
             Err(_) => panic!("{what}: {:?}", self.maps.borrow().pgs),
@@ -143,7 +143,7 @@ impl Cluster {
         };
         let holding = Holding::attach(&self.client, &claim).await.unwrap();
         Volume::open(&holding, self.client.watch_map(), Some(self.client.clone()), Options::default())
-            .with_deadline(PATIENCE)
+            .with_deadline(TIMEOUT)
     }
 
     async fn shut_down(self) {
@@ -258,7 +258,7 @@ async fn an_osd_listens_before_anybody_knows_of_it() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, dialled).await.expect("it never listened");
+    tokio::time::timeout(TIMEOUT, dialled).await.expect("it never listened");
     Running { stop, task }.stop().await;
 }
 

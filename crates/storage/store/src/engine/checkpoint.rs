@@ -35,7 +35,7 @@ use crate::tree::{NodeRef, Rewrite};
 
 /// Rows merged in one step, at most and at least.
 const SLICE: usize = 64;
-const LEAST_SLICE: usize = 12;
+const MIN_SLICE: usize = 12;
 /// So many changed rows are worth a checkpoint, however long the log: one holds up to 1 KiB of memory.
 const ROWS_MAX: u64 = 32 << 10;
 /// Log entries of the last checkpoint that are freed in one step, beside one of its nodes.
@@ -107,7 +107,7 @@ impl Run {
     fn due_rows(&self, written: u64) -> Option<usize> {
         let spared = self.pace.map_or(0, |pace| pace.left(self.rows, written));
         let due = self.rows_left.saturating_sub(spared);
-        (spared == 0 || due >= LEAST_SLICE).then_some(due)
+        (spared == 0 || due >= MIN_SLICE).then_some(due)
     }
 }
 
@@ -238,7 +238,7 @@ impl Store {
             let (writes, whole) = rewrite.take_writes(last, &mut self.cache, &mut place);
             run.node_writes += self.write_nodes(writes);
             if !whole {
-                return self.await_index_room(run);
+                return self.await_index_space(run);
             }
             run.unsettled = None;
             if last && let Some(rewrite) = run.rewrite.take() {
@@ -288,7 +288,7 @@ impl Store {
     /// A node found no free block. After a restart that says little: a file's blocks are given out only when they
     /// were written once, and what an earlier life wrote ahead is not known. More are written, or come back from a
     /// discard. Where the filesystem is full the checkpoint waits until it is not; otherwise this is the end.
-    fn await_index_room(&mut self, run: &Run) {
+    fn await_index_space(&mut self, run: &Run) {
         let more = nodes_for(run.rows_left as u64 + 1);
         let hope = self.prewrite_now(self.free.free_blocks() + more) || self.medium_is_full() || self.discarding > 0;
         if !hope {

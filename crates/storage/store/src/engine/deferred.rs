@@ -41,24 +41,24 @@ pub(super) struct Deferred {
     leaving: usize,
     cursor: u64,
     /// Regions that were written lately, each in the slot of its number. None while the log is replayed, when all must wait.
-    lately: Vec<u64>,
+    recent_regions: Vec<u64>,
 }
 
 impl Deferred {
     /// From now on blocks may go at once; so many bytes may wait.
     pub(super) fn begin(&mut self, bytes: usize) {
-        self.lately = vec![u64::MAX; bytes.div_ceil(4096)];
+        self.recent_regions = vec![u64::MAX; bytes.div_ceil(4096)];
     }
 
     /// Takes note of a write to these places. Whether none came near them of late.
-    fn is_lone(&mut self, first: u64, last: u64) -> bool {
-        let slots = self.lately.len() as u64;
+    fn is_isolated(&mut self, first: u64, last: u64) -> bool {
+        let slots = self.recent_regions.len() as u64;
         if slots == 0 {
             return false;
         }
-        let is_recent = |at: u64| self.lately[(at / REGION % slots) as usize] == at / REGION;
+        let is_recent = |at: u64| self.recent_regions[(at / REGION % slots) as usize] == at / REGION;
         let lone = ![first.saturating_sub(REGION), first, last].into_iter().any(is_recent);
-        self.lately[(last / REGION % slots) as usize] = last / REGION;
+        self.recent_regions[(last / REGION % slots) as usize] = last / REGION;
         lone
     }
 
@@ -175,7 +175,7 @@ impl Store {
         let (Some(first), Some(last)) = (places.clone().next(), places.clone().next_back()) else { return };
         let is_free = |at| !self.deferred.contains(at) && !self.pins.contains(at);
         let one_write = places.zip(first..).all(|(at, next)| at == next && at - first < RUN && is_free(at));
-        let at_once = self.deferred.is_lone(first, last) && one_write && self.may_copy();
+        let at_once = self.deferred.is_isolated(first, last) && one_write && self.may_copy();
         for (at, data) in blocks {
             // One that waits may do so for long, and a slice would keep all that came in the same frame.
             let data = if at_once { data.clone() } else { self.pool.copy(data) };

@@ -22,7 +22,7 @@ use crate::tree::MAX_VALUE;
 /// Index nodes that one changed row may cost: its leaf, the other half of it where it splits, the node above.
 const NODES_PER_ROW: u64 = 3;
 /// Nodes near the root, and a little.
-const NODES_BESIDE: u64 = 16;
+const EXTRA_NODES: u64 = 16;
 /// New entries of a log lie side by side: so many bytes of them weigh as one row.
 const LOG_BYTES_PER_ROW: u64 = 3 << 10;
 /// Forgotten entries leave their leaves together, and only those at both ends are written.
@@ -32,7 +32,7 @@ const LOG_PAGE: usize = 4096;
 
 /// Nodes that a checkpoint of so many changed rows needs at most.
 pub(super) fn nodes_for(rows: u64) -> u64 {
-    if rows == 0 { 0 } else { NODES_PER_ROW * rows + NODES_BESIDE }
+    if rows == 0 { 0 } else { NODES_PER_ROW * rows + EXTRA_NODES }
 }
 
 /// Rows of the index that a value of so many bytes takes.

@@ -91,7 +91,7 @@ impl Store {
             draft.transactions.push_back(planned);
         }
         let reserve = if relogging { 0 } else { self.ring.len / 4 };
-        if !self.has_ring_room(draft.bytes(), reserve) {
+        if !self.has_ring_space(draft.bytes(), reserve) {
             self.checkpoint_wanted = true;
             let queue = if relogging { &mut self.relogs } else { &mut self.planned };
             // The empty transactions of `shift_lookalikes` have no id and were never in the queue.
@@ -113,7 +113,7 @@ impl Store {
     }
 
     /// Whether a record fits, with the filler that may have to go before it.
-    fn has_ring_room(&self, bytes: u64, reserve: u64) -> bool {
+    fn has_ring_space(&self, bytes: u64, reserve: u64) -> bool {
         let tail = self.ring.len - self.ring.head;
         let filler = if bytes > tail { tail } else { 0 };
         self.ring.used + filler + bytes + reserve + 4096 <= self.ring.len

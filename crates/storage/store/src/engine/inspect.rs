@@ -27,7 +27,7 @@ impl Store {
         len: u32,
         deep: bool,
     ) -> Result<(), Wait> {
-        let seen = self.look(object, offset, len)?;
+        let seen = self.block_view(object, offset, len)?;
         if deep {
             self.read_from_medium(seen.run(token, object, true));
         } else {

@@ -174,7 +174,7 @@ impl Store {
     /// other one.
     fn fits_inline(&self, len: usize, inline: u64) -> bool {
         let len = len as u64;
-        (len <= self.config.inline_max as u64 || self.is_short_of_room())
+        (len <= self.config.inline_max as u64 || self.is_short_of_space())
             && inline + len <= self.record_max() / 2
             && self.pending_inline + inline + len <= self.ring.len / 8
     }
@@ -188,8 +188,8 @@ impl Store {
         }
     }
 
-    fn is_short_of_room(&self) -> bool {
-        let unwritten = if self.medium_gives_room() { self.unwritten_blocks() } else { 0 };
+    fn is_short_of_space(&self) -> bool {
+        let unwritten = if self.medium_has_space() { self.unwritten_blocks() } else { 0 };
         self.free.free_blocks() + unwritten < self.reserve_blocks()
     }
 
@@ -294,7 +294,7 @@ impl Store {
             return Ok(runs.into_iter().flat_map(|(start, len)| start..start + len).collect());
         }
         // What an unproven filesystem may give is waited for; it says soon enough.
-        let unproven = if self.medium_gives_room() || self.medium_is_full() { 0 } else { self.unwritten_blocks() };
+        let unproven = if self.medium_has_space() || self.medium_is_full() { 0 } else { self.unwritten_blocks() };
         let available = self.usage().available() / 4096 + unproven;
         if needed > 0 && needed + self.floor_blocks() > available {
             // What is durable and has not taken effect may free some.

@@ -200,7 +200,7 @@ impl Store {
     }
 
     /// Whether there is reason to believe that the filesystem below has room for the rest of the file.
-    pub(super) fn medium_gives_room(&self) -> bool {
+    pub(super) fn medium_has_space(&self) -> bool {
         self.prewrite.proven || self.unwritten_blocks() == 0
     }
 

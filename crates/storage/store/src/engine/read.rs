@@ -51,12 +51,12 @@ impl Seen {
 
 impl Store {
     pub(super) fn start_read(&mut self, token: Token, object: ObjectId, offset: u32, len: u32) -> Result<(), Wait> {
-        let seen = self.look(object, offset, len)?;
+        let seen = self.block_view(object, offset, len)?;
         self.read_from_medium(seen.run(token, object, false));
         Ok(())
     }
 
-    pub(super) fn look(&mut self, object: ObjectId, offset: u32, len: u32) -> Result<Seen, Wait> {
+    pub(super) fn block_view(&mut self, object: ObjectId, offset: u32, len: u32) -> Result<Seen, Wait> {
         let key = Key::new(object);
         let first = offset / BLOCK_SIZE;
         let count = (len / BLOCK_SIZE).min((MAX_SEGMENTS * SEGMENT_BLOCKS as u32).saturating_sub(first));

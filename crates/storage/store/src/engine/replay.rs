@@ -35,7 +35,7 @@ struct Step<'a> {
 }
 
 /// What replay learns on its way.
-struct Course<'a> {
+struct ReplayState<'a> {
     disk: &'a dyn Disk,
     ring_start: u64,
     durable_lsn: u64,
@@ -58,7 +58,7 @@ impl Store {
         nodes: &BTreeSet<u64>,
     ) -> Result<Vec<(ObjectId, u32)>, Error> {
         let steps = steps_of(log);
-        let mut course = Course {
+        let mut course = ReplayState {
             disk,
             ring_start: self.superblock.shard().ring_start,
             durable_lsn: log.durable_lsn,
@@ -89,7 +89,7 @@ impl Store {
     fn replay_step(
         &mut self,
         step: &Step<'_>,
-        course: &mut Course<'_>,
+        course: &mut ReplayState<'_>,
         used: &mut UsedMap,
         nodes: &BTreeSet<u64>,
     ) -> Result<(), Error> {
@@ -240,7 +240,7 @@ fn overlaid_by(steps: &[Step<'_>]) -> BTreeMap<u64, Origin> {
     overlaid
 }
 
-impl Course<'_> {
+impl ReplayState<'_> {
     /// Whether everything above the durable mark is as it was written, but for what may be newer.
     fn is_whole(&self, steps: &[Step<'_>]) -> Result<bool, Error> {
         for step in steps.iter().filter(|step| step.record.header.lsn > self.durable_lsn) {

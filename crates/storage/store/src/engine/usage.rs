@@ -9,7 +9,7 @@ impl Store {
     #[must_use]
     pub fn usage(&self) -> Usage {
         let shard = self.superblock.shard();
-        let unwritten = if self.medium_gives_room() { self.unwritten_blocks() } else { 0 };
+        let unwritten = if self.medium_has_space() { self.unwritten_blocks() } else { 0 };
         let free = (self.free.free_blocks() + unwritten) * 4096;
         let returning = self.checkpoint.as_ref().map_or(0, checkpoint::Run::returning);
         let reclaiming = ((self.quarantine.len() + returning) as u64 + self.discarding) * 4096;
@@ -19,8 +19,8 @@ impl Store {
     /// Whether [`Store::usage`] is more than a beginning: right after a start nobody knows what a full filesystem below
     /// would refuse.
     #[must_use]
-    pub fn knows_room(&self) -> bool {
-        self.medium_gives_room() || self.medium_is_full()
+    pub fn usage_is_known(&self) -> bool {
+        self.medium_has_space() || self.medium_is_full()
     }
 
     /// The first block after the area.

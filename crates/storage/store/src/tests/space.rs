@@ -363,9 +363,9 @@ fn a_filesystem_that_is_full_from_the_start_is_survived() {
     let disk = formatted(SimDisk::sparse(48 << 20, 1));
     disk.inject(Injection::Full(true));
     let mut bench = Bench::open(disk.clone(), 1);
-    assert!(!bench.store.knows_room() && bench.store.usage().available() < 1 << 20);
+    assert!(!bench.store.usage_is_known() && bench.store.usage().available() < 1 << 20);
     bench.settle();
-    assert!(bench.store.knows_room() && bench.store.usage().available() < 1 << 20);
+    assert!(bench.store.usage_is_known() && bench.store.usage().available() < 1 << 20);
     let p = pg(0);
     let push = |n: u64| Transaction {
         content: vec![(object(p, 0), vec![data_run(0, bytes(n, 200))])],
@@ -420,7 +420,7 @@ fn what_was_let_in_before_the_filesystem_was_full_finds_its_place() {
             bench.settle();
         }
         let available = bench.store.usage().available();
-        assert!(bench.store.knows_room() && available < 4 << 20, "seed {seed}: {available}");
+        assert!(bench.store.usage_is_known() && available < 4 << 20, "seed {seed}: {available}");
     }
 }
 

@@ -1,6 +1,6 @@
 //! A leaf while it is rewritten: its rows one after another, as its node will have them, and perhaps more than fit in one.
 
-use super::node::{ROOM, Row, put_row, row_len, rows_in};
+use super::node::{ENTRY_SPACE, Row, put_row, row_len, rows_in};
 use crate::Few;
 use crate::codec::Writer;
 
@@ -17,7 +17,7 @@ impl Leaf {
     /// The entries of a leaf, after changes with rising keys.
     pub(super) fn merged(mut old: &[u8], changes: &[Change<'_>]) -> Self {
         let added = changes.iter().filter_map(|(key, value)| Some(row_len((key, (*value)?))));
-        let mut w = Writer::with_capacity(ROOM.max(old.len() + added.sum::<usize>()));
+        let mut w = Writer::with_capacity(ENTRY_SPACE.max(old.len() + added.sum::<usize>()));
         for (key, value) in changes {
             let below = len_while(old, |(other, _)| other < *key);
             w.raw(&old[..below]);
@@ -41,7 +41,7 @@ impl Leaf {
         let mut used = self.entries.len();
         let moved = len_while(&next.entries, |row| {
             used += row_len(row);
-            used <= ROOM && row.0 <= last
+            used <= ENTRY_SPACE && row.0 <= last
         });
         self.entries.extend(next.entries.drain(..moved));
     }
@@ -54,19 +54,19 @@ impl Leaf {
     /// As many leaves as hold its rows, none of them empty. `last` is the key of its last change.
     pub(super) fn split(self, last: &[u8]) -> Few<Self> {
         let total = self.entries.len();
-        if total <= ROOM {
+        if total <= ENTRY_SPACE {
             return (total > 0).then_some(self).into_iter().collect();
         }
         // Rows that arrive in key order at the right edge (a log) fill their leaves; others leave room on both sides.
         let appended = rows_in(&self.entries).last().is_some_and(|(key, _)| key == last);
-        let target = if appended { ROOM } else { total.div_ceil(total.div_ceil(ROOM)) };
+        let target = if appended { ENTRY_SPACE } else { total.div_ceil(total.div_ceil(ENTRY_SPACE)) };
         let mut rest = self.entries();
         let next = || {
             let mut used = 0;
             let len = len_while(rest, |row| {
                 let before = used;
                 used += row_len(row);
-                before < target && used <= ROOM
+                before < target && used <= ENTRY_SPACE
             });
             let entries = rest.split_off(..len).filter(|entries| !entries.is_empty())?;
             Some(Self::merged(entries, &[]))

@@ -21,7 +21,7 @@ pub(crate) const VERSION: u8 = 1;
 /// Bytes before the first entry.
 pub(crate) const HEADER: usize = 32;
 /// Bytes for entries.
-pub(crate) const ROOM: usize = NODE_SIZE - HEADER;
+pub(crate) const ENTRY_SPACE: usize = NODE_SIZE - HEADER;
 
 /// Where a node lies and what its bytes sum up to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -63,7 +63,7 @@ pub(crate) fn child_len(key: &[u8]) -> usize {
 /// No key is longer: the longest is that of a PG's attribute.
 const _: () = assert!(1 + 1 + 8 + 2 + crate::key::MAX_ATTRIBUTE_NAME + 2 <= MAX_KEY);
 /// Three of the largest rows fit.
-const _: () = assert!(3 * (4 + MAX_KEY + MAX_VALUE) <= ROOM);
+const _: () = assert!(3 * (4 + MAX_KEY + MAX_VALUE) <= ENTRY_SPACE);
 
 /// Adds a row to the entries of a leaf.
 pub(crate) fn put_row((key, value): Row<'_>, w: &mut Writer) {
@@ -106,7 +106,7 @@ pub(crate) struct Header {
 impl Header {
     /// The node, in memory that the disk takes as it is.
     pub(crate) fn seal(self, entries: &[u8], pool: &BufferPool) -> Bytes {
-        assert!(entries.len() <= ROOM, "a node is split before it overflows");
+        assert!(entries.len() <= ENTRY_SPACE, "a node is split before it overflows");
         let mut page = pool.take(NODE_SIZE);
         let fields = [&MAGIC.to_le_bytes()[..], &[VERSION, self.level], &(self.count as u16).to_le_bytes()];
         let place = [self.checkpoint, self.block, self.salt].map(u64::to_le_bytes);

@@ -9,13 +9,13 @@ use cairn_disk::BufferPool;
 use smallvec::SmallVec;
 
 use super::leaf::{Change, Leaf};
-use super::node::{Header, Node, NodeRef, ROOM, child_len, put_child, rows_in};
+use super::node::{ENTRY_SPACE, Header, Node, NodeRef, child_len, put_child, rows_in};
 use super::{Miss, NodeCache};
 use crate::Few;
 use crate::codec::Writer;
 
 /// Leaves smaller than this are joined with a neighbour that is being rewritten anyway.
-const JOIN_BELOW: usize = ROOM * 3 / 4;
+const JOIN_BELOW: usize = ENTRY_SPACE * 3 / 4;
 
 #[derive(Debug)]
 enum Child {
@@ -171,7 +171,7 @@ impl<P: FnMut() -> Option<u64>> Sink<'_, P> {
                 if keep_right {
                     return true;
                 }
-                let mut entries = Writer::with_capacity(ROOM);
+                let mut entries = Writer::with_capacity(ENTRY_SPACE);
                 for (key, child) in &*children {
                     let Child::Clean(at) = child else { unreachable!("all children were written just now") };
                     put_child(key, *at, &mut entries);
@@ -259,16 +259,16 @@ fn change_leaf(entries: &[u8], left: Option<&mut Child>, changes: &[Change<'_>])
 
 fn split_inner(level: u8, children: Vec<(Bytes, Child)>) -> Few<(Bytes, Child)> {
     let total: usize = children.iter().map(|(key, _)| child_len(key)).sum();
-    if (1..=ROOM).contains(&total) {
+    if (1..=ENTRY_SPACE).contains(&total) {
         return [(children[0].0.clone(), Child::Inner(level, children))].into();
     }
-    let target = total.div_ceil(total.div_ceil(ROOM).max(1));
+    let target = total.div_ceil(total.div_ceil(ENTRY_SPACE).max(1));
     let mut out: Vec<Vec<(Bytes, Child)>> = Vec::new();
     let mut used = usize::MAX;
     for child in children {
         let len = child_len(&child.0);
         match out.last_mut() {
-            Some(node) if used < target && used + len <= ROOM => node.push(child),
+            Some(node) if used < target && used + len <= ENTRY_SPACE => node.push(child),
             _ => {
                 out.push(vec![child]);
                 used = 0;

@@ -12,7 +12,7 @@ use cairn_types::{Epoch, PgId};
 const EPOCH: &[u8] = b"epoch";
 
 /// The epoch that the disk remembers.
-pub(crate) fn epoch_note(store: &store::Store) -> Epoch {
+pub(crate) fn stored_epoch(store: &store::Store) -> Epoch {
     let bytes = store.note(EPOCH).and_then(|note| <[u8; 8]>::try_from(&note[..]).ok());
     Epoch(bytes.map_or(0, u64::from_le_bytes))
 }

@@ -58,7 +58,7 @@ impl Work {
 }
 
 /// The figures of one OSD.
-pub(crate) struct Figures {
+pub(crate) struct Metrics {
     requests: Family<Op, Counter>,
     refused: Family<Op, Counter>,
     bytes: Family<Op, Counter>,
@@ -73,11 +73,11 @@ pub(crate) struct Figures {
     recovered: Counter,
 }
 
-impl Figures {
+impl Metrics {
     /// On this process' page, if it has one.
-    pub(crate) fn on_page() -> Option<Self> {
+    pub(crate) fn register_on_page() -> Option<Self> {
         let page = cairn_metrics::installed()?;
-        let figures = Self {
+        let metrics = Self {
             requests: Family::default(),
             refused: Family::default(),
             bytes: Family::default(),
@@ -91,19 +91,19 @@ impl Figures {
             epoch: Gauge::default(),
             recovered: Counter::default(),
         };
-        page.add("osd_requests", "Requests of clients that were answered", figures.requests.clone());
-        page.add("osd_requests_refused", "Requests that were refused", figures.refused.clone());
-        page.add("osd_request_bytes", "Bytes of answered requests", figures.bytes.clone());
-        page.add("osd_request_seconds", "From arrival to reply", figures.seconds.clone());
-        page.add("osd_requests_in_flight", "Requests under way", figures.in_flight.clone());
-        page.add("osd_disk_operations", "Operations on the disk; a flush is one of its own", figures.disk.clone());
-        page.add("osd_disk_queue", "Operations on the disk that are not done", figures.disk_queue.clone());
-        page.add("osd_disk_oldest_ms", "Age of the oldest of them", figures.oldest_io_ms.clone());
-        page.add("osd_space_bytes", "The device's space", figures.space.clone());
-        page.add("osd_pgs", "Placement groups of this OSD", figures.pgs.clone());
-        page.add("osd_map_epoch", "The map it knows", figures.epoch.clone());
-        page.add("osd_recovery_bytes", "Data that came to bring it up to date", figures.recovered.clone());
-        Some(figures)
+        page.add("osd_requests", "Requests of clients that were answered", metrics.requests.clone());
+        page.add("osd_requests_refused", "Requests that were refused", metrics.refused.clone());
+        page.add("osd_request_bytes", "Bytes of answered requests", metrics.bytes.clone());
+        page.add("osd_request_seconds", "From arrival to reply", metrics.seconds.clone());
+        page.add("osd_requests_in_flight", "Requests under way", metrics.in_flight.clone());
+        page.add("osd_disk_operations", "Operations on the disk; a flush is one of its own", metrics.disk.clone());
+        page.add("osd_disk_queue", "Operations on the disk that are not done", metrics.disk_queue.clone());
+        page.add("osd_disk_oldest_ms", "Age of the oldest of them", metrics.oldest_io_ms.clone());
+        page.add("osd_space_bytes", "The device's space", metrics.space.clone());
+        page.add("osd_pgs", "Placement groups of this OSD", metrics.pgs.clone());
+        page.add("osd_map_epoch", "The map it knows", metrics.epoch.clone());
+        page.add("osd_recovery_bytes", "Data that came to bring it up to date", metrics.recovered.clone());
+        Some(metrics)
     }
 
     pub(crate) fn done(&self, work: Work, nanos: u64, refused: bool) {
@@ -130,7 +130,7 @@ impl Figures {
     }
 
     /// Of another OSD. What comes twice counts twice.
-    pub(crate) fn heard(&self, message: &PeerMessage) {
+    pub(crate) fn peer_message(&self, message: &PeerMessage) {
         if let PeerMessage::Pg { body: PgMessage::Push(push), .. } = message {
             let data = push.runs.iter().filter(|run| matches!(run.content, RunContent::Data { .. }));
             self.recovered.inc_by(data.map(|run| u64::from(run.len)).sum());
@@ -138,7 +138,7 @@ impl Figures {
     }
 
     /// What changes slowly.
-    pub(crate) fn tell(&self, usage: &Usage, in_flight: usize, disk_queue: usize, oldest_io_ms: u32) {
+    pub(crate) fn set_usage(&self, usage: &Usage, in_flight: usize, disk_queue: usize, oldest_io_ms: u32) {
         let bytes = |state, bytes: u64| self.space.get_or_create(&State { state }).set(bytes as i64);
         bytes("capacity", usage.capacity);
         bytes("used", usage.used.saturating_sub(usage.reclaiming));
@@ -150,7 +150,7 @@ impl Figures {
     }
 
     /// A newer map.
-    pub(crate) fn follow(&self, map: &ClusterMap, own: OsdId) {
+    pub(crate) fn set_map(&self, map: &ClusterMap, own: OsdId) {
         let (mut led, mut followed, mut joining, mut degraded) = (0, 0, 0, 0);
         for (id, pg) in map.pgs.iter().filter(|(_, pg)| pg.acting.contains(&own) || pg.backfill.contains(&own)) {
             match (pg.primary == Some(own), pg.isr.contains(&own)) {
