@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 /// Packages whose messages may carry secrets.
-const SECRETIVE: [&str; 4] = ["csi.v1", "reclaimspace", "fence", "volumegroup"];
+const SENSITIVE_PACKAGES: [&str; 4] = ["csi.v1", "reclaimspace", "fence", "volumegroup"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../../proto");
@@ -16,18 +16,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("cargo:rerun-if-changed={}", file.display());
     }
     let descriptors = protox::compile(&files, [&root])?;
-    let secretive = secretive_messages(&descriptors);
-    write_redacted(&secretive)?;
+    let sensitive = sensitive_messages(&descriptors);
+    write_redacted(&sensitive)?;
     // Ordered maps: our messages are also Raft commands and stored records, which must encode the same everywhere.
     let config = tonic_prost_build::configure().bytes(".").btree_map(".cairn.meta.v1");
-    config.skip_debug(&secretive).compile_fds(descriptors)?;
+    config.skip_debug(&sensitive).compile_fds(descriptors)?;
     Ok(())
 }
 
 /// The messages of CSI and its add-ons that carry secrets, as `.package.Message`: a field named `secrets`, or mount flags,
 /// which the specification calls sensitive. Found by field, so that a message added later cannot be forgotten.
-fn secretive_messages(descriptors: &prost_types::FileDescriptorSet) -> Vec<String> {
-    let spoken = descriptors.file.iter().filter(|file| SECRETIVE.contains(&file.package()));
+fn sensitive_messages(descriptors: &prost_types::FileDescriptorSet) -> Vec<String> {
+    let spoken = descriptors.file.iter().filter(|file| SENSITIVE_PACKAGES.contains(&file.package()));
     spoken
         .flat_map(|file| file.message_type.iter().map(move |message| (file.package(), message)))
         .filter(|(_, message)| message.field.iter().any(|field| field.name() == "secrets"))
@@ -39,7 +39,7 @@ fn secretive_messages(descriptors: &prost_types::FileDescriptorSet) -> Vec<Strin
 /// Writes one file per package with a `Debug` impl for each of these messages that prints only the message name.
 fn write_redacted(messages: &[String]) -> std::io::Result<()> {
     let out = PathBuf::from(std::env::var_os("OUT_DIR").expect("cargo sets OUT_DIR for build scripts"));
-    for package in SECRETIVE {
+    for package in SENSITIVE_PACKAGES {
         let names = messages.iter().filter_map(|message| message.strip_prefix(&format!(".{package}.")));
         let code: String = names
             .map(|name| name.replace("VolumeCapability.", "volume_capability::"))

@@ -16,14 +16,14 @@ const BLOCK: usize = 4096;
 const SHARED: usize = 24 << 20;
 
 /// A size class is freed once it has gone unused for this many requests to the pool.
-const STALE: u64 = 1 << 14;
+const STALE_AFTER_REQUESTS: u64 = 1 << 14;
 
 /// Whole blocks of memory, aligned to a block.
 pub struct AlignedBuf {
     start: NonNull<u8>,
     capacity: usize,
     len: usize,
-    home: Weak<Shelf>,
+    home: Weak<FreeList>,
 }
 
 // SAFETY: the buffer owns its memory alone, as a `Vec<u8>` does; the pool is behind a mutex.
@@ -38,7 +38,7 @@ impl AlignedBuf {
         Self::allocate(len, Weak::new())
     }
 
-    fn allocate(len: usize, home: Weak<Shelf>) -> Self {
+    fn allocate(len: usize, home: Weak<FreeList>) -> Self {
         let len = len.max(1).next_multiple_of(BLOCK);
         let layout = layout(len);
         // SAFETY: the layout's size is not zero.
@@ -83,7 +83,7 @@ impl Drop for AlignedBuf {
     fn drop(&mut self) {
         let memory = Memory { start: self.start, capacity: self.capacity };
         match self.home.upgrade() {
-            Some(shelf) => shelf.put(memory),
+            Some(free_list) => free_list.put(memory),
             None => drop(memory),
         }
     }
@@ -111,7 +111,7 @@ impl Drop for Memory {
     }
 }
 
-struct Shelf {
+struct FreeList {
     limit: usize,
     free: Mutex<Free>,
 }
@@ -119,19 +119,19 @@ struct Shelf {
 #[derive(Default)]
 struct Free {
     bytes: usize,
-    by_size: std::collections::BTreeMap<usize, Stack>,
-    /// Number of buffer requests so far: the clock for `STALE`.
-    asked: u64,
+    by_size: std::collections::BTreeMap<usize, SizeClass>,
+    /// Number of buffer requests so far: the clock for `STALE_AFTER_REQUESTS`.
+    requests: u64,
 }
 
 /// The idle buffers of one size.
 #[derive(Default)]
-struct Stack {
+struct SizeClass {
     idle: Vec<Memory>,
-    asked_last: u64,
+    last_request: u64,
 }
 
-impl Shelf {
+impl FreeList {
     /// Adds an idle buffer. Over the limit, frees buffers of the least recently requested size.
     fn put(&self, memory: Memory) {
         let mut free = self.free.lock().expect("no panic happens under this lock");
@@ -139,20 +139,21 @@ impl Shelf {
         free.by_size.entry(memory.capacity).or_default().idle.push(memory);
         while free.bytes > self.limit {
             let stacks = free.by_size.values_mut().filter(|stack| !stack.idle.is_empty());
-            let stalest = stacks.min_by_key(|stack| stack.asked_last).and_then(|stack| stack.idle.pop());
+            let stalest = stacks.min_by_key(|stack| stack.last_request).and_then(|stack| stack.idle.pop());
             free.bytes -= stalest.expect("a non-zero byte count implies an idle buffer").capacity;
         }
     }
 
     fn take(&self, capacity: usize) -> Option<Memory> {
         let free = &mut *self.free.lock().expect("no panic happens under this lock");
-        free.asked += 1;
-        if free.asked.is_multiple_of(STALE) {
-            let stale = free.by_size.extract_if(.., |_, stack| stack.asked_last + STALE < free.asked);
+        free.requests += 1;
+        if free.requests.is_multiple_of(STALE_AFTER_REQUESTS) {
+            let stale =
+                free.by_size.extract_if(.., |_, stack| stack.last_request + STALE_AFTER_REQUESTS < free.requests);
             free.bytes -= stale.map(|(size, stack)| size * stack.idle.len()).sum::<usize>();
         }
         let stack = free.by_size.entry(capacity).or_default();
-        stack.asked_last = free.asked;
+        stack.last_request = free.requests;
         let memory = stack.idle.pop()?;
         free.bytes -= capacity;
         Some(memory)
@@ -162,7 +163,7 @@ impl Shelf {
 /// A bounded pool of buffers with power-of-two sizes. Memory over the limit returns to the allocator.
 #[derive(Clone)]
 pub struct BufferPool {
-    shelf: Arc<Shelf>,
+    free_list: Arc<FreeList>,
 }
 
 impl BufferPool {
@@ -176,7 +177,7 @@ impl BufferPool {
     /// Keeps at most `limit` idle bytes.
     #[must_use]
     pub fn new(limit: usize) -> Self {
-        Self { shelf: Arc::new(Shelf { limit, free: Mutex::default() }) }
+        Self { free_list: Arc::new(FreeList { limit, free: Mutex::default() }) }
     }
 
     /// A buffer of `len` bytes rounded up to whole blocks, with unspecified (old, but initialised) contents.
@@ -184,8 +185,8 @@ impl BufferPool {
     pub fn take(&self, len: usize) -> AlignedBuf {
         let len = len.max(1).next_multiple_of(BLOCK);
         let capacity = len.next_power_of_two();
-        let home = Arc::downgrade(&self.shelf);
-        match self.shelf.take(capacity) {
+        let home = Arc::downgrade(&self.free_list);
+        match self.free_list.take(capacity) {
             Some(memory) => {
                 let buffer = AlignedBuf { start: memory.start, capacity, len, home };
                 std::mem::forget(memory);
@@ -212,7 +213,7 @@ impl BufferPool {
 
 impl std::fmt::Debug for BufferPool {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "BufferPool({} bytes at most)", self.shelf.limit)
+        write!(f, "BufferPool({} bytes at most)", self.free_list.limit)
     }
 }
 
@@ -248,15 +249,15 @@ mod tests {
         let pool = BufferPool::new(8192);
         let many: Vec<_> = (0..4).map(|_| pool.take(4096)).collect();
         drop(many);
-        assert_eq!(pool.shelf.free.lock().unwrap().bytes, 8192);
+        assert_eq!(pool.free_list.free.lock().unwrap().bytes, 8192);
     }
 
     #[test]
     fn large_buffers_go_when_only_small_ones_are_asked_for() {
         let pool = BufferPool::new(4 << 20);
         drop(pool.take(1 << 20));
-        (0..2 * STALE).for_each(|_| drop(pool.take(4096)));
-        assert_eq!(pool.shelf.free.lock().unwrap().bytes, 4096);
+        (0..2 * STALE_AFTER_REQUESTS).for_each(|_| drop(pool.take(4096)));
+        assert_eq!(pool.free_list.free.lock().unwrap().bytes, 4096);
     }
 
     #[test]

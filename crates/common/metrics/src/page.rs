@@ -24,9 +24,9 @@ use crate::process::Process;
 
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// Maximum number of concurrent scrapes. Further clients wait.
-const READERS: usize = 8;
+const MAX_SCRAPES: usize = 8;
 /// Time limit for one client's request.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFIX: &str = "cairn";
 
 /// The address of the metrics endpoint.
@@ -82,17 +82,17 @@ pub enum Error {
 pub struct Metrics(Arc<Mutex<Registry>>);
 
 /// The process-wide registry.
-static PAGE: OnceLock<Metrics> = OnceLock::new();
+static INSTALLED: OnceLock<Metrics> = OnceLock::new();
 
 /// Returns the process-wide registry, or `None` if metrics are disabled.
 #[must_use]
 pub fn installed() -> Option<&'static Metrics> {
-    PAGE.get()
+    INSTALLED.get()
 }
 
 /// Sets the process-wide registry. Later calls have no effect.
 pub fn install(metrics: &Metrics) {
-    let _ = PAGE.set(metrics.clone());
+    let _ = INSTALLED.set(metrics.clone());
 }
 
 impl Metrics {
@@ -134,20 +134,20 @@ impl Metrics {
     /// If the address cannot be bound.
     pub async fn serve(self, listen: Listen, shutdown: CancellationToken) -> Result<(), Error> {
         let failed = |error| Error::Listen(listen.clone(), error);
-        let readers = Arc::new(Semaphore::new(READERS));
+        let readers = Arc::new(Semaphore::new(MAX_SCRAPES));
         tracing::info!(at = %listen, "metrics");
         match &listen {
             Listen::Tcp(address) => {
                 let listener = TcpListener::bind(address).await.map_err(failed)?;
                 while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
-                    self.welcome(&readers, accepted.map(|(stream, _)| stream)).await;
+                    self.spawn_connection(&readers, accepted.map(|(stream, _)| stream)).await;
                 }
             }
             Listen::Unix(path) => {
                 let _ = std::fs::remove_file(path);
                 let listener = UnixListener::bind(path).map_err(failed)?;
                 while let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await {
-                    self.welcome(&readers, accepted.map(|(stream, _)| stream)).await;
+                    self.spawn_connection(&readers, accepted.map(|(stream, _)| stream)).await;
                 }
                 let _ = std::fs::remove_file(path);
             }
@@ -156,7 +156,7 @@ impl Metrics {
     }
 
     /// Serves one connection in its own task. Waits while the concurrency limit is reached.
-    async fn welcome<S>(&self, readers: &Arc<Semaphore>, accepted: std::io::Result<S>)
+    async fn spawn_connection<S>(&self, readers: &Arc<Semaphore>, accepted: std::io::Result<S>)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
@@ -174,9 +174,9 @@ impl Metrics {
                 async { Ok::<_, Infallible>(response) }
             });
             let mut server = hyper::server::conn::http1::Builder::new();
-            server.timer(TokioTimer::new()).header_read_timeout(PATIENCE).keep_alive(false);
+            server.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT).keep_alive(false);
             let served = server.serve_connection(TokioIo::new(stream), service);
-            let _ = tokio::time::timeout(PATIENCE, served).await;
+            let _ = tokio::time::timeout(REQUEST_TIMEOUT, served).await;
         });
     }
 

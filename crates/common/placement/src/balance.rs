@@ -95,7 +95,7 @@ impl Placer {
     /// Like [`Self::spread`], for a caller that already has the placement of each PG.
     #[must_use]
     pub fn spread_of<'a>(&self, pg_count: u32, placed: impl IntoIterator<Item = &'a Vec<OsdId>>) -> Spread {
-        let scale = Scale::new(self.shares(pg_count), placed);
+        let scale = Deviations::new(self.shares(pg_count), placed);
         let permille = scale.shares.iter().filter(|(_, share)| **share > 0);
         let permille = permille.map(|(osd, share)| (scale.off[osd].abs().saturating_mul(1000) / share) as u32);
         Spread { permille: permille.max().unwrap_or(0), uneven: scale.off.keys().any(|osd| scale.is_off(*osd)) }
@@ -113,7 +113,7 @@ impl Placer {
             all.insert(index, self.amend(&mut members, given));
             placed.push(members);
         }
-        let mut scale = Scale::new(self.shares(pg_count), &placed);
+        let mut scale = Deviations::new(self.shares(pg_count), &placed);
         for _ in 0..most {
             let Some((index, spot, to)) = self.next_step(&placed, &scale) else { break };
             let from = std::mem::replace(&mut placed[index][spot], to);
@@ -131,7 +131,7 @@ impl Placer {
     }
 
     /// Finds a copy to move from an overfull OSD to an underfull one. Returns the PG, the index in its list and the target.
-    fn next_step(&self, placed: &[Vec<OsdId>], scale: &Scale) -> Option<(usize, usize, OsdId)> {
+    fn next_step(&self, placed: &[Vec<OsdId>], scale: &Deviations) -> Option<(usize, usize, OsdId)> {
         let mut rising: Vec<_> = scale.off.iter().map(|(osd, off)| (*off, *osd, scale.is_off(*osd))).collect();
         rising.sort_unstable();
         let pairs = rising.iter().rev().flat_map(|&(more, over, over_is_off)| {
@@ -153,12 +153,12 @@ impl Placer {
 }
 
 /// Each OSD's deviation from its share.
-struct Scale {
+struct Deviations {
     shares: BTreeMap<OsdId, i64>,
     off: BTreeMap<OsdId, i64>,
 }
 
-impl Scale {
+impl Deviations {
     fn new<'a>(shares: BTreeMap<OsdId, i64>, placed: impl IntoIterator<Item = &'a Vec<OsdId>>) -> Self {
         let mut off: BTreeMap<OsdId, i64> = shares.iter().map(|(osd, share)| (*osd, -share)).collect();
         for osd in placed.into_iter().flatten() {

@@ -79,7 +79,7 @@ generated!(
 );
 
 /// Includes a package whose messages carry secrets, together with their redacted `Debug` impls.
-macro_rules! secretive {
+macro_rules! sensitive_package {
     ($(#[$doc:meta])* $name:ident, $package:literal) => {
         $(#[$doc])*
         #[allow(missing_docs, unreachable_pub, unused_qualifications, clippy::all)]
@@ -90,7 +90,7 @@ macro_rules! secretive {
     };
 }
 
-secretive!(
+sensitive_package!(
     /// `csi.v1`: the Container Storage Interface.
     csi, "csi.v1"
 );
@@ -101,15 +101,15 @@ pub mod csi_addons {
         /// `identity`: the add-ons that a driver supports.
         identity, "identity"
     );
-    secretive!(
+    sensitive_package!(
         /// `reclaimspace`: freeing unused space.
         reclaimspace, "reclaimspace"
     );
-    secretive!(
+    sensitive_package!(
         /// `fence`: network fencing.
         fence, "fence"
     );
-    secretive!(
+    sensitive_package!(
         /// `volumegroup`: volume groups.
         volumegroup, "volumegroup"
     );
