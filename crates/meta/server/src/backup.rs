@@ -1,13 +1,13 @@
-//! Backups of the metadata: the whole state as of one moment in a file, and a new cluster from such a file.
+//! The metadata backup file: a point-in-time copy of the whole state. This module writes and reads it.
 //!
 //! ```text
 //! "CAIRNMB1"                 magic and version
 //! frames                     length u32, crc32c u32 (of kind and body), kind u8, body; little endian
-//!   H  BackupHead            once, first: what it is a backup of
+//!   H  BackupHead            once, first: identifies the cluster and the log position
 //!   P  BackupPiece           records in key order, about 256 KiB each
 //!   T  BackupTail            once, last: how many records and bytes, and a digest of them all
 //! ```
-//! A file that ends early, has a wrong checksum or anything after its tail is refused, so that nobody trusts half of one.
+//! A file that is truncated, has a wrong checksum or has data after its tail is rejected as a whole.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Read, Write};
@@ -27,7 +27,7 @@ const MAGIC: &[u8; 8] = b"CAIRNMB1";
 /// of a newer cluster. It cannot restore one, because it checks the format in the cluster's own record.
 const STATE_FORMAT: u32 = 1;
 const PIECE_BYTES: usize = 256 << 10;
-/// A frame holds one record at least, and a record is never larger than a command.
+/// A frame holds at least one record, and a record is never larger than a command.
 const LARGEST_FRAME: u32 = 64 << 20;
 const HEAD: u8 = b'H';
 const PIECE: u8 = b'P';
@@ -39,15 +39,15 @@ pub enum BackupError {
     /// The file system failed.
     #[error("{}: {cause}", file.display())]
     Io {
-        /// Which file.
+        /// Path of the file.
         file: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         cause: std::io::Error,
     },
-    /// It is no whole backup.
-    #[error("{} is not a whole backup: {what}; use another one", file.display())]
+    /// The file is incomplete or damaged.
+    #[error("{} is not a complete backup: {what}; use another backup", file.display())]
     Damaged {
-        /// Which file.
+        /// Path of the file.
         file: PathBuf,
         /// What is wrong with it.
         what: String,
@@ -92,7 +92,7 @@ pub(crate) fn pieces<E: From<StoreError>>(
     }
 }
 
-/// A backup that is being written, beside its file until it is whole.
+/// A backup being written. It goes to a temporary file until it is complete.
 pub struct Writer {
     file: PathBuf,
     beside: PathBuf,
@@ -103,10 +103,10 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Begins beside `file`, which must not be there.
+    /// Creates a temporary file next to `file`, which must not exist.
     ///
     /// # Errors
-    /// When it is there, or cannot be written.
+    /// When `file` exists, or the temporary file cannot be written.
     pub fn create(file: &Path) -> Result<Self, BackupError> {
         let mut name = file.file_name().unwrap_or_default().to_owned();
         name.push(".unfinished");
@@ -118,7 +118,7 @@ impl Writer {
                 "it exists; choose another name",
             )));
         }
-        // Another backup may be on its way to the same name, or one was killed on it.
+        // Another backup to the same name may be running, or a killed one may have left its temporary file.
         let unfinished = |cause| BackupError::Io { file: beside.clone(), cause };
         let out = File::options().write(true).create_new(true).open(&beside).map_err(unfinished)?;
         let (file, tail) = (file.to_owned(), BackupTail::default());
@@ -127,18 +127,18 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Takes a piece as it comes; whether it was the last.
+    /// Appends a piece. Returns whether it was the last one.
     ///
     /// # Errors
-    /// When it cannot be written, or does not follow the one before.
+    /// When the piece cannot be written, or is out of order.
     pub fn take(&mut self, piece: BackupPiece) -> Result<bool, BackupError> {
         let wrong = |what: &str| BackupError::Damaged { file: self.file.clone(), what: what.to_owned() };
         if piece.head.is_some() == self.begun {
-            return Err(wrong("the pieces do not come in their order"));
+            return Err(wrong("the pieces are out of order"));
         }
         for record in &piece.records {
             if self.last_key.as_ref().is_some_and(|last| *last >= record.key) {
-                return Err(wrong("the records do not come in their order"));
+                return Err(wrong("the records are out of order"));
             }
             self.last_key = Some(record.key.clone());
             self.tail.count(record);
@@ -152,8 +152,8 @@ impl Writer {
         Ok(last)
     }
 
-    /// Ends it, durably; its size in bytes and how many records it has. It gets its name once it has been read again, as a
-    /// restore would read it.
+    /// Syncs the backup and returns its size in bytes and its record count. The file gets its final name only after it has
+    /// been read back the way a restore reads it.
     ///
     /// # Errors
     /// When it cannot be written, or does not read back.
@@ -185,7 +185,7 @@ impl Writer {
     }
 }
 
-/// What is left of a backup that was not finished goes away.
+/// Removes the temporary file of an unfinished backup.
 impl Drop for Writer {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.beside);
@@ -204,7 +204,7 @@ impl Count for BackupTail {
     }
 }
 
-/// Reads a backup through, every checksum verified: what it is of, and each record to `visit`.
+/// Reads a whole backup and verifies every checksum. Passes each record to `visit`, and returns the head and the tail.
 ///
 /// # Errors
 /// When it is damaged, or cannot be read.
@@ -226,7 +226,7 @@ fn read_up_to(
         UnsupportedFormat::check(format, 1..=1, || file.display().to_string())?;
     }
     if magic != *MAGIC {
-        return Err(damaged("it does not begin as one"));
+        return Err(damaged("it does not start with a backup header"));
     }
     let (mut head, mut found) = (None, BackupTail::default());
     loop {
@@ -249,14 +249,14 @@ fn read_up_to(
             (TAIL, Some(_)) => {
                 let tail = BackupTail::decode(body.as_slice()).map_err(unreadable)?;
                 if tail != found {
-                    return Err(damaged("it does not hold what its tail says"));
+                    return Err(damaged("its records do not match its trailer"));
                 }
                 if input.read(&mut [0]).map_err(failed)? != 0 {
-                    return Err(damaged("something follows its end"));
+                    return Err(damaged("extra data follows its end"));
                 }
                 return Ok((head.take().expect("it was matched"), tail));
             }
-            _ => return Err(damaged("its frames are not in their order")),
+            _ => return Err(damaged("its frames are out of order")),
         }
     }
 }
@@ -267,7 +267,7 @@ fn next_frame(input: &mut impl Read) -> Result<(u8, Vec<u8>), String> {
     let word = |at: usize| u32::from_le_bytes(front[at..at + 4].try_into().expect("four bytes"));
     let (length, crc, kind) = (word(0), word(4), front[8]);
     if length > LARGEST_FRAME {
-        return Err("a frame has an absurd length".to_owned());
+        return Err("a frame has an invalid length".to_owned());
     }
     let mut body = vec![0; length as usize];
     input.read_exact(&mut body).map_err(|_| "it ends early".to_owned())?;

@@ -1,4 +1,4 @@
-//! The wall clock, in the two units in which it is written down, and the host's uptime. Nothing is decided by them.
+//! Wall-clock time in seconds and milliseconds, and the host's uptime.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -18,7 +18,7 @@ pub(crate) fn now_ms() -> u64 {
     u64::try_from(since_1970().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The clock by which the OSDs of this host rest.
+/// The host's uptime. Idle OSDs on this host align their wake-ups to the same clock.
 pub(crate) fn uptime() -> Duration {
     clock_gettime(ClockId::Boottime).try_into().unwrap_or_default()
 }

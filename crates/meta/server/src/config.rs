@@ -1,4 +1,4 @@
-//! How one member is started, and what is refused before it opens anything.
+//! A member's configuration, and the checks that run before it opens anything.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -6,32 +6,32 @@ use std::time::Duration;
 
 use cairn_types::ClusterVersion;
 
-/// One metadata member.
+/// Configuration of one metadata member.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Its number: one of those in `members`. 0: as its directory says, or as the cluster that it joins gives it.
+    /// Member id, one of those in `members`. 0: use the id in the directory, or the one that the cluster assigns on joining.
     pub id: u64,
-    /// Its own directory; made if it is not there.
+    /// Data directory; created if missing.
     pub dir: PathBuf,
     /// `host:port` of the one TCP listener: clients, etcd's clients and the other members.
     pub listen: String,
-    /// The members that a new cluster begins with, each with the address that clients and the others reach it at,
-    /// itself included. What has begun goes by what it wrote down.
+    /// The initial members of a new cluster, including this one, each with the address at which clients and peers reach it. A
+    /// member that has started before uses its stored list instead.
     pub members: Vec<(u64, String)>,
-    /// Some members of a living cluster, which a new directory joins instead of beginning one.
+    /// Addresses of members of a running cluster. A new directory joins that cluster instead of bootstrapping one.
     pub join: Vec<String>,
-    /// The member whose place this one takes when it joins; 0: nobody's.
+    /// The member that this one replaces when it joins; 0: none.
     pub replace: u64,
-    /// Everybody's address, this one's among them, where each is started by name with the same list: a new directory
-    /// joins the cluster that they are, or begins one with them. Instead of `members` and `join`.
+    /// Addresses of all members, including this one, when all are started with the same list. A new directory joins their
+    /// cluster, or bootstraps one with them. Use instead of `members` and `join`.
     pub peers: Vec<String>,
-    /// Where the others reach it when it joins; empty: where it listens.
+    /// The address given to peers on joining; empty: the listen address.
     pub advertise: String,
-    /// Allows to listen on an address that is not loopback: whoever reaches it can do everything.
+    /// Allows a listen address that is not loopback. Any client that reaches it has full access.
     pub insecure_listen: bool,
-    /// Between a leader's heartbeats, and the unit of all raft time.
+    /// Interval between a leader's heartbeats, and the length of a Raft tick.
     pub heartbeat: Duration,
-    /// A follower that hears nothing for this long, up to twice this, stands for election.
+    /// Election timeout. A follower starts an election after one to two times this long without a leader.
     pub election: Duration,
     /// The leader itself declares an OSD down that did not report for this long.
     pub osd_silence: Duration,
@@ -66,7 +66,7 @@ impl Config {
         }
     }
 
-    /// The members' numbers, ascending.
+    /// The members' ids, ascending.
     #[must_use]
     pub fn voters(&self) -> Vec<u64> {
         let mut voters: Vec<u64> = self.members.iter().map(|(id, _)| *id).collect();
@@ -74,10 +74,10 @@ impl Config {
         voters
     }
 
-    /// Checks what can be checked without touching anything, and resolves the listening address.
+    /// Validates the configuration without side effects, and resolves the listen address.
     ///
     /// # Errors
-    /// In words, each with what to do.
+    /// When a setting is invalid. The message includes the remedy.
     pub fn check(&self) -> Result<SocketAddr, ConfigError> {
         let voters = self.voters();
         if voters.contains(&0) {
@@ -98,7 +98,7 @@ impl Config {
         }
         let bad = |cause: String| ConfigError::Listen { listen: self.listen.clone(), cause };
         let address = self.listen.to_socket_addrs().map_err(|e| bad(e.to_string()))?.next();
-        let address = address.ok_or_else(|| bad("it resolves to nothing".to_owned()))?;
+        let address = address.ok_or_else(|| bad("it resolves to no address".to_owned()))?;
         match address.ip().is_loopback() || self.insecure_listen {
             true => Ok(address),
             false => Err(ConfigError::Exposed(address)),
@@ -114,56 +114,54 @@ impl Config {
 /// What is wrong with a configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// 0 means "nobody" in raft.
-    #[error("0 is no member id; number the members from 1")]
+    /// Raft reserves id 0 for "no member".
+    #[error("0 is not a valid member id; number the members from 1")]
     ZeroId,
-    /// A number was given to two members.
+    /// Two members have the same id.
     #[error("member {0} is listed twice; give each member its own id")]
     Twice(u64),
     /// The member is not one of its own cluster.
     #[error("member {id} is not among the members {members:?}; list every member of the cluster, itself included")]
     NotListed {
-        /// Itself.
+        /// This member's id.
         id: u64,
-        /// As listed.
+        /// The configured member ids.
         members: Vec<u64>,
     },
-    /// It would wait for itself.
-    #[error(
-        "this member is reached at {own}, which is not among the peers {peers}; give its name there with --advertise"
-    )]
+    /// The member is missing from its own peer list, so it would wait for itself.
+    #[error("this member's address {own} is not among the peers {peers}; pass its name in that list with --advertise")]
     NotAPeer {
-        /// Where it is reached.
+        /// This member's address.
         own: String,
-        /// As listed.
+        /// The configured peers.
         peers: String,
     },
-    /// A new directory, and neither a cluster to begin nor one to join.
+    /// The directory is new, and the configuration names no cluster to bootstrap or join.
     #[error(
-        "this directory holds no member, and a new one either begins a cluster (--members with every member) or joins one \
-         (--join HOST:PORT); where it is a member whose directory was lost, replace that one: cairn meta replace ID"
+        "this directory holds no member: either bootstrap a cluster (--members with every member) or join one \
+         (--join HOST:PORT); if this is a member whose directory was lost, replace it: cairn meta replace ID"
     )]
     NoBeginning,
     /// Elections would start between two heartbeats.
     #[error("the election timeout {election:?} must be at least four heartbeats of {heartbeat:?}")]
     Timing {
-        /// As given.
+        /// The configured heartbeat interval.
         heartbeat: Duration,
-        /// As given.
+        /// The configured election timeout.
         election: Duration,
     },
-    /// No such address.
+    /// The listen address does not resolve.
     #[error("cannot listen on `{listen}`: {cause}; give host:port, such as 127.0.0.1:7400")]
     Listen {
-        /// As given.
+        /// The configured address.
         listen: String,
         /// What is wrong with it.
         cause: String,
     },
-    /// Everybody could reach it.
+    /// The listen address is not loopback, and `insecure_listen` is off.
     #[error(
         "{0} can be reached from other machines, and this listener has no authentication yet: listen on a loopback \
-         address, or say --insecure-listen if that network is closed"
+         address, or pass --insecure-listen if that network is private"
     )]
     Exposed(SocketAddr),
 }

@@ -1,8 +1,8 @@
-//! The one owner of the member: a thread that feeds the node ticks, messages and calls, and carries out its orders.
+//! The driver thread, which owns the Raft node. It feeds the node ticks, messages and calls, and executes its outputs.
 //!
-//! It waits for input, takes everything that waits, and then drains the node: what arrived together shares one sync of
-//! the disk. A proposal is kept until it is seen applied here, and proposed again after a change of leadership; the
-//! state machine applies it once. No call outlives its deadline.
+//! Each iteration waits for input, takes all pending input and then drains the node, so inputs that arrive together share one
+//! disk sync. A proposal is kept until it is applied locally, and is proposed again after a leader change; the state machine
+//! applies it only once. No call outlives its deadline.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,39 +28,39 @@ use crate::peers::{End, Peers};
 use crate::ticker::Ticker;
 use cairn_proto::meta::command_reply::Result as Answer;
 
-/// Calls and messages that wait for the driver.
+/// Capacity of the driver's input queues.
 const CALLS: usize = 8192;
 const PEER_INPUTS: usize = 1024;
-/// Inputs taken in one turn, of each kind.
+/// The most inputs of each kind taken in one iteration.
 const TURN: usize = 512;
-/// Ticks without a leader after which waiting calls are told so. Longer than an election.
+/// Ticks without a leader after which waiting calls fail. Longer than an election.
 const LEADERLESS_TICKS: u32 = 30;
 /// Ticks without a leader after which this member believes another's report that there is one.
 const CUT_OFF_TICKS: u32 = 10;
 /// Reports from the first of those ticks do not count: their sender may have heard the dead leader a little later.
 const STALE_REPORT_TICKS: u32 = 5;
-/// Ticks after which a proposal that was not seen is proposed again.
+/// Ticks after which a proposal that has not been applied is proposed again.
 const AGAIN_TICKS: u32 = 20;
-/// Ticks between looks for what can be given back.
+/// Ticks between releases of unused store resources.
 const TIDY_TICKS: u64 = 50;
 
-/// Ticks between the times at which is written down how far the others were, where they got on.
+/// Ticks between saves of the peers' synced batch numbers, if they have changed.
 const REMEMBER_TICKS: u64 = 600;
 
-/// Something from another member.
+/// Input from another member.
 pub(crate) enum FromPeer {
     Messages {
         from: u64,
         messages: Vec<PeerMessage>,
     },
     Unreachable(u64),
-    /// The others say that this member never comes back.
+    /// A peer reports that this member is permanently excluded.
     Ended(End),
 }
 
-/// Whoever must hear what was applied.
+/// Receives the events of applied commands.
 pub(crate) trait Audience: Send {
-    /// In order, on the driver's thread: must be quick.
+    /// Called in log order on the driver's thread, so it must be quick.
     fn applied(&mut self, events: Vec<Event>);
     /// The state was replaced: earlier events are missing.
     fn replaced(&mut self, node: &Node);
@@ -81,12 +81,12 @@ pub(crate) struct Driver<A> {
     reads: BTreeMap<Ticket, Read>,
     leaderless_ticks: u32,
     ticks: u64,
-    /// Leadership changed: what waits is to be proposed again.
+    /// The leader changed, so pending proposals must be proposed again.
     renew: bool,
     counts: Arc<Counts>,
 }
 
-/// What leads into the driver.
+/// The sending ends of the driver's input queues.
 pub(crate) struct Inlets {
     pub(crate) gateway: Gateway,
     pub(crate) from_peers: mpsc::Sender<FromPeer>,
@@ -98,13 +98,13 @@ struct Waiting {
     /// What it changes in raft's configuration.
     change: Option<ConfChangeV2>,
     own: Option<Name>,
-    /// Said by the leader: given up when this member leads no more.
+    /// Proposed by this member as the leader; abandoned when it loses leadership.
     leaders: bool,
     deadline: Instant,
     reply: oneshot::Sender<Result<Answer, CallError>>,
-    /// Ticks since it was proposed; `None`: it was not taken yet, or is to be proposed again.
+    /// Ticks since it was proposed. `None`: Raft has not accepted it yet, or it must be proposed again.
     proposed: Option<u32>,
-    /// How often it was taken.
+    /// How many times Raft has accepted it.
     times: u32,
 }
 
@@ -113,7 +113,7 @@ impl<A: Audience> Driver<A> {
         let (to_calls, calls) = mpsc::channel(CALLS);
         let (to_peers, from_peers) = mpsc::channel(PEER_INPUTS);
         let (leadership, leaderships) = watch::channel(Leadership::default());
-        // Never less than is true: the others would take the directory for an older copy.
+        // Never report too low a number: peers would mistake the directory for an older copy.
         let (progress, progresses) = watch::channel(progress_of(&node));
         let inlets = Inlets { gateway: Gateway::new(to_calls, leaderships, progresses), from_peers: to_peers };
         let driver = Self {
@@ -137,12 +137,12 @@ impl<A: Audience> Driver<A> {
         (driver, inlets)
     }
 
-    /// What it counts.
+    /// The driver's counters.
     pub(crate) fn counts(&self) -> Arc<Counts> {
         Arc::clone(&self.counts)
     }
 
-    /// Until it is told to stop, or cannot go on. A member that never comes back writes that down.
+    /// Runs until shutdown or a fatal error. A permanent exclusion is recorded in the MEMBER file.
     pub(crate) fn run(mut self, shutdown: &CancellationToken) -> Result<(), NodeError> {
         let ended = self.turn_after_turn(shutdown);
         match &ended {
@@ -178,7 +178,7 @@ impl<A: Audience> Driver<A> {
             for _ in 0..ticks {
                 self.tick()?;
             }
-            // Whatever else waits by now shares the sync.
+            // Take all other pending input, so that it shares the sync.
             while messages.len() < TURN
                 && let Ok(message) = self.from_peers.try_recv()
             {
@@ -229,7 +229,7 @@ impl<A: Audience> Driver<A> {
         Ok(())
     }
 
-    /// Writes down how far the others were. One that comes back with less has lost what it promised since.
+    /// Saves the peers' synced batch numbers. A peer that returns with a lower number has lost synced writes.
     fn remember(&mut self) -> Result<(), NodeError> {
         let synced = self.peers.synced();
         Ok(self.node.store_mut().update_member(|file| file.synced = synced)?)
@@ -244,7 +244,7 @@ impl<A: Audience> Driver<A> {
         match input {
             FromPeer::Unreachable(member) => {
                 self.node.handle_unreachable(member);
-                // Whoever puts back its directory stops it first.
+                // Save its synced batch now: a member has to stop before its directory can be replaced with an older copy.
                 if let Some(synced) = self.peers.synced().remove(&member) {
                     self.node.store_mut().update_member(|file| {
                         file.synced.insert(member, synced);
@@ -338,7 +338,7 @@ impl<A: Audience> Driver<A> {
         }
     }
 
-    /// Nothing may be waited for beyond its deadline, nor for long while nobody leads.
+    /// Fails calls that are past their deadline, or have waited long without a leader.
     fn end_late_calls(&mut self) {
         let leaderless = self.leaderless_ticks >= LEADERLESS_TICKS || self.cut_off_from() != 0;
         let now = Instant::now();
@@ -369,7 +369,7 @@ impl<A: Audience> Driver<A> {
         }
     }
 
-    /// The leader that others follow and that this member does not hear; 0: there is none, as far as is known.
+    /// The leader that other members follow but this member cannot hear; 0: none known.
     fn cut_off_from(&self) -> u64 {
         if self.leaderless_ticks < CUT_OFF_TICKS {
             return 0;
@@ -388,7 +388,7 @@ impl<A: Audience> Driver<A> {
 
     fn answer(&mut self, ticket: Ticket, answer: Answer) {
         let Some(mut waiting) = self.proposals.remove(&ticket) else { return };
-        // The first leader is about to name the cluster, and this refusal is not remembered: again at the next tick.
+        // The first leader is about to initialize the cluster. This refusal is not stored, so retry at the next tick.
         if has_code(&answer, ErrorCode::NotInitialised) {
             (waiting.proposed, waiting.times) = (None, 0);
             self.proposals.insert(ticket, waiting);
@@ -398,8 +398,8 @@ impl<A: Audience> Driver<A> {
             let _ = waiting.reply.send(Ok(answer));
             return;
         };
-        // A session of ours that was idle for long may be forgotten for the sake of others. What was taken once only
-        // was surely not carried out: once more, under another session.
+        // An idle session of this member may have been evicted. A proposal that Raft accepted only once was certainly not
+        // applied, so retry it under a new session.
         if has_code(&answer, ErrorCode::SessionExpired) {
             self.sessions.abandon(name);
             if waiting.times == 1 && self.sign_again(&mut waiting) {
@@ -421,7 +421,7 @@ impl<A: Audience> Driver<A> {
         true
     }
 
-    // ---- carrying out orders
+    // ---- executing outputs
 
     fn drain(&mut self) -> Result<(), NodeError> {
         loop {
@@ -444,7 +444,7 @@ impl<A: Audience> Driver<A> {
             Output::Applied { ticket, applied, .. } => {
                 count(&self.counts.applied);
                 if !applied.events.is_empty() {
-                    // First: who leaves is not to be told so while it is still needed.
+                    // Do this first: a leaving member must not be told that it was removed while Raft still needs it.
                     self.peers.in_joint(self.node.is_joint());
                     self.audience.applied(applied.events);
                 }
@@ -466,8 +466,8 @@ impl<A: Audience> Driver<A> {
         }
     }
 
-    /// After a change of leadership nobody knows which proposals the old leader had: all are made again, but for what
-    /// this member said as the leader. A lease that seemed to have ended may have been renewed with another.
+    /// After a leader change it is unknown which proposals the old leader had, so all are proposed again. Those that this
+    /// member made as the leader are dropped: a lease that seemed expired may have been renewed at the new leader.
     fn notice(&mut self, role: Role) {
         count(&self.counts.leader_changes);
         tracing::info!(leader = role.leader, term = role.term, leading = role.leading, "leadership");

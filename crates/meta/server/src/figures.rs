@@ -1,4 +1,4 @@
-//! What a member shows on its metrics page, where its process has one. Most of it is looked up when the page is read.
+//! A member's Prometheus metrics. Most are computed when the metrics page is read.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use crate::gateway::Gateway;
 use crate::peers::Peers;
 
-/// What the driver counts as it goes.
+/// Counters that the driver updates.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) proposals: AtomicU64,
@@ -20,16 +20,16 @@ pub(crate) struct Counts {
     pub(crate) reads: AtomicU64,
     pub(crate) snapshots_installed: AtomicU64,
     pub(crate) leader_changes: AtomicU64,
-    /// Looked up now and then.
+    /// Refreshed periodically.
     pub(crate) db_bytes: AtomicU64,
 }
 
-/// One more.
+/// Increments a counter.
 pub(crate) fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// The figures of one member.
+/// The metrics of one member.
 pub(crate) struct MemberFigures {
     pub(crate) gateway: Gateway,
     pub(crate) peers: Arc<Peers>,
@@ -48,17 +48,17 @@ impl Collector for MemberFigures {
         let waiting = self.gateway.waiting();
         let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let gauges = [
-            ("meta_raft_term", "The term this member is in", leadership.role.term),
-            ("meta_raft_leader", "The leader's number; 0: none known", leadership.role.leader),
-            ("meta_raft_leads", "1 where this member leads", u64::from(leadership.surely)),
+            ("meta_raft_term", "Current Raft term of this member", leadership.role.term),
+            ("meta_raft_leader", "Member id of the leader; 0 if none is known", leadership.role.leader),
+            ("meta_raft_leads", "1 if this member is the leader", u64::from(leadership.surely)),
             ("meta_raft_commit_index", "The last entry known to be committed", progress.committed),
             ("meta_raft_applied_index", "The last applied entry", progress.applied.index),
             ("meta_raft_last_index", "The end of the log", progress.last_index),
-            ("meta_raft_checkpoint_index", "Where the newest checkpoint stands", progress.checkpoint),
-            ("meta_members", "Members that vote", self.peers.count() as u64),
-            ("meta_members_reachable", "Of these, heard from lately", self.peers.reachable() as u64),
-            ("meta_proposals_waiting", "Proposals under way", waiting.0 as u64),
-            ("meta_reads_waiting", "Linearizable reads under way", waiting.1 as u64),
+            ("meta_raft_checkpoint_index", "Log index of the newest checkpoint", progress.checkpoint),
+            ("meta_members", "Voting members", self.peers.count() as u64),
+            ("meta_members_reachable", "Voting members heard from recently", self.peers.reachable() as u64),
+            ("meta_proposals_waiting", "Proposals in progress", waiting.0 as u64),
+            ("meta_reads_waiting", "Linearizable reads in progress", waiting.1 as u64),
             ("meta_db_bytes", "Log and state on disk and in memory tables", of(&self.counts.db_bytes)),
         ];
         for (name, help, value) in gauges {

@@ -1,5 +1,5 @@
-//! What the doors hold of the member: propose a command, read linearizably, read what is here. Each call is bounded
-//! in number and time, and answers why when it cannot be carried out.
+//! The handle through which the gRPC services reach the driver: proposals, linearizable reads and local reads. Calls are
+//! bounded in number and duration, and fail with a reason.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,42 +18,42 @@ use crate::disk::{MemberFile, RocksStore, StateView};
 const MAX_PROPOSALS: usize = 4096;
 /// Reads of this member that may wait at once.
 const MAX_READS: usize = 4096;
-/// Long reads that go on at once, each on a thread.
+/// The most concurrent long reads. Each runs on its own thread.
 const MAX_ASIDES: usize = 8;
-/// Bytes of one command: etcd's own limit.
+/// The largest command, in bytes. Same as etcd's limit.
 pub(crate) const MAX_COMMAND_BYTES: usize = 1536 << 10;
-/// Members that one could ever meet, learners and leaving ones included.
+/// The most members at once, including learners and members that are leaving.
 pub(crate) const MOST_MEMBERS: usize = 16;
 /// No call waits longer.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(8);
 
 pub(crate) type Node = cairn_meta_raft::Node<RocksStore>;
 
-/// Why a call has no answer.
+/// Why a call failed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub(crate) enum CallError {
-    /// Too much waits already.
-    #[error("this member is busy: {waiting} calls wait")]
+    /// Too many calls are pending.
+    #[error("this member is busy: {waiting} calls are waiting")]
     Busy {
-        /// How many.
+        /// Number of pending calls.
         waiting: usize,
     },
-    /// Nobody leads.
+    /// There is no leader.
     #[error("no leader; {reachable} of {members} members reachable")]
     NoLeader {
-        /// Heard from lately, this one included.
+        /// Members heard from recently, including this one.
         reachable: usize,
-        /// All of them.
+        /// Number of voting members.
         members: usize,
     },
     /// Others follow a leader that this member does not hear.
-    #[error("this member is cut off from member {leader}, which leads")]
+    #[error("this member is cut off from the leader, member {leader}")]
     CutOff {
-        /// As the others say.
+        /// The leader that the other members report.
         leader: u64,
     },
     /// A proposal was neither seen committed nor refused.
-    #[error("the command was proposed but not committed within {waited_s} s; it may still be carried out")]
+    #[error("the command was proposed but not committed within {waited_s} s; it may still be applied")]
     Unknown {
         /// How long it waited.
         waited_s: u64,
@@ -64,50 +64,50 @@ pub(crate) enum CallError {
         /// How long it waited.
         waited_s: u64,
     },
-    /// Not even the member's own driver answered.
+    /// The member's own driver did not respond.
     #[error("this member did not answer within {waited_s} s: its disk is very slow or stuck")]
     Stalled {
         /// How long it was waited for.
         waited_s: u64,
     },
-    /// Larger than the log takes.
+    /// The command exceeds the size limit.
     #[error("the request has {bytes} bytes, and the limit is {MAX_COMMAND_BYTES}")]
     TooLarge {
-        /// How large.
+        /// Size of the command.
         bytes: usize,
     },
-    /// It was said by the leader, and this member leads no more.
-    #[error("this member does not lead any more")]
+    /// This member proposed the command as the leader, and has since lost leadership.
+    #[error("this member is no longer the leader")]
     Deposed,
-    /// The state machine said no.
+    /// The state machine refused the command.
     #[error("{}", .0.message)]
     Refused(CommandError),
     /// The disk failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The member ends.
+    /// The member is shutting down.
     #[error("this member is stopping")]
     Stopping,
 }
 
-/// Who leads, as the driver last said. Changes rarely.
+/// The leadership state, as last published by the driver. Changes rarely.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Leadership {
     pub(crate) role: Role,
     /// This member leads and knows everything that was committed before.
     pub(crate) surely: bool,
-    /// This member follows nobody, and others say whom they follow; otherwise 0. Another member is to be asked: this one
-    /// may stay without a leader for as long as the network is as it is.
+    /// The leader that other members follow while this member has none; otherwise 0. Clients should use another member,
+    /// because this one may have no leader for as long as the partition lasts.
     pub(crate) cut_off_from: u64,
 }
 
-/// How far the member is, as the driver last said. Changes with every command.
+/// The member's log positions, as last published by the driver. Changes with every command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
     pub(crate) applied: Position,
     pub(crate) last_index: u64,
     pub(crate) committed: u64,
-    /// Where the newest checkpoint stands; 0: there is none.
+    /// Log index of the newest checkpoint; 0: there is none.
     pub(crate) checkpoint: u64,
     /// The last log batch that was synced.
     pub(crate) synced: u64,
@@ -117,14 +117,14 @@ pub(crate) struct Progress {
     pub(crate) required: ClusterVersion,
 }
 
-/// In whose name a command is proposed, and so how often, and how long.
+/// The origin of a proposal, which determines how it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Asker {
-    /// Somebody whose command has a session, or may be carried out several times.
+    /// A client whose command has a session, or is safe to apply more than once.
     Client,
-    /// Somebody without a session: the member's own makes the command happen once.
+    /// A client without a session. The member's own session makes the command apply once.
     Sessionless,
-    /// The leader, from what only its memory knows: no longer than it leads.
+    /// The leader, acting on its in-memory state. Retried only while this member leads.
     Leader,
 }
 
@@ -135,7 +135,7 @@ pub(crate) struct Proposal {
     pub(crate) reply: oneshot::Sender<Result<Answer, CallError>>,
 }
 
-/// Runs on the driver's thread when the read may be executed, or hears why it will not be.
+/// Runs on the driver's thread once the read may execute, or receives the error that prevents it.
 type Query = Box<dyn FnOnce(Result<&Node, CallError>) + Send>;
 
 pub(crate) struct Read {
@@ -143,7 +143,7 @@ pub(crate) struct Read {
     pub(crate) query: Query,
 }
 
-/// What the doors ask of the driver.
+/// A request from a gRPC service to the driver.
 pub(crate) enum Call {
     Propose(Box<Proposal>),
     Read(Read),
@@ -177,43 +177,43 @@ impl Gateway {
         Self { calls, leadership, progress, proposals, reads, asides, turn, began: Instant::now() }
     }
 
-    /// Who leads now.
+    /// The current leadership state.
     pub(crate) fn leadership(&self) -> Leadership {
         *self.leadership.borrow()
     }
 
-    /// Follows who leads.
+    /// Subscribes to leadership changes.
     pub(crate) fn leaderships(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
-    /// How far the member is now.
+    /// The member's current log positions.
     pub(crate) fn progress(&self) -> Progress {
         *self.progress.borrow()
     }
 
-    /// Follows how far it is: changes with every command.
+    /// Subscribes to the log positions, which change with every command.
     pub(crate) fn progresses(&self) -> watch::Receiver<Progress> {
         self.progress.clone()
     }
 
-    /// Proposals and reads under way.
+    /// The numbers of pending proposals and reads.
     pub(crate) fn waiting(&self) -> (usize, usize) {
         let (proposals, reads) = (self.proposals.available_permits(), self.reads.available_permits());
         (MAX_PROPOSALS - proposals, MAX_READS - reads)
     }
 
-    /// Has a command carried out: once if it has a session, perhaps several times if it has none.
+    /// Proposes a command. It is applied once if it has a session, and possibly several times otherwise.
     pub(crate) async fn propose(&self, command: Command) -> Result<Answer, CallError> {
         self.submit(command, Asker::Client).await
     }
 
-    /// Has a conclusion of the leader carried out, perhaps several times, unless another leads by then.
+    /// Proposes a decision of the leader. It may be applied several times, and is abandoned if the leader changes.
     pub(crate) async fn propose_as_leader(&self, command: Command) -> Result<Answer, CallError> {
         self.submit(command, Asker::Leader).await
     }
 
-    /// Has a command of a client without a session carried out once, under the member's own session.
+    /// Proposes a command without a session under the member's own session, so that it is applied once.
     pub(crate) async fn propose_once(&self, command: Command) -> Result<Answer, CallError> {
         self.submit(command, Asker::Sessionless).await
     }
@@ -245,14 +245,14 @@ impl Gateway {
         self.query(move |machine, _| Ok(machine.version().require(feature).map_err(Refusal::from)?)).await
     }
 
-    /// Sets the cluster version that this member's directory requires; what it requires now. `version` must be one that
-    /// this build supports.
+    /// Sets the cluster version that this member's directory requires, and returns the resulting one. This build must support
+    /// `version`.
     pub(crate) async fn require_version(&self, version: ClusterVersion) -> Result<ClusterVersion, CallError> {
         let (done, answer) = oneshot::channel();
         self.ask(Call::RequireVersion(version, done), answer).await
     }
 
-    /// The driver keeps the deadlines; this one is for the case that the driver itself hangs in its disk.
+    /// The driver enforces deadlines. This timeout covers a driver that is blocked on its disk.
     async fn ask<T>(&self, call: Call, answer: oneshot::Receiver<T>) -> Result<T, CallError> {
         let asked = async {
             self.calls.send(call).await.map_err(|_| CallError::Stopping)?;
@@ -271,7 +271,7 @@ impl Gateway {
         self.read_node(move |node| sound(node, read(node.machine(), node.state()))).await?
     }
 
-    /// A query of the state machine, linearizable, that may refuse.
+    /// Runs a linearizable query of the state machine. The query may refuse.
     pub(crate) async fn query<T: Send + 'static>(
         &self,
         query: impl FnOnce(&Machine, &dyn StateRead) -> Result<T, Failure> + Send + 'static,
@@ -279,7 +279,7 @@ impl Gateway {
         self.read_node(move |node| judged(&node.store().view(), query(node.machine(), node.state()))).await?
     }
 
-    /// The same on this member's own state, possibly behind the others.
+    /// Like [`Self::query`], but on the local state, which may be stale.
     pub(crate) async fn query_here<T: Send + 'static>(
         &self,
         query: impl FnOnce(&Machine, &dyn StateRead) -> Result<T, Failure> + Send + 'static,
@@ -287,8 +287,8 @@ impl Gateway {
         self.look(move |node| judged(&node.store().view(), query(node.machine(), node.state()))).await?
     }
 
-    /// A query that may take long: on a thread of its own, on the state of one moment, which is not older than any
-    /// answer given before (`linearizable`) or than this member's.
+    /// Runs a long query on a separate thread, on a snapshot of the state. With `linearizable`, the snapshot includes every
+    /// acknowledged command; otherwise it is the local state.
     pub(crate) async fn query_aside<T: Send + 'static>(
         &self,
         linearizable: bool,
@@ -309,12 +309,12 @@ impl Gateway {
         tokio::task::spawn_blocking(work).await.unwrap_or(Err(CallError::Stopping))
     }
 
-    /// Leave to read for long on a thread of its own, if there is any left.
+    /// A permit for a long read on a separate thread, if one is free.
     pub(crate) fn aside(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.asides).try_acquire_owned().ok()
     }
 
-    /// The same, with all of the member to look at.
+    /// A linearizable read with access to the whole node.
     pub(crate) async fn read_node<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Node) -> T + Send + 'static,
@@ -328,7 +328,7 @@ impl Gateway {
         self.ask(call, answer).await?
     }
 
-    /// Reads the state of this member as it is: possibly behind the others.
+    /// Reads the local state, which may be stale.
     pub(crate) async fn local<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Machine, &dyn StateRead) -> T + Send + 'static,
@@ -336,7 +336,7 @@ impl Gateway {
         self.look(move |node| sound(node, read(node.machine(), node.state()))).await?
     }
 
-    /// The same for what may hold the driver up: one at a time, so that it sees to heartbeats and commands between them.
+    /// A local read that may be slow. These run one at a time, so the driver handles heartbeats and commands between them.
     pub(crate) async fn local_in_turn<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Machine, &dyn StateRead) -> T + Send + 'static,
@@ -347,7 +347,7 @@ impl Gateway {
         self.local(read).await
     }
 
-    /// Looks at the member as it is.
+    /// Runs a function on the node, without a quorum check.
     pub(crate) async fn look<T: Send + 'static>(
         &self,
         look: impl FnOnce(&Node) -> T + Send + 'static,
@@ -359,7 +359,7 @@ impl Gateway {
         self.ask(Call::Local(query), answer).await
     }
 
-    /// Changes what the MEMBER file says, durably.
+    /// Updates the MEMBER file durably.
     pub(crate) async fn update_member(
         &self,
         change: impl FnOnce(&mut MemberFile) + Send + 'static,
@@ -368,8 +368,8 @@ impl Gateway {
         self.ask(Call::UpdateMember(Box::new(change), done), answer).await
     }
 
-    /// Returns when nobody has led for `patience`, as far as this member knows, or others follow whom it does not hear; or
-    /// when it can know nothing, because its driver hangs in its disk.
+    /// Returns when this member has had no leader for `patience`, is cut off from the leader that others follow, or has a
+    /// driver that is blocked on its disk.
     pub(crate) async fn leader_lost(&self, patience: Duration) {
         tokio::select! {
             () = self.leaderless(patience) => {}
@@ -391,12 +391,12 @@ impl Gateway {
         }
     }
 
-    /// Returns when the driver does not answer. It is asked twice: after a pause of the whole process the first answer is
-    /// late, and nothing hangs.
+    /// Returns when the driver does not respond. It is asked twice, because the first response is also late after a pause of
+    /// the whole process.
     async fn stalled(&self, patience: Duration) {
         let asked = || tokio::time::timeout(patience / 2, self.look(|_| ()));
         loop {
-            // All who watch ask at the same moment, and share one wake-up.
+            // All watchers ask at the same moment, and share one wake-up.
             let round = self.began.elapsed().div_duration_f64(patience).floor() + 1.0;
             tokio::time::sleep_until(self.began + patience.mul_f64(round)).await;
             if asked().await.is_err() && asked().await.is_err() {
@@ -411,7 +411,7 @@ impl Gateway {
     }
 }
 
-/// An answer is worth something only if every read behind it succeeded.
+/// A result is valid only if every read behind it succeeded.
 fn sound<T>(node: &Node, result: T) -> Result<T, CallError> {
     node.store().view().failure().map_or(Ok(result), |failure| Err(failure.into()))
 }

@@ -1,13 +1,13 @@
-//! Members that are started by name, each with the same list of all, as a Kubernetes StatefulSet starts them: how a new
-//! directory finds out whether there is a cluster to join, or one to begin.
+//! Cluster discovery for members that are all started with the same peer list, as in a Kubernetes StatefulSet. A new
+//! directory finds out here whether to join a cluster or to bootstrap one.
 //!
-//! Only the first of the list ever begins a cluster, and alone; the others join it one after the other. It does so once
-//! each of them has said that it is new too: whoever is away may hold what the cluster knows, and no second cluster may
-//! stand up beside it. Until that is decided a new member answers every call with this one word.
+//! Only the first peer in the list bootstraps, as a cluster of one; the others then join one at a time. It bootstraps only
+//! after every other peer has reported that it is new too: an unreachable peer may hold the cluster's data, and a second
+//! cluster must not start. Until the decision is made, a new member rejects every call with the reason `NEW_MEMBER`.
 //!
-//! Whoever starts them may start them elsewhere than where their directories are, and then all are new although nothing is
-//! lost. So none begins a cluster, and none says that it is new, where something beside its directory speaks of one:
-//! another member's directory, or the mark of whoever starts them. To take that away is a person's word that it is gone.
+//! Members may be scheduled away from their directories, and then all look new although nothing is lost. So a member neither
+//! bootstraps nor reports itself as new if a sibling of its directory shows that a cluster exists: another member's
+//! directory, or a marker file from the deployment. An administrator removes that to confirm that the cluster is gone.
 
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -29,39 +29,39 @@ use crate::config::Config;
 use crate::disk::MemberFile;
 use crate::doors::errors::REASON;
 
-/// Between two rounds of questions.
+/// Pause between two rounds of queries.
 const PAUSE: Duration = Duration::from_millis(200);
-/// What one of them may take to answer.
+/// Timeout of a query to one peer.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// What open calls may take to end once it is decided.
+/// How long open calls may take to finish after the decision.
 const STOP_PATIENCE: Duration = Duration::from_secs(1);
 /// The reason that a new member gives for refusing every call.
 const NEW: &str = "NEW_MEMBER";
-/// This file in a folder beside the member's directory says that there is a cluster, wherever its members' directories are.
-/// In it stands how to take it away.
+/// A marker file in a sibling of the member's directory. It shows that a cluster exists, wherever its members' directories
+/// are. Its first line says how to remove it.
 const MARK: &str = "CLUSTER";
 
-/// What a new directory is there for.
+/// What a new member does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
-    /// It is the first of a cluster.
+    /// Bootstrap a cluster.
     Begin,
-    /// It joins one, in the place of this member; 0: beside all.
+    /// Join a cluster, replacing this member; 0: replacing none.
     Join { replace: u64 },
 }
 
-/// What another one said.
+/// A peer's response.
 #[derive(Clone, Debug)]
 enum Said {
     /// It is new too.
     New,
-    /// It is a member, and a majority agrees with what it knows.
+    /// It is a member, and a quorum confirmed its status.
     Member(Box<StatusReply>),
-    /// Nothing that could be relied on.
+    /// No reliable response.
     Nothing,
 }
 
-/// Waits until it is known what this member is there for, and configures it so.
+/// Waits until it is known whether to bootstrap or to join, and updates `config` accordingly.
 ///
 /// # Errors
 /// When the listener cannot be used.
@@ -104,17 +104,16 @@ async fn decide(dir: &Path, own: &str, is_first: bool, others: &[String]) -> Par
 
 fn complain(silent: &[&String], trace: Option<&str>) {
     match trace {
-        Some(trace) => tracing::warn!(?silent, "this member is new, and waits for a cluster: {trace}"),
+        Some(trace) => tracing::warn!(?silent, reason = %trace, "new member is waiting for an existing cluster"),
         None => tracing::info!(
             ?silent,
-            "this member is new, and waits: a cluster that lives answers with a majority, and one begins when all members \
-             are there and new"
+            "new member is waiting for a quorum of an existing cluster, or for all peers to report that they are new"
         ),
     }
 }
 
-/// What in the same folder speaks of a cluster that may live, and what to do about it. What cannot be looked into is no
-/// member's directory of whoever starts this one.
+/// Searches the siblings of `dir` for evidence of an existing cluster, and returns it with a remedy. A directory that cannot
+/// be read is ignored: it does not belong to this deployment.
 fn trace_beside(dir: &Path) -> Option<String> {
     let folder = std::path::absolute(dir).ok()?.parent()?.to_owned();
     let mut others: Vec<_> = std::fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path()).collect();
@@ -128,8 +127,8 @@ fn trace_in(other: &Path) -> Option<String> {
         let text = std::fs::read_to_string(other.join(MARK)).unwrap_or_default();
         let how = text.lines().next().unwrap_or_default();
         return Some(format!(
-            "{place}/{MARK} says that there is one; start its members where their directories are, or restore a backup; if \
-             that cluster is gone for good, take the file away: {how}"
+            "{place}/{MARK} shows that a cluster exists; start its members on the hosts that have their directories, or restore a \
+             backup; if that cluster is permanently gone, remove the file: {how}"
         ));
     }
     let whose = match MemberFile::load(other) {
@@ -138,12 +137,12 @@ fn trace_in(other: &Path) -> Option<String> {
         _ => return None,
     };
     Some(format!(
-        "{place} is the directory of {whose} of one; start that member here, and this one where its own directory is; if \
-         that cluster is gone for good, delete the directory"
+        "{place} is the directory of {whose} of an existing cluster; start that member here, and this one on the host that has \
+         its own directory; if that cluster is permanently gone, delete the directory"
     ))
 }
 
-/// What follows from what the others said; `None`: they have to be asked again.
+/// Decides from the peers' responses. `None`: ask them again.
 fn part(own: &str, may_begin: bool, said: &[Said]) -> Option<Part> {
     let lives = said.iter().find_map(|said| match said {
         Said::Member(status) if !status.cluster_id.is_empty() => Some(status),
@@ -155,8 +154,8 @@ fn part(own: &str, may_begin: bool, said: &[Said]) -> Option<Part> {
     (may_begin && said.iter().all(|said| matches!(said, Said::New))).then_some(Part::Begin)
 }
 
-/// The member that had this one's address, and whose directory is lost. A learner there is this one itself, which had
-/// been announced already.
+/// The member that had this address and lost its directory. A learner at this address is this member itself, from an earlier
+/// join request.
 fn predecessor(own: &str, status: &StatusReply) -> u64 {
     let mut here = status.members.iter().filter(|member| member.address == own);
     match here.clone().any(|member| member.learner) {
@@ -175,7 +174,7 @@ async fn ask(other: &str) -> Said {
     }
 }
 
-/// Tells whoever calls that this member is new, until it is decided. Clients take that for a member that is away.
+/// Tells every caller that this member is new, until the decision is made. Clients treat it as unavailable.
 async fn answer(dir: &Path, listener: &TcpListener, decided: CancellationToken) -> std::io::Result<()> {
     let twin = std::net::TcpListener::from(listener.as_fd().try_clone_to_owned()?);
     let incoming = TcpIncoming::from(TcpListener::from_std(twin)?).with_nodelay(Some(true));
@@ -195,12 +194,12 @@ async fn answer(dir: &Path, listener: &TcpListener, decided: CancellationToken) 
     }
 }
 
-/// Without the reason nobody takes this member for a new one, and no cluster begins with it.
+/// Without the reason trailer, peers do not count this member as new, and so do not bootstrap.
 fn refusal(dir: &Path) -> Status {
     if let Some(trace) = trace_beside(dir) {
         return Status::unavailable(format!("this metadata member is new, and waits for a cluster: {trace}"));
     }
-    let mut status = Status::unavailable("this metadata member is new, and waits for the others; ask another one");
+    let mut status = Status::unavailable("this metadata member is new, and waits for its peers; use another member");
     status.metadata_mut().insert(REASON, MetadataValue::from_static(NEW));
     status
 }

@@ -1,7 +1,7 @@
-//! Who may speak raft with whom. Two members that disagree about the cluster, its members, or who they are never
-//! exchange a raft message; and a member whose directory was wiped is told so instead of voting against its word.
+//! The handshake checks between members. Two members that disagree about the cluster, its members or their own identities
+//! never exchange a Raft message. A member whose directory was wiped is rejected, so it cannot contradict its earlier votes.
 //!
-//! A decision only: the words come in as a `Hello`, the answer goes out as words.
+//! No I/O: the input is a `Hello`, and the output is a `Verdict`.
 
 use std::collections::BTreeMap;
 
@@ -17,42 +17,42 @@ pub const PEER_FORMAT: u32 = 6;
 /// releases compare `Hello.supported_version`, and need no new format.
 const FINALIZED_PEER_FORMAT: u32 = 7;
 
-/// What a member says of itself, and remembers of the others.
+/// A member's own identity, and what it remembers of its peers.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     pub(crate) id: u64,
     /// Where the others reach it.
     pub(crate) address: String,
-    /// Who voted when the log began.
+    /// The initial voters.
     pub(crate) genesis: Vec<u64>,
     pub(crate) directory: Uuid,
-    /// Nil until the cluster has a name.
+    /// Nil until the cluster is initialized.
     pub(crate) cluster: Uuid,
-    /// The directories of the others, as met first.
+    /// The peers' directory ids, as first seen.
     pub(crate) peers: BTreeMap<u64, Uuid>,
-    /// How many log batches each had synced, as last heard.
+    /// The last known synced log batch of each peer.
     pub(crate) synced: BTreeMap<u64, u64>,
     /// The members as last applied here; empty at the beginning.
     pub(crate) members: MembersRecord,
-    /// Two configurations are in force: who leaves is still needed.
+    /// A joint configuration is in force, so a leaving member is still needed.
     pub(crate) joint: bool,
     pub(crate) build: Build,
     /// The cluster version that this member's directory requires, and that its peers must support.
     pub(crate) required: ClusterVersion,
 }
 
-/// What a hello means.
+/// The result of checking a hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// As before.
+    /// A known peer.
     Known,
-    /// Met for the first time: to be written down before anything else is said.
+    /// A new peer. Its directory id must be saved before any message is exchanged.
     Met { peer: u64, directory: Uuid },
-    /// Never.
+    /// Rejected, with the reason.
     Refused(String),
-    /// It was a member.
+    /// The peer was removed from the cluster.
     Removed(String),
-    /// Its number is known by another directory: it lost what it had promised.
+    /// The peer's id is known with another directory, so it has lost its votes and its log.
     LostMemory(String),
 }
 
@@ -74,15 +74,15 @@ impl Identity {
         }
     }
 
-    /// Whether a member that is admitted comes with less than it had: an older copy of its directory was put back.
-    /// How much it had synced, then, and words.
+    /// Detects an admitted peer that reports fewer synced batches than before, because its directory is an older copy.
+    /// Returns the earlier number and an error message.
     pub(crate) fn older_copy(&self, hello: &Hello) -> Option<(u64, String)> {
         let (peer, found) = (hello.from, hello.synced);
         let known = *self.synced.get(&peer).filter(|known| found < **known)?;
         let words = format!(
-            "member {peer} comes with an older copy of its directory (through log batch {found}, and it had synced \
-             {known}): what it had promised since is lost, and its vote could lose acknowledged writes; replace it: cairn \
-             meta replace {peer} ADDRESS"
+            "member {peer} has an older copy of its directory (it ends at log batch {found}, but the member had \
+             synced {known}): later votes and log entries are lost, so its vote could lose acknowledged \
+             writes; replace it: cairn meta replace {peer} ADDRESS"
         );
         Some((known, words))
     }
@@ -94,7 +94,7 @@ impl Identity {
         match (self.objection(hello), self.other_directory(hello)) {
             (Some(words), _) => Verdict::Refused(words),
             (None, Some(words)) => {
-                // Of a line of members that this one does not know it says nothing for ever.
+                // A peer of an unknown lineage is refused, but not excluded permanently.
                 let same_line = hello.lineage.is_empty() || hello.lineage == self.members.lineage;
                 if same_line { Verdict::LostMemory(words) } else { Verdict::Refused(words) }
             }
@@ -108,7 +108,7 @@ impl Identity {
         }
     }
 
-    /// It has a number that was given, and is not among the members: it never will be again.
+    /// Whether the id was assigned and is no longer a member's. Ids are never reused.
     pub(crate) fn is_removed(&self, id: u64) -> bool {
         let members = &self.members;
         let leaving = members.leaving.iter().filter(|_| self.joint);
@@ -123,19 +123,19 @@ impl Identity {
 
     fn objection(&self, hello: &Hello) -> Option<String> {
         let (me, peer) = (self.id, hello.from);
-        let greeting = || format!("the greeting of member {peer}");
+        let greeting = || format!("the handshake of member {peer}");
         if let Err(error) = UnsupportedFormat::check(hello.format, PEER_FORMAT..=FINALIZED_PEER_FORMAT, greeting) {
             return Some(error.to_string());
         }
         if hello.to != me || peer == me || peer == 0 {
             return Some(format!(
-                "member {peer} calls for member {}, and this is member {me}; check the addresses of the members",
+                "member {peer} tried to reach member {}, and this is member {me}; check the addresses of the members",
                 hello.to,
             ));
         }
         if hello.members != list(&self.genesis) {
             return Some(format!(
-                "member {peer} began with the members {}, and member {me} with {}; give both the same list",
+                "member {peer} was bootstrapped with the members {}, and member {me} with {}; give both the same list",
                 hello.members,
                 list(&self.genesis)
             ));
@@ -152,22 +152,25 @@ impl Identity {
         if !hello.lineage.is_empty() && !lineage.is_empty() && hello.lineage != *lineage {
             return Some(format!(
                 "member {peer} and member {me} are of the same cluster {cluster}, but one of them was restored from a \
-                 backup: they do not continue each other; stop the members that are not wanted any more"
+                 backup: their logs have diverged; stop the members that are no longer wanted"
             ));
         }
         if let Some(reason) = too_old(hello, self.required) {
             return Some(reason);
         }
-        // Nobody but those it began with can be met before the members are known.
+        // Until the member list is known, only the initial voters are admitted.
         if self.cluster.is_nil() && !self.genesis.contains(&peer) {
-            return Some(format!("member {peer} is none of {}, with which this cluster began", list(&self.genesis)));
+            return Some(format!(
+                "member {peer} is none of {}, the initial members of this cluster",
+                list(&self.genesis)
+            ));
         }
         let unnamed = Uuid::from_slice(&hello.directory).map_or(true, |directory| directory.is_nil());
-        unnamed.then(|| format!("member {peer} does not name its directory"))
+        unnamed.then(|| format!("member {peer} sent no directory id"))
     }
 
-    /// Whether the number is known by another directory. Votes and acknowledgements come before the cluster has a name:
-    /// whoever was met once stays who it was, also for a member that has applied nothing yet.
+    /// Checks whether the peer's id is known with another directory. Votes and acknowledgements precede cluster
+    /// initialization, so this applies even to a member that has applied nothing yet.
     fn other_directory(&self, hello: &Hello) -> Option<String> {
         let peer = hello.from;
         let directory = Uuid::from_slice(&hello.directory).unwrap_or_default();
@@ -176,9 +179,9 @@ impl Identity {
         let known = begun.or_else(|| self.peers.get(&peer).copied())?;
         (known != directory).then(|| {
             format!(
-                "member {peer} comes with a new directory ({directory}, known was {known}): what it had promised is \
-                 lost, and its vote could lose acknowledged writes; bring its directory back, or replace it: cairn \
-                 meta replace {peer} ADDRESS"
+                "member {peer} has a new directory ({directory}, expected {known}): its votes and its log are lost, \
+                 so its vote could lose acknowledged writes; restore its directory, or replace it: \
+                 cairn meta replace {peer} ADDRESS"
             )
         })
     }
@@ -247,7 +250,7 @@ pub(crate) mod tests {
             forgotten(&one, &wiped.hello(1, 0)).contains("new directory"),
             "it may have voted before there was a name"
         );
-        // Of another line of members, which was restored: not for this one to judge for ever.
+        // A peer of another, restored lineage is not excluded permanently.
         let restored = MembersRecord { lineage: vec![3; 16].into(), ..MembersRecord::default() };
         let other_line = Identity { members: restored, ..wiped };
         assert!(refusal(&one, &other_line.hello(1, 0)).contains("new directory"));

@@ -1,8 +1,8 @@
-//! How a new directory becomes a member of a living cluster: it asks for a number under the name of its directory, and
-//! begins with what the cluster began with; the log, or a snapshot, brings the rest.
+//! Joins a running cluster. A new member requests an id under its directory id, and starts from the cluster's initial
+//! configuration. The log or a snapshot then brings it up to date.
 //!
-//! The directory's name is written down before anybody is asked, so that a member that dies on the way is the same one
-//! when it starts again, and a wiped one never is.
+//! The directory id is saved before the first request. So a member that crashes while joining resumes as the same member, and
+//! a wiped member never does.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::config::Config;
 use crate::disk::{self, Beginning};
 use crate::doors::errors;
 
-/// How long the cluster is asked before the member gives up.
+/// How long to retry before giving up.
 const PATIENCE: Duration = Duration::from_secs(30);
 const ATTEMPT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(200);
@@ -29,27 +29,27 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// Why a member could not join.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The cluster said no.
-    #[error("the cluster does not take this member: {0}")]
+    /// The cluster refused the request.
+    #[error("the cluster rejected this member: {0}")]
     Refused(String),
-    /// Nobody answered.
+    /// No member answered.
     #[error(
         "no member answered at {asked} within {waited_s} s ({last}); check --join, and that the cluster has a leader"
     )]
     Unreachable {
-        /// Who was asked.
+        /// The addresses that were tried.
         asked: String,
-        /// For how long.
+        /// Seconds spent trying.
         waited_s: u64,
         /// The last failure.
         last: String,
     },
-    /// It is another member than the command line says.
-    #[error("the cluster knows this member as {found}, and the command line says {wanted}; leave --id out")]
+    /// The assigned id differs from the configured one.
+    #[error("the cluster knows this member as {found}, but the command line says {wanted}; omit --id")]
     OtherId {
-        /// As the cluster says.
+        /// The id that the cluster assigned.
         found: u64,
-        /// As configured.
+        /// The configured id.
         wanted: u64,
     },
     /// The directory cannot be written.
@@ -57,7 +57,7 @@ pub enum JoinError {
     Disk(#[from] StoreError),
 }
 
-/// Asks a living cluster for a place. The number that it gives, and what to begin with.
+/// Asks a running cluster to add this member. Returns the assigned id and the directory's initial contents.
 pub(crate) async fn join(config: &Config) -> Result<(u64, Beginning), JoinError> {
     let directory = disk::announced(Path::new(&config.dir))?;
     let address = if config.advertise.is_empty() { config.listen.clone() } else { config.advertise.clone() };
@@ -72,14 +72,13 @@ pub(crate) async fn join(config: &Config) -> Result<(u64, Beginning), JoinError>
     if config.id != 0 && config.id != id {
         return Err(JoinError::OtherId { found: id, wanted: config.id });
     }
-    tracing::info!(member = id, address, "joins the cluster: {}", reply.words);
+    tracing::info!(member = id, address, reply = %reply.words, "joining the cluster");
     let addresses = reply.members.iter().map(|m| (m.id, m.address.clone())).collect();
     let cluster = Uuid::from_slice(&reply.cluster).unwrap_or_default();
     Ok((id, Beginning { genesis: reply.genesis, addresses, cluster, directory: Some(directory) }))
 }
 
-/// Whether the same question may be answered otherwise in a moment: nobody answered, the members are not written down yet,
-/// another one is just being added, or was in the same moment.
+/// Whether a retry may succeed: no member answered, the member list is not recorded yet, or another member is being added.
 fn may_pass(status: &tonic::Status) -> bool {
     match errors::refused(status) {
         Some(refusal) => matches!(refusal.code(), ErrorCode::Conflict | ErrorCode::FailedPrecondition),
@@ -97,7 +96,7 @@ async fn ask(members: &[String], add: &AddMember, supported: ClusterVersion) -> 
         for address in members {
             let endpoint = match Endpoint::from_shared(format!("http://{address}")) {
                 Ok(endpoint) => endpoint.connect_timeout(Duration::from_secs(1)).timeout(ATTEMPT),
-                Err(error) => return Err(JoinError::Refused(format!("`{address}` is no address: {error}"))),
+                Err(error) => return Err(JoinError::Refused(format!("`{address}` is not a valid address: {error}"))),
             };
             let change = Some(Change::Add(add.clone()));
             let mut request = tonic::Request::new(ChangeMemberRequest { change, ..ChangeMemberRequest::default() });

@@ -1,9 +1,9 @@
-//! Watches of the key-value half. The driver's thread puts each new revision into the queues of the watches it concerns;
-//! the stream that owns a watch takes them out at its own pace.
+//! Distributes key-value events to watches. The driver's thread puts each new revision into the queues of the matching
+//! watches. The stream that owns a watch drains its queue at its own pace.
 //!
-//! A queue is bounded. A watch whose queue overflows is marked as lagging from that revision on, and hears nothing more
-//! until its stream has read what it missed from the history and asked to be put level again. So a slow watcher costs
-//! memory to nobody, and misses nothing that compaction leaves.
+//! Queues are bounded. A watch whose queue overflows is marked as lagging from that revision. It receives nothing more until
+//! its stream has read the missed events from the history and caught up. So a slow watcher uses bounded memory, and misses no
+//! event that has not been compacted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 const QUEUE_EVENTS: usize = 4096;
 const QUEUE_BYTES: usize = 4 << 20;
 
-/// Which changes a watch wants to hear of.
+/// The filter of a watch.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Interest {
     pub(crate) key: Vec<u8>,
@@ -35,7 +35,7 @@ impl Interest {
         }
     }
 
-    /// The event as this watch wants it, if it does.
+    /// The event in the form that this watch requested, or `None` if it does not match.
     pub(crate) fn shaped(&self, event: &Event) -> Option<Event> {
         let unwanted = match event.r#type() {
             EventType::Put => self.no_put,
@@ -57,7 +57,7 @@ pub(crate) struct Change {
 /// Names a watch in the hub.
 pub(crate) type WatchKey = u64;
 
-/// What a stream finds when it looks at one of its watches.
+/// The pending changes of one watch.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Found {
     pub(crate) changes: Vec<Change>,
@@ -96,8 +96,8 @@ impl KvHub {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A watch from `start` on; 0: from the next revision. Answers its name and the revision it is level with: what
-    /// lies between `start` and that is to be read from the history.
+    /// Adds a watch from revision `start`; 0: from the next revision. Returns its key and the hub's current revision. The
+    /// caller reads the revisions between `start` and that one from the history.
     pub(crate) fn add(&self, interest: Interest, start: i64, wake: Arc<Notify>) -> (WatchKey, i64) {
         let mut state = self.lock();
         state.next_key += 1;
@@ -115,7 +115,7 @@ impl KvHub {
         self.lock().watches.remove(&key);
     }
 
-    /// What came for a watch since the last look.
+    /// Takes the changes queued for a watch.
     pub(crate) fn take(&self, key: WatchKey) -> Found {
         let mut state = self.lock();
         let level = state.revision;
@@ -124,19 +124,19 @@ impl KvHub {
         Found { changes: watch.queue.drain(..).collect(), lagging_from: watch.lagging_from, level }
     }
 
-    /// The stream has read everything before `next` from the history. `true`: the watch hears of new changes again;
-    /// otherwise more came meanwhile, and is to be read too.
+    /// Records that the stream has read everything before `next` from the history. `true`: the watch receives new changes
+    /// again. `false`: more revisions arrived meanwhile and must be read too.
     pub(crate) fn catch_up(&self, key: WatchKey, next: i64) -> bool {
         let mut state = self.lock();
         let level = state.revision;
         let Some(watch) = state.watches.get_mut(&key) else { return true };
-        // The history may have been read beyond what was published: that is not to be said twice.
+        // The history may have been read past the last published revision. Do not deliver those events twice.
         watch.start = watch.start.max(next);
         watch.lagging_from = (next <= level).then_some(next);
         watch.lagging_from.is_none()
     }
 
-    /// The newest revision heard of.
+    /// The newest published revision.
     pub(crate) fn revision(&self) -> i64 {
         self.lock().revision
     }
@@ -166,7 +166,7 @@ impl KvHub {
         }
     }
 
-    /// The whole state was replaced and stands at `revision`: what lies between is only in the history.
+    /// The whole state was replaced and is now at `revision`. The skipped revisions are only in the history.
     pub(crate) fn jump(&self, revision: i64) {
         let mut state = self.lock();
         let missed_from = state.revision + 1;

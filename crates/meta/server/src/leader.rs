@@ -1,5 +1,5 @@
-//! What only the leader's memory knows: when leases end, which OSDs report, and how far the other members are. Any member
-//! is asked; one that does not lead asks the leader. The tasks here turn that memory into commands while this member leads.
+//! State that only the leader keeps, in memory: lease expiry times, OSD reports, and the other members' progress. A follower
+//! forwards calls that need it to the leader. While this member leads, the tasks here turn that state into commands.
 
 mod members;
 mod probes;
@@ -38,19 +38,19 @@ use members::Pace;
 /// [`NEWS_PAUSE`] apart. Those that complete a fence go at once.
 const NEWS_GATHER: Duration = Duration::from_millis(3);
 const NEWS_PAUSE: Duration = Duration::from_millis(50);
-/// Between looks for silent OSDs, ended leases and what else is due: at least, and at most.
+/// Minimum and maximum interval between checks for silent OSDs, expired leases and other due work.
 const LOOK_SOONEST: Duration = Duration::from_millis(400);
 const LOOK_LATEST: Duration = Duration::from_millis(600);
-/// A snapshot that is not complete after so long is given up.
+/// A snapshot that is not complete after this long is aborted.
 const TAKING: Duration = Duration::from_secs(30);
-/// So is one whose holders stand still.
+/// The same for a snapshot whose attached nodes have paused their writes.
 const HALTING: Duration = Duration::from_secs(9);
-/// One attempt to ask the leader.
+/// Timeout of one call to the leader.
 const ASK: Duration = Duration::from_secs(2);
 /// The data-path protocol that every OSD of a new cluster must speak.
 const MIN_PROTOCOL: u32 = 2;
 
-/// A handle of the leader's memory, wherever the leader is.
+/// Access to the leader's in-memory state, on this member or another.
 #[derive(Clone)]
 pub(crate) struct Leader {
     gateway: Gateway,
@@ -83,12 +83,12 @@ impl Leader {
         self.ask(here, there).await
     }
 
-    /// The same, if this member leads.
+    /// The times of leases, or `None` if this member is not the leader.
     pub(crate) async fn lease_times_here(&self, question: LeaseQuestion) -> Result<Option<LeaseTimes>, CallError> {
         if !self.gateway.leadership().surely {
             return Ok(None);
         }
-        // A leader that was deposed without knowing it must not promise time: a quorum confirms it first.
+        // A deposed leader must not extend leases, so confirm leadership with a quorum first.
         self.gateway.read(|_, _| ()).await?;
         if !self.gateway.leadership().surely {
             return Ok(None);
@@ -97,7 +97,7 @@ impl Leader {
         Ok(Some(LeaseTimes { times }))
     }
 
-    /// An OSD's report, to the leader.
+    /// Delivers an OSD's report to the leader.
     pub(crate) async fn hear_osd(&self, report: ReportOsdRequest) -> Result<ReportOsdReply, CallError> {
         let here = || self.hear_osd_here(report);
         self.ask(here, |mut leader: RaftClient<Channel>| async move {
@@ -107,7 +107,7 @@ impl Leader {
         .await
     }
 
-    /// The same, if this member leads.
+    /// Handles an OSD's report. `None`: this member is not the leader.
     pub(crate) async fn hear_osd_here(&self, report: ReportOsdRequest) -> Result<Option<ReportOsdReply>, CallError> {
         if !self.gateway.leadership().surely {
             return Ok(None);
@@ -137,7 +137,7 @@ impl Leader {
         Ok(Some(ReportOsdReply { epoch: epoch.0, scrubs, ..ReportOsdReply::default() }))
     }
 
-    /// Asks here if this member leads, else the leader, again while leadership changes.
+    /// Runs a call locally if this member leads, and forwards it otherwise. Retries during a leader change.
     async fn ask<T, Here, There>(
         &self,
         mut here: impl FnMut() -> Here,
@@ -162,7 +162,7 @@ impl Leader {
                         return Err(CallError::Refused(errors::refused(&status).unwrap_or_default()));
                     }
                     Ok(Err(status)) if status.code() == Code::DataLoss => {
-                        tracing::warn!(leader, "the leader could not answer: {}", status.message());
+                        tracing::warn!(leader, error = %status.message(), "call to the leader failed");
                     }
                     Ok(Err(_)) | Err(_) => {}
                 }
@@ -188,7 +188,7 @@ impl Leader {
 
     // ---- while this member leads
 
-    /// Turns what is remembered into commands, until shutdown.
+    /// Runs the leader's background tasks until shutdown.
     pub(crate) async fn run(self, osd_silence: Duration, shutdown: CancellationToken) {
         let work = async {
             tokio::join!(self.follow_leadership(), self.tell_news(), self.look_around(osd_silence), self.stay_awake());
@@ -216,7 +216,7 @@ impl Leader {
         }
     }
 
-    /// A new cluster gets its name, and its members are written down; again, until both are.
+    /// Initializes a new cluster and records its members. Called repeatedly until both are done.
     async fn begin_cluster(&self) {
         let cluster = self.gateway.local(|machine, _| machine.cluster()).await;
         if cluster == Ok(None) {
@@ -231,22 +231,22 @@ impl Leader {
                 min_protocol: MIN_PROTOCOL,
                 cluster_version: version.to_wire(),
             });
-            self.tell("name the cluster", payload).await;
+            self.tell("initialize the cluster", payload).await;
         }
         let known = self.gateway.local(|machine, _| !machine.members().members.is_empty()).await;
         if known == Ok(false) {
             let members = self.peers.members().into_iter().filter(|m| !m.learner);
             let members = members.map(|m| Member { id: m.id, address: m.address, ..Member::default() }).collect();
             let lineage = Uuid::new_v4().as_bytes().to_vec().into();
-            self.tell("write down the members", Payload::BeginMembers(BeginMembers { members, lineage })).await;
+            self.tell("record the members", Payload::BeginMembers(BeginMembers { members, lineage })).await;
         }
     }
 
-    /// Whether it was carried out. What this member concluded while it led is nobody's word once another leads.
+    /// Proposes a command as the leader, and returns whether it was applied. It is abandoned if the leader changes.
     async fn tell(&self, what: &str, payload: Payload) -> bool {
         let told = self.gateway.propose_as_leader(command(payload, String::new())).await;
         if let Err(error) = &told {
-            tracing::debug!("could not {what}: {error}");
+            tracing::debug!(what, %error, "leader command failed");
         }
         told.is_ok()
     }
@@ -261,7 +261,7 @@ impl Leader {
                 continue;
             }
             let payload = Payload::OsdReports(OsdReports { reports: reports.clone() });
-            if !self.tell("tell what the OSDs reported", payload).await {
+            if !self.tell("record OSD reports", payload).await {
                 self.liveness().untold(&reports);
                 self.news.notify_one();
             }
@@ -269,7 +269,7 @@ impl Leader {
         }
     }
 
-    /// However long the other work takes: only a pause of the whole process is one.
+    /// Reads the clock regularly, so that slow work is not mistaken for a pause of the whole process.
     async fn stay_awake(&self) {
         loop {
             self.next_look().await;
@@ -277,7 +277,7 @@ impl Leader {
         }
     }
 
-    /// Only a leader looks. It shares the wake-up of its heartbeats, unless they are late.
+    /// Waits for the next check, which only a leader runs. It shares the wake-up of the heartbeats, unless they are late.
     async fn next_look(&self) {
         if !self.gateway.leadership().surely {
             let _ = self.gateway.leaderships().wait_for(|leadership| leadership.surely).await;
@@ -292,8 +292,8 @@ impl Leader {
         let _ = tokio::time::timeout(LOOK_LATEST, beat).await;
     }
 
-    /// This process itself was paused: what it did not hear meanwhile says nothing. Another member may have led since, and
-    /// whoever was silent here may have reported there, and renewed its leases.
+    /// Resets the timers after a pause of this process. Another member may have led meanwhile, and received the OSD reports
+    /// and lease renewals that this one missed.
     fn notice_pause(&self, now: Instant) {
         let mut liveness = self.liveness();
         if liveness.was_paused(now) {
@@ -312,12 +312,12 @@ impl Leader {
             if !self.gateway.leadership().surely {
                 continue;
             }
-            // All that is decided by time is decided as of this moment, or a pause after it would count.
+            // Use this one instant for all timeouts, so that a later pause does not count towards them.
             let now = Instant::now();
             self.notice_pause(now);
             let ids = self.leases.take_expired(now);
             if !ids.is_empty() {
-                self.tell("end leases", Payload::LeaseExpire(LeaseExpire { ids })).await;
+                self.tell("expire leases", Payload::LeaseExpire(LeaseExpire { ids })).await;
             }
             if seen.applied != self.gateway.progress().applied.index {
                 let Ok(newer) = self.gateway.look(Seen::of).await else { continue };
@@ -326,7 +326,7 @@ impl Leader {
             self.probe_unreported(&seen.up, &mut probes);
             self.report_silent(&seen.up, osd_silence, now).await;
             if let Some(payload) = tended.due(&self.gateway).await {
-                self.tell("tend placement and the trash", payload).await;
+                self.tell("maintain placement and the trash", payload).await;
             }
             if !seen.begun {
                 self.begin_cluster().await;
@@ -336,7 +336,7 @@ impl Leader {
         }
     }
 
-    /// Whoever asked for a snapshot gave up waiting for it: it is given up too.
+    /// Aborts snapshots that have been incomplete for so long that their callers have stopped waiting.
     async fn end_forgotten_snapshots(
         &self,
         taking: &BTreeMap<SnapId, Duration>,
@@ -346,7 +346,7 @@ impl Leader {
         for (&id, &patience) in taking {
             if since.entry(id).or_insert_with(Instant::now).elapsed() > patience {
                 let payload = Payload::FinishSnapshot(FinishSnapshot { snapshot: id.0, taken: false });
-                self.tell("give up a snapshot", payload).await;
+                self.tell("abort a snapshot", payload).await;
             }
         }
     }
@@ -357,7 +357,7 @@ impl Leader {
             up.iter().copied().filter(|(id, incarnation)| liveness.is_silent(*id, *incarnation, limit, now)).collect()
         };
         for (osd, incarnation) in silent {
-            tracing::warn!(osd, incarnation, "no report for {limit:?}: the OSD is declared down");
+            tracing::warn!(osd, incarnation, timeout = ?limit, "no report from OSD; marking it down");
             let evidence = DownEvidence::Silent.into();
             let request = ReportDownRequest { mutation: None, reporter: None, osd, incarnation, evidence };
             self.tell("declare an OSD down", Payload::ReportDown(request)).await;
@@ -365,15 +365,15 @@ impl Leader {
     }
 }
 
-/// What a look needs of the state. While nothing is applied, the driver is not woken for it.
+/// The part of the state that the periodic check needs. Cached, so the driver is not woken while nothing is applied.
 #[derive(Default)]
 struct Seen {
     applied: u64,
-    /// The cluster has its name and its members.
+    /// The cluster is initialized and its members are recorded.
     begun: bool,
-    /// OSDs, each with its life.
+    /// The OSDs that are up, each with its incarnation.
     up: Vec<(u32, u64)>,
-    /// Snapshots on their way, and how long each may take.
+    /// Incomplete snapshots, each with its timeout.
     taking: BTreeMap<SnapId, Duration>,
 }
 
@@ -390,7 +390,7 @@ impl Seen {
     }
 }
 
-/// How long a snapshot may be on its way.
+/// The timeout of a snapshot in this phase.
 fn patience(phase: SnapPhase) -> Option<Duration> {
     match phase {
         SnapPhase::Taking => Some(TAKING),

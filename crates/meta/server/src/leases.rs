@@ -1,5 +1,5 @@
-//! Leases on the leader's clock. The replicated state knows which leases exist and how long they are; when they end is
-//! the leader's memory only. A new leader gives every lease its whole time again, so none ends early.
+//! Lease timers on the leader's clock. The replicated state holds the leases and their TTLs; expiry times exist only in the
+//! leader's memory. A new leader restarts every lease's full TTL, so none expires early.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,14 +8,14 @@ use std::time::Duration;
 use cairn_proto::meta_raft::LeaseTime;
 use tokio::time::Instant;
 
-/// Leases ended by one command.
+/// The most leases expired by one command.
 const EXPIRED_AT_ONCE: usize = 256;
 
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     ttl: Duration,
     ends: Instant,
-    /// Its end is being written down: it is not renewed any more, or its holder would be promised time it does not get.
+    /// Its expiry is being proposed. It can no longer be renewed, because the client would be promised time that it does not get.
     ending: bool,
 }
 
@@ -51,7 +51,7 @@ impl Leases {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All there are, after the state was opened or replaced.
+    /// Replaces all leases, after the state was opened or replaced.
     pub(crate) fn replace(&self, all: impl IntoIterator<Item = (i64, i64)>, now: Instant) {
         let mut state = self.lock();
         *state = State::default();
@@ -68,13 +68,13 @@ impl Leases {
         self.lock().remove(id);
     }
 
-    /// This member begins to lead: every lease gets its whole time.
+    /// Called when this member becomes the leader: restarts every lease's TTL.
     pub(crate) fn begin(&self, now: Instant) {
         self.lock().leases.values_mut().for_each(|lease| lease.ending = false);
         self.renew_all(now);
     }
 
-    /// Every lease gets its whole time, but for those whose end is being written down.
+    /// Restarts every lease's TTL, except for leases whose expiry is being proposed.
     pub(crate) fn renew_all(&self, now: Instant) {
         let mut state = self.lock();
         let lasting = state.leases.iter().filter(|(_, lease)| !lease.ending);
@@ -84,7 +84,7 @@ impl Leases {
         }
     }
 
-    /// The times of those that exist; with `renew` they begin again, and those that are ending exist no more.
+    /// The times of the leases that exist. With `renew`, their TTLs restart, and expiring leases count as gone.
     pub(crate) fn times(&self, ids: &[i64], renew: bool, now: Instant) -> Vec<LeaseTime> {
         let mut state = self.lock();
         let mut times = Vec::new();
@@ -99,8 +99,7 @@ impl Leases {
         times
     }
 
-    /// Those whose time is over, the longest over first, bounded. Whoever asks writes down their end, and asks again if
-    /// that fails.
+    /// A bounded number of expired leases, oldest first. The caller proposes their expiry, and calls again if that fails.
     pub(crate) fn take_expired(&self, now: Instant) -> Vec<i64> {
         let mut state = self.lock();
         let over = state.by_end.iter().take_while(|(ends, _)| *ends <= now);

@@ -1,10 +1,10 @@
 //! The metadata daemon: one member of the Raft-replicated service that holds the cluster map, volumes, attachments and
 //! the key-value space of API objects.
 //!
-//! One thread drives the member (`driver`), which itself knows no I/O beyond its store (`meta-raft`); RocksDB stands
-//! behind it (`disk`); one TCP listener serves Cairn's own API, the etcd v3 API and the other members (`doors`).
+//! One thread (`driver`) runs the sans-io Raft node of `meta-raft`, which stores its data in RocksDB (`disk`). One TCP
+//! listener serves Cairn's own API, the etcd v3 API and the other members (`services`).
 //!
-//! It decides nothing that the state machine (`meta-core`) should: a door checks, proposes, reads and answers.
+//! Decisions belong in the state machine (`meta-core`). A gRPC service only validates, proposes, reads and responds.
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,6 @@
-//! What the leader remembers of the OSDs' reports, and what of it is worth a command. Reports come all the time; the
-//! replicated state changes only when something did that others depend on: a new life, a newer acknowledged epoch (the
-//! fences wait for it), a disk that began or ceased to hang, space that moved noticeably.
+//! The leader's record of OSD reports, and the choice of which reports to replicate. Reports arrive constantly. The
+//! replicated state changes only for a new incarnation, a newer acknowledged epoch (fences wait for it), a disk that starts
+//! or stops hanging, or a significant change in used space.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,20 +8,20 @@ use std::time::Duration;
 use cairn_proto::meta::ReportOsdRequest;
 use tokio::time::Instant;
 
-/// A disk operation older than this is worth telling.
+/// A disk operation older than this counts as slow.
 const SLOW_IO_MS: u64 = 1000;
-/// Used space that moved by this part of the capacity is told at once, by any less after [`DRIFT`].
+/// A change in used space of one such fraction of the capacity is replicated at once; a smaller one after [`DRIFT`].
 const NOTICEABLE_PART: u64 = 256;
 const DRIFT: Duration = Duration::from_secs(10);
 /// An OSD reports every two seconds at least.
 const LATELY: Duration = Duration::from_secs(3);
-/// A process that looks at the clock twice a second and finds this much gone was paused.
+/// The clock is read twice a second. A gap this long means that the process was paused.
 const PAUSE: Duration = Duration::from_secs(1);
 /// For this long after a member begins to lead, an OSD that listens but has not reported yet is not silent. Twice the 30 s
 /// for which Kubernetes' DNS caches an answer by default.
 const DISCOVERY_GRACE: Duration = Duration::from_secs(60);
 
-/// What the map says of the OSD that reports.
+/// The map's state for the reporting OSD.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Facts {
     pub(crate) up: bool,
@@ -37,11 +37,11 @@ struct Known {
     dirty: bool,
 }
 
-/// The reports since this member leads.
+/// The reports received since this member became the leader.
 #[derive(Default)]
 pub(crate) struct Liveness {
     since: Option<Instant>,
-    /// When the clock was looked at last.
+    /// When the clock was last read.
     awake: Option<Instant>,
     osds: BTreeMap<u32, Known>,
     /// When each probed OSD last accepted a connection.
@@ -49,18 +49,18 @@ pub(crate) struct Liveness {
 }
 
 impl Liveness {
-    /// This member begins to lead: nothing is known, and nobody is late yet.
+    /// Called when this member becomes the leader: forgets all reports and restarts the timeouts.
     pub(crate) fn begin(&mut self, now: Instant) {
         *self = Self { since: Some(now), awake: self.awake, ..Self::default() };
     }
 
-    /// Whether this process stood still since it was asked last.
+    /// Whether this process was paused since the last call.
     pub(crate) fn was_paused(&mut self, now: Instant) -> bool {
         let last = self.awake.replace(now);
         last.is_some_and(|last| now.saturating_duration_since(last) > PAUSE)
     }
 
-    /// Takes in a report of a living incarnation. `true`: something is to be told.
+    /// Records a report of a current incarnation. `true`: there is a change to replicate.
     pub(crate) fn hear(&mut self, report: ReportOsdRequest, facts: Facts, now: Instant) -> bool {
         let id = report.id;
         let known = self.osds.entry(id).or_insert_with(|| Known {
@@ -81,14 +81,14 @@ impl Liveness {
         known.dirty
     }
 
-    /// Whether all who report have acknowledged this epoch, and that is not told yet: gathering longer would bring nothing.
+    /// Whether all reporting OSDs have acknowledged this epoch and that is not replicated yet, so batching can stop.
     pub(crate) fn completes(&self, epoch: u64, now: Instant) -> bool {
         let reporting = || self.osds.values().filter(|known| now.saturating_duration_since(known.heard) < LATELY);
         reporting().all(|known| known.latest.acked_epoch >= epoch)
             && reporting().any(|known| known.told.is_none_or(|(told, _)| told.acked_epoch < epoch))
     }
 
-    /// What is to be told, once.
+    /// Takes the reports that need to be replicated.
     pub(crate) fn take_news(&mut self, now: Instant) -> Vec<ReportOsdRequest> {
         let mut news = Vec::new();
         for known in self.osds.values_mut().filter(|known| known.dirty) {
@@ -99,7 +99,7 @@ impl Liveness {
         news
     }
 
-    /// The command that told them failed: tell again.
+    /// Queues the reports again after their command failed.
     pub(crate) fn untold(&mut self, reports: &[ReportOsdRequest]) {
         for report in reports {
             if let Some(known) = self.osds.get_mut(&report.id) {

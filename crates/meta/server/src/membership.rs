@@ -1,41 +1,41 @@
-//! What the leader thinks of a change of members: whether a majority would be left, who must lead first, and what is to be
-//! done next for a member that was added. A decision only: the facts come in as a `View`.
+//! The leader's rules for membership changes: whether a quorum would remain, whether leadership must move first, and the next
+//! step for a new member. No I/O: the input is a `View`.
 //!
-//! Members are added one at a time, as learners, and vote when they have caught up. A replacement begins to vote in the
-//! same step in which the old one goes, so that a dead member never counts beside its successor.
+//! Members are added one at a time as learners, and are promoted when they have caught up. A replacement is promoted in the
+//! same step that removes the old member, so a dead member never counts towards the quorum size beside its successor.
 
 use cairn_meta_core::Refusal;
 use cairn_meta_raft::Following;
 use cairn_proto::meta::change_member_request::Change;
 use cairn_proto::meta::{AddMember, ErrorCode, MemberRecord, MembersRecord, PromoteMember};
 
-/// A member this close to what is committed has caught up; under load, as close as one look of the leader at the members
-/// is to the next (Raft thesis 4.2.1: one round).
+/// A member within this many entries of the commit index has caught up. Under load, the allowance is the number of entries
+/// committed between two checks (Raft thesis 4.2.1: one round).
 const CLOSE: u64 = 256;
 
-/// What the leader sees.
+/// The leader's view of the members.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct View {
     pub(crate) leader: u64,
     pub(crate) members: MembersRecord,
     pub(crate) reachable: Vec<u64>,
     pub(crate) following: Vec<Following>,
-    /// What a majority has.
+    /// The commit index.
     pub(crate) committed: u64,
-    /// How much was committed between the last two looks.
+    /// Entries committed between the last two checks.
     pub(crate) round: u64,
     /// Another change is under way.
     pub(crate) changing: bool,
-    /// Who has carried out every change of members that there was.
+    /// The members that have applied every membership change so far.
     pub(crate) up_to_date: Vec<u64>,
 }
 
-/// What is to be done.
+/// The leader's next action.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Step {
     /// Propose this.
     Change(Change),
-    /// Somebody else must lead before.
+    /// Transfer leadership first.
     Transfer { to: u64 },
 }
 
@@ -57,30 +57,30 @@ impl View {
         self.reachable.contains(&id) && self.matched(id) > 0 && close
     }
 
-    /// Whether it counts towards a majority now, and not only once it has received what it lacks.
+    /// Whether the member can contribute to a quorum now, without catching up first.
     fn stands(&self, id: u64) -> bool {
         id == self.leader || self.has_caught_up(id)
     }
 
-    /// Whether the latest change outlives the loss of any member that may be lost. raft acts on a change only once it knows
-    /// it committed: members that have it and do not know decide by the configuration before it, in which the one that
-    /// went still counts. Where only such were left, nobody could lead any more.
+    /// Whether the latest change survives the loss of any minority. Raft acts on a change only once it knows that the change
+    /// is committed. Members that have the entry but do not know this still use the previous configuration, which includes
+    /// the removed member. If only such members were left, no leader could be elected.
     pub(crate) fn is_settled(&self) -> bool {
         let voters = self.voters();
         let knowing = voters.iter().filter(|id| **id == self.leader || self.up_to_date.contains(id)).count();
         !self.changing && knowing > voters.len() / 2
     }
 
-    /// Whom to give the lead to, if it is not to be `not`.
+    /// The member to transfer leadership to, other than `not`.
     fn heir(&self, not: u64) -> Option<u64> {
         let others = self.voters().into_iter().filter(|id| *id != not && self.reachable.contains(id));
         others.max_by_key(|id| self.matched(*id))
     }
 
-    /// A change asked for by somebody.
+    /// Validates a requested change.
     pub(crate) fn judge(&self, change: &Change) -> Result<Step, Refusal> {
         if !self.is_settled() {
-            let words = "the change of members before this one is not known to a majority of them yet";
+            let words = "the previous membership change is not known to a majority of the members yet";
             return Err(precondition(words.to_owned(), "bring back the members that cannot be reached, and try again"));
         }
         match change {
@@ -94,7 +94,7 @@ impl View {
                         self.matched(learner.id),
                         self.committed
                     );
-                    Err(precondition(words, "start it, and wait: it votes by itself once it has caught up"))
+                    Err(precondition(words, "start it and wait: it is promoted automatically once it has caught up"))
                 }
                 Some(learner) => self.promotion(learner),
                 None => Ok(Step::Change(change.clone())),
@@ -105,10 +105,10 @@ impl View {
 
     fn judge_add(&self, add: &AddMember) -> Result<Step, Refusal> {
         if let Some(old) = self.member(add.replaces).filter(|m| m.learner) {
-            let words = format!("member {} is a learner, and has no vote that another could take over", old.id);
+            let words = format!("member {} is a learner, so it has no vote for a replacement to take over", old.id);
             return Err(precondition(words, &format!("cairn meta remove {}", old.id)));
         }
-        // One that was announced, or asks again, begins under the number it has: raft has nothing to change.
+        // A member that was added in advance, or that retries, keeps its id. The Raft configuration does not change.
         let known = |m: &MemberRecord| m.learner && m.address == add.address;
         let asks_again = |m: &MemberRecord| !add.directory.is_empty() && m.directory == add.directory;
         let begins = self.members.members.iter().any(|m| known(m) || asks_again(m));
@@ -136,8 +136,8 @@ impl View {
         {
             return Ok(Step::Transfer { to });
         }
-        // Both in one step takes a majority of the old voters too, and the one that goes may be gone before it ends. Where
-        // the others are none, and where it leads because it is the only one, it goes in a second step.
+        // A joint change also needs a majority of the old voters, and the leaving member may fail before it completes. So
+        // remove it in a second step if the others are no majority, or if it leads because it is the only voter.
         let now = self.voters();
         let others = now.iter().filter(|v| **v != replaced && self.stands(**v)).count();
         let at_once = replaced != self.leader && others > now.len() / 2;
@@ -159,16 +159,16 @@ impl View {
         };
         let missing: Vec<String> = voters.iter().filter(|id| !self.stands(**id)).map(why_not).collect();
         let words = format!(
-            "{when} only {standing} of {} voting members could decide, and a majority is {needed}: nothing could be \
-             decided any more ({})",
+            "{when} only {standing} of {} voting members would be available, and a majority is {needed}: the cluster \
+             would lose its quorum ({})",
             voters.len(),
             missing.join(", ")
         );
-        let remedy = "bring these back and let them catch up, or replace them: cairn meta replace ID ADDRESS";
+        let remedy = "bring these members back and let them catch up, or replace them: cairn meta replace ID ADDRESS";
         Err(precondition(words, remedy))
     }
 
-    /// What is due for members that were added, without anybody asking again.
+    /// The next automatic step for members that were added.
     pub(crate) fn next_step(&self) -> Option<Step> {
         if !self.is_settled() {
             return None;
@@ -184,7 +184,7 @@ impl View {
         }
     }
 
-    /// Whether [`View::next_step`] could have anything to say.
+    /// Whether [`View::next_step`] could return a step.
     pub(crate) fn is_unsettled(members: &[MemberRecord]) -> bool {
         members.iter().any(|m| m.learner && !m.stay_learner || m.replaces != 0)
     }
@@ -280,7 +280,7 @@ mod tests {
     fn a_living_member_is_replaced_in_two_steps_where_the_others_are_no_majority() {
         let mut members = voters(3);
         members.push(member(4, true, 2));
-        // 3 is down: with 2 gone in the middle of one step, nobody could end it.
+        // 3 is down. If 2 failed during a joint change, the change could never complete.
         let first = view(&members, &[1, 2, 4]);
         assert_eq!(first.next_step(), Some(Step::Change(Change::Promote(PromoteMember { id: 4, instead_of: 0 }))));
         members[3].learner = false;

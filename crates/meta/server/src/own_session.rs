@@ -1,7 +1,7 @@
-//! The member's own sessions: commands of clients that have none (etcd's) are made to happen once under these.
+//! The member's own sessions. They give exactly-once semantics to commands from clients without a session (etcd clients).
 //!
-//! The state machine keeps a bounded number of unacknowledged replies per session. One slow command would hold back
-//! the acknowledgement of all that came after it; so a session with a long tail is left to drain, and a new one begun.
+//! The state machine keeps a bounded number of unacknowledged replies per session. One slow command delays the
+//! acknowledgement of all later ones. So a session with a long tail is left to drain, and a new one is started.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +17,7 @@ pub(crate) struct OwnSessions {
     open: BTreeMap<Uuid, BTreeSet<u64>>,
 }
 
-/// Names one command for ever.
+/// Identifies one command uniquely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Name {
     pub(crate) session: Uuid,
@@ -48,9 +48,8 @@ impl OwnSessions {
         self.next_seq = 1;
     }
 
-    /// Nobody waits for the command any more, and whether it was or will be carried out is unknown. Its session
-    /// acknowledges nothing further: the state machine may never have heard of it, and takes an acknowledgement from
-    /// a session that it does not know for one that it has forgotten.
+    /// Gives up on a command whose outcome is unknown. Its session acknowledges nothing further: the state machine may never
+    /// have seen the session, and treats an acknowledgement from an unknown session as an expired session.
     pub(crate) fn abandon(&mut self, name: Name) {
         if name.session == self.current {
             self.begin_another();
@@ -69,7 +68,7 @@ impl OwnSessions {
     }
 }
 
-/// 64 bits that nobody can foresee, and no other member draws.
+/// 64 random bits: unpredictable, and distinct from those of other members.
 pub(crate) fn random() -> u64 {
     // A version 4 uuid has 122 random bits; mixed, the fixed six do not show.
     let (high, low) = Uuid::new_v4().as_u64_pair();

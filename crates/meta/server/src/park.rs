@@ -1,4 +1,4 @@
-//! How the driver's thread waits. It needs no runtime, whose wheel of timers would wake it twice for each deadline.
+//! Blocks the driver's thread on a future without an async runtime, whose timer wheel would wake it twice per deadline.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ thread_local! {
     static WAKER: Waker = Arc::new(Unpark(std::thread::current())).into();
 }
 
-/// Blocks this thread for a future that needs no runtime; `None`: the deadline came first. What is ready counts, however late.
+/// Blocks on a future that needs no runtime. `None`: the deadline passed. A ready future wins even after the deadline.
 pub(crate) fn until<T>(deadline: Instant, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     loop {

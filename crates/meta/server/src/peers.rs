@@ -1,8 +1,8 @@
-//! The members among themselves: one outgoing stream to each, with a bounded queue. A message that finds the queue full
-//! or the stream broken is lost, and raft repeats what matters; it is told, so that it slows down.
+//! Connections between members: one outgoing stream per peer, with a bounded queue. A message is dropped if the queue is full
+//! or the stream is broken. Raft retransmits what matters, and is notified so that it slows down.
 //!
-//! Links come and go with the members. Whom this member does not know yet, because it lags behind the change that added
-//! it, says in its greeting where it is reached.
+//! Links follow the membership. A member that lags may not know a newly added peer yet, and then takes the peer's address
+//! from its hello.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,29 +32,29 @@ const QUEUE: usize = 4096;
 /// Messages of one frame, and about how many bytes.
 const FRAME_MESSAGES: usize = 256;
 const FRAME_BYTES: usize = 1 << 20;
-/// Frames on their way into the stream.
+/// Frames buffered per stream.
 const FRAMES: usize = 4;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// What was sent and is not acknowledged after this long ends a connection. A stream speaks every second, so the kernel finds
-/// a cut without pings; they are for a process that stands still.
+/// A connection closes when sent data stays unacknowledged for this long. A stream sends every second, so the kernel detects
+/// a partition without pings. Pings detect a paused process.
 const UNACKNOWLEDGED: Duration = Duration::from_secs(4);
 const PING_EVERY: Duration = Duration::from_secs(30);
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_LAST: Duration = Duration::from_millis(1000);
-/// A stream that has nothing to say says so, at the first tick after this long.
+/// An idle stream sends an empty frame at the first tick after this long.
 const QUIET: Duration = Duration::from_millis(800);
-/// What was said before that may be out of date.
+/// Information from a peer that is older than this may be stale.
 const LATELY: Duration = Duration::from_millis(1500);
 /// The largest frame that is accepted: an entry may be as large as a command, and a frame holds one at least.
 pub(crate) const MAX_FRAME_BYTES: usize = 16 << 20;
 /// A member counts as reachable for this many election timeouts after it was last heard.
 pub(crate) const REACHABLE_ELECTIONS: u32 = 4;
-/// Members that are known by their greeting only.
+/// The most peers that are known only from their hello.
 const MOST_UNKNOWN: usize = 8;
 /// How much of the name of a peer's build is kept.
 const MAX_BUILD_CHARS: usize = 256;
 
-/// The way to one other member.
+/// The connection to one peer.
 struct Link {
     queue: mpsc::Sender<PeerMessage>,
     channel: Channel,
@@ -62,11 +62,11 @@ struct Link {
     heard: Option<Instant>,
     /// When something was queued last.
     said: Instant,
-    /// How far it has carried out the log, as it last said.
+    /// The applied index that it last reported.
     applied: u64,
-    /// Whom it follows, as it last said.
+    /// The leader that it last reported.
     leader: u64,
-    /// Its clock minus ours, as its last word from the queue's end told.
+    /// Its clock minus ours, from its last timestamped frame.
     skew_ms: i64,
     /// As of its last greeting.
     build: Option<Build>,
@@ -89,7 +89,7 @@ struct State {
     identity: Identity,
     links: BTreeMap<u64, Link>,
     fresh: Vec<NewLink>,
-    /// Known before the members are written down: as configured, or as they were when this member began.
+    /// The addresses used until the member list is recorded: as configured, or as of this member's first start.
     beginning: BTreeMap<u64, String>,
 }
 
@@ -99,7 +99,7 @@ pub(crate) struct Peers {
     state: Mutex<State>,
     changed: Notify,
     beat: Notify,
-    /// Without a word for this long a member counts as not reachable.
+    /// A member that is silent for this long counts as unreachable.
     timeout: Duration,
 }
 
@@ -109,7 +109,7 @@ impl State {
         members.iter().any(|m| m.id == id) || members.is_empty() && self.beginning.contains_key(&id)
     }
 
-    /// Whose directories are remembered, and who are no members as far as is known here.
+    /// Peers whose directory ids are remembered, but that are not in the local member list.
     fn unknown_peers(&self) -> Vec<u64> {
         self.identity
             .peers
@@ -138,13 +138,13 @@ impl Peers {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The members are these now. The links follow in the task that tends them: connections belong to its runtime.
+    /// Sets the member list. The link task updates the links, because connections belong to its runtime.
     pub(crate) fn know(&self, members: MembersRecord) {
         self.state().identity.members = members;
         self.changed.notify_one();
     }
 
-    /// Whether two configurations are in force.
+    /// Records whether a joint configuration is in force.
     pub(crate) fn in_joint(&self, joint: bool) {
         let changed = std::mem::replace(&mut self.state().identity.joint, joint) != joint;
         if changed {
@@ -152,7 +152,7 @@ impl Peers {
         }
     }
 
-    /// Makes the links those of the members.
+    /// Adds and removes links to match the member list.
     fn settle(&self, state: &mut State) {
         let wanted: BTreeMap<u64, String> = match state.identity.members.members.is_empty() {
             true => state.beginning.clone(),
@@ -182,7 +182,7 @@ impl Peers {
         let endpoint = match Endpoint::from_shared(format!("http://{address}")) {
             Ok(endpoint) => endpoint,
             Err(error) => {
-                tracing::warn!(member = to, address, "no way to a member: {error}");
+                tracing::warn!(member = to, address, %error, "cannot create link to member");
                 return;
             }
         };
@@ -221,7 +221,7 @@ impl Peers {
         }
     }
 
-    /// An empty frame for whoever got nothing for long. It is the driver's word: one that hangs in its disk is missed.
+    /// Queues an empty frame on idle links. The driver calls this, so peers notice when it is blocked on its disk.
     pub(crate) fn show_life(&self) {
         for link in self.state().links.values_mut().filter(|link| link.said.elapsed() >= QUIET) {
             link.said = Instant::now();
@@ -229,12 +229,12 @@ impl Peers {
         }
     }
 
-    /// The driver has queued what its ticks had to say.
+    /// Signals that the driver has queued the messages of its ticks.
     pub(crate) fn note_beat(&self) {
         self.beat.notify_waiters();
     }
 
-    /// Returns at the next such moment, for which the links' thread wakes anyway.
+    /// Waits for the next such signal, for which the links' thread wakes anyway.
     pub(crate) async fn next_beat(&self) {
         self.beat.notified().await;
     }
@@ -249,14 +249,14 @@ impl Peers {
         self.state().links.get(&member).map(|link| link.address.clone()).unwrap_or_default()
     }
 
-    /// It answered.
+    /// Records that the member responded.
     fn heard_from(&self, member: u64) {
         if let Some(link) = self.state().links.get_mut(&member) {
             link.heard = Some(Instant::now());
         }
     }
 
-    /// It spoke just now. What it says it has applied, it may have lost a little of since, where it lost its power.
+    /// Records a frame from a member. After a power failure, its applied index may be a little lower than it reported.
     pub(crate) fn hear(&self, member: u64, frame: &PeerFrame) {
         let mut state = self.state();
         let synced = state.identity.synced.entry(member).or_default();
@@ -299,28 +299,28 @@ impl Peers {
         self.state().links.values().map(|link| link.required).max().unwrap_or_default()
     }
 
-    /// Which of the others have carried out the log through `index`.
+    /// The peers that have applied the log through `index`.
     pub(crate) fn have_applied(&self, index: u64) -> Vec<u64> {
         self.state().links.iter().filter(|(_, link)| link.applied >= index).map(|(id, _)| *id).collect()
     }
 
-    /// How far the clocks of the others are off this one's, as of their last words.
+    /// The peers' clock offsets from this member, as of their last frames.
     pub(crate) fn skews(&self) -> Vec<(u64, i64)> {
         self.state().links.iter().map(|(id, link)| (*id, link.skew_ms)).collect()
     }
 
-    /// Whether a member was heard from lately; this one always was.
+    /// Whether a member was heard from recently. Always true for this member.
     pub(crate) fn is_reachable(&self, member: u64) -> bool {
         let lately = |link: &Link| link.heard.is_some_and(|at| at.elapsed() < self.timeout);
         member == self.me || self.state().links.get(&member).is_some_and(lately)
     }
 
-    /// How many were, this one included.
+    /// The number of reachable voters, including this member.
     pub(crate) fn reachable(&self) -> usize {
         self.members().iter().filter(|m| !m.learner && self.is_reachable(m.id)).count()
     }
 
-    /// All that vote, this one included.
+    /// The number of voters, including this member.
     pub(crate) fn count(&self) -> usize {
         self.members().iter().filter(|m| !m.learner).count()
     }
@@ -342,7 +342,7 @@ impl Peers {
         }
     }
 
-    /// What this member says of itself.
+    /// This member's hello.
     pub(crate) fn hello(&self, to: u64, gateway: &Gateway) -> Hello {
         self.current(gateway).identity.hello(to, gateway.progress().synced)
     }
@@ -361,25 +361,25 @@ impl Peers {
         state.identity.synced.iter().filter(of_members).map(|(id, synced)| (*id, *synced)).collect()
     }
 
-    /// The cluster has this name.
+    /// Sets the cluster's id.
     pub(crate) fn name_cluster(&self, cluster: uuid::Uuid) {
         self.state().identity.cluster = cluster;
     }
 
-    /// Whether this member may go on speaking.
+    /// Whether a member was removed from the cluster.
     pub(crate) fn is_removed(&self, member: u64) -> bool {
         self.state().identity.is_removed(member)
     }
 
-    /// Whether who calls is a member that remembers what it promised. Not for who is called: its greeting may be
-    /// overtaken by what it says on a stream of its own.
+    /// Admits an incoming peer, and checks that its directory is not an older copy. Not for outgoing connections: there,
+    /// frames on the peer's own stream may overtake its hello.
     pub(crate) async fn admit_caller(&self, hello: &Hello, gateway: &Gateway) -> Result<(), Refused> {
         self.admit(hello, gateway).await?;
         let older = self.state().identity.older_copy(hello);
         older.map_or(Ok(()), |(synced, words)| Err(Refused { words, end: Some(End::OlderCopy { synced }) }))
     }
 
-    /// Whether the words of a peer are acceptable. Whom it meets for the first time it writes down.
+    /// Checks a peer's hello, and saves the directory id of a new peer.
     pub(crate) async fn admit(&self, hello: &Hello, gateway: &Gateway) -> Result<(), Refused> {
         let verdict = self.current(gateway).identity.judge(hello);
         match verdict {
@@ -390,7 +390,7 @@ impl Peers {
             Verdict::Met { peer, directory } => {
                 let unknown = self.state().unknown_peers();
                 if unknown.len() >= MOST_UNKNOWN && !self.state().is_member(peer) {
-                    return Err(weather("too many members have called that are not known here"));
+                    return Err(weather("too many peers that are not known here have connected"));
                 }
                 let gone = self.state().removed_peers();
                 let saved = gateway.update_member(move |file| {
@@ -426,22 +426,22 @@ fn connector() -> HttpConnector {
     connector
 }
 
-/// Why somebody is not listened to.
+/// Why a peer was rejected.
 #[derive(Debug)]
 pub(crate) struct Refused {
     pub(crate) words: String,
-    /// Absent where it is no matter of for ever.
+    /// `None` if the rejection is not permanent.
     pub(crate) end: Option<End>,
 }
 
-/// Why a member never comes back.
+/// Why a member is permanently excluded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// It was a member, and never will be again.
+    /// It was removed from the cluster.
     Removed,
-    /// Its directory is another one than its number's.
+    /// Its id is known with another directory.
     LostMemory,
-    /// It had synced so many log batches, and comes with fewer.
+    /// It had synced this many log batches, and now reports fewer.
     OlderCopy { synced: u64 },
 }
 
@@ -487,13 +487,13 @@ async fn run(peers: Arc<Peers>, mut link: NewLink, gateway: Gateway, driver: mps
         let streamed = stream(&peers, to, &mut client, &mut link.queue, &gateway, &mut pause).await;
         let refused = streamed.err().unwrap_or_else(|| weather(""));
         if refused.words != complained {
-            tracing::warn!(member = to, address = %link.address, "no stream to a member: {}", refused.words);
+            tracing::warn!(member = to, address = %link.address, error = %refused.words, "no stream to member");
             complained = refused.words;
         }
         if let Some(end) = refused.end {
             let _ = driver.send(FromPeer::Ended(end)).await;
         }
-        // What waited is out of date by the time the stream stands again.
+        // Queued messages will be stale by the time the stream reconnects.
         while link.queue.try_recv().is_ok() {}
         let _ = driver.send(FromPeer::Unreachable(to)).await;
         tokio::time::sleep(pause).await;
@@ -505,7 +505,7 @@ fn weather(words: impl Into<String>) -> Refused {
     Refused { words: words.into(), end: None }
 }
 
-/// One stream, until it breaks. The words say why.
+/// Runs one stream until it breaks, and returns the reason.
 async fn stream(
     peers: &Peers,
     to: u64,
@@ -520,14 +520,14 @@ async fn stream(
     if !welcome.refused.is_empty() {
         let end = match (welcome.removed, welcome.lost_memory) {
             (true, _) => Some(End::Removed),
-            // It never said more than it has: a later word of its own overtook the greeting.
+            // Its directory is intact: one of its later frames overtook the hello.
             (_, true) if (1..=gateway.progress().synced).contains(&welcome.remembered) => None,
             (_, true) => Some(End::LostMemory),
             _ => None,
         };
         return Err(Refused { words: welcome.refused, end });
     }
-    // What the other is not is for it to hear, not for this member.
+    // A permanent rejection of the peer applies to the peer, not to this member.
     let hello = welcome.hello.unwrap_or_default();
     let admitted = peers.admit(&hello, gateway).await;
     admitted.map_err(|refused| weather(refused.words))?;
@@ -562,7 +562,7 @@ async fn stream(
     }
 }
 
-/// What waits in the queue, as one frame. `None`: the member ends.
+/// Takes the queued messages as one frame. `None`: the member is stopping.
 async fn next_frame(peers: &Peers, queue: &mut mpsc::Receiver<PeerMessage>, gateway: &Gateway) -> Option<PeerFrame> {
     let first = queue.recv().await?;
     let mut bytes = first.encoded_len();
@@ -576,7 +576,7 @@ async fn next_frame(peers: &Peers, queue: &mut mpsc::Receiver<PeerMessage>, gate
     Some(PeerFrame { messages, ..said_now(peers, gateway) })
 }
 
-/// What every frame says of this member.
+/// A frame with this member's current status.
 fn said_now(peers: &Peers, gateway: &Gateway) -> PeerFrame {
     let (progress, leader) = (gateway.progress(), peers.if_heard(gateway.leadership().role.leader));
     let (applied, synced) = (progress.applied.index, progress.synced);

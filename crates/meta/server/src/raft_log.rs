@@ -19,7 +19,7 @@ impl Drain for ToTracing {
             Level::Warning => tracing::warn!(target: "raft", "{}", line(record)),
             // Once per election or connection: what an operator reads to understand a fail-over.
             Level::Info => tracing::debug!(target: "raft", "{}", line(record)),
-            // Several per message: formatted only if somebody listens.
+            // Several per message, so they are formatted only if the level is enabled.
             Level::Debug | Level::Trace => tracing::trace!(target: "raft", "{}", line(record)),
         }
         Ok(())

@@ -1,8 +1,8 @@
-//! The directory of a new member from a backup, for the day on which all members are lost.
+//! Creates a member's directory from a backup, after all members were lost.
 //!
-//! Run once for each member that the restored cluster begins with, with the same file and the same list: all of them
-//! then hold the same state under the same new lineage. The lineage keeps whoever is left of the old members away, so
-//! that the two never vote with each other; `cairn_meta_core::restore` says what becomes of the state.
+//! Run it once for each initial member of the restored cluster, with the same file and the same member list. All of them then
+//! hold the same state under the same new lineage. The lineage excludes surviving old members, so old and new members never
+//! vote together. `cairn_meta_core::restore` describes how the state changes.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,62 +17,62 @@ use uuid::Uuid;
 use crate::backup::{self, BackupError};
 use crate::disk::{Beginning, OpenError, RocksStore};
 
-/// What is to be made.
+/// Parameters of a restore.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The backup.
     pub file: PathBuf,
-    /// The new member's directory: not there yet, or empty.
+    /// The new member's directory. It must be missing or empty.
     pub dir: PathBuf,
-    /// The new member.
+    /// The new member's id.
     pub id: u64,
     /// All members that the restored cluster begins with.
     pub members: Vec<(u64, String)>,
-    /// OSDs that are lost for ever, so that nobody waits for them.
+    /// OSDs that are permanently lost, so that the cluster does not wait for them.
     pub lost_osds: Vec<u32>,
 }
 
 impl Options {
-    /// A directory that holds something is never filled.
+    /// Checks that the directory is missing or empty.
     ///
     /// # Errors
-    /// When it does.
+    /// When it is not empty.
     pub fn refuse_if_used(&self) -> Result<(), RestoreError> {
         let empty = std::fs::read_dir(&self.dir).map_or(true, |mut entries| entries.next().is_none());
         if empty { Ok(()) } else { Err(RestoreError::NotEmpty(self.dir.clone())) }
     }
 }
 
-/// Why nothing was made.
+/// Why a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The backup.
+    /// The backup file cannot be read.
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// What the backup says makes no sense.
-    #[error("the backup makes no sense: {0}; use another one")]
+    /// The state in the backup is inconsistent.
+    #[error("the backup is inconsistent: {0}; use another backup")]
     Nonsense(#[from] Corrupt),
     /// The directory is in use.
     #[error("{} is not empty; give a new member a new directory", .0.display())]
     NotEmpty(PathBuf),
-    /// The list of members.
+    /// The member list is invalid.
     #[error("{0}")]
     Members(String),
     /// The directory cannot be written.
     #[error("{}: {cause}", dir.display())]
     Directory {
-        /// Which.
+        /// Path of the directory.
         dir: PathBuf,
-        /// Why.
+        /// The underlying error.
         cause: OpenError,
     },
 }
 
-/// Makes the directory; what the backup was of. It is made under another name beside, and has its own only once it has
-/// been read as the member itself will read it.
+/// Creates the directory and returns the backup's header. The directory is built under a temporary name, and is renamed only
+/// after it has been opened the way a member opens it.
 ///
 /// # Errors
-/// In words. Then nothing is there that was not there before.
+/// When the options or the backup are invalid, or the disk fails. A failed restore leaves nothing behind.
 pub fn restore(options: &Options) -> Result<cairn_proto::meta::BackupHead, RestoreError> {
     check(options)?;
     options.refuse_if_used()?;
@@ -136,7 +136,7 @@ fn fill(options: &Options, dir: &Path) -> Result<cairn_proto::meta::BackupHead, 
         put(&restoration, &key, &value, &mut lineage, &mut filling, &directory)?;
     }
     filling.finish(at).map_err(|error| directory(error.into()))?;
-    // Opened as the member itself will open it: what cannot be read is told now.
+    // Open it as the member will, so that unreadable data is reported now.
     let mut store = RocksStore::open(dir, options.id, &beginning).map_err(directory)?;
     let version = Machine::open(store.state())?.version();
     store.set_required_version(version).map_err(|error| directory(error.into()))?;
@@ -163,7 +163,7 @@ fn directory(dir: &Path) -> impl Fn(OpenError) -> RestoreError + '_ {
 
 fn failed_at(dir: &Path) -> impl Fn(std::io::Error) -> RestoreError + '_ {
     |cause| {
-        let what = "cannot give a restored directory its name";
+        let what = "cannot rename the restored directory";
         directory(dir)(StoreError::Io { what, cause: cause.to_string() }.into())
     }
 }
@@ -174,7 +174,7 @@ fn beside(dir: &Path) -> PathBuf {
     dir.with_file_name(name)
 }
 
-/// What an attempt left that was killed.
+/// Removes the remains of an interrupted restore.
 fn clear(unfinished: &Path) -> Result<(), RestoreError> {
     match std::fs::remove_dir_all(unfinished) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(failed_at(unfinished)(error)),
@@ -182,10 +182,10 @@ fn clear(unfinished: &Path) -> Result<(), RestoreError> {
     }
 }
 
-/// What a restore would be of; nothing is made.
+/// A dry run: checks the options and returns the backup's header, without creating anything.
 ///
 /// # Errors
-/// As [`restore`], as far as that can be known.
+/// As [`restore`], except for errors that only writing would reveal.
 pub fn rehearse(options: &Options) -> Result<cairn_proto::meta::BackupHead, RestoreError> {
     check(options)?;
     Ok(backup::read(&options.file, &mut |_| {})?.0)
@@ -206,9 +206,9 @@ fn check(options: &Options) -> Result<(), RestoreError> {
     Ok(())
 }
 
-/// The name of a new line of members: the same for all who made the same state for the same members, and for nobody
-/// else. raft takes two members of one line with the same position for equal, so everything that decides what is in
-/// the state goes into it: the records as they were written, not the backup's.
+/// The id of a new lineage. It is equal exactly for members that restored the same state with the same member list. Raft
+/// assumes that members of one lineage at the same position have the same state, so the id covers the records as written, not
+/// as they were in the backup.
 struct Lineage([u64; 2]);
 
 impl Default for Lineage {

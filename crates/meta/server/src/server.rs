@@ -1,5 +1,4 @@
-//! Puts one member together: its directory, its driver's thread, its links to the others, its doors on one listener;
-//! and takes it apart again.
+//! Starts and stops one member: its directory, its driver thread, its links to peers, and its gRPC services on one listener.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -56,7 +55,7 @@ use crate::upgrade::Upgrader;
 
 /// Requests that one client connection may have under way.
 const STREAMS: u32 = 1024;
-/// A client's request: a command, with room for what surrounds it.
+/// The largest client request: a command plus its envelope.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 /// How long open calls may take to end when the member stops.
 const STOP_PATIENCE: Duration = Duration::from_secs(2);
@@ -70,52 +69,54 @@ pub enum Error {
     /// The directory cannot be used.
     #[error("{}: {cause}{}", dir.display(), remedy_of_opening(cause))]
     Directory {
-        /// Which.
+        /// Path of the directory.
         dir: std::path::PathBuf,
-        /// Why.
+        /// The underlying error.
         cause: OpenError,
     },
-    /// The cluster did not take it.
+    /// Joining the cluster failed.
     #[error("{}: {cause}", dir.display())]
     Join {
-        /// Its directory.
+        /// The member's directory.
         dir: std::path::PathBuf,
-        /// Why.
+        /// The underlying error.
         cause: JoinError,
     },
     /// The address is taken, or not this machine's.
-    #[error("cannot listen on {address}: {cause}; choose a free port of this machine, or stop who has it")]
+    #[error(
+        "cannot listen on {address}: {cause}; choose a free port of this machine, or stop the process that uses it"
+    )]
     Listen {
-        /// Which.
+        /// The listen address.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         cause: std::io::Error,
     },
-    /// A new member cannot tell the others that it is one.
+    /// A new member cannot serve its peers during discovery.
     #[error("cannot answer the other new members: {0}")]
     Gather(std::io::Error),
     /// The listener or a member's address failed.
     #[error("the network failed: {0}")]
     Transport(#[from] tonic::transport::Error),
-    /// The member cannot go on.
+    /// The Raft node failed.
     #[error("member {id} stops: {cause}{}", remedy(*id, cause))]
     Node {
-        /// Itself.
+        /// This member's id.
         id: u64,
-        /// Why.
+        /// The underlying error.
         cause: NodeError,
     },
-    /// No thread could be started, or it died.
+    /// The driver thread could not be started, or died.
     #[error("member {id} stops: its driver {what}")]
     Driver {
-        /// Itself.
+        /// This member's id.
         id: u64,
         /// What happened.
         what: String,
     },
 }
 
-/// What to do where the cause itself, which lies deeper, cannot know it.
+/// The remedy for errors from lower layers, which cannot know it themselves.
 fn remedy(id: u64, cause: &NodeError) -> String {
     let replace = format!("--replace {id}");
     match cause {
@@ -138,22 +139,22 @@ fn remedy_of_opening(cause: &OpenError) -> String {
 /// RocksDB gives the system's error only as text.
 fn free_space(error: &StoreError) -> String {
     let full = ["No space left on device", "quota exceeded"].iter().any(|text| error.to_string().contains(text));
-    if full { "; the disk is full: free space on it, and the member starts again with all its data" } else { "" }
+    if full { "; the disk is full: free space on it; the member then restarts with all its data" } else { "" }
         .to_owned()
 }
 
 fn replacement(replace: &str) -> String {
     format!(
-        "; the other members go on: leave this directory as it is, and start a new member on an empty one with --join \
-         MEMBERS {replace} (of a cluster with one member: cairn meta restore FILE)"
+        "; the other members keep running: leave this directory as it is, and start a new member on an empty one with --join \
+         MEMBERS {replace} (in a cluster of one member: cairn meta restore FILE)"
     )
 }
 
-/// Runs one member until `shutdown`, or until it cannot go on. It serves once this has begun to be polled and the port
-/// accepts connections; it has stopped cleanly when this returns `Ok`.
+/// Runs one member until `shutdown` or a fatal error. It is serving once the future has been polled and the port accepts
+/// connections. `Ok` means that it stopped cleanly.
 ///
 /// # Errors
-/// In words, each with what to do.
+/// When the member cannot start or continue. The message includes the remedy.
 pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
     let address = config.check()?;
     let listener = TcpListener::bind(address).await.map_err(|cause| Error::Listen { address, cause })?;
@@ -181,7 +182,7 @@ async fn start_and_serve(config: Config, listener: TcpListener, shutdown: Cancel
         if !config.insecure_listen {
             return Err(ConfigError::Exposed(address).into());
         }
-        tracing::warn!(%address, "listening without authentication where other machines can reach it");
+        tracing::warn!(%address, "listening without authentication on an address that other machines can reach");
     }
     let mut config = config;
     let beginning = tokio::select! {
@@ -210,21 +211,21 @@ async fn start_and_serve(config: Config, listener: TcpListener, shutdown: Cancel
     let peers = Peers::new(identity, addresses, config.election * peers::REACHABLE_ELECTIONS);
     let node = cairn_meta_raft::Node::open(node_config(&config), store, raft_log::logger());
     let node = node.map_err(|cause| Error::Node { id, cause })?;
-    // Before anybody greets: whoever is judged while nothing is known here could be taken for another.
+    // Do this before any handshake: without the member list, a peer could be misidentified.
     peers.know(node.machine().members().clone());
-    tracing::info!(member = id, dir = %config.dir.display(), applied = node.applied().index, "metadata member starts");
+    tracing::info!(member = id, dir = %config.dir.display(), applied = node.applied().index, "starting metadata member");
     Member::assemble(config, Arc::new(peers), node).run(listener, shutdown).await
 }
 
-/// What a new directory begins with; an old one says by itself who it is.
+/// Determines the initial contents of a new directory. An existing directory has its own identity.
 async fn begin(config: &mut Config, listener: &TcpListener) -> Result<Beginning, Error> {
     let dir = config.dir.clone();
     let unusable = |cause: StoreError| Error::Directory { dir: dir.clone(), cause: cause.into() };
     let mut known = MemberFile::load(&dir).map_err(unusable)?;
-    // Whoever starts members by name wants one here, also after the last one was removed.
+    // With a fixed peer list, a member is wanted at this address even after the previous one was removed.
     if let Some(gone) = known.take_if(|file| file.is_over() && !config.peers.is_empty()) {
         let aside = disk::put_aside(&dir).map_err(unusable)?;
-        tracing::warn!(member = gone.member, aside = %aside.display(), "was removed; another one begins in its place");
+        tracing::warn!(member = gone.member, aside = %aside.display(), "member was removed; starting a new one in its place");
     }
     if let Some(file) = known {
         if config.id == 0 {
@@ -257,14 +258,14 @@ fn node_config(config: &Config) -> NodeConfig {
     }
 }
 
-/// Everybody who hears what was applied.
+/// The components that receive applied events.
 struct Hubs {
     kv: Arc<KvHub>,
     leases: Arc<Leases>,
     epoch: watch::Sender<u64>,
     cluster: watch::Sender<Uuid>,
     peers: Arc<Peers>,
-    /// Where the members are, to be written down.
+    /// The members' addresses, for the MEMBER file.
     addresses: watch::Sender<BTreeMap<u64, String>>,
 }
 
@@ -362,7 +363,7 @@ impl Member {
 
     async fn run(self, listener: TcpListener, shutdown: CancellationToken) -> Result<(), Error> {
         let id = self.config.id;
-        // Ends everything else when the driver ends, and is ended by the caller's.
+        // Cancelled when the driver ends or the caller cancels. It stops everything else.
         let stop = shutdown.child_token();
         let _stopped_with_me = stop.clone().drop_guard();
         let server = self.server(listener, stop.clone());
@@ -372,7 +373,7 @@ impl Member {
         links.spawn(remember_addresses(self.addresses, self.gateway.clone(), stop.clone()));
         links.spawn(self.leader.clone().run(self.config.osd_silence, stop.clone()));
         links.spawn(remember_cluster(self.cluster, Arc::clone(&self.peers), self.gateway.clone(), stop.clone()));
-        // The driver outlives the doors: calls that are open are answered before it goes.
+        // The driver outlives the gRPC services, so open calls are answered before it stops.
         let driver_stop = CancellationToken::new();
         let _driver_stopped_with_me = driver_stop.clone().drop_guard();
         let mut driver = spawn_driver(id, self.driver, driver_stop.clone())?;
@@ -401,7 +402,7 @@ impl Member {
         let (gateway, leader) = (self.gateway.clone(), self.leader.clone());
         let headers = Headers { member: self.config.id, cluster: self.cluster.clone(), gateway: gateway.clone() };
         let kv = KvDoor { gateway: gateway.clone(), headers: headers.clone() };
-        // Streams would not end by themselves: the doors end theirs when the member stops.
+        // Streams do not end by themselves, so the services close theirs when the member stops.
         let hub = Arc::clone(&self.kv);
         let watch = WatchDoor { gateway: gateway.clone(), hub, headers: headers.clone(), stop: stop.clone() };
         let lease = LeaseDoor {
@@ -476,7 +477,7 @@ impl Member {
     }
 }
 
-/// What a driver's thread came to.
+/// The result of the driver thread.
 type Ended = Result<std::thread::Result<Result<(), NodeError>>, oneshot::error::RecvError>;
 
 /// The driver has a thread of its own: its syncs of the disk must not hold up the network, nor the other way round.
@@ -488,7 +489,7 @@ fn spawn_driver(
     let (done, ended) = oneshot::channel();
     let cannot = |e: std::io::Error| Error::Driver { id, what: format!("cannot be started: {e}") };
     let work = move || {
-        // raft panics where it finds what must not be; the member then ends, in words.
+        // raft-rs panics on a violated invariant. The member then exits with an error message.
         let run = std::panic::AssertUnwindSafe(|| driver.run(&stop));
         let _ = done.send(std::panic::catch_unwind(run));
     };
@@ -501,14 +502,14 @@ fn flatten(id: u64, ended: Ended) -> Result<(), Error> {
         Ok(Ok(result)) => result.map_err(|cause| Error::Node { id, cause }),
         Ok(Err(panic)) => {
             let words = panic.downcast_ref::<String>().map(String::as_str);
-            let words = words.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("without a word");
+            let words = words.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
             Err(Error::Driver { id, what: format!("panicked: {words}") })
         }
-        Err(_) => Err(Error::Driver { id, what: "ended without a word".to_owned() }),
+        Err(_) => Err(Error::Driver { id, what: "ended without a result".to_owned() }),
     }
 }
 
-/// The cluster's name goes into the MEMBER file and into greetings as soon as it is known.
+/// Puts the cluster's id into the MEMBER file and into hellos as soon as it is known.
 async fn remember_cluster(
     mut cluster: watch::Receiver<Uuid>,
     peers: Arc<Peers>,
@@ -527,7 +528,7 @@ async fn remember_cluster(
     }
 }
 
-/// Where the members are goes into the MEMBER file, so that they are found again whatever became of the first ones.
+/// Saves the members' addresses in the MEMBER file, so that they can be found after the initial members are gone.
 async fn remember_addresses(
     mut addresses: watch::Receiver<BTreeMap<u64, String>>,
     gateway: Gateway,

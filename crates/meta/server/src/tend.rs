@@ -1,6 +1,5 @@
-//! What the leader asks for by itself: OSDs that have been down for too long go out, uneven PGs are evened out, a few at
-//! a time, and what has been in the trash for long enough is purged. Whether it is time is `meta-core`'s to say; here is
-//! only when it is asked.
+//! The leader's background work: marking OSDs out that have been down too long, balancing PGs a few at a time, and purging
+//! expired volumes from the trash. `meta-core` decides what is due; this module only decides when to check.
 
 use std::time::Duration;
 
@@ -13,14 +12,14 @@ use tokio::time::Instant;
 use crate::clock;
 use crate::gateway::Gateway;
 
-/// Between questions.
+/// Interval between checks.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// See the file's head.
+/// The state of the leader's background work.
 #[derive(Default)]
 pub(crate) struct Tended {
     asked: Option<Instant>,
-    /// At this epoch there was nothing to even out.
+    /// An epoch at which there was nothing to balance.
     even: Option<Epoch>,
     /// The origin of the retention timer's clock.
     started: Option<Instant>,
@@ -28,7 +27,7 @@ pub(crate) struct Tended {
 }
 
 impl Tended {
-    /// What is due, if anything is.
+    /// The command that is due, if any.
     pub(crate) async fn due(&mut self, gateway: &Gateway) -> Option<Payload> {
         if self.asked.is_some_and(|at| at.elapsed() < PAUSE) {
             return None;

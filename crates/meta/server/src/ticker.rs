@@ -1,22 +1,23 @@
-//! When the driver wakes for raft's ticks, and how many have passed by then. Raft counts the same time as if each had woken it.
+//! Schedules the driver's wake-ups for Raft ticks, and counts the ticks that passed while it slept.
 //!
-//! Ticks are counted from the host's start, so that a leader beats when the OSDs beside it wake too (decision 0124).
-//! Each member's come early by a part of its own: two that stood for election at the same instant would split the vote.
+//! Ticks are counted from the host's boot, so a leader's heartbeats coincide with the wake-ups of OSDs on the same host
+//! (decision 0124). Each member's ticks are offset by a different fraction, because simultaneous candidates would split the
+//! vote.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A leader's heartbeat may be this late before anybody misses it.
+/// A leader's heartbeat may be this late before a follower misses it.
 const MARGIN: Duration = Duration::from_millis(500);
 
-/// See the file's head.
+/// The tick schedule of one member.
 pub(crate) struct Ticker {
     tick: Duration,
     booted: Instant,
-    /// Less than a tick.
+    /// This member's offset; less than a tick.
     early: Duration,
-    /// Ticks are handed out through this one.
+    /// The number of the last tick that was handed out.
     counted: u64,
     spared: u64,
 }
@@ -29,7 +30,7 @@ impl Ticker {
         Self { counted: ticker.number(now), ..ticker }
     }
 
-    /// Of the last tick.
+    /// The number of the most recent tick.
     fn number(&self, now: Instant) -> u64 {
         ((now - self.booted + self.early).as_nanos() / self.tick.as_nanos()) as u64
     }
@@ -39,7 +40,7 @@ impl Ticker {
         MARGIN.as_nanos().div_ceil(self.tick.as_nanos()) as usize
     }
 
-    /// When so many will have passed; for a leader, the next multiple of so many, and not early.
+    /// The time at which `ticks` more ticks will have passed. For a leader: the next multiple of `ticks`, without the offset.
     pub(crate) fn after(&mut self, ticks: usize, leading: bool) -> Instant {
         let ticks = ticks as u64;
         self.spared = if leading { ticks - self.counted % ticks } else { ticks };
@@ -47,15 +48,15 @@ impl Ticker {
         if leading { due } else { due - self.early }
     }
 
-    /// Those that have passed. A follower takes them before it hears anything, for they were silence until then. A leader that
-    /// is woken early takes none: they would cost a heartbeat.
+    /// Takes the ticks that have passed. A follower takes them before it handles input, because they count as silence. A
+    /// leader that is woken early takes none, because they would trigger an extra heartbeat.
     pub(crate) fn take(&mut self, now: Instant, leading: bool) -> u64 {
         let passed = self.number(now) - self.counted;
         if leading && passed < self.spared {
             return 0;
         }
         self.counted += passed;
-        // After a pause of the process no more time went by than was waited for.
+        // After a pause of the process, count only the time that the driver meant to wait.
         passed.min(self.spared)
     }
 }

@@ -121,7 +121,7 @@ impl Upgrader {
         self.gateway.read(|machine, _| upgrade::participants(machine).map(|member| member.id).collect()).await
     }
 
-    /// Sets the version that one member's directory requires; what it requires now.
+    /// Sets the version that one member's directory requires, and returns the resulting one.
     async fn require(&self, member: u64, version: ClusterVersion) -> Result<ClusterVersion, CallError> {
         if member == self.me {
             return self.gateway.require_version(version).await;

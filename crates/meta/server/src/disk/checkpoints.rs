@@ -1,5 +1,5 @@
-//! Checkpoints: copies of the state that were read back whole, so that the log before them may go and others may
-//! be sent them. Made by a thread of their own: the member goes on meanwhile.
+//! Checkpoints: verified copies of the state. They allow the log before them to be truncated, and are sent to other members
+//! as snapshots. A separate thread creates them while the member keeps running.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,10 +14,10 @@ use super::database::{self, APPLIED, CONF, corrupt_record, damaged};
 use super::{io, replace_file, sync_dir};
 
 const PREFIX: &str = "checkpoint-";
-/// While it is being made; a crash leaves it behind, and the next start removes it.
+/// Name of a checkpoint being created. A crash leaves it behind, and the next start removes it.
 const UNFINISHED: &str = "checkpoint-unfinished";
 const MANIFEST: &str = "SNAPSHOT";
-/// The newest, and the one before it for whoever is still being sent it.
+/// Checkpoints kept: the newest, and the previous one for transfers that are still running.
 const KEPT: usize = 2;
 
 type Outcome = Result<SnapshotManifest, StoreError>;
@@ -28,13 +28,13 @@ pub(crate) struct Checkpoints {
     /// Oldest first.
     kept: Vec<SnapshotManifest>,
     running: Option<Receiver<Outcome>>,
-    /// The one that is being read at the moment.
+    /// The checkpoint that is open for reading.
     reader: Option<(Position, Arc<DB>)>,
 }
 
 impl Checkpoints {
-    /// Finds those that were finished, and removes the rest, and those that are ahead of `applied`: left by an
-    /// installation that did not come to its end.
+    /// Loads the finished checkpoints. Removes unfinished ones, and those ahead of `applied`, which an interrupted snapshot
+    /// installation left.
     pub(crate) fn open(dir: &Path, applied: Position) -> Result<Self, StoreError> {
         let mut kept = Vec::new();
         for entry in std::fs::read_dir(dir).map_err(io("cannot list the directory"))? {
@@ -44,7 +44,7 @@ impl Checkpoints {
             }
             let manifest = match load_manifest(&entry.path()) {
                 Err(damage @ StoreError::Corrupt { .. }) => {
-                    tracing::warn!("a checkpoint is damaged, and made anew from the state: {damage}");
+                    tracing::warn!(%damage, "checkpoint is damaged; recreating it from the state");
                     None
                 }
                 manifest => manifest?,
@@ -74,7 +74,7 @@ impl Checkpoints {
         let (send, receive) = sync_channel(1);
         let work = move || {
             let made = make(&db, &dir);
-            // First: this may be the last hold on the database, and whoever hears may open the directory at once.
+            // Drop first: this may be the last reference to the database, and the receiver may reopen the directory at once.
             drop(db);
             let _ = send.send(made);
         };
@@ -101,14 +101,14 @@ impl Checkpoints {
         }
     }
 
-    /// Waits for one that is being made, and drops it: the state it shows is about to be replaced.
+    /// Waits for the checkpoint in progress and discards it, because the state is about to be replaced.
     pub(crate) fn cancel(&mut self) {
         if let Some(running) = self.running.take() {
             let _ = running.recv();
         }
     }
 
-    /// Makes one here and now.
+    /// Creates a checkpoint synchronously.
     pub(crate) fn make_now(&mut self, db: &DB) -> Result<(), StoreError> {
         let manifest = make(db, &self.dir)?;
         self.keep(manifest)
@@ -145,7 +145,7 @@ impl Checkpoints {
         std::fs::remove_dir_all(self.path(at)).map_err(io("cannot remove a damaged checkpoint"))
     }
 
-    /// Nobody reads at the moment: gives the memory back.
+    /// Closes the open checkpoint to free its memory.
     pub(crate) fn close_reader(&mut self) {
         self.reader = None;
     }
@@ -155,7 +155,7 @@ impl Checkpoints {
     }
 }
 
-/// The thread holds the database open: whoever opens the directory next must not find it locked.
+/// Joins the thread, which holds the database open. Otherwise the next open would find the directory locked.
 impl Drop for Checkpoints {
     fn drop(&mut self) {
         self.cancel();
@@ -182,12 +182,12 @@ fn make(db: &DB, dir: &Path) -> Outcome {
     if finished.exists() {
         std::fs::remove_dir_all(&finished).map_err(io("cannot replace a checkpoint"))?;
     }
-    std::fs::rename(&unfinished, &finished).map_err(io("cannot name a checkpoint"))?;
+    std::fs::rename(&unfinished, &finished).map_err(io("cannot rename a checkpoint"))?;
     sync_dir(dir)?;
     Ok(manifest)
 }
 
-/// Reads a whole state, every checksum verified, and says what it is.
+/// Reads a whole state, verifies every checksum and returns its manifest.
 pub(crate) fn describe(db: &DB) -> Outcome {
     let at = database::position(db, APPLIED)?.unwrap_or_default();
     let conf_state = database::record(db, CONF)?.unwrap_or_default().into();

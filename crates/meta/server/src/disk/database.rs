@@ -1,4 +1,4 @@
-//! One RocksDB directory: its column families, its tuning for small memory, and the records of its own.
+//! One RocksDB directory: its column families, its tuning for low memory use, and the store's own records.
 //!
 //! | family | key | value |
 //! |---|---|---|
@@ -115,7 +115,7 @@ fn families() -> Vec<ColumnFamilyDescriptor> {
     vec![of("default", 1 << 20), of(LOG, 4 << 20), of(STATE, 8 << 20)]
 }
 
-/// What a database that does not open, or cannot be read, means to the admin.
+/// Converts a RocksDB open or read error into an error for the administrator.
 pub(crate) fn damaged(dir: &Path, error: &rocksdb::Error) -> StoreError {
     match error.kind() {
         rocksdb::ErrorKind::Corruption => StoreError::Corrupt {
@@ -145,7 +145,7 @@ pub(crate) fn framed(key: &[u8], record: &[u8]) -> Vec<u8> {
     [&[RECORD_FORMAT], &crc_of(key, record)[..], record].concat()
 }
 
-/// Takes format byte and checksum off.
+/// Verifies and strips the format byte and the checksum.
 pub(crate) fn unframed<'a>(
     dir: &Path,
     name: &dyn std::fmt::Display,
@@ -167,12 +167,12 @@ pub(crate) fn unframed<'a>(
     }
 }
 
-/// A value of the state with its checksum behind it.
+/// A state value with its checksum appended.
 pub(crate) fn sealed(key: &[u8], value: &[u8]) -> Vec<u8> {
     [value, &crc_of(key, value)].concat()
 }
 
-/// The value of a sealed one; `None`: it is not what was written.
+/// Verifies and strips the checksum. `None`: the checksum does not match.
 pub(crate) fn unsealed<'a>(key: &[u8], stored: &'a [u8]) -> Option<&'a [u8]> {
     stored.split_last_chunk::<CRC_BYTES>().filter(|(value, crc)| **crc == crc_of(key, value)).map(|(value, _)| value)
 }
@@ -219,8 +219,8 @@ fn parse_position(dir: &Path, key: &[u8], stored: &[u8]) -> Result<Position, Sto
 
 // ---- the state, for reading
 
-/// The applied state, readable from any thread. It sees each write whole and at once; who needs several reads of one
-/// moment takes [`StateView::frozen`].
+/// The applied state, readable from any thread. Each write becomes visible atomically. For several reads of one point in
+/// time, use [`StateView::frozen`].
 #[derive(Clone)]
 pub struct StateView {
     db: Arc<DB>,
@@ -237,12 +237,12 @@ impl StateView {
         self.unwritten.lock().expect("no holder panics")
     }
 
-    /// Hands RocksDB all that was applied. Comes before everything that reads or syncs RocksDB itself.
+    /// Writes all buffered changes to RocksDB. Call before reading or syncing RocksDB directly.
     pub(crate) fn write_out(&self) -> Result<(), StoreError> {
         self.unwritten().write(&self.db).map_err(|e| damaged(self.db.path(), &e))
     }
 
-    /// What the disk said when a read failed. An answer made from reads is worth nothing then, and the member stops.
+    /// The error of a failed read, if any. Results built from reads are then invalid, and the member stops.
     #[must_use]
     pub fn failure(&self) -> Option<StoreError> {
         self.failure.get().map(|found| {
@@ -250,7 +250,7 @@ impl StateView {
         })
     }
 
-    /// Runs reads on the state of one moment.
+    /// Runs reads on a point-in-time snapshot of the state.
     ///
     /// # Errors
     /// When a read failed.
@@ -261,7 +261,7 @@ impl StateView {
         self.failure().map_or(Ok(result), Err)
     }
 
-    /// The same, with the position that the state of that moment stands at.
+    /// Like [`Self::frozen`], and also passes the snapshot's applied position.
     ///
     /// # Errors
     /// When a read failed.
@@ -275,7 +275,7 @@ impl StateView {
         self.failure().map_or(Ok(result), Err)
     }
 
-    /// Says that the state makes no sense to its reader: the member stops, as after a failed read.
+    /// Marks the state as corrupt. The member stops, as after a failed read.
     pub fn condemn(&self, found: &str) {
         let _ = self.failure.set(found.to_owned());
     }

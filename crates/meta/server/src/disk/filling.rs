@@ -1,4 +1,4 @@
-//! A new directory whose state comes from somewhere else, all at once: a restored backup. The MEMBER file comes last.
+//! Bulk-loads the state of a restored backup into a new directory. The MEMBER file is written last.
 
 use std::path::{Path, PathBuf};
 
@@ -11,10 +11,10 @@ use super::database::{self, APPLIED, HARD, STATE, TRUNCATED, damaged, encode_pos
 use super::member::MemberFile;
 use super::opening::{Beginning, OpenError, lay_out, state_dir};
 
-/// Bytes of one write.
+/// Size of one write batch.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// A directory that is being filled.
+/// A directory being loaded.
 pub(crate) struct Filling {
     db: DB,
     path: PathBuf,
@@ -40,7 +40,7 @@ impl Filling {
         self.db.write(batch).map_err(|e| damaged(&self.path, &e))
     }
 
-    /// The state stands at this position, and the log begins after it.
+    /// Records `at` as the applied position. The log starts after it.
     pub(crate) fn finish(mut self, at: Position) -> Result<(), StoreError> {
         let hard_state = HardState { term: at.term, commit: at.index, ..HardState::default() };
         put_record(&mut self.batch, APPLIED, &encode_position(at));

@@ -1,5 +1,5 @@
-//! The file that says whose directory this is: member, cluster, the directory's own random name, the peers' such
-//! names as they were met first, and which `state-N` is the living one. Small, text, replaced as a whole.
+//! The MEMBER file, which identifies a directory: member id, cluster id, the directory's random id, the peers' directory ids
+//! as first seen, and the current `state-N`. It is a small text file that is replaced atomically.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -18,32 +18,32 @@ const TITLE: &str = "cairn metadata member, format";
 const FORMAT: u32 = 4;
 /// What release 0.1.0 reads. It is written for as long as the directory requires only cluster version 1.
 const FIRST_RELEASE: u32 = 3;
-/// The oldest one that is read: it lacks what others had synced.
+/// The oldest readable format. It lacks the peers' synced batch numbers.
 const OLDEST: u32 = 2;
 
-/// Whose directory it is.
+/// The contents of the MEMBER file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberFile {
     path: PathBuf,
-    /// The member's number.
+    /// The member's id.
     pub member: u64,
-    /// Made with the directory. A member that comes back with another one has lost what it promised.
+    /// Random id, generated with the directory. A member that returns with a different one has lost its votes and its log.
     pub directory: Uuid,
-    /// Nil until the cluster has a name.
+    /// Nil until the cluster is initialized.
     pub cluster: Uuid,
-    /// The living `state-N`.
+    /// N of the current `state-N`.
     pub state: u64,
-    /// The directories of the other members, as met first.
+    /// The directory ids of the other members, as first seen.
     pub peers: BTreeMap<u64, Uuid>,
-    /// How many log batches each of them had synced, as last heard and written down from time to time.
+    /// The last known synced log batch of each peer. Saved periodically.
     pub synced: BTreeMap<u64, u64>,
-    /// Who voted when the log began, ascending.
+    /// The initial voters, ascending.
     pub genesis: Vec<u64>,
-    /// Where the members are reached, as last heard: to find them again before the state is read.
+    /// The members' last known addresses, used to reach them before the state is read.
     pub addresses: BTreeMap<u64, String>,
-    /// It was removed, and knows it.
+    /// This member has learned that it was removed.
     pub removed: bool,
-    /// Its number is another directory's, and it knows it.
+    /// This member has learned that its id belongs to another directory, or to a newer copy of this one.
     pub lost_memory: bool,
     /// The cluster version that a build must support to open the directory.
     pub required_version: ClusterVersion,
@@ -82,12 +82,12 @@ impl MemberFile {
         }
     }
 
-    /// Whether this member never votes again, whatever happens.
+    /// Whether this member can never vote again.
     pub(crate) fn is_over(&self) -> bool {
         self.removed || self.lost_memory
     }
 
-    /// Writes it down, durably.
+    /// Saves the file durably.
     ///
     /// # Errors
     /// When the disk fails.
@@ -187,8 +187,8 @@ impl MemberFile {
     }
 }
 
-/// Moves the directory of a member that will never vote again out of the way of a new one, beside it. What lies there already
-/// stays: it may be all that is left of a cluster.
+/// Renames the directory of a member that will never vote again, to make way for a new one. Never overwrites an earlier
+/// renamed directory, which may be the last copy of a cluster.
 pub(crate) fn put_aside(dir: &Path) -> Result<PathBuf, StoreError> {
     let numbered = |n: u64| {
         let mut name = dir.file_name().unwrap_or_default().to_owned();
@@ -200,7 +200,7 @@ pub(crate) fn put_aside(dir: &Path) -> Result<PathBuf, StoreError> {
     Ok(aside)
 }
 
-/// The name under which a directory is announced to a cluster before it is made: written down, and found again.
+/// The id under which a directory asks to join a cluster. It is saved, so a retry uses the same id.
 pub(crate) fn announced(dir: &Path) -> Result<Uuid, StoreError> {
     std::fs::create_dir_all(dir).map_err(io("cannot make the directory"))?;
     match std::fs::read_to_string(dir.join(JOINING)) {
@@ -218,13 +218,13 @@ pub(crate) fn announced(dir: &Path) -> Result<Uuid, StoreError> {
     }
 }
 
-/// The member is made, and the name has done its service. Were it left, a directory that lost its contents would be
-/// taken for the one that has them.
+/// Removes the saved id once the member is created. Otherwise a directory that lost its contents could rejoin under the id of
+/// the original.
 pub(super) fn forget_announced(dir: &Path) -> Result<(), StoreError> {
     match std::fs::remove_file(dir.join(JOINING)) {
         Ok(()) => sync_dir(dir),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(io("cannot remove the name of a directory")(error)),
+        Err(error) => Err(io("cannot remove the JOINING file")(error)),
     }
 }
 

@@ -1,12 +1,12 @@
-//! The member's directory: RocksDB under the [`Store`](cairn_meta_raft::Store) of `meta-raft`, the witness that tells
-//! a log that lost its end from one that never had it, and the file that says whose directory this is.
+//! The member's data directory: RocksDB as the [`Store`](cairn_meta_raft::Store) of `meta-raft`, the witness file that
+//! detects a lost end of the log, and the MEMBER file that identifies the directory.
 //!
 //! ```text
-//! MEMBER                 who this is, which peers it met, and which state-N is the living one
-//! JOINING                the name under which the directory asked a cluster for its number, where it joined one
+//! MEMBER                 this member's identity, its known peers, and the current state-N
+//! JOINING                the directory id used in a join request; only while joining
 //! WITNESS                the number of the last synced log batch
 //! state-N/               RocksDB: log and hard state in one column family each, the applied state in another
-//! checkpoint-INDEX-TERM/ a copy (hard links) of the state, read back whole before anybody relies on it
+//! checkpoint-INDEX-TERM/ a copy (hard links) of the state, verified in full before use
 //! ```
 
 mod checkpoints;

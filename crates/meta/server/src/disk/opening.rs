@@ -1,5 +1,5 @@
-//! What a directory is made of when it is new, and what is read of it once when it is opened: every log entry, so that a
-//! damaged or unknown one is refused before the member says a word.
+//! Creates a new member directory, and validates an existing one. Opening reads every log entry, so that a damaged or unknown
+//! entry is rejected before the member sends any message.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -19,10 +19,10 @@ use super::{io, sync_dir};
 /// Why the directory cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// The disk failed or lied.
+    /// The disk failed, or returned damaged data.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// It is somebody else's.
+    /// The directory belongs to another member.
     #[error(
         "{} is the directory of member {found}, and this is member {wanted}; give each member its own directory",
         dir.display()
@@ -30,48 +30,48 @@ pub enum OpenError {
     OtherMember {
         /// The directory.
         dir: PathBuf,
-        /// Whose it is.
+        /// The member that owns it.
         found: u64,
-        /// Who asked.
+        /// The member that tried to open it.
         wanted: u64,
     },
-    /// It is that of a member which was removed.
+    /// The directory belongs to a removed member.
     #[error(
-        "{} is the directory of member {member}, which was removed from its cluster and never comes back: delete it, \
+        "{} is the directory of member {member}, which was removed from its cluster and cannot rejoin: delete it, \
          and start a new member with another directory and --join",
         dir.display()
     )]
     Removed {
         /// The directory.
         dir: PathBuf,
-        /// Who it was.
+        /// The removed member.
         member: u64,
     },
-    /// It was made, or put back from an older copy, after the member's own was lost.
+    /// The directory was recreated, or restored from an older copy, after the original was lost.
     #[error(
-        "{} is not the directory that the others know member {member} by, or an older copy of it: what that one promised is lost, and this one \
-         never votes; delete it, and start a new member in its place, on an empty directory: --join MEMBERS --replace \
+        "{} is not the original directory of member {member}, or is an older copy of it: it lacks votes and log entries, so it \
+         never votes; delete it, and start a replacement member on an empty directory: --join MEMBERS --replace \
          {member}",
         dir.display()
     )]
     LostMemory {
         /// The directory.
         dir: PathBuf,
-        /// Whom it claimed to be.
+        /// The member id in the directory.
         member: u64,
     },
 }
 
-/// What a new directory begins with.
+/// The initial contents of a new directory.
 #[derive(Clone, Debug, Default)]
 pub struct Beginning {
-    /// Who voted when the log began.
+    /// The initial voters.
     pub genesis: Vec<u64>,
-    /// Where members are reached, as far as that is known.
+    /// The known addresses of members.
     pub addresses: BTreeMap<u64, String>,
-    /// Nil where the cluster is new.
+    /// The cluster's id; nil for a new cluster.
     pub cluster: Uuid,
-    /// The directory's name, if it was announced under one already.
+    /// The directory's id, if a join request has already used one.
     pub directory: Option<Uuid>,
 }
 
@@ -91,7 +91,7 @@ pub(super) fn size_of(entry: &Entry) -> usize {
     entry.data.len() + entry.context.len() + 96
 }
 
-/// A new directory. The MEMBER file comes last: without it nothing before counts.
+/// Creates a directory. The MEMBER file is written last and commits the creation.
 pub(super) fn create(dir: &Path, member: u64, beginning: &Beginning) -> Result<MemberFile, StoreError> {
     let file = lay_out(dir, member, beginning)?;
     file.save()?;
@@ -99,8 +99,8 @@ pub(super) fn create(dir: &Path, member: u64, beginning: &Beginning) -> Result<M
     Ok(file)
 }
 
-/// Only what a creation left that did not come to its end may be cleared: then no log was synced, and the first database
-/// is the only one. Anything else is a member whose MEMBER file is lost, and with it the word of what it promised.
+/// Only the remains of an interrupted creation may be cleared: no log was synced, and `state-1` is the only database.
+/// Anything else is a member that lost its MEMBER file, and clearing it would lose its votes and its log.
 fn refuse_lost_member_file(dir: &Path) -> Result<(), StoreError> {
     let mut databases = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(io("cannot list the directory"))? {
@@ -123,7 +123,7 @@ fn refuse_lost_member_file(dir: &Path) -> Result<(), StoreError> {
     }
 }
 
-/// Everything but the MEMBER file, which is returned.
+/// Writes everything except the MEMBER file, which is returned.
 pub(super) fn lay_out(dir: &Path, member: u64, beginning: &Beginning) -> Result<MemberFile, StoreError> {
     refuse_lost_member_file(dir)?;
     let path = state_dir(dir, 1);
@@ -160,7 +160,7 @@ pub(super) fn batch_number(db: &DB) -> Result<u64, StoreError> {
     Ok(u64::from_be_bytes(bytes))
 }
 
-/// Every entry that is kept, read once at the start: without gaps, terms never falling.
+/// Reads every retained entry at startup, and checks that indexes have no gaps and terms never decrease.
 pub(super) fn read_log(db: &DB, truncated: Position) -> Result<(Terms, VecDeque<Entry>), StoreError> {
     let mut terms = Terms::starting_after(truncated.index, truncated.term);
     let (mut tail, mut bytes) = (VecDeque::new(), 0);

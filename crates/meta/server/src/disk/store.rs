@@ -45,7 +45,7 @@ pub struct RocksStore {
     view: StateView,
     witness: Witness,
     batch: u64,
-    /// The last batch that surely outlives a loss of power.
+    /// The last batch that is known to survive a power failure.
     synced: u64,
     terms: Terms,
     tail: VecDeque<Entry>,
@@ -55,13 +55,13 @@ pub struct RocksStore {
     applied: Position,
     checkpoints: Checkpoints,
     install: Option<Install>,
-    /// Replaced databases that somebody may still be reading.
+    /// Replaced databases that other threads may still be reading.
     retired: Vec<(Arc<DB>, PathBuf)>,
 }
 
 impl RocksStore {
-    /// Opens the directory, or makes it. What a new one begins with does not matter to an old one: who is a member is
-    /// part of its state.
+    /// Opens the directory, or creates it. The initial members apply only to a new directory: an existing one has its members
+    /// in its state.
     ///
     /// # Errors
     /// When the directory is another member's, was written by a newer program, lost synced writes, or the disk fails.
@@ -118,7 +118,7 @@ impl RocksStore {
         };
         store.trim_tail();
         store.check_against(testimony)?;
-        // The log before it is gone: who lags is sent a checkpoint.
+        // The earlier log is truncated, so a lagging member needs a checkpoint.
         let newest = store.checkpoints.newest().map_or(0, |m| m.index);
         if newest < store.truncated().index {
             store.checkpoints.make_now(&store.db)?;
@@ -127,7 +127,7 @@ impl RocksStore {
         Ok(store)
     }
 
-    /// A log that lost what was synced must not vote: it would break its word.
+    /// A member whose log lost synced entries must not vote: it has already acknowledged them.
     fn check_against(&self, testimony: Testimony) -> Result<(), StoreError> {
         let place = format!("the log in {}", self.db.path().display());
         if self.batch < testimony.batch {
@@ -147,20 +147,19 @@ impl RocksStore {
         Ok(())
     }
 
-    /// Whose directory it is.
+    /// The directory's MEMBER file.
     #[must_use]
     pub fn member(&self) -> &MemberFile {
         &self.member
     }
 
-    /// The number of the last log batch that was synced. Over the whole life of a directory it only grows: with a smaller one
-    /// an older copy was put back.
+    /// The number of the last synced log batch. It never decreases for a directory, so a smaller number reveals an older copy.
     #[must_use]
     pub fn synced(&self) -> u64 {
         self.synced
     }
 
-    /// Changes what the MEMBER file says, durably.
+    /// Updates the MEMBER file durably.
     ///
     /// # Errors
     /// When the disk fails.
@@ -174,13 +173,13 @@ impl RocksStore {
         Ok(())
     }
 
-    /// The state, for readers on other threads. It ends when a snapshot is installed: take it anew for each request.
+    /// The state, for readers on other threads. Installing a snapshot makes a view stale, so get a new one for each request.
     #[must_use]
     pub fn view(&self) -> StateView {
         self.view.clone()
     }
 
-    /// Gives back what is no longer used; called from time to time.
+    /// Releases unused resources. Called periodically.
     ///
     /// # Errors
     /// When the disk fails.
@@ -230,7 +229,7 @@ impl RocksStore {
         self.tail.push_back(entry.clone());
     }
 
-    /// Directories of earlier and abandoned databases. The next number may hold a half-received snapshot.
+    /// Removes the directories of earlier and abandoned databases. The next number may hold a partly received snapshot.
     fn remove_old_states(&self) -> Result<(), StoreError> {
         for entry in std::fs::read_dir(&self.dir).map_err(io("cannot list the directory"))? {
             let entry = entry.map_err(io("cannot list the directory"))?;
@@ -243,10 +242,10 @@ impl RocksStore {
         Ok(())
     }
 
-    /// A copy of the state is damaged, and not the state: it is made anew here and now, because the log before it may be
-    /// gone. Should the state be damaged too, that says so.
+    /// Replaces a damaged checkpoint synchronously, because the log before it may be truncated. Fails if the state itself is
+    /// damaged too.
     fn drop_checkpoint(&mut self, at: Position, damage: &StoreError) -> Result<(), StoreError> {
-        tracing::warn!("a checkpoint is damaged, and made anew from the state: {damage}");
+        tracing::warn!(%damage, "checkpoint is damaged; recreating it from the state");
         self.checkpoints.cancel();
         self.checkpoints.drop_damaged(at)?;
         self.view.write_out()?;
@@ -262,7 +261,7 @@ impl RocksStore {
         }
     }
 
-    /// What was received of this snapshot, perhaps by an earlier life, and through where; `None`: nothing.
+    /// The last key received of this snapshot, possibly before a restart. `None`: there is nothing to resume.
     fn resume_install(&mut self, manifest: &SnapshotManifest) -> Result<Option<Option<Vec<u8>>>, StoreError> {
         let path = state_dir(&self.dir, self.member.state + 1);
         if self.install.is_none() && path.join("CURRENT").exists() {
@@ -283,7 +282,7 @@ impl RocksStore {
 
 impl Drop for RocksStore {
     fn drop(&mut self) {
-        // Where this fails, the next life applies it again.
+        // If this fails, the entries are applied again after the restart.
         let _ = self.view.write_out();
     }
 }
@@ -453,9 +452,9 @@ impl Store for RocksStore {
 
     fn begin_install(&mut self, manifest: &SnapshotManifest) -> Result<Option<Vec<u8>>, StoreError> {
         let resumed = match self.resume_install(manifest) {
-            // Nobody relies on it yet: it is dropped, and received anew. Should the disk have failed, that is told then.
+            // Nothing depends on it yet, so drop it and receive it again. A failed disk is reported then.
             Err(damage) => {
-                tracing::warn!("a half-received snapshot is damaged, and received anew: {damage}");
+                tracing::warn!(%damage, "partly received snapshot is damaged; restarting the transfer");
                 None
             }
             Ok(resumed) => resumed,
@@ -490,7 +489,7 @@ impl Store for RocksStore {
         db.flush_cf(family(db, STATE)).map_err(|e| damaged(db.path(), &e))?;
         let matches = match checkpoints::describe(db) {
             Err(damage @ StoreError::Corrupt { .. }) => {
-                tracing::warn!("a received snapshot is damaged, and received anew: {damage}");
+                tracing::warn!(%damage, "received snapshot is damaged; restarting the transfer");
                 false
             }
             described => described? == install.manifest,
@@ -518,7 +517,7 @@ impl Store for RocksStore {
         sync_dir(&self.dir)?;
         self.checkpoints.cancel();
         self.checkpoints.make_now(&db)?;
-        // The switch: before it the old state counts with its log, after it the new one.
+        // The commit point: before it the old state and its log are current, after it the new state is.
         self.update_member(|member| member.state = number)?;
         let old_path = self.db.path().to_owned();
         let old = std::mem::replace(&mut self.db, Arc::new(db));

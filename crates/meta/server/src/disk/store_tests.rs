@@ -1,4 +1,4 @@
-//! RocksDB as a store: the property suite, what a loss of power leaves, and what happens to damage.
+//! Tests of the RocksDB store: the property suite, power failures and damaged files.
 
 use bytes::Bytes;
 use cairn_meta_core::Change;
@@ -120,7 +120,7 @@ fn what_was_promised_outlives_a_loss_of_power() {
     store = rig.crash(store, 0);
     assert_eq!((store.hard_state().term, store.hard_state().vote), (3, 2));
 
-    // What nobody was promised goes, or the rest would show nothing.
+    // Unsynced writes must be lost, or the rest of the test proves nothing.
     let apply = |store: &mut RocksStore, index| store.apply(Position { term: 1, index }, &Batch::default()).unwrap();
     store.append(&entries(5..=6), None, false).unwrap();
     apply(&mut store, 1);
@@ -418,7 +418,7 @@ fn a_damaged_manifest_is_made_anew_and_damaged_files_are_refused_or_healed() {
         let store = rig.open();
         assert!(store.checkpoint().is_some_and(|m| m.index >= store.truncated().index), "there is one again");
         drop(store);
-        // The one that was made anew may stand at another place.
+        // The recreated checkpoint may be at a different position.
         if !manifest.exists() {
             break;
         }

@@ -1,7 +1,7 @@
-//! What was applied and is not in RocksDB yet. The commands of one turn share one write, in which a key that each of them changes
-//! (counters, the session, the applied position) stands once.
+//! A buffer of applied changes that are not in RocksDB yet. The commands of one driver iteration share one write, so a key
+//! that all of them change (counters, the session, the applied position) is written once.
 //!
-//! Nothing is promised by it: the log has these commands, and a crash only makes the member apply them again.
+//! Durability does not depend on it: the log has these commands, and the member applies them again after a crash.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use rocksdb::{DB, WriteBatch};
 
 use super::database::{APPLIED, CONF, STATE, encode_position, family, put_record, sealed};
 
-/// Of keys and values.
+/// Bytes of keys and values at which the buffer is written.
 const MOST_BYTES: usize = 1 << 20;
 
 #[derive(Default)]
@@ -25,7 +25,7 @@ pub(super) struct Unwritten {
 }
 
 impl Unwritten {
-    /// `true`: it is to be written now.
+    /// Returns `true` if the buffer must be written now.
     pub(super) fn add(&mut self, at: Position, batch: &Batch, conf_state: Option<Bytes>) -> bool {
         for change in &batch.changes {
             let (key, value) = match change {
@@ -40,7 +40,7 @@ impl Unwritten {
         self.bytes >= MOST_BYTES || self.conf_state.is_some()
     }
 
-    /// All of it or nothing; not synced.
+    /// Writes the buffer atomically, without a sync.
     pub(super) fn write(&mut self, db: &DB) -> Result<(), rocksdb::Error> {
         let Some(through) = self.through else { return Ok(()) };
         let (mut batch, state) = (WriteBatch::default(), family(db, STATE));

@@ -1,9 +1,9 @@
-//! The witness of the log: the number of the last log batch that was synced, in a file beside the database.
+//! The WITNESS file, next to the database, which records the number of the last synced log batch.
 //!
-//! RocksDB tolerates an incomplete record at the end of its write-ahead log, as it must after a crash. So a synced
-//! end that rots away looks the same as one that was never written, and a member that lost it would vote and
-//! acknowledge against its word. The witness is written after each sync and not synced itself: it is never ahead of
-//! the log, after a killed process it is exact, after a power failure at most a little behind.
+//! RocksDB tolerates an incomplete record at the end of its write-ahead log, as it must after a crash. So a synced end that
+//! was damaged looks the same as one that was never written, and a member that lost it would contradict its own votes and
+//! acknowledgements. The witness is written after each sync and is not synced itself. It is never ahead of the log, exact
+//! after a process crash, and at most a little behind after a power failure.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -16,16 +16,16 @@ use super::{io, sync_dir};
 const NAME: &str = "WITNESS";
 const MAGIC: &[u8; 8] = b"cairnwit";
 const FORMAT: u32 = 1;
-/// Two slots, written in turn, each in a block of its own: one is whole whatever happens to the other.
+/// Two slots in separate blocks are written alternately, so a torn write leaves one intact.
 const SLOT_BYTES: u64 = 4096;
 const RECORD_BYTES: usize = 40;
 
-/// What was synced last.
+/// The last synced log batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Testimony {
-    /// Log batches are numbered from 1, over the whole life of the directory.
+    /// Batches are numbered from 1 since the directory was created.
     pub(crate) batch: u64,
-    /// The end of the log with it.
+    /// The end of the log after this batch.
     pub(crate) last: Position,
 }
 
@@ -53,7 +53,7 @@ impl Witness {
             return Err(StoreError::NewerFormat { place: path.display().to_string(), found: *found, known: FORMAT });
         }
         let newest = slots.into_iter().filter_map(|s| s.ok().flatten()).max_by_key(|t| t.batch);
-        newest.map(|t| (witness, t)).ok_or_else(|| corrupt(&path, "one whole slot", "none"))
+        newest.map(|t| (witness, t)).ok_or_else(|| corrupt(&path, "one intact slot", "none"))
     }
 
     pub(crate) fn record(&self, testimony: Testimony) -> Result<(), StoreError> {
@@ -69,7 +69,7 @@ impl Witness {
         self.file.write_all_at(&record, slot * SLOT_BYTES).map_err(io("cannot write the log's witness"))
     }
 
-    /// `Ok(None)`: the slot is empty or torn. `Err`: it is whole, and of a newer format.
+    /// `Ok(None)`: the slot is empty or torn. `Err`: it is intact but has a newer format.
     fn read(&self, slot: u64) -> Result<Option<Testimony>, u32> {
         let mut record = [0u8; RECORD_BYTES];
         if self.file.read_exact_at(&mut record, slot * SLOT_BYTES).is_err() || &record[..8] != MAGIC {

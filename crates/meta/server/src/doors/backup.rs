@@ -10,13 +10,13 @@ use tonic::{Code, Status};
 use super::errors::{explained, status};
 use super::meta::MetaDoor;
 
-/// Pieces of a backup that wait for their client, and how long they do.
+/// Pieces buffered for the client, and how long to wait for it to read one.
 const BACKUP_PIECES: usize = 4;
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why a backup ended before its end.
+/// Why a backup stream ended early.
 enum Unsent {
-    /// The client went away, or takes nothing.
+    /// The client disconnected or stopped reading.
     Gone,
     Store(StoreError),
 }
@@ -30,21 +30,21 @@ impl From<StoreError> for Unsent {
 impl MetaDoor {
     pub(super) async fn start_backup(&self) -> Result<mpsc::Receiver<Result<BackupPiece, Status>>, Status> {
         let busy = || {
-            let remedy = "try again when one of the backups and large reads that are under way has ended";
-            explained(Code::ResourceExhausted, "this member reads for too many others at the moment", remedy)
+            let remedy = "try again when one of the running backups or large reads has finished";
+            explained(Code::ResourceExhausted, "this member is serving too many backups and large reads", remedy)
         };
         let permit = self.gateway.aside().ok_or_else(busy)?;
         let view = self.gateway.read_node(|node| node.store().view()).await.map_err(status)?;
         let (pieces, receiver) = mpsc::channel(BACKUP_PIECES);
         let runtime = tokio::runtime::Handle::current();
-        // On a thread of its own: it reads the whole state, as fast as the client takes it. One that takes nothing is
-        // given up, because the state as of its beginning is kept for it meanwhile.
+        // A separate thread reads the whole state at the client's pace. A client that stops reading is dropped, because its
+        // backup pins a snapshot of the state.
         tokio::task::spawn_blocking(move || {
             let _permit = permit;
             let send = |piece| runtime.block_on(pieces.send_timeout(piece, BACKUP_TIMEOUT)).map_err(|_| Unsent::Gone);
             let sent = view.frozen_at(|state, at| {
                 crate::backup::pieces(state, at, |piece| match view.failure() {
-                    // Reading ended early: this piece may say that it is the last, and is not.
+                    // Reading ended early: this piece may wrongly be marked as the last.
                     Some(failure) => Err(Unsent::Store(failure)),
                     None => send(Ok(piece)),
                 })

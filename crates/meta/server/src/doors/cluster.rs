@@ -1,5 +1,5 @@
-//! etcd's Cluster, Maintenance and Auth services, as far as they mean something here. What does not is refused in
-//! words, so that nobody believes in a backup that was not made.
+//! etcd's Cluster, Maintenance and Auth services, as far as they apply to Cairn. Other calls fail with an explanation, so
+//! that a client never assumes, for example, that a snapshot was saved.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::gateway::Gateway;
 use crate::leader::Leader;
 use crate::peers::Peers;
 
-/// The version of etcd's API that is spoken.
+/// The etcd API version that this server implements.
 const API_VERSION: &str = "3.4.0";
 
 #[derive(Clone)]
@@ -50,7 +50,7 @@ impl ClusterDoor {
         let session = uuid::Uuid::new_v4().as_bytes().to_vec().into();
         let mutation = Some(Mutation { session, seq: 1, ..Mutation::default() });
         let request = ChangeMemberRequest { mutation, dry_run: false, change: Some(change) };
-        // Our own words: etcd has none for most of what is refused here.
+        // Use Cairn's messages: etcd has no equivalent for most of these refusals.
         let reply = self.leader.change_member(request).await.map_err(status)?;
         Ok((self.headers.at(self.revision().await?), reply))
     }
@@ -90,7 +90,7 @@ impl Cluster for ClusterDoor {
 
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
         let request = request.into_inner();
-        // Everybody begins as a learner here: one that was to vote at once does so as soon as it has caught up.
+        // Every member starts as a learner. One that was requested as a voter is promoted once it has caught up.
         let add = AddMember {
             address: address_of(&request.peer_ur_ls)?,
             stay_learner: request.is_learner,
@@ -133,7 +133,7 @@ impl Cluster for ClusterDoor {
 impl Maintenance for ClusterDoor {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         match request.into_inner().action() {
-            AlarmAction::Activate => Err(Status::unimplemented("alarms cannot be raised by hand here")),
+            AlarmAction::Activate => Err(Status::unimplemented("raising alarms manually is not supported")),
             AlarmAction::Get | AlarmAction::Deactivate => {
                 let header = self.headers.at(self.revision().await?);
                 Ok(Response::new(AlarmResponse { header, alarms: Vec::new() }))
@@ -207,7 +207,9 @@ impl Auth for ClusterDoor {
     }
 
     async fn auth_enable(&self, _request: Request<AuthEnableRequest>) -> Result<Response<AuthEnableResponse>, Status> {
-        Err(Status::unimplemented("there are no users and passwords here; who may reach the address may call it"))
+        Err(Status::unimplemented(
+            "users and passwords are not supported; any client that reaches this address has access",
+        ))
     }
 
     async fn authenticate(

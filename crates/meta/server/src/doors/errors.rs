@@ -1,8 +1,7 @@
-//! The one place where this service's reasons become gRPC codes. The message says what failed and why; the remedy goes
-//! with it, after a semicolon and in the `cairn-remedy` trailer.
+//! Maps this service's errors to gRPC statuses. The message says what failed and why. The remedy follows a semicolon, and is
+//! repeated in the `cairn-remedy` trailer.
 //!
-//! etcd's clients match on the very text of some errors, so those of the key-value half are given as they came, and
-//! carry no remedy.
+//! etcd clients match on the exact text of some errors, so key-value errors are passed on unchanged and carry no remedy.
 
 use cairn_proto::meta::{CommandError, ErrorCode};
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -10,12 +9,12 @@ use tonic::{Code, Status};
 
 use crate::gateway::CallError;
 
-/// The trailer that carries what to do.
+/// The trailer that carries the remedy.
 pub(crate) const REMEDY: &str = "cairn-remedy";
 /// The trailer that carries the state machine's own code, for programs.
 pub(crate) const REASON: &str = "cairn-reason";
 
-/// For our own API.
+/// The status for Cairn's own API.
 pub(crate) fn status(error: CallError) -> Status {
     match error {
         CallError::Refused(refused) => refusal(&refused),
@@ -23,7 +22,7 @@ pub(crate) fn status(error: CallError) -> Status {
     }
 }
 
-/// For etcd's API: the texts that its clients know.
+/// The status for the etcd API, with the texts that etcd clients expect.
 pub(crate) fn etcd_status(error: CallError) -> Status {
     match error {
         CallError::Refused(refused) => Status::new(code_of(refused.code()), refused.message),
@@ -39,7 +38,7 @@ pub(crate) fn etcd_status(error: CallError) -> Status {
     }
 }
 
-/// A sentence with what to do about it.
+/// A status with a message and a remedy.
 pub(crate) fn explained(code: Code, message: &str, remedy: &str) -> Status {
     let mut trailers = MetadataMap::new();
     if let Ok(value) = MetadataValue::try_from(remedy)
@@ -88,27 +87,27 @@ fn code_of(code: ErrorCode) -> Code {
 fn weather(error: &CallError) -> Status {
     let message = error.to_string();
     match error {
-        // Not "exhausted": another member may well take it, and clients try again by themselves.
+        // Not `ResourceExhausted`: another member may accept the call, and clients retry `Unavailable` automatically.
         CallError::Busy { .. } => explained(Code::Unavailable, &message, "try again in a moment"),
         CallError::NoLeader { .. } => {
             let remedy = "start the missing metadata members; a majority of them must reach each other";
             explained(Code::Unavailable, &message, remedy)
         }
         CallError::CutOff { .. } => {
-            explained(Code::Unavailable, &message, "ask another member, and look at the network between these two")
+            explained(Code::Unavailable, &message, "use another member, and check the network between these two")
         }
         CallError::Unknown { .. } => {
-            let remedy = "repeat it with the same session and sequence: it is carried out once";
+            let remedy = "retry with the same session and sequence; the command is applied only once";
             explained(Code::Unavailable, &message, remedy)
         }
-        CallError::Unconfirmed { .. } => explained(Code::Unavailable, &message, "try again, or another member"),
+        CallError::Unconfirmed { .. } => explained(Code::Unavailable, &message, "try again, or use another member"),
         CallError::Stalled { .. } => {
-            explained(Code::Unavailable, &message, "ask another member, and look at this one's disk")
+            explained(Code::Unavailable, &message, "use another member, and check this member's disk")
         }
         CallError::TooLarge { .. } => explained(Code::InvalidArgument, &message, "make it smaller, or split it"),
-        CallError::Stopping | CallError::Deposed => explained(Code::Unavailable, &message, "ask another member"),
+        CallError::Stopping | CallError::Deposed => explained(Code::Unavailable, &message, "use another member"),
         CallError::Store(_) => {
-            let remedy = "this member stops; the others go on: look at its disk before it is started again";
+            let remedy = "this member is stopping and the others keep running: check its disk before you restart it";
             explained(Code::DataLoss, &message, remedy)
         }
         CallError::Refused(refused) => refusal(refused),

@@ -16,7 +16,7 @@ use super::request_id;
 
 type Reply<T> = Result<Response<T>, Status>;
 
-/// Carries out a request as the command `$kind`, and takes the answer `$answer`.
+/// Proposes a request as the command `$kind`, and expects the reply `$answer`.
 macro_rules! mutate {
     ($service:expr, $request:expr, $kind:ident, $answer:ident) => {{
         let id = request_id(&$request);

@@ -11,7 +11,7 @@ use super::meta::MetaDoor;
 use crate::clock;
 use crate::gateway::CallError;
 
-/// Clocks further apart than this are worth a word: times in records and leases of the key-value half are theirs.
+/// Clock skew above this gives a warning. Timestamps in records and key-value leases depend on the members' clocks.
 const SKEW: Duration = Duration::from_secs(2);
 /// How long a health reply waits for a member's conditions.
 const CONDITIONS_TIMEOUT: Duration = Duration::from_millis(300);
@@ -59,7 +59,7 @@ impl MetaDoor {
             .collect();
         let summary =
             format!("the clocks of {} metadata members differ by more than {} s", details.len(), SKEW.as_secs());
-        let remedy = "let chrony or another NTP client run on every host";
+        let remedy = "run chrony or another NTP client on every host";
         (!details.is_empty()).then(|| health::check("META_CLOCK_SKEW", false, summary, remedy, details))
     }
 
@@ -72,10 +72,10 @@ impl MetaDoor {
             return None;
         }
         let summary = format!("{} of {} metadata members not reachable", silent.len(), members.len());
-        // One that only learns is no part of what decides.
+        // Learners do not count towards the quorum.
         let silent_voters = members.iter().filter(is_silent).filter(|m| !m.learner).count();
         let severe = silent_voters * 2 >= self.peers.count();
-        let remedy = "start them again; one whose disk is lost is replaced: cairn meta replace ID ADDRESS";
+        let remedy = "restart them; if a member's disk is lost, replace the member: cairn meta replace ID ADDRESS";
         Some(health::check("META_DOWN", severe, summary, remedy, silent))
     }
 }

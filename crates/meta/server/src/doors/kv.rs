@@ -1,5 +1,5 @@
-//! etcd's KV service: ranges are read linearizably (or here, where the client says that is enough), everything else is
-//! a command under the member's own session.
+//! etcd's KV service. Ranges are linearizable reads, or local reads if the client allows that. Every other call is a command
+//! under the member's own session.
 
 use cairn_meta_core::kv;
 use cairn_proto::etcdserverpb::kv_server::Kv;
@@ -31,9 +31,9 @@ impl KvDoor {
     }
 }
 
-/// The answer was to another question: a bug, answered as such.
+/// The error for a reply of the wrong type, which is a bug.
 pub(super) fn mixed_up() -> Status {
-    Status::internal("the state machine answered another question; this is a bug")
+    Status::internal("the state machine returned a reply of the wrong type; this is a bug")
 }
 
 fn checked(check: Result<(), cairn_meta_core::Refusal>) -> Result<(), Status> {
@@ -49,7 +49,7 @@ impl Kv for KvDoor {
         let answer = match (request.range_end.is_empty(), linearizable) {
             (true, true) => self.gateway.query(move |machine, state| kv::range(machine, state, &request)).await,
             (true, false) => self.gateway.query_here(move |machine, state| kv::range(machine, state, &request)).await,
-            // Many keys: aside, so that the member's own thread is not held up.
+            // Read many keys on another thread, so that the driver is not blocked.
             (false, _) => self.gateway.query_aside(linearizable, move |state| kv::range_of(state, &request)).await,
         };
         let mut response = answer.map_err(etcd_status)?;

@@ -1,4 +1,4 @@
-//! etcd's Lease service. Which leases exist is replicated; how long each still has is asked of the leader.
+//! etcd's Lease service. The set of leases is replicated; only the leader knows their remaining times.
 
 use std::pin::Pin;
 
@@ -25,7 +25,7 @@ use crate::gateway::Gateway;
 use crate::leader::{Leader, command};
 use crate::own_session::random;
 
-/// Answers of one keep-alive stream on their way.
+/// Responses buffered per keep-alive stream.
 const ANSWERS: usize = 16;
 
 #[derive(Clone)]

@@ -1,5 +1,5 @@
-//! Cairn's own service. A call that changes something becomes one command under the client's session; a call that asks
-//! is answered from a state that contains everything acknowledged before it.
+//! Cairn's own gRPC service. A mutation becomes one command under the client's session. A read is linearizable: it sees
+//! everything that was acknowledged before it.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -54,14 +54,14 @@ use crate::leader::{Leader, command};
 use crate::peers::Peers;
 use crate::upgrade::Upgrader;
 
-/// Map updates on their way into one stream; a slow client then gets one larger step.
+/// Map updates buffered per stream. A slow client gets one larger update instead.
 const UPDATES: usize = 4;
-/// How long an attach waits for its fence before it names what is missing. The client asks again.
+/// How long an attach waits for its fence before it reports what is missing. The client retries.
 const FENCE_PATIENCE: Duration = Duration::from_secs(8);
-const SAME_AGAIN: &str = "ask again with the same session and sequence";
-/// Placement groups, or OSDs, that are named in one sentence.
+const SAME_AGAIN: &str = "retry with the same session and sequence";
+/// The most PGs or OSDs listed in one message.
 const NAMED: usize = 8;
-/// A watch at a member that has lost its leader, or hangs, ends after about this long: the client finds another.
+/// A watch ends after about this long at a member that has no leader or hangs, so that the client tries another member.
 const LEADERLESS: Duration = Duration::from_secs(5);
 
 pub(crate) struct MetaDoor {
@@ -77,7 +77,7 @@ pub(crate) struct MetaDoor {
 
 type Reply<T> = Result<Response<T>, Status>;
 
-/// Takes the mutation off a request, carries the rest out as one command, and takes the answer of the same name.
+/// Takes the mutation id off a request, proposes the rest as one command, and expects the reply of the same name.
 macro_rules! mutate {
     ($door:expr, $request:expr, $kind:ident) => {{
         let id = request_id(&$request);
@@ -114,13 +114,13 @@ impl MetaDoor {
             }
         };
         match &answer {
-            Ok(_) => tracing::debug!(request_id, command = name, "carried out"),
-            Err(error) => tracing::info!(request_id, command = name, "not carried out: {error}"),
+            Ok(_) => tracing::debug!(request_id, command = name, "command applied"),
+            Err(error) => tracing::info!(request_id, command = name, %error, "command failed"),
         }
         answer.map_err(status)
     }
 
-    /// `again` says how whoever called asks again once this has failed.
+    /// `again` is the remedy that tells the caller how to retry after a timeout.
     pub(super) async fn wait_for_fence(
         &self,
         pool: PoolId,
@@ -143,25 +143,25 @@ impl MetaDoor {
     }
 }
 
-/// What a fence waits for, in words: OSDs that are up and have not heard of it, or groups of which nobody has.
+/// The error for an incomplete fence. It lists the up OSDs, or the PGs, that have not acknowledged the epoch.
 fn unfenced(pending: &FencePending, epoch: Epoch, again: &str) -> Status {
     let mut missing = Vec::new();
     let mut remedies = Vec::new();
     if !pending.osds.is_empty() {
         let (verb, have) = if pending.osds.len() == 1 { ("is", "has") } else { ("are", "have") };
         missing.push(format!("{} {verb} up and {have} not acknowledged map {epoch}", named(&pending.osds)));
-        remedies.push("wait, or stop what is up and does not answer");
+        remedies.push("wait, or stop the OSDs that are up but unresponsive");
     }
     if !pending.pgs.is_empty() {
         let groups = named(&pending.pgs);
         missing.push(format!("no in-sync OSD of placement groups {groups} has acknowledged map {epoch}"));
-        remedies.push("bring back an in-sync OSD of each of the groups");
+        remedies.push("bring back an in-sync OSD of each of these placement groups");
     }
-    let message = format!("the fence does not hold yet: {}", missing.join("; "));
+    let message = format!("the fence is not in effect yet: {}", missing.join("; "));
     explained(Code::DeadlineExceeded, &message, &format!("{}, then {again}", remedies.join("; ")))
 }
 
-/// The first few, and how many more there are.
+/// Lists the first few items and counts the rest.
 fn named<T: ToString>(all: &[T]) -> String {
     let first: Vec<String> = all.iter().take(NAMED).map(ToString::to_string).collect();
     match all.len().saturating_sub(NAMED) {
@@ -176,11 +176,11 @@ impl Meta for MetaDoor {
         if request.get_ref().confirmed {
             self.gateway.read(|_, _| ()).await.map_err(status)?;
         }
-        // Otherwise from here, without a quorum: it is what is asked when nothing else answers.
+        // Otherwise answer from the local state: status must work without a quorum.
         let seen = self.gateway.local(|machine, state| {
-            /// As many as a person reads.
+            /// The most deletions listed in a status reply.
             const DELETIONS: usize = 10;
-            // Who leads is told also where a record cannot be read.
+            // Report the leader even if a record cannot be read.
             let deletions = query::deletions(machine, state, DELETIONS).unwrap_or_default();
             let cluster = machine.cluster().map(|id| id.to_string()).unwrap_or_default();
             let versions = (machine.version().0, machine.version_steps().to_vec());
@@ -233,7 +233,7 @@ impl Meta for MetaDoor {
         let mut request = request.into_inner();
         let mutation = request.mutation.get_or_insert_default();
         if mutation.session.is_empty() {
-            // Asked again by this member while the lead changes hands: it is the same change.
+            // This member retries during a leader change. A session makes the retries count as one change.
             mutation.session = uuid::Uuid::new_v4().as_bytes().to_vec().into();
             mutation.seq = 1;
         }
@@ -263,7 +263,7 @@ impl Meta for MetaDoor {
             let mut first = true;
             loop {
                 epochs.borrow_and_update();
-                // The first may be the whole map, and after a power cut everybody asks for it at once.
+                // The first update may be the whole map, and after a power cut all clients request it at once.
                 let update = match std::mem::take(&mut first) {
                     true => gateway.local_in_turn(move |machine, _| machine.map_since(since)).await,
                     false => gateway.local(move |machine, _| machine.map_since(since)).await,
@@ -281,8 +281,8 @@ impl Meta for MetaDoor {
                     () = updates.closed() => return,
                     () = stop.cancelled() => return,
                     () = &mut lost => {
-                        let words = "this member has no leader, or its disk hangs, so the map it has may be old";
-                        let lost = explained(Code::Unavailable, words, "ask another member");
+                        let words = "this member has no leader, or its disk hangs, so its map may be stale";
+                        let lost = explained(Code::Unavailable, words, "use another member");
                         let _ = updates.send(Err(lost)).await;
                         return;
                     }
@@ -313,7 +313,7 @@ impl Meta for MetaDoor {
     async fn report_down(&self, request: Request<ReportDownRequest>) -> Reply<ReportDownReply> {
         let report = request.get_ref();
         if report.evidence() != DownEvidence::Exited && report.reporter.is_none() {
-            let words = "only another OSD can say that an OSD is silent or refuses connections";
+            let words = "only another OSD can report that an OSD is silent or refuses connections";
             return Err(explained(Code::InvalidArgument, words, "name the reporting OSD"));
         }
         Ok(Response::new(mutate!(self, request, ReportDown)))

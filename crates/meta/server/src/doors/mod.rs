@@ -1,5 +1,5 @@
-//! The doors: one file per gRPC service. Each turns a request into a command, a query or a question to the leader, and
-//! the answer back; none decides anything. Every reason becomes a status in `errors`.
+//! The gRPC services. Each converts a request into a command, a query or a call to the leader, and converts the result into a
+//! response. They make no decisions. `errors` maps every error to a status.
 
 mod backup;
 pub(crate) mod cluster;
@@ -26,7 +26,7 @@ use crate::gateway::Gateway;
 /// The metadata key that carries a request's id from service to service.
 const REQUEST_ID: &str = "x-request-id";
 
-/// What every answer of the etcd API begins with.
+/// Builds the header of every etcd API response.
 #[derive(Clone)]
 pub(crate) struct Headers {
     pub(crate) member: u64,
@@ -43,9 +43,9 @@ impl Headers {
     }
 }
 
-/// The id a request came with; a new one where it came with none.
+/// The request's id, or a new id if it has none.
 pub(crate) fn request_id<T>(request: &Request<T>) -> String {
     let given = request.metadata().get(REQUEST_ID).and_then(|value| value.to_str().ok());
-    // What comes from outside goes into the logs: bounded, and printable by its type.
+    // The id is untrusted and is logged, so bound its length. Its type allows only printable characters.
     given.filter(|id| !id.is_empty() && id.len() <= 128).map_or_else(|| Uuid::new_v4().to_string(), str::to_owned)
 }

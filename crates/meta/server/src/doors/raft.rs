@@ -1,4 +1,4 @@
-//! Where the other members come in: their greetings, their streams, and their questions to the leader.
+//! The gRPC service for other members: handshakes, Raft message streams, and calls forwarded to the leader.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ impl RaftDoor {
     async fn admit(&self, hello: &Hello) -> Result<(), Refused> {
         let admitted = self.peers.admit_caller(hello, &self.gateway).await;
         if let Err(refused) = &admitted {
-            tracing::warn!(member = hello.from, "refused a member: {}", refused.words);
+            tracing::warn!(member = hello.from, reason = %refused.words, "rejecting connection from member");
         }
         admitted
     }
@@ -65,7 +65,7 @@ impl Raft for RaftDoor {
         let mut frames = request.into_inner();
         let first = frames.message().await?.unwrap_or_default();
         let hello =
-            first.hello.clone().ok_or_else(|| Status::invalid_argument("the first frame must say who is calling"))?;
+            first.hello.clone().ok_or_else(|| Status::invalid_argument("the first frame must identify the caller"))?;
         self.admit(&hello).await.map_err(|refused| Status::failed_precondition(refused.words))?;
         let from = hello.from;
         self.peers.hear(from, &first);
@@ -87,7 +87,7 @@ impl Raft for RaftDoor {
         request: Request<RequireVersionRequest>,
     ) -> Result<Response<RequireVersionReply>, Status> {
         let RequireVersionRequest { hello, version } = request.into_inner();
-        // Not as a caller: its frames may have overtaken this greeting.
+        // Skip the older-copy check of `admit_caller`: the peer's frames may have overtaken this hello.
         let admitted = self.peers.admit(&hello.unwrap_or_default(), &self.gateway).await;
         admitted.map_err(|refused| Status::failed_precondition(refused.words))?;
         let version = ClusterVersion::from_wire(version);
@@ -117,5 +117,5 @@ impl Raft for RaftDoor {
 }
 
 fn not_leading() -> Status {
-    Status::failed_precondition("this member does not lead")
+    Status::failed_precondition("this member is not the leader")
 }

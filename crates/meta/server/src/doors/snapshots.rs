@@ -1,5 +1,5 @@
-//! Waiting for snapshots, of one volume or of several: the machine says what each still needs, and the door that took the
-//! call sees to what a leader can: that a fence holds, and that nobody is waited for in vain.
+//! Waits for a snapshot or a snapshot group to complete. The state machine reports what each snapshot still needs. The member
+//! that received the call waits for fences, and aborts the snapshot after a timeout.
 
 use std::time::Duration;
 
@@ -24,12 +24,12 @@ const TAKING_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for several nodes, whose writes are paused meanwhile.
 const HALTING_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// What a round of asking found.
+/// The result of one poll.
 enum Progress {
     Complete(Vec<Snapshot>),
-    /// Holders are waited for.
+    /// Attached nodes have not finished their writes yet.
     Waiting,
-    /// One of them is not taken, or gone.
+    /// A snapshot was aborted or deleted.
     Lost,
 }
 
@@ -42,7 +42,7 @@ impl MetaDoor {
         complete.pop().ok_or_else(mixed_up)
     }
 
-    /// Waits until all snapshots of a group are.
+    /// Waits until all snapshots of a group are complete.
     pub(super) async fn wait_for_group(&self, reply: &CreateSnapshotGroupReply) -> Result<SnapshotGroup, Status> {
         let group = reply.group.clone().unwrap_or_default();
         let what = format!("group `{}`", group.name);
@@ -72,7 +72,7 @@ impl MetaDoor {
                 Progress::Waiting => {}
             }
             if tokio::time::timeout_at(deadline, progresses.changed()).await.is_err() {
-                // It may have been completed just before: then it is.
+                // It may have completed just before the abort; then it stays complete.
                 if let Some(first) = snapshots.first() {
                     self.finish_snapshot(SnapId(first.id), false).await?;
                 }
@@ -81,7 +81,7 @@ impl MetaDoor {
         }
     }
 
-    /// How far they are. Where only an earlier holder could still write, that is seen to.
+    /// Polls the snapshots. If only an earlier attachment could still write, waits for its fence and finishes the snapshot.
     async fn look(&self, snapshots: &[Snapshot], epoch: Epoch, deadline: Instant) -> Result<Progress, Status> {
         let ids: Vec<SnapId> = snapshots.iter().map(|snapshot| SnapId(snapshot.id)).collect();
         let asked = ids.clone();
@@ -97,7 +97,7 @@ impl MetaDoor {
                 SnapshotPhase::Taking | SnapshotPhase::Halting if unfenced => {
                     let pool = PoolId(snapshot.pool);
                     if let Err(error) = self.wait_for_fence(pool, epoch, deadline, "take it again").await {
-                        // Its other holders, and those of other volumes, may stand still.
+                        // Abort, because other attached nodes, also those of other volumes, may have paused their writes.
                         self.finish_snapshot(SnapId(snapshot.id), false).await?;
                         return Err(error);
                     }
@@ -110,7 +110,7 @@ impl MetaDoor {
         }
         match complete.len() == ids.len() {
             true => Ok(Progress::Complete(complete)),
-            // Nothing else may happen that would wake whoever waits.
+            // Poll again now: there may be no further event to wake the waiter.
             false if fenced => Box::pin(self.look(snapshots, epoch, deadline)).await,
             false => Ok(Progress::Waiting),
         }
@@ -125,7 +125,7 @@ impl MetaDoor {
             holders.extend(volume.attachments.iter().map(|a| format!("`{}` on node {}", volume.name, a.node)));
         }
         let message = format!(
-            "{what} was not taken: not all holders ({}) finished their writes within {} s",
+            "{what} was not taken: not all attached nodes ({}) finished their writes within {} s",
             holders.join(", "),
             timeout.as_secs()
         );
@@ -133,7 +133,7 @@ impl MetaDoor {
         explained(Code::Aborted, &message, remedy)
     }
 
-    /// What became of it; `None`: it is gone.
+    /// Finishes or aborts a snapshot and returns it. `None`: it no longer exists.
     async fn finish_snapshot(&self, id: SnapId, taken: bool) -> Result<Option<Snapshot>, Status> {
         let payload = Payload::FinishSnapshot(FinishSnapshot { snapshot: id.0, taken });
         match self.gateway.propose_once(command(payload, String::new())).await.map_err(status) {
@@ -145,7 +145,7 @@ impl MetaDoor {
     }
 }
 
-/// A snapshot in a sentence.
+/// Describes a snapshot reference in a message.
 pub(super) fn named_snapshot(by: &SnapshotRef) -> String {
     match &by.by {
         Some(snapshot_ref::By::Id(id)) => format!("with id {id}"),
@@ -154,7 +154,7 @@ pub(super) fn named_snapshot(by: &SnapshotRef) -> String {
     }
 }
 
-/// A group of snapshots in a sentence.
+/// Describes a snapshot group reference in a message.
 pub(super) fn named_group(by: &SnapshotGroupRef) -> String {
     match &by.by {
         Some(snapshot_group_ref::By::Id(id)) => format!("with id {id}"),

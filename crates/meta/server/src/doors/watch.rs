@@ -1,7 +1,7 @@
-//! etcd's Watch service: one task per stream, many watches on it. What is new comes from the hub; what lies in the past,
-//! or was missed because the client was slow, is read from the history, so no watch loses an event that compaction left.
+//! etcd's Watch service: one task per stream, with many watches on it. New events come from the hub. Past events, and those
+//! that a slow client missed, are read from the history. So a watch loses no event that has not been compacted.
 //!
-//! Events of one watch go out in the order of their revisions, a revision never split.
+//! A watch receives its events in revision order, and a revision is never split.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -25,17 +25,17 @@ use super::errors::etcd_status;
 use crate::gateway::{CallError, Gateway};
 use crate::kv_hub::{Change, Interest, KvHub, WatchKey};
 
-/// Responses on their way into one stream.
+/// Responses buffered per stream.
 const RESPONSES: usize = 8;
 /// Bytes of events after which a response is sent.
 const RESPONSE_BYTES: usize = 1 << 20;
-/// Revisions looked at in one read of the history.
+/// Revisions scanned in one read of the history.
 const HISTORY_STEPS: usize = 2000;
-/// A watch that asked for progress hears of it this often.
+/// Interval of progress notifications.
 const PROGRESS: Duration = Duration::from_secs(5);
-/// A stream at a member that has lost its leader, or hangs, ends after about this long: the client finds another member.
+/// A stream ends after about this long at a member that has no leader or hangs, so that the client tries another member.
 const LEADERLESS: Duration = Duration::from_secs(5);
-/// Watches of one stream.
+/// The most watches on one stream.
 const MAX_WATCHES: usize = 10_000;
 
 type Responses = mpsc::Sender<Result<WatchResponse, Status>>;
@@ -73,7 +73,7 @@ struct Open {
     key: WatchKey,
     interest: Interest,
     progress: bool,
-    /// Something was sent since the last look at the clock.
+    /// Something was sent in the current progress interval.
     spoke: bool,
 }
 
@@ -104,7 +104,7 @@ impl Session {
                 request = requests.message() => match request {
                     Ok(Some(WatchRequest { request_union: Some(request) })) => self.handle(request).await,
                     Ok(Some(_)) => Ok(()),
-                    // The client said all it had to say; what it watches goes on until it leaves.
+                    // The client closed its side. Its watches continue until it disconnects.
                     Ok(None) => {
                         self.responses.closed().await;
                         Err(Ended)
@@ -186,7 +186,7 @@ impl Session {
         self.next_id - 1
     }
 
-    /// Sends what has come for every watch. Answers the revision that all of them are level with.
+    /// Sends the pending events of every watch. Returns the revision that all watches have reached.
     async fn pump_all(&mut self) -> Result<i64, Ended> {
         let mut level = self.hub.revision();
         let ids: Vec<i64> = self.watches.keys().copied().collect();
@@ -216,7 +216,7 @@ impl Session {
             bytes += change.events.iter().map(Message::encoded_len).sum::<usize>();
             response.events.extend(change.events);
             if bytes >= RESPONSE_BYTES {
-                // The header must not promise what is still to come.
+                // The header must not report a revision whose events are still unsent.
                 response.header = self.headers.at(change.revision);
                 self.send(std::mem::replace(&mut response, self.response(id, level))).await?;
                 bytes = 0;
@@ -225,7 +225,7 @@ impl Session {
         if response.events.is_empty() { Ok(()) } else { self.send(response).await }
     }
 
-    /// Reads a piece of the history for a watch that lags. `false`: the watch was cancelled, for the history is gone.
+    /// Sends part of the history to a lagging watch. `false`: the watch was cancelled because that history is compacted.
     async fn send_past(&mut self, id: i64, from: i64) -> Result<bool, Ended> {
         let Some(open) = self.watches.get_mut(&id) else { return Ok(false) };
         open.spoke = true;
@@ -287,7 +287,7 @@ impl Drop for Session {
     }
 }
 
-/// What etcd makes of the odd cases: an empty key is the first possible one, an empty or reversed range is refused.
+/// Handles edge cases as etcd does: an empty key is the smallest key, and an empty or reversed range is rejected.
 fn interest_of(request: WatchCreateRequest) -> Result<Interest, &'static str> {
     let filters: Vec<FilterType> = request.filters().collect();
     let (key, range_end) = (request.key, request.range_end);

@@ -1,4 +1,4 @@
-//! The leader and the members: changes that are asked for, and what is due for a member that was added.
+//! The leader's side of membership changes: it executes requested changes, and promotes learners that have caught up.
 
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,11 +16,11 @@ use super::{Leader, command};
 use crate::gateway::CallError;
 use crate::membership::{Step, View};
 
-/// How long a new leader takes to hear from everybody, and how often it looks.
+/// How long a new leader needs to hear from all members, and how often it rechecks meanwhile.
 const SETTLING: Duration = Duration::from_secs(1);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// How much is committed between two looks at the members.
+/// Measures how many entries are committed between two checks of the members.
 #[derive(Default)]
 pub(super) struct Pace {
     last: u64,
@@ -29,14 +29,14 @@ pub(super) struct Pace {
 
 impl Pace {
     fn look(&mut self, committed: u64) {
-        // At the first look nothing is known of the time before.
+        // The first check has no earlier one to compare with.
         self.round = if self.last == 0 { 0 } else { committed.saturating_sub(self.last) };
         self.last = committed;
     }
 }
 
 impl Leader {
-    /// A change of members, judged and carried out by the leader.
+    /// Has the leader validate and execute a membership change.
     pub(crate) async fn change_member(&self, request: ChangeMemberRequest) -> Result<ChangeMemberReply, CallError> {
         let here = || self.change_member_here(&request);
         let there = |mut leader: RaftClient<Channel>| {
@@ -46,7 +46,7 @@ impl Leader {
         self.ask(here, there).await
     }
 
-    /// The same, if this member leads.
+    /// Executes a membership change. `None`: this member is not the leader.
     pub(crate) async fn change_member_here(
         &self,
         request: &ChangeMemberRequest,
@@ -63,7 +63,7 @@ impl Leader {
         };
         match step {
             Step::Transfer { to } => {
-                tracing::info!(to, "hands over the lead, because this member is to go");
+                tracing::info!(to, "transferring leadership because this member is being removed");
                 self.gateway.transfer_leader(to).await?;
                 Ok(None)
             }
@@ -78,8 +78,8 @@ impl Leader {
         }
     }
 
-    /// What is to be done about a change that is asked for; `None`: this member does not lead any more. A leader that is new
-    /// has not heard from everybody yet: what it would refuse it looks at again for a moment.
+    /// Decides on a requested change. `None`: this member is no longer the leader. A new leader has not heard from all
+    /// members yet, so it rechecks for a moment before it refuses.
     async fn judge(&self, change: &Change) -> Result<Option<Result<Step, Refusal>>, CallError> {
         let deadline = Instant::now() + SETTLING;
         loop {
@@ -116,7 +116,7 @@ impl Leader {
         self.pace.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What this member sees, if it leads.
+    /// The leader's view of the members. `None`: this member is not the leader.
     async fn view(&self) -> Result<Option<View>, CallError> {
         let seen = self.gateway.look(|node| {
             let changes = (node.is_changing(), node.changed_through());
@@ -133,12 +133,12 @@ impl Leader {
         Ok(Some(View { leader: self.me, members, reachable, following, committed, round, changing, up_to_date }))
     }
 
-    /// Whether a majority of the voters acts on the latest change of members; no, unless this member leads.
+    /// Whether a majority of the voters has applied the latest membership change. Always `false` on a follower.
     pub(crate) async fn has_settled(&self) -> Result<bool, CallError> {
         Ok(self.view().await?.is_some_and(|view| view.is_settled()))
     }
 
-    /// Members that were added vote once they have caught up; those that they replace go.
+    /// Promotes learners that have caught up, and removes the members that they replace.
     pub(super) async fn tend_members(&self) {
         let committed = self.gateway.progress().committed;
         self.pace().look(committed);
@@ -148,13 +148,13 @@ impl Leader {
         let Ok(Some(view)) = self.view().await else { return };
         match view.next_step() {
             Some(Step::Transfer { to }) => {
-                tracing::info!(to, "hands over the lead, because this member is being replaced");
+                tracing::info!(to, "transferring leadership because this member is being replaced");
                 let _ = self.gateway.transfer_leader(to).await;
             }
             Some(Step::Change(change)) => {
                 let request = ChangeMemberRequest { change: Some(change), ..ChangeMemberRequest::default() };
                 if let Err(error) = self.carry_out(request).await {
-                    tracing::debug!("a change of members waits: {error}");
+                    tracing::debug!(%error, "membership change postponed");
                 }
             }
             None => {}

@@ -101,7 +101,7 @@ async fn a_member_that_comes_up_elsewhere_begins_no_second_cluster() {
     cluster.restart(0).await;
     let why = waits(&cluster, 0).await;
     assert!(
-        why.contains("other/CLUSTER says that there is one") && why.ends_with("take the file away: rm it"),
+        why.contains("other/CLUSTER shows that a cluster exists") && why.ends_with("remove the file: rm it"),
         "{why}"
     );
     // A person says that it is gone.
