@@ -1,4 +1,4 @@
-//! A verifying client that runs beside other work, and whose latency is compared with its target.
+//! A verifying client that runs alongside other work, and whose latency is compared with its target.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,15 +8,15 @@ use anyhow::{Result, ensure};
 use crate::history::History;
 use crate::{Cluster, against_target, capture, run};
 
-/// What 99 of 100 requests of a client may take beside background work.
+/// Target for the client's p99 latency during background work.
 const CLIENT_TARGET: Duration = Duration::from_millis(20);
-/// What is unanswered for so long is lost.
+/// A request that is pending for this long counts as lost.
 const ANSWERS: Duration = Duration::from_secs(120);
 
-/// Does something while a client reads and writes a volume of its own.
+/// Runs `work` while a client reads and writes its own volume.
 ///
 /// # Errors
-/// When the client reads what it may not, or its requests take too long.
+/// If the client reads wrong data, or its requests take too long.
 pub fn beside_a_client(cluster: &Cluster, what: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
     run(&mut cluster.cairn(&["volume", "create", "client", "--size", "64Mi"]))?;
     let device = capture(&mut cluster.cairn(&["volume", "attach", "client"]))?;

@@ -1,4 +1,4 @@
-//! A cluster on this machine, driven from outside the way a person drives it: `cairn` and `kubectl`.
+//! A single-host cluster on this machine, driven through `cairn` and `kubectl` as a user would.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::{binary, leftovers, shell};
 
-/// A running cluster. Dropping it takes everything away.
+/// A running cluster. Dropping it removes the cluster.
 pub struct Cluster {
     binary: PathBuf,
     dir: PathBuf,
@@ -25,24 +25,24 @@ pub struct Cluster {
     gone: bool,
 }
 
-/// How to start one.
+/// Options for [`Cluster::up`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UpOptions {
     /// Leave it running when it is dropped.
     pub keep: bool,
-    /// No orchestrator.
+    /// Start without the orchestrator.
     pub storage_only: bool,
     /// The CSI driver is left to sidecars.
     pub external_csi: bool,
-    /// Drive it as if kubectl were not here.
+    /// Use only `cairn`, even if kubectl is installed.
     pub without_kubectl: bool,
-    /// How many metadata members, where not as many as by default.
+    /// Number of metadata members; `None` for the default.
     pub members: Option<u32>,
-    /// How many OSDs, where not as many as by default.
+    /// Number of OSDs; `None` for the default.
     pub osds: Option<u32>,
-    /// The size of each, where it is not `4Gi`.
+    /// Size of each OSD. The default is `4Gi`.
     pub osd_size: Option<&'static str>,
-    /// The folder in which its directory is made, where that is not `/var/tmp`.
+    /// Parent of the cluster's directory. The default is `/var/tmp`.
     pub place: Option<&'static str>,
 }
 
@@ -50,7 +50,7 @@ pub struct UpOptions {
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
 impl Cluster {
-    /// Starts one in a new directory and returns when `cairn up` says it is healthy.
+    /// Starts a cluster in a new directory, and returns when `cairn up` reports it healthy.
     ///
     /// # Errors
     /// When the binary is missing or the cluster does not become healthy.
@@ -109,7 +109,7 @@ impl Cluster {
         if self.kubectl.is_some() { "kubectl" } else { "cairn" }
     }
 
-    /// Whether kubectl is here.
+    /// Whether kubectl is in use.
     #[must_use]
     pub fn has_kubectl(&self) -> bool {
         self.kubectl.is_some()
@@ -135,7 +135,7 @@ impl Cluster {
         command
     }
 
-    /// What a line of shell prints in a pod.
+    /// Runs a shell command in a pod and returns its output.
     ///
     /// # Errors
     /// When the pod does not run, or the line fails.
@@ -143,7 +143,7 @@ impl Cluster {
         shell::capture(&mut self.kube(&["exec", pod, "--", "sh", "-c", line]))
     }
 
-    /// Gives an image to the cluster's containerd, whose pods then need no registry for it.
+    /// Imports an image into the cluster's containerd, so that pods need no registry for it.
     ///
     /// # Errors
     /// When `ctr` is missing, or containerd does not take the archive.
@@ -157,10 +157,10 @@ impl Cluster {
     /// The metrics of a process, in the text format of Prometheus.
     ///
     /// # Errors
-    /// When it has no page, or does not answer with one.
+    /// If the process has no metrics endpoint, or the request fails.
     pub fn metrics(&self, role: &str) -> Result<String> {
         let socket = self.dir.join(format!("run/{role}.metrics.sock"));
-        let mut stream = UnixStream::connect(&socket).with_context(|| format!("{role} has no page"))?;
+        let mut stream = UnixStream::connect(&socket).with_context(|| format!("{role} has no metrics endpoint"))?;
         stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
@@ -168,10 +168,10 @@ impl Cluster {
         Ok(text)
     }
 
-    /// The sum over all OSDs of the lines of their metrics that have all these words.
+    /// Sums, over all OSDs, the metric lines that contain all of `words`.
     ///
     /// # Errors
-    /// When one has no page.
+    /// If an OSD has no metrics endpoint.
     pub fn counted<const N: usize>(&self, words: [&str; N]) -> Result<f64> {
         let pages =
             (0..self.osds.unwrap_or(3)).map(|osd| self.metrics(&format!("osd-{osd}"))).collect::<Result<String>>()?;
@@ -179,8 +179,8 @@ impl Cluster {
         Ok(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum())
     }
 
-    /// The example's StorageClass under another name and with parameters of its own, and the example's claim of it, in
-    /// one manifest whose path is returned.
+    /// Writes a manifest with the example StorageClass, renamed and with these parameters, and the example claim of that
+    /// class. Returns its path.
     ///
     /// # Errors
     /// When the examples cannot be read, or the manifest not written.
@@ -200,7 +200,7 @@ impl Cluster {
     /// An object of the API as JSON; `None` when there is none.
     ///
     /// # Errors
-    /// When a command fails; the sentence quotes it.
+    /// If a command fails. The error quotes the command.
     pub fn object(&self, kind: &str, name: &str) -> Result<Option<Value>> {
         let output = shell::output(&mut self.kube(&["get", kind, name, "-o", "json"]))?;
         if output.status.success() {
@@ -216,13 +216,13 @@ impl Cluster {
     /// `cairn <args> -o json`, parsed.
     ///
     /// # Errors
-    /// When a command fails; the sentence quotes it.
+    /// If a command fails. The error quotes the command.
     pub fn cairn_json(&self, args: &[&str]) -> Result<Value> {
         let text = shell::capture(self.cairn(args).args(["-o", "json"]))?;
         serde_json::from_str(&text).with_context(|| format!("cairn {}: not JSON", args.join(" ")))
     }
 
-    /// The pid of a role's process, from the supervisor's state file; `None` between two lives.
+    /// The pid of a role's process, from the supervisor's state file. `None` while it is restarting.
     ///
     /// # Errors
     /// When there is no state file: the supervisor does not run.
@@ -230,7 +230,7 @@ impl Cluster {
         Ok(self.state()?["processes"][role]["process"]["pid"].as_u64().map(|pid| pid as u32))
     }
 
-    /// Every process that runs, by its role; the supervisor too.
+    /// All running processes by role, including the supervisor.
     ///
     /// # Errors
     /// When there is no state file.
@@ -244,8 +244,8 @@ impl Cluster {
         serde_json::from_str(&text).context("the state file is not JSON")
     }
 
-    /// Power cut: kill -9 of the supervisor and of every process at once. Containers and shims stay, as no power cut
-    /// would leave them, but the storage below them is what is tested.
+    /// Simulates a power cut: kills the supervisor and every daemon at once. Containers and shims survive, which is
+    /// acceptable because only the storage is under test.
     ///
     /// # Errors
     /// When there is no state file.
@@ -260,17 +260,17 @@ impl Cluster {
     /// kill -9 of one role's process.
     ///
     /// # Errors
-    /// When a command fails; the sentence quotes it.
+    /// If a command fails. The error quotes the command.
     pub fn kill(&self, role: &str) -> Result<u32> {
-        let pid = self.pid(role)?.with_context(|| format!("{role} does not run"))?;
+        let pid = self.pid(role)?.with_context(|| format!("{role} is not running"))?;
         shell::capture(Command::new("kill").args(["-9", &pid.to_string()]))?;
         Ok(pid)
     }
 
-    /// Resident bytes of all of the cluster's processes but containerd and its shims.
+    /// Resident memory in MiB of the cluster's processes, excluding containerd and its shims.
     ///
     /// # Errors
-    /// When a command fails; the sentence quotes it.
+    /// If a command fails. The error quotes the command.
     pub fn resident_mib(&self) -> Result<u64> {
         let state = self.state()?;
         let mut pids: Vec<u64> = state["supervisor"]["pid"].as_u64().into_iter().collect();
@@ -282,10 +282,10 @@ impl Cluster {
         Ok(pids.into_iter().map(resident_kib).sum::<u64>() / 1024)
     }
 
-    /// Takes everything away and checks that it is gone.
+    /// Removes the cluster and checks that nothing is left.
     ///
     /// # Errors
-    /// When a command fails; the sentence quotes it.
+    /// If a command fails. The error quotes the command.
     pub fn reset(&mut self) -> Result<()> {
         self.gone = true;
         shell::run(&mut self.cairn(&["reset", "--yes"]))?;
@@ -306,8 +306,8 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if self.keep {
-            println!("\nThe cluster stays: KUBECONFIG={}", self.dir.join("kubeconfig").display());
-            println!("Take it away with: {} reset --yes --dir {}", self.binary.display(), self.dir.display());
+            println!("\nThe cluster is still running: KUBECONFIG={}", self.dir.join("kubeconfig").display());
+            println!("Remove it with: {} reset --yes --dir {}", self.binary.display(), self.dir.display());
         } else if !self.gone {
             // After a failure: leave the machine clean, keep the logs.
             let logs = PathBuf::from(format!("{}-logs", self.dir.display()));

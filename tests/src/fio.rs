@@ -1,4 +1,4 @@
-//! `fio --verify` over and over on a device, until it is stopped or finds something.
+//! Runs `fio --verify` repeatedly on a device, until it is stopped or finds an error.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ pub struct Verifier {
 }
 
 impl Verifier {
-    /// Begins. fio's own files go to `folder`.
+    /// Starts the verification. fio's own files go to `folder`.
     ///
     /// # Errors
     /// When fio is missing.
@@ -39,20 +39,20 @@ impl Verifier {
         Ok(Self { stop, abandon, thread: Some(thread) })
     }
 
-    /// What ended it before anybody asked it to end.
+    /// Returns the error if the verification has ended before it was stopped.
     pub fn found(&mut self) -> Option<anyhow::Error> {
         let thread = self.thread.take_if(|thread| thread.is_finished())?;
         match thread.join() {
             Ok(Err(error)) => Some(error),
-            Ok(Ok(_)) => Some(anyhow!("fio ended by itself")),
+            Ok(Ok(_)) => Some(anyhow!("fio ended unexpectedly")),
             Err(_) => Some(anyhow!("the thread that ran fio panicked")),
         }
     }
 
-    /// Lets the present pass end. How many there were.
+    /// Lets the current pass finish, and returns the number of passes.
     ///
     /// # Errors
-    /// What fio found, or that it does not end within `limit`.
+    /// If fio found an error, or does not finish within `limit`.
     pub fn finish(mut self, limit: Duration) -> Result<u32> {
         self.stop.store(true, Ordering::SeqCst);
         let Some(thread) = self.thread.take() else { bail!("fio has failed already") };
@@ -64,7 +64,7 @@ impl Verifier {
 impl Drop for Verifier {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
-        // Not waited for: its fio may wait for a device that goes only when the cluster is taken away.
+        // Do not join the thread: its fio may be blocked on a device until the cluster is removed.
         self.abandon.store(true, Ordering::SeqCst);
     }
 }
@@ -79,7 +79,7 @@ fn pass(fio: &PathBuf, device: &Path, folder: &Path, abandoned: &AtomicBool) -> 
     command.current_dir(folder).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().context("cannot start fio")?;
     loop {
-        if child.try_wait().context("fio cannot be waited for")?.is_some() {
+        if child.try_wait().context("cannot wait for fio")?.is_some() {
             break;
         }
         if abandoned.load(Ordering::SeqCst) {
@@ -87,7 +87,7 @@ fn pass(fio: &PathBuf, device: &Path, folder: &Path, abandoned: &AtomicBool) -> 
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    let output = child.wait_with_output().context("fio cannot be waited for")?;
+    let output = child.wait_with_output().context("cannot wait for fio")?;
     if output.status.success() || abandoned.load(Ordering::SeqCst) {
         return Ok(());
     }

@@ -1,5 +1,5 @@
-//! A file exerciser after Apple's and SGI's fsx: random writes, reads, holes and changes of length on one file or
-//! device, each held against a copy in memory. The seed decides everything; the last operations are told on a failure.
+//! A file exerciser modelled on Apple's and SGI's fsx: random writes, reads, hole punches and truncations on one file or
+//! device, checked against a copy in memory. A run is determined by its seed. A failure lists the last operations.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -14,29 +14,29 @@ use rustix::fs::{Advice, FallocateFlags};
 use crate::history::{Aligned, BLOCK, O_DIRECT};
 use crate::rng::Rng;
 
-/// What is exercised, and how.
+/// The configuration of one run.
 #[derive(Clone, Debug)]
 pub struct Fsx {
-    /// A file that is made, or a device whose bytes are zero.
+    /// A file to create, or a device that reads as zeros.
     pub path: PathBuf,
-    /// Decides every operation.
+    /// Determines every operation.
     pub seed: u64,
-    /// How many at least.
+    /// Minimum number of operations.
     pub operations: u64,
-    /// It goes on until this is set.
+    /// The run continues until this is set.
     pub enough: Arc<AtomicBool>,
-    /// Bytes that are touched.
+    /// Size of the exercised range, in bytes.
     pub len: u64,
-    /// Past the page cache, in whole blocks; otherwise through it, at any byte.
+    /// Use direct I/O in whole blocks. Otherwise I/O is buffered and unaligned.
     pub direct: bool,
     /// Whether the length changes too: files only.
     pub resize: bool,
 }
 
-/// Bytes of the longest operation.
+/// Maximum length of an operation, in bytes.
 const LONGEST: u64 = 128 << 10;
 
-/// Operations that are told when it fails.
+/// Number of recent operations that a failure lists.
 const TOLD: usize = 20;
 
 struct Run<'a> {
@@ -91,11 +91,11 @@ impl Run<'_> {
         }
     }
 
-    /// Somewhere below `limit`, in whole blocks where the page cache is passed by.
+    /// Picks a range below `limit`, block-aligned for direct I/O.
     fn range(&mut self, limit: u64) -> (u64, u64) {
         let unit = if self.options.direct { BLOCK as u64 } else { 1 };
         let at = self.rng.below(limit.div_ceil(unit)) * unit;
-        // Small ones as often as long ones.
+        // Short ranges are as likely as long ones.
         let longest = 1 << (self.rng.below(18));
         let len = (1 + self.rng.below(longest)).next_multiple_of(unit).min(LONGEST).min(limit - at);
         (at, len)
@@ -176,7 +176,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// To the device, and out of the cache, so that the next reads come from there.
+    /// Syncs the file and evicts it from the page cache, so that the next reads reach the device.
     fn sync(&mut self) -> Result<()> {
         self.tell("sync".to_owned());
         self.file.sync_all()?;

@@ -1,11 +1,11 @@
-//! A history of one block device: every block carries the number of the write that put it there, every acknowledged
-//! write is remembered, and every read is held against what was acknowledged before it began.
+//! A linearizability checker for one block device. Each block contains the number of the write that produced it, and each
+//! read is checked against the writes that were acknowledged before it began.
 //!
 //! Each block has one writer, so its numbers rise; any thread reads it. With `acked` (the newest acknowledged), `seen`
 //! (the newest that any finished read returned) and `issued` (the newest begun), a read is right when
 //! `max(acked, seen)` at its begin <= what it returned <= `issued` at its end. That is linearizability of a register
-//! with one writer (Lamport's atomic register), block by block. Observers read through other hosts: a server that was
-//! deposed and has not noticed would answer them with what has been overwritten.
+//! with one writer (Lamport's atomic register), block by block. Observers read through other hosts, to detect a stale
+//! primary that still serves overwritten data.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -20,34 +20,34 @@ use anyhow::{Context, Result, bail};
 use crate::rng::{Rng, mix};
 use crate::shell::wait_for;
 
-/// Bytes of a block.
+/// Block size in bytes.
 pub const BLOCK: usize = 4096;
 
 /// O_DIRECT, as Linux numbers it on x86-64 and on most others (open(2)).
 pub const O_DIRECT: i32 = if cfg!(any(target_arch = "aarch64", target_arch = "arm")) { 0o200_000 } else { 0o40_000 };
 
-/// Blocks of the longest request.
+/// Maximum length of a request, in blocks.
 const LONGEST: u64 = 16;
 
-/// Between two requests of one thread.
+/// Pause between two requests of one thread.
 const PAUSE: Duration = Duration::from_millis(3);
 
 const WRITERS: u64 = 4;
 const READERS: u64 = 2;
 
-/// Half of all requests go to so many blocks of each writer: a read soon follows a write, or runs beside it.
+/// Half of all requests go to this many hot blocks per writer, so that reads follow or overlap writes.
 const HOT: u64 = 32;
 
-/// Finished requests that are remembered: an hour of them.
+/// Number of finished requests to keep: about an hour's worth.
 const REMEMBERED: usize = 4 << 20;
 
-/// A running history.
+/// A running workload with its checker.
 pub struct History {
     shared: Arc<Shared>,
     threads: Vec<std::thread::JoinHandle<()>>,
 }
 
-/// Reads of the same volume through another device: on another host, which may not have heard what the writer's has.
+/// Reads the same volume through a device on another host, whose map may be older than the writer's.
 pub struct Observer {
     stop: Arc<AtomicBool>,
     reads: Arc<AtomicU64>,
@@ -62,7 +62,7 @@ struct Shared {
     stop: AtomicBool,
     finished: Mutex<VecDeque<Request>>,
     requests: AtomicU64,
-    /// Per thread: when its present request began, in microseconds and one; 0 between two.
+    /// Per thread: the start of its current request in microseconds, plus one. 0 if it has none.
     under_way: Vec<AtomicU64>,
     wrong: Mutex<Vec<Wrong>>,
 }
@@ -81,34 +81,34 @@ struct Request {
     ended: Duration,
 }
 
-/// What may not be.
+/// A consistency violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wrong {
     /// An acknowledged write is gone.
     Lost(String),
     /// A read returned what had been overwritten.
     Stale(String),
-    /// A block holds what nobody wrote.
+    /// A block contains data that was never written.
     Corrupt(String),
     /// A request failed.
     Failed(String),
 }
 
-/// How long the requests of a time took.
+/// Request latencies over a period.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Latency {
-    /// Finished requests.
+    /// Number of finished requests.
     pub requests: usize,
-    /// The 99th of a hundred.
+    /// The 99th percentile.
     pub p99: Duration,
-    /// The 999th of a thousand.
+    /// The 99.9th percentile.
     pub p999: Duration,
-    /// The longest, one that is still under way included.
+    /// The maximum, including requests that are still in flight.
     pub longest: Duration,
 }
 
 impl History {
-    /// Begins to write and read a device whose bytes are zero.
+    /// Starts writing and reading a device that is initially all zeros.
     ///
     /// # Errors
     /// When it cannot be opened.
@@ -136,17 +136,17 @@ impl History {
         Ok(Self { shared, threads: running })
     }
 
-    /// Since its begin.
+    /// Time since the start.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.shared.began.elapsed()
     }
 
-    /// The requests that were under way between two times.
+    /// Latency of the requests that were in flight between two times.
     #[must_use]
     pub fn latency(&self, from: Duration, to: Duration) -> Latency {
         let mut took: Vec<Duration> = {
-            let finished = self.shared.finished.lock().expect("no holder panics");
+            let finished = self.shared.finished.lock().expect("no thread panics while holding this lock");
             let of_that_time = finished.iter().rev().take_while(|one| one.ended >= from).filter(|one| one.began <= to);
             of_that_time.map(|one| one.ended - one.began).collect()
         };
@@ -166,10 +166,10 @@ impl History {
         begins.map(|began| now.saturating_sub(Duration::from_micros(began - 1))).max().unwrap_or_default()
     }
 
-    /// What was wrong so far.
+    /// The violations found so far.
     #[must_use]
     pub fn wrong(&self) -> Vec<Wrong> {
-        self.shared.wrong.lock().expect("no holder panics").clone()
+        self.shared.wrong.lock().expect("no thread panics while holding this lock").clone()
     }
 
     /// Finished requests so far.
@@ -178,7 +178,7 @@ impl History {
         self.shared.requests.load(Ordering::SeqCst)
     }
 
-    /// Begins to read the volume through another device too. What it waits for is nobody's stall.
+    /// Starts reading the volume through another device. These reads do not count towards latency.
     ///
     /// # Errors
     /// When it cannot be opened.
@@ -193,7 +193,7 @@ impl History {
                 let floor = [shared.floor(at)];
                 match file.read_exact_at(buffer.bytes(), at * BLOCK as u64) {
                     Ok(()) => shared.judge(at, buffer.bytes(), &floor, false),
-                    // It ends on purpose, or it is wrong.
+                    // An error is a violation unless the device is expected to go away.
                     Err(_) if stopped.load(Ordering::SeqCst) => return,
                     Err(error) => return shared.note(Wrong::Failed(format!("an observer's read: {error}"))),
                 }
@@ -204,13 +204,13 @@ impl History {
         Ok(Observer { stop, reads, thread: Some(thread) })
     }
 
-    /// Blocks whose newest write was acknowledged at least once.
+    /// Number of blocks with at least one acknowledged write.
     #[must_use]
     pub fn blocks_written(&self) -> usize {
         self.shared.blocks.iter().filter(|block| block.acked.load(Ordering::SeqCst) > 0).count()
     }
 
-    /// No new requests; returns when none is under way.
+    /// Stops issuing requests, and waits for those in flight.
     ///
     /// # Errors
     /// When one is not answered within `limit`.
@@ -231,7 +231,7 @@ impl History {
         Ok(())
     }
 
-    /// Reads every block of a device that shows this volume, once the history has stopped, and adds to what is wrong.
+    /// After the workload has stopped, checks every block of a device of this volume and records any violations.
     ///
     /// # Errors
     /// When it cannot be opened or read.
@@ -250,12 +250,12 @@ impl History {
 }
 
 impl Observer {
-    /// Expects its device to go away: a read that fails from here on is no fault.
+    /// Announces that the device will go away. Read errors from now on are not violations.
     pub fn expect_the_end(&self) {
         self.stop.store(true, Ordering::SeqCst);
     }
 
-    /// Ends it. How many reads it made.
+    /// Stops the observer and returns its number of reads.
     ///
     /// # Errors
     /// When its last read is not answered within `limit`.
@@ -303,13 +303,13 @@ impl Shared {
         }
     }
 
-    /// The blocks of a writer: from here to there.
+    /// The range of blocks that a writer owns.
     fn part(&self, writer: u64) -> (u64, u64) {
         let blocks = self.blocks.len() as u64;
         (blocks * writer / WRITERS, blocks * (writer + 1) / WRITERS)
     }
 
-    /// A block of a writer; every second time one of its first few.
+    /// Picks one of a writer's blocks; half of the time a hot one.
     fn somewhere(&self, writer: u64, rng: &mut Rng) -> u64 {
         let (first, end) = self.part(writer);
         let span = if rng.below(2) == 0 { HOT.min(end - first) } else { end - first };
@@ -350,7 +350,7 @@ impl Shared {
         mark.store(began.as_micros() as u64 + 1, Ordering::SeqCst);
         let outcome = request();
         {
-            let mut finished = self.finished.lock().expect("no holder panics");
+            let mut finished = self.finished.lock().expect("no thread panics while holding this lock");
             if finished.len() == REMEMBERED {
                 finished.pop_front();
             }
@@ -361,7 +361,7 @@ impl Shared {
         outcome
     }
 
-    /// A read that begins now may return nothing older.
+    /// The oldest write that a read starting now may return.
     fn floor(&self, block: u64) -> u64 {
         let block = &self.blocks[block as usize];
         block.acked.load(Ordering::SeqCst).max(block.seen.load(Ordering::SeqCst))
@@ -372,12 +372,13 @@ impl Shared {
             let state = &self.blocks[block as usize];
             let issued = state.issued.load(Ordering::SeqCst);
             match number_in(slot, self.run, block) {
-                None => {
-                    self.note(Wrong::Corrupt(format!("block {block} holds what nobody wrote: {:02x?}", &slot[..32])))
-                }
+                None => self.note(Wrong::Corrupt(format!(
+                    "block {block} contains data that was never written: {:02x?}",
+                    &slot[..32]
+                ))),
                 Some(found) if found > issued => {
                     self.note(Wrong::Corrupt(format!(
-                        "block {block} holds write {found}, and only {issued} were made"
+                        "block {block} holds write {found}, but only {issued} were issued"
                     )));
                 }
                 Some(found) if found < *floor && for_good => {
@@ -385,7 +386,8 @@ impl Shared {
                 }
                 Some(found) if found < *floor => {
                     let now = self.began.elapsed().as_secs_f64();
-                    let what = format!("block {block} read as of write {found} after {floor} was there, at {now:.2} s");
+                    let what =
+                        format!("block {block} returned write {found} after write {floor} was visible, at {now:.2} s");
                     self.note(Wrong::Stale(what));
                 }
                 Some(found) => {
@@ -396,7 +398,7 @@ impl Shared {
     }
 
     fn note(&self, wrong: Wrong) {
-        let mut all = self.wrong.lock().expect("no holder panics");
+        let mut all = self.wrong.lock().expect("no thread panics while holding this lock");
         if all.len() < 100 {
             eprintln!("{}: {wrong:?}", self.device.display());
             all.push(wrong);
@@ -404,7 +406,7 @@ impl Shared {
     }
 }
 
-/// The bytes of a write: its block and number, and words that follow from them, so that no other bytes pass for it.
+/// Generates a write's data: its block and number, followed by words derived from them, so that corruption is detected.
 fn fill(slot: &mut [u8], run: u64, block: u64, number: u64) {
     let seed = mix(run ^ mix(block ^ mix(number)));
     for (index, word) in slot.chunks_exact_mut(8).enumerate() {
@@ -418,7 +420,7 @@ fn fill(slot: &mut [u8], run: u64, block: u64, number: u64) {
     }
 }
 
-/// Which write these bytes are; 0 for a block never written; nothing when they are no write to this block.
+/// The number of the write that produced this data: 0 if never written, `None` if it is not a valid write to this block.
 fn number_in(slot: &[u8], run: u64, block: u64) -> Option<u64> {
     if slot.iter().all(|byte| *byte == 0) {
         return Some(0);
@@ -429,7 +431,7 @@ fn number_in(slot: &[u8], run: u64, block: u64) -> Option<u64> {
     (slot == expected).then_some(number)
 }
 
-/// Memory that direct I/O takes: a vector with a block's room to begin at a whole block.
+/// A buffer for direct I/O: a vector with one spare block, so that its data can start at a block boundary.
 pub struct Aligned {
     memory: Vec<u8>,
     start: usize,
@@ -437,7 +439,7 @@ pub struct Aligned {
 }
 
 impl Aligned {
-    /// So many zero bytes.
+    /// Allocates `len` zero bytes.
     #[must_use]
     pub fn new(len: usize) -> Self {
         let memory = vec![0; len + BLOCK];
@@ -445,13 +447,13 @@ impl Aligned {
         Self { memory, start, len }
     }
 
-    /// The bytes.
+    /// The aligned bytes.
     pub fn bytes(&mut self) -> &mut [u8] {
         &mut self.memory[self.start..self.start + self.len]
     }
 }
 
-/// Opens a device past the page cache.
+/// Opens a device for direct I/O.
 fn open(device: &Path) -> Result<File> {
     let open = OpenOptions::new().read(true).write(true).custom_flags(O_DIRECT).open(device);
     open.with_context(|| format!("cannot open {}", device.display()))

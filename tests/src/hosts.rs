@@ -1,5 +1,5 @@
-//! A cluster of several hosts on this machine, formed by the commands an administrator types. Each host is a directory
-//! and a network namespace; the processors, the disks and the kernel they share.
+//! A multi-host cluster on this machine, formed with the administrator's commands. Each host is a directory and a network
+//! namespace. The hosts share the CPUs, disks and kernel.
 
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
@@ -15,7 +15,7 @@ use crate::leftovers;
 use crate::netns::{Cut, Network, address};
 use crate::{interrupt, shell};
 
-/// The cluster. Dropping it takes everything away.
+/// A multi-host cluster. Dropping it removes the cluster.
 pub struct Hosts {
     root: PathBuf,
     binary: PathBuf,
@@ -28,17 +28,17 @@ pub struct Hosts {
 /// Numbers the clusters of one process.
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// Where all of them lie: short, for the sockets below it.
+/// Prefix of the clusters' directories. It is short because Unix socket paths are limited.
 const PLACE: &str = "/var/tmp/cairn-hosts-";
 
 /// Signals, as kill(1) takes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
-    /// -KILL.
+    /// Sends SIGKILL.
     Kill,
-    /// -STOP.
+    /// Sends SIGSTOP.
     Stop,
-    /// -CONT.
+    /// Sends SIGCONT.
     Continue,
 }
 
@@ -65,7 +65,7 @@ impl Hosts {
         Self::form_with(count, members, &[])
     }
 
-    /// The same, with more flags for `cairn init`.
+    /// As [`Self::form`], with more flags for `cairn init`.
     ///
     /// # Errors
     /// As [`Self::form`].
@@ -126,7 +126,7 @@ impl Hosts {
         Ok(shell::capture(&mut self.cairn(0, &["token", "create"]))?.trim().to_owned())
     }
 
-    /// `cairn join` on another.
+    /// Runs `cairn join` on a host.
     ///
     /// # Errors
     /// When it fails.
@@ -134,8 +134,8 @@ impl Hosts {
         quietly(&mut self.cairn(host, &["join", token, "--node", &self.names[host], "--insecure-listen"]))
     }
 
-    /// `cairn osd create` on a host, with a file outside of its directory. The second host's lies on a small
-    /// filesystem of its own, for tests of a full one.
+    /// Runs `cairn osd create` on a host, with a file outside its directory. The second host's file is on a small filesystem
+    /// of its own, for disk-full tests.
     ///
     /// # Errors
     /// When it fails.
@@ -154,13 +154,13 @@ impl Hosts {
         shell::run(create.arg("--inject-disk-faults").arg(faults).arg(device))
     }
 
-    /// What the disk of a host's OSD does wrong, in the words of that file; none at first.
+    /// The file that configures injected faults for the disk of a host's OSD. There are none at first.
     #[must_use]
     pub fn disk_faults(&self, host: usize) -> PathBuf {
         self.root.join(format!("faults-{}", self.names[host]))
     }
 
-    /// Where the OSD files of a host lie.
+    /// The directory of a host's OSD files.
     #[must_use]
     pub fn disk_folder(&self, host: usize) -> PathBuf {
         self.root.join(format!("disk-{}", self.names[host]))
@@ -178,7 +178,7 @@ impl Hosts {
         self.root.join(&self.names[host])
     }
 
-    /// The directory of all.
+    /// The parent of all hosts' directories.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
@@ -196,11 +196,11 @@ impl Hosts {
         self.cairn_of(&self.binary, host, args)
     }
 
-    /// The same with a given build.
+    /// As [`Self::cairn`], with the given binary.
     #[must_use]
     pub fn cairn_of(&self, binary: &Path, host: usize, args: &[&str]) -> Command {
         let mut command = self.network.enter(host, binary);
-        // Ctrl-C is for us alone: what it starts and stops must come to its end.
+        // Keep Ctrl-C away from the command, so that it can finish starting or stopping daemons.
         command.args(args).arg("--dir").arg(self.dir(host)).current_dir(&self.root).process_group(0);
         command
     }
@@ -217,17 +217,17 @@ impl Hosts {
     /// `cairn <args> -o json` on a host, parsed, whatever its exit code.
     ///
     /// # Errors
-    /// When it prints no JSON; the sentence quotes what it said.
+    /// If it prints no JSON. The error quotes its output.
     pub fn json(&self, host: usize, args: &[&str]) -> Result<Value> {
         let output = shell::output(self.cairn(host, args).args(["-o", "json"]))?;
         let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         serde_json::from_slice(&output.stdout).with_context(|| format!("cairn {}: {said}", args.join(" ")))
     }
 
-    /// Waits until a host finds the cluster healthy. How many seconds that took.
+    /// Waits until a host reports the cluster healthy. Returns the seconds waited.
     ///
     /// # Errors
-    /// When it does not become so, with what is wrong.
+    /// If it does not become healthy in time. The error says what is unhealthy.
     pub fn healthy(&self, host: usize, seconds: u64) -> Result<f64> {
         self.healthy_except(host, seconds, None)
     }
@@ -269,7 +269,7 @@ impl Hosts {
         Ok((leader as usize - 1, format!("meta-{leader}")))
     }
 
-    /// The pid of a role on a host; `None` between two lives.
+    /// The pid of a role on a host. `None` while it is restarting.
     ///
     /// # Errors
     /// When the supervisor does not run.
@@ -287,7 +287,7 @@ impl Hosts {
         roles.find(|role| role.starts_with("osd-")).cloned().with_context(|| format!("{} has no OSD", self.names[host]))
     }
 
-    /// Every process of a host that runs, by its role; the supervisor too.
+    /// All running processes of a host by role, including the supervisor.
     ///
     /// # Errors
     /// When the supervisor does not run.
@@ -300,12 +300,12 @@ impl Hosts {
     /// # Errors
     /// When it does not run.
     pub fn signal(&self, host: usize, role: &str, signal: Signal) -> Result<()> {
-        let pid = self.pid(host, role)?.with_context(|| format!("{role} does not run on {}", self.names[host]))?;
+        let pid = self.pid(host, role)?.with_context(|| format!("{role} is not running on {}", self.names[host]))?;
         kill(signal, &[u64::from(pid)])
     }
 
-    /// The host loses power: every process of it dies at once, and nobody says so to the others, not even its kernel.
-    /// What the kernel had not written yet is written all the same. Returns when all are gone.
+    /// Simulates a power cut: all of the host's processes die at once, and the other hosts get no notice, not even from its
+    /// kernel. Data in the page cache is still written. Returns when all processes are gone.
     ///
     /// # Errors
     /// When it does not run.
@@ -321,7 +321,7 @@ impl Hosts {
 
     /// Sends a signal to every process of a host at once, those of its pods too.
     pub fn signal_all(&self, host: usize, signal: Signal) {
-        // Some end by themselves meanwhile, and others begin.
+        // Processes may exit or start while this runs.
         for _ in 0..2 {
             let _ = kill(signal, &self.network.processes(host));
         }
@@ -342,10 +342,10 @@ impl Hosts {
         serde_json::from_str(&text).context("the state file is not JSON")
     }
 
-    /// Takes everything away and checks that it is gone.
+    /// Removes the cluster and checks that nothing is left.
     ///
     /// # Errors
-    /// With what is left.
+    /// If something is left. The error names it.
     pub fn reset(&mut self) -> Result<()> {
         self.take_away()?;
         self.gone = true;
@@ -353,7 +353,7 @@ impl Hosts {
         leftovers::check(&self.root, &attach)
     }
 
-    /// Whatever was done to the hosts ends: lost packets, sleeping processes, bad and full disks.
+    /// Clears all injected faults: packet loss, stopped processes, and faulty or full disks.
     pub fn end_all_faults(&self) {
         for host in 0..self.names.len() {
             let _ = self.network.heal(host);
@@ -369,7 +369,7 @@ impl Hosts {
         self.disk_folder(host).join("ballast")
     }
 
-    /// Every host's part, the ones that attach first; what fails is tried no further, and the rest goes on.
+    /// Removes every host, attach-only hosts first. A failed step is not retried and does not stop the rest.
     fn take_away(&mut self) -> Result<()> {
         let mut outcome = Ok(());
         self.end_all_faults();
@@ -380,7 +380,7 @@ impl Hosts {
             if quietly(&mut self.cairn(host, &["reset", "--yes"])).is_ok() {
                 continue;
             }
-            // Nothing that hangs outlives this, and a dead host is taken away too.
+            // This also kills hung processes and removes crashed hosts.
             let _ = self.crash(host);
             let _ = self.network.heal(host);
             if let Err(error) = quietly(&mut self.cairn(host, &["reset", "--yes"])) {
@@ -416,13 +416,13 @@ impl Drop for Hosts {
     }
 }
 
-/// The host whose OSD lies on a small filesystem.
+/// The host whose OSD is on a small filesystem.
 pub const SMALL_DISK: usize = 1;
 
 /// Its size, as mount(8) takes it.
 const SMALL_DISK_SIZE: &str = "size=1g";
 
-/// Runs to the end, and shows what it said only when it fails.
+/// Runs a command, and shows its output only if it fails.
 fn quietly(command: &mut Command) -> Result<()> {
     shell::capture(command).map(|_| ())
 }
@@ -436,7 +436,7 @@ fn kill(signal: Signal, pids: &[u64]) -> Result<()> {
     shell::capture(Command::new("kill").arg(name).args(pids.iter().map(u64::to_string))).map(|_| ())
 }
 
-/// What a run that was killed itself left: its hosts are stopped and deleted.
+/// Stops and deletes the hosts that a killed run left behind.
 fn sweep() {
     let Ok(binary) = crate::binary() else { return };
     for entry in std::fs::read_dir("/var/tmp").into_iter().flatten().flatten() {
@@ -446,14 +446,14 @@ fn sweep() {
         if Path::new("/proc").join(owner).exists() {
             continue;
         }
-        // Anybody may write there, and this is done with the rights of root.
+        // The directory is world-writable, and this runs as root.
         if !root
             .symlink_metadata()
             .is_ok_and(|found| found.is_dir() && found.uid() == rustix::process::getuid().as_raw())
         {
             continue;
         }
-        println!("taking away what a run that was killed left in {}", root.display());
+        println!("removing the leftovers of a killed run in {}", root.display());
         let hosts: Vec<_> = std::fs::read_dir(&root).into_iter().flatten().flatten().collect();
         for host in &hosts {
             if host.path().join("cluster.json").exists() {

@@ -1,5 +1,5 @@
-//! An OCI image of the finished binary and of the Debian programs that it calls, made without a container engine: an image
-//! layout in one tar, as `ctr images import`, `kind load image-archive` and `skopeo` read it.
+//! Builds an OCI image of the binary and the Debian programs that it calls, without a container engine. The result is an
+//! image layout in one tar file, for `ctr images import`, `kind load image-archive` and `skopeo`.
 //!
 //! Nothing is downloaded: the programs and their libraries are this machine's. `deploy/Dockerfile` makes the same from
 //! Debian's packages where there is an engine.
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::shell;
 
-/// What the chart calls the image when nobody says otherwise.
+/// The chart's default image name.
 pub const IMAGE: &str = concat!("cairn.local/cairn:", env!("CARGO_PKG_VERSION"));
 
 /// What the CSI driver runs, and what its messages tell an administrator to run.
@@ -35,17 +35,17 @@ const PROGRAMS: &[&str] = &[
 /// Directories that a process may look for.
 const FOLDERS: &[&str] = &["bin", "dev", "etc", "proc", "run", "sys", "tmp", "usr/bin", "var/lib", "var/tmp"];
 
-/// Small files that Debian's base has; without the last a name would be looked up elsewhere than in /etc/hosts first.
+/// Small files from Debian's base system. The last one makes name lookups try /etc/hosts first.
 const FILES: &[(&str, &str)] = &[
     ("etc/passwd", "root:x:0:0:root:/:/bin/sh\ncairn:x:65532:65532:cairn:/:/bin/sh\n"),
     ("etc/group", "root:x:0:\ncairn:x:65532:\n"),
     ("etc/nsswitch.conf", "hosts: files dns\n"),
 ];
 
-/// Makes the archive. `folder` is emptied and worked in.
+/// Builds the archive. `folder` is emptied and used as the working directory.
 ///
 /// # Errors
-/// When a program that belongs into the image is not on this machine, or a file cannot be written.
+/// If a program for the image is not installed, or a file cannot be written.
 pub fn build(binary: &Path, folder: &Path) -> Result<PathBuf> {
     build_as(IMAGE, binary, folder)
 }
@@ -97,7 +97,7 @@ pub fn build_as(name: &str, binary: &Path, folder: &Path) -> Result<PathBuf> {
     }
     for library in libraries(&taken)? {
         let place = root.join(library.strip_prefix("/").expect("ldd names absolute paths"));
-        std::fs::create_dir_all(place.parent().expect("it lies somewhere"))?;
+        std::fs::create_dir_all(place.parent().expect("a library path has a parent"))?;
         std::fs::copy(&library, place)?;
         taken.insert(library);
     }
@@ -111,7 +111,7 @@ pub fn build_as(name: &str, binary: &Path, folder: &Path) -> Result<PathBuf> {
 fn libraries(programs: &BTreeSet<PathBuf>) -> Result<BTreeSet<PathBuf>> {
     let listed = shell::capture(Command::new("ldd").args(programs))?;
     let path = |line: &str| line.split_whitespace().find(|word| word.starts_with('/')).map(PathBuf::from);
-    // The programs themselves stand at the beginning of a line.
+    // Lines that name the programs themselves are not indented.
     Ok(listed.lines().filter(|line| line.starts_with(char::is_whitespace)).filter_map(path).collect())
 }
 
@@ -126,11 +126,11 @@ fn tools(root: &Path) -> Result<PathBuf> {
     Ok(busybox)
 }
 
-/// Whose files they are says Debian; the licences of these packages go along.
+/// Finds the Debian packages of these files, and copies their licences into the image.
 fn licences(root: &Path, taken: &BTreeSet<PathBuf>) -> Result<()> {
     let mut packages = BTreeSet::new();
     for file in taken {
-        // A package may know a file below / that now lies below /usr.
+        // dpkg may record a file below / that is now below /usr.
         let real = std::fs::canonicalize(file)?;
         let names = [real.strip_prefix("/usr").map(|rest| Path::new("/").join(rest)).ok(), Some(real.clone())];
         let owner = names.into_iter().flatten().find_map(|name| {
@@ -153,7 +153,7 @@ fn licences(root: &Path, taken: &BTreeSet<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// One layer, how to run it, and the index that names it. Equal contents give equal digests.
+/// Writes the single layer, the image config and the index. Equal contents give equal digests.
 fn pack(folder: &Path, root: &Path, name: &str, process: Value) -> Result<PathBuf> {
     let (layout, layer) = (folder.join("layout"), folder.join("layer.tar"));
     std::fs::create_dir_all(layout.join("blobs/sha256"))?;
@@ -193,11 +193,11 @@ fn document(layout: &Path, value: &Value, kind: &str) -> Result<Value> {
     blob(layout, &file, kind)
 }
 
-/// Moves a file to where its digest says, and describes it.
+/// Moves a file to its content-addressed path, and returns its descriptor.
 fn blob(layout: &Path, file: &Path, kind: &str) -> Result<Value> {
     let size = std::fs::metadata(file)?.len();
     let sum = shell::capture(Command::new("sha256sum").arg(file))?;
-    let Some(digest) = sum.split_whitespace().next() else { bail!("sha256sum said nothing of {}", file.display()) };
+    let Some(digest) = sum.split_whitespace().next() else { bail!("sha256sum printed nothing for {}", file.display()) };
     std::fs::rename(file, layout.join("blobs/sha256").join(digest))?;
     Ok(json!({"mediaType": kind, "digest": format!("sha256:{digest}"), "size": size}))
 }

@@ -1,4 +1,4 @@
-//! Ctrl-C, noticed instead of dying of it: whoever waits asks here, and unwinds through everything's teardown.
+//! Catches Ctrl-C. Code that waits polls [`check`], so that an interrupted run unwinds through its teardown.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -7,7 +7,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 static ASKED: AtomicBool = AtomicBool::new(false);
 
-/// From here on SIGINT, SIGTERM and SIGHUP are only noted.
+/// Installs handlers that only record SIGINT, SIGTERM and SIGHUP.
 ///
 /// # Errors
 /// When the handlers cannot be installed.
@@ -35,10 +35,10 @@ pub fn install() -> Result<()> {
     Ok(())
 }
 
-/// An error once somebody asked to stop.
+/// Checks whether the run was interrupted.
 ///
 /// # Errors
-/// As it says.
+/// If one of the signals has been received.
 pub fn check() -> Result<()> {
     if ASKED.load(Ordering::Relaxed) {
         bail!("interrupted");

@@ -1,10 +1,10 @@
-//! What a cluster may leave on a machine, and how to see it.
+//! Detects files, mounts, devices and processes that a removed cluster left behind.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 
-/// Nothing below this directory, nothing that names it, and no device over a volume of these attach daemons.
+/// Checks that the directory is gone, that no mount or process refers to it, and that these attach daemons have no device.
 pub(crate) fn check(dir: &Path, attach: &[PathBuf]) -> Result<()> {
     let shown = dir.to_string_lossy().into_owned();
     if dir.exists() {
@@ -23,8 +23,8 @@ pub(crate) fn check(dir: &Path, attach: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// A block device over a volume of one attach daemon, by its folder in `/sys/block`. The kernel knows it by a name that
-/// begins with FNV-1a of the daemon's directory, so that other clusters of this machine are not taken for ours.
+/// Finds a block device of one attach daemon, by its folder in `/sys/block`. The device's name starts with the FNV-1a hash of
+/// the daemon's directory, which distinguishes it from those of other clusters on this machine.
 pub(crate) fn volume_device(attach: &Path) -> Option<String> {
     let bytes = attach.as_os_str().as_encoded_bytes();
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);

@@ -1,7 +1,7 @@
-//! The harness of everything that runs real processes: the end-to-end tests beside it, and the demo.
+//! The harness for tests with real processes, shared by the end-to-end tests and `cargo xtask`.
 //!
-//! It drives a cluster from outside, the way a person does, and links nothing of the product. What it starts it
-//! takes away again, whatever became of the test.
+//! It drives a cluster from outside as a user would, and links none of the product's crates. It removes whatever it starts,
+//! also after a failure.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! A volume over its NBD socket, and what is copied through it.
+//! Helpers that copy data to and from a volume's NBD socket.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -14,34 +14,34 @@ use crate::shell::{capture, find_program, run};
 /// Attaches a volume, and returns the URI of its socket.
 ///
 /// # Errors
-/// What the cluster says.
+/// If the attach command fails.
 pub fn nbd(cluster: &Cluster, volume: &str) -> Result<String> {
     let socket = capture(&mut cluster.cairn(&["volume", "attach", volume, "--nbd"]))?;
     Ok(format!("nbd+unix:///?socket={}", socket.trim()))
 }
 
-/// A program that the README's test command installs.
+/// A command for a program that `cargo xtask test` installs.
 ///
 /// # Errors
-/// When it is missing, with what to do.
+/// If the program is missing.
 pub fn tool(name: &str) -> Result<Command> {
     let found = find_program(name).with_context(|| format!("{name} is missing; `cargo xtask test` installs it"))?;
     Ok(Command::new(found))
 }
 
-/// Copies between files and URIs, to the end.
+/// Copies between files and URIs, and waits for the copy to finish.
 ///
 /// # Errors
-/// When nbdcopy cannot, or ends with another code than 0.
+/// If nbdcopy cannot be started, or fails.
 pub fn nbdcopy(from: &str, to: &str) -> Result<()> {
     run(tool("nbdcopy")?.args([from, to]).stdin(Stdio::null()).stdout(Stdio::null()))
 }
 
-/// A copy that goes on while something else happens.
+/// A copy that runs in the background.
 pub struct Copying(Child);
 
 impl Copying {
-    /// Starts it.
+    /// Starts the copy.
     ///
     /// # Errors
     /// When nbdcopy cannot be started.
@@ -51,19 +51,19 @@ impl Copying {
         Ok(Self(command.spawn().context("cannot start nbdcopy")?))
     }
 
-    /// Waits for its end.
+    /// Waits for the copy to finish.
     ///
     /// # Errors
-    /// When it ended with another code than 0.
+    /// If nbdcopy failed.
     pub fn finish(mut self) -> Result<()> {
-        let status = self.0.wait().context("nbdcopy cannot be waited for")?;
+        let status = self.0.wait().context("cannot wait for nbdcopy")?;
         if status.success() { Ok(()) } else { bail!("nbdcopy ended with {status}") }
     }
 }
 
 impl Drop for Copying {
     fn drop(&mut self) {
-        // An end that was waited for stays as it is.
+        // This has no effect if the process was already reaped.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -74,10 +74,10 @@ impl Drop for Copying {
 /// # Errors
 /// When the file cannot be written.
 pub fn noise(file: &Path, mib: usize, seed: u64) -> Result<()> {
-    let mut out = BufWriter::new(File::create(file).context("cannot make the noise")?);
+    let mut out = BufWriter::new(File::create(file).context("cannot create the file of random data")?);
     let mut rng = Rng::new(seed);
     for _ in 0..mib << 17 {
         out.write_all(&rng.word().to_le_bytes())?;
     }
-    out.flush().context("cannot write the noise")
+    out.flush().context("cannot write the file of random data")
 }

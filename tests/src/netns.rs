@@ -1,6 +1,5 @@
-//! Hosts on one machine: a network namespace for each, joined by a bridge that stands in a namespace of its own, so
-//! that the machine's own network sees nothing of it. A namespace lives as long as a process in it; ours is a `sleep`
-//! that dies with us, so that nothing can be left behind.
+//! Simulated hosts on one machine: one network namespace each, connected by a bridge in a further namespace, so the machine's
+//! own network is unaffected. Each namespace is kept alive by a `sleep` process that dies with this one, so none is leaked.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -13,7 +12,7 @@ use anyhow::{Context, Result};
 
 use crate::shell::{self, wait_for};
 
-/// The first three octets of every host's address. Nobody else sees these namespaces, so it is the same in each run.
+/// The first three octets of every host's address. The namespaces are isolated, so all runs use the same subnet.
 const SUBNET: [u8; 3] = [10, 98, 0];
 
 /// Hosts and the switch between them.
@@ -29,19 +28,19 @@ pub(crate) struct Namespace {
     holder: Child,
 }
 
-/// Which packets of a host are lost.
+/// Which of a host's packets are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cut {
-    /// It hears nobody and nobody hears it.
+    /// Packets in both directions.
     Both,
-    /// It hears nobody.
+    /// Packets to the host.
     Incoming,
-    /// Nobody hears it.
+    /// Packets from the host.
     Outgoing,
 }
 
 impl Network {
-    /// So many hosts, each reaching each.
+    /// Creates a fully connected network of `hosts` hosts.
     ///
     /// # Errors
     /// When this kernel or this user cannot make namespaces, bridges or links.
@@ -63,13 +62,13 @@ impl Network {
         Ok(Self { hosts, switch })
     }
 
-    /// A program on a host.
+    /// A command that runs on a host.
     #[must_use]
     pub fn enter(&self, host: usize, program: impl Into<PathBuf>) -> Command {
         self.hosts[host].enter(program)
     }
 
-    /// A program on a machine of the same network that is none of the hosts.
+    /// A command that runs on the same network, but on none of the hosts.
     #[must_use]
     pub fn outside(&self, program: impl Into<PathBuf>) -> Command {
         self.switch.enter(program)
@@ -83,7 +82,7 @@ impl Network {
         self.switch.ip(&format!("link set port{host} {}", if plugged { "up" } else { "down" }))
     }
 
-    /// What runs on a host, and what that has started in namespaces of its own.
+    /// The processes of a host, including descendants in their own namespaces.
     pub(crate) fn processes(&self, host: usize) -> Vec<u64> {
         let namespace = |pid: u64| std::fs::read_link(format!("/proc/{pid}/ns/net")).ok();
         let holder = u64::from(self.hosts[host].pid());
@@ -102,7 +101,7 @@ impl Network {
         parents.keys().copied().filter(is_there).collect()
     }
 
-    /// Loses packets of a host: all of them, or those from and to another.
+    /// Drops a host's packets: all of them, or those exchanged with `other`.
     ///
     /// # Errors
     /// When nft fails.
@@ -122,8 +121,7 @@ impl Network {
         self.nft(host, &rules.join("\n"))
     }
 
-    /// Loses only what a host says to this port of others and hears from it, from one moment to the next; what was lost
-    /// before is not.
+    /// Drops only the traffic between a host and this port on other hosts. Atomically replaces any earlier cut.
     ///
     /// # Errors
     /// When nft fails.
@@ -140,7 +138,7 @@ impl Network {
         self.nft(host, &rules.join("\n"))
     }
 
-    /// How many packets of a host were lost since it was cut.
+    /// The number of a host's packets dropped since it was cut.
     ///
     /// # Errors
     /// When nft fails.
@@ -151,7 +149,7 @@ impl Network {
         Ok(rules.flatten().filter_map(|part| part["counter"]["packets"].as_u64()).sum())
     }
 
-    /// Loses nothing any more.
+    /// Stops dropping a host's packets.
     ///
     /// # Errors
     /// When nft fails.
@@ -180,14 +178,14 @@ impl Namespace {
     pub(crate) fn new() -> Result<Self> {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "unshare", "--net", "sleep", "infinity"]);
-        // Ctrl-C is for us alone: what runs in the namespace is stopped in order before it goes.
+        // Keep Ctrl-C away from this process, so that teardown can stop the namespace's processes first.
         command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null());
         let holder = command.spawn().context("cannot start `setpriv`; Debian's package util-linux has it")?;
         let namespace = Self { holder };
         let ours = std::fs::read_link("/proc/self/ns/net").context("this kernel has no network namespaces")?;
         let link = format!("/proc/{}/ns/net", namespace.pid());
         wait_for("a network namespace", Duration::from_secs(5), || {
-            // Two programs before it was another one, which needs its own look.
+            // The process enters its namespace only after two execs, so poll for it.
             let name = std::fs::read_to_string(format!("/proc/{}/comm", namespace.pid()))?;
             Ok((name.trim() == "sleep" && std::fs::read_link(&link)? != ours).then_some(()))
         })?;

@@ -1,11 +1,11 @@
-//! What all benches do with their runs: take quantiles of them, and leave them for programs.
+//! Shared by the benchmarks: quantiles of their runs, and TSV and JSON output.
 
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-/// Of at least one value; `at` runs from 0, the least, to 1. Between two values it is their middle.
+/// The quantile `at` (0 is the minimum, 1 the maximum) of at least one value. Between two values, returns their mean.
 #[must_use]
 pub fn quantile(values: &[f64], at: f64) -> f64 {
     let mut sorted = values.to_vec();

@@ -1,4 +1,4 @@
-//! Running other programs: one place that prints what is run, and turns a failure into one sentence.
+//! Runs other programs, prints their command lines, and turns failures into errors. Also has the polling helpers.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::interrupt;
 /// The checkout this program was built from.
 #[must_use]
 pub fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the harness lies in the workspace root").to_path_buf()
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the harness is in the workspace root").to_path_buf()
 }
 
 /// A cargo command in the checkout.
@@ -28,7 +28,7 @@ pub fn cargo(args: &[&str]) -> Command {
 pub fn in_checkout(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.current_dir(root());
-    // Set by `cargo run` for us; a cargo below must look for itself.
+    // `cargo run` set these for this process. A nested cargo must determine its own.
     // Some build scripts watch them, and would be run again with all that depends on them.
     for (name, _) in std::env::vars_os() {
         if ["CARGO_MANIFEST_", "CARGO_PKG_"].iter().any(|start| name.to_string_lossy().starts_with(start)) {
@@ -38,10 +38,10 @@ pub fn in_checkout(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Runs to the end with our own terminal; an exit code other than 0 is an error.
+/// Runs a command on our terminal and waits for it. A non-zero exit code is an error.
 ///
 /// # Errors
-/// When it cannot, with what it ran or waited for in the sentence.
+/// If the command cannot be started, or fails. The error quotes the command.
 pub fn run(command: &mut Command) -> Result<()> {
     let shown = show(command);
     println!("$ {shown}");
@@ -52,10 +52,10 @@ pub fn run(command: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Runs to the end and returns what it printed; an exit code other than 0 is an error that quotes stderr.
+/// Runs a command and returns its standard output. A non-zero exit code is an error that quotes stderr.
 ///
 /// # Errors
-/// When it cannot, with what it ran or waited for in the sentence.
+/// If the command cannot be started, or fails. The error quotes the command.
 pub fn capture(command: &mut Command) -> Result<String> {
     let shown = show(command);
     let output = output(command)?;
@@ -66,16 +66,16 @@ pub fn capture(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Runs to the end, whatever its exit code.
+/// Runs a command and returns its output, whatever its exit code.
 ///
 /// # Errors
-/// When it cannot, with what it ran or waited for in the sentence.
+/// If the command cannot be started.
 pub fn output(command: &mut Command) -> Result<Output> {
     let shown = show(command);
     command.stdin(Stdio::null()).output().with_context(|| format!("cannot start `{shown}`"))
 }
 
-/// Whether a program stands on the PATH (or in the system's sbin folders).
+/// Finds a program on the PATH or in the system's sbin folders.
 #[must_use]
 pub fn find_program(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
@@ -84,10 +84,10 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
     folders.into_iter().map(|folder| folder.join(name)).find(|file| file.is_file())
 }
 
-/// Asks again every 20 ms until the answer is there, for at most `limit`. What was seen last is in the error.
+/// Polls every 20 ms until `ask` returns a value, for at most `limit`.
 ///
 /// # Errors
-/// When it cannot, with what it ran or waited for in the sentence.
+/// On timeout. The message includes the last error from `ask`.
 pub fn wait_for<T>(what: &str, limit: Duration, mut ask: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let start = Instant::now();
     let mut last = None;
@@ -100,19 +100,19 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut ask: impl FnMut() -> Result<
         }
         if start.elapsed() > limit {
             let seen = last.map_or_else(String::new, |error| format!("; last seen: {error:#}"));
-            bail!("{what} did not happen within {} s{seen}", limit.as_secs());
+            bail!("timed out after {} s waiting for: {what}{seen}", limit.as_secs());
         }
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Bytes of an open device or file.
+/// The size of an open device or file, in bytes.
 ///
 /// # Errors
-/// When it has no end.
+/// If seeking to the end fails.
 pub fn device_len(mut device: &std::fs::File) -> Result<u64> {
     use std::io::Seek;
-    device.seek(std::io::SeekFrom::End(0)).context("the device has no end")
+    device.seek(std::io::SeekFrom::End(0)).context("cannot seek to the end of the device")
 }
 
 /// The SHA-256 of some bytes, in hexadecimal.
@@ -134,10 +134,10 @@ fn show(command: &Command) -> String {
     words.join(" ")
 }
 
-/// Asks every 20 ms for at most this many seconds; long waits of tests and of the demo all go through here.
+/// As [`wait_for`], with the timeout in seconds.
 ///
 /// # Errors
-/// When it did not happen, with what was seen last.
+/// On timeout. The message includes the last error from `ask`.
 pub fn until<T>(what: &str, seconds: u64, ask: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     wait_for(what, Duration::from_secs(seconds), ask)
 }

@@ -1,4 +1,4 @@
-//! Programs that run beside the tests. Those that only compute get idle priority, since the tests mostly wait.
+//! Background jobs that run alongside the tests. CPU-bound jobs get idle priority, since the tests mostly wait.
 //!
 //! Each job prints to its own file in `target/logs`. The terminal gets one line when a job ends, and after the last
 //! the whole output of those that failed or had normal priority.
@@ -17,7 +17,7 @@ pub(crate) struct Job {
     /// Shown on the terminal, and the name of the log file.
     name: &'static str,
     command: Command,
-    /// The job fails beyond ten times this.
+    /// Target duration. The job fails if it takes more than ten times as long.
     target: Option<Duration>,
     idle: bool,
 }
@@ -46,7 +46,7 @@ impl Job {
         let mut command = binary::under(chrt, &self.command);
         let status = command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).status();
         let status = status.context("cannot start chrt; Debian's package util-linux has it")?;
-        ensure!(status.success(), "it ended with {status}");
+        ensure!(status.success(), "the job ended with {status}");
         let what = format!("{}, at idle priority", self.name);
         self.target.map_or(Ok(()), |target| cairn_tests::against_target(&what, start.elapsed(), target))
     }

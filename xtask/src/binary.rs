@@ -73,7 +73,7 @@ pub(crate) fn sim(planted: bool) -> Result<Command> {
     executable(build.args(planted.then_some("--features=cairn-sim/planted")), "cairn-sim").map(Command::new)
 }
 
-/// `inner` with its arguments and environment, as `outer` runs the program that follows its own arguments.
+/// Runs `inner`, with its arguments and environment, through the wrapper program `outer`.
 pub(crate) fn under(mut outer: Command, inner: &Command) -> Command {
     outer.arg(inner.get_program()).args(inner.get_args());
     for (name, value) in inner.get_envs() {

@@ -1,4 +1,4 @@
-//! The gate: which checks run, in which order, with their times.
+//! `cargo xtask ci`: runs the pre-merge checks in order, and prints their times.
 
 use std::time::Instant;
 

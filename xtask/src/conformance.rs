@@ -1,8 +1,8 @@
-//! `cargo xtask conformance`: holds the CSI driver against csi-sanity, the suite of the Kubernetes CSI project.
+//! `cargo xtask conformance`: runs csi-sanity, the Kubernetes CSI project's test suite, against the driver.
 //!
-//! The suite calls a cluster on this machine over the driver's socket, with filesystems and then with raw devices, and
-//! mounts for real. A spec that fails fails this; so does one that is skipped for a reason that is not written down
-//! here, because a driver that stops advertising something is skipped and not failed. Nothing may be left afterwards.
+//! The suite calls a local cluster over the driver's socket and does real mounts, first with filesystems and then with raw
+//! devices. A failed spec fails the task. So does a spec that is skipped for a reason not listed here, because the suite
+//! skips specs when a driver stops advertising a capability. The run must leave nothing behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -19,17 +19,17 @@ use serde_json::Value;
 use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
 
-/// The version that this is written for, and the Go that it wants.
+/// The csi-sanity version in use, and the Go version that it requires.
 const VERSION: &str = "v5.6.0";
 const GO: &str = "1.25";
 const PACKAGE: &str = "github.com/kubernetes-csi/csi-test/v5/cmd/csi-sanity";
 
-/// Volumes are small: what is tested are the calls.
+/// Volumes are small, because only the calls are under test.
 const VOLUME_BYTES: u64 = 64 << 20;
 const GROWN_BYTES: u64 = 128 << 20;
-/// A suite that hangs is ended by itself, with the stacks of its calls.
+/// The suite's own timeout. On a hang it exits with stack traces.
 const TIMEOUT: &str = "480s";
-/// What volumes are created with, and changed to.
+/// Mutable parameters for creating and modifying volumes.
 const MUTABLE: &str = "iops: \"500\"\nbandwidth: 50Mi\nburst: \"5\"\n";
 
 /// The spec in which a mounted ext4 grows, which the kernel allows only with CAP_SYS_RESOURCE.
@@ -38,9 +38,9 @@ const GROWTH: &str = "should work if node-expand is called after node-publish";
 /// The spec that `--short` leaves out.
 const ATTACH_LIMIT: &str = "should fail when publishing more volumes than the node max attach limit";
 
-/// Why a spec may be skipped: what the suite says, and what is behind it.
+/// Accepted reasons for skipping a spec: the suite's text, and the explanation.
 const MAY_SKIP: &[(&str, &str)] = &[
-    (GROWTH, "on ext4 only, for want of CAP_SYS_RESOURCE; `cargo xtask vm` runs it"),
+    (GROWTH, "on ext4 only, because CAP_SYS_RESOURCE is missing; `cargo xtask vm` runs it"),
     (ATTACH_LIMIT, "the longest spec; it runs without --short"),
     ("ControllerGetVolumeHealth not supported", "a call of CSI 1.13; the driver speaks 1.12"),
     ("ControllerListVolumeHealth not supported", "a call of CSI 1.13; the driver speaks 1.12"),
@@ -55,7 +55,7 @@ pub(crate) struct Options {
     /// Use this csi-sanity instead of installing one into the user's cache.
     #[arg(long, value_name = "PATH")]
     csi_sanity: Option<PathBuf>,
-    /// Leave out the longest spec, which attaches as many volumes as a node may have.
+    /// Skip the longest spec, which attaches the maximum number of volumes per node.
     #[arg(long)]
     short: bool,
 }
@@ -66,10 +66,10 @@ impl Options {
     }
 }
 
-/// What volumes show themselves as, in the suite's words and in ours.
+/// Access types: the suite's name, and the name to print.
 const KINDS: [(&str, &str); 2] = [("mount", "filesystems"), ("block", "raw devices")];
 
-/// Installs the suite, brings a cluster up, runs the suite over it and takes everything away.
+/// Installs the suite, starts a cluster, runs the suite against it and cleans up.
 pub(crate) fn run(options: &Options) -> Result<()> {
     let suite = match &options.csi_sanity {
         Some(path) => std::fs::canonicalize(path).with_context(|| {
@@ -80,7 +80,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     with(&suite, options.short)
 }
 
-/// The spec [`GROWTH`] alone, for a machine that can run it.
+/// Runs only the spec [`GROWTH`], on a machine that supports it.
 pub(crate) fn growth(cluster: &Cluster, suite: &Path) -> Result<()> {
     let outcome = against(cluster, suite, "mount", Some(format!("-ginkgo.focus={GROWTH}")))?;
     ensure!(outcome.passed == 1 && outcome.failed.is_empty(), "{} passed; {:?}", outcome.passed, outcome.failed);
@@ -104,7 +104,7 @@ fn with(suite: &Path, short: bool) -> Result<()> {
     results.iter().try_for_each(|(shown, result)| result.judge().with_context(|| format!("csi-sanity on {shown}")))
 }
 
-/// The suite in the user's cache, built there once.
+/// Returns the suite's binary in the user's cache, and builds it if it is missing.
 pub(crate) fn installed() -> Result<PathBuf> {
     let folder = machine::cache()?.join(format!("cairn/csi-sanity-{VERSION}"));
     let suite = folder.join("csi-sanity");
@@ -122,19 +122,19 @@ pub(crate) fn installed() -> Result<PathBuf> {
     cairn_tests::run(Command::new(go).arg("install").arg(format!("{PACKAGE}@{VERSION}")).env("GOBIN", &folder))
         .with_context(|| {
             format!(
-                "csi-sanity could not be built; it wants Go {GO} and a Go module proxy. Install a newer Go, or give \
+                "csi-sanity could not be built; it needs Go {GO} and a Go module proxy. Install a newer Go, or give \
                  --csi-sanity PATH"
             )
         })?;
     Ok(suite)
 }
 
-/// On the PATH, or where Go's own archive is unpacked.
+/// Finds `go` on the PATH, or in the default location of Go's release archive.
 fn go() -> Option<PathBuf> {
     find_program("go").or_else(|| Some(PathBuf::from("/usr/local/go/bin/go")).filter(|go| go.is_file()))
 }
 
-/// One run of the suite. Whatever it left on the machine or in the cluster is an error.
+/// Runs the suite once. Anything that it leaves on the machine or in the cluster is an error.
 fn against(cluster: &Cluster, suite: &Path, kind: &str, filters: impl IntoIterator<Item = String>) -> Result<Outcome> {
     let socket = cluster.dir().join("run/csi.sock");
     until("the CSI driver's socket", 30, || Ok(socket.exists().then_some(())))?;
@@ -168,7 +168,7 @@ fn against(cluster: &Cluster, suite: &Path, kind: &str, filters: impl IntoIterat
             .current_dir(&folder),
     );
     let seconds = start.elapsed().as_secs_f64();
-    // The report says more than the exit code; without one the exit code is what there is.
+    // Prefer the report, which has more detail. Fall back to the exit code.
     let text = match (std::fs::read_to_string(&report), ended) {
         (Ok(text), _) => text,
         (Err(_), Err(ended)) => return Err(ended),
@@ -182,7 +182,7 @@ fn against(cluster: &Cluster, suite: &Path, kind: &str, filters: impl IntoIterat
     Ok(outcome)
 }
 
-/// The suite undoes what it did by calling the driver: then there is no mount, device or volume of its any more.
+/// The suite cleans up through the driver, so none of its mounts, devices or volumes may remain.
 fn nothing_left(cluster: &Cluster, folder: &Path) -> Result<()> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").context("cannot read the mount table")?;
     let folder = folder.to_string_lossy();
@@ -199,7 +199,7 @@ fn nothing_left(cluster: &Cluster, folder: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What the suite found.
+/// The results of one run of the suite.
 #[derive(Debug, Default, PartialEq)]
 struct Outcome {
     passed: usize,
@@ -220,12 +220,12 @@ impl Outcome {
             let message = spec["Failure"]["Message"].as_str().unwrap_or_default().to_owned();
             match (spec["LeafNodeType"].as_str(), spec["State"].as_str()) {
                 (Some("It"), Some("passed")) => outcome.passed += 1,
-                // What surrounds the specs.
+                // Setup and teardown nodes.
                 (Some(_), Some("passed")) => {}
                 (_, Some(state @ ("skipped" | "pending"))) => {
                     let reason = match state {
                         "pending" => state.to_owned(),
-                        // What a filter leaves out has no reason but its name.
+                        // A spec that a filter excludes has no reason, so its name is used.
                         _ if message.is_empty() => name_of(spec),
                         _ => message,
                     };
@@ -237,7 +237,7 @@ impl Outcome {
         Ok(outcome)
     }
 
-    /// Nothing failed, something passed, and what was skipped was skipped for a known reason.
+    /// Requires that no spec failed, at least one passed, and every skip has a known reason.
     fn judge(&self) -> Result<()> {
         if !self.failed.is_empty() {
             bail!("{} specs failed, the first: {}: {}", self.failed.len(), self.failed[0].0, self.failed[0].1);
@@ -247,8 +247,7 @@ impl Outcome {
         }
         if let Some((reason, specs)) = self.skipped.iter().find(|(reason, _)| cause(reason).is_none()) {
             bail!(
-                "{} specs were skipped because of `{reason}`, which is no known reason: does the driver still advertise \
-                 what it did?",
+                "{} specs were skipped because of `{reason}`, which is not a known reason; check the capabilities that the driver advertises",
                 specs.len()
             );
         }
@@ -266,7 +265,7 @@ fn name_of(spec: &Value) -> String {
     words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
-/// What is behind a reason of the suite's, if it is a known one.
+/// The explanation for a skip reason, if the reason is known.
 fn cause(reason: &str) -> Option<&'static str> {
     MAY_SKIP.iter().find(|(says, _)| reason.contains(says)).map(|(_, cause)| *cause)
 }

@@ -1,6 +1,6 @@
-//! The demonstration: one story from nothing to a torn-down cluster, each step timed and held.
+//! `cargo xtask demo`: builds a cluster, uses it and removes it. Each step is timed and checked.
 //!
-//! It drives the finished binary and `kubectl` from outside, so that what it shows is what a user gets.
+//! It drives the built binary and `kubectl` from outside, so it shows what a user gets.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -18,19 +18,19 @@ use crate::report::Report;
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// No terminal: plain lines, and the table as JSON.
+    /// For CI: print plain lines, and write the table as JSON.
     #[arg(long)]
     ci: bool,
     /// Leave the cluster running at the end.
     #[arg(long)]
     keep: bool,
-    /// Tell the story with `cairn` alone, as where kubectl is missing.
+    /// Use only `cairn`, as on a machine without kubectl.
     #[arg(long)]
     without_kubectl: bool,
     /// Use the release build, which takes longer to compile.
     #[arg(long)]
     release: bool,
-    /// Where the JSON goes.
+    /// The file for the JSON report.
     #[arg(long, default_value = "target/demo.json")]
     json: PathBuf,
 }
@@ -41,7 +41,7 @@ impl Options {
     }
 }
 
-/// Tells the story; an error after the table when a step did not hold.
+/// Runs the demo and prints the table. Returns an error if a step failed.
 pub(crate) fn run(options: &Options) -> Result<()> {
     machine::prepare(Need::Run)?;
     machine::check_host()?;
@@ -115,13 +115,13 @@ fn members_and_osds(cluster: &Cluster, report: &mut Report) -> Result<()> {
         let checks = health["checks"].as_array().cloned().unwrap_or_default();
         let check = checks.iter().find(|check| check["code"] == "POOL_SINGLE_HOST").context("no POOL_SINGLE_HOST")?;
         if check["remedy"].as_str().unwrap_or_default().is_empty() {
-            bail!("it names no remedy");
+            bail!("the health check gives no remedy");
         }
         Ok(((), String::new()))
     })
 }
 
-/// The pod that writes through everything that follows.
+/// Starts the pod that keeps writing during the remaining steps.
 fn claim_and_pod(cluster: &Cluster, report: &mut Report) -> Result<()> {
     println!("\n(manifests are applied with {})", cluster.client_name());
     let watch = BindingWatch::start(cluster)?;
@@ -166,7 +166,7 @@ fn documented_manifests(cluster: &Cluster, report: &mut Report) -> Result<()> {
     })
 }
 
-/// Mistakes people make: each is answered within 5 s by a sentence that names the cause.
+/// Common mistakes. Each must produce a message that names the cause within 5 s.
 fn wrong_on_purpose(cluster: &Cluster, report: &mut Report) -> Result<()> {
     let claim = |name: &str, class: &str, size: &str| {
         format!(
@@ -186,7 +186,7 @@ fn wrong_on_purpose(cluster: &Cluster, report: &mut Report) -> Result<()> {
         delete(cluster, "pvc", "huge")?;
         Ok(((), said))
     })?;
-    report.step("three copies on three hosts where there is one", secs(5), || {
+    report.step("three copies need three hosts: refused on one", secs(5), || {
         let args = ["pool", "create", "apart", "--size", "3", "--failure-domain", "host"];
         let said = refused(&mut cluster.cairn(&args), "host")?;
         Ok(((), said))
@@ -196,12 +196,12 @@ fn wrong_on_purpose(cluster: &Cluster, report: &mut Report) -> Result<()> {
         let said = refused(&mut cluster.kube(&["patch", "pvc", "writer-data", "-p", patch]), "can not be less than")?;
         Ok(((), said))
     })?;
-    report.step("a malformed manifest is refused with the field", secs(5), || {
+    report.step("a malformed manifest: the error names the field", secs(5), || {
         let text = claim("bad", "cairn-block", "1Gi").replace("accessModes", "accesModes");
         let said = refused_text(cluster, &text, "accesModes")?;
         Ok(((), said))
     })?;
-    report.step("a wrong flag is refused with the right one", secs(5), || {
+    report.step("a wrong flag: the error suggests the right one", secs(5), || {
         let said = refused(&mut cluster.cairn(&["volume", "create", "v", "--sise", "1Gi"]), "--size")?;
         Ok(((), said))
     })
@@ -234,8 +234,8 @@ fn both_kills(cluster: &Cluster, report: &mut Report) -> Result<()> {
     let (stall, at) = longest_stall(cluster)?;
     let note = format!("after write {at}");
     report.record("longest write stall in the pod", stall, millis(500), Ok(((), note)))?;
-    report.step("the data reads back whole", secs(5), || {
-        // Out of the page cache's sight: what is compared comes from the OSDs.
+    report.step("the data reads back intact", secs(5), || {
+        // Drop the page cache, so that the data comes from the OSDs.
         std::fs::write("/proc/sys/vm/drop_caches", "3").context("cannot drop the page cache")?;
         let after = exec(cluster, "sha256sum /data/kept")?;
         if after != before {
@@ -254,7 +254,7 @@ fn both_kills(cluster: &Cluster, report: &mut Report) -> Result<()> {
     })
 }
 
-/// Every file must have a checksum that was recorded for it. The writer rests meanwhile.
+/// Checks every file against its recorded checksums, with the writer paused.
 const VERIFY: &str = r#"
 touch /data/pause; sleep 1
 bad=0; good=0
@@ -294,8 +294,7 @@ fn volume_of(claim: &Value) -> String {
     claim["spec"]["volumeName"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Watches claims as they change, so that the time from creation to binding is the cluster's and not that of a
-/// client's start.
+/// Watches claims, so that the measured time from creation to binding excludes client startup.
 struct BindingWatch {
     child: std::process::Child,
     seen: std::sync::mpsc::Receiver<(Instant, String)>,
@@ -315,7 +314,7 @@ impl BindingWatch {
         Ok(Self { child, seen })
     }
 
-    /// The time between the claim's first sight and the sight of it bound.
+    /// The time from the claim's first watch event to the one that shows it bound.
     fn finish(mut self) -> Result<Duration> {
         let mut first = None;
         let limit = Duration::from_secs(10);
@@ -349,7 +348,7 @@ fn at_least(cluster: &Cluster, wanted: usize) -> Result<Option<usize>> {
     Ok((lines >= wanted).then_some(lines))
 }
 
-/// The longest time between two lines of the writer, by the times the container runtime put on them.
+/// The longest gap between two of the writer's log lines, by the container runtime's timestamps.
 fn longest_stall(cluster: &Cluster) -> Result<(Duration, String)> {
     let log = cairn_tests::capture(&mut cluster.kube(&["logs", "writer", "--timestamps"]))?;
     let mut longest = (Duration::ZERO, String::new());
@@ -396,16 +395,16 @@ fn manifest(cluster: &Cluster, text: &str) -> Result<PathBuf> {
     Ok(file)
 }
 
-/// The command must fail, and say `names`.
+/// Checks that the command fails with a message that contains `names`.
 fn refused(command: &mut Command, names: &str) -> Result<String> {
     let start = Instant::now();
     let output = cairn_tests::output(command)?;
     let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     if output.status.success() {
-        bail!("it was accepted");
+        bail!("the command succeeded, but should have failed");
     }
     if !said.contains(names) {
-        bail!("it does not name {names}: {said}");
+        bail!("the error does not mention {names}: {said}");
     }
     if start.elapsed() > Duration::from_secs(5) {
         bail!("refused only after {} ms: {said}", start.elapsed().as_millis());

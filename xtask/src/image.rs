@@ -1,5 +1,4 @@
-//! `cargo xtask image`: the image that Kubernetes runs, made from the finished binary, and shown to work: its pods run on a
-//! cluster of this machine.
+//! `cargo xtask image`: builds the container image for Kubernetes from the binary, and tests it in a pod on a local cluster.
 
 use std::path::Path;
 
@@ -11,17 +10,17 @@ use clap::Args;
 use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
 
-/// Where the archive stays.
+/// The output path of the archive.
 const ARCHIVE: &str = "target/cairn-image.tar";
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Make the image only; run nothing of it.
+    /// Only build the image; do not test it.
     #[arg(long)]
     unchecked: bool,
 }
 
-/// A member of its own, in a pod; ready once it leads.
+/// A pod with a single metadata member. It is ready once the member is the leader.
 const MEMBER: &str = r#"
 apiVersion: v1
 kind: Pod
@@ -36,13 +35,13 @@ spec:
         periodSeconds: 1
 "#;
 
-/// Makes it, and runs a metadata member of it.
+/// Builds the image, and runs a metadata member from it.
 pub(crate) fn run(options: &Options) -> Result<()> {
     machine::prepare(Need::Test)?;
     let binary = binary::cairn(Profile::Release)?;
     let archive = cairn_tests::root().join(ARCHIVE);
     let made = image::build(&binary, &archive.with_extension("new"))?;
-    std::fs::rename(&made, &archive).context("cannot put the image in its place")?;
+    std::fs::rename(&made, &archive).context("cannot move the image archive into place")?;
     std::fs::remove_dir_all(archive.with_extension("new")).context("cannot clean up")?;
     let mib = std::fs::metadata(&archive)?.len() >> 20;
     println!("{IMAGE} ({mib} MiB) is in {ARCHIVE}");
@@ -66,7 +65,7 @@ fn check(archive: &Path) -> Result<()> {
     let manifest = cluster.dir().join("member.yaml");
     std::fs::write(&manifest, MEMBER.replace("IMAGE", IMAGE))?;
     cairn_tests::run(cluster.kube(&["apply", "-f"]).arg(&manifest))?;
-    until("the member of the image to lead its own cluster", 60, || {
+    until("the image's metadata member to become leader", 60, || {
         let pod = cluster.object("pod", "member")?.unwrap_or_default();
         let ready = pod["status"]["containerStatuses"][0]["ready"] == true;
         Ok(ready.then_some(()))

@@ -1,11 +1,11 @@
-//! What the machine must have: Debian packages, installed when missing, and said out loud.
+//! Prerequisites of the machine. Missing Debian packages are listed and then installed.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 
-/// One Debian package and a file that shows it is there.
+/// A Debian package, and files whose presence shows that it is installed.
 pub(crate) struct Package {
     pub(crate) name: &'static str,
     pub(crate) shown_by: &'static [&'static str],
@@ -31,7 +31,7 @@ const RUN: &[Package] = &[
     Package { name: "runc", shown_by: &["/usr/sbin/runc", "/usr/bin/runc"], purpose: "starts containers" },
     Package { name: "containernetworking-plugins", shown_by: &["/usr/lib/cni/bridge"], purpose: "the pods' network" },
     Package { name: "iptables", shown_by: &["/usr/sbin/iptables"], purpose: "used by the pods' network" },
-    Package { name: "nftables", shown_by: &["/usr/sbin/nft"], purpose: "leads callers of Services to pods" },
+    Package { name: "nftables", shown_by: &["/usr/sbin/nft"], purpose: "routes Service traffic to pods" },
     Package { name: "iproute2", shown_by: &["/usr/sbin/ip", "/sbin/ip", "/bin/ip"], purpose: "network namespaces" },
     Package {
         name: "busybox-static",
@@ -83,7 +83,7 @@ pub(crate) fn prepare(need: Need) -> Result<()> {
     install(&wanted)
 }
 
-/// Installs those of these packages that are missing, saying so.
+/// Lists and installs those of `wanted` that are missing.
 pub(crate) fn install(wanted: &[&Package]) -> Result<()> {
     let missing: Vec<&Package> = wanted.iter().copied().filter(|package| !is_there(package)).collect();
     if missing.is_empty() {
@@ -94,7 +94,7 @@ pub(crate) fn install(wanted: &[&Package]) -> Result<()> {
         println!("  {:<28} {}", package.name, package.purpose);
     }
     if cairn_tests::find_program("apt-get").is_none() {
-        bail!("apt-get is not here: install the packages above by hand, then run the command again");
+        bail!("apt-get is not available: install the packages above by hand, then run the command again");
     }
     cairn_tests::run(Command::new("apt-get").args(["update", "-qq"]).env("DEBIAN_FRONTEND", "noninteractive"))
         .context("apt-get cannot reach the package lists; check the network and /etc/apt")?;
@@ -118,7 +118,7 @@ fn dpkg_says_installed(name: &str) -> bool {
         .is_ok_and(|output| output.status.success() && output.stdout == b"installed")
 }
 
-/// Where a user's programs keep what they can make again.
+/// The user's cache directory.
 pub(crate) fn cache() -> Result<PathBuf> {
     let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     set("XDG_CACHE_HOME")
@@ -126,7 +126,7 @@ pub(crate) fn cache() -> Result<PathBuf> {
         .context("neither XDG_CACHE_HOME nor HOME is set; set one of them")
 }
 
-/// The kernel and the rights a cluster with pods needs; one sentence for each that is missing.
+/// Checks the kernel features and privileges that a cluster with pods needs.
 pub(crate) fn check_host() -> Result<()> {
     let status = std::fs::read_to_string("/proc/self/status").context("cannot read /proc/self/status")?;
     let uid = status.lines().find_map(|line| line.strip_prefix("Uid:")).and_then(|ids| ids.split_whitespace().nth(1));

@@ -1,8 +1,7 @@
 //! Project automation: `cargo xtask --help` lists the tasks.
 //!
-//! This program decides nothing about the product. It prepares the machine (saying so), calls cargo, and tells the
-//! demonstration's story by driving the `cairn` binary and `kubectl` the way a person would. It links none of the
-//! product's crates, so that it builds in seconds.
+//! This program prepares the machine, calls cargo, and runs the demo and other scenarios through the `cairn` binary and
+//! `kubectl`, as a user would. It links none of the product's crates, so it builds in seconds.
 
 #![forbid(unsafe_code)]
 
@@ -45,47 +44,47 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Install what is missing, build, start a cluster on this machine and tell the whole story.
+    /// Install missing packages, build, and run the demo on a cluster on this machine.
     Demo(demo::Options),
     /// Install what is missing, build the binary and print its path.
     Build {
-        /// The build that is shipped and measured.
+        /// Build with the release profile.
         #[arg(long)]
         release: bool,
     },
     /// Install what is missing and run every kind of test in a short form; with --full, at full length.
     Test(suite::Options),
-    /// The gate: formatting, tidy, licences, the chart, then `test` with clippy beside it.
+    /// Run the pre-merge checks: formatting, tidy, licences, the chart, then `test` and clippy in parallel.
     Ci,
-    /// Hold the tree against its own rules: allowed arrows, file headers, words that may not stand in code.
+    /// Check the repository's rules: allowed dependencies, file headers and banned words.
     Tidy,
     /// Run the deterministic simulation; a failure prints the command that replays it.
     Sim(sim::Options),
-    /// Plant each known bug in the code under simulation, and find it.
+    /// Inject each known bug into the simulated code, and check that the simulation detects it.
     Mutants(mutants::Options),
     /// Run the fuzz targets of the decoders; a failure saves its input and prints the command that replays it.
     Fuzz(fuzz::Options),
-    /// Let hosts, processes, links and disks fail under clients that check every byte.
+    /// Inject host, process, network and disk faults while clients verify all data.
     Faults(faults::Options),
     /// Upgrade a running cluster from an old build (by default release 0.1.0), roll back, and finalize.
     Compat(compat::Options),
     /// Write the golden clusters of a build (by default this checkout's) into tests/golden.
     Golden(golden::Options),
-    /// Measure the data path, beside a real Ceph if asked.
+    /// Benchmark the data path, optionally against a real Ceph cluster.
     Bench(bench::Options),
-    /// Hold the CSI driver against csi-sanity, the suite of the Kubernetes CSI project.
+    /// Run csi-sanity, the Kubernetes CSI project's test suite, against the driver.
     Conformance(conformance::Options),
     /// Run the stock CSI sidecars against the API server and the driver, in place of the built-in controllers.
     Sidecars(sidecars::Options),
     /// Install the chart on real Kubernetes, in namespaces of this machine, and run failure scenarios there.
     Kubernetes(kubernetes::Options),
-    /// Make the image that Kubernetes runs, and run it.
+    /// Build the container image for Kubernetes, and test it.
     Image(image::Options),
-    /// Make the Debian package, and check it.
+    /// Build the Debian package, and check it.
     Package(package::Options),
-    /// Lint the Helm chart, and hold the plain manifests against what it renders.
+    /// Lint the Helm chart, and compare the plain manifests with its output.
     Chart(chart::Options),
-    /// See volumes as devices of the kernel's nbd and ublk drivers, in an emulated machine under Debian's own kernel.
+    /// Test the nbd and ublk exporters in an emulated machine that runs Debian's kernel.
     Vm(vm::Options),
 }
 

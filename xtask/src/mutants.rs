@@ -1,8 +1,8 @@
-//! `cargo xtask mutants`: plants each known bug in the code under simulation and shows that the simulation finds it.
+//! `cargo xtask mutants`: injects each known bug into the simulated code, and checks that the simulation detects it.
 //!
-//! One build with the feature `planted`, in the simulation's own small crates; the bug is chosen at run time. The
-//! search itself is the simulation program's business: here it is built, called, and its table passed on. The bugs of the
-//! store are planted in the store alone, whose own crash enumeration must find them.
+//! There is one build with the `planted` feature, and the bug is selected at run time. The simulation program does the
+//! search; this task builds and runs it and prints its table. The store's bugs are injected into the store alone, and its own
+//! crash enumeration must detect them.
 
 use anyhow::{Context, Result};
 use cairn_tests::cargo;
@@ -21,12 +21,12 @@ pub(crate) struct Options {
     /// Only replay the seed at which each bug was found: it must fail with the bug and pass without.
     #[arg(long)]
     pinned: bool,
-    /// Look anew for the bugs that their pinned seed does not find any more, and write the file of pinned seeds.
+    /// Search again for bugs that their pinned seed no longer detects, and rewrite the file of pinned seeds.
     #[arg(long, conflicts_with = "pinned")]
     repin: bool,
 }
 
-/// Where the seeds are pinned, from the root.
+/// The file of pinned seeds, relative to the repository root.
 const PINNED: &str = "crates/testing/sim/planted.txt";
 
 /// Builds once and runs the table, or the pinned seeds.
@@ -50,13 +50,13 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     engine(options.json)
 }
 
-/// The store's bugs: each is hunted until its first failure, and the same attempts without a bug must pass. They need
-/// no pinned seeds: all are found within seconds.
+/// Searches for each of the store's bugs until its first failure. The same attempts must pass without the bug. These bugs
+/// need no pinned seeds, because all are found within seconds.
 fn engine(json: bool) -> Result<()> {
     let mut args = vec!["test", "--quiet", "--package", "cairn-store", "--lib", "--features", "planted", "--"];
     args.extend(["tests::planted", "--nocapture"]);
     if json {
-        // The table of the simulation stands alone on standard output.
+        // Standard output is reserved for the simulation's table.
         return cairn_tests::capture(&mut cargo(&args)).map(drop);
     }
     cairn_tests::run(&mut cargo(&args))

@@ -15,7 +15,7 @@ struct Step {
     held: bool,
     over_target: bool,
     ms: u128,
-    /// The target.
+    /// The target, in milliseconds.
     bar_ms: Option<u128>,
     note: String,
 }
@@ -76,14 +76,14 @@ impl Report {
         value
     }
 
-    /// A measured figure that is not a step of its own.
+    /// Records a measurement that is not a step.
     pub(crate) fn fact(&mut self, name: &str, value: impl ToString) {
         let value = value.to_string();
         println!("   {name}: {value}");
         self.facts.push((name.to_owned(), value));
     }
 
-    /// The table, for people.
+    /// Prints the table.
     pub(crate) fn print(&self) {
         println!("\n{}", self.table());
     }
@@ -107,7 +107,7 @@ impl Report {
         !self.steps.is_empty() && self.steps.iter().all(|step| step.held)
     }
 
-    /// The same, for programs.
+    /// Writes the report as JSON.
     pub(crate) fn write_json(&self, file: &Path) -> Result<()> {
         let text = serde_json::to_string_pretty(self).expect("a report is plain data");
         if let Some(folder) = file.parent() {

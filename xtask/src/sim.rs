@@ -1,4 +1,4 @@
-//! `cargo xtask sim`: builds the simulation's own program, and passes on what it is asked.
+//! `cargo xtask sim`: builds the simulation program and runs it with the given flags.
 
 use anyhow::Result;
 use clap::Args;
@@ -7,7 +7,7 @@ use crate::binary;
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// How many seeds to run: 100 unless said otherwise, one with --seed.
+    /// Number of seeds to run. Default: 100, or one with --seed.
     #[arg(long)]
     seeds: Option<u64>,
     /// Run this seed only, or start from it when --seeds is given too.

@@ -1,7 +1,6 @@
-//! Holds the tree against its own rules, all of them at once, so that one run names every offence.
+//! `cargo xtask tidy`: checks the repository's rules, and reports all violations in one run.
 //!
-//! The arrows between crates are allowed by the table in `ARCHITECTURE.md`, which is read here: the page that people
-//! read and the rule that the gate enforces are the same text.
+//! The allowed dependencies between crates are read from the table in `ARCHITECTURE.md`, so the page and the check agree.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -9,11 +8,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
-/// Crates that decide without doing: no I/O, no clock, no threads.
+/// The sans-io crates: no I/O, no clock, no threads.
 const CORES: &[&str] =
     &["types", "placement", "meta-core", "meta-raft", "osd-core", "client-core", "nbd", "wire", "explain"];
 
-/// Crates a core may not depend on, and words that may not stand in it.
+/// Crates that a core may not depend on, and words that may not appear in its code.
 const IMPURE_CRATES: &[&str] = &["tokio", "mio", "rustix", "libc", "tonic", "rocksdb"];
 const IMPURE_WORDS: &[&str] =
     &["Instant::now", "SystemTime::now", "std::thread", "std::fs", "std::net", "HashMap", "HashSet", "rand::rng()"];
@@ -21,7 +20,7 @@ const IMPURE_WORDS: &[&str] =
 /// The only crates with `unsafe`.
 const UNSAFE: &[&str] = &["buffer", "disk", "attach", "fuzz"];
 
-/// Product lines beyond which a file's header must say why it is one room.
+/// A file with more product lines than this must explain in its header why it is "kept in one file".
 const LONG_FILE: usize = 600;
 
 /// Runs every rule.
@@ -33,16 +32,16 @@ pub(crate) fn run() -> Result<()> {
         source(&root, &file, &mut offences)?;
     }
     if offences.is_empty() {
-        println!("tidy: the tree keeps its rules");
+        println!("tidy: no violations");
         return Ok(());
     }
     for offence in &offences {
         println!("tidy: {offence}");
     }
-    bail!("{} offences against the rules of the house", offences.len())
+    bail!("tidy found {} violations", offences.len())
 }
 
-/// Every dependency between members stands in the table, and every member has a row.
+/// Checks that every workspace member has a row in the table, and that the table allows each dependency between members.
 fn arrows(root: &Path, offences: &mut Vec<String>) -> Result<()> {
     let page = std::fs::read_to_string(root.join("ARCHITECTURE.md")).context("cannot read ARCHITECTURE.md")?;
     let allowed = allowed_arrows(&page);
@@ -51,7 +50,7 @@ fn arrows(root: &Path, offences: &mut Vec<String>) -> Result<()> {
     for package in metadata["packages"].as_array().into_iter().flatten() {
         let name = room(package["name"].as_str().unwrap_or_default());
         let Some(may) = allowed.get(&name) else {
-            offences.push(format!("crate `{name}` has no row in ARCHITECTURE.md's table of arrows"));
+            offences.push(format!("crate `{name}` has no row in ARCHITECTURE.md's table of allowed dependencies"));
             continue;
         };
         for dependency in package["dependencies"].as_array().into_iter().flatten() {
@@ -61,17 +60,17 @@ fn arrows(root: &Path, offences: &mut Vec<String>) -> Result<()> {
                 offences.push(format!("core `{name}` depends on `{to}`: cores do no I/O"));
             }
             if dependency["path"].is_string() && !dev && !may.contains(&room(to)) {
-                offences.push(format!("arrow {name} -> {} is not allowed by ARCHITECTURE.md", room(to)));
+                offences.push(format!("dependency {name} -> {} is not allowed by ARCHITECTURE.md", room(to)));
             }
         }
     }
     Ok(())
 }
 
-/// Reads the rows `| crate | may import | .. |` below the heading "Allowed arrows".
+/// Reads the rows `| crate | may import | .. |` below the heading that starts with "Allowed".
 fn allowed_arrows(page: &str) -> BTreeMap<String, BTreeSet<String>> {
     page.lines()
-        .skip_while(|line| !line.starts_with("## Allowed arrows"))
+        .skip_while(|line| !line.starts_with("## Allowed "))
         .filter(|line| line.starts_with("| `"))
         .filter_map(|line| {
             let mut cells = line.split('|').skip(1);
@@ -82,7 +81,7 @@ fn allowed_arrows(page: &str) -> BTreeMap<String, BTreeSet<String>> {
         .collect()
 }
 
-/// `cairn-osd-core` lives in the room `osd-core`.
+/// The package's name in the table: `osd-core` for `cairn-osd-core`.
 fn room(package: &str) -> String {
     package.strip_prefix("cairn-").unwrap_or(package).to_owned()
 }
@@ -103,13 +102,15 @@ fn source(root: &Path, file: &Path, offences: &mut Vec<String>) -> Result<()> {
     let shown = file.strip_prefix(root).unwrap_or(file).display().to_string();
     let room = crate_of(&shown);
     if !text.starts_with("//!") {
-        offences.push(format!("{shown}: does not open with `//!`, what this room is for"));
+        offences.push(format!("{shown}: does not start with a `//!` header that says what the file is for"));
     }
     let product = text.split("#[cfg(test)]").next().unwrap_or_default();
     let is_test = shown.contains("/tests/") || shown.starts_with("tests/");
     let header: String = text.lines().take_while(|line| line.starts_with("//!")).collect();
-    if !is_test && product.lines().count() > LONG_FILE && !header.contains("one room") {
-        offences.push(format!("{shown}: over {LONG_FILE} lines, and its header does not say why it is one room"));
+    if !is_test && product.lines().count() > LONG_FILE && !header.contains("kept in one file") {
+        offences.push(format!(
+            "{shown}: over {LONG_FILE} lines; split it, or say in its header why it is \"kept in one file\""
+        ));
     }
     let root_file = shown.ends_with("src/lib.rs") || shown.ends_with("src/main.rs");
     if root_file && !UNSAFE.contains(&room.as_str()) && !text.contains("#![forbid(unsafe_code)]") {
@@ -120,19 +121,19 @@ fn source(root: &Path, file: &Path, offences: &mut Vec<String>) -> Result<()> {
     }
     if CORES.contains(&room.as_str()) && !is_test {
         for word in IMPURE_WORDS.iter().filter(|word| code(product).any(|line| line.contains(**word))) {
-            offences.push(format!("{shown}: `{word}` in a core: time, threads and files come in at the doors"));
+            offences.push(format!("{shown}: `{word}` in a core: clocks, threads and I/O belong in the driver"));
         }
     }
     Ok(())
 }
 
-/// Words that may not stand in code, each spelled here in two halves so that this file passes its own rule.
+/// Checks a line for banned words and for its length. Each word is split in two here, so that this file passes the check.
 fn words(shown: &str, number: usize, line: &str, offences: &mut Vec<String>) {
     const BANNED: &[(&str, &str)] = &[
-        (concat!("todo", "!("), "finish it, or refuse it in words"),
-        (concat!("unimple", "mented!("), "finish it, or refuse it in words"),
-        (concat!("FIX", "ME"), "mend it now, or write an issue"),
-        (concat!("#[ig", "nore"), "a test runs, or it is deleted"),
+        (concat!("todo", "!("), "implement it, or return an error"),
+        (concat!("unimple", "mented!("), "implement it, or return an error"),
+        (concat!("FIX", "ME"), "fix it now, or file an issue"),
+        (concat!("#[ig", "nore"), "enable the test, or delete it"),
         (concat!("dbg", "!("), "log through tracing"),
     ];
     for (word, remedy) in BANNED {
@@ -165,7 +166,7 @@ mod tests {
 
     #[test]
     fn the_table_is_read_as_people_read_it() {
-        let page = "# A\n## Allowed arrows\n| crate | may import |\n|---|---|\n| `osd` | `types`, `store` | x |\n| `types` | |\n";
+        let page = "# A\n## Allowed dependencies\n| crate | may import |\n|---|---|\n| `osd` | `types`, `store` | x |\n| `types` | |\n";
         let allowed = allowed_arrows(page);
         assert_eq!(allowed["osd"], ["store", "types"].map(str::to_owned).into());
         assert!(allowed["types"].is_empty());

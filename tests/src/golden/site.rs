@@ -1,4 +1,4 @@
-//! The place where a golden cluster runs, and the commands that are run against it.
+//! The environment in which a golden cluster runs, and the commands that are run against it.
 //!
 //! A cluster stores its absolute paths and its ports. So that nothing stored has to be rewritten, a golden cluster always
 //! runs in the same directory, under a lock, and in a network namespace of its own. A mount namespace would not replace the

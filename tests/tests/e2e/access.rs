@@ -1,4 +1,4 @@
-//! Who may do what, as kubectl's users meet it: tokens of service accounts, roles, and questions about both.
+//! Authentication and authorization through kubectl: service account tokens, RBAC roles and access reviews.
 
 use std::path::{Path, PathBuf};
 
@@ -71,7 +71,7 @@ fn roles_and_tokens_decide_who_may_do_what() -> Result<()> {
         "its rules are not listed"
     );
 
-    // Whoever may write roles gives what he has, and no more.
+    // A user who may write roles can grant only the permissions that the user has.
     run(&mut cluster.kube(&["create", "role", "writes-roles", "--verb=create", "--resource=roles"]))?;
     let binding = ["create", "rolebinding", "writes-roles", "--role=writes-roles", "--serviceaccount=default:watcher"];
     run(&mut cluster.kube(&binding))?;

@@ -1,4 +1,4 @@
-//! Claims that change under their pods: they grow, and get other limits and other copies.
+//! Changes to claims that are in use: expansion, new I/O limits and a new number of copies.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

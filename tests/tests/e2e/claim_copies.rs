@@ -1,5 +1,5 @@
-//! Claims made of a snapshot and of another claim, as `examples/snapshot.yaml` has them, by way of kubectl.
-//! In the same cluster: groups of snapshots, shared claims, and an administrator's volume.
+//! Claims restored from a snapshot or cloned from another claim with kubectl, as in `examples/snapshot.yaml`. The same
+//! cluster also tests group snapshots, shared claims and a statically provisioned volume.
 //!
 //! `SNAPSHOT_CRDS` names `client/config/crd` of an external-snapshotter checkout, whose definitions are then installed.
 

@@ -1,5 +1,5 @@
-//! A pool in use gets more copies and fewer, on real processes: who writes goes on, no group has fewer copies in sync than it
-//! needs, and what cannot be is refused in words.
+//! Raises and lowers the number of copies of a pool in use. Writes continue, no PG has fewer in-sync copies than it needs,
+//! and impossible changes fail with an error message.
 
 use std::process::Stdio;
 
@@ -21,7 +21,7 @@ fn size(cluster: &Cluster) -> Result<(Option<u64>, Option<u64>)> {
     Ok((pools[0]["size"].as_u64(), pools[0]["min_size"].as_u64()))
 }
 
-/// Changes the pool, and looks at its groups until all has moved.
+/// Changes the pool, and checks its PGs until all data has moved.
 fn change(cluster: &Cluster, size: &str, min_size: &str, needed: usize) -> Result<()> {
     let args = ["pool", "set", "default", "--size", size, "--min-size", min_size, "--wait", "--timeout", "120"];
     let mut change = cluster.cairn(&args);

@@ -1,5 +1,4 @@
-//! What CSI-Addons asks of the driver, with data on OSDs: space that is given back online and offline, and a node that is
-//! fenced off by its address.
+//! The driver's CSI-Addons services, with real data: online and offline space reclamation, and network fencing of a node.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -57,7 +56,7 @@ fn space_is_given_back_and_a_fenced_node_writes_no_more() -> Result<()> {
     cluster.reset()
 }
 
-/// Zeros that were written are given back while nobody has the volume, and what it holds stays.
+/// Written zeros are reclaimed while the volume is detached, and its content is unchanged.
 fn offline(runtime: &Runtime, cluster: &Cluster, channel: &Channel) -> Result<()> {
     let mut space = ReclaimSpaceControllerClient::new(channel.clone());
     let volume_id = id_of(cluster, "raw")?;

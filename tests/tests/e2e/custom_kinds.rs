@@ -1,5 +1,4 @@
-//! A kind that a user defines, in a whole cluster: served, checked, shown to whom a role allows it, collected with its owner,
-//! counted by quotas, gone with its definition.
+//! Custom resources in a full cluster: serving, validation, RBAC, garbage collection, quotas, and deletion with their CRD.
 
 use anyhow::{Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, output, run, until};
@@ -38,7 +37,7 @@ fn a_kind_of_ones_own_is_a_kind_like_others() -> Result<()> {
     let changed = apply(&cluster, "nightly", None, &json!({"claim": "data", "keep": 3}))?;
     ensure!(changed.status.success(), "{changed:?}");
 
-    // Roles are about it as about any other kind, also through those that everybody knows.
+    // RBAC applies as for any other kind, including through the built-in roles.
     let stranger = output(&mut cluster.kube(&["get", "bp", "--as=ann"]))?;
     let why = String::from_utf8_lossy(&stranger.stderr).into_owned();
     ensure!(why.contains(r#"cannot list resource "backupplans" in API group "example.com""#), "{why}");

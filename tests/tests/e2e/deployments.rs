@@ -1,4 +1,4 @@
-//! A Deployment driven by kubectl on a live cluster, while its controllers die in the middle of their work.
+//! A Deployment driven by kubectl on a live cluster, while its controllers are killed in the middle of their work.
 
 use anyhow::{Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, run, until};

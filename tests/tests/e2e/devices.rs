@@ -1,5 +1,5 @@
-//! OSDs on block devices, with the commands an administrator types: what is on a device is not lost by a slip, what a
-//! volume has on one is read back after a stop, and another device takes its place. Needs root, for loop devices.
+//! OSDs on block devices: existing data is not overwritten by mistake, volumes survive a restart, and a device can be
+//! replaced. Needs root, for loop devices.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
@@ -78,7 +78,7 @@ fn an_osd_lives_on_a_block_device_and_another_takes_its_place() -> Result<()> {
     run(&mut cluster.cairn(&["volume", "create", "v", "--size", "32Mi"]))?;
     let uri = nbd(&cluster, "v")?;
 
-    // Somebody's filesystem, then mounted, and somebody's partitions.
+    // A foreign filesystem, first unmounted and then mounted, and a foreign partition table.
     run(Command::new("mkfs.ext4").args(["-q", "-F"]).arg(&one.0).stdout(Stdio::null()))?;
     let words = refused(&cluster, &["osd", "create", one.path()])?;
     assert!(words.contains("not blank") && words.contains("filesystem") && words.contains("--wipe"), "{words}");

@@ -1,5 +1,5 @@
-//! The only node is drained, with the real kubectl: its pods go as their budget allows, wait for another node and say so, and
-//! come back with their volumes.
+//! Drains the only node with kubectl. Pods are evicted as their disruption budget allows, report that they are waiting for a
+//! node, and come back with their volumes.
 
 use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, output, run, until};

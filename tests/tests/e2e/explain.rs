@@ -1,4 +1,4 @@
-//! `cairn explain` on a live cluster: all is well, a class is missing and its remedy works, OSDs are gone, layers are silent.
+//! `cairn explain` on a live cluster: healthy, with a missing class, with OSDs down, and with unresponsive components.
 
 use std::process::Command;
 
@@ -40,7 +40,7 @@ fn the_first_broken_link_is_named_with_what_mends_it() -> Result<()> {
     let mut cluster = Cluster::up(UpOptions::default())?;
     ensure!(cluster.has_kubectl(), "this test drives kubectl: put it on the PATH, or name it in KUBECTL");
 
-    // A claim whose class nobody has made; what is said to mend it does.
+    // A claim whose class does not exist. The suggested remedy must fix it.
     run(&mut cluster.kube(&["apply", "-f", "examples/stuck-claim.yaml"]))?;
     let (code, said) = explain(&cluster, &["pvc", "stuck"])?;
     ensure!(code == 5 && said["broken"]["link"] == "class not-made-yet", "exit code {code}: {said}");

@@ -1,4 +1,4 @@
-//! Taking a volume over from a node that is not dead but late: its writes must be refused whenever they arrive.
+//! Takes a volume over from a node that is delayed but alive. Its writes must be rejected whenever they arrive.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -82,7 +82,7 @@ fn attach(hosts: &Hosts, host: usize, more: &[&str]) -> Result<PathBuf> {
     Ok(PathBuf::from(device.trim()))
 }
 
-/// Every block as a fresh look shows it.
+/// Checks with a fresh read that every block contains only `byte`.
 fn holds_only(device: &Path, byte: u8) -> Result<()> {
     let file = open(device)?;
     let mut buffer = Aligned::new(PIECE);
@@ -108,9 +108,9 @@ fn refused(hosts: &Hosts) -> Result<u64> {
     Ok(total)
 }
 
-/// The old holder writes, `silence` keeps it from the cluster, the volume is taken over and overwritten, and `release`
-/// lets the old holder's late writes go, before the metadata service can tell it anything. They reach the OSDs and are
-/// refused there, none arrives, and it learns that it has lost the volume.
+/// The old node writes, and `silence` cuts it off from the cluster. The volume is taken over and overwritten. `release` then
+/// lets the old node's delayed writes through before the metadata service can inform it. The OSDs must reject all of them,
+/// and the node must learn that it has lost the volume.
 fn taken_over(silence: impl Fn(&Hosts) -> Result<()>, release: impl Fn(&Hosts) -> Result<()>) -> Result<()> {
     let mut hosts = Hosts::form(4, 3)?;
     run(&mut hosts.cairn(OLD, &["volume", "create", "v", "--size", "16Mi"]))?;

@@ -1,5 +1,5 @@
-//! What volumes cost, on real processes: the time to make, snapshot and clone one, the space of a snapshot, what deleting does
-//! to other clients, flushes for each write. Each is printed as a line that begins with `figure:`.
+//! Measures volumes on real processes: the time to create, snapshot and clone one, the space of a snapshot, the effect of
+//! deletion on other clients, and flushes per write. Each result is printed on a line that begins with `figure:`.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ fn fio(uri: &str, args: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Holds the median of some rounds, each with a name of its own, against a bar. Returns what the last one made.
+/// Compares the median time of several rounds, each with a unique name, with a target. Returns the last round's result.
 fn timed(what: &str, bar_ms: u64, mut round: impl FnMut(String) -> Result<String>) -> Result<String> {
     let (mut took, mut made) = (Vec::new(), String::new());
     for number in 0..ROUNDS {

@@ -1,5 +1,4 @@
-//! What people put on a block device: filesystems that are exercised, checked, and filled by other people's programs,
-//! while OSDs and the attach daemon die below.
+//! Filesystems on volumes, exercised and checked by third-party tools while OSDs and the attach daemon are killed.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! Clusters of several hosts, formed by the commands an administrator types, each host in a network of its own.
+//! Forms multi-host clusters with the administrator's commands. Each host has its own network namespace.
 
 use std::process::Command;
 

@@ -1,5 +1,4 @@
-//! Groups of snapshots as an administrator takes them, while what is written to one volume depends on what was written to
-//! another, and of a volume that two hosts write to.
+//! Consistency of group snapshots under dependent writes across volumes, and of snapshots of a volume that two hosts write to.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;

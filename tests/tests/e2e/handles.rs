@@ -1,4 +1,4 @@
-//! Kubernetes objects that are kept over a reinstall do not lead to the new cluster's volumes and snapshots.
+//! Kubernetes objects that survive a reinstall must not resolve to the new cluster's volumes and snapshots.
 
 use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, output, run, until};

@@ -1,4 +1,4 @@
-//! What changes around a host: its directory, its disks' names, its flags, its address and its free space.
+//! Changes to a host's environment: its directory, disk names, flags, address and free space.
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Jobs, cron jobs and daemon sets, as people use them: by kubectl.
+//! Jobs, CronJobs and DaemonSets, driven by kubectl.
 
 use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, until};

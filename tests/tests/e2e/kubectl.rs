@@ -1,5 +1,4 @@
-//! What people do with kubectl beside applying manifests: ports forwarded, pods attached to, files copied, usage looked at;
-//! and an address for callers from outside.
+//! kubectl's port-forward, attach, cp and top, and external addresses for Services.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -10,10 +9,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, run, until};
 
-/// For documentation only: nobody on the test's machine has them.
+/// Addresses reserved for documentation, so they are unused on the test machine.
 const POOL: &str = "198.51.100.8-198.51.100.11";
 
-/// What a web server says to who has said everything that he wants to.
+/// Sends a complete HTTP request and returns the response.
 fn page(address: &str) -> Result<String> {
     let address: SocketAddr = address.parse()?;
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(3))?;
@@ -29,7 +28,7 @@ fn page(address: &str) -> Result<String> {
 struct Forward {
     process: Child,
     address: String,
-    /// kubectl notes each connection here, and dies when nobody can read it.
+    /// kubectl logs each connection to this pipe, and exits if the pipe is closed.
     _notes: BufReader<ChildStdout>,
 }
 
@@ -183,7 +182,7 @@ fn kubectl_does_what_people_ask_of_it() -> Result<()> {
     a_terminal_reaches_a_pod(&cluster)?;
     usage_is_shown(&cluster)?;
 
-    // Without a pool there is no address, and somebody says what to do. It is done.
+    // Without a pool there is no address, and the cluster reports the remedy, which the test then applies.
     ensure!(capture(&mut cluster.kube(&["get", "service", "front"]))?.contains("<pending>"), "there is no pool yet");
     until("what to do", 10, || {
         let events = capture(&mut cluster.kube(&["events", "--for", "service/front"]))?;

@@ -1,6 +1,6 @@
-//! Metadata members of a cluster that `cairn up` made, changed by the commands an administrator types while clients
-//! write: one whose directory is lost is replaced, the cluster grows to five and shrinks to three, and after the loss of
-//! all members a backup becomes the cluster again, with the data that the OSDs kept, that above newer snapshots included.
+//! Changes the metadata members of a `cairn up` cluster while clients write: replaces a member that lost its directory, grows
+//! to five members and shrinks to three. After the loss of all members, restores a backup and keeps the OSDs' data, including
+//! data written after newer snapshots.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -29,7 +29,7 @@ fn voters(cluster: &Cluster) -> Result<(Vec<u64>, Option<u64>)> {
 
 fn become_voters(cluster: &Cluster, expected: &[u64]) -> Result<u64> {
     until(&format!("the voters {expected:?}"), 30, || {
-        // Between two leaders nobody answers for a moment.
+        // Requests fail briefly during an election.
         Ok(voters(cluster).ok().and_then(|(found, leader)| leader.filter(|_| found == expected)))
     })
 }
@@ -93,7 +93,7 @@ impl Clients {
     }
 }
 
-/// Every daemon has a page, and what an alert would look at stands on it.
+/// Checks that every daemon serves metrics, including those that alerts use.
 fn check_pages(cluster: &Cluster, member: u64) -> Result<()> {
     let meta = format!("meta-{member}");
     let main: [(&str, &[&str]); 5] = [

@@ -1,5 +1,5 @@
-//! The orchestrator on four hosts, three of them its control plane: one network, restarts that no pod notices, and hosts
-//! that die. One cluster goes through all of it, because forming one takes longer than most of its stories.
+//! The orchestrator on four hosts, three of them in the control plane: pod networking, restarts that do not disturb pods, and
+//! host failures. All scenarios share one cluster, because forming it takes longer than most of them.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -168,9 +168,9 @@ fn restarts_disturb_no_pod(site: &mut Site) -> Result<()> {
     Ok(())
 }
 
-/// For longer than a node's lease. That nobody was taken for dead afterwards is seen in the next story.
+/// The outage outlasts a node's lease. The next scenario shows that no node was declared dead afterwards.
 fn pods_sit_out_a_lost_majority(site: &mut Site) -> Result<()> {
-    // Until it is renewed, the Lease may name a life that the last story ended.
+    // Until it is renewed, the Lease may name a process that the previous scenario ended.
     let renewed = || site.field("-n kube-system lease/cairn-controllers", ".spec.renewTime");
     let last = renewed()?;
     until("a leader", 60, || Ok((renewed()? != last).then_some(())))?;
@@ -203,7 +203,7 @@ fn the_leaders_host_loses_power(site: &mut Site) -> Result<()> {
     patiently("every node's pod to answer", || {
         all_answer(|| page(site.hosts.network().outside("busybox"), BALANCED)).map(Some)
     })?;
-    // Nothing that the last life left there is in the way of the next.
+    // Leftovers from before the restart must not get in the way.
     site.move_writer(victim)?;
     site.lines().map(drop)
 }
@@ -227,7 +227,7 @@ fn a_host_freezes_and_thaws(site: &mut Site) -> Result<()> {
     ensure!(matches!(writer.join(), Ok(Err(_))), "the old node's write was taken");
     patiently("the old node to let go of the volume", || Ok(staged()?.is_none().then_some(())))?;
     site.whole()?;
-    // Mounted anew, it is read from the OSDs.
+    // After a fresh mount, the data comes from the OSDs.
     site.move_writer(victim)?;
     site.lines().map(drop)
 }
@@ -285,7 +285,7 @@ impl Site {
         Ok(lines)
     }
 
-    /// The writer's host falls silent, and nobody lifts a finger.
+    /// The writer's host becomes unreachable, and the cluster recovers without an administrator.
     fn lose(&mut self, victim: usize, signal: Signal, figure: &str) -> Result<()> {
         self.desk = (victim + 1) % MEMBERS;
         let durable = self.kubectl("logs diary-0")?;

@@ -1,4 +1,4 @@
-//! Pods with volumes while every part of the cluster dies under them, and the whole story without kubectl.
+//! Pods with volumes while each part of the cluster is killed, and the same workflow without kubectl.
 
 use anyhow::{Context, Result, bail};
 use cairn_tests::{Cluster, UpOptions, capture, run, until};

@@ -1,5 +1,5 @@
-//! What the orchestrator costs, on real processes: its memory, the time until claims are bound and pods run, and what the API
-//! server gets through. Each is printed as a line that begins with `figure:`. A time runs from before the first request until a
+//! Measures the orchestrator on real processes: memory, the time until claims are bound and pods run, and API server
+//! throughput. Each result is printed on a line that begins with `figure:`. Times run from before the first request until a
 //! watch shows the outcome.
 
 use std::collections::BTreeSet;

@@ -1,5 +1,5 @@
-//! What a node does for pods, seen through kubectl: containers together, probes, limits, local volumes, static pods,
-//! evictions. It holds under either version of cgroups, and says which one it met.
+//! The node agent, through kubectl: multi-container pods, probes, limits, local volumes, static pods and evictions. The test
+//! works with cgroup v1 and v2, and prints which it found.
 
 use std::fs;
 use std::path::{Path, PathBuf};

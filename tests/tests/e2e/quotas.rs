@@ -1,5 +1,5 @@
-//! A namespace with a budget, driven by kubectl: containers get defaults, those who come at the same time do not take more
-//! than there is, and who goes makes room.
+//! A namespace with a ResourceQuota, driven by kubectl: containers get defaults, concurrent requests do not exceed the quota,
+//! and deletions free it.
 
 use std::process::{Command, ExitStatus, Stdio};
 
@@ -66,7 +66,7 @@ fn a_namespace_keeps_to_its_budget() -> Result<()> {
     let shown = words(&mut team(&cluster, &["get", "quota"]))?;
     ensure!(shown.contains("NAME REQUEST LIMIT AGE") && shown.contains("pods: 3/3"), "{shown}");
 
-    // Who goes makes room.
+    // A deletion frees quota.
     run(&mut team(&cluster, &["delete", "pod", "first", "--now"]))?;
     until("a free place", 20, || Ok((used(&cluster, "pods")? == "2").then_some(())))?;
     run(&mut start(&cluster, "late"))?;

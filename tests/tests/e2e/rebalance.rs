@@ -1,5 +1,5 @@
-//! Moving data with the commands an administrator types, on real processes, while a client writes: nothing is lost, no
-//! group loses a copy, and what must not be done is refused in words.
+//! Moves data with the administrator's commands while a client writes. No data is lost, no PG loses a copy, and unsafe
+//! commands fail with an error message.
 
 use std::process::Stdio;
 

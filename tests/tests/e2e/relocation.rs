@@ -1,5 +1,5 @@
-//! A volume goes to another pool on real processes: while it is written, while its attach daemon dies, and while nobody has it.
-//! Nothing that was written is lost, and nothing is left where it was.
+//! Moves a volume to another pool: while it is written, while its attach daemon is killed, and while it is detached. No data
+//! is lost, and none is left in the old pool.
 
 use std::path::Path;
 
@@ -47,13 +47,13 @@ fn a_volume_goes_to_another_pool_while_it_is_written() -> Result<()> {
     ensure!(after["id"] == before["id"] && after["attachments"] == before["attachments"], "{before}, {after}");
     same(&uri)?;
 
-    // Whoever brings it back dies, and its successor goes on.
+    // The attach daemon is killed while it moves the volume back, and its successor continues.
     run(&mut cluster.cairn(&to("default")))?;
     cluster.kill("attach")?;
     until("the volume in its old pool", 60, || arrived(&cluster, "default"))?;
     same(&nbd(&cluster, "v")?)?;
 
-    // Not with snapshots; and where nobody has the volume, the command itself moves it.
+    // A volume with snapshots cannot move. A detached volume is moved by the command itself.
     run(&mut cluster.cairn(&["snapshot", "create", "one", "--volume", "v"]))?;
     let refused = output(&mut cluster.cairn(&to("other")))?;
     let words = String::from_utf8_lossy(&refused.stderr);

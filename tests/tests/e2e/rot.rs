@@ -1,5 +1,5 @@
-//! One block rots in a file of one node, in each kind of file it has, one after the other: what was written is what is read,
-//! and the node heals by itself or says in words what is to be replaced, and then is.
+//! Corrupts one block in each kind of file of one node, in turn. Reads stay correct. The node either repairs itself or
+//! reports what must be replaced, and the test then replaces it.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};

@@ -1,4 +1,4 @@
-//! Who gets a node before whom, and who has to make room: priorities, preemption, distance, a scheduler of one's own.
+//! Scheduling: priorities, preemption, anti-affinity and a custom scheduler.
 
 use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, output, until};

@@ -1,5 +1,5 @@
-//! Bits flip in the files of running OSDs: a deep scrub finds and repairs every one of them, also when an OSD dies in
-//! the middle of it, and what was written is what is read.
+//! Flips bits in the files of running OSDs. A deep scrub finds and repairs all of them, even if an OSD is killed during it,
+//! and reads stay correct.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -145,7 +145,7 @@ fn flipped_bits_are_found_and_repaired_while_osds_run_and_die() -> Result<()> {
     let health = capture(&mut cluster.cairn(&["health", "-o", "json"])).err().map(|_| ());
     assert_eq!(health, Some(()), "a cluster that lost data is not healthy");
     assert!(nbdcopy(&nbd(&cluster, "v")?, &read.to_string_lossy()).is_err(), "the lost block is an error, not zeros");
-    // Written anew, it is well.
+    // Overwriting the block clears the damage.
     nbdcopy(&written.to_string_lossy(), &nbd(&cluster, "v")?)?;
     let last = scrub(&cluster, true)?;
     assert_eq!((number(&last, "damaged_blocks"), number(&last, "bad_copies")), (0, 0), "{last}");

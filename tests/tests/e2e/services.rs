@@ -1,4 +1,4 @@
-//! Services as their callers find them: by address, by name, by a node's port; from pods, and from the node itself.
+//! Reaches Services by address, by name and by node port, from pods and from the node itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -26,7 +26,7 @@ fn page_in(cluster: &Cluster, pod: &str, url: &str) -> Result<String> {
     Ok(capture(&mut cluster.kube(&["exec", pod, "--", "wget", "-q", "-O", "-", url]))?.trim().to_owned())
 }
 
-/// Asks until everybody named has answered; nobody else may.
+/// Sends requests until every backend in `who` has answered. An answer from any other is an error.
 fn answered_by(who: &[&str], mut ask: impl FnMut() -> Result<String>) -> Result<()> {
     let mut heard = BTreeSet::new();
     until(&format!("an answer of each of {who:?}"), 20, || {

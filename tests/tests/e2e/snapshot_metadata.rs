@@ -1,5 +1,4 @@
-//! What the CSI driver tells a backup program of snapshots: which blocks have content, and which changed, against what
-//! was written and what is read back.
+//! The CSI SnapshotMetadata service: compares the allocated and changed blocks that it reports with the data written and read.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{File, OpenOptions};
@@ -263,7 +262,7 @@ fn what_is_told_of_snapshots_is_what_was_written() -> Result<()> {
     disk.sync()?;
     let one = bench.snapshot("v", "one")?;
 
-    // Written again, written anew, given back; a snapshot in between that goes again.
+    // Overwrites, first writes and discards, with an intermediate snapshot that is deleted.
     let mut changed = disk.write(0, 1)?;
     changed.extend(disk.write(20 * PER_MIB, 9)?);
     disk.sync()?;
@@ -395,7 +394,7 @@ fn a_stream_waits_for_its_caller_goes_on_elsewhere_and_never_ends_short() -> Res
     let most = bench.rest(bench.open_allocated(&target, 0, i32::MAX)?, Answer::default())?;
     ensure!(most.pages == whole.pages, "no page is longer, whoever asks: {:?}", most.pages);
 
-    // Whoever hangs up in the middle goes on where it was.
+    // A client that disconnects midway can resume where it stopped.
     let mut stream = bench.open_delta((&base, &target), 0, 100)?;
     let mut begun = Answer::default();
     for _ in 0..5 {

@@ -1,11 +1,11 @@
-//! A StatefulSet as people handle it: applied, rolled out, scaled, undone, with the real kubectl.
+//! A StatefulSet driven by kubectl: apply, rollout, scaling and undo.
 
 use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, run, until};
 
 const SET: &str = "statefulset/counter";
 
-/// Waits until a pod's volume has a line of each of its lives, and none of another pod.
+/// Waits until a pod's volume has one line for each start of the pod, and none from another pod.
 fn has_started(cluster: &Cluster, pod: &str, times: usize) -> Result<()> {
     until(&format!("{times} starts of {pod}"), 10, || {
         let text = capture(&mut cluster.kube(&["exec", pod, "--", "cat", "/data/starts"]))?;

@@ -1,5 +1,5 @@
-//! Volumes without an orchestrator: what nbdcopy wrote is read back through the death of OSDs, of the attach daemon,
-//! of the metadata leader, and of everything at once.
+//! Volumes without an orchestrator. Data written with nbdcopy survives kills of OSDs, the attach daemon, the metadata leader,
+//! and all processes at once.
 
 use std::process::{Command, Stdio};
 

@@ -1,5 +1,5 @@
-//! Two copies, of which both are demanded, and one disk is lost (`docs/decisions/0085`): who is left waits as long as the other
-//! may come back, goes on when an administrator says that it will not, and serves once another has joined.
+//! A pool with size 2 and min_size 2 loses one disk (`docs/decisions/0085`). The surviving OSD waits while the other may
+//! return, continues once an administrator declares the other lost, and serves I/O after a new OSD has joined.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -54,7 +54,7 @@ fn a_survivor_goes_on_without_a_lost_disk_and_serves_when_another_has_joined() -
     let stranded = in_sync(&cluster)?.iter().filter(|osds| osds.contains(&lost)).count() as u64;
     assert!((1..GROUPS).contains(&stranded), "{stranded} groups are on osd-{lost}");
 
-    // In the middle of writes, and nobody else is spared: all primaries begin anew, without the word of the lost one.
+    // The disk is lost during writes. The other OSDs are killed too, so every primary must activate without the lost one.
     cluster.kill(ROLE)?;
     // A disk that cannot be opened; a blank file would be made another OSD.
     let image = cluster.dir().join(format!("{ROLE}.img"));
@@ -69,7 +69,7 @@ fn a_survivor_goes_on_without_a_lost_disk_and_serves_when_another_has_joined() -
     until("the groups without the lost OSD to serve", 60, || {
         Ok((pool(&cluster)?["active_pgs"] == GROUPS - stranded).then_some(()))
     })?;
-    // It may come back, for all that is known: nobody goes on without it, and no write is acknowledged by one of two.
+    // The lost OSD may still return, so no PG continues without it and no write is acknowledged with one copy.
     until("a write to wait", 60, || {
         assert_eq!(pool(&cluster)?["active_pgs"], GROUPS - stranded);
         Ok((history.oldest_under_way() > Duration::from_secs(6)).then_some(()))

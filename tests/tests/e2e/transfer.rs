@@ -1,4 +1,4 @@
-//! Volumes in and out of files and pipes, back to a snapshot and free of their parents, as an administrator does it.
+//! Volume import and export through files and pipes, rollback to a snapshot, and flattening of clones.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};

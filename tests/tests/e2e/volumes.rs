@@ -1,5 +1,4 @@
-//! What an administrator does to volumes: limits that hold while fio pushes against them, and a claim that was deleted by
-//! mistake and comes back with its data.
+//! Volume administration: I/O limits under fio load, and restoring a mistakenly deleted claim with its data.
 
 use std::path::Path;
 use std::process::{Command, Stdio};

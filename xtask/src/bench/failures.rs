@@ -1,5 +1,5 @@
-//! `cargo xtask bench failures`: how long a client waits when a daemon dies or stands still, and how long it takes until there
-//! are three copies again (`docs/design/failure-times.md`). Whether the bytes are right is for `cargo xtask faults` to say.
+//! `cargo xtask bench failures`: measures the client stall when a daemon is killed or stopped, and the time until there are
+//! three copies again (`docs/design/failure-times.md`). Data integrity is checked by `cargo xtask faults`.
 
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -17,19 +17,19 @@ use super::{Job, Medium, Way};
 use crate::binary;
 
 const LOAD: Job = Job("randwrite", 4, 16);
-/// While an OSD is away. Ceph keeps up with it, so that both have the same to make up for.
+/// Write rate while an OSD is down. Ceph can sustain it too, so both systems have the same amount to recover.
 const OUTAGE_IOPS: u64 = 1000;
 const MIB: f64 = 1_048_576.0;
 
 #[derive(Args)]
 pub(super) struct Options {
-    /// What the OSDs' files lie on.
+    /// Where to put the OSDs' files.
     #[arg(long, value_enum, default_value = "disk")]
     medium: Medium,
-    /// Measure this one too, and print the ratios.
+    /// Also measure this other system, and print the ratios.
     #[arg(long, value_parser = ["ceph"])]
     peer: Option<String>,
-    /// What happens.
+    /// The failure cases to run.
     #[arg(
         long,
         value_enum,
@@ -37,16 +37,16 @@ pub(super) struct Options {
         default_value = "nothing,kill-leader,kill-osd,stop-osd,rejoin,rebuild"
     )]
     cases: Vec<Case>,
-    /// Runs of each.
+    /// Number of runs per case.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
     runs: u32,
-    /// Seconds of load; the failure comes after the first. What is under way at the end is waited for.
+    /// Seconds of load. The failure is injected after the first second. Requests in flight at the end are awaited.
     #[arg(long, default_value_t = 8, value_parser = value_parser!(u64).range(2..))]
     seconds: u64,
     /// Seconds of writes that an OSD misses before it rejoins.
     #[arg(long, default_value_t = 60, value_parser = value_parser!(u64).range(1..=300))]
     outage: u64,
-    /// MiB of the volume, all of which is written beforehand.
+    /// Volume size in MiB. The whole volume is written before the runs.
     #[arg(long, default_value_t = 2048, value_parser = value_parser!(u64).range(16..=4096))]
     mib: u64,
     /// Write every run to failures.tsv and failures.json in this folder.
@@ -56,24 +56,24 @@ pub(super) struct Options {
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Case {
-    /// The load alone, to compare with.
+    /// No failure: the baseline.
     Nothing,
-    /// kill -9 of the metadata leader. Not of the peer, which has one monitor.
+    /// kill -9 of the metadata leader. Skipped for the peer, which has only one monitor.
     KillLeader,
     /// kill -9 of an OSD.
     KillOsd,
     /// SIGSTOP of an OSD.
     StopOsd,
-    /// An OSD comes back that has missed writes.
+    /// An OSD rejoins after missing writes.
     Rejoin,
-    /// One OSD of four is lost, and taken out.
+    /// One of four OSDs is lost and marked out.
     Rebuild,
 }
 
 type Figures = Vec<(&'static str, f64)>;
 
 impl Options {
-    /// For the gate.
+    /// The short form, for the test suite.
     pub(super) fn short() -> Self {
         let cases = vec![Case::StopOsd, Case::Rejoin, Case::Rebuild];
         Self { medium: Medium::Memory, peer: None, cases, runs: 1, seconds: 3, outage: 1, mib: 32, out: None }
@@ -103,14 +103,14 @@ pub(super) fn run(options: &Options) -> Result<()> {
     tally.finish("failures", options.out.as_deref())
 }
 
-/// Afterwards every daemon runs, or is about to.
+/// Runs one case. Afterwards every daemon is running or restarting.
 fn once(case: Case, victim: &Victim<'_>, options: &Options) -> Result<Figures> {
     match case {
         Case::Nothing => Ok(under_load(victim, options, || Ok(()))?.0),
         Case::KillLeader => {
             let cairn = &victim.stand.cairn;
             let role = format!("meta-{}", cairn.cairn_json(&["status"])?["leader_id"]);
-            let pid = cairn.pid(&role)?.context("nobody leads")?;
+            let pid = cairn.pid(&role)?.context("there is no metadata leader")?;
             Ok(under_load(victim, options, || kill(pid.into()))?.0)
         }
         Case::KillOsd => {
@@ -127,7 +127,7 @@ fn once(case: Case, victim: &Victim<'_>, options: &Options) -> Result<Figures> {
     }
 }
 
-/// The fault comes once fio has said that requests are answered.
+/// Injects the fault once fio reports completed requests.
 fn under_load<T>(victim: &Victim<'_>, options: &Options, fault: impl FnOnce() -> Result<T>) -> Result<(Figures, T)> {
     let mut fio = at_most(options.seconds + PATIENCE_S, &victim.stand.client(LOAD, victim.way)?);
     fio.args(["--time_based", "--status-interval=1", &format!("--runtime={}", options.seconds)]);
@@ -139,18 +139,18 @@ fn under_load<T>(victim: &Victim<'_>, options: &Options, fault: impl FnOnce() ->
     ensure!(fio.wait()?.success(), "a request failed, or was not answered within {PATIENCE_S} s");
     let (inflicted, last) = (inflicted?, last.context("the load ended before the failure")?);
     victim.stand.detach(victim.way)?;
-    let of = |name: &str| last[name].as_f64().with_context(|| format!("fio told no {name}"));
+    let of = |name: &str| last[name].as_f64().with_context(|| format!("fio did not report {name}"));
     Ok((vec![("longest_ms", of("max_us")? / 1e3), ("p999_ms", of("p999_us")? / 1e3), ("iops", of("iops")?)], inflicted))
 }
 
-/// Killed after so many seconds: while fio waits for a request it prints nothing, and no gentler signal ends it.
+/// Wraps the client so that it is killed after `seconds`. While fio waits for a request, it ignores other signals.
 fn at_most(seconds: u64, client: &Command) -> Command {
     let mut timeout = Command::new("timeout");
     timeout.args(["--foreground", "--signal=KILL", &seconds.to_string()]);
     binary::under(timeout, client)
 }
 
-/// What fio prints from time to time, and at its end.
+/// Parses fio's periodic and final reports.
 fn reports(printed: impl BufRead) -> impl Iterator<Item = Value> {
     let mut lines = printed.lines().map_while(Result::ok);
     std::iter::from_fn(move || {
@@ -162,7 +162,7 @@ fn reports(printed: impl BufRead) -> impl Iterator<Item = Value> {
 fn rejoin(victim: &Victim<'_>, options: &Options) -> Result<Figures> {
     let dead = victim.kill()?;
     victim.until_degraded()?;
-    // This generator comes to no block twice: what is written is what is dirty.
+    // This generator never repeats a block, so the amount written equals the amount to recover.
     let dirtied = (options.outage * OUTAGE_IOPS * 4096).min(options.mib << 20);
     let mut fio = at_most(options.outage + PATIENCE_S, &victim.stand.client(LOAD, victim.way)?);
     capture(fio.args([

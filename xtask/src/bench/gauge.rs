@@ -1,4 +1,4 @@
-//! The suites that link the product, which xtask does not: `crates/testing/gauge` is built and given their flags as they are.
+//! Runs the benchmarks that link the product. They are in `crates/testing/gauge`, and get their flags unchanged.
 
 use anyhow::Result;
 use clap::Args;
@@ -9,13 +9,13 @@ use crate::machine::{self, Need, Package};
 const RBD: Package = Package {
     name: "python3-rbd",
     shown_by: &["/var/lib/dpkg/info/python3-rbd.list"],
-    purpose: "calls the peer's library without the start of a command in every figure",
+    purpose: "calls Ceph's library directly, so that measurements exclude command startup",
 };
 
 #[derive(Args)]
 #[command(disable_help_flag = true)]
 pub(super) struct Flags {
-    /// `--help` lists them.
+    /// Flags for the benchmark; `--help` lists them.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     flags: Vec<String>,
 }
@@ -40,7 +40,7 @@ impl Flags {
     }
 }
 
-/// For the gate. The other two suites run tiny under `cargo test`.
+/// The short form, for the test suite. The other two benchmarks have small runs under `cargo test`.
 pub(super) fn short() -> Result<()> {
     cairn_tests::run(
         binary::gauge(Profile::Dev)?.env("CAIRN_BIN", cairn_tests::binary()?).args(["control", "--runs=1", "--ms=100"]),

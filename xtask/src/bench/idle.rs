@@ -1,4 +1,4 @@
-//! `cargo xtask bench idle`: what each daemon uses while nobody asks for anything (`docs/design/idle.md`).
+//! `cargo xtask bench idle`: measures each daemon's resource use in an idle cluster (`docs/design/idle.md`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,19 +15,19 @@ use super::{Medium, Way};
 
 #[derive(Args)]
 pub(super) struct Options {
-    /// Which clusters, one after the other.
+    /// The kinds of cluster to measure, in this order.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "storage,whole")]
     clusters: Vec<Kind>,
-    /// Measure this one too, after them.
+    /// Also measure this other system afterwards.
     #[arg(long, value_parser = ["ceph"])]
     peer: Option<String>,
-    /// Storage is measured without volumes, and again with so many.
+    /// The storage cluster is measured with no volumes, and again with this many.
     #[arg(long, default_value_t = 1000)]
     volumes: u32,
-    /// Runs of each.
+    /// Number of runs per cluster.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
     runs: u32,
-    /// Seconds of each run. The cluster rests twice as long before the first.
+    /// Seconds per run. Before the first run, the cluster settles for twice as long.
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
     /// Write every run to idle.tsv and idle.json in this folder.
@@ -44,7 +44,7 @@ enum Kind {
 }
 
 impl Options {
-    /// For the gate.
+    /// The short form, for the test suite.
     pub(super) fn short() -> Self {
         Self { clusters: vec![Kind::Storage], peer: None, volumes: 3, runs: 1, seconds: 1, out: None }
     }
@@ -100,16 +100,16 @@ fn watch(processes: impl Fn() -> Result<Vec<Process>>, case: &str, options: &Opt
         tally.add(case, "all", &all);
     }
     let lives = |(_, pid): &Process| Path::new(&format!("/proc/{pid}")).exists();
-    ensure!(processes()? == daemons && daemons.iter().all(lives), "a daemon died meanwhile");
+    ensure!(processes()? == daemons && daemons.iter().all(lives), "a daemon died during the run");
     Ok(())
 }
 
-/// By one process, since it began.
+/// Cumulative resource use of one process.
 struct Used {
     at: Instant,
-    /// Seconds on a processor, and how often it was put on one.
+    /// Per thread: CPU seconds, and the number of times it was scheduled.
     threads: BTreeMap<PathBuf, [f64; 2]>,
-    /// Of the programs that it has run.
+    /// CPU seconds of its child processes.
     children_s: f64,
 }
 

@@ -1,4 +1,4 @@
-//! What processes have used, as the kernel counts it (proc(5)).
+//! Reads the resource use of processes from `/proc` (proc(5)).
 
 use std::path::Path;
 use std::process::Command;
@@ -8,22 +8,22 @@ use crate::binary;
 use crate::machine::{self, Package};
 
 const PERF: Package = Package { name: "linux-perf", shown_by: &["/usr/bin/perf"], purpose: "counts system calls" };
-/// Where it writes what it counted: of the daemons, and of the client.
+/// perf's output files: one for the daemons and one for the client.
 const COUNTS: [&str; 2] = ["daemons.perf", "client.perf"];
 
-/// A daemon's role and its number.
+/// A daemon's role and pid.
 pub(super) type Process = (String, u64);
 
 /// Counters since each process began.
 #[derive(Clone, Copy)]
 pub(super) struct Used {
-    /// Processor seconds of the daemons, and of our children that have ended: the clients.
+    /// CPU seconds of the daemons and of our exited children, which are the clients.
     pub(super) cpu_s: f64,
     /// Bytes that OSDs sent to a block device; none where their files are in memory.
     pub(super) written: f64,
-    /// Of the largest OSD, now.
+    /// Current resident memory of the largest OSD.
     pub(super) resident_mb: f64,
-    /// Seconds for which this machine's processors were ready and its host did not run them.
+    /// Steal time: seconds in which the hypervisor did not run this machine's runnable CPUs.
     pub(super) stolen_s: f64,
 }
 
@@ -47,7 +47,7 @@ fn stolen_s() -> f64 {
     ticks.unwrap_or(0.0) / rustix::param::clock_ticks_per_second() as f64
 }
 
-/// The client under one perf, under another that watches the daemons for as long.
+/// Wraps the client in two perf commands, which count the system calls of the client and of the daemons.
 pub(super) fn counting_syscalls(client: &Command, daemons: &[Process], folder: &Path) -> anyhow::Result<Command> {
     machine::install(&[&PERF])?;
     let pids: Vec<String> = daemons.iter().map(|(_, pid)| pid.to_string()).collect();
@@ -57,7 +57,7 @@ pub(super) fn counting_syscalls(client: &Command, daemons: &[Process], folder: &
     Ok(binary::under(perf, client))
 }
 
-/// Of the last such run.
+/// The number of system calls in the last run of [`counting_syscalls`].
 pub(super) fn syscalls(folder: &Path) -> Option<f64> {
     let counted = |file| {
         let text = std::fs::read_to_string(folder.join(file)).ok()?;
@@ -66,7 +66,7 @@ pub(super) fn syscalls(folder: &Path) -> Option<f64> {
     COUNTS.into_iter().map(counted).sum()
 }
 
-/// Of one core, for `time` after as long a rest. By the scheduler's nanoseconds: ticks are too coarse for it.
+/// CPU use in percent of one core over `time`, after settling for as long. Uses scheduler nanoseconds: ticks are too coarse.
 pub(super) fn idle_percent(daemons: &[Process], time: Duration) -> f64 {
     let after_a_while = || {
         std::thread::sleep(time);

@@ -1,5 +1,5 @@
-//! `cargo xtask bench`: the same jobs by each way into a cluster, and into its peer, in turns, so that a noisy minute
-//! falls on all alike. `docs/design/performance.md` says what each figure means.
+//! `cargo xtask bench`: runs the same jobs over each access path to Cairn and to its peer. Runs are interleaved, so noise
+//! affects all of them alike. `docs/design/performance.md` explains each measurement.
 
 mod failures;
 mod gauge;
@@ -28,31 +28,31 @@ use stand::Stand;
 pub(crate) struct Options {
     #[command(subcommand)]
     suite: Option<Suite>,
-    /// What the OSDs' files lie on.
+    /// Where to put the OSDs' files.
     #[arg(long, value_enum, default_value = "disk")]
     medium: Medium,
-    /// Measure this one too, and print the ratios.
+    /// Also measure this other system, and print the ratios.
     #[arg(long, value_parser = ["ceph"])]
     peer: Option<String>,
-    /// The ways into Cairn.
+    /// The access paths to measure.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "library,nbd,device")]
     ways: Vec<Way>,
     /// Only these jobs: randwrite-4k-q1,read-1024k-q8.
     #[arg(long, value_delimiter = ',')]
     jobs: Vec<String>,
-    /// Runs of each.
+    /// Number of runs per job.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..))]
     runs: u32,
     /// Seconds of each run.
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,
-    /// MiB of the volume, all of which is written beforehand.
+    /// Volume size in MiB. The whole volume is written before the runs.
     #[arg(long, default_value_t = 2048, value_parser = value_parser!(u64).range(16..=4096))]
     mib: u64,
-    /// Count system calls too, with perf; that slows them a little.
+    /// Also count system calls with perf, which slows them a little.
     #[arg(long)]
     syscalls: bool,
-    /// Keep idle processors from sleeping meanwhile: under a hypervisor, waking one is most of the tail.
+    /// Keep idle CPUs out of sleep states. Under a hypervisor, waking a CPU causes most of the tail latency.
     #[arg(long)]
     awake: bool,
     /// Write every run to bench.tsv and bench.json in this folder.
@@ -60,18 +60,18 @@ pub(crate) struct Options {
     out: Option<PathBuf>,
 }
 
-/// What is measured instead of the data path.
+/// Benchmarks other than the data path.
 #[derive(Subcommand)]
 enum Suite {
-    /// Commits, volumes and claims on real processes, beside etcd, and beside Ceph with `--peer ceph`.
+    /// Commits, volumes and claims on real processes, compared with etcd, and with Ceph if `--peer ceph` is given.
     Control(gauge::Flags),
     /// A metadata member with 1000 OSDs, 100 000 PGs and a million volumes.
     Scale(gauge::Flags),
-    /// The hot rooms one by one.
+    /// Microbenchmarks of the hot code paths.
     Micro(gauge::Flags),
     /// How long clients wait when a daemon fails, and how long recovery takes.
     Failures(failures::Options),
-    /// What a cluster uses while nobody asks for anything.
+    /// Resource use of an idle cluster.
     Idle(idle::Options),
 }
 
@@ -79,11 +79,11 @@ enum Suite {
 enum Medium {
     /// The filesystem of /var/tmp.
     Disk,
-    /// That of /dev/shm.
+    /// The filesystem of /dev/shm.
     Memory,
 }
 
-/// How requests come to a cluster.
+/// The access path that requests take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Way {
     /// `cairn bench`: straight into the client library.
@@ -92,14 +92,14 @@ enum Way {
     Nbd,
     /// fio on the block device.
     Device,
-    /// Past Cairn: fio on one file beside the OSDs', each write flushed. What the machine allows for a single copy.
+    /// Without Cairn: fio on a file next to the OSDs' files, flushing each write. The machine's limit for one copy.
     Bare,
     /// fio straight into Ceph's client library.
     #[value(skip)]
     Ceph,
 }
 
-/// fio's pattern, KiB of a request, and requests at once.
+/// fio's I/O pattern, the request size in KiB, and the queue depth.
 #[derive(Clone, Copy)]
 struct Job(&'static str, u64, u32);
 
@@ -143,7 +143,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     }
 }
 
-/// For the gate: that it works, with the binary that is there.
+/// The short form, for the test suite: checks that the benchmarks run, using the existing binary.
 pub(crate) fn short() -> Result<()> {
     idle::run(&idle::Options::short())?;
     failures::run(&failures::Options::short())?;
@@ -190,7 +190,7 @@ fn measure(options: &Options) -> Result<()> {
     stand.down()
 }
 
-/// Asks the kernel to let no processor take any time to wake (`admin-guide/pm/cpuidle`), until the file is closed.
+/// Requests zero CPU wake-up latency (`admin-guide/pm/cpuidle`) until the file is closed.
 fn keep_awake() -> Result<File> {
     const LIMIT: &str = "/dev/cpu_dma_latency";
     let asked = File::options().write(true).open(LIMIT).and_then(|mut file| {

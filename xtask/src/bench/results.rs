@@ -1,4 +1,4 @@
-//! The runs as they come, their medians with spread and the ratios to the peer, and the same for programs.
+//! Prints each run, then the medians with their spread and the ratios to the peer. Also writes them as TSV and JSON.
 
 use std::path::Path;
 
@@ -25,7 +25,7 @@ const COLUMNS: [&str; 12] = [
 
 pub(super) struct Results(Vec<Series>);
 
-/// The runs of one job by one way.
+/// The runs of one job over one access path.
 struct Series {
     job: String,
     way: Way,
@@ -41,7 +41,7 @@ impl Results {
     pub(super) fn add(&mut self, job: String, way: Way, run: Value) {
         println!("{}", line(&job, &name(way), COLUMNS.map(|column| cell(run[column].as_f64()))));
         if run["degraded"] == true {
-            return println!("that run does not count: an OSD fell out of sync");
+            return println!("run discarded: an OSD fell out of sync");
         }
         match self.0.iter_mut().find(|series| series.job == job && series.way == way) {
             Some(series) => series.runs.push(run),
@@ -50,7 +50,7 @@ impl Results {
     }
 
     pub(super) fn summarise(&self) {
-        println!("\nMedians\n{}  least-most iops", heading());
+        println!("\nMedians\n{}  min-max iops", heading());
         for series in &self.0 {
             let medians = line(&series.job, &name(series.way), COLUMNS.map(|column| cell(series.median(column))));
             let spread = [0.0, 1.0].map(|at| cell(series.quantile("iops", at))).join("-");

@@ -1,4 +1,4 @@
-//! The clusters that are measured, each with one volume that is written from end to end, and one run on them.
+//! The clusters under test, each with one fully written volume, and the code for one run against them.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -20,10 +20,10 @@ pub(super) const CEPH: [Package; 3] = [
     Package { name: "ceph-common", shown_by: &["/usr/bin/rbd"], purpose: "the peer's commands" },
 ];
 
-/// Dropping it takes everything away.
+/// The clusters under test. Dropping this removes them.
 pub(super) struct Stand {
     pub(super) cairn: Cluster,
-    /// Where the peer is, if there is one.
+    /// The directory of the Ceph cluster, if there is one.
     ceph: PathBuf,
 }
 
@@ -57,7 +57,7 @@ impl Stand {
         self.cairn.reset()
     }
 
-    /// The figures of one run, by the names of `results`.
+    /// Runs one job and returns its measurements, under the names that `results` uses.
     pub(super) fn run(&self, job: Job, way: Way, options: &Options) -> Result<Value> {
         cairn_tests::until("three copies", 120, || Ok((!self.is_degraded()?).then_some(())))?;
         let mut client = self.client(job, way)?;
@@ -71,13 +71,13 @@ impl Stand {
         let (flushed, recovered, before) = (flushes()?, recovery()?, meter::used(&daemons));
         let printed = capture(&mut client)?;
         let (after, flushed) = (meter::used(&daemons), flushes()? - flushed);
-        // Two copies would flatter us. Asked only now: a page of metrics takes as long as the tail that is measured.
+        // A degraded pool would inflate the result. Checked only now, because a metrics scrape would distort the tail latency.
         let degraded = self.is_degraded()? || recovery()? > recovered;
         self.detach(way)?;
         let died = daemons.iter().find(|(_, pid)| !PathBuf::from(format!("/proc/{pid}")).exists());
         ensure!(died.is_none(), "{died:?} died during the run");
         let told: Value =
-            serde_json::from_str(&printed[printed.find('{').context("the client printed no figures")?..])?;
+            serde_json::from_str(&printed[printed.find('{').context("the client printed no results")?..])?;
         let mut figures = if way == Way::Library { told } else { of_fio(&told["jobs"][0]["mixed"]) };
         let requests = figures["requests"].as_f64().filter(|count| *count > 0.0).context("no request was answered")?;
         figures["cpu_us"] = json!((after.cpu_s - before.cpu_s) * 1e6 / requests);
@@ -112,7 +112,7 @@ impl Stand {
         self.detach(way)
     }
 
-    /// Attaches the volume, where that way needs it.
+    /// Builds the client command, and attaches the volume if the access path needs that.
     pub(super) fn client(&self, Job(pattern, kib, depth): Job, way: Way) -> Result<Command> {
         let job = [format!("--rw={pattern}"), format!("--bs={}", kib << 10), format!("--iodepth={depth}")];
         let engine = match way {
@@ -175,7 +175,7 @@ impl Drop for Stand {
     }
 }
 
-/// In the words of `cairn bench`.
+/// Converts fio's results to the fields that `cairn bench` prints.
 pub(super) fn of_fio(told: &Value) -> Value {
     let us = |ns: &Value| ns.as_f64().map(|ns| ns / 1e3);
     let (latency, at) = (&told["lat_ns"], &told["lat_ns"]["percentile"]);

@@ -1,4 +1,4 @@
-//! Figures by case and name, each taken several times: their medians with spread, and every run for programs.
+//! Collects repeated measurements by case and name. Prints medians with their spread, and writes all runs as TSV and JSON.
 
 use std::path::Path;
 
@@ -12,7 +12,7 @@ pub(super) struct Tally(Vec<Row>);
 #[derive(Serialize)]
 struct Row {
     case: String,
-    /// A system, or a daemon.
+    /// The system or daemon that was measured.
     of: String,
     figure: &'static str,
     runs: Vec<f64>,
@@ -28,9 +28,9 @@ impl Tally {
         }
     }
 
-    /// Prints them, and writes `name`.tsv and `name`.json where a folder is given.
+    /// Prints the table, and writes `name`.tsv and `name`.json if a folder is given.
     pub(super) fn finish(&self, name: &str, folder: Option<&Path>) -> Result<()> {
-        println!("\nMedians (least-most)");
+        println!("\nMedians (min-max)");
         for rows in self.0.chunk_by(|one, next| one.case == next.case && one.of == next.of) {
             let cells: Vec<String> = rows.iter().map(|row| format!("{:<34}", self.cell(row))).collect();
             println!("{:<24}{:<13}{}", rows[0].case, rows[0].of, cells.join("  ").trim_end());

@@ -1,4 +1,4 @@
-//! One OSD of either system, what is done to it, and how each system says that it has got over that.
+//! The OSD that a failure benchmark targets, in Cairn or Ceph: injects the failure and waits for recovery.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -13,25 +13,25 @@ use super::stand::Stand;
 use crate::machine::{self, Package};
 
 const MANAGER: Package =
-    Package { name: "ceph-mgr", shown_by: &["/usr/bin/ceph-mgr"], purpose: "knows when the peer is clean" };
-const JQ: Package = Package { name: "jq", shown_by: &["/usr/bin/jq"], purpose: "reads the peer's answers" };
+    Package { name: "ceph-mgr", shown_by: &["/usr/bin/ceph-mgr"], purpose: "reports when Ceph is clean" };
+const JQ: Package = Package { name: "jq", shown_by: &["/usr/bin/jq"], purpose: "parses Ceph's output" };
 pub(super) const PATIENCE_S: u64 = 300;
 
 pub(super) struct Victim<'a> {
     pub(super) stand: &'a Stand,
     pub(super) way: Way,
-    /// Its number in the cluster, and the name of its process, which may have another.
+    /// The OSD's id. The role name of its process may contain a different number.
     osd: u64,
     role: String,
 }
 
-/// An OSD that stays dead: Cairn's supervisor, which would start it again, stands still.
+/// A killed OSD that stays down, because Cairn's supervisor is paused.
 pub(super) struct Dead {
     pid: u64,
     supervisor: Option<Paused>,
 }
 
-/// A process that stands still until this is dropped.
+/// A process that is stopped until this is dropped.
 pub(super) struct Paused(u64);
 
 impl Paused {
@@ -51,11 +51,11 @@ pub(super) fn kill(pid: u64) -> Result<()> {
 }
 
 fn signal(pid: u64, signal: Signal) -> Result<()> {
-    Ok(kill_process(Pid::from_raw(pid.try_into()?).context("0 is no process")?, signal)?)
+    Ok(kill_process(Pid::from_raw(pid.try_into()?).context("0 is not a valid pid")?, signal)?)
 }
 
 impl<'a> Victim<'a> {
-    /// Cairn's that leads most groups: one that has come back leads none, and would hardly be missed. Ceph's lead again.
+    /// Picks Cairn's OSD with the most primaries, since a restarted one has none. Ceph's OSDs regain their primaries.
     pub(super) fn of(stand: &'a Stand, way: Way) -> Result<Self> {
         if way == Way::Ceph {
             return Ok(Self { stand, way, osd: 0, role: "osd-0".into() });
@@ -69,7 +69,7 @@ impl<'a> Victim<'a> {
         found.context("there is no OSD")
     }
 
-    /// Both are clean, and move nothing of their own accord.
+    /// Waits until both clusters are clean, and turns off automatic data movement.
     pub(super) fn prepare(stand: &Stand, peer: bool) -> Result<()> {
         capture(&mut stand.cairn.cairn(&["osd", "set", "nobalance"]))?;
         capture(&mut stand.cairn.cairn(&["health", "mute", "OSDMAP_FLAGS"]))?;
@@ -92,22 +92,22 @@ impl<'a> Victim<'a> {
         if self.way == Way::Ceph {
             return Ok(Dead { pid, supervisor: None });
         }
-        // The supervisor says what it saw, and is stopped before it starts another.
-        until("the report of its exit", PATIENCE_S, || Ok((reported()? > before).then_some(())))?;
+        // The supervisor reports the exit, and is paused before it restarts the OSD.
+        until("the supervisor to report the OSD's exit", PATIENCE_S, || Ok((reported()? > before).then_some(())))?;
         Ok(Dead { pid, supervisor: Some(Paused::new(self.pid_of("supervisor")?)?) })
     }
 
-    /// When its process began.
+    /// Restarts the OSD and returns the start time of its process.
     pub(super) fn revive(&self, dead: Dead) -> Result<SystemTime> {
         drop(dead.supervisor);
         if self.way == Way::Ceph {
             let began = SystemTime::now();
             return self.ceph("start").map(|_| began);
         }
-        until("its next life", PATIENCE_S, || Ok((self.pid()? != dead.pid).then(SystemTime::now)))
+        until("the OSD to restart", PATIENCE_S, || Ok((self.pid()? != dead.pid).then(SystemTime::now)))
     }
 
-    /// Takes it `out`, or `in`; when. The time that Ceph's command takes to start is not held against Ceph.
+    /// Marks the OSD `out` or `in`, and returns when that happened. The startup time of Ceph's command is excluded.
     pub(super) fn place(&self, verb: &str) -> Result<SystemTime> {
         if self.way == Way::Ceph {
             return self.ceph_time(verb);
@@ -123,20 +123,20 @@ impl<'a> Victim<'a> {
         until("a missing copy", PATIENCE_S, || Ok((self.counted("\"degraded\"", false)? > 0.0).then_some(())))
     }
 
-    /// When every group had three copies again.
+    /// Returns the time at which every PG had three copies again.
     pub(super) fn until_clean(&self) -> Result<SystemTime> {
         if self.way == Way::Ceph {
             return self.ceph_time("clean");
         }
         until("three copies", PATIENCE_S, || {
-            // The pages are cheap to ask, and the metadata service has the last word.
+            // The metrics are cheap to poll; the metadata service then confirms.
             let (degraded, now) = (self.counted("\"degraded\"", false)?, SystemTime::now());
             Ok((degraded == 0.0 && self.stand.cairn.cairn_json(&["pool", "ls"])?[0]["degraded_pgs"] == 0)
                 .then_some(now))
         })
     }
 
-    /// Everybody is there, and nothing moves.
+    /// Waits until every OSD is up and no data is moving.
     pub(super) fn until_settled(&self) -> Result<()> {
         self.until_clean()?;
         until("health", PATIENCE_S, || {
@@ -147,7 +147,7 @@ impl<'a> Victim<'a> {
         })
     }
 
-    /// Bytes of recovery so far: of the others, and of this one if it is `back`.
+    /// Bytes recovered so far by the other OSDs, and by this one if it is `back`.
     pub(super) fn moved(&self, back: bool) -> Result<f64> {
         if self.way == Way::Ceph {
             return Ok(self.ceph("pushed")?.trim().parse()?);
@@ -168,7 +168,7 @@ impl<'a> Victim<'a> {
 
     fn pid_of(&self, role: &str) -> Result<u64> {
         let found = self.stand.processes(self.way)?.into_iter().find(|(name, _)| name == role);
-        Ok(found.with_context(|| format!("{role} does not run"))?.1)
+        Ok(found.with_context(|| format!("{role} is not running"))?.1)
     }
 
     fn ceph(&self, verb: &str) -> Result<String> {

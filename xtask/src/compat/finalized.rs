@@ -11,7 +11,7 @@ use cairn_tests::{capture, output};
 
 use super::Cluster;
 
-/// A daemon that still runs after so many seconds has not refused.
+/// A daemon that is still running after this many seconds has not refused the data.
 const REFUSAL_TIMEOUT_S: &str = "30";
 
 // From docs/design/disk-format.md.
@@ -50,12 +50,12 @@ pub(super) fn old_daemons_refuse(cluster: &Cluster<'_>, host: usize) -> Result<(
 }
 
 fn arguments(cluster: &Cluster<'_>, host: usize, role: &str) -> Result<Vec<String>> {
-    let pid = cluster.hosts.pid(host, role)?.with_context(|| format!("{role} does not run"))?;
+    let pid = cluster.hosts.pid(host, role)?.with_context(|| format!("{role} is not running"))?;
     let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline"))?;
     Ok(line.split_terminator('\0').skip(1).map(str::to_owned).collect())
 }
 
-/// Returns the message.
+/// Checks that the old daemon refuses to start, and returns its message.
 fn refuses(cluster: &Cluster<'_>, host: usize, args: &[String]) -> Result<String> {
     let mut daemon = cluster.hosts.network().enter(host, "timeout");
     let ended = output(daemon.args(["--signal=KILL", REFUSAL_TIMEOUT_S]).arg(&cluster.old).args(args))?;

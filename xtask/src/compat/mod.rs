@@ -37,7 +37,7 @@ pub(crate) struct Options {
     /// Use release builds, for which the targets are set.
     #[arg(long)]
     release: bool,
-    /// Choose the same order of hosts again.
+    /// Seed for the order of hosts, to repeat an earlier run.
     #[arg(long)]
     seed: Option<u64>,
 }
@@ -58,7 +58,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     ensure!(old != new, "{} is both the old and the new build; name another with --from or --binary", old.display());
     interrupt::install()?;
     let seed = options.seed.unwrap_or_else(|| SystemTime::UNIX_EPOCH.elapsed().map_or(1, |t| t.subsec_micros().into()));
-    println!("from {} to {}; the same order of hosts again: --seed {seed}", old.display(), new.display());
+    println!("from {} to {}; to repeat this order of hosts: --seed {seed}", old.display(), new.display());
 
     let mut hosts = Hosts::form_on(&old, SERVERS + 1, SERVERS)?;
     hosts.use_binary(&new);
@@ -121,11 +121,11 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// The keeper is left out: it is not restarted.
+    /// Checks that the host's daemons run `binary`. The keeper is skipped, because it is not restarted.
     fn check_runs(&self, host: usize, binary: &Path) -> Result<()> {
         for (role, pid) in self.hosts.processes(host)?.into_iter().filter(|(role, _)| role != "keeper") {
             let runs =
-                std::fs::read_link(format!("/proc/{pid}/exe")).with_context(|| format!("{role} does not run"))?;
+                std::fs::read_link(format!("/proc/{pid}/exe")).with_context(|| format!("{role} is not running"))?;
             ensure!(runs == binary, "{role} on host {} runs {}", self.hosts.name(host), runs.display());
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The kinds of fault: what is done to which host, how it ends, and how long a client may wait for it.
+//! The kinds of fault: how each is injected and healed, and the target for the client stall.
 
 use std::collections::BTreeSet;
 use std::os::unix::process::CommandExt;
@@ -11,10 +11,10 @@ use rustix::process::{Pid, Signal as KillSignal, kill_process};
 
 use super::{CLIENT, SERVERS};
 
-/// A kind.
+/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// Nothing: what a client waits for anyway.
+    /// No fault: the baseline latency.
     Nothing,
     /// kill -9 of an OSD.
     KillOsd,
@@ -22,23 +22,23 @@ pub(crate) enum Fault {
     StopOsd,
     /// kill -9 of the metadata leader.
     KillLeader,
-    /// SIGSTOP of the metadata leader, and SIGCONT: it wakes up as one that believes to lead.
+    /// SIGSTOP of the metadata leader, and SIGCONT. It resumes as a stale leader.
     StopLeader,
     /// SIGSTOP of a metadata member, and SIGCONT.
     StopMember,
-    /// kill -9 of the attach daemon under its devices.
+    /// kill -9 of the attach daemon while its devices are in use.
     KillAttach,
     /// kill -9 of the keeper.
     KillKeeper,
     /// A host loses power, and comes back.
     CrashHost,
-    /// A host hears nobody, and nobody hears it.
+    /// A host is isolated in both directions.
     CutHost,
-    /// A host hears nobody.
+    /// A host's incoming packets are dropped.
     DeafHost,
-    /// Nobody hears a host.
+    /// A host's outgoing packets are dropped.
     MuteHost,
-    /// Two hosts do not reach each other; everybody else reaches both.
+    /// Two hosts cannot reach each other. The other hosts reach both.
     CutPair,
     /// The filesystem under an OSD is full.
     FullDisk,
@@ -50,7 +50,7 @@ pub(crate) enum Fault {
     WriteError,
     /// An OSD's disk fails a flush.
     SyncError,
-    /// An OSD's disk takes its time.
+    /// An OSD's disk is slow.
     SlowDisk,
 }
 
@@ -64,29 +64,29 @@ const ALL: [Fault; 19] = [
     DeafHost, MuteHost, CutPair, FullDisk, ReadError, BitFlip, WriteError, SyncError, SlowDisk,
 ];
 
-/// Whom it happens to, and chance.
+/// The hosts to inject a fault into, and the source of randomness.
 pub(crate) struct Stage<'a> {
     pub(crate) hosts: &'a Hosts,
     pub(crate) rng: &'a mut Rng,
     pub(crate) host: Option<usize>,
 }
 
-/// A fault under way.
+/// An active fault.
 pub(crate) struct Injected {
-    /// Who suffers it.
+    /// Description of the affected daemon or host.
     pub(crate) on: String,
-    /// For how long.
+    /// How long the fault lasts.
     pub(crate) hold: Duration,
-    /// Asked at the end of that time: it fails when the fault had no effect.
+    /// Runs at the end of that time, and fails if the fault had no effect.
     pub(crate) proof: Deed,
-    /// Ends it.
+    /// Removes the fault.
     pub(crate) heal: Deed,
 }
 
-/// What is done or asked when its time has come.
+/// A deferred action or check.
 pub(crate) type Deed = Box<dyn FnOnce(&Hosts) -> Result<()>>;
 
-/// All kinds, or those that were asked for by name.
+/// Returns the kinds named in `only`, or all kinds if it is empty.
 pub(crate) fn kinds(only: &[String]) -> Result<Vec<Fault>> {
     for word in only {
         if ALL.iter().all(|fault| fault.word() != word) {
@@ -98,7 +98,7 @@ pub(crate) fn kinds(only: &[String]) -> Result<Vec<Fault>> {
 }
 
 impl Fault {
-    /// As the table names it.
+    /// The name in the table and in `--only`.
     pub(crate) fn word(self) -> &'static str {
         match self {
             Nothing => "nothing",
@@ -123,8 +123,8 @@ impl Fault {
         }
     }
 
-    /// How long a client may wait. A host that vanishes may be the metadata leader's too, and then an election comes
-    /// before anything can be decided about its OSD; writes to a full OSD wait until there is room.
+    /// The target for the client stall. A lost host may also run the metadata leader, and then an election must finish before
+    /// its OSD can be marked down. Writes to a full OSD wait until there is free space.
     pub(crate) fn bar(self, hold: Duration) -> Duration {
         match self {
             Nothing | KillLeader | StopLeader | StopMember | KillKeeper => Duration::from_millis(250),
@@ -136,18 +136,18 @@ impl Fault {
         }
     }
 
-    /// What a wait may not exceed, on the noisiest machine: ten times the bar, not counting how long a disk was full.
+    /// The hard limit for a stall, even on a noisy machine: ten times the target, excluding the time that a disk was full.
     pub(crate) fn limit(self, hold: Duration) -> Duration {
         let waits = if self == FullDisk { hold } else { Duration::ZERO };
         waits + (self.bar(hold) - waits) * 10
     }
 
-    /// Whether the attach daemon of the host dies of it, with the devices that it shows.
+    /// If this fault kills a host's attach daemon together with its devices, picks that host.
     pub(crate) fn ends_devices_of(self, rng: &mut Rng) -> Option<usize> {
         (self == CrashHost).then(|| a_server(rng))
     }
 
-    /// Does it. `host`: where, when that was drawn already.
+    /// Injects the fault, on the host in `stage` if one was already chosen.
     pub(crate) fn inject(self, stage: Stage<'_>) -> Result<Injected> {
         let Stage { hosts, rng, host } = stage;
         let host = host.unwrap_or_else(|| a_server(rng));
@@ -167,7 +167,7 @@ impl Fault {
                 let old = hosts.pid(host, &role)?;
                 let mut injected = stopped(hosts, rng, host, &role)?;
                 let sleeps = injected.proof;
-                // It sleeps still, and they have gone on without it.
+                // The old leader is still stopped, and the others have elected a new one.
                 injected.proof = Box::new(move |hosts| another_leads(hosts, old).and_then(|()| sleeps(hosts)));
                 Ok(injected)
             }
@@ -175,8 +175,8 @@ impl Fault {
             KillAttach => killed(hosts, CLIENT, "attach"),
             KillKeeper => {
                 let mut injected = killed(hosts, CLIENT, "keeper")?;
-                // Until it has the devices' descriptors again nobody else does: the death of the attach daemon would be a second
-                // fault within the first.
+                // Wait until the keeper has the device descriptors again. Until then, killing the attach daemon would be a
+                // double fault.
                 injected.hold += HELD_AGAIN;
                 Ok(injected)
             }
@@ -205,11 +205,11 @@ impl Fault {
     }
 }
 
-/// The attach daemon looks this often, and a little, whether the keeper holds what it should.
+/// Slightly more than the interval at which the attach daemon checks that the keeper has its descriptors.
 const HELD_AGAIN: Duration = Duration::from_secs(6);
 
 impl Injected {
-    /// One that needs no end: what died comes back by itself.
+    /// A fault that needs no healing, because the killed process is restarted automatically.
     fn over(on: impl Into<String>, hold_ms: u64) -> Self {
         let hold = Duration::from_millis(hold_ms);
         Self { on: on.into(), hold, proof: Box::new(|_| Ok(())), heal: Box::new(|_| Ok(())) }
@@ -220,14 +220,14 @@ fn a_server(rng: &mut Rng) -> usize {
     rng.below(SERVERS as u64) as usize
 }
 
-/// A server whose OSD leads groups, and so is read from. OSDs are numbered in the order of their hosts.
+/// Picks a server whose OSD is a primary, and therefore serves reads. OSDs are numbered in the order of their hosts.
 fn a_leading_one(hosts: &Hosts, rng: &mut Rng) -> Result<usize> {
     let pgs = hosts.json(CLIENT, &["pg", "ls"])?;
     let leaders = pgs.as_array().into_iter().flatten().filter_map(|pg| pg["primary"].as_u64());
     let leaders: BTreeSet<u64> = leaders.collect();
     let leaders: Vec<u64> = leaders.into_iter().collect();
     if leaders.is_empty() {
-        bail!("no OSD leads any group");
+        bail!("no OSD is the primary of any PG");
     }
     Ok(*rng.pick(&leaders) as usize)
 }
@@ -241,16 +241,16 @@ fn killed(hosts: &Hosts, host: usize, role: &str) -> Result<Injected> {
     Ok(injected)
 }
 
-/// A process sleeps for 3 to 8 s; its sockets stay, and take what is sent to them.
+/// Stops a process for 3 to 8 s. Its sockets stay open and keep accepting data.
 fn stopped(hosts: &Hosts, rng: &mut Rng, host: usize, role: &str) -> Result<Injected> {
     hosts.signal(host, role, Signal::Stop)?;
     let hold = Duration::from_millis(3000 + rng.below(5000));
     let pid = hosts.pid(host, role)?.with_context(|| format!("no {role} was stopped"))?;
     let proof: Deed = Box::new(move |_| {
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).context("it is gone")?;
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).context("the process is gone")?;
         match stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T')) {
             true => Ok(()),
-            false => bail!("it was not stopped: {stat}"),
+            false => bail!("the process was not stopped: {stat}"),
         }
     });
     let on = format!("{role} of host {}", hosts.name(host));
@@ -259,7 +259,7 @@ fn stopped(hosts: &Hosts, rng: &mut Rng, host: usize, role: &str) -> Result<Inje
     Ok(Injected { on, hold, proof, heal: Box::new(heal) })
 }
 
-/// Waits until the metadata leader, as a client sees it, is another process than this one.
+/// Waits until clients see a metadata leader other than the process `old`.
 fn another_leads(hosts: &Hosts, old: Option<u32>) -> Result<()> {
     until("another leader", 30, || {
         let (at, now) = hosts.leader(CLIENT)?;
@@ -267,10 +267,10 @@ fn another_leads(hosts: &Hosts, old: Option<u32>) -> Result<()> {
     })
 }
 
-/// Waits until the supervisor has started another process of a role.
+/// Waits until the supervisor has restarted a role.
 fn another(hosts: &Hosts, host: usize, role: &str, old: Option<u32>) -> Result<()> {
     let lives = || Ok(hosts.pid(host, role)?.filter(|pid| Some(*pid) != old));
-    until(&format!("another life of {role}"), 30, lives).map(|_| ())
+    until(&format!("a restart of {role}"), 30, lives).map(|_| ())
 }
 
 fn lost_packets(hosts: &Hosts, host: usize) -> Result<()> {
@@ -293,37 +293,36 @@ fn cut(hosts: &Hosts, rng: &mut Rng, host: usize, cut: Cut, other: Option<usize>
     Ok(Injected { on, hold, proof, heal: Box::new(move |hosts| hosts.network().heal(host)) })
 }
 
-/// The disk of an OSD does this wrong for a while.
+/// Injects the disk fault `how` into an OSD for `hold_ms`.
 fn ill(hosts: &Hosts, host: usize, how: &str, hold_ms: u64) -> Result<Injected> {
     let file = hosts.disk_faults(host);
     let tally = file.with_extension("happened");
     let counted = tally.clone();
     let so_far = move || std::fs::read_to_string(&counted).ok().and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-    // An earlier life of the OSD may have counted further than this one does.
+    // An earlier incarnation of the OSD may have left a higher count.
     let _ = std::fs::remove_file(&tally);
     std::fs::write(&file, how).context("cannot write the disk's faults")?;
-    // Only some requests go wrong, and an OSD that leads few groups has few.
+    // Only a fraction of requests fail, and an OSD with few primaries gets few requests.
     let proof: Deed = Box::new(move |_| until("a failure of the disk", 30, || Ok((so_far() > 0).then_some(()))));
-    let heal = move |_: &Hosts| std::fs::remove_file(&file).context("cannot end the disk's faults");
+    let heal = move |_: &Hosts| std::fs::remove_file(&file).context("cannot clear the disk's faults");
     let on = format!("{} of host {}", hosts.osd_role(host)?, hosts.name(host));
     Ok(Injected { on, hold: Duration::from_millis(hold_ms), proof, heal: Box::new(heal) })
 }
 
-/// The disk of an OSD does something wrong that no OSD survives; its next life finds a good disk.
+/// Injects a disk fault that makes the OSD exit. The disk works again when the OSD restarts.
 fn deadly(hosts: &Hosts, host: usize, how: &str) -> Result<Injected> {
     let role = hosts.osd_role(host)?;
     let (old, file) = (hosts.pid(host, &role)?, hosts.disk_faults(host));
     std::fs::write(&file, how).context("cannot write the disk's faults")?;
-    let dies = until("the end of the OSD", 30, || Ok((hosts.pid(host, &role)? != old).then_some(())));
-    std::fs::remove_file(&file).context("cannot end the disk's faults")?;
+    let dies = until("the OSD to exit", 30, || Ok((hosts.pid(host, &role)? != old).then_some(())));
+    std::fs::remove_file(&file).context("cannot clear the disk's faults")?;
     dies?;
     let mut injected = Injected::over(format!("{role} of host {}", hosts.name(host)), 2500);
     injected.proof = Box::new(move |hosts| another(hosts, host, &role, old));
     Ok(injected)
 }
 
-/// Takes every free byte of the small filesystem while somebody writes what was never written before, and gives it
-/// back.
+/// Fills the small filesystem while a client writes to unallocated blocks. Healing frees the space.
 fn fill_up(hosts: &Hosts) -> Result<Injected> {
     const FRESH: &str = "fresh";
     let ballast = hosts.ballast(SMALL_DISK);
@@ -348,11 +347,11 @@ fn fill_up(hosts: &Hosts) -> Result<Injected> {
     });
     let heal = move |hosts: &Hosts| {
         std::fs::remove_file(&ballast).context("cannot empty the disk")?;
-        // It has written enough; the write that waits for room must still be answered.
+        // Stop dd. Its write that is waiting for space must still complete.
         kill_process(Pid::from_child(&writer), KillSignal::TERM).context("cannot end dd")?;
-        let status = until("the answer to the write that waited for room", 60, || Ok(writer.try_wait()?))?;
+        let status = until("completion of the write that waited for space", 60, || Ok(writer.try_wait()?))?;
         if status.code().is_some_and(|code| code != 0) {
-            bail!("a write to a full cluster failed, and did not wait: {status}");
+            bail!("a write to a full cluster failed instead of waiting: {status}");
         }
         capture(&mut hosts.cairn(CLIENT, &["volume", "detach", FRESH]))?;
         capture(&mut hosts.cairn(CLIENT, &["volume", "rm", FRESH])).map(|_| ())

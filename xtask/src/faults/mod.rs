@@ -1,7 +1,7 @@
-//! Faults on real processes: a cluster of four hosts on this machine, formed by the commands an administrator types,
-//! with one fault after the other drawn from a seed, while fio verifies one volume and a history is held against
-//! another, which every host reads. No acknowledged write may be lost, no read be stale, no request fail, and no client
-//! wait longer than ten times the bar of the fault.
+//! `cargo xtask faults`: fault injection on real processes. Forms a four-host cluster on this machine with the
+//! administrator's commands, then injects one fault after another, chosen from a seed. fio verifies one volume. A history
+//! checker verifies another, which every host reads. The run fails on a lost write, a stale read, a failed request, or a
+//! stall of more than ten times the fault's target.
 
 mod draw;
 mod report;
@@ -21,10 +21,10 @@ use report::{Line, Report};
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// How long faults are drawn, each kind at least once; the set-up and the last check come on top.
+    /// How long to inject faults, excluding setup and the final check. Each kind is injected at least once.
     #[arg(long, default_value_t = 4.0, value_parser = minutes)]
     minutes: f64,
-    /// Draw the same faults again.
+    /// Seed for the faults, to repeat an earlier run.
     #[arg(long)]
     seed: Option<u64>,
     /// Only these kinds of fault, as the table names them, separated by commas.
@@ -33,7 +33,7 @@ pub(crate) struct Options {
     /// Print the report as JSON.
     #[arg(long)]
     json: bool,
-    /// Use the release build, as published figures do.
+    /// Use the release build, as for published measurements.
     #[arg(long)]
     release: bool,
 }
@@ -42,31 +42,31 @@ fn minutes(text: &str) -> Result<f64, String> {
     let minutes = text.parse().map_err(|error| format!("{error}"))?;
     match (0.0..=7.0 * 24.0 * 60.0).contains(&minutes) {
         true => Ok(minutes),
-        false => Err("a run takes between 0 minutes and a week".to_owned()),
+        false => Err("the duration must be between 0 minutes and one week".to_owned()),
     }
 }
 
-/// Hosts a, b and c are metadata members with an OSD each; d attaches the volumes and suffers the clients.
+/// Hosts a, b and c run a metadata member and an OSD each. Host d attaches the volumes and runs the clients.
 const HOSTS: usize = 4;
 pub(crate) const SERVERS: usize = 3;
 pub(crate) const CLIENT: usize = 3;
 
-/// Before each fault nothing happens for so long, so that its requests are its own.
+/// Pause before each fault, so that stalls are attributed to the right fault.
 const QUIET: Duration = Duration::from_millis(1500);
 
-/// A healed cluster is clean again within so many seconds, or the run fails.
+/// After a fault is healed, the cluster must be clean within this many seconds.
 const CONVERGES_S: u64 = 90;
 
-/// What is unanswered for so long after the last fault is lost.
+/// A request that is still pending this long after the last fault counts as lost.
 const ANSWERS: Duration = Duration::from_secs(120);
 
-/// Written and read by the history, from every host.
+/// The volume for the history checker. Every host reads it.
 const HISTORY: &str = "history";
 
-/// Written and read by fio.
+/// The volume for fio.
 const FIO: &str = "fio";
 
-/// Runs until the time is up, prints the table, and fails if anything was not as promised.
+/// Runs until the time is up and prints the table. Fails if any check failed.
 pub(crate) fn run(options: &Options) -> Result<()> {
     machine::prepare(Need::Test)?;
     machine::check_host()?;
@@ -78,7 +78,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let mut report = Report::new(seed, options.json);
     let only = if options.only.is_empty() { String::new() } else { format!(" --only {}", options.only.join(",")) };
     let again = format!("cargo xtask faults --minutes {} --seed {seed}{only}", options.minutes);
-    report.say(&format!("seed {seed}; the same faults again: {again}"));
+    report.say(&format!("seed {seed}; to repeat these faults: {again}"));
     let outcome = tell(options, seed, &mut report);
     report.print()?;
     outcome?;
@@ -98,7 +98,7 @@ fn tell(options: &Options, seed: u64, report: &mut Report) -> Result<()> {
     }
 }
 
-/// Clients at work, the storm, and what is there afterwards.
+/// Starts the clients, injects the faults and verifies the data.
 fn suffer(options: &Options, seed: u64, hosts: &Hosts, report: &mut Report) -> Result<()> {
     capture(&mut hosts.cairn(CLIENT, &["volume", "create", HISTORY, "--size", "64Mi"]))?;
     capture(&mut hosts.cairn(CLIENT, &["volume", "create", FIO, "--size", "32Mi"]))?;
@@ -106,7 +106,7 @@ fn suffer(options: &Options, seed: u64, hosts: &Hosts, report: &mut Report) -> R
     let mut observers = Observers::start(hosts, &history, seed)?;
     let mut verifier = Verifier::start(&attach(hosts, CLIENT, FIO)?, hosts.root())?;
     let stormed = storm(options, seed, hosts, &history, &mut observers, &mut verifier, report);
-    // Also after a failure: what was lost is worth knowing, and the devices must be free.
+    // Also after a failure, to report what was lost and to release the devices.
     hosts.end_all_faults();
     let stopped = history.stop(ANSWERS).context("after the last fault");
     let observed = observers.end();
@@ -126,7 +126,7 @@ fn attach(hosts: &Hosts, host: usize, volume: &str) -> Result<PathBuf> {
     Ok(PathBuf::from(device.trim()))
 }
 
-/// One on each server: each has a map and connections of its own, and is cut off when its host is.
+/// One reader per server. Each has its own map and connections, and is cut off when its host is.
 struct Observers {
     all: Vec<Option<Observer>>,
     seed: u64,
@@ -154,22 +154,22 @@ impl Observers {
         Ok(())
     }
 
-    /// How many reads all of them made.
+    /// Stops the readers and returns their total number of reads.
     fn end(mut self) -> Result<u64> {
         (0..SERVERS).try_for_each(|host| self.leave(host))?;
         Ok(self.ended)
     }
 }
 
-/// Reads everything back twice: where it was written, and on another host, which has nothing in memory. Then every
-/// copy of every block is held against its checksum and against the other copies.
+/// Reads everything back on the writing host, and on another host that has nothing cached. Then a deep scrub compares every
+/// copy of every block with its checksum and with the other copies.
 fn last_check(hosts: &Hosts, history: &History, report: &mut Report) -> Result<()> {
     hosts.healthy(CLIENT, CONVERGES_S)?;
     history.check_everything(&attach(hosts, CLIENT, HISTORY)?)?;
     history.check_everything(&attach(hosts, 0, HISTORY)?)?;
     report.blocks_checked = history.blocks_written();
     let scrub = hosts.json(CLIENT, &["pool", "scrub", "default", "--deep", "--wait"])?;
-    let number = |name: &str| scrub[name].as_u64().with_context(|| format!("the scrub does not say `{name}`: {scrub}"));
+    let number = |name: &str| scrub[name].as_u64().with_context(|| format!("the scrub report lacks `{name}`: {scrub}"));
     report.blocks_scrubbed = number("blocks")?;
     let (bad, damaged) = (number("bad_copies")?, number("damaged_blocks")?);
     if bad > 0 || damaged > 0 {
@@ -196,7 +196,7 @@ fn storm(
     let end = Instant::now() + Duration::from_secs_f64(options.minutes * 60.0);
     let mut rng = Rng::new(seed);
     let kinds = draw::kinds(&options.only)?;
-    // Each kind once in each round, in another order; the first round is always whole.
+    // Each round has every kind once, in random order. The first round always completes.
     for number in 0.. {
         let mut round = kinds.clone();
         rng.shuffle(&mut round);
@@ -211,14 +211,14 @@ fn storm(
             one(fault, &mut rng, hosts, history, observers, report)
                 .with_context(|| format!("during `{}`", fault.word()))?;
             if !history.wrong().is_empty() {
-                bail!("the history is wrong after `{}`", fault.word());
+                bail!("the history check failed after `{}`", fault.word());
             }
         }
     }
     Ok(())
 }
 
-/// One fault: quiet, the fault, its end, and the way back to health.
+/// Runs one fault: pause, inject, heal, and wait until the cluster is healthy.
 fn one(
     fault: Fault,
     rng: &mut Rng,
@@ -243,7 +243,7 @@ fn one(
     if let Some(host) = host {
         observers.begin(host, hosts, history)?;
     }
-    // The way back to health counts too, and who still waits is counted with its age.
+    // Recovery time counts too. A pending request counts with its current age.
     let latency = history.latency(began, history.now());
     let line = Line {
         kind: fault.word(),
@@ -260,12 +260,12 @@ fn one(
     let too_long = line.stall > fault.limit(injected.hold);
     report.lines.push(line);
     if too_long {
-        bail!("a client waited longer than ten times the bar");
+        bail!("a client waited longer than ten times the target");
     }
     Ok(())
 }
 
-/// Sleeps, but not through Ctrl-C.
+/// Sleeps, and returns early with an error on Ctrl-C.
 fn patiently(time: Duration) -> Result<()> {
     let end = Instant::now() + time;
     while Instant::now() < end {

@@ -1,4 +1,4 @@
-//! The table of a run: each fault with its times and the longest wait of a client, then what became of the data.
+//! The report of a run: each fault with its times and the longest client stall, then the results of the data checks.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use anyhow::{Result, bail};
 use cairn_tests::history::Wrong;
 use serde_json::json;
 
-/// One fault.
+/// The measurements of one fault.
 pub(crate) struct Line {
     pub(crate) kind: &'static str,
     pub(crate) on: String,
@@ -19,7 +19,7 @@ pub(crate) struct Line {
     pub(crate) bar: Duration,
 }
 
-/// All of a run.
+/// The results of a whole run.
 pub(crate) struct Report {
     seed: u64,
     as_json: bool,
@@ -33,7 +33,7 @@ pub(crate) struct Report {
 }
 
 impl Line {
-    /// As it is printed while the run goes on.
+    /// The progress line for this fault.
     pub(crate) fn sentence(&self) -> String {
         format!(
             "{:>7.1} s  {:<12} {:<24} for {:>4.1} s, healthy {:>4.1} s later; longest wait {:>6.3} s (target {:.2} s{})",
@@ -64,7 +64,7 @@ impl Report {
         }
     }
 
-    /// Progress, which is not part of the JSON.
+    /// Prints a progress message. It is not part of the JSON.
     pub(crate) fn say(&self, sentence: &str) {
         if self.as_json { eprintln!("{sentence}") } else { println!("{sentence}") }
     }
@@ -73,7 +73,7 @@ impl Report {
         self.wrong.iter().filter(|wrong| is(wrong)).count()
     }
 
-    /// The lines of one kind, the worst of each figure.
+    /// Groups the lines by kind of fault.
     fn kinds(&self) -> Vec<(&'static str, Vec<&Line>)> {
         let mut kinds: Vec<(&'static str, Vec<&Line>)> = Vec::new();
         for line in &self.lines {
@@ -85,7 +85,7 @@ impl Report {
         kinds
     }
 
-    /// The table, or JSON.
+    /// Prints the table, or JSON.
     pub(crate) fn print(&self) -> Result<()> {
         if self.as_json {
             println!("{}", serde_json::to_string_pretty(&self.json())?);
@@ -151,7 +151,7 @@ impl Report {
         })
     }
 
-    /// An error when anything was wrong.
+    /// Returns an error if any check failed.
     pub(crate) fn verdict(&self) -> Result<()> {
         if let Some(first) = self.wrong.first() {
             bail!("{} of the history's checks failed; the first: {first:?} (seed {})", self.wrong.len(), self.seed);
@@ -164,7 +164,7 @@ impl Report {
             ("passes of fio", u64::from(self.fio_passes)),
         ];
         if let Some((what, _)) = counts.iter().find(|(_, count)| *count == 0) {
-            bail!("a run without {what} shows nothing (seed {})", self.seed);
+            bail!("the run is inconclusive: it had no {what} (seed {})", self.seed);
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! `cargo xtask sidecars`: the programs of the Kubernetes CSI project, as they are, serve the claims of a cluster that was
-//! started with `--external-csi`. They are built as for `cargo xtask kubernetes`.
+//! `cargo xtask sidecars`: runs the unmodified Kubernetes CSI sidecars against a cluster that was started with
+//! `--external-csi`. They are built as for `cargo xtask kubernetes`.
 
 mod programs;
 
@@ -16,12 +16,12 @@ use crate::report::Report;
 use crate::{binary, machine};
 use programs::{ELECTED, MONITOR, PROBE, PROVISIONER, Programs, REGISTRAR, is_healthy};
 
-/// Seconds that anything may take.
+/// Timeout for each wait, in seconds.
 const PATIENCE: u64 = 90;
-/// Between two runs of kubectl that ask the same.
+/// Interval between polls with kubectl.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Capacity is published for classes that wait for their pod. With xfs, because a mounted ext4 grows only for who has
+/// Capacity is published for classes that wait for their pod. The class uses xfs, because growing a mounted ext4 needs
 /// CAP_SYS_RESOURCE.
 const CLASSES: &str = "
 apiVersion: storage.k8s.io/v1
@@ -81,7 +81,7 @@ fn story(cluster: &Cluster, source: &Source, report: &mut Report) -> Result<()> 
         })
     };
     step("the upstream definitions are established", &|_| definitions(cluster, &source.snapshot_crds()?))?;
-    step("without sidecars nothing is made or registered", &|_| alone(cluster))?;
+    step("without sidecars nothing is created or registered", &|_| alone(cluster))?;
     step("the driver is registered", &|programs| node(cluster, programs))?;
     step("leaders are elected, capacity is published", &|programs| leaders(cluster, programs))?;
     step("claims are bound and attached, pods write", &|_| attach(cluster))?;
@@ -91,7 +91,7 @@ fn story(cluster: &Cluster, source: &Source, report: &mut Report) -> Result<()> 
     step("a second provisioner takes over", &|programs| take_over(cluster, programs))?;
     step("volumes are detached", &|_| delete(cluster, "pods", "volumeattachments"))?;
     if !absent.contains(&MONITOR) {
-        step("the health monitor tells of silent OSDs", &|_| monitor(cluster))?;
+        step("the health monitor reports unresponsive OSDs", &|_| monitor(cluster))?;
     }
     step("everything is deleted", &|_| clear(cluster))
 }
@@ -208,21 +208,21 @@ fn clear(cluster: &Cluster) -> Result<()> {
     delete(cluster, "vs,pvc", "volumesnapshotcontents,pv")?;
     delete(cluster, "sc", "csistoragecapacities")?;
     ["snapshot", "volume"].into_iter().try_for_each(|kind| {
-        until(&format!("the end of every {kind}"), PATIENCE, || {
+        until(&format!("deletion of every {kind}"), PATIENCE, || {
             Ok(cluster.cairn_json(&[kind, "ls"])?.as_array().is_some_and(Vec::is_empty).then_some(()))
         })
     })
 }
 
-/// Deletes all of some kinds, and waits until they are gone with what follows them.
+/// Deletes all objects of `kinds`, and waits until they and the dependent objects in `following` are gone.
 fn delete(cluster: &Cluster, kinds: &str, following: &str) -> Result<()> {
     kubectl(cluster, &format!("delete {kinds} --all --wait=false"))?;
     shows(cluster, &format!("{kinds},{following} -A"), ".items[*].metadata.name", "")
 }
 
-/// Does something while these roles stand still.
+/// Runs `action` while the processes of these roles are stopped.
 fn stopped(cluster: &Cluster, roles: &[&str], action: impl FnOnce() -> Result<()>) -> Result<()> {
-    let pids = roles.iter().map(|role| Ok(cluster.pid(role)?.context("it does not run")?.to_string()));
+    let pids = roles.iter().map(|role| Ok(cluster.pid(role)?.context("the daemon is not running")?.to_string()));
     let pids = pids.collect::<Result<Vec<_>>>()?;
     let signal = |name| capture(Command::new("kill").arg(name).args(&pids));
     let done = signal("-STOP").and_then(|_| action());
@@ -240,7 +240,7 @@ fn in_pod_on(cluster: &Cluster, claim: &str, line: &str) -> Result<String> {
     cluster.in_pod(&name, line)
 }
 
-/// An example, with the class that waits where it names one.
+/// Reads an example manifest, and replaces its class with the one that waits for a pod.
 fn example(name: &str) -> Result<String> {
     Ok(std::fs::read_to_string(root().join(format!("examples/{name}.yaml")))?.replace("cairn-block", "late"))
 }
@@ -249,7 +249,7 @@ fn shows(cluster: &Cluster, what: &str, path: &str, expected: &str) -> Result<()
     sees(cluster, what, path, |found| found == expected)
 }
 
-/// Waits until `kubectl get` has something right at a JSONPath.
+/// Waits until the value at a JSONPath of `kubectl get` satisfies `right`.
 fn sees(cluster: &Cluster, what: &str, path: &str, right: impl Fn(&str) -> bool) -> Result<()> {
     until(&format!("{path} of {what}"), PATIENCE, || {
         std::thread::sleep(PAUSE);

@@ -1,4 +1,4 @@
-//! The sidecars as processes of this machine, each with the rights that the Helm chart gives it. They listen on loopback only.
+//! Runs the sidecars as local processes, each with the permissions from the Helm chart. They listen on loopback only.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -20,8 +20,8 @@ pub(super) const REGISTRAR: &str = "csi-node-driver-registrar";
 pub(super) const MONITOR: &str = "csi-external-health-monitor-controller";
 const CONTROLLER: &str = "cairn-csi-controller";
 
-/// Those that elect a leader: the program, its account in the chart, and flags of its own. The snapshot controller belongs to
-/// the cluster and not to a driver.
+/// Sidecars with leader election: the program, its service account in the chart, and extra flags. The snapshot controller
+/// belongs to the cluster, not to a driver.
 pub(super) const ELECTED: [(&str, Option<&str>, &str); 6] = [
     (PROVISIONER, Some(CONTROLLER), "--extra-create-metadata --enable-capacity --capacity-ownerref-level=-1"),
     ("csi-attacher", Some(CONTROLLER), ""),
@@ -64,7 +64,7 @@ impl<'a> Programs<'a> {
         Ok(Self { cluster, source, running: Vec::new(), started: 0 })
     }
 
-    /// Whether it is built here, or the user has given it.
+    /// Whether the program is built here or was supplied by the user.
     pub(super) fn has(&self, name: &str) -> bool {
         ![PROBE, REGISTRAR, MONITOR].contains(&name) || self.source.given(name).is_some()
     }
@@ -89,7 +89,7 @@ impl<'a> Programs<'a> {
         self.start(name, &flags)
     }
 
-    /// Starts one that asks the API server for nothing. Returns where it tells its health.
+    /// Starts a node sidecar, which needs no API access. Returns the address of its health endpoint.
     pub(super) fn on_node(&mut self, name: &'static str) -> Result<SocketAddr> {
         let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
         let mut flags = format!("--csi-address={} --http-endpoint={address}", self.socket());
@@ -101,13 +101,13 @@ impl<'a> Programs<'a> {
 
     /// kill -9 of the oldest of this name.
     pub(super) fn kill(&mut self, name: &str) -> Result<()> {
-        let oldest = self.running.iter().position(|one| one.0 == name).context("none runs")?;
+        let oldest = self.running.iter().position(|one| one.0 == name).context("no such sidecar is running")?;
         let (_, mut child, _) = self.running.remove(oldest);
         child.kill()?;
         Ok(child.wait().map(drop)?)
     }
 
-    /// None has ended, was denied something, or sent what the server does not know.
+    /// Checks that no sidecar has exited, was denied access, or sent a field that the server does not know.
     pub(super) fn check(&mut self) -> Result<()> {
         for (name, child, log) in &mut self.running {
             let log = std::fs::read_to_string(log)?;
@@ -138,7 +138,7 @@ impl<'a> Programs<'a> {
         format!("{}/run/csi.sock", self.cluster.dir().display())
     }
 
-    /// With a token of the account; the admin's for none.
+    /// Returns a kubeconfig with a token for the account, or the admin's kubeconfig for `None`.
     fn kubeconfig(&self, account: Option<&str>) -> Result<PathBuf> {
         let admin = self.cluster.dir().join("kubeconfig");
         let Some(account) = account else { return Ok(admin) };
@@ -164,7 +164,7 @@ impl Drop for Programs<'_> {
     }
 }
 
-/// What `/healthz` says there.
+/// Queries `/healthz` at `address`.
 pub(super) fn is_healthy(address: SocketAddr) -> Result<bool> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(Duration::from_secs(30)))?;

@@ -1,5 +1,5 @@
 #!/bin/busybox sh
-# The first process of a guest that borrows the files of its host, for reading, and has only version 2 of cgroups.
+# Init script for a guest that mounts the files of its host read-only and has only cgroup v2.
 /bin/busybox mount -t devtmpfs dev /dev
 /bin/busybox mount -t proc proc /proc
 /bin/busybox --install -s /bin

@@ -1,4 +1,4 @@
-//! The story that is told within the guest, by the finished binary and the tools of any Linux.
+//! The scenario that runs inside the guest, using the built binary and standard Linux tools.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -14,17 +14,17 @@ use super::Suite;
 use super::writer::{Writer, Written};
 use crate::report::Report;
 
-/// The last line of a story that held.
-pub(super) const HELD: &str = "== every step held in the guest";
+/// The last line that the guest prints when all steps passed.
+pub(super) const HELD: &str = "== all steps passed in the guest";
 
 const KILLS: u32 = 3;
 const MIB: u64 = 1 << 20;
 pub(super) const MOUNT_POINT: &str = "/tmp/volume";
-/// The exporters under test with their modules, the one that is preferred last.
+/// The exporters under test with their kernel modules. The preferred one is last.
 const EXPORTERS: [(&str, &str); 2] = [(UBLK, "/modules/ublk_drv.ko"), ("kernel-nbd", "/modules/nbd.ko")];
 const UBLK: &str = "ublk";
 
-/// Tells it; where a step does not hold, the logs are shown too.
+/// Runs the suite, and prints the logs if a step fails.
 pub(super) fn run(suite: Suite) -> Result<()> {
     let mut report = Report::default();
     let told = tell(suite, &mut report);
@@ -39,7 +39,7 @@ pub(super) fn run(suite: Suite) -> Result<()> {
 }
 
 fn tell(suite: Suite, report: &mut Report) -> Result<()> {
-    let mut cluster = report.step("a cluster of one", None, || {
+    let mut cluster = report.step("a single-host cluster", None, || {
         let options = UpOptions { storage_only: true, members: Some(1), osds: Some(1), ..UpOptions::default() };
         Ok((Cluster::up(options)?, fs::read_to_string("/proc/sys/kernel/osrelease")?.trim().to_owned()))
     })?;
@@ -59,7 +59,7 @@ fn tell(suite: Suite, report: &mut Report) -> Result<()> {
         capture(Command::new("insmod").arg(module))?;
         exercise(&cluster, exporter, report)?;
     }
-    report.step("everything taken away under mounted filesystems", None, || {
+    report.step("teardown with filesystems still mounted", None, || {
         for (exporter, _) in &exporters {
             let device = path(&cluster.cairn_json(&["volume", "attach", exporter, "--exporter", exporter])?)?;
             let point = Path::new("/tmp").join(exporter);
@@ -73,7 +73,7 @@ fn tell(suite: Suite, report: &mut Report) -> Result<()> {
     })
 }
 
-/// What the kernel can do by itself. Afterwards it has no loop devices, so that nothing but the modules is left to choose.
+/// Tests the kernel without the modules. Then removes loop devices, so that only the modules' exporters can be chosen.
 fn without_modules(cluster: &Cluster, report: &mut Report) -> Result<()> {
     cairn(cluster, &["volume", "create", "v", "--size", "8Mi"])?;
     report.step("attach without the modules", None, || {
@@ -87,7 +87,7 @@ fn without_modules(cluster: &Cluster, report: &mut Report) -> Result<()> {
     })
 }
 
-/// One exporter, whose module was loaded just now with nothing started again, on a volume of its name.
+/// Tests one exporter on a volume of the same name. Its module was just loaded, and no daemon was restarted.
 fn exercise(cluster: &Cluster, exporter: &str, report: &mut Report) -> Result<()> {
     cairn(cluster, &["volume", "create", exporter, "--size", "128Mi"])?;
     let device = report.step(&format!("{exporter} is chosen"), None, || {
@@ -130,7 +130,7 @@ fn small_sectors(cluster: &Cluster, exporter: &str) -> Result<((), String)> {
     Ok(((), String::new()))
 }
 
-/// What a command says that fails with these words.
+/// Checks that a command fails with a message that contains `words`, and returns the message.
 fn refused(cluster: &Cluster, args: &[&str], words: &str) -> Result<String> {
     let ended = output(&mut cluster.cairn(args))?;
     let said = String::from_utf8_lossy(&ended.stderr).trim().to_owned();
@@ -143,11 +143,11 @@ fn refused(cluster: &Cluster, args: &[&str], words: &str) -> Result<String> {
     Ok(said)
 }
 
-/// Its version, as far as features go by it.
+/// The kernel's major and minor version.
 pub(super) fn kernel() -> Result<(u32, u32)> {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let mut numbers = release.split(['.', '-']).map_while(|part| part.parse().ok());
-    numbers.next().zip(numbers.next()).with_context(|| format!("what version is {release}?"))
+    numbers.next().zip(numbers.next()).with_context(|| format!("cannot parse the kernel version {release}"))
 }
 
 fn blocks_and_discards(device: &Path) -> Result<((), String)> {
@@ -179,14 +179,14 @@ fn write_through_kills(cluster: &Cluster, volume: &str, device: &Path, report: &
         Ok((writer, format!("longest pause {} ms", pause.as_millis())))
     })?;
     for kill in 1..=KILLS {
-        report.step(&format!("kill -9 attach, {kill} of {KILLS}: writing goes on"), None, || {
+        report.step(&format!("kill -9 attach, {kill} of {KILLS}: writes continue"), None, || {
             let pid = cluster.kill("attach")?;
             let pause = writer.goes_on(50, 120)?;
             Ok(((), format!("pid {pid} killed; longest pause {} ms", pause.as_millis())))
         })?;
     }
-    report.step("attach stopped in order: writing goes on", None, || {
-        let pid = cluster.pid("attach")?.context("attach does not run")?;
+    report.step("attach stopped gracefully: writes continue", None, || {
+        let pid = cluster.pid("attach")?.context("attach is not running")?;
         capture(Command::new("kill").arg(pid.to_string()))?;
         let pause = writer.goes_on(50, 120)?;
         Ok(((), format!("longest pause {} ms", pause.as_millis())))
@@ -225,8 +225,8 @@ fn read_only(cluster: &Cluster, volume: &str, device: &Path) -> Result<((), Stri
     let exported = cluster.cairn_json(&["volume", "attach", volume, "--read-only"])?;
     let device = path(&exported)?;
     let written = File::options().write(true).open(&device).and_then(|file| file.write_all_at(&[1; 4096], 0));
-    ensure!(written.is_err(), "it can be written");
-    ensure!(device_len(&File::open(&device)?)? == 192 * MIB, "it has not its new size");
+    ensure!(written.is_err(), "the read-only device accepted a write");
+    ensure!(device_len(&File::open(&device)?)? == 192 * MIB, "the device does not have its new size");
     cairn(cluster, &["volume", "detach", volume])?;
     Ok(((), device.display().to_string()))
 }

@@ -1,5 +1,4 @@
-//! What the guest boots: a kernel out of Debian's package, and an initramfs with the programs of the story and all that
-//! they link.
+//! Builds what the guest boots: a kernel from Debian's package, and an initramfs with the test programs and their libraries.
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -12,20 +11,20 @@ use cairn_tests::{capture, find_program};
 
 use super::Suite;
 
-/// The first of these that there is names the newest kernel of this Debian. The default one of Debian 12 has no ublk.
+/// The first of these that exists is this Debian release's newest kernel. Debian 12's default kernel has no ublk.
 const KERNELS: [&str; 2] = ["linux-image-6.12-amd64", "linux-image-amd64"];
 /// In this order, each after what it depends on. ext4 asks for crc32c by another name than its module's.
 const MODULES: &[&str] = &["crc32c_generic", "virtio_pci", "virtio_blk", "ext4", "fuse", "loop"];
-/// Those that the story loads itself.
+/// Modules that the scenario loads itself.
 const DRIVERS: [&str; 2] = ["nbd", "ublk_drv"];
-/// Beside those of busybox.
+/// Programs needed in addition to busybox.
 const PROGRAMS: &[&str] = &["mkfs.ext4", "e2fsck", "resize2fs", "blkdiscard"];
 
-/// For the host's files, and for pods with their network.
+/// Modules for mounting the host's files, and for pods and their network.
 const BORROWING: &str = "9pnet_virtio 9p overlay veth br_netfilter nft_compat nft_chain_nat nft_ct nft_nat nft_masq \
     nft_numgen nft_hash nft_fib_ipv4 nft_reject_ipv4 xt_comment xt_MASQUERADE xt_conntrack nf_conntrack_netlink";
 
-/// What a guest does.
+/// What the guest runs.
 #[derive(Clone, Copy)]
 pub(super) enum Story<'a> {
     /// A suite, with this binary.
@@ -42,7 +41,7 @@ pub(super) struct Image {
     pub(super) initramfs: PathBuf,
 }
 
-/// Makes them in a folder, with the kernel of this package or else of this Debian.
+/// Builds the files in `folder`, with the kernel from `package` or else from this Debian release.
 pub(super) fn make(folder: &Path, story: Story<'_>, package: Option<&Path>) -> Result<Image> {
     let unpacked = folder.join("kernel");
     // Debian 12's default kernel is older than 6.4, so its nbd driver answers only in the host's network namespace.
@@ -57,7 +56,7 @@ pub(super) fn make(folder: &Path, story: Story<'_>, package: Option<&Path>) -> R
     for name in ["bin", "dev", "modules", "proc", "sys", "tmp", "var/tmp"] {
         fs::create_dir_all(root.join(name)).context("cannot make the guest's folders")?;
     }
-    // Where the harness believes the checkout to be.
+    // The path at which the harness expects the checkout.
     let checkout = cairn_tests::root();
     fs::create_dir_all(root.join(checkout.strip_prefix("/").unwrap_or(&checkout)))?;
     let busybox = find_program("busybox").context("busybox is missing; Debian's package busybox-static has it")?;
@@ -78,7 +77,7 @@ pub(super) fn make(folder: &Path, story: Story<'_>, package: Option<&Path>) -> R
     };
     modules(&unpacked, &root, more)?;
     let init = root.join("init");
-    fs::write(&init, first).context("cannot write the guest's first program")?;
+    fs::write(&init, first).context("cannot write the guest's init script")?;
     fs::set_permissions(&init, Permissions::from_mode(0o755))?;
     let initramfs = folder.join("initramfs");
     let pack = format!("find . | busybox cpio -o -H newc > '{}'", initramfs.display());
@@ -100,7 +99,7 @@ fn fetch_kernel(folder: &Path, kernels: &[&str]) -> Result<PathBuf> {
     fetched.context("apt-get fetched nothing")
 }
 
-/// Copies the modules, and writes down in which order they are loaded.
+/// Copies the modules, and records their load order.
 fn modules(tree: &Path, root: &Path, more: &str) -> Result<()> {
     let listed = capture(Command::new("find").arg(tree).args(["-name", "*.ko*"]))?;
     let files: Vec<&Path> = listed.lines().map(Path::new).collect();
@@ -126,7 +125,7 @@ fn load_after_needs(name: &str, files: &[&Path], root: &Path, order: &mut Vec<St
     Ok(())
 }
 
-/// Its bytes, which newer packages compress; none where it is built in, or not built.
+/// Reads a module, decompressing it if needed. `None` if it is built in or not built.
 fn module(name: &str, files: &[&Path]) -> Result<Option<Vec<u8>>> {
     let named = |file: &&&Path| {
         let file = file.file_name().unwrap_or_default().to_string_lossy().replace('-', "_");

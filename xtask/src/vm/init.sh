@@ -1,5 +1,5 @@
 #!/bin/busybox sh
-# The guest's first process: what a distribution does before a program can run, then the story, then the power off.
+# The guest's init script: sets up the system, runs the scenario and powers off.
 /bin/busybox mount -t devtmpfs dev /dev
 /bin/busybox mount -t proc proc /proc
 /bin/busybox mount -t sysfs sys /sys

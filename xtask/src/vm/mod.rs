@@ -1,8 +1,8 @@
-//! `cargo xtask vm`: volumes as devices of the kernel's nbd and ublk drivers, seen working under Debian's own kernel.
+//! `cargo xtask vm`: tests the nbd and ublk exporters under Debian's kernel.
 //!
-//! The machine that tests run on may have another kernel, and no modules. So a guest is booted in QEMU: Debian's kernel
-//! package, unpacked and never installed, and an initramfs with the finished binaries, which is made on the spot. The
-//! guest tells its story on its console ([`guest`]); here it is only watched, and whatever became of it nothing stays.
+//! The test machine may have another kernel and no modules, so this boots a QEMU guest. The guest uses Debian's kernel
+//! package, unpacked but never installed, and a freshly built initramfs with the binaries. It runs the scenario ([`guest`])
+//! and reports on its console. This module watches the console and always cleans up afterwards.
 
 mod guest;
 mod image;
@@ -29,12 +29,11 @@ const QEMU: Package = Package {
     purpose: "boots a machine with another kernel",
 };
 
-/// What the guest's cluster writes to; the file is sparse.
+/// Size of the guest's disk, a sparse file.
 const DISK_BYTES: u64 = 8 << 30;
-/// The guest says what it does, step by step, and ends a step that takes too long by its own clock. One that says nothing
-/// for so long is hung.
+/// The guest reports each step and enforces step timeouts by its own clock. If it prints nothing for this long, it has hung.
 const SILENCE: Duration = Duration::from_secs(900);
-/// All of it, in a processor that is emulated by a busy one.
+/// Timeout for the whole run, allowing for emulation on a busy machine.
 const LIMIT: Duration = Duration::from_secs(3600);
 
 /// What one guest tests.
@@ -48,7 +47,7 @@ enum Suite {
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// The story itself, within the guest.
+    /// Run the scenario itself; used inside the guest.
     #[arg(long, hide = true)]
     inside: bool,
     /// Only this suite. Each boots a guest of its own.
@@ -57,7 +56,7 @@ pub(crate) struct Options {
     /// A kernel's package instead of this Debian's: linux-image-....deb.
     #[arg(long, value_name = "PATH")]
     kernel: Option<PathBuf>,
-    /// Instead of the story: a line of shell, in a guest that has cgroup v2 and reads this machine's files.
+    /// Run this shell command instead of the scenario, in a guest that has cgroup v2 and can read this machine's files.
     #[arg(long, value_name = "LINE")]
     run: Option<String>,
 }
@@ -86,11 +85,11 @@ fn boot(story: image::Story<'_>, options: &Options) -> Result<()> {
     println!("\nbooting {} (emulated: expect minutes)", image.release);
     let start = Instant::now();
     Guest::boot(&image, &disk, options.run.is_some())?.follow(start)?;
-    println!("the guest's story held; {} s", start.elapsed().as_secs());
+    println!("the guest's scenario passed in {} s", start.elapsed().as_secs());
     Ok(())
 }
 
-/// Everything of one run. Dropping it takes it away.
+/// The working directory of one run, removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -107,7 +106,7 @@ impl Drop for Folder {
     }
 }
 
-/// A running QEMU. Dropping it ends it.
+/// A running QEMU process, killed on drop.
 struct Guest {
     process: Child,
     lines: Receiver<String>,
@@ -129,8 +128,7 @@ impl Guest {
             "-nodefaults",
             "-no-reboot",
         ]);
-        // The guest's clock goes by its instructions, and skips what it idles away: its time limits and its pauses are the
-        // same on a busy machine.
+        // The guest's clock counts instructions and skips idle time, so its timeouts and pauses do not depend on host load.
         let clock = if borrows { "shift=0,sleep=off" } else { "shift=2,sleep=off" };
         command.args(["-icount", clock, "-display", "none", "-serial", "stdio"]);
         command.arg("-kernel").arg(&image.kernel).arg("-initrd").arg(&image.initramfs);
@@ -156,7 +154,7 @@ impl Guest {
         Ok(Self { process, lines })
     }
 
-    /// Shows what the guest says until it is off, and whether it said that all held.
+    /// Prints the guest's console until it powers off, and checks that it reported success.
     fn follow(mut self, start: Instant) -> Result<()> {
         let (mut held, mut heard) = (false, Instant::now());
         loop {
@@ -169,7 +167,7 @@ impl Guest {
                 }
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) if heard.elapsed() > SILENCE => {
-                    bail!("the guest hangs: it has said nothing for {} s", SILENCE.as_secs())
+                    bail!("the guest has hung: no output for {} s", SILENCE.as_secs())
                 }
                 Err(RecvTimeoutError::Timeout) => {}
             }
@@ -177,9 +175,9 @@ impl Guest {
                 bail!("the guest took longer than {} s", LIMIT.as_secs());
             }
         }
-        let status = self.process.wait().context("QEMU cannot be waited for")?;
+        let status = self.process.wait().context("cannot wait for QEMU")?;
         if !held || !status.success() {
-            bail!("the story did not hold in the guest; its last lines say why (QEMU ended with {status})");
+            bail!("the scenario failed in the guest; see its last lines (QEMU ended with {status})");
         }
         Ok(())
     }

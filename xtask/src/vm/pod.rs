@@ -29,7 +29,7 @@ impl Pod {
     /// Pods of one node share a directory. All replace the socket of the cluster's own daemon, where the CLI looks.
     fn start(cluster: &Cluster, node: &str, name: &str, flags: &[&str]) -> Result<Self> {
         let own =
-            fs::read_to_string(format!("/proc/{}/cmdline", cluster.pid("attach")?.context("attach does not run")?))?;
+            fs::read_to_string(format!("/proc/{}/cmdline", cluster.pid("attach")?.context("attach is not running")?))?;
         let meta = own.split('\0').skip_while(|word| *word != "--meta").nth(1).context("attach has no --meta")?;
         let (socket, status_socket) =
             (cluster.dir().join("run/attach.sock"), format!("--status-socket=/tmp/{name}.sock"));
@@ -64,7 +64,7 @@ impl Pod {
                 failure.map_or(ended.status.success(), |words| !ended.status.success() && said.contains(words));
             Ok(expected.then_some(()))
         });
-        probed.with_context(|| format!("it last said {said:?}")).map(|()| said)
+        probed.with_context(|| format!("its last output was {said:?}")).map(|()| said)
     }
 }
 

@@ -1,5 +1,5 @@
-//! A writer that goes round and round in one file. Each block says the how-manieth it is, so that a write that is lost,
-//! or lands after a newer one, is found; and the pauses between two acknowledged writes are measured.
+//! A writer that cycles through one file. Each block contains its sequence number, which exposes lost and reordered writes.
+//! It also measures the pauses between acknowledged writes.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -39,17 +39,17 @@ impl Writer {
         Ok(Self { file: file.to_owned(), shared, thread })
     }
 
-    /// Waits until this many more blocks are durable, and returns the longest pause since it was asked last.
+    /// Waits until `blocks` more blocks are durable, and returns the longest pause since the previous call.
     pub(super) fn goes_on(&self, blocks: u64, seconds: u64) -> Result<Duration> {
         let before = self.shared.written.load(Ordering::SeqCst);
-        until("writing goes on", seconds, || {
+        until("writes to continue", seconds, || {
             ensure!(!self.thread.is_finished(), "a write failed");
             Ok((self.shared.written.load(Ordering::SeqCst) >= before + blocks).then_some(()))
         })?;
         Ok(Duration::from_millis(self.shared.longest_ms.swap(0, Ordering::SeqCst)))
     }
 
-    /// Ends it. How many blocks it wrote; an error when one of the writes failed.
+    /// Stops the writer and returns what it wrote, or an error if a write failed.
     pub(super) fn finish(self) -> Result<Written> {
         self.shared.stop.store(true, Ordering::SeqCst);
         until("the writer's last write", 120, || Ok(self.thread.is_finished().then_some(())))?;
@@ -73,14 +73,14 @@ impl Shared {
     }
 }
 
-/// What a writer left.
+/// The file that a writer left, and the number of blocks written.
 pub(super) struct Written {
     file: PathBuf,
     pub(super) blocks: u64,
 }
 
 impl Written {
-    /// Every place of the file holds the last block that was written there.
+    /// Checks that each position in the file has the last block that was written there.
     pub(super) fn verify(&self) -> Result<()> {
         let bytes = std::fs::read(&self.file).context("cannot read what was written")?;
         for number in self.blocks.saturating_sub(ROUND)..self.blocks {

@@ -1,4 +1,4 @@
-//! The way to a cluster's CSI driver. Not in the harness, which `xtask` links and which so stays without gRPC.
+//! Connects to a cluster's CSI driver. This is not in the harness, so that `xtask` does not have to link gRPC.
 
 use anyhow::Result;
 use cairn_tests::{Cluster, until};

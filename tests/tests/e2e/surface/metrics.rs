@@ -1,4 +1,4 @@
-//! Derives metric names, types and label names from the metrics pages of a cluster that has done some work.
+//! Derives metric names, types and label names from the metrics endpoints of a cluster that has done some work.
 
 use anyhow::{Result, ensure};
 use cairn_tests::{Cluster, until};
