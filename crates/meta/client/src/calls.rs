@@ -22,15 +22,15 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long one attempt may take before another member is asked.
 pub(crate) const ATTEMPT: Duration = Duration::from_secs(2);
 
-/// Two of these and an idle OSD's pause (2 s) are shorter than the silence after which the metadata service declares it down
-/// (5 s): an OSD is not lost with the members that it happened to talk to.
+/// Timeout of one OSD report. Two of these plus an idle OSD's pause (2 s) are shorter than the timeout after which an OSD is
+/// marked down (5 s). So failed members do not cause a healthy OSD to be marked down.
 const REPORT_ATTEMPT: Duration = Duration::from_millis(1250);
 
 /// An attach waits for the fence: every OSD concerned must acknowledge the epoch.
 pub(crate) const ATTACH_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const ATTACH_ATTEMPT: Duration = Duration::from_secs(12);
 
-/// A leader that is to go hands over its lead first.
+/// Timeout of a membership change. A leader that is being removed transfers leadership first.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(20);
 const MEMBER_ATTEMPT: Duration = Duration::from_secs(10);
 
@@ -46,7 +46,7 @@ pub struct MetaClient {
     request_id: Option<Arc<str>>,
 }
 
-/// Generates the typed calls: reads as they are, mutations with their ticket.
+/// Generates the typed calls. Reads are sent as they are; mutations get a session and a sequence number.
 macro_rules! calls {
     (read $($(#[$doc:meta])* $name:ident($request:ty) -> $reply:ty;)*) => {
         $($(#[$doc])*
@@ -72,7 +72,7 @@ macro_rules! calls {
 
 type Stub = meta::meta_client::MetaClient<Channel>;
 
-/// How attempts ended.
+/// The result of a call whose attempts all failed.
 struct Failed {
     error: MetaError,
     session_expired: bool,
@@ -102,8 +102,8 @@ impl MetaClient {
         Self { request_id: Some(id.into()), ..self.clone() }
     }
 
-    /// The same client under a session that nobody shares: once a mutation is answered, none that was given up before it can be
-    /// carried out any more.
+    /// A clone of the client with a session of its own. Once a mutation is answered, no earlier abandoned mutation of that
+    /// session can be applied.
     #[must_use]
     pub fn with_own_session(&self) -> Self {
         Self { mutations: Arc::new(Mutations::new()), ..self.clone() }
@@ -114,38 +114,38 @@ impl MetaClient {
     }
 
     calls! { read
-        /// Members, leader, usage.
+        /// The members, the leader and cluster-wide usage.
         status(meta::StatusRequest) -> meta::StatusReply;
-        /// What is wrong, and what to do about it.
+        /// The active health checks, with their remedies.
         health(meta::HealthRequest) -> meta::HealthReply;
-        /// All placement groups, with what is known of their scrubs.
+        /// All placement groups, with their scrub state.
         list_pgs(meta::ListPgsRequest) -> meta::ListPgsReply;
-        /// All pools with their use.
+        /// All pools, with their usage.
         list_pools(meta::ListPoolsRequest) -> meta::ListPoolsReply;
-        /// One volume.
+        /// Looks up a volume.
         get_volume(meta::GetVolumeRequest) -> meta::GetVolumeReply;
         /// A page of volumes.
         list_volumes(meta::ListVolumesRequest) -> meta::ListVolumesReply;
-        /// One snapshot.
+        /// Looks up a snapshot.
         get_snapshot(meta::GetSnapshotRequest) -> meta::GetSnapshotReply;
         /// A page of snapshots.
         list_snapshots(meta::ListSnapshotsRequest) -> meta::ListSnapshotsReply;
-        /// One group of snapshots.
+        /// Looks up a snapshot group.
         get_snapshot_group(meta::GetSnapshotGroupRequest) -> meta::GetSnapshotGroupReply;
-        /// A page of groups.
+        /// A page of snapshot groups.
         list_snapshot_groups(meta::ListSnapshotGroupsRequest) -> meta::ListSnapshotGroupsReply;
-        /// One group of volumes.
+        /// Looks up a volume group.
         get_volume_group(meta::GetVolumeGroupRequest) -> meta::GetVolumeGroupReply;
-        /// A page of groups of volumes.
+        /// A page of volume groups.
         list_volume_groups(meta::ListVolumeGroupsRequest) -> meta::ListVolumeGroupsReply;
-        /// All nodes.
+        /// Lists the registered nodes.
         list_nodes(meta::ListNodesRequest) -> meta::ListNodesReply;
         /// All network fences.
         list_network_fences(meta::ListNetworkFencesRequest) -> meta::ListNetworkFencesReply;
     }
 
-    /// An OSD's heartbeat, which also acknowledges the epoch it has persisted. Only the leader can take it, so this client
-    /// goes there, with its watch of the map.
+    /// An OSD's heartbeat, which also acknowledges the epoch that it has persisted. Only the leader handles it, so this
+    /// client switches to the leader, and so does its map watch.
     ///
     /// # Errors
     /// When no member answers in time.
@@ -157,36 +157,36 @@ impl MetaClient {
     }
 
     calls! { mutate(MEMBER_TIMEOUT, MEMBER_ATTEMPT)
-        /// A change of the metadata members, or what it would be.
+        /// Changes the metadata members, or makes a dry run of a change.
         change_member(meta::ChangeMemberRequest) -> meta::ChangeMemberReply;
     }
 
     calls! { mutate(TIMEOUT, ATTEMPT)
         /// Mutes a health check, or unmutes it.
         mute_health(meta::MuteHealthRequest) -> meta::MuteHealthReply;
-        /// A new life of an OSD.
+        /// Registers a new incarnation of an OSD.
         register_osd(meta::RegisterOsdRequest) -> meta::RegisterOsdReply;
-        /// Says that an OSD does not answer, or is dead.
+        /// Reports that an OSD does not answer, or is dead.
         report_down(meta::ReportDownRequest) -> meta::ReportDownReply;
         /// Compare-and-swap of PG configurations.
         change_pgs(meta::ChangePgsRequest) -> meta::ChangePgsReply;
-        /// A PG holds nothing more of a deleted volume.
+        /// Reports that a PG has purged a deleted volume.
         report_purged(meta::ReportPurgedRequest) -> meta::ReportPurgedReply;
-        /// Changes where data belongs; with `dry_run`, or without a change, only says what is to be moved.
+        /// Changes data placement. With `dry_run`, or without a change, only reports what would move.
         change_placement(meta::ChangePlacementRequest) -> meta::ChangePlacementReply;
-        /// Changes how data may move, and says what is set.
+        /// Changes the cluster's data movement settings, and returns them.
         change_settings(meta::ChangeSettingsRequest) -> meta::ChangeSettingsReply;
-        /// Has placement groups scrubbed now.
+        /// Orders an immediate scrub of placement groups.
         order_scrub(meta::OrderScrubRequest) -> meta::OrderScrubReply;
-        /// Says when groups are scrubbed by themselves.
+        /// Sets the schedule of automatic scrubs.
         schedule_scrubs(meta::ScheduleScrubsRequest) -> meta::ScheduleScrubsReply;
-        /// A primary has scrubbed a group.
+        /// Reports the result of a PG's scrub.
         report_scrub(meta::ReportScrubRequest) -> meta::ReportScrubReply;
         /// Removes the orphans that the last scrubs found.
         purge_orphans(meta::PurgeOrphansRequest) -> meta::PurgeOrphansReply;
-        /// Makes a pool.
+        /// Creates a pool.
         create_pool(meta::CreatePoolRequest) -> meta::CreatePoolReply;
-        /// Makes a volume; the same name and size again finds the same volume.
+        /// Creates a volume. Repeating the request returns the existing volume.
         create_volume(meta::CreateVolumeRequest) -> meta::CreateVolumeReply;
         /// Grows a volume.
         resize_volume(meta::ResizeVolumeRequest) -> meta::ResizeVolumeReply;
@@ -194,44 +194,44 @@ impl MetaClient {
         delete_volume(meta::DeleteVolumeRequest) -> meta::DeleteVolumeReply;
         /// Deletes a snapshot.
         delete_snapshot(meta::DeleteSnapshotRequest) -> meta::DeleteSnapshotReply;
-        /// Deletes a group with its snapshots.
+        /// Deletes a snapshot group with its snapshots.
         delete_snapshot_group(meta::DeleteSnapshotGroupRequest) -> meta::DeleteSnapshotGroupReply;
-        /// A holder has nothing under way that was begun before a snapshot.
+        /// Reports that an attached node has finished all writes that it started before a snapshot.
         report_drained(meta::ReportDrainedRequest) -> meta::ReportDrainedReply;
         /// Changes a volume's name, labels, limits, or how long it is kept once deleted.
         change_volume(meta::ChangeVolumeRequest) -> meta::ChangeVolumeReply;
         /// Takes a volume out of the trash.
         undelete_volume(meta::UndeleteVolumeRequest) -> meta::UndeleteVolumeReply;
-        /// Deletes what is in the trash for good.
+        /// Permanently deletes volumes in the trash.
         purge_trash(meta::PurgeTrashRequest) -> meta::PurgeTrashReply;
-        /// Changes what is allowed in a pool.
+        /// Changes a pool's quotas or trash retention.
         change_pool(meta::ChangePoolRequest) -> meta::ChangePoolReply;
-        /// Makes a group of volumes.
+        /// Creates a volume group.
         create_volume_group(meta::CreateVolumeGroupRequest) -> meta::CreateVolumeGroupReply;
-        /// Says which volumes a group has.
+        /// Sets the volumes of a volume group.
         change_volume_group(meta::ChangeVolumeGroupRequest) -> meta::ChangeVolumeGroupReply;
-        /// Deletes a group that has no volumes.
+        /// Deletes an empty volume group.
         delete_volume_group(meta::DeleteVolumeGroupRequest) -> meta::DeleteVolumeGroupReply;
-        /// Makes a node known.
+        /// Registers a node.
         register_node(meta::RegisterNodeRequest) -> meta::RegisterNodeReply;
-        /// Lets a node hold a volume.
+        /// Allows a node to attach a volume.
         publish_volume(meta::PublishVolumeRequest) -> meta::PublishVolumeReply;
-        /// Ends that.
+        /// Revokes a node's access to a volume.
         unpublish_volume(meta::UnpublishVolumeRequest) -> meta::UnpublishVolumeReply;
         /// Ends a data session.
         detach(meta::DetachRequest) -> meta::DetachReply;
-        /// A clone has everything of its own, and its holder goes on without its parents.
+        /// Detaches a fully copied clone from its parents.
         release_parents(meta::ReleaseParentsRequest) -> meta::ReleaseParentsReply;
-        /// Says in which pool a volume is to lie, and how far it is on its way there.
+        /// Sets the pool that a volume should move to, and returns the state of the move.
         move_volume(meta::MoveVolumeRequest) -> meta::MoveVolumeReply;
-        /// A holder that has nothing under way goes on in the pool that its volume is to lie in.
+        /// Switches a volume to its target pool. The attached node calls this when it has no outstanding I/O.
         enter_pool(meta::EnterPoolRequest) -> meta::EnterPoolReply;
     }
 
     calls! { mutate(ATTACH_TIMEOUT, ATTACH_ATTEMPT)
-        /// Begins a data session under a new generation; answers when the fence holds.
+        /// Starts a data session under a new generation. Returns when the fence is in effect.
         attach(meta::AttachRequest) -> meta::AttachReply;
-        /// Fences networks off, or lifts that; answers when the fence holds.
+        /// Adds or lifts network fences. Returns when the fence is in effect.
         change_network_fences(meta::ChangeNetworkFencesRequest) -> meta::ChangeNetworkFencesReply;
         /// Takes a snapshot; answers when it is complete.
         create_snapshot(meta::CreateSnapshotRequest) -> meta::CreateSnapshotReply;
@@ -249,7 +249,7 @@ impl MetaClient {
         reply.volume.ok_or_else(|| MetaError::Unreadable("a volume reply without a volume".into()))
     }
 
-    /// Reports an OSD's life as ended or unanswering; the epoch that says so, and whether it changed anything.
+    /// Reports an OSD's incarnation as dead or unresponsive. Returns the epoch that records it, and whether anything changed.
     ///
     /// # Errors
     /// [`MetaError`].
@@ -271,8 +271,8 @@ impl MetaClient {
         Ok((Epoch(reply.epoch), reply.applied))
     }
 
-    /// Says that a PG holds nothing more of a deleted volume, or no layer above these snapshots of it for as long as this
-    /// interval of the PG lasts.
+    /// Reports that a PG has purged a deleted volume, or has no layers above the given snapshots of it. The latter holds only
+    /// for this interval of the PG.
     ///
     /// # Errors
     /// [`MetaError`].
@@ -345,7 +345,7 @@ impl MetaClient {
         Ok(self.attempt(TIMEOUT, ATTEMPT, || meta::BackupRequest {}, call).await?)
     }
 
-    /// A call that release 0.1.0 does not have: members that still run it are passed over.
+    /// A call that release 0.1.0 does not have. Members that still run that release are skipped.
     pub(crate) async fn call_upgraded<Q: Clone, P, F>(
         &self,
         timeout: Duration,
@@ -384,9 +384,9 @@ impl MetaClient {
         let ticket = self.mutations.begin();
         let make = || request.clone().clone_with(ticket.mutation(&id));
         match self.attempt_on_channel(timeout, per_attempt, make, &call).await {
-            // Refused at the first attempt, so it was surely not carried out: once more, under a new session.
+            // Refused at the first attempt, so it was certainly not applied. Retry under a new session.
             Err(Failed { error, session_expired: true, attempts: 1 }) => {
-                tracing::debug!(%error, "the session is renewed");
+                tracing::debug!(%error, "renewing expired session");
                 self.mutations.renew(&ticket);
                 let ticket = self.mutations.begin();
                 let make = || request.clone().clone_with(ticket.mutation(&id));
@@ -431,7 +431,7 @@ impl MetaClient {
         for attempts in 1.. {
             let (at, channel) = self.endpoints.current_channel();
             let request = self.labelled(make());
-            // The timeout is ours as well as the wire's: a channel that is being dialled counts too.
+            // Enforce the timeout locally as well, so that it covers connecting.
             let outcome = tokio::time::timeout(per_attempt, call(channel, request)).await;
             let status = match outcome {
                 Ok(Ok(reply)) => return Ok(reply.into_inner()),

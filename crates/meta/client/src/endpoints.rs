@@ -1,4 +1,4 @@
-//! The members' addresses, one lazily opened channel for each, and which of them is asked next.
+//! The members' addresses, a lazily opened channel for each, and the choice of the member to call.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -11,30 +11,30 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::MetaError;
 
-/// A member that does not accept a connection within this time is passed over.
+/// A member that does not accept a connection within this time is skipped.
 const CONNECT: Duration = Duration::from_secs(1);
 
-/// A member that is asked for a sign of life this often must give one as soon.
+/// Interval and timeout of keep-alive pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-/// A leader that had to be left, and still leads, may be out of this client's reach: it is not tried again sooner.
+/// How long to avoid a leader after failing over from it. It may still lead but be unreachable from this client.
 const SHUN: Duration = Duration::from_secs(60);
 
-/// The largest answer taken: a full map of a large cluster.
+/// The largest accepted response: the full map of a large cluster.
 const LARGEST_ANSWER: usize = 64 << 20;
 
 #[derive(Clone)]
 pub(crate) struct Endpoints {
-    /// As configured: asked last, when all whom the cluster names are gone.
+    /// The configured addresses. Tried last, when all members that the cluster lists have failed.
     seeds: Arc<Vec<String>>,
     members: Arc<RwLock<Arc<Vec<Member>>>>,
     current: Arc<AtomicUsize>,
     leader: Arc<Mutex<Leader>>,
-    /// Wakes when the member that is asked has answered a report.
+    /// Notified when the current member has answered a report.
     reported: Arc<Notify>,
 }
 
-/// Who took the last report in the end.
+/// The leader that handled the last report.
 #[derive(Default)]
 struct Leader {
     address: String,
@@ -69,7 +69,7 @@ impl Endpoints {
         Arc::clone(&self.members.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The member to ask now, with its number for [`Self::pass_over`].
+    /// The member to call, with its index for [`Self::pass_over`].
     pub(crate) fn current(&self) -> (usize, Stub<Channel>) {
         let (at, channel) = self.current_channel();
         (at, stub(channel))
@@ -87,19 +87,19 @@ impl Endpoints {
         self.members().len()
     }
 
-    /// This member failed; the next one is asked from now on, unless somebody moved on already.
+    /// Moves on to the next member after this one failed, unless another call has already done so.
     pub(crate) fn pass_over(&self, at: usize) {
         let next = (at + 1) % self.members().len();
         let _ = self.current.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// The address of the member to ask now.
+    /// The address of the current member.
     pub(crate) fn asked(&self) -> String {
         let members = self.members();
         members[self.current.load(Ordering::Relaxed) % members.len()].address.clone()
     }
 
-    /// A report was answered. Whom it was passed on to is asked from now on; empty: it was not passed on.
+    /// Records an answered report, and switches to the leader that it was forwarded to. Empty: it was not forwarded.
     pub(crate) fn note_report(&self, passed_to: &str) {
         let mut leader = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
         if passed_to.is_empty() {
@@ -114,7 +114,7 @@ impl Endpoints {
         self.reported.notify_waiters();
     }
 
-    /// Returns when another member than this answers the reports.
+    /// Returns when reports are answered by a member other than this one.
     pub(crate) async fn reports_leave(&self, address: &str) {
         loop {
             self.reported.notified().await;
@@ -124,7 +124,7 @@ impl Endpoints {
         }
     }
 
-    /// The cluster's members are these now. Whoever is being asked goes on being asked, if it is one of them.
+    /// Updates the member list. The current member stays current if it is still listed.
     pub(crate) fn learn(&self, named: Vec<String>) {
         let before = self.members();
         let mut addresses = named;
@@ -145,7 +145,7 @@ impl Endpoints {
         self.current.store(at, Ordering::Relaxed);
     }
 
-    /// All of them, for messages.
+    /// All addresses, for messages.
     pub(crate) fn names(&self) -> String {
         self.members().iter().map(|member| member.address.as_str()).collect::<Vec<_>>().join(", ")
     }
@@ -166,8 +166,8 @@ impl Member {
         let channel = endpoint
             .connect_timeout(CONNECT)
             .tcp_nodelay(true)
-            // A member that was paused or cut off is noticed without traffic of ours, well before the metadata service
-            // gives up an OSD whose reports go through that member.
+            // Detect a paused or unreachable member even while idle, well before the metadata service marks an OSD down whose
+            // reports go through that member.
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .connect_lazy();

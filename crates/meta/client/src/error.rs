@@ -1,21 +1,21 @@
-//! What can come of asking the metadata service.
+//! Errors of calls to the metadata service.
 
 use tonic::{Code, Status};
 
-/// Why a call has no result.
+/// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MetaError {
-    /// No member answered before the deadline. A mutation may or may not have been applied; asking again under the
-    /// same name finds out.
+    /// No member answered before the deadline. A mutation may or may not have been applied; repeat it with the same name to
+    /// find out.
     #[error(
         "the metadata service did not answer within {waited_ms} ms (asked {endpoints}): {last}; check that a majority of its members runs"
     )]
     Unreachable {
-        /// Who was asked.
+        /// The addresses that were tried.
         endpoints: String,
-        /// How long.
+        /// Milliseconds spent trying.
         waited_ms: u64,
-        /// What the last attempt met.
+        /// The error of the last attempt.
         last: String,
     },
     /// The service understood and refused.
@@ -25,21 +25,21 @@ pub enum MetaError {
         code: Code,
         /// Cause and remedy, for people.
         message: String,
-        /// What to do, by itself; empty where the service had no advice.
+        /// The remedy alone; empty if the service gave none.
         remedy: String,
-        /// The state machine's own name for the reason, where it was the one that refused.
+        /// The state machine's reason code, if the state machine refused.
         reason: String,
     },
     /// An endpoint is not of the form host:port.
     #[error("`{0}` is not an endpoint; write host:port")]
     BadEndpoint(String),
-    /// A member sent what cannot be read.
+    /// A member sent a response that cannot be decoded.
     #[error("a metadata member sent an unreadable answer: {0}")]
     Unreadable(String),
 }
 
 impl MetaError {
-    /// The gRPC code that says the same to our own callers.
+    /// The equivalent gRPC code, for passing the error on.
     #[must_use]
     pub fn code(&self) -> Code {
         match self {
@@ -50,7 +50,7 @@ impl MetaError {
         }
     }
 
-    /// What the service says to do about it; empty where it said nothing.
+    /// The suggested remedy; empty if there is none.
     #[must_use]
     pub fn remedy(&self) -> &str {
         match self {
@@ -61,14 +61,14 @@ impl MetaError {
         }
     }
 
-    /// Whether a pool, or a node, may have no more: there is room, and it is not to be used.
+    /// Whether a quota of a pool or a node was exceeded, as opposed to running out of space.
     #[must_use]
     pub fn is_quota_exceeded(&self) -> bool {
         matches!(self, Self::Refused { reason, .. } if reason == "QUOTA_EXCEEDED")
     }
 
-    /// Whether the service said no for a reason of its own, so that what was asked for was not done. With any other error it
-    /// may have been, or may still be.
+    /// Whether the service definitely refused the request, so that it was not applied. After any other error it may have been
+    /// applied, or may still be.
     #[must_use]
     pub fn is_decided(&self) -> bool {
         let decided = [
@@ -81,7 +81,7 @@ impl MetaError {
         matches!(self, Self::Refused { code, .. } if decided.contains(code))
     }
 
-    /// Whether what was named does not exist.
+    /// Whether the requested object does not exist.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
         self.code() == Code::NotFound
@@ -97,24 +97,24 @@ impl From<Status> for MetaError {
     }
 }
 
-/// The trailers in which the service says what to do, and its own name for the reason.
+/// The trailers that carry the remedy and the reason code.
 const REMEDY: &str = "cairn-remedy";
 const REASON: &str = "cairn-reason";
 
-/// The service has forgotten the client's session: it may be that the command was carried out before.
+/// Whether the service has evicted the client's session. The command may have been applied earlier.
 pub(crate) fn is_session_expired(status: &Status) -> bool {
     status.metadata().get(REASON).is_some_and(|reason| reason == "SESSION_EXPIRED")
 }
 
-/// The service itself waited and says what for: a reason of its own, and no broken connection.
+/// Whether the service itself timed out and explains why, as opposed to a broken connection.
 pub(crate) fn is_explained(status: &Status) -> bool {
     status.code() == Code::DeadlineExceeded && status.metadata().contains_key(REMEDY)
 }
 
-/// Whether another attempt, here or at another member, may go better.
+/// Whether a retry, at this member or another, may succeed.
 pub(crate) fn is_transient(status: &Status) -> bool {
-    // `Cancelled` and `Unknown` are what tonic makes of its own timeouts and of broken connections. `DataLoss` says a member
-    // whose own disk has failed: the others have what it has lost.
+    // tonic reports its own timeouts and broken connections as `Cancelled` and `Unknown`. `DataLoss` comes from a member
+    // whose disk has failed; the other members still have the data.
     let weather = [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled, Code::Unknown, Code::DataLoss];
     weather.contains(&status.code())
 }
@@ -127,7 +127,7 @@ mod tests {
     fn only_the_service_decides() {
         let refused = |code| MetaError::from(Status::new(code, "")).is_decided();
         assert!(refused(Code::FailedPrecondition) && refused(Code::NotFound));
-        // Of a session that was forgotten nobody knows what became of it.
+        // After a session has expired, the outcome is unknown.
         assert!(!refused(Code::Aborted) && !refused(Code::Unavailable) && !refused(Code::Internal));
     }
 

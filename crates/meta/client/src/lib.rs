@@ -1,8 +1,8 @@
-//! The way to the metadata service: finds a member that answers, retries what may be retried with the same
-//! (session, seq), so that it is applied once, and follows the map.
+//! The client of the metadata service. It finds a member that answers, retries mutations under the same session and sequence
+//! number so that they are applied once, and follows the cluster map.
 //!
-//! Any member answers any call, so this keeps to one until it fails and then asks the next; an OSD's goes to the leader.
-//! Every call has a deadline; none hangs. It decides nothing: what a refusal means is the caller's business.
+//! Any member answers any call, so the client stays with one until it fails and then tries the next. An OSD's client goes to
+//! the leader. Every call has a deadline. The caller decides how to handle a refusal.
 
 #![forbid(unsafe_code)]
 

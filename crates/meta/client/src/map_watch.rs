@@ -16,7 +16,7 @@ use crate::endpoints::Endpoints;
 /// The newest map that is known; empty, at epoch 0, until the first has arrived.
 pub type MapWatch = watch::Receiver<Arc<ClusterMap>>;
 
-/// Between looks at who the members are.
+/// Interval between refreshes of the member list.
 const LEARN_EVERY: Duration = Duration::from_secs(30);
 const ASK: Duration = Duration::from_secs(5);
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
@@ -44,7 +44,7 @@ async fn follow(endpoints: Endpoints, sender: &watch::Sender<Arc<ClusterMap>>) {
             never = follow_members(stub, &endpoints) => match never {},
         };
         endpoints.pass_over(at);
-        tracing::debug!(why, "the map's stream ended");
+        tracing::debug!(why, "map stream ended");
         if sender.borrow().epoch > before {
             pause = FIRST_PAUSE;
         }
@@ -53,8 +53,8 @@ async fn follow(endpoints: Endpoints, sender: &watch::Sender<Arc<ClusterMap>>) {
     }
 }
 
-/// Returns when the stream is to go where this client's reports go, whose answers spare it pings. Not before the first map:
-/// after a power cut the leader would have to make all of them.
+/// Returns when the stream should move to the member that answers this client's reports, whose replies make pings
+/// unnecessary. It waits for the first map, or after a power cut the leader would have to build every client's full map.
 async fn follow_reports(endpoints: &Endpoints, address: &str, sender: &watch::Sender<Arc<ClusterMap>>) {
     loop {
         endpoints.reports_leave(address).await;
@@ -64,7 +64,7 @@ async fn follow_reports(endpoints: &Endpoints, address: &str, sender: &watch::Se
     }
 }
 
-/// Members come and go while the stream stands: whoever is to be asked next is learnt in time.
+/// Refreshes the member list while the stream is open, so that a failover target is known in time.
 async fn follow_members(mut stub: Stub<Channel>, endpoints: &Endpoints) -> Infallible {
     loop {
         if let Ok(Ok(status)) = tokio::time::timeout(ASK, stub.status(StatusRequest::default())).await {
@@ -78,7 +78,7 @@ async fn follow_members(mut stub: Stub<Channel>, endpoints: &Endpoints) -> Infal
     }
 }
 
-/// Follows one member until its stream ends; why it did.
+/// Follows one member until its stream ends, and returns the reason.
 async fn one_stream(mut stub: Stub<Channel>, sender: &watch::Sender<Arc<ClusterMap>>) -> String {
     let since_epoch = sender.borrow().epoch.0;
     let mut stream = match stub.watch_map(WatchMapRequest { since_epoch }).await {
@@ -98,15 +98,15 @@ async fn one_stream(mut stub: Stub<Channel>, sender: &watch::Sender<Arc<ClusterM
             Ok(None) => {}
             Err(error) => {
                 // A delta that does not fit: the next stream starts from the whole map.
-                tracing::warn!(%error, "an unreadable update of the map");
+                tracing::warn!(%error, "cannot apply map update");
                 return error.to_string();
             }
         }
     }
 }
 
-/// The map before the present one, and the delta between them. Once its readers have let go of it, two deltas make it the next
-/// map: otherwise every epoch would cost a copy of everything.
+/// The previous map, and the delta to the current one. Once its readers have dropped it, applying two deltas turns it into
+/// the next map. This avoids copying the whole map for every epoch.
 #[derive(Default)]
 struct Spare(Option<(Arc<ClusterMap>, MapUpdate)>);
 

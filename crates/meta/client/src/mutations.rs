@@ -1,5 +1,5 @@
-//! The client's side of exactly-once: a random session, a sequence for each mutation, and the mark below which every
-//! reply has been received.
+//! The client's side of exactly-once mutations: a random session id, a sequence number for each mutation, and the sequence
+//! number through which all replies have been received.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -8,7 +8,7 @@ use cairn_proto::convert::session_to;
 use cairn_proto::meta::Mutation;
 use cairn_types::SessionId;
 
-/// Hands out sequence numbers and knows which are under way.
+/// Assigns sequence numbers and tracks those in flight.
 pub(crate) struct Mutations {
     state: Mutex<State>,
 }
@@ -25,7 +25,7 @@ impl State {
     }
 }
 
-/// One mutation under way; its sequence counts as received once this is dropped.
+/// One mutation in flight. Dropping it acknowledges its sequence number.
 pub(crate) struct Ticket<'a> {
     mutations: &'a Mutations,
     session: SessionId,
@@ -38,17 +38,17 @@ impl Mutations {
     }
 
     pub(crate) fn begin(&self) -> Ticket<'_> {
-        let mut state = self.state.lock().expect("no holder panics");
+        let mut state = self.state.lock().expect("the lock is not poisoned");
         let seq = state.next;
         state.next += 1;
         state.in_flight.insert(seq);
         Ticket { mutations: self, session: state.session, seq }
     }
 
-    /// The service has forgotten the ticket's session: later mutations go under a new one. (One that was idle for
-    /// long, in a cluster of many clients, is forgotten for the others' sake.)
+    /// Starts a new session for later mutations, because the service evicted the ticket's. In a cluster with many clients, a
+    /// session that is idle for long gets evicted.
     pub(crate) fn renew(&self, expired: &Ticket<'_>) {
-        let mut state = self.state.lock().expect("no holder panics");
+        let mut state = self.state.lock().expect("the lock is not poisoned");
         if state.session == expired.session {
             *state = State::new();
         }
@@ -56,10 +56,10 @@ impl Mutations {
 }
 
 impl Ticket<'_> {
-    /// What goes into the request; the same on every attempt but for the mark.
+    /// The mutation header of the request. Only `acked_through` changes between attempts.
     pub(crate) fn mutation(&self, request_id: &str) -> Mutation {
-        let state = self.mutations.state.lock().expect("no holder panics");
-        // A session that was given up tells no more marks.
+        let state = self.mutations.state.lock().expect("the lock is not poisoned");
+        // An abandoned session acknowledges nothing further.
         let oldest = state.in_flight.first().filter(|_| state.session == self.session);
         Mutation {
             session: session_to(self.session),
@@ -72,7 +72,7 @@ impl Ticket<'_> {
 
 impl Drop for Ticket<'_> {
     fn drop(&mut self) {
-        let mut state = self.mutations.state.lock().expect("no holder panics");
+        let mut state = self.mutations.state.lock().expect("the lock is not poisoned");
         if state.session == self.session {
             state.in_flight.remove(&self.seq);
         }

@@ -1,7 +1,7 @@
-//! Who may hold a volume (publish), who holds it (attach, under a generation), and the nodes that can.
+//! Nodes, publications (which nodes may attach a volume) and attachments (which do, each under a generation).
 //!
-//! Taking over is one command: the old generation leaves the valid set and the new one enters it, in one epoch. Whether
-//! every PG has heard of that epoch is [`crate::query::fence_pending`]'s question; the data session starts only then.
+//! A takeover is one command: the old generation leaves the valid set and the new one enters it in the same epoch. The data
+//! session starts only once every PG has acknowledged that epoch; see [`crate::query::fence_pending`].
 
 use cairn_proto::convert::{attach_mode_from, session_from};
 use cairn_proto::meta::{
@@ -20,19 +20,19 @@ use crate::state::StateRead;
 use crate::volume::{called, required, shown};
 use crate::{keys, record, relocation, sectors, snapshot};
 
-/// What begins with this is no node but an administrator's program, which may attach a volume for as long as it runs.
+/// Prefix of node names that denote an administrative program. Such a program may attach a volume while it runs.
 pub(crate) const PROGRAM: &str = "admin:";
-/// Volumes of a node that does not say how many it can hold.
+/// The volume limit of a node that reports none.
 const VOLUMES: u32 = 512;
-/// The most nodes that hold one volume at once.
+/// The most nodes that can use one volume at once.
 const HOLDERS: usize = 256;
 
-/// Two holders can stand beside each other when neither wants the volume alone.
+/// Two attachments are compatible if neither is exclusive.
 fn at_peace(one: AttachMode, other: AttachMode) -> bool {
     one != AttachMode::Exclusive && other != AttachMode::Exclusive
 }
 
-/// How many volumes a node can hold at once.
+/// How many volumes can be published to a node at once.
 pub(crate) fn most_volumes(node: Option<&NodeRecord>) -> u32 {
     node.map(|node| node.max_volumes).filter(|most| *most > 0).unwrap_or(VOLUMES)
 }
@@ -67,7 +67,7 @@ impl Machine {
             let name = node.name.clone();
             record::store(&mut turn.state, keys::node(&name), &node);
             self.nodes.insert(name.clone(), node);
-            // It may have got an address that is fenced.
+            // The node may have a new address that is fenced.
             if self.check_fenced(&name).is_err() {
                 self.take_from_fenced(turn)?;
             }
@@ -83,7 +83,7 @@ impl Machine {
         Err(Refusal::not_found(message).remedy("start `cairn attach` on it: that makes it known"))
     }
 
-    /// Whether one more volume may be published to the node. What it attaches by itself is its own business.
+    /// Whether one more volume may be published to the node. Volumes that it attaches without a publication do not count.
     fn check_load(&self, name: &str) -> Result<(), Refusal> {
         let most = most_volumes(self.nodes.get(name));
         let there = self.published.values().filter(|nodes| nodes.iter().any(|node| node == name)).count();
@@ -134,7 +134,7 @@ impl Machine {
         Ok(PublishVolumeReply {})
     }
 
-    /// Also fences whatever still holds the volume there: after this the node has no access.
+    /// Also fences any remaining attachment on that node, so the node has no access afterwards.
     pub(crate) fn unpublish_volume(
         &mut self,
         turn: &mut Turn<'_>,
@@ -175,8 +175,8 @@ impl Machine {
         check_publication(&record, request, mode)?;
         check_restore(&turn.state, &record, request, mode)?;
         let replaced = |a: &Attachment| a.node == request.node || a.generation == request.replaces;
-        // Whoever continues a holding asked first whether it still has it, and may have been overtaken since: it must not take
-        // the volume back from who came after it, and resend its old writes.
+        // A client that resumes an attachment checked first that it still had it, but may have been taken over since. It must
+        // not take the volume back from its successor and resend its old writes.
         if request.replaces != 0 && !held.iter().any(replaced) {
             let message = format!("generation {} does not hold {} any more", request.replaces, called(&record));
             return Err(Refusal::precondition(message).remedy("attach it anew").into());
@@ -238,7 +238,7 @@ impl Machine {
         Ok(DetachReply {})
     }
 
-    /// A clone is flattened while it is used. Others that hold it would go on reading the parents, so it must be held alone.
+    /// Finishes flattening a clone. It must be attached exclusively, because other nodes would keep reading the parents.
     pub(crate) fn release_parents(
         &mut self,
         turn: &mut Turn<'_>,
@@ -255,7 +255,7 @@ impl Machine {
             let message = format!("{} is attached {}, and others may read its parents", called(&record), word(mode));
             return Err(Refusal::precondition(message).remedy("detach it everywhere, and flatten it then").into());
         }
-        // It copied from what were its parents before it moved to another pool.
+        // The client copied from the parents that the volume had before it moved to another pool.
         let nearest = volume.parents.first().map_or(0, |parent| parent.snapshot);
         if request.nearest != 0 && nearest != 0 && request.nearest != nearest {
             let message = format!("{} has moved to another pool since, and reads what it left", called(&record));
@@ -271,13 +271,13 @@ impl Machine {
     }
 }
 
-/// Why a holder that was replaced has completed nothing.
+/// The refusal for a generation that was taken over.
 pub(crate) fn overtaken(record: &VolumeRecord, generation: u64) -> Refusal {
     Refusal::precondition(format!("generation {generation} does not hold {} any more", called(record)))
         .remedy("begin again")
 }
 
-/// A volume that was rolled back only in part is neither as it was nor as it should be.
+/// A partly rolled back volume is inconsistent, so it may be attached only to finish the rollback.
 fn check_restore(
     state: &dyn StateRead,
     record: &VolumeRecord,
@@ -301,7 +301,7 @@ fn check_restore(
     Ok(())
 }
 
-/// Why nothing else can be done to such a volume.
+/// The refusal for any other use of a partly rolled back volume.
 pub(crate) fn half_restored(state: &dyn StateRead, record: &VolumeRecord) -> Refusal {
     let volume = record.volume.clone().unwrap_or_default();
     let by = SnapshotRef { by: Some(snapshot_ref::By::Id(volume.restoring)) };
@@ -311,8 +311,8 @@ pub(crate) fn half_restored(state: &dyn StateRead, record: &VolumeRecord) -> Ref
         .remedy(format!("where that was interrupted, finish it: cairn volume rollback {} --to {name}", volume.name))
 }
 
-/// A volume that is published somewhere is for those nodes, in their mode. One that is published nowhere may be attached
-/// by an admin anywhere.
+/// A published volume may be attached only on its nodes, in their mode. An administrator may attach an unpublished volume
+/// anywhere.
 fn check_publication(record: &VolumeRecord, request: &AttachRequest, mode: AttachMode) -> Outcome<()> {
     let here = record.publications.iter().find(|p| p.node == request.node);
     if let Some(publication) = here {
@@ -334,7 +334,7 @@ fn check_publication(record: &VolumeRecord, request: &AttachRequest, mode: Attac
     }
 }
 
-/// Published to this node and to no other: whoever else still holds it (a node that died, say) has lost it.
+/// Whether the volume is published only to this node. Any other attachment, such as a dead node's, is then taken over.
 fn is_for_alone(record: &VolumeRecord, node: &str) -> bool {
     !record.publications.is_empty() && record.publications.iter().all(|publication| publication.node == node)
 }

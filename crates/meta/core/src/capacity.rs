@@ -1,10 +1,10 @@
-//! How much fits: what a pool can still store, counted the way its copies must be spread.
+//! The free capacity of a pool, given how its copies must be spread over failure domains.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_types::map::{ClusterMap, FailureDomain, Osd, Pool};
 
-/// Percent of an OSD that may be filled: beyond it, no promise of space counts on it.
+/// Percentage at which an OSD is full. Space beyond it does not count as available.
 pub(crate) const FULL_PERCENT: u64 = 95;
 /// Percent at which an OSD is nearly full: a warning.
 pub(crate) const NEARFULL_PERCENT: u64 = 85;
@@ -26,7 +26,7 @@ pub(crate) fn candidates<'a>(map: &'a ClusterMap, pool: &'a Pool) -> impl Iterat
     map.osds.values().filter(|osd| osd.placed).filter(fits)
 }
 
-/// Free bytes that may still be promised in each failure domain of a pool.
+/// Available bytes in each failure domain of a pool.
 fn free_by_domain(map: &ClusterMap, pool: &Pool) -> Vec<u64> {
     let mut free = BTreeMap::new();
     for osd in candidates(map, pool) {
@@ -39,7 +39,7 @@ fn room(osd: &Osd) -> u64 {
     (osd.capacity / 100 * FULL_PERCENT).saturating_sub(osd.used)
 }
 
-/// Whether so many bytes are [`available`]. Mostly the first few OSDs show it.
+/// Whether `bytes` are [`available`]. Usually the first few OSDs are enough to tell.
 pub(crate) fn has_room(map: &ClusterMap, pool: &Pool, bytes: u64) -> bool {
     let mut domains = BTreeSet::new();
     let enough = |osd| domains.insert(domain_of(osd, pool.failure_domain)) && domains.len() >= pool.size as usize;
@@ -67,7 +67,7 @@ pub(crate) fn available(map: &ClusterMap, pool: &Pool) -> u64 {
     u64::try_from(fits).unwrap_or(u64::MAX)
 }
 
-/// A number of bytes as people read it.
+/// Formats a byte count for people.
 #[must_use]
 pub(crate) fn human(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];

@@ -1,5 +1,5 @@
-//! What changes of a volume without its data: its name, its labels, its limits, how long it is kept once it is deleted.
-//! Whoever holds the volume goes on undisturbed, because a holding names the volume by its id.
+//! Changes to a volume's metadata: name, labels, limits and trash retention. Attachments are unaffected, because they refer
+//! to the volume by id.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +17,9 @@ const LABELS: usize = 64;
 /// Bytes of the key of a label, and of its value.
 const LABEL_BYTES: usize = 256;
 
-/// The greatest limit: more is no limit.
+/// The highest IOPS limit.
 const MOST_IOPS: u64 = 10_000_000;
-/// Bytes a second. The largest request is paid off in half a minute.
+/// The lowest bandwidth limit, in bytes per second. The largest request takes half a minute at this rate.
 const LEAST_BANDWIDTH: u64 = 1 << 20;
 const MOST_BANDWIDTH: u64 = 1 << 40;
 const LONGEST_BURST_S: u32 = 3600;
@@ -64,7 +64,7 @@ impl Machine {
     }
 }
 
-/// Checks what is new, and gives limits as a record has them: absent where there are none.
+/// Validates the changed limits, and returns them as stored: `None` if there are none.
 pub(crate) fn limits(now: VolumeLimits, next: VolumeLimits) -> Result<Option<VolumeLimits>, Refusal> {
     if next.iops != now.iops && next.iops > MOST_IOPS {
         let message = format!("a limit of {} IOPS is none", next.iops);
@@ -83,7 +83,7 @@ pub(crate) fn limits(now: VolumeLimits, next: VolumeLimits) -> Result<Option<Vol
     Ok(Some(next).filter(|limits| *limits != VolumeLimits::default()))
 }
 
-/// Labels are written `key=value` and taken away by `key-`, so that their keys must leave room for that.
+/// The CLI sets a label with `key=value` and removes it with `key-`, so keys must be unambiguous in that syntax.
 pub(crate) fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), Refusal> {
     let long = |(key, value): (&String, &String)| key.len() > LABEL_BYTES || value.len() > LABEL_BYTES;
     if labels.len() > LABELS || labels.iter().any(long) {

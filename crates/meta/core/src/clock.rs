@@ -1,16 +1,15 @@
-//! The cluster's clock: the newest time that a command carried. It never goes back, and does not stand still because one
-//! host's clock was ahead.
+//! The cluster's clock, derived from the timestamps in commands. It never goes back, and does not stall after one host's
+//! clock was ahead.
 //!
-//! Commands are stamped by whoever proposes them, and one host's clock may have been ahead for a while. What was stamped
-//! then holds; from then on the others' stamps are behind, and the clock goes on by as much as theirs do. Otherwise nothing
-//! would ever be old enough until they had caught up: no suspicion would fade, no OSD that stays down be taken out. Found
-//! by the simulation: an OSD under suspicion stayed down although everybody heard it.
+//! The proposing member stamps each command. If one host's clock was ahead for a while, the cluster's clock keeps that lead.
+//! Later timestamps are then behind it, and it advances by as much as they do. Otherwise no timeout would expire until the
+//! hosts' clocks had caught up: a suspected OSD would stay down, and a dead one would never be marked out.
 
-/// Stamps that lie further apart than this are of different clocks, or of one that was set: nothing is learnt from what
-/// lies between them. Where those of two clocks come in turns, both behind, the clock waits: slow is safe, fast is not.
+/// Timestamps further apart than this come from different clocks, or from a clock that was set, so their difference is
+/// ignored. If two lagging clocks alternate, the cluster's clock waits: running slow is safe, running fast is not.
 const SAME_CLOCK_S: u64 = 60;
 
-/// The clock after a command: what it shows, and the newest stamp among those that lag behind it (0: none does).
+/// The clock after a command, and the newest timestamp among those that lag behind it (0: none does).
 pub(crate) fn follow(clock_s: u64, behind_s: u64, stamp_s: u64) -> (u64, u64) {
     if stamp_s >= clock_s {
         return (stamp_s, 0);
@@ -32,7 +31,7 @@ mod tests {
     #[test]
     fn it_is_the_newest_stamp_while_clocks_agree() {
         assert_eq!(after([1000, 1001, 1005]), 1005);
-        // One that is a little slow, in turns with the others.
+        // A slightly slow clock alternates with the others.
         assert_eq!(after((1000..2000).flat_map(|now| [now, now - 3])), 1999);
     }
 

@@ -1,8 +1,8 @@
-//! Other copies for a pool in use: more of them, fewer, or on disks of another class.
+//! Changes the replication of a pool that is in use: more copies, fewer copies, or another device class.
 //!
-//! What changes is where placement wants the pool's PGs. Their primaries fill who is new and let go who is too many, as with
-//! any move. `min_size` is not placement's: fewer counts at once, and more from the moment on when every PG has so many
-//! copies in sync. So no PG stops serving because its pool is to be safer.
+//! The command only changes the placement of the pool's PGs. Their primaries backfill new members and drop surplus ones, as
+//! in any move. A lower `min_size` applies at once. A higher one applies only when every PG has that many copies in sync, so
+//! raising it never stops a PG from serving I/O.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::refusal::Refusal;
 use crate::{plan, pool};
 
 impl Machine {
-    /// A pool is to have other copies. `force`: although some of them have no place.
+    /// Changes a pool's copies. `force`: even if some of them cannot be placed.
     pub(crate) fn set_copies(&mut self, turn: &mut Turn<'_>, set: &SetCopies, force: bool) -> Result<(), Refusal> {
         let now = pool::named(&self.map, &set.pool)?.clone();
         let rules = self.rules.get(&now.id).copied().unwrap_or_default();
@@ -51,7 +51,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Refuses what the OSDs there are do not suffice for.
+    /// Refuses a change for which the existing OSDs are not enough.
     fn check_places(&self, wanted: &Pool) -> Result<(), Refusal> {
         let remedy = "add OSDs first; with --force copies stay where they are until there is a place for them";
         self.check_domains(wanted).map_err(|refusal| refusal.remedy(remedy))?;
@@ -79,13 +79,13 @@ impl Machine {
         }
     }
 
-    /// Pools whose PGs all have as many copies in sync as `min_size` is to be: now it is.
+    /// Applies a pending higher `min_size` to pools whose PGs all have that many copies in sync.
     pub(crate) fn raise_min_sizes(&mut self, turn: &mut Turn<'_>) {
-        // After a restore nobody knows yet who is in sync.
+        // After a restore, the in-sync sets are not known yet.
         if self.cluster.restoring.is_some() {
             return;
         }
-        // Who is down may still be in sync, and could not be dropped any more.
+        // A down OSD may still be in the in-sync set, and could no longer be dropped from it.
         let living = |pg: &PgConfig| pg.isr.iter().filter(|osd| is_up(&self.map, **osd)).count();
         let has = |id: PoolId, copies: u32| pgs_of(&self.map, id).all(|(_, pg)| living(pg) >= copies as usize);
         let due = |(id, rules): &(&PoolId, &PoolRules)| rules.min_size > 0 && has(**id, rules.min_size);
@@ -98,7 +98,7 @@ impl Machine {
     }
 }
 
-/// What pools keep less safely after a change than before, in words.
+/// Describes the pools whose redundancy a change reduces.
 pub(crate) fn given_up(before: &ClusterMap, after: &ClusterMap) -> Vec<String> {
     let mut words = Vec::new();
     for (now, then) in before.pools.iter().filter_map(|(id, now)| Some((now, after.pools.get(id)?))) {

@@ -1,9 +1,8 @@
-//! Reservations: how many PGs may be filled from nothing at once, at the OSD that receives and at the primary that sends.
+//! Backfill reservations: limits on concurrent backfills at the receiving OSD and at the sending primary.
 //!
-//! A reservation is not a message but a row of the map: a PG whose configuration names an OSD as `backfill` holds a
-//! place at that OSD and one at its primary. Both are taken by the one compare-and-swap that adds the member, and given
-//! back by the one that makes it catch up or lets it go. So nobody holds one end while waiting for the other, and a crash
-//! leaves none behind.
+//! Reservations are part of the map, not messages. A PG whose configuration lists an OSD under `backfill` holds one slot at
+//! that OSD and one at its primary. The compare-and-swap that adds the member takes both, and the one that promotes or drops
+//! the member releases both. So no PG holds one slot while it waits for the other, and a crash leaks none.
 
 use std::collections::BTreeSet;
 
@@ -13,13 +12,13 @@ use cairn_types::{OsdId, PgId};
 use crate::machine::Machine;
 use crate::pg::is_up;
 
-/// Whether a PG lacks a copy: then it comes before those that only move.
+/// Whether a PG lacks a copy. Such a PG has priority over PGs that only move.
 fn is_urgent(map: &ClusterMap, id: PgId, pg: &PgConfig) -> bool {
     let size = map.pools.get(&id.pool).map_or(0, |pool| pool.size as usize);
     pg.isr.iter().filter(|osd| is_up(map, **osd)).count() < size
 }
 
-/// Refuses a change that begins more fills than are allowed.
+/// Refuses a change that starts more backfills than allowed.
 pub(crate) fn check(
     machine: &Machine,
     (id, now): (PgId, &PgConfig),
@@ -37,7 +36,7 @@ pub(crate) fn check(
         return Err("it has all its copies, and norebalance is set".to_owned());
     }
     let most = map.settings.fills(urgent) as usize;
-    // A group that nobody leads fills nobody.
+    // A PG without a primary backfills nothing.
     let fills = |pg: &PgConfig| pg.primary.is_some() && !pg.backfill.is_empty();
     let filling = |osd| machine.pgs_on(osd).filter(|(other, pg)| **other != id && fills(pg));
     if filling(primary).filter(|(_, pg)| pg.primary == Some(primary)).count() >= most {

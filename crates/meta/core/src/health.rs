@@ -1,5 +1,5 @@
-//! Health: what is wrong, how badly, and what to do about it. Read off the map; members are the daemon's to add.
-//! The codes are Ceph's where they mean the same. What is muted is shown and does not count.
+//! Health checks computed from the map, each with a severity and a remedy. The daemon adds the checks that need live state.
+//! Codes that have a Ceph equivalent use Ceph's name. A muted check is shown but does not affect the status.
 
 use cairn_proto::meta::{HealthCheck, HealthReply};
 use cairn_types::OsdId;
@@ -22,14 +22,14 @@ pub const CODES: &[(&str, &str)] = &[
     ("META_DISK_FULL", "the filesystem of a metadata member is full"),
     ("META_DISK_LOW", "the filesystem of a metadata member is nearly full"),
     ("META_DOWN", "metadata members cannot be reached"),
-    ("META_EVEN", "an even number of metadata members votes"),
+    ("META_EVEN", "the number of voting metadata members is even"),
     ("META_LEARNER", "a metadata member has been added and does not vote yet"),
-    ("META_RESTORED", "the metadata came from a backup, and OSDs must say what they know"),
-    ("META_SINGLE", "one metadata member only"),
+    ("META_RESTORED", "the metadata was restored from a backup, and OSDs have yet to report their state"),
+    ("META_SINGLE", "there is only one metadata member"),
     ("NODE_FENCED", "nodes are fenced off, and can attach no volume"),
     ("NO_OSDS", "there is no OSD"),
     ("NO_POOLS", "there is no pool"),
-    ("OSDMAP_FLAGS", "a flag of maintenance is set"),
+    ("OSDMAP_FLAGS", "a maintenance flag is set"),
     ("OSD_DISK_ERROR", "disks of OSDs return errors"),
     ("OSD_DISK_UNUSED", "disks of OSDs have grown, and the new space is unused"),
     ("OSD_DOWN", "OSDs do not answer"),
@@ -40,15 +40,15 @@ pub const CODES: &[(&str, &str)] = &[
     ("OSD_OUT", "OSDs are out of placement and still hold copies"),
     ("OSD_SCRUB_ERRORS", "scrubs found bad copies on OSDs"),
     ("PG_AVAILABILITY", "placement groups serve no I/O"),
-    ("PG_BACKFILL_FULL", "OSDs that should be filled are full"),
+    ("PG_BACKFILL_FULL", "backfill target OSDs are full"),
     ("PG_DAMAGED", "blocks have no good copy"),
     ("PG_DEGRADED", "placement groups have fewer copies than wanted"),
     ("PG_MISPLACED", "placement groups have all copies, but not where placement wants them"),
-    ("POOL_NEAR_FULL", "a pool has nearly as many volumes, or bytes, as it may"),
-    ("POOL_SINGLE_HOST", "all copies of a pool lie on one host"),
+    ("POOL_NEAR_FULL", "a pool is close to its quota of volumes or bytes"),
+    ("POOL_SINGLE_HOST", "all copies of a pool are on one host"),
     ("POOL_TOO_FEW_DOMAINS", "a pool cannot place all its copies"),
     ("POOL_TOO_FEW_PGS", "a pool has far fewer placement groups than it would be given today"),
-    ("SLOW_OPS", "disk operations take long"),
+    ("SLOW_OPS", "disk operations are slow"),
     ("UPGRADE_MIXED_VERSIONS", "daemons run different builds"),
     ("UPGRADE_NOT_FINALIZED", "an upgrade is not finalized, so its new features are off"),
     ("VOLUME_DEVICE_FAILED", "devices of attached volumes have failed"),
@@ -66,10 +66,10 @@ pub fn check_code(code: &str) -> Result<(), Refusal> {
 
 const WARN: &str = "WARN";
 const ERROR: &str = "ERROR";
-/// Worth knowing; nothing is wrong, and the cluster is healthy with it.
+/// Severity of an informational check. It leaves the cluster healthy.
 pub(crate) const NOTE: &str = "NOTE";
 
-/// All checks that have something to say, the grave ones first.
+/// All active checks, the most severe first.
 #[must_use]
 pub fn health(machine: &Machine) -> HealthReply {
     let map = &machine.map;
@@ -94,7 +94,7 @@ pub fn health(machine: &Machine) -> HealthReply {
     summed_up(checks)
 }
 
-/// The reply of some checks: sorted, with the worst as the status. Notes alone leave it OK.
+/// Builds a reply from checks: sorted, with the worst severity as the status. Notes alone leave it OK.
 #[must_use]
 pub fn summed_up(mut checks: Vec<HealthCheck>) -> HealthReply {
     checks.sort_by_key(|check| (check.muted, check.severity != ERROR, check.severity == NOTE, check.code.clone()));
@@ -103,7 +103,7 @@ pub fn summed_up(mut checks: Vec<HealthCheck>) -> HealthReply {
     HealthReply { status, checks }
 }
 
-/// Marks what is muted at this time (seconds since 1970).
+/// Marks the checks that are muted at `now_s` (seconds since 1970).
 pub fn mute(machine: &Machine, checks: &mut [HealthCheck], now_s: u64) {
     for check in checks {
         if let Some(until_s) =
@@ -114,13 +114,13 @@ pub fn mute(machine: &Machine, checks: &mut [HealthCheck], now_s: u64) {
     }
 }
 
-/// One that is worth knowing and nothing worse.
+/// Builds an informational check.
 #[must_use]
 pub fn note(code: &str, summary: String, remedy: &str, details: Vec<String>) -> HealthCheck {
     HealthCheck { severity: NOTE.to_owned(), ..check(code, false, summary, remedy, details) }
 }
 
-/// One check, its details cut to a bound.
+/// Builds a warning or an error, with its details truncated.
 #[must_use]
 pub fn check(code: &str, severe: bool, summary: String, remedy: &str, mut details: Vec<String>) -> HealthCheck {
     if details.len() > DETAILS {
@@ -159,7 +159,7 @@ fn osds_down(map: &ClusterMap) -> Option<HealthCheck> {
     (!down.is_empty()).then(|| check("OSD_DOWN", down.len() == map.osds.len(), summary, remedy, details))
 }
 
-/// Being out is what was asked for; what is still to move is worth knowing.
+/// Only a note, because being out was requested. It reports the data that still has to move.
 fn osds_out(machine: &Machine) -> Option<HealthCheck> {
     let map = machine.map();
     let copies = |osd: &Osd| machine.pgs_on(osd.id).filter(|(_, pg)| pg.acting.contains(&osd.id)).count();
@@ -174,10 +174,11 @@ fn osds_out(machine: &Machine) -> Option<HealthCheck> {
 
 fn restored(machine: &Machine) -> Option<HealthCheck> {
     let awaited = machine.awaited_osds();
-    let details = awaited.iter().map(|osd| format!("{osd} has not said what its disk knows")).collect();
-    let summary = format!("the metadata came from a backup: {} awaited", counted(awaited.len(), "OSD is", "OSDs are"));
-    let remedy = "start these OSDs; if one is lost for ever, stop and restore all members again: cairn meta restore FILE \
-                  --lost-osd ID";
+    let details = awaited.iter().map(|osd| format!("{osd} has not reported the state of its disk")).collect();
+    let summary =
+        format!("the metadata was restored from a backup: {} awaited", counted(awaited.len(), "OSD is", "OSDs are"));
+    let remedy = "start these OSDs; if one is permanently lost, stop and restore all members again: \
+                  cairn meta restore FILE --lost-osd ID";
     (!awaited.is_empty()).then(|| check("META_RESTORED", true, summary, remedy, details))
 }
 
@@ -187,15 +188,16 @@ fn members(machine: &Machine) -> Vec<HealthCheck> {
     let mut checks = Vec::new();
     if let Some(learner) = all.iter().find(|m| m.learner) {
         let summary = format!("metadata member {} at {} does not vote yet", learner.id, learner.address);
-        let remedy = "start it, if it does not run: cairn meta --dir DIR --listen ADDRESS --join MEMBERS";
+        let remedy = "start it if it is not running: cairn meta --dir DIR --listen ADDRESS --join MEMBERS";
         checks.push(note("META_LEARNER", summary, remedy, vec![]));
     }
     if voters == 1 && !machine.map.osds.is_empty() {
-        let summary = "one metadata member: nothing can be decided while it is away".to_owned();
+        let summary = "one metadata member: the metadata service is unavailable while it is down".to_owned();
         let remedy = "add two on other hosts: cairn meta add ADDRESS";
         checks.push(note("META_SINGLE", summary, remedy, vec![]));
     } else if voters > 0 && voters.is_multiple_of(2) {
-        let summary = format!("{voters} metadata members vote: one more, or one fewer, survives as many losses");
+        let summary =
+            format!("{voters} metadata members vote: an even number tolerates no more failures than one member fewer");
         checks.push(note("META_EVEN", summary, "add one: cairn meta add ADDRESS", vec![]));
     }
     checks

@@ -1,4 +1,4 @@
-//! Health of placement: flags that were left set, groups on the move, groups that have nowhere to go, too few groups.
+//! Health checks of placement: maintenance flags that are set, misplaced PGs, full backfill targets, too few PGs.
 
 use cairn_proto::meta::HealthCheck;
 use cairn_types::map::{ClusterMap, Osd, Pool};
@@ -13,7 +13,7 @@ use crate::query::pgs_of;
 
 /// A pool with this many times fewer PGs than it would be given today is worth a warning.
 const TOO_FEW: u32 = 4;
-/// With so few OSDs a small number was chosen on purpose.
+/// With this few OSDs, a small PG count is assumed to be deliberate.
 const SMALL: usize = 8;
 
 pub(crate) fn checks(machine: &Machine) -> Vec<HealthCheck> {
@@ -49,7 +49,7 @@ fn misplaced(map: &ClusterMap) -> Option<HealthCheck> {
     (count > 0).then(|| HealthCheck { severity: NOTE.to_owned(), ..found() })
 }
 
-/// OSDs that placement wants to fill and that are full.
+/// Backfill targets that are full.
 fn no_room(map: &ClusterMap) -> Option<HealthCheck> {
     let full = |osd: &&Osd| u128::from(osd.used) * 100 >= u128::from(osd.capacity) * u128::from(FULL_PERCENT);
     let unsettled = || map.pgs.values().filter(|pg| !is_settled(pg));
@@ -61,7 +61,7 @@ fn no_room(map: &ClusterMap) -> Option<HealthCheck> {
     (!details.is_empty()).then(|| check("PG_BACKFILL_FULL", false, summary, remedy, details))
 }
 
-/// Whether a pool has so few groups for the OSDs there are that they cannot be used evenly, and may be given more.
+/// Whether a pool has too few PGs to use its OSDs evenly, and may be given more.
 pub(crate) fn too_few_pgs(map: &ClusterMap, pool: &Pool) -> bool {
     let grown = capacity::candidates(map, pool).count() > SMALL;
     let target = target_pgs(map, pool);
@@ -76,7 +76,7 @@ fn few_pgs(map: &ClusterMap) -> Option<HealthCheck> {
         })
         .collect();
     let summary = counted(details.len(), "pool has too few placement groups", "pools have too few placement groups");
-    let remedy = "it is given more by itself, unless noautoscale or norebalance is set (cairn osd unset noautoscale); by \
-                  hand: cairn pool set NAME --pgs N";
+    let remedy = "the pool grows automatically unless noautoscale or norebalance is set (cairn osd unset noautoscale); \
+                  or set it manually: cairn pool set NAME --pgs N";
     (!details.is_empty()).then(|| check("POOL_TOO_FEW_PGS", false, summary, remedy, details))
 }

@@ -1,7 +1,7 @@
 //! What changed in the cluster map, epoch by epoch, for watchers that know an older one.
 //!
-//! Only the names of what changed are kept, in memory and bounded; an update carries the present values, so it leads
-//! from any known epoch straight to the newest. A watcher older than the history gets the whole map.
+//! A bounded in-memory history keeps only the ids of what changed. An update carries the current values, so it leads from any
+//! known epoch straight to the newest. A watcher that is older than the history gets the whole map.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -12,10 +12,10 @@ use cairn_types::{Epoch, OsdId, PgId, PoolId, VolumeId};
 
 /// The most epochs remembered.
 const EPOCHS: usize = 4096;
-/// The most names remembered over all epochs.
+/// The most changed ids remembered over all epochs.
 const NAMES: usize = 200_000;
 
-/// The parts of the map that some epochs touched, those removed too.
+/// The parts of the map that some epochs changed or removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Touched {
     pub(crate) osds: BTreeSet<OsdId>,

@@ -1,5 +1,5 @@
-//! What is asked often and would take a walk over all PGs or all volumes. Kept in memory only: `writes` keeps it in step
-//! with the map, and opening the state makes the same again.
+//! In-memory indexes for frequent queries that would otherwise scan all PGs or volumes. `writes` keeps them consistent with
+//! the map, and they are rebuilt when the state is opened.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::machine::Machine;
 pub(crate) struct Index {
     pgs: BTreeMap<OsdId, BTreeSet<PgId>>,
     in_transit: BTreeSet<VolumeId>,
-    /// By node.
+    /// The number of attachments of each node.
     attachments: BTreeMap<String, u64>,
 }
 
@@ -62,13 +62,13 @@ impl Machine {
         self.index.in_transit.iter().filter_map(|id| self.map.volumes.get_key_value(id))
     }
 
-    /// Holds of every machine and one that is opened on its state.
+    /// Whether two machines have equal indexes. Always true for a machine and one that is opened on its state.
     #[must_use]
     pub fn is_indexed_as(&self, other: &Self) -> bool {
         self.index == other.index
     }
 
-    /// The PGs of which an OSD is a member: in sync, catching up, or being filled.
+    /// The PGs of which an OSD is a member: in sync, catching up, or backfilling.
     pub(crate) fn pgs_on(&self, osd: OsdId) -> impl Iterator<Item = (&PgId, &PgConfig)> {
         self.index.pgs.get(&osd).into_iter().flatten().map(|id| (id, &self.map.pgs[id]))
     }

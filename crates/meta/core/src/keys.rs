@@ -1,5 +1,5 @@
-//! Where each record lies in the state's key space. One letter names the kind; numbers are big endian, so that byte
-//! order is numeric order. Part of the state's format.
+//! The layout of the state's key space, which is part of the state format. One letter gives the kind of record. Numbers are
+//! big endian, so byte order is numeric order.
 //!
 //! | key | record |
 //! |---|---|
@@ -21,17 +21,17 @@
 //! | `e` | `MembersRecord` |
 //! | `b` | `MutesRecord` |
 //! | `k` | `KvRecord` |
-//! | `c` key | the newest `KeyValue` of a living key |
+//! | `c` key | the newest `KeyValue` of an existing key |
 //! | `r` revision, sub | `RevisionRecord` |
 //! | `h` escaped key, revision, sub | nothing: one version of the key, in `r` |
 //! | `l` lease | `LeaseRecord` |
 //! | `q` pool, index | `PgScrub` |
 //! | `w` pool | `PoolRulesRecord` |
 //! | `y` | `ScrubSchedule` |
-//! | `G` group of volumes | `VolumeGroupRecord` |
+//! | `G` volume group | `VolumeGroupRecord` |
 //! | `H` name | its id, 8 bytes |
 //! | `N` | `NetworkFencesRecord` |
-//! | `D` volume | the id under which its record and its data lie since it moved to another pool, 8 bytes |
+//! | `D` volume | the id of its record and its data since it moved to another pool, 8 bytes |
 //! | `a` lease, key | nothing: the key is attached to the lease |
 
 use cairn_types::{OsdId, PgId, PoolId, SnapId, VolumeId};
@@ -104,7 +104,7 @@ pub(crate) fn volume(id: VolumeId) -> Vec<u8> {
     join(b'v', &[&id.0.to_be_bytes()])
 }
 
-/// What leads from the id that a volume is known by to its record, once it has moved to another pool.
+/// The key that maps a volume's public id to its data id, after it has moved to another pool.
 pub(crate) fn volume_data(id: VolumeId) -> Vec<u8> {
     join(b'D', &[&id.0.to_be_bytes()])
 }
@@ -130,7 +130,7 @@ pub(crate) fn volume_snapshot_name(name: &str, volume: VolumeId) -> Vec<u8> {
     join(b'J', &[name.as_bytes(), &[0], &volume.0.to_be_bytes()])
 }
 
-/// Groups of snapshots are numbered with the snapshots.
+/// Snapshot groups share their id sequence with snapshots.
 pub(crate) fn snapshot_group(id: u64) -> Vec<u8> {
     join(b'f', &[&id.to_be_bytes()])
 }
@@ -139,7 +139,7 @@ pub(crate) fn snapshot_group_name(name: &str) -> Vec<u8> {
     join(b'u', &[name.as_bytes()])
 }
 
-/// Groups of volumes are numbered with the volumes.
+/// Volume groups share their id sequence with volumes.
 pub(crate) fn volume_group(id: u64) -> Vec<u8> {
     join(b'G', &[&id.to_be_bytes()])
 }
@@ -170,7 +170,7 @@ pub(crate) fn current(key: &[u8]) -> Vec<u8> {
     join(b'c', &[key])
 }
 
-/// One step of one revision of the key-value half: the `sub`-th change under `revision`.
+/// One change in the key-value store: the `sub`-th change of `revision`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Step {
     pub(crate) revision: i64,

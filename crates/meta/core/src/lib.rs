@@ -1,12 +1,12 @@
 //! The replicated state machine of the metadata service: the cluster map, PG configurations, pools, volumes, attachments,
 //! nodes, and a key-value space with etcd's semantics.
 //!
-//! A driver feeds it the committed commands of the Raft log in order and writes what it answers: [`Machine::apply`]
-//! turns a command into a batch, a reply and events. The same code runs in the daemon (over RocksDB) and in the
-//! simulation (over [`MemoryState`]).
+//! A driver feeds it the committed commands of the Raft log in order, and writes the results: [`Machine::apply`] turns a
+//! command into a batch, a reply and events. The same code runs in the daemon (over RocksDB) and in the simulation (over
+//! [`MemoryState`]).
 //!
-//! It never does I/O, never reads a clock, never draws a random number, never iterates in an order that another member
-//! would not have. Times and random ids come in the command.
+//! It is deterministic: no I/O, no clock, no randomness, and no iteration order that could differ between members. Times and
+//! random ids come in the command.
 //!
 //! Queries ([`query`], [`health`], [`kv`]) are plain functions of the machine and the state.
 

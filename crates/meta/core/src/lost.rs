@@ -1,11 +1,11 @@
-//! OSDs that are lost for good, with their disks. A PG waits for whoever had it in sync, and where all of them are lost it
-//! would wait for ever. So a person may say that they will not come back: then it goes on with the best copy that is left, and
-//! what was written since is lost.
+//! OSDs that are permanently lost with their disks. A PG waits for its in-sync members, and would wait forever if all of them
+//! were lost. So an administrator can declare them lost. The PG then continues from the best remaining copy, and later writes
+//! are lost.
 //!
-//! Which copy that is, the configurations tell: whoever leaves an in-sync set has what was written until then. Its OSD
-//! begins a new life for it and names the layers that its disk holds, because snapshots may have gone since, and what was
-//! written above them would not be seen (`restore`). Then it leads, alone, and fills others from nothing: whatever they have
-//! may contain what is lost (decision 0103).
+//! The configurations show which copy is best: a member that left the in-sync set has everything written until then. Its OSD
+//! registers a new incarnation and reports the layers on its disk, because snapshots may have been deleted since, and data
+//! written above them would be invisible (`restore`). It then becomes the only member and the primary. It backfills the
+//! others from scratch, because their data may include the lost writes (decision 0103).
 
 use std::collections::BTreeSet;
 
@@ -18,27 +18,27 @@ use crate::machine::{Machine, Turn};
 use crate::pg::is_up;
 use crate::refusal::Refusal;
 
-/// No PG orders more entries in a second: counted like this, a log that begins anew does so above every position that there
-/// ever was, whoever had it.
+/// An upper bound on the entries that a PG can order per second. A log that restarts at this rate times the clock is above
+/// every earlier position on any member.
 const ENTRIES_A_SECOND: u64 = 1 << 30;
 
 impl Machine {
-    /// Who has a whole copy of a PG beside those in sync, once it is configured like this. Whoever is filled from nothing has
-    /// it no more, and where all are in sync that placement wants, the others delete it.
+    /// The OSDs outside the in-sync set that still have a complete older copy under configuration `next`. A backfill target
+    /// loses its copy. Once all OSDs that placement wants are in sync, the others delete theirs.
     pub(crate) fn older_copies(&self, now_s: u64, id: PgId, next: &PgConfig) -> Vec<OlderCopy> {
         let size = self.map.pools.get(&id.pool).map_or(1, |pool| pool.size as usize);
         if next.up.len() >= size && next.up.iter().all(|osd| next.isr.contains(osd)) {
             return Vec::new();
         }
         let Some(now) = self.map.pgs.get(&id) else { return next.older.clone() };
-        // Whoever was filled catches up, and is about to join the in-sync set.
+        // A member that finished its backfill is catching up, and is about to join the in-sync set.
         let filled = now.backfill.iter().filter(|osd| next.acting.contains(osd));
         let fresh = now.isr.iter().chain(filled).map(|osd| OlderCopy { osd: *osd, until_s: now_s });
         let lacks = |copy: &OlderCopy| !next.isr.contains(&copy.osd) && !next.backfill.contains(&copy.osd);
         next.older.iter().copied().chain(fresh).filter(lacks).collect()
     }
 
-    /// Whether an OSD is what a PG is left with, and has not begun to lead it.
+    /// Whether an OSD has the last copy of a PG and has not become its primary yet.
     pub(crate) fn is_to_rescue(&self, osd: OsdId) -> bool {
         self.map.pgs.values().any(|pg| pg.isr == [osd] && pg.anew.is_some_and(|at| at.version.c == pg.c))
     }
@@ -48,7 +48,7 @@ impl Machine {
         self.check_lost_for_good(&lost)?;
         let rescues = self.rescues(&lost)?;
         for osd in lost.iter().filter_map(|id| self.map.osds.get(id)).cloned().collect::<Vec<_>>() {
-            // Should it come back all the same, it is in nobody's way.
+            // Keep it out of placement, in case it does come back.
             self.notes.entry(osd.id).or_default().out_by_itself = false;
             self.write_osd(turn, Osd { up: false, placed: false, dead_through: osd.incarnation, ..osd });
         }
@@ -98,7 +98,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The PGs that nobody else had in sync, and what is left of each.
+    /// The PGs whose in-sync members are all lost, with the best remaining copy of each.
     fn rescues(&self, lost: &BTreeSet<OsdId>) -> Result<Vec<PgRescue>, Refusal> {
         let mut rescues = Vec::new();
         let orphaned = |pg: &PgConfig| !pg.isr.is_empty() && pg.isr.iter().all(|osd| lost.contains(osd));
@@ -120,7 +120,7 @@ impl Machine {
         Ok(rescues)
     }
 
-    /// Without a whole copy: whoever was being filled has a part; anybody else begins with nothing.
+    /// The fallback without a complete copy: a backfill target has part of the data; any other OSD starts empty.
     fn remains(&self, pg: &PgConfig) -> Option<OlderCopy> {
         let placed = self.map.osds.values().filter(|osd| osd.placed).map(|osd| &osd.id);
         let mut others = pg.backfill.iter().chain(&pg.up).chain(placed);

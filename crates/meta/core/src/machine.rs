@@ -1,8 +1,7 @@
-//! The machine: opens the state, applies one command after the other, and remembers in memory what it would otherwise
-//! read again and again (the map, the sessions, the counters).
+//! The state machine: opens the state, applies commands in order, and caches the map, the sessions and the counters in memory.
 //!
-//! `apply` is a function of the state and the command. It knows no clock, no randomness and no I/O, so that every
-//! member, and every replay, computes the same bytes. A command that is refused changes nothing but its session.
+//! `apply` depends only on the state and the command. It uses no clock, randomness or I/O, so every member and every replay
+//! computes the same bytes. A refused command changes only its session.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,60 +31,60 @@ use crate::session::{Admission, Sessions};
 use crate::state::{Batch, Overlay, StateRead};
 use crate::{snapshot, version, volume};
 
-/// What applying one command gives.
+/// The result of applying one command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied {
     /// To be written atomically with the applied index.
     pub batch: Batch,
-    /// For whoever proposed the command.
+    /// The reply to the proposer.
     pub reply: CommandReply,
-    /// What watchers must hear, in order.
+    /// Events for watchers, in order.
     pub events: Vec<Event>,
 }
 
-/// A change that somebody may be watching.
+/// A change that watchers are notified of.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
     /// The cluster map has a new epoch; the delta leads there from the one before.
     Map(MapUpdate),
-    /// The metadata members changed. In an entry that changes raft's configuration, this says that it counts.
+    /// The metadata members changed. If the entry also changes the Raft configuration, this event confirms that change.
     Members(MembersRecord),
-    /// The key-value half has a new revision. Each event carries the previous value, if there was one.
+    /// The key-value store has a new revision. Each event carries the previous value, if there was one.
     Kv {
         /// The new revision.
         revision: i64,
-        /// What it did, in order.
+        /// The revision's changes, in order.
         events: Vec<mvccpb::Event>,
     },
-    /// A lease began: its time runs from now on the leader's clock.
+    /// A lease was granted. Its TTL starts now on the leader's clock.
     LeaseGranted {
-        /// Its number.
+        /// The lease's id.
         id: i64,
-        /// Seconds.
+        /// Its TTL in seconds.
         ttl_s: i64,
     },
-    /// A lease was revoked or ended.
+    /// A lease was revoked or expired.
     LeaseEnded {
-        /// Its number.
+        /// The lease's id.
         id: i64,
     },
 }
 
-/// What is remembered about an OSD beside what the map shows.
+/// State of an OSD that is not part of the map.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct OsdNotes {
     pub(crate) confirmed: u64,
     pub(crate) oldest_io_ms: u64,
     pub(crate) suspicions: Vec<Suspicion>,
-    /// Since when it is down; 0 while it is up.
+    /// When it went down; 0 while it is up.
     pub(crate) down_since_s: u64,
-    /// It was taken out because it was down for too long.
+    /// It was marked out automatically because it was down for too long.
     pub(crate) out_by_itself: bool,
-    /// The OSD whose place it took.
+    /// The OSD that it replaced.
     pub(crate) stands_for: Option<OsdId>,
 }
 
-/// Volumes of one pool, those in its trash too; what is being purged is not counted.
+/// Volume totals of one pool. They include the trash, but not volumes that are being purged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub(crate) volumes: u64,
@@ -124,7 +123,7 @@ pub struct Machine {
     pub(crate) nodes: BTreeMap<String, NodeRecord>,
     /// The nodes of every volume that is published.
     pub(crate) published: BTreeMap<VolumeId, Vec<String>>,
-    /// What is in the trash, by the second in which its time there ends.
+    /// The volumes in the trash, ordered by expiry time.
     pub(crate) trash: BTreeSet<(u64, VolumeId)>,
     /// The same by `Trashed.expires_at_uptime_s`, so those that are not counted yet come first.
     pub(crate) trash_by_uptime: BTreeSet<(u64, VolumeId)>,
@@ -140,7 +139,7 @@ pub struct Machine {
     history: History,
 }
 
-/// One command's way through the machine.
+/// The pending writes and events of the command that is being applied.
 pub(crate) struct Turn<'a> {
     pub(crate) state: Overlay<'a>,
     pub(crate) touched: Touched,
@@ -149,14 +148,14 @@ pub(crate) struct Turn<'a> {
 }
 
 impl<'a> Turn<'a> {
-    /// A turn on this state. Who drops it without taking its batch has only rehearsed.
+    /// Starts a command on this state. Dropping it without taking its batch makes it a dry run.
     pub(crate) fn on(state: &'a dyn StateRead) -> Self {
         Self { state: Overlay::new(state), touched: Touched::default(), events: Vec::new(), now_s: 0 }
     }
 }
 
 impl Machine {
-    /// Reads the state that earlier batches left; an empty state is a cluster without a name.
+    /// Loads the machine from a state. An empty state is an uninitialized cluster.
     ///
     /// # Errors
     /// When a record cannot be read, or another version of Cairn wrote the state.
@@ -254,7 +253,7 @@ impl Machine {
     /// the batch of the one before.
     ///
     /// # Errors
-    /// When a record of this member's own state cannot be read: the member must stop, its state is not the others'.
+    /// When a record of this member's state cannot be read. The member must stop, because its state has diverged.
     pub fn apply(&mut self, state: &dyn StateRead, index: u64, command: &[u8]) -> Result<Applied, Corrupt> {
         let mut turn = Turn::on(state);
         let command = match Command::decode(command) {
@@ -265,7 +264,7 @@ impl Machine {
             }
         };
         if command.version > ClusterVersion::NEWEST.0 {
-            // Members of a newer build carry it out, so a refusal here would make the states differ.
+            // Members of a newer build apply it, so a refusal here would make the states differ.
             let expected = format!("cluster version {} at most", ClusterVersion::NEWEST);
             return Err(Corrupt::new(format!("log entry {index}"), expected, format!("version {}", command.version)));
         }
@@ -288,7 +287,7 @@ impl Machine {
         (self.cluster.clock_s, self.cluster.behind_s) = (clock_s, behind_s);
         turn.now_s = self.cluster.clock_s;
         let (seq, acked_through) = (command.seq, command.acked_through);
-        // Before the cluster has its name nothing is decided: the same request, sent again later, is a fresh one.
+        // Before the cluster is initialized, no reply is stored. A later retry counts as a new request.
         let decided = self.cluster().is_some() || matches!(command.payload, Some(Payload::InitCluster(_)));
         let reply = match self.perform(&mut turn, command) {
             Ok(answer) => CommandReply { index, result: Some(answer) },
@@ -440,7 +439,7 @@ impl Machine {
         self.history.push(self.map.epoch, touched);
     }
 
-    /// The cluster's name; `None` before the first command.
+    /// The cluster's id; `None` until it is initialized.
     #[must_use]
     pub fn cluster(&self) -> Option<Uuid> {
         Some(self.map.cluster).filter(|id| !id.is_nil())
@@ -458,25 +457,26 @@ impl Machine {
         self.cluster.clock_s
     }
 
-    /// The newest revision of the key-value half: 1 while nothing was written.
+    /// The newest revision of the key-value store; 1 before the first write.
     #[must_use]
     pub fn kv_revision(&self) -> i64 {
         self.kv.revision
     }
 
-    /// History of the key-value half below this revision is gone.
+    /// The key-value history below this revision is compacted.
     #[must_use]
     pub fn kv_compacted(&self) -> i64 {
         self.kv.compacted
     }
 
-    /// The newest epoch for whose fence somebody may be waiting. A hint to the leader, forgotten at a start; no command reads it.
+    /// The newest epoch with a fence that a caller may be waiting for. Only a hint to the leader: not persisted, and no
+    /// command reads it.
     #[must_use]
     pub fn fenced_at(&self) -> Epoch {
         self.fenced_at
     }
 
-    /// Client sessions remembered.
+    /// The number of client sessions.
     #[must_use]
     pub fn session_count(&self) -> usize {
         self.sessions.len()
@@ -488,8 +488,8 @@ impl Machine {
         (&self.map).into()
     }
 
-    /// What leads from `epoch` to the present map: a delta where the history reaches back that far, otherwise the
-    /// whole map. `None` when there is nothing newer, or no map at all yet.
+    /// The update from `epoch` to the current map: a delta if the history reaches back that far, otherwise the whole map.
+    /// `None` when there is nothing newer, or no map yet.
     #[must_use]
     pub fn map_since(&self, epoch: Epoch) -> Option<MapUpdate> {
         if epoch >= self.map.epoch {

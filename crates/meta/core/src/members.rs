@@ -1,11 +1,10 @@
-//! The metadata members, as the state machine knows them: who they are, where they are reached, what becomes of them.
-//! raft's own configuration says who votes; a command that changes it lies in the same log entry as the change, and the
-//! two are carried out together or not at all.
+//! The metadata members in the state machine: ids, addresses and roles. Raft's own configuration determines who votes. A
+//! command that changes it shares a log entry with the configuration change, and the two are applied together or not at all.
 //!
-//! A number is given once. A member that lost its disk comes back under a new one, so nobody ever votes as its old
-//! self; whoever has a number below `next_id` and is not listed was removed, for ever.
+//! Ids are never reused. A member that lost its disk returns under a new id, so it never votes under the old one. An id below
+//! `next_id` that is not listed was removed permanently.
 //!
-//! Whether a majority would be left is not decided here: only the leader knows who can be reached.
+//! The leader checks whether a quorum would remain, because only it knows which members are reachable.
 
 use cairn_proto::meta::change_member_request::Change;
 use cairn_proto::meta::{
@@ -22,7 +21,7 @@ pub const MOST_VOTERS: usize = 7;
 const LONGEST_ADDRESS: usize = 256;
 
 impl Machine {
-    /// The metadata members; empty until the first leader has named them.
+    /// The metadata members; empty until the first leader has recorded them.
     #[must_use]
     pub fn members(&self) -> &MembersRecord {
         &self.members
@@ -74,10 +73,10 @@ impl Machine {
         })
     }
 
-    /// What a change of members would answer; nothing is changed.
+    /// A dry run of a membership change.
     ///
     /// # Errors
-    /// As carrying it out would be refused.
+    /// When the change would be refused.
     pub fn rehearse_member(
         &self,
         state: &dyn crate::StateRead,
@@ -102,20 +101,20 @@ impl Machine {
         })
     }
 
-    /// A new member, or one that was announced and begins. A new one has the next number in the request; one that begins
-    /// has none, because it has it here: the number is what raft adds, in the same entry.
+    /// Adds a new member, or starts one that was added in advance. A request for a new member carries the next id, which Raft
+    /// adds in the same entry. A request for a member added in advance carries no id, because it already has one.
     fn add_member(&mut self, turn: &mut Turn<'_>, add: &AddMember) -> Result<(MemberRecord, String), Refusal> {
         check_address(&add.address)?;
         let all = &self.members.members;
         if let Some(known) = all.iter().find(|m| !add.directory.is_empty() && m.directory == add.directory) {
             return match known.learner {
-                // The answer was lost on the way.
+                // A retry after a lost reply.
                 true => Ok((known.clone(), format!("member {} is there already", known.id))),
                 false => Err(votes_already(known)),
             };
         }
         if let Some(expected) = all.iter().find(|m| m.address == add.address && m.learner) {
-            // A number would make raft add somebody whom nothing here names.
+            // An id in the request would make Raft add a member that is not recorded here.
             if add.id != 0 {
                 let words = format!("member {} was announced at {} meanwhile", expected.id, add.address);
                 return Err(Refusal::new(ErrorCode::Conflict, words).remedy("try again"));
@@ -165,7 +164,7 @@ impl Machine {
         Ok((added, format!("member {} at {} is a learner, {what}", add.id, add.address)))
     }
 
-    /// A learner that was announced begins: from now on it is that directory and no other.
+    /// Binds a learner that was added in advance to the directory with which it starts.
     fn claim_member(
         &mut self,
         turn: &mut Turn<'_>,
@@ -197,7 +196,7 @@ impl Machine {
             return Err(Refusal::precondition(words).remedy("add another member first: cairn meta add ADDRESS"));
         }
         settle(&mut members, &gone);
-        // One step without a joint configuration: raft has let go of it already.
+        // A single step without a joint configuration: Raft has already removed it.
         members.leaving.clear();
         self.write_members(turn, members);
         let words = format!("member {id} at {} is removed; its number is never used again", gone.address);
@@ -258,7 +257,7 @@ impl Machine {
     }
 }
 
-/// A directory asks only before it is made: one that votes and asks has lost what it was.
+/// A member asks to join only before its directory is created. So a voter that asks again has lost its directory.
 fn votes_already(known: &MemberRecord) -> Refusal {
     let words = format!(
         "member {} votes already, and its directory begins anew: what it had promised is lost with the old contents",
@@ -269,7 +268,7 @@ fn votes_already(known: &MemberRecord) -> Refusal {
     Refusal::new(ErrorCode::IdentityMismatch, words).remedy(remedy)
 }
 
-/// Nobody replaces a member that is gone, and its address is kept until raft has let go of it.
+/// Clears references to a removed member as the one to replace, and keeps its address until Raft has removed it.
 fn settle(members: &mut MembersRecord, gone: &MemberRecord) {
     members.members.iter_mut().filter(|m| m.replaces == gone.id).for_each(|m| m.replaces = 0);
     members.leaving = vec![gone.clone()];
@@ -290,7 +289,7 @@ fn check_address(address: &str) -> Result<(), Refusal> {
     }
 }
 
-/// As the API shows it.
+/// Converts a member record to its API form.
 #[must_use]
 pub fn shown(member: &MemberRecord) -> Member {
     Member {

@@ -1,11 +1,11 @@
-//! What makes data move: OSDs in and out of placement, other weights, one OSD in place of another, removal, balance; and
-//! other copies for a pool (`copies`).
+//! Commands that move data: marking OSDs in or out, reweighting, replacing and removing OSDs, balancing, and changing a
+//! pool's copies (`copies`).
 //!
-//! Nothing here copies a byte. A command changes where placement wants PGs (`up`); their primaries fill the new members
-//! and swap them for the old ones, so that a planned move never costs a copy. What would cost one, or could end nowhere,
-//! is refused in words.
+//! This module copies no data. A command changes the placement of PGs (`up`). Their primaries then backfill the new members
+//! before they drop the old ones, so a planned move never reduces redundancy. A command that would reduce it, or whose data
+//! would have no destination, is refused.
 //!
-//! A dry run is the same command carried out on a copy of the machine: it cannot differ from what would happen.
+//! A dry run applies the same command to a copy of the machine, so it cannot differ from the real one.
 
 use std::collections::BTreeSet;
 
@@ -27,14 +27,14 @@ use crate::refusal::{Failure, Outcome, Refusal};
 use crate::state::StateRead;
 use crate::{copies, plan};
 
-/// Copies that balance moves with one command, if nobody says otherwise.
+/// The default number of copies that one balance command moves.
 const BALANCE_STEPS: u32 = 16;
-/// The same by itself: few at a time.
+/// The number that automatic balancing moves at a time.
 const AUTOMATIC_STEPS: u32 = 4;
-/// The most with one command.
+/// The most copies that one balance command moves.
 const MOST_STEPS: u32 = 1024;
 
-/// Answers a request without carrying it out: what would be to move if it were.
+/// Returns what a request would move, without applying it.
 ///
 /// # Errors
 /// Those of the command.
@@ -82,10 +82,10 @@ pub fn dry_run(
     })
 }
 
-/// What a new disk would say of itself.
+/// The registration that a new disk would send.
 fn newcomer(machine: &Machine, add: &AddOsd) -> RegisterOsdRequest {
     RegisterOsdRequest {
-        // Of no disk that there is.
+        // A uuid that no real disk has.
         uuid: vec![0xff; 16].into(),
         addresses: vec!["nowhere".to_owned()],
         location: add.location.clone(),
@@ -96,8 +96,8 @@ fn newcomer(machine: &Machine, add: &AddOsd) -> RegisterOsdRequest {
     }
 }
 
-/// What the leader should propose by itself at this time, if anything. `balance`: look at that too, which takes longer
-/// and gives nothing new while the map is the same.
+/// The automatic placement change that the leader should propose now, if any. `balance`: also consider balancing, which is
+/// slower and gives the same result while the map is unchanged.
 #[must_use]
 pub fn due(machine: &Machine, now_s: u64, balance: bool) -> Option<ChangePlacementRequest> {
     let even = BalancePgs { most: AUTOMATIC_STEPS, automatic: true };
@@ -166,7 +166,7 @@ impl Machine {
         Ok(RemoveOsdReply { epoch: self.coming_epoch().0 })
     }
 
-    /// Whether an OSD that arrives counts for placement at once.
+    /// Whether a registering OSD is included in placement at once.
     pub(crate) fn is_placed_on_arrival(&self, before: Option<&Osd>) -> bool {
         match before {
             Some(osd) => osd.placed || self.notes.get(&osd.id).is_some_and(|notes| notes.out_by_itself),
@@ -216,12 +216,12 @@ impl Machine {
         }
     }
 
-    /// The number under which an OSD draws.
+    /// The id that placement hashes for an OSD. A replacement uses the id of the OSD that it replaced.
     fn name_of_place(&self, id: OsdId) -> OsdId {
         self.notes.get(&id).and_then(|notes| notes.stands_for).unwrap_or(id)
     }
 
-    /// Refuses to take an OSD out where its copies could go nowhere.
+    /// Refuses to mark an OSD out if its copies would have no destination.
     fn check_without(&self, osd: &Osd, instead: Option<OsdId>) -> Result<(), Refusal> {
         let mut osds = self.map.osds.clone();
         osds.insert(osd.id, Osd { placed: false, ..osd.clone() });
@@ -308,16 +308,16 @@ impl Machine {
         Ok(())
     }
 
-    // ------------------------------------------------------------------------------------------------- by itself
+    // ------------------------------------------------------------------------------------------------- automatic
 
-    /// An OSD that has been down for longer than it may, and whose copies could be made elsewhere.
+    /// An OSD that has been down for too long, and whose copies can be recreated elsewhere.
     fn silent_for_too_long(&self, now_s: u64) -> Option<OsdId> {
         let settings = &self.map.settings;
         let late = |osd: &&Osd| {
             let since = self.notes.get(&osd.id).map_or(0, |notes| notes.down_since_s);
             osd.placed && !osd.up && since > 0 && since + u64::from(settings.down_out_s) <= now_s
         };
-        // When half of them are gone it is not their disks.
+        // If half of the OSDs are down, the cause is not their disks.
         let placed = self.map.osds.values().filter(|osd| osd.placed).count();
         let enough = (placed.saturating_sub(1)) * 2 >= self.map.osds.len();
         let helps = |osd: &&Osd| self.check_without(osd, None).is_ok();
@@ -336,7 +336,7 @@ impl Machine {
         self.place_pgs(turn);
     }
 
-    /// The exceptions that balance would change, and to what.
+    /// The placement exceptions that balancing would change, with their new values.
     fn balanced(&self, request: &BalancePgs) -> Vec<(PgId, Vec<cairn_placement::Exception>)> {
         let settings = &self.map.settings;
         let busy = || !self.map.pgs.values().all(plan::is_settled);
@@ -348,7 +348,7 @@ impl Machine {
         let mut changes = Vec::new();
         for pool in self.map.pools.values() {
             let (placer, now) = (self.placer(pool), self.exceptions_of(pool.id));
-            // What is split is balanced when all of it is.
+            // A pool that is splitting is balanced only after all its PGs have split.
             if placer.domains() < pool.size as usize
                 || left == 0
                 || pool.is_splitting()

@@ -1,4 +1,4 @@
-//! Health checks that somebody does not want to count for a while.
+//! Temporarily muted health checks.
 
 use cairn_proto::meta::{MuteHealthReply, MuteHealthRequest};
 use cairn_types::Feature;
@@ -55,7 +55,7 @@ impl Machine {
             return Err(Refusal::invalid("the time until which it is to be muted has passed").into());
         }
         let mut mutes = self.mutes.clone();
-        // What has run out goes with the first change after it.
+        // Expired mutes are removed with the next change.
         mutes.until_s.retain(|_, until_s| *until_s == 0 || *until_s > turn.now_s);
         match request.unmute {
             true => mutes.until_s.remove(code),

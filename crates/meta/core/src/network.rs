@@ -1,4 +1,4 @@
-//! Networks as fences name them: an address and how many of its first bits count.
+//! CIDR blocks for network fences.
 
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::fmt;
@@ -47,8 +47,8 @@ impl FromStr for Network {
             if prefix > longest {
                 return None;
             }
-            // An IPv4 address in IPv6's clothes (::ffff:10.0.0.7) is one of IPv4, as those of nodes are. A block that reaches
-            // beyond such addresses would be of both families.
+            // An IPv4-mapped IPv6 address (::ffff:10.0.0.7) is treated as IPv4, as node addresses are. A block that extends
+            // beyond the mapped range would span both families.
             let prefix = if address.to_canonical() == address { prefix } else { prefix.checked_sub(96)? };
             Some(Self { address: masked(address.to_canonical(), prefix), prefix })
         };

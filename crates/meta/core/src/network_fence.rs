@@ -1,13 +1,12 @@
-//! Network fences: addresses from which nobody may hold a volume. A node that has one of them loses in one command what it
-//! holds, and gets nothing new until the fence is lifted. Its OSDs go on: they are no clients.
+//! Network fences: address ranges from which no volume may be attached. A node with such an address loses all its attachments
+//! in one command, and gets no new ones until the fence is lifted. Its OSDs keep running, because they are not clients.
 //!
-//! A node is known by the addresses that it gave when it registered. One that holds something and gave none cannot be told
-//! apart from those that are meant, so that nothing is fenced before it has. Whether every OSD has heard of a fence is
-//! [`crate::query::fence_pending`]'s question, for what was taken from the nodes that are meant: what is wrong with a pool of
-//! which they had nothing is not waited for.
+//! A node is identified by the addresses with which it registered. If a node has attachments but no addresses, it might be in
+//! the range, so the request is refused. [`crate::query::fence_pending`] tells whether every OSD has acknowledged a fence. It
+//! is checked only for pools in which the fenced nodes lost attachments, so problems in other pools cause no wait.
 //!
-//! A network in which no node is known is fenced like any other, and not refused: a fence is as much for whoever registers
-//! there later, and Kubernetes would ask for it again for ever. The answer names the nodes of each fence, and so shows it.
+//! A network with no known node is fenced too, not refused: the fence also applies to nodes that register later, and
+//! Kubernetes would retry a refusal forever. The reply lists the nodes of each fence, so the caller can see this case.
 
 use core::net::IpAddr;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,12 +24,12 @@ use crate::refusal::{Outcome, Refusal};
 use crate::state::StateRead;
 use crate::{keys, record};
 
-/// The most fences.
+/// The most network fences.
 const MOST: usize = 1024;
 /// The most addresses by which a node is known.
 const ADDRESSES: usize = 256;
 
-/// Addresses of a node, as they are stored. Those beyond the most are left out: a node that is refused could attach nothing.
+/// A node's addresses as stored. Addresses beyond the limit are dropped, because a refused node could attach nothing.
 pub(crate) fn checked_addresses(node: &str, addresses: &[String]) -> Result<Vec<String>, Refusal> {
     let plain = |text: &String| match text.parse::<IpAddr>() {
         Ok(address) => Ok(address.to_canonical().to_string()),
@@ -50,7 +49,7 @@ fn over(networks: &[Network], node: &NodeRecord) -> Option<(Network, IpAddr)> {
     networks.iter().find_map(within)
 }
 
-/// A fence that was forgotten is worth knowing; nothing is wrong with one.
+/// A note, so that a fence is not forgotten. A fence is not a fault.
 pub(crate) fn checks(machine: &Machine) -> Option<HealthCheck> {
     let fenced = machine.fenced();
     let details: Vec<String> =
@@ -61,7 +60,7 @@ pub(crate) fn checks(machine: &Machine) -> Option<HealthCheck> {
 }
 
 impl Machine {
-    /// The node that a holder is, or that an administrator's program runs on.
+    /// The node with this name, or the node on which this administrative program runs.
     fn node_behind(&self, holder: &str) -> Option<&NodeRecord> {
         let Some(host) = holder.strip_prefix(PROGRAM) else { return self.nodes.get(holder) };
         let stands_there = |node: &&NodeRecord| node.location.as_ref().is_some_and(|place| place.host == host);
@@ -73,8 +72,8 @@ impl Machine {
         self.fences.fences.iter().filter_map(|fence| fence.cidr.parse().ok()).collect()
     }
 
-    /// The nodes that are fenced off, each with the network and its address there. To be asked once for many nodes: there
-    /// may be a thousand of either.
+    /// The fenced nodes, each with the network and its address in it. Call it once for many nodes: there may be a thousand
+    /// nodes and a thousand fences.
     pub(crate) fn fenced(&self) -> BTreeMap<&str, (Network, IpAddr)> {
         let networks = self.networks();
         self.nodes.values().filter_map(|node| Some((node.name.as_str(), over(&networks, node)?))).collect()
@@ -87,7 +86,7 @@ impl Machine {
         Err(Refusal::precondition(message).remedy(format!("once it may write again: cairn node unfence {network}")))
     }
 
-    /// A program on a host of which no address is known, or a node that gave none, is where it asks from.
+    /// Checks the source address of a request. It is the only known address of a program or node that registered none.
     pub(crate) fn check_origin(&self, holder: &str, address: &str) -> Result<(), Refusal> {
         let is_known = self.node_behind(holder).is_some_and(|node| !node.addresses.is_empty());
         let Some(address) = address.parse::<IpAddr>().ok().filter(|_| !is_known) else { return Ok(()) };
@@ -97,7 +96,7 @@ impl Machine {
         Err(Refusal::precondition(message).remedy(format!("once it may write again: cairn node unfence {network}")))
     }
 
-    /// All fences, with the nodes that they keep off.
+    /// All fences, each with the nodes that it blocks.
     pub(crate) fn shown_fences(&self) -> Vec<NetworkFence> {
         let nodes: Vec<_> = self.nodes.values().map(|node| (&node.name, addresses(node))).collect();
         let with_nodes = |fence: &NetworkFence| {
@@ -109,7 +108,7 @@ impl Machine {
         self.fences.fences.iter().map(with_nodes).collect()
     }
 
-    /// By pool: when nodes in these networks last lost a volume of it.
+    /// For each pool, the epoch in which nodes in these networks last lost an attachment in it.
     fn taken_within(&self, networks: &[Network]) -> BTreeMap<u32, u64> {
         let is_meant = |name: &String| self.nodes.get(name).is_some_and(|node| over(networks, node).is_some());
         let mut taken = BTreeMap::new();
@@ -154,11 +153,11 @@ impl Machine {
         Ok(ChangeNetworkFencesReply { fences: self.shown_fences(), taken: self.taken_within(&fence) })
     }
 
-    /// Takes from fenced nodes what they hold, and writes the fences down.
+    /// Removes the attachments of fenced nodes, and stores the fences.
     pub(crate) fn take_from_fenced(&mut self, turn: &mut Turn<'_>) -> Outcome<()> {
         let fenced: BTreeSet<String> = self.fenced().into_keys().map(str::to_owned).collect();
         for id in self.held() {
-            // Read one by one: giving up snapshots of a group changes other volumes.
+            // Read volumes one by one: aborting a group snapshot changes other volumes.
             let mut volume = record::volume(&turn.state, id)?.unwrap_or_default();
             let shown = volume.volume.get_or_insert_default();
             let (pool, mut losers) = (shown.pool, Vec::new());
@@ -180,7 +179,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Volumes that somebody holds.
+    /// The volumes that are attached.
     fn held(&self) -> Vec<VolumeId> {
         let held = self.map.volumes.iter().filter(|(_, fence)| !fence.generations.is_empty());
         held.map(|(id, _)| *id).collect()

@@ -1,7 +1,8 @@
-//! OSDs: registration with proof of identity, reports, being declared down or dead.
+//! OSDs: registration with identity checks, reports, and marking them down or dead.
 //!
-//! `up` and `dead_through` are two things. `up` is opinion: it decides who may lead and join. `dead_through` is proof (its
-//! parent saw it exit, or its next life registered): only a dead incarnation may be treated as having ended its leases.
+//! `up` and `dead_through` differ. `up` comes from failure detection and may be wrong; it decides which OSDs may be primaries
+//! and join PGs. `dead_through` is proven: the parent process saw the OSD exit, or its next incarnation registered. Only a
+//! dead incarnation's leases may be treated as ended.
 
 use cairn_proto::convert::uuid_from;
 use cairn_proto::meta::{
@@ -16,14 +17,14 @@ use crate::machine::{Machine, OsdNotes, Turn};
 use crate::pg::is_up;
 use crate::refusal::{Outcome, Refusal};
 
-/// Reports of silence count together that come within this time: each is repeated every second while it holds.
+/// Failure reports within this window count together. A reporter repeats its report every second.
 const AT_ONCE_S: u64 = 3;
-/// Who was declared down for silence is down at least as long, however it speaks itself.
+/// An OSD that was marked down for silence stays down at least this long, even if it reports again.
 const SUSPICION_S: u64 = 10;
 /// The most addresses of one OSD.
 const ADDRESSES: usize = 8;
 
-/// 1 TiB weighs 1.0; nothing weighs nothing.
+/// The weight for a capacity. 1 TiB has weight 1.0, and no weight is zero.
 fn weight_of(capacity: u64) -> u32 {
     let weight = (u128::from(capacity) * u128::from(WEIGHT_ONE)) >> 40;
     u32::try_from(weight).unwrap_or(u32::MAX).max(1)
@@ -142,7 +143,7 @@ impl Machine {
         Ok(())
     }
 
-    /// A disk that the map knows comes back: its memory must be the map's.
+    /// Checks that a returning disk agrees with the map's record of it.
     fn check_return(&self, id: OsdId, request: &RegisterOsdRequest) -> Result<(), Refusal> {
         let osd = &self.map.osds[&id];
         let confirmed = self.notes.get(&id).map_or(0, |notes| notes.confirmed);
@@ -159,7 +160,7 @@ impl Machine {
             );
             return Err(mismatch(message, "bring back the newer metadata, or wipe the disk"));
         }
-        // One that was never heard of after its registration may have died before it wrote its incarnation down.
+        // An OSD that never reported after it registered may have died before it stored its incarnation.
         if request.last_incarnation < confirmed {
             let message = format!(
                 "the disk of {id} remembers {}, but {} has been at work: the disk was rolled back to an older image",
@@ -186,7 +187,7 @@ impl Machine {
         Err(mismatch(message, "a wiped or foreign disk joins as a new OSD: wipe it and give it a new uuid"))
     }
 
-    /// A sign of life under the present incarnation: from now on the disk must remember it.
+    /// Records that the OSD ran under its current incarnation. From now on its disk must have that incarnation.
     pub(crate) fn confirm(&mut self, turn: &mut Turn<'_>, id: OsdId) {
         let osd = self.map.osds[&id].clone();
         let notes = self.notes.entry(id).or_default();
@@ -205,7 +206,7 @@ impl Machine {
         Ok(OsdReportsReply { replies })
     }
 
-    /// Takes in one report. `false`: whoever sent it must stop.
+    /// Applies one report. `false`: the reporting OSD must stop.
     fn hear(&mut self, turn: &mut Turn<'_>, report: &ReportOsdRequest) -> bool {
         let id = OsdId(report.id);
         if self.check_alive(id, Incarnation(report.incarnation)).is_err() {
@@ -214,7 +215,7 @@ impl Machine {
         self.confirm(turn, id);
         let mut osd = self.map.osds[&id].clone();
         let before = osd.clone();
-        // An epoch that was never given is no acknowledgement of anything.
+        // An epoch that was never issued acknowledges nothing.
         if report.acked_epoch <= self.map.epoch.0 {
             osd.acked_epoch = osd.acked_epoch.max(Epoch(report.acked_epoch));
         }
@@ -239,21 +240,21 @@ impl Machine {
         true
     }
 
-    /// Whether as many others as it takes say now that an OSD is silent: two, or the only one that shares a group with it.
-    /// Whoever shares none is not asked: the groups that the two shared have gone on without one of them because they lost
-    /// each other, and which of them is cut off nobody else has said.
+    /// Whether enough peers currently report an OSD as silent: two, or the only one that shares a PG with it. Peers that
+    /// share no PG do not count. Their former PGs dropped one of the two when they lost contact, and no third OSD has shown
+    /// which of them is cut off.
     fn is_accused(&self, id: OsdId, now_s: u64) -> bool {
         let shares = |other: &OsdId| self.share_a_group(id, *other);
         let voices = self.accusers(id, now_s, AT_ONCE_S).filter(shares).count();
         voices >= self.voices_needed(id)
     }
 
-    /// Whether as many did lately: one that is down stays so for a while.
+    /// Whether enough peers did so recently. A down OSD stays down while this holds.
     fn is_suspect(&self, id: OsdId, now_s: u64) -> bool {
         self.accusers(id, now_s, SUSPICION_S).count() >= self.voices_needed(id)
     }
 
-    /// Whether either says now that the other is silent.
+    /// Whether either OSD currently reports the other as silent.
     pub(crate) fn have_lost_each_other(&self, one: OsdId, other: OsdId, now_s: u64) -> bool {
         let accuses = |by, of| self.accusers(of, now_s, AT_ONCE_S).any(|accuser| accuser == by);
         accuses(one, other) || accuses(other, one)
@@ -304,8 +305,9 @@ impl Machine {
         Ok(reporter)
     }
 
-    /// Without a reporter it is the leader that heard nothing, for longer than any OSD would wait: it alone is believed,
-    /// so that the last OSD's silence is noticed too. The door lets nobody else leave the reporter out.
+    /// Handles a report of silence. Without a reporter it comes from the leader, whose timeout is longer than any OSD's. That
+    /// report alone is enough, so the silence of the last OSD is detected too. The gRPC service rejects any other report
+    /// without a reporter.
     fn suspect(&mut self, turn: &mut Turn<'_>, osd: Osd, reporter: Option<OsdId>) -> Result<(), Refusal> {
         let Some(reporter) = reporter else {
             if osd.up {
@@ -325,7 +327,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Nobody listens there any more, says one OSD: believed for the PGs the two share, but no proof of death.
+    /// Handles one OSD's report of a refused connection. It affects the PGs that the two share, but is no proof of death.
     fn refused(&mut self, turn: &mut Turn<'_>, osd: OsdId, reporter: Option<OsdId>) -> Result<(), Refusal> {
         let reporter = self.check_witness(osd, reporter)?;
         self.leave_pgs(turn, osd, |pg| pg.acting.contains(&reporter));

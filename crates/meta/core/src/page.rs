@@ -1,5 +1,5 @@
-//! Lists, a page at a time, in the order of ids. A token names the last id of its page, so that it stays good whatever is
-//! created or deleted meanwhile. What a page costs is bounded by the records it is made of, however they are grouped.
+//! Pagination in id order. A token holds the last id of its page, so it stays valid while records are created and deleted.
+//! The cost of a page is bounded by its number of records, however they are grouped into entries.
 
 use prost::Message;
 
@@ -19,14 +19,14 @@ pub(crate) struct Entry<T> {
 }
 
 impl<T> Entry<T> {
-    /// One that is a record by itself.
+    /// An entry that consists of one record.
     pub(crate) fn single(id: u64, shown: T) -> Self {
         Self { id, shown, records: 1 }
     }
 }
 
-/// The page behind a token, with the token of the next one, which is empty at the end. `size` is the most entries that are
-/// wanted; 0: as many as go. `show` makes an entry of a record, or leaves it out.
+/// The page after `token`, and the token of the next page, which is empty at the end. `size` is the most entries; 0: as many
+/// as fit. `show` converts a record to an entry, or skips it.
 pub(crate) fn page<M: Message + Default, T>(
     state: &dyn StateRead,
     prefix: &[u8],
@@ -41,13 +41,13 @@ pub(crate) fn page<M: Message + Default, T>(
         }
     };
     let most = if size == 0 { PAGE } else { size as usize };
-    // Whatever is listed lies under its letter and its number.
+    // Every listed record has a key of its kind's letter and its id.
     let from = [prefix, &after.saturating_add(1).to_be_bytes()].concat();
     let (mut all, mut records, mut last, mut next) = (Vec::new(), 0, 0, String::new());
     record::each(state, prefix, &from, &mut |_, record: M| {
         let Some(entry) = show(record)? else { return Ok(true) };
         records += entry.records;
-        // The first is shown however large it is: otherwise nobody would get past it.
+        // Always include the first entry, however large, or the listing could never get past it.
         if !all.is_empty() && (all.len() == most || records > PAGE) {
             next = last.to_string();
             return Ok(false);

@@ -1,21 +1,21 @@
-//! Placement groups: who may change a configuration, and to what.
+//! The rules for changing a placement group's configuration.
 //!
 //! A configuration changes in four ways, each raising its version `c` by one:
-//! - its primary proposes, by compare-and-swap ([`judge`]): members join the in-sync set from `acting` only, slow ones
-//!   leave it, but never so far that fewer than the pool's `min_size` remain; only those that are down and out leave
-//!   further, where its primary cannot go on without: such a group serves nothing until others have joined;
-//! - an OSD is gone ([`without`]): it leaves every set, the in-sync set only where `min_size` allows, and a new primary
-//!   comes from the in-sync set and from nowhere else;
-//! - an OSD is back ([`elect`]): a PG that had no living in-sync member gets it as its primary;
-//! - all who were in sync are lost, as a person says: what is left is in sync from then on (`lost`).
+//! - Its primary proposes a change by compare-and-swap ([`judge`]). Members join the in-sync set only from `acting`. Slow
+//!   members leave it, but never so that fewer than the pool's `min_size` remain. Only members that are down and out may
+//!   leave below that, if the primary cannot continue otherwise. Such a PG serves no I/O until others have joined.
+//! - An OSD fails ([`without`]). It leaves every set, but the in-sync set only if `min_size` allows. A new primary always
+//!   comes from the in-sync set.
+//! - An OSD returns ([`elect`]). It becomes the primary of each PG in which it is in sync and no in-sync member was up.
+//! - An administrator declares all in-sync members lost. The best remaining copy becomes the in-sync set (`lost`).
 //!
-//! A returned OSD is not put back by these rules: the primary knows whether its log and dirty maps reach back far enough,
-//! so the primary proposes it as `acting` (catching up) or as `backfill` (from nothing). `up`, what placement wants, is
-//! advice to the primary: it changes without a new `c`, and an OSD may join a set only while it is in `up`. How many groups
-//! are filled from nothing at once is bounded at both ends (`fills`).
+//! These rules do not add a returned OSD back. Only the primary knows whether its log and dirty maps reach back far enough,
+//! so the primary proposes the OSD as `acting` (catch-up) or as `backfill` (full copy). `up`, the result of placement, is
+//! advice to the primary: it changes without a new `c`, and an OSD may join a set only while it is in `up`. Concurrent
+//! backfills are limited at both ends (`backfills`).
 //!
-//! Invariants: the in-sync set is never emptied, and nobody whose disk may come back is put out of it below `min_size`;
-//! `acting` contains it; the primary is in it; `interval` is the `c` under which the present primary began.
+//! Invariants: the in-sync set is never empty, and a member whose disk may come back never leaves it below `min_size`;
+//! `acting` contains the in-sync set; the primary is in it; `interval` is the `c` at which the current primary started.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +33,7 @@ pub(crate) fn is_up(map: &ClusterMap, osd: OsdId) -> bool {
     map.osds.get(&osd).is_some_and(|o| o.up && o.incarnation > o.dead_through)
 }
 
-/// Judges a proposal of a PG's primary: the next configuration, or why not.
+/// Validates a primary's proposal. Returns the next configuration, or the reason for refusing it.
 pub(crate) fn judge(
     map: &ClusterMap,
     now: &PgConfig,
@@ -101,7 +101,7 @@ fn distinct(what: &str, osds: &[u32]) -> Result<Vec<OsdId>, String> {
     }
 }
 
-/// The in-sync member that should lead: the first in placement's order that is up; `avoid` only if nobody else is.
+/// The next primary: the first in-sync member in placement order that is up. `avoid` is chosen only as the last resort.
 pub(crate) fn elect(map: &ClusterMap, pg: &PgConfig, avoid: Option<OsdId>) -> Option<OsdId> {
     let may_lead = |osd: &OsdId| pg.isr.contains(osd) || planted(Bug::ElectAnybody);
     let ranked = || pg.up.iter().chain(&pg.acting).filter(|osd| may_lead(osd) && is_up(map, **osd));
@@ -178,8 +178,8 @@ impl Machine {
         }
     }
 
-    /// A primary that stays in sync does not hand over to one that has lost another in-sync member: that one could not serve, or
-    /// only with a copy less. The primary cannot know it, because it hears both.
+    /// Refuses a handover to a member that cannot reach another in-sync member, if the old primary stays in sync. The new
+    /// primary could not serve, or only with one copy fewer. The old primary cannot detect this, because it reaches both.
     fn check_heir(&self, reporter: OsdId, next: PgConfig, now_s: u64) -> Result<PgConfig, String> {
         let Some(heir) = next.primary.filter(|heir| *heir != reporter && next.isr.contains(&reporter)) else {
             return Ok(next);
@@ -202,7 +202,7 @@ impl Machine {
         }
     }
 
-    /// An OSD has a new life: what its earlier one led needs a new interval, and what waited for it gets it.
+    /// Handles a new incarnation of an OSD: PGs that it led start a new interval, and PGs that waited for it get it as primary.
     pub(crate) fn renew_pgs(&mut self, turn: &mut Turn<'_>, osd: OsdId) {
         let mut changes = Vec::new();
         for (id, pg) in self.pgs_on(osd).filter(|(_, pg)| pg.isr.contains(&osd)) {
@@ -218,7 +218,7 @@ impl Machine {
         }
     }
 
-    /// An OSD is heard of again in the same life: PGs without a primary may have one now.
+    /// Handles an OSD that is up again in the same incarnation: PGs without a primary may get one now.
     pub(crate) fn revive_pgs(&mut self, turn: &mut Turn<'_>, osd: OsdId) {
         let mut changes = Vec::new();
         for (id, pg) in self.pgs_on(osd).filter(|(_, pg)| pg.primary.is_none() && pg.isr.contains(&osd)) {
@@ -230,7 +230,7 @@ impl Machine {
         }
     }
 
-    /// That an OSD speaks under its present, living incarnation.
+    /// Checks that `incarnation` is the OSD's current one and is not dead.
     pub(crate) fn check_alive(&self, id: OsdId, incarnation: Incarnation) -> Result<(), Refusal> {
         let Some(osd) = self.map.osds.get(&id) else {
             return Err(Refusal::not_found(format!("there is no {id}")));

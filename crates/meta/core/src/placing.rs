@@ -1,4 +1,4 @@
-//! Asking placement: where each PG belongs, with the exceptions that were made for balance, and who stands for whom.
+//! Computes the placement of PGs, including balancing exceptions and replaced OSDs.
 //!
 //! `up` is what placement wants. It changes without a new `c`; the PG's primary follows it (see `pg`).
 
@@ -25,7 +25,7 @@ impl Machine {
         Placer::standing_in(&self.map, pool, &names)
     }
 
-    /// How evenly placement wants a pool's PGs to lie.
+    /// How evenly placement spreads a pool's PGs.
     pub(crate) fn spread(&self, placer: &Placer, pool: &Pool) -> Spread {
         let whole = pgs_of(&self.map, pool.id).take(pool.pg_count as usize);
         placer.spread_of(pool.pg_count, whole.map(|(_, pg)| &pg.up))
@@ -60,13 +60,13 @@ impl Machine {
         self.exceptions.insert(id, exceptions);
     }
 
-    /// Asks placement again: `up` of every PG, and the first members of PGs that never had any. Exceptions that have
-    /// no effect any more are dropped.
+    /// Recomputes `up` for every PG, and assigns the first members of PGs that never had any. Drops exceptions that no longer
+    /// have an effect.
     pub(crate) fn place_pgs(&mut self, turn: &mut Turn<'_>) {
         self.place_some(turn, |_| true);
     }
 
-    /// The same where no OSD changed, so that only these, and those without a place, can lie elsewhere.
+    /// The same when no OSD has changed: only the selected PGs and unplaced ones are recomputed.
     pub(crate) fn place_some(&mut self, turn: &mut Turn<'_>, meant: impl Fn(&PgId) -> bool) {
         let (mut changes, mut outgrown) = (Vec::new(), Vec::new());
         for pool in self.map.pools.values() {
@@ -106,7 +106,7 @@ impl Machine {
         }
     }
 
-    /// A PG that never had a member holds nothing, so that whoever is up is in sync.
+    /// A PG that never had a member is empty, so every placed OSD that is up is in sync.
     fn first_members(&self, pg: PgConfig) -> PgConfig {
         let isr: Vec<OsdId> = pg.up.iter().copied().filter(|osd| is_up(&self.map, *osd)).collect();
         let c = pg.c.next();

@@ -1,7 +1,7 @@
-//! What is still to be moved: read off the map, with estimates of bytes and time.
+//! The data movement that is still pending according to the map, with estimates of bytes and time.
 //!
-//! A PG is where it belongs once everybody that placement wants is in sync and nobody else is a member. Sizes are
-//! estimates: OSDs report what they store in all, and that is shared out over the PGs that they hold.
+//! A PG is settled once all OSDs in its placement are in sync and it has no other members. Sizes are estimates: each OSD
+//! reports its total usage, which is divided among its PGs.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use cairn_types::{OsdId, PgId};
 use crate::machine::Machine;
 use crate::pg::is_up;
 
-/// What one OSD takes in or gives out for recovery, as estimates assume.
+/// The assumed recovery rate of one OSD in each direction, in bytes per second.
 const BYTES_S: u64 = 64 << 20;
 
 /// Whether a PG lies where placement wants it.
@@ -21,7 +21,7 @@ pub(crate) fn is_settled(pg: &PgConfig) -> bool {
     all_in && pg.acting.iter().chain(&pg.backfill).all(|osd| pg.up.contains(osd))
 }
 
-/// Whether a PG has copies elsewhere than placement wants, and all of them.
+/// Whether a PG has all its copies, but not where placement wants them.
 pub(crate) fn is_misplaced(map: &ClusterMap, size: u32, pg: &PgConfig) -> bool {
     !is_settled(pg) && pg.isr.iter().filter(|osd| is_up(map, **osd)).count() >= size as usize
 }
@@ -46,7 +46,7 @@ pub(crate) fn moves(map: &ClusterMap) -> Vec<PgMove> {
 fn one_move(map: &ClusterMap, id: PgId, pg: &PgConfig, size: u64) -> PgMove {
     let to: Vec<OsdId> = pg.up.iter().filter(|osd| !pg.isr.contains(osd)).copied().collect();
     let from = pg.isr.iter().chain(pg.acting.iter().filter(|osd| !pg.isr.contains(osd)));
-    // Who catches up by its log copies what changed, and nobody here knows how little that is.
+    // A member that catches up from the log copies only what changed, and that amount is unknown here.
     let copied = to.iter().filter(|osd| !pg.acting.contains(osd)).count() as u64;
     PgMove {
         pg: Some(id.into()),
@@ -73,7 +73,7 @@ fn eta_s(map: &ClusterMap, moves: &[PgMove]) -> u64 {
     taken.values().chain(given.values()).max().map_or(0, |bytes| bytes.div_ceil(BYTES_S))
 }
 
-/// What is to be copied in all.
+/// The total bytes to copy.
 pub(crate) fn bytes(moves: &[PgMove]) -> u64 {
     moves.iter().map(|one| one.bytes).sum()
 }
@@ -85,7 +85,7 @@ impl Machine {
         self.map.pools.values().map(spread).max().unwrap_or(0)
     }
 
-    /// How things stand: what is still to be moved, as one reply. `listed`: with each PG.
+    /// The pending movement as one reply. `listed`: include each PG.
     pub(crate) fn standing(&self, listed: bool) -> ChangePlacementReply {
         let (moves, spread) = (moves(&self.map), self.spread_permille());
         ChangePlacementReply {
@@ -103,13 +103,13 @@ impl Machine {
         }
     }
 
-    /// PGs that pools are to have and do not have yet.
+    /// The number of PGs that pending splits will add.
     fn to_come(&self) -> u32 {
         let wanted: u32 = self.map.pools.values().map(|pool| pool.pg_target).sum();
         wanted.saturating_sub(self.map.pgs.len() as u32)
     }
 
-    /// What an administrator should know about what is to be moved.
+    /// Notes on the pending movement, for the administrator.
     fn notes_on(&self, moves: &[PgMove]) -> Vec<String> {
         let mut notes = Vec::new();
         let short = moves.iter().filter(|one| one.copies < one.wanted).count();

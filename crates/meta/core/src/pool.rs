@@ -1,4 +1,4 @@
-//! Pools: what may be created, and the defaults of what was not said.
+//! Pool creation: validation and defaults.
 
 use std::collections::BTreeSet;
 
@@ -17,10 +17,9 @@ const SIZES: u32 = 8;
 const SMALLEST_OBJECT: u32 = 64 << 10;
 /// The most PGs of one pool.
 pub(crate) const MOST_PGS: u32 = 16_384;
-/// PG copies that each OSD should carry, if nobody says otherwise.
+/// The default target of PG copies per OSD.
 const PGS_PER_OSD: u32 = 64;
-/// PG copies that an OSD is made to carry at most, on average, whoever says so: each is a log, a heartbeat's line and
-/// memory.
+/// The hard limit on the average number of PG copies per OSD. Each costs a log, a heartbeat entry and memory.
 const MOST_PGS_PER_OSD: u64 = 256;
 
 impl Machine {
@@ -118,8 +117,8 @@ pub(crate) fn target_pgs(map: &ClusterMap, pool: &Pool) -> u32 {
     pgs_for(capacity::candidates(map, pool).count() as u32, pool.size)
 }
 
-/// The most PGs that a pool may be given: so many that its OSDs carry no more copies than they should. What other pools
-/// have on the same OSDs counts, as if it were spread evenly.
+/// The most PGs that a pool may have without overloading its OSDs. PGs of other pools on the same OSDs count, assuming an
+/// even spread.
 pub(crate) fn most_pgs(map: &ClusterMap, pool: &Pool) -> u32 {
     let osds: BTreeSet<OsdId> = capacity::candidates(map, pool).map(|osd| osd.id).collect();
     let carried = |other: &Pool| {

@@ -1,5 +1,5 @@
-//! Questions about the present state, answered without changing it: volumes, pools, nodes, usage, and whether a fence
-//! holds. A driver that wants linearizable answers asks after a read index.
+//! Read-only queries of the state: volumes, pools, nodes, usage, and whether a fence is in effect. For linearizable results,
+//! the driver calls them after a Raft read index.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,26 +22,26 @@ use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
 use crate::{keys, record, snapshot, volume, volume_group};
 
-/// What a fence still waits for. While anything is left, a holder fenced in that epoch might still be served somewhere.
+/// What a fence still waits for. Until it is empty, a generation fenced in that epoch might still be served.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FencePending {
-    /// OSDs that are up, are members of the pool's PGs, and have not durably acknowledged the epoch. One that is down is
-    /// not waited for: what it would take, it cannot commit without an in-sync member that knows.
+    /// OSDs that are up, are members of the pool's PGs, and have not durably acknowledged the epoch. Down OSDs are not waited
+    /// for: they cannot commit a write without an in-sync member that knows the fence.
     pub osds: Vec<OsdId>,
-    /// PGs of which no in-sync member has durably acknowledged it. That a member is marked down is nothing here: it may
-    /// be alive, and commit.
+    /// PGs in which no in-sync member has durably acknowledged the epoch. Being marked down does not excuse a member here,
+    /// because it may be alive and able to commit.
     pub pgs: Vec<PgId>,
 }
 
 impl FencePending {
-    /// Nothing is left.
+    /// Whether the fence is in effect: nothing is pending.
     #[must_use]
     pub fn holds(&self) -> bool {
         self.osds.is_empty() && self.pgs.is_empty()
     }
 }
 
-/// What stands between a pool and a fence that was set up in `epoch`.
+/// What a fence that was set in `epoch` still waits for in a pool.
 #[must_use]
 pub fn fence_pending(map: &ClusterMap, pool: PoolId, epoch: Epoch) -> FencePending {
     let knows = |osd: &OsdId| map.osds.get(osd).is_some_and(|osd| osd.acked_epoch >= epoch);
@@ -65,7 +65,7 @@ pub fn volume(state: &dyn StateRead, by: &VolumeRef) -> Result<Option<Volume>, C
     Ok(volume::find(state, Some(by))?.map(|record| volume::shown(&record)))
 }
 
-/// The same; one that is missing is refused in words.
+/// Like [`volume()`], but a missing volume is a refusal.
 ///
 /// # Errors
 /// When there is none, or its record cannot be read.
@@ -111,7 +111,7 @@ pub fn snapshot(machine: &Machine, state: &dyn StateRead, by: &SnapshotRef) -> O
     Ok(Some(GetSnapshotReply { snapshot: Some(shown), parents: record.parents, object_size, epoch }))
 }
 
-/// A snapshot by id, whatever becomes of it, and whether it waits for nobody but a fence.
+/// A snapshot by id, in any phase, and whether it waits only for a fence.
 ///
 /// # Errors
 /// When its record cannot be read.
@@ -119,7 +119,7 @@ pub fn snapshot_on_its_way(state: &dyn StateRead, id: SnapId) -> Result<Option<(
     Ok(record::snapshot(state, id)?.map(|record| (snapshot::shown(&record), record.unfenced)))
 }
 
-/// A group of snapshots by id or name.
+/// A snapshot group by id or name.
 ///
 /// # Errors
 /// When a record cannot be read.
@@ -127,15 +127,15 @@ pub fn snapshot_group(state: &dyn StateRead, by: &SnapshotGroupRef) -> Result<Op
     snapshot::group::find(state, Some(by))
 }
 
-/// Groups of snapshots in the order of their ids, a page at a time.
+/// A page of snapshot groups, ordered by id.
 ///
 /// # Errors
-/// When the token is none.
+/// When the page token is invalid.
 pub fn snapshot_groups(state: &dyn StateRead, request: &ListSnapshotGroupsRequest) -> Outcome<ListSnapshotGroupsReply> {
     snapshot::group::list(state, request)
 }
 
-/// A group of volumes by id or name.
+/// A volume group by id or name.
 ///
 /// # Errors
 /// When there is none, or a record cannot be read.
@@ -143,10 +143,10 @@ pub fn volume_group(state: &dyn StateRead, by: Option<&VolumeGroupRef>) -> Outco
     volume_group::required(state, by)
 }
 
-/// Groups of volumes in the order of their ids, a page at a time.
+/// A page of volume groups, ordered by id.
 ///
 /// # Errors
-/// When the token is none.
+/// When the page token is invalid.
 pub fn volume_groups(state: &dyn StateRead, request: &ListVolumeGroupsRequest) -> Outcome<ListVolumeGroupsReply> {
     volume_group::list(state, request)
 }
@@ -158,7 +158,7 @@ pub fn volume_groups(state: &dyn StateRead, request: &ListVolumeGroupsRequest) -
 pub fn snapshots(state: &dyn StateRead, request: &ListSnapshotsRequest) -> Outcome<ListSnapshotsReply> {
     let volume = match &request.volume {
         None => None,
-        // One that is deleted may have snapshots still.
+        // A deleted volume may still have snapshots.
         Some(VolumeRef { by: Some(volume_ref::By::Id(id)) }) => Some(*id),
         by => Some(volume::shown(&volume::required(state, by.as_ref())?).id),
     };
@@ -189,7 +189,7 @@ pub(crate) fn pgs_of(map: &ClusterMap, pool: PoolId) -> impl Iterator<Item = (&P
     map.pgs.range(PgId { pool, index: 0 }..=PgId { pool, index: u32::MAX })
 }
 
-/// Every pool with what is in it and how its PGs are.
+/// Every pool with its usage and the state of its PGs.
 #[must_use]
 pub fn pools(machine: &Machine) -> Vec<PoolStatus> {
     let map = &machine.map;
@@ -213,7 +213,7 @@ pub fn pools(machine: &Machine) -> Vec<PoolStatus> {
     map.pools.values().map(status).collect()
 }
 
-/// Sums over the cluster.
+/// Cluster-wide usage totals.
 #[must_use]
 pub fn usage(machine: &Machine) -> Usage {
     let placed = || machine.map.osds.values().filter(|osd| osd.placed);
@@ -225,13 +225,13 @@ pub fn usage(machine: &Machine) -> Usage {
     }
 }
 
-/// How many deleted volumes and snapshots are still giving their space back, and how far the first `most` are.
+/// The number of deleted volumes and snapshots that are still freeing space, and the progress of the first `most`.
 ///
 /// # Errors
 /// When a record cannot be read.
 pub fn deletions(machine: &Machine, state: &dyn StateRead, most: usize) -> Result<(u64, Vec<Deletion>), Corrupt> {
     let all = machine.volumes_in_transit().flat_map(|(volume, fence)| {
-        // Snapshots of a volume that goes go with it.
+        // The snapshots of a volume that is being purged are purged with it.
         let going = fence.snapshots.iter().filter(|(_, phase)| **phase == SnapPhase::Going && !fence.purging);
         let parts = going.map(|(snapshot, _)| Some(*snapshot)).chain(fence.purging.then_some(None));
         parts.map(move |snapshot| (*volume, fence.pool, snapshot))
@@ -251,7 +251,7 @@ pub fn deletions(machine: &Machine, state: &dyn StateRead, most: usize) -> Resul
     Ok((all.count() as u64, first))
 }
 
-/// Addresses from which nobody may hold a volume, with the nodes that have them.
+/// The fenced networks, each with the nodes in it.
 #[must_use]
 pub fn network_fences(machine: &Machine) -> Vec<NetworkFence> {
     machine.shown_fences()

@@ -1,4 +1,4 @@
-//! Typed access to the state: decodes what it reads, and calls what it cannot read by its place.
+//! Typed access to the state. A record that cannot be decoded is reported with its key.
 
 use bytes::Bytes;
 use cairn_proto::meta::{SnapshotRecord, VolumeRecord};
@@ -27,7 +27,7 @@ pub(crate) fn store<M: Message>(overlay: &mut Overlay<'_>, key: Vec<u8>, record:
     overlay.put(key, Bytes::from(record.encode_to_vec()));
 }
 
-/// Takes a record; answers whether to go on.
+/// A record visitor. Returns whether to continue.
 pub(crate) type Visit<'v, M> = &'v mut dyn FnMut(&[u8], M) -> Result<bool, Corrupt>;
 
 /// Visits every record whose key starts with `prefix` and lies at or after `from`, until `visit` answers `false`.
@@ -66,28 +66,27 @@ pub(crate) fn keys_under(state: &dyn StateRead, prefix: &[u8]) -> Vec<Bytes> {
     found
 }
 
-/// The record of a volume, deleted ones that are being purged too, by the id under which its data lies: that is what OSDs and
-/// snapshots speak of.
+/// A volume's record by its data id, which OSDs and snapshots use. Includes deleted volumes that are being purged.
 pub(crate) fn volume(state: &dyn StateRead, id: VolumeId) -> Result<Option<VolumeRecord>, Corrupt> {
     load(state, &keys::volume(id))
 }
 
-/// The same by the id that the volume is known by: callers, names and groups have that one.
+/// A volume's record by its public id, which clients, names and groups use.
 pub(crate) fn volume_known_as(state: &dyn StateRead, id: VolumeId) -> Result<Option<VolumeRecord>, Corrupt> {
     volume(state, number_at(state, &keys::volume_data(id))?.map_or(id, VolumeId))
 }
 
-/// The id behind a volume's name, by which it is known.
+/// The public id of the volume with this name.
 pub(crate) fn volume_named(state: &dyn StateRead, name: &str) -> Result<Option<VolumeId>, Corrupt> {
     Ok(number_at(state, &keys::volume_name(name))?.map(VolumeId))
 }
 
-/// The record of a snapshot, whatever becomes of it.
+/// A snapshot's record, in any phase.
 pub(crate) fn snapshot(state: &dyn StateRead, id: SnapId) -> Result<Option<SnapshotRecord>, Corrupt> {
     load(state, &keys::snapshot(id))
 }
 
-/// The record behind a name: `name` is the key of the name's row, `record` makes that of the record from its number.
+/// Looks up a record by name. `name` is the key of the name index, and `record` builds the record's key from its id.
 pub(crate) fn named<M: Message + Default>(
     state: &dyn StateRead,
     name: &[u8],

@@ -1,16 +1,17 @@
-//! Why a command is not carried out: the words an admin reads, and the code a program does.
+//! Why a command is not applied: a message for administrators and a code for programs.
 //!
-//! A refusal is an ordinary, replicated answer. `Corrupt` is not: it says that this member's own state is damaged, and
-//! the member must stop before it answers anything.
+//! A refusal is an ordinary, replicated reply. It is stored in the client's session, so its text is part of the state and
+//! must be identical on all members, including those of other releases. `Corrupt` is not replicated: it means that this
+//! member's own state is damaged, and the member must stop before it answers anything.
 
 use cairn_proto::convert::ConvertError;
 use cairn_proto::meta::{CommandError, ErrorCode};
 
-/// A command that was understood and not carried out.
+/// A command that was understood but not applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
-    /// For programs.
+    /// The machine-readable reason.
     pub code: ErrorCode,
     /// What failed and why.
     pub message: String,
@@ -50,15 +51,15 @@ impl From<Refusal> for CommandError {
     }
 }
 
-/// This member's state is not what a machine wrote: bytes rotted, or another version wrote them.
+/// This member's state is invalid: it was damaged, or another version wrote it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the metadata state is damaged at {at}: expected {expected}, found {found}")]
 pub struct Corrupt {
-    /// Which record.
+    /// The damaged record.
     pub at: String,
-    /// What should be there.
+    /// What was expected there.
     pub expected: String,
-    /// What is.
+    /// What was found instead.
     pub found: String,
 }
 
@@ -71,7 +72,7 @@ impl Corrupt {
 /// Why a command or a query gives no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// It was understood, and this is the answer.
+    /// The request was refused.
     #[error(transparent)]
     Refused(Refusal),
     /// This member must stop.
@@ -98,5 +99,5 @@ impl From<ConvertError> for Failure {
     }
 }
 
-/// What a handler of a command answers.
+/// The result of a command handler.
 pub(crate) type Outcome<T> = Result<T, Failure>;

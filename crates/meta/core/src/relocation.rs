@@ -1,12 +1,12 @@
-//! One volume to another pool, while it is in use. Whoever has it alone brings it there: it finishes what it has under way, and
-//! goes on in the new place under the same generation. What it has not copied yet it reads where the volume lay.
+//! Moves a volume to another pool while it is in use. The node that has it attached exclusively performs the move: it
+//! finishes its outstanding writes, and continues in the new pool under the same generation. It reads data that is not copied
+//! yet from the old pool.
 //!
-//! So a volume that moves is a clone of what it was. Its old place is like a deleted volume that has a snapshot, and goes when
-//! the volume has everything of its own. Whoever dies on the way leaves a volume that reads as it should, in one place or in
-//! the other, and whoever has it next goes on.
+//! So a moving volume is a clone of its former self. The old data behaves like a deleted volume with one snapshot, and is
+//! purged once everything is copied. After a crash at any point the volume reads correctly, from one pool or the other, and
+//! the next attachment continues the move.
 //!
-//! The new place has an id of its own, under which OSDs know it (`data`). Everybody else knows the volume by the id that it
-//! always had.
+//! The new location has its own id, which OSDs use (`data`). Everything else keeps using the volume's original id.
 
 use cairn_proto::convert::{attach_mode_from, snapshot_mark};
 use cairn_proto::meta::{
@@ -27,19 +27,19 @@ use crate::state::StateRead;
 use crate::volume::{called, required, shown};
 use crate::{keys, pool, record};
 
-/// It lies in the pool that it was to move to, and something is still to be copied from where it lay before.
+/// Whether the volume is in its target pool and still has data to copy from the old one.
 fn is_arriving(volume: &Volume) -> bool {
     !volume.moves_to.is_empty() && volume.moves_to == volume.pool_name
 }
 
-/// It has everything of its own: if it moved, all of it is there now.
+/// Marks a volume as independent of its parents, which completes a move.
 pub(crate) fn arrive(volume: &mut Volume) {
     if is_arriving(volume) {
         volume.moves_to.clear();
     }
 }
 
-/// Only who has a volume alone knows of everything that is written to it.
+/// Only an exclusive attachment sees every write to the volume.
 fn check_alone(record: &VolumeRecord) -> Outcome<()> {
     for holder in record.volume.iter().flat_map(|volume| &volume.attachments) {
         let mode = attach_mode_from(holder.mode)?;
@@ -53,7 +53,7 @@ fn check_alone(record: &VolumeRecord) -> Outcome<()> {
 }
 
 impl Machine {
-    /// Says where a volume is to lie. To the pool that it is in: what is not there yet still comes, and it goes nowhere else.
+    /// Sets a volume's target pool. Naming its current pool cancels a move that has not started; a running copy continues.
     pub(crate) fn move_volume(&mut self, turn: &mut Turn<'_>, request: &MoveVolumeRequest) -> Outcome<MoveVolumeReply> {
         let mut record = required(&turn.state, request.volume.as_ref())?;
         let before = record.clone();
@@ -72,7 +72,7 @@ impl Machine {
         } else if !stays && held {
             volume.moves_to = pool.name;
         } else if !stays {
-            // No OSD knows it, so that there is nothing to bring.
+            // No OSD knows the volume, so there is nothing to copy.
             self.put_into(volume, &pool);
         }
         if record != before {
@@ -125,7 +125,7 @@ impl Machine {
         self.tallies.entry(pool.id).or_default().add(volume);
     }
 
-    /// Its holder has nothing under way. One whose answer was lost asks again, and is told where the volume is.
+    /// Switches pools once the attached node has no outstanding I/O. A retry after a lost reply returns the current location.
     pub(crate) fn enter_pool(&mut self, turn: &mut Turn<'_>, request: &EnterPoolRequest) -> Outcome<EnterPoolReply> {
         let record = required(&turn.state, request.volume.as_ref())?;
         let volume = shown(&record);
@@ -142,8 +142,8 @@ impl Machine {
         Ok(EnterPoolReply { volume: Some(shown(&moved)), epoch: self.coming_epoch().0 })
     }
 
-    /// One epoch takes the generation from the old place, gives it to the new one, and has a snapshot of all that was written.
-    /// Whoever has the volume alone began when a fence held against all before it, and has finished: nobody can write there.
+    /// In one epoch: moves the generation from the old location to the new one, and snapshots the old data. No client can
+    /// write there any more: earlier generations are fenced, and the exclusive one has finished its writes.
     fn begin_there(&mut self, turn: &mut Turn<'_>, mut old: VolumeRecord, pool: &Pool) -> Outcome<VolumeRecord> {
         let of = old.volume.clone().unwrap_or_default();
         let last = self.next_snapshot();
@@ -161,7 +161,7 @@ impl Machine {
             phase: mark.phase,
             ..Snapshot::default()
         };
-        // Nobody can name it, and it goes with the last that reads it.
+        // This snapshot has no name, and is deleted with its last reader.
         let (own, snapshot) = (of.parents.clone(), Some(snapshot));
         let snapshot = SnapshotRecord { snapshot, retired: true, parents: own.clone(), ..SnapshotRecord::default() };
         let parents = self.parents_of(&snapshot)?;
@@ -188,7 +188,7 @@ impl Machine {
         place.moves_to.clear();
         self.write_volume(turn, &old);
         self.write_volume(turn, &new);
-        // What was its own place reads them by its snapshot only.
+        // The old location now references the parents only through its snapshot.
         self.unpin(turn, &own)?;
         Ok(new)
     }

@@ -1,14 +1,13 @@
-//! A state that came from a backup: what is changed in it before it counts, and how PGs begin again.
+//! Adjusts a state that was restored from a backup, and restarts its PGs.
 //!
-//! A backup is older than the disks. Whatever was given since (epochs, incarnations, generations, ids) must not be given
-//! again, so all of these leap; and the in-sync set that the backup names may be one that was left since, whose members
-//! lack acknowledged writes. So no PG has a primary until every OSD of the backup has registered and said which
-//! configuration of each PG its disk has seen. Configurations are made one after the other, so the newest of them is the
-//! one that counted last. It may name OSDs that are newer than the backup: they are awaited like the others, and taken
-//! back under their numbers. Whoever was in sync then either is heard, or was declared lost. What was written above snapshots
-//! that the backup does not know is in `layers`.
+//! A backup is older than the disks. Epochs, incarnations, generations and ids issued since must not be reused, so all these
+//! counters jump ahead. The backup's in-sync sets may be outdated too, and their members may lack acknowledged writes. So no
+//! PG has a primary until every OSD in the backup has registered and reported the configuration of each PG that its disk has
+//! seen. Configurations are totally ordered, so the newest reported one was the last in force. It may name OSDs that are
+//! newer than the backup; they are awaited like the others, and readmitted under their ids. So every member that was in sync
+//! has either reported or been declared lost. `layers` handles data written above snapshots that the backup does not know.
 //!
-//! Who held a volume may have lost it since, to somebody whose writes were acknowledged. So nobody holds one any more.
+//! All attachments are dropped, because another node may have taken a volume over and written to it since the backup.
 
 mod layers;
 
@@ -29,26 +28,25 @@ use crate::pool::MOST_PGS;
 use crate::refusal::Corrupt;
 use crate::{keys, record};
 
-/// More than any cluster counts between a backup and its end.
+/// How far counters jump: more than any cluster counts between a backup and its loss.
 const LEAP: u64 = 1 << 32;
-/// The same for numbers of 32 bits, given to pools and OSDs.
+/// The same for the 32-bit ids of pools and OSDs.
 const SMALL_LEAP: u32 = 1 << 12;
 
-/// What a restored state is to be.
+/// Parameters of a restore.
 #[derive(Clone, Debug, Default)]
 pub struct Restoration {
-    /// The members it begins with.
+    /// The initial members.
     pub members: Vec<(u64, String)>,
-    /// Names the new line of members.
+    /// The id of the new lineage.
     pub lineage: [u8; 16],
-    /// The OSDs that must say what they know: see [`awaited`].
+    /// The OSDs that must report their PG configurations; see [`awaited`].
     pub awaited: Vec<u32>,
-    /// Those that never will.
+    /// The OSDs that are permanently lost.
     pub lost: Vec<u32>,
 }
 
-/// Of two members that hold the same lineage the states must be the same; so the records that have it come last, when
-/// everything else is known.
+/// Whether a record contains the lineage. The lineage is derived from the rest of the state, so such records are written last.
 #[must_use]
 pub fn has_lineage(key: &[u8]) -> bool {
     key == keys::MEMBERS
@@ -60,7 +58,7 @@ pub fn needed() -> Vec<(Bytes, Bytes)> {
     vec![(Bytes::from_static(keys::KV), Bytes::from(crate::kv::nothing_yet().encode_to_vec()))]
 }
 
-/// Whether a record is that of an OSD which must be heard of again, and its number.
+/// The OSD's id, if this is the record of an OSD that must report after the restore.
 ///
 /// # Errors
 /// When it cannot be read.
@@ -72,7 +70,7 @@ pub fn awaited(key: &[u8], value: &[u8]) -> Result<Option<u32>, Corrupt> {
     Ok(osd.osd.map(|osd| osd.id))
 }
 
-/// A record of a backup as the restored state has it.
+/// Converts a record of a backup into its restored form.
 ///
 /// # Errors
 /// When it cannot be read.
@@ -83,7 +81,7 @@ pub fn transform(restoration: &Restoration, key: &[u8], value: &Bytes) -> Result
             let mut cluster: ClusterRecord = record::decode(key, value)?;
             cluster.epoch += LEAP;
             cluster.next_volume += LEAP;
-            // Above every context, that of a volume included which never had a snapshot.
+            // Above every snapshot context, including that of a volume that never had a snapshot.
             cluster.next_snapshot = cluster.next_snapshot.max(1) + LEAP;
             cluster.next_pool += SMALL_LEAP;
             cluster.osds_after_backup = cluster.next_osd;
@@ -100,7 +98,7 @@ pub fn transform(restoration: &Restoration, key: &[u8], value: &Bytes) -> Result
         _ if key == keys::KV => {
             let mut kv: KvRecord = record::decode(key, value)?;
             kv.revision += LEAP as i64;
-            // Whoever watches or reads from a revision that was given since must begin anew.
+            // Clients that watch or read from a revision issued after the backup must start over.
             kv.compacted = kv.revision;
             kv.encode_to_vec()
         }
@@ -108,7 +106,7 @@ pub fn transform(restoration: &Restoration, key: &[u8], value: &Bytes) -> Result
             let mut osd: OsdRecord = record::decode(key, value)?;
             osd.suspicions.clear();
             if let Some(osd) = &mut osd.osd {
-                // Every life there ever was is over.
+                // All earlier incarnations are dead.
                 osd.incarnation += LEAP;
                 osd.dead_through = osd.incarnation;
                 osd.up = false;
@@ -124,12 +122,12 @@ pub fn transform(restoration: &Restoration, key: &[u8], value: &Bytes) -> Result
             let mut volume: VolumeRecord = record::decode(key, value)?;
             volume.next_generation += LEAP;
             let shown = volume.volume.get_or_insert_default();
-            // One that was made since an earlier restore may have no context yet, but its number has leapt with that one.
+            // A volume created since an earlier restore may have no context yet, but its id includes that restore's jump.
             let number = shown.data_id().0;
             shown.snap_context = shown.snap_context.max(number - number % LEAP) + LEAP;
             shown.attachments.clear();
             volume.least_context = shown.snap_context;
-            // Nor is it kept for a node that it may have left: whoever wants it now has it published anew.
+            // Drop publications too: the volume may have left that node, so it must be published again.
             volume.publications.clear();
             volume.encode_to_vec()
         }
@@ -150,7 +148,7 @@ fn restored_members(restoration: &Restoration, old: &MembersRecord) -> MembersRe
 }
 
 impl Machine {
-    /// The OSDs that must still say what they know, after a restore.
+    /// The OSDs that still have to report after a restore.
     #[must_use]
     pub fn awaited_osds(&self) -> Vec<OsdId> {
         let Some(restoring) = &self.cluster.restoring else { return Vec::new() };
@@ -160,19 +158,19 @@ impl Machine {
         awaited.into_iter().collect()
     }
 
-    /// Whether a disk that the map does not know was given its number after the backup, and so is taken back under it.
+    /// Whether a disk that the map does not know got its id after the backup. It is then readmitted under that id.
     pub(crate) fn is_after_backup(&self, request: &RegisterOsdRequest) -> bool {
         let from = self.cluster.osds_after_backup;
         let ours = request.cluster[..] == self.map.cluster.as_bytes()[..];
         from != 0 && ours && request.id.is_some_and(|id| (from..from.saturating_add(SMALL_LEAP)).contains(&id))
     }
 
-    /// The incarnation after which such a disk begins: above all that it was ever given.
+    /// The incarnation after which such a disk continues, above any that it ever had.
     pub(crate) fn life_before(last_incarnation: u64) -> Incarnation {
         Incarnation(last_incarnation.saturating_add(LEAP))
     }
 
-    /// Until all have spoken, a PG keeps what is known of it and nobody leads it.
+    /// Until all OSDs have reported, a PG keeps its known configuration and has no primary.
     pub(crate) fn held_back(&self, id: PgId, next: PgConfig) -> PgConfig {
         match self.map.pgs.get(&id).filter(|_| self.cluster.restoring.is_some()) {
             Some(known) => PgConfig { up: next.up, primary: None, ..known.clone() },
@@ -180,7 +178,7 @@ impl Machine {
         }
     }
 
-    /// An OSD registered and said what its disk has seen. When it was the last one, the PGs begin again.
+    /// Records the PG configurations that a registering OSD reports. After the last OSD, the PGs restart.
     pub(crate) fn hear_memories(&mut self, turn: &mut Turn<'_>, osd: OsdId, memories: &[PgMemory]) {
         let Some(restoring) = self.cluster.restoring.as_mut() else { return };
         restoring.awaited.retain(|awaited| *awaited != osd.0);
@@ -198,7 +196,7 @@ impl Machine {
         }
     }
 
-    /// A PG that was split off after the backup is there again as soon as one disk knows it: its objects are in no other.
+    /// Recreates a PG that was split off after the backup as soon as one disk reports it. No other PG has its objects.
     fn remember_half(&mut self, turn: &mut Turn<'_>, id: PgId, memory: &PgMemory) {
         let Some(pool) = self.map.pools.get(&id.pool).filter(|_| id.index < MOST_PGS).cloned() else { return };
         let Some(born) = memory.born.filter(|_| !self.map.pgs.contains_key(&id)) else { return };
@@ -207,12 +205,12 @@ impl Machine {
         self.put_pg(turn, id, PgConfig { born: Some(born.into()), ..PgConfig::default() });
     }
 
-    /// A PG that no disk knows any more, and that there must have been, since there are PGs that came later: its objects are
-    /// nowhere else, so nobody may serve their place as if they had never been.
+    /// Adds PGs that no disk reports but that must have existed, because later splits exist. No other PG has their objects,
+    /// so no OSD may serve those as if they had never been written.
     fn keep_places_of_lost_halves(&mut self, turn: &mut Turn<'_>, restoring: &Restoring) {
         let mut lost: Vec<OsdId> = restoring.lost.iter().copied().map(OsdId).collect();
         if lost.is_empty() {
-            // It was on disks that nobody has spoken of.
+            // Its data was on disks that no report mentions.
             lost.push(OsdId(u32::MAX));
         }
         let pools: Vec<Pool> = self.map.pools.values().cloned().collect();
@@ -227,8 +225,8 @@ impl Machine {
         }
     }
 
-    /// Who goes on without OSDs that were lost together with the metadata: where so many were that they may have been a
-    /// whole in-sync set of their own since the backup, they may have had writes that nobody else knows of.
+    /// Checks a change that drops OSDs which were lost together with the metadata. If they are enough to have formed an
+    /// in-sync set of their own since the backup, they may have had writes that no other OSD knows of.
     pub(crate) fn check_lost(&self, now: &PgConfig, min_size: u32, next: PgConfig) -> Result<PgConfig, String> {
         let lost = &self.cluster.lost_with_state;
         let without = now.isr.iter().find(|osd| !next.isr.contains(osd) && lost.contains(&osd.0));
@@ -241,7 +239,7 @@ impl Machine {
         }
     }
 
-    /// Of an OSD that will never come back nothing is awaited.
+    /// Stops waiting for an OSD that will never return.
     pub(crate) fn await_no_longer(&mut self, turn: &mut Turn<'_>, osd: OsdId) {
         if self.cluster.restoring.is_some() {
             self.cluster.lost_with_state.push(osd.0);
@@ -256,13 +254,13 @@ impl Machine {
         self.count_halves(turn);
         let pgs: Vec<(PgId, PgConfig)> = self.map.pgs.iter().map(|(id, pg)| (*id, pg.clone())).collect();
         for (id, pg) in pgs.into_iter().filter(|(_, pg)| !pg.isr.is_empty()) {
-            // A version that was given since the backup is not given again to another configuration.
+            // Never reuse a configuration version that was issued after the backup.
             let c = ConfVersion(pg.c.0 + LEAP);
             let mut next = PgConfig { c, interval: c, acting: pg.isr.clone(), backfill: Vec::new(), ..pg };
             next.primary = elect(&self.map, &next, None);
             self.put_pg(turn, id, next);
         }
-        // The halves that only disks knew of.
+        // The split-off PGs that only the disks knew.
         self.place_pgs(turn);
     }
 }

@@ -1,7 +1,7 @@
-//! What is allowed in a pool: how many volumes, of how many bytes together, and how long deleted ones are kept. Volumes in
-//! the trash count like the others, because they take up room like them.
+//! Pool rules: quotas on the number and total size of volumes, and the trash retention. Volumes in the trash count towards
+//! quotas, because they still use space.
 //!
-//! Rules are no part of the map: no OSD and no client has to know them. They bound what is added, and take nothing away.
+//! Rules are not part of the map, because OSDs and clients do not need them. They limit additions and never remove anything.
 
 use cairn_proto::meta::{
     ChangePoolReply, ChangePoolRequest, ErrorCode, HealthCheck, PoolRules, PoolRulesRecord, Volume,
@@ -57,7 +57,7 @@ impl Machine {
         volume.retention_s.unwrap_or_else(of_pool)
     }
 
-    /// Whether so many volumes and bytes more are allowed; `what` wants them.
+    /// Checks that the quotas allow `volumes` and `bytes` more. `what` describes the request in the error.
     pub(crate) fn check_rules(&self, pool: &Pool, volumes: u64, bytes: u64, what: &str) -> Result<(), Refusal> {
         let rules = self.rules.get(&pool.id).copied().unwrap_or_default();
         let tally = self.tallies.get(&pool.id).copied().unwrap_or_default();
@@ -98,7 +98,7 @@ impl Machine {
     }
 }
 
-/// Pools that are nearly as full as they may be.
+/// Pools that are close to a quota.
 pub(crate) fn checks(machine: &Machine) -> Option<HealthCheck> {
     let mut details = Vec::new();
     for (id, rules) in &machine.rules {

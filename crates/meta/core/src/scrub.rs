@@ -1,7 +1,7 @@
-//! Scrubs of placement groups: when each is due, what an administrator ordered, what the last ones found.
+//! PG scrubs: their schedule, manual orders, and the latest findings.
 //!
-//! Nobody is told to scrub by a command: whoever leads a group is given the order with the answer to its report, again
-//! and again, until the outcome is reported. So an order survives the death of the OSD that was at it.
+//! A PG's primary receives a scrub order in the reply to each of its reports, until it reports the result. So an order
+//! survives the failure of the OSD that was scrubbing.
 
 use std::collections::BTreeMap;
 
@@ -22,22 +22,22 @@ use crate::record;
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
 
-/// Between light scrubs of a group, unless something else is set.
+/// The default interval between light scrubs of a PG.
 const LIGHT_S: u64 = 24 * 3600;
-/// Between deep scrubs.
+/// The default interval between deep scrubs.
 const DEEP_S: u64 = 7 * LIGHT_S;
-/// The shortest time that can be set.
+/// The shortest configurable interval.
 const SHORTEST_S: u64 = 60;
-/// Orders in one answer.
+/// The most orders in one reply.
 const ORDERS: usize = 4;
-/// Damaged blocks that are kept by name.
+/// The most damaged blocks that are listed individually.
 const NAMED: usize = 64;
 /// Volumes whose orphans one command removes; the map's delta holds them all.
 const PURGED: u64 = 256;
-/// Set in the number of what an administrator ordered; the others are moments.
+/// Set in the id of a manual order. The id of a scheduled order is its due time.
 const BY_HAND: u64 = 1 << 63;
 
-/// What is known of all of them.
+/// The scrub state of all PGs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scrubs {
     pgs: BTreeMap<PgId, PgScrub>,
@@ -56,7 +56,7 @@ impl Scrubs {
         Ok(Self { pgs, schedule })
     }
 
-    /// What is due for a group at this moment, if anything.
+    /// The scrub that is due for a PG at `now_s`, if any.
     fn due(&self, pg: PgId, now_s: u64) -> Option<ScrubOrder> {
         let nothing = PgScrub::default();
         let known = self.pgs.get(&pg).unwrap_or(&nothing);
@@ -77,13 +77,13 @@ impl Scrubs {
     }
 }
 
-/// The latest moment at which a group was to be scrubbed: every group has its own within the period.
+/// A PG's most recent due time. Each PG has its own offset within the period.
 fn latest(pg: PgId, now_s: u64, period_s: u64) -> u64 {
     let phase = mix(u64::from(pg.pool.0) << 32 | u64::from(pg.index)) % period_s;
     now_s.checked_sub(phase).map_or(0, |since| since / period_s * period_s + phase)
 }
 
-/// What this OSD, in this life, is to scrub now.
+/// The scrubs that this OSD should run now.
 #[must_use]
 pub fn orders(machine: &Machine, osd: OsdId, now_s: u64) -> Vec<ScrubOrder> {
     let map = &machine.map;
@@ -93,7 +93,7 @@ pub fn orders(machine: &Machine, osd: OsdId, now_s: u64) -> Vec<ScrubOrder> {
     led.filter_map(|(id, _)| machine.scrubs.due(*id, now_s)).take(ORDERS).collect()
 }
 
-/// All groups, with what is known of their scrubs.
+/// All PGs, with their scrub state.
 #[must_use]
 pub fn pgs(machine: &Machine) -> ListPgsReply {
     let of_map = |id: &PgId| machine.map.pgs.contains_key(id);
@@ -107,7 +107,7 @@ pub fn pgs(machine: &Machine) -> ListPgsReply {
 }
 
 impl Machine {
-    /// A half was looked through when the whole was. What was found there is said of the whole until the next time.
+    /// A split-off PG inherits its parent's scrub times. Findings stay with the parent until the next scrub.
     pub(crate) fn scrub_half_as(&mut self, turn: &mut Turn<'_>, whole: PgId, half: PgId) {
         let PgScrub { light_s, deep_s, .. } = self.scrub_of(whole);
         self.write_scrub(turn, half, PgScrub { pg: Some(half.into()), light_s, deep_s, ..PgScrub::default() });
@@ -129,7 +129,7 @@ impl Machine {
         }
         for id in ids {
             let mut scrub = self.scrub_of(id);
-            // Who waits for a deep one is not satisfied by a light one.
+            // A light scrub does not replace a pending deep one.
             let deep = request.deep || scrub.ordered.is_some_and(|ordered| ordered.deep);
             scrub.orders += 1;
             scrub.ordered = Some(ScrubOrder { pg: Some(id.into()), deep, order: BY_HAND | scrub.orders });
@@ -170,7 +170,7 @@ impl Machine {
         let id: PgId = request.pg.unwrap_or_default().into();
         let reporter = OsdId(request.reporter);
         self.check_alive(reporter, Incarnation(request.incarnation))?;
-        // Whoever is not the primary any more has nothing to say; the next one is given the same order.
+        // Only the current primary may report. A new primary receives the same order.
         if self.map.pgs.get(&id).is_none_or(|pg| pg.primary != Some(reporter)) {
             return Err(Refusal::precondition(format!("{reporter} does not lead placement group {id}")).into());
         }
@@ -178,7 +178,7 @@ impl Machine {
         findings.damaged_blocks.truncate(NAMED);
         findings.orphans.truncate(NAMED);
         let mut scrub = self.scrub_of(id);
-        // A moment by the schedule is not later than the clock that the schedule was read by.
+        // A scheduled order's time cannot be later than the clock that scheduled it.
         let at = turn.now_s.max(if request.order & BY_HAND == 0 { request.order } else { 0 });
         scrub.light_s = scrub.light_s.max(at);
         if request.deep {
@@ -193,8 +193,8 @@ impl Machine {
         Ok(ReportScrubReply {})
     }
 
-    /// Brings the volumes of the orphans that the last scrubs found back as deleted ones: primaries empty them like any other.
-    /// Numbers are never given twice, so one without a record is nobody's, however old the findings are.
+    /// Recreates the volumes of the orphans that the last scrubs found as deleted volumes, so that primaries purge them. Ids
+    /// are never reused, so an id without a record is unused, however old the findings are.
     pub(crate) fn purge_orphans(&mut self, turn: &mut Turn<'_>) -> Outcome<PurgeOrphansReply> {
         let mut orphaned: BTreeMap<VolumeId, PoolId> = BTreeMap::new();
         for (pg, scrub) in self.scrubs.pgs.iter().filter(|(pg, _)| self.map.pgs.contains_key(pg)) {
@@ -209,7 +209,7 @@ impl Machine {
             }
             if record::volume(&turn.state, id)?.is_none() {
                 let volume = Volume { id: id.0, pool: pool.0, ..Volume::default() };
-                // Somebody has held it.
+                // Mark it as once attached, because OSDs have data of it.
                 let mut record = VolumeRecord { volume: Some(volume), next_generation: 2, ..VolumeRecord::default() };
                 self.purge_volume(turn, &mut record);
                 volumes += 1;
@@ -232,7 +232,7 @@ fn damaged(findings: &[(PgId, &ScrubFindings)]) -> Option<HealthCheck> {
     let details = bad.iter().flat_map(|(id, found)| found.damaged_blocks.iter().map(|block| name(*id, block)));
     let blocks = bad.iter().map(|(_, found)| found.damaged).sum::<u64>();
     let summary = format!("{} without a good copy", counted(blocks as usize, "block is", "blocks are"));
-    let remedy = "reading them is an I/O error; bring back an OSD that may have an older copy, or write the blocks anew \
+    let remedy = "reading them gives an I/O error; bring back an OSD that may have an older copy, or rewrite the blocks \
                   (restore the named volumes), then scrub again: cairn pg scrub PG --deep";
     (!bad.is_empty()).then(|| check("PG_DAMAGED", true, summary, remedy, details.collect()))
 }
@@ -246,7 +246,7 @@ fn name(pg: PgId, block: &DamagedBlock) -> String {
     format!("{pg}: volume {volume}, object {object}, at byte {offset}: {what}")
 }
 
-/// OSDs that gave bad bytes: their disks deserve a look, even where all is repaired.
+/// OSDs that returned bad data. Their disks should be checked even if everything was repaired.
 fn bad_copies(map: &ClusterMap, findings: &[(PgId, &ScrubFindings)]) -> Option<HealthCheck> {
     let mut osds: BTreeMap<u32, (u64, usize)> = BTreeMap::new();
     for BadCopies { osd, copies } in findings.iter().flat_map(|(_, found)| &found.found) {
@@ -264,8 +264,8 @@ fn bad_copies(map: &ClusterMap, findings: &[(PgId, &ScrubFindings)]) -> Option<H
         (found + one.found.iter().map(|bad| bad.copies).sum::<u64>(), repaired + one.repaired)
     });
     let summary = format!("the last scrubs found {found} bad copies and repaired {repaired}");
-    let remedy = "look at the named disks (smartctl, the kernel's log) and replace what goes on rotting; the note goes \
-                  with the next deep scrub that finds nothing: cairn osd scrub ID --deep";
+    let remedy = "check the listed disks (smartctl, the kernel log) and replace any that keep corrupting data; this clears \
+                  after the next deep scrub that finds nothing: cairn osd scrub ID --deep";
     let mut check = check("OSD_SCRUB_ERRORS", false, summary, remedy, details);
     if repaired >= found {
         check.severity = "NOTE".to_owned();

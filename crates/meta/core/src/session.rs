@@ -1,8 +1,8 @@
-//! Exactly once: which commands of which client sessions were applied, and what they were answered.
+//! Client sessions for exactly-once commands: which commands were applied, and their replies.
 //!
-//! A reply is kept until its session acknowledges it. Sessions are bounded in number: the one unused for longest goes
-//! first. A session that comes back after that is told so when it shows that it is not new (`acked_through` above 0);
-//! one that never acknowledged anything could only repeat its very first commands, after `SESSIONS` others came.
+//! A reply is kept until its session acknowledges it. The number of sessions is bounded, and the least recently used one is
+//! evicted. An evicted session that returns is refused if it shows that it is not new (`acked_through` above 0). One that
+//! never acknowledged anything could only repeat its very first commands, and only after `SESSIONS` other sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,12 +33,12 @@ pub(crate) struct Sessions {
     by_index: BTreeMap<u64, Session>,
 }
 
-/// What is to be done with a command.
+/// How to handle a command.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// Carry it out.
+    /// Apply it.
     Fresh,
-    /// Answer as before.
+    /// Return the stored reply.
     Repeated,
 }
 

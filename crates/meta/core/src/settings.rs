@@ -1,11 +1,11 @@
-//! What an administrator sets for the whole cluster: flags for maintenance, and how fast data may move.
+//! Cluster-wide settings: maintenance flags and limits on data movement.
 
 use cairn_proto::meta::{ChangeSettingsReply, ChangeSettingsRequest, Settings};
 
 use crate::machine::{Machine, Turn};
 use crate::refusal::{Outcome, Refusal};
 
-/// The most groups that may be filled at one OSD.
+/// The highest limit on concurrent backfills per OSD.
 const MOST_BACKFILLS: u32 = 256;
 
 impl Machine {

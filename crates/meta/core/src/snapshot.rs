@@ -1,8 +1,8 @@
-//! Snapshots: deleted, cloned from; and when the layers above a deleted one are joined with those below. How they are taken
-//! is in `taking`, what is taken and deleted as one in `group`.
+//! Snapshot deletion and cloning, and tracking the merge of a deleted snapshot's layer. `taking` creates snapshots, and
+//! `group` handles snapshot groups.
 //!
-//! A snapshot that clones were made of, and a volume that has snapshots, lose their names when they are deleted, and go
-//! when the last of those has gone.
+//! A deleted snapshot that has clones, and a deleted volume that has snapshots, lose their names at once. They are purged
+//! when the last clone or snapshot is gone.
 
 pub(crate) mod group;
 mod names;
@@ -60,7 +60,7 @@ pub(crate) fn known(state: &dyn StateRead, by: Option<&SnapshotRef>) -> Outcome<
     Ok(find(state, by)?.ok_or_else(missing)?)
 }
 
-/// The part of a record that everybody sees.
+/// The public part of a record.
 pub(crate) fn shown(record: &SnapshotRecord) -> Snapshot {
     record.snapshot.clone().unwrap_or_default()
 }
@@ -97,7 +97,7 @@ fn set_phase(snapshot: &mut SnapshotRecord, phase: SnapPhase) {
     snapshot.snapshot.get_or_insert_default().phase = mark.phase;
 }
 
-/// The record of a snapshot that another record speaks of.
+/// The record of a snapshot that another record refers to. A missing one is corruption.
 fn certain(state: &dyn StateRead, id: SnapId) -> Result<SnapshotRecord, Corrupt> {
     record::snapshot(state, id)?
         .ok_or_else(|| Corrupt::new(record::name_of(&keys::snapshot(id)), "a snapshot of a volume", "nothing"))
@@ -135,7 +135,7 @@ impl Machine {
         Ok(DeleteSnapshotReply { existed: true })
     }
 
-    /// It loses its name, and goes at once or with the last that reads it.
+    /// Removes the snapshot's name. Its data is deleted at once, or when its last clone is gone.
     fn delete_one(&mut self, turn: &mut Turn<'_>, snapshot: &mut SnapshotRecord) -> Outcome<()> {
         let id = id_of(snapshot);
         turn.state.delete(names::key(snapshot));
@@ -147,7 +147,7 @@ impl Machine {
         self.drop_snapshot(turn, snapshot)
     }
 
-    /// Nobody reads it any more.
+    /// Starts deleting the data of a snapshot that has no readers.
     fn drop_snapshot(&mut self, turn: &mut Turn<'_>, snapshot: &mut SnapshotRecord) -> Outcome<()> {
         let mut volume = volume_record(&turn.state, volume_of(snapshot))?;
         if !snapshot.retired {
@@ -167,7 +167,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Nothing of it is left anywhere.
+    /// Removes the record of a snapshot that has no data left.
     fn forget_snapshot(
         &mut self,
         turn: &mut Turn<'_>,
@@ -185,7 +185,7 @@ impl Machine {
         self.unpin(turn, &snapshot.parents)
     }
 
-    /// A primary has joined the layers above these snapshots with those below.
+    /// Handles a primary's report that it has merged the layers above these snapshots into those below.
     pub(crate) fn snapshots_joined(
         &mut self,
         turn: &mut Turn<'_>,
@@ -207,7 +207,7 @@ impl Machine {
             snapshot.joined.retain(|joined| joined.index != pg.index);
             snapshot.joined.push(JoinedPg { index: pg.index, interval: request.interval });
             snapshot.joined.sort_unstable_by_key(|joined| joined.index);
-            // A primary that came after the report does not know of it, and may have written above the snapshot again.
+            // A primary that took over after the report does not know of it, and may have written above the snapshot again.
             let joined = |pg: &PgId, interval: u64| {
                 snapshot
                     .joined
@@ -225,7 +225,7 @@ impl Machine {
         Ok(())
     }
 
-    /// What a clone of a snapshot reads where it knows nothing itself.
+    /// The parents of a clone of this snapshot, from which it reads blocks that it has not written.
     pub(crate) fn parents_of(&self, source: &SnapshotRecord) -> Result<Vec<Parent>, Refusal> {
         let snapshot = shown(source);
         if snapshot.phase() != SnapshotPhase::Ready {
@@ -242,7 +242,7 @@ impl Machine {
         Ok(parents)
     }
 
-    /// Somebody reads these snapshots.
+    /// Adds a reference to each of these snapshots.
     pub(crate) fn pin(&mut self, turn: &mut Turn<'_>, parents: &[Parent]) -> Outcome<()> {
         for parent in parents {
             let mut snapshot = certain(&turn.state, SnapId(parent.snapshot))?;
@@ -252,7 +252,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Not any more.
+    /// Removes a reference from each of these snapshots.
     pub(crate) fn unpin(&mut self, turn: &mut Turn<'_>, parents: &[Parent]) -> Outcome<()> {
         for parent in parents {
             let id = SnapId(parent.snapshot);

@@ -1,9 +1,8 @@
-//! More placement groups for a pool: each group splits in two when it is ready, which its primary knows; when all have,
-//! the pool has twice as many. Nothing is copied for it: the half lies where the whole does, until placement wants it
-//! elsewhere.
+//! PG splitting. Each PG splits in two when its primary reports that it is ready; when all have split, the pool's PG count
+//! doubles. A split copies no data: the new PG stays on its parent's OSDs until placement moves it.
 //!
-//! A pool whose groups became too few for its OSDs is given more by itself. There is no way back to fewer: two groups with
-//! different members would have to become one.
+//! A pool with too few PGs for its OSDs is split automatically. PGs are never merged, because two PGs with different members
+//! would have to become one.
 
 use cairn_proto::meta::{PgChange, PgOutcome, SetPgs};
 use cairn_types::map::{Born, ClusterMap, PgConfig, Pool};
@@ -16,7 +15,7 @@ use crate::pg::judge;
 use crate::pool;
 use crate::refusal::Refusal;
 
-/// Judges the split of a PG at the end of its log: the half that comes of it, with both configurations, or why not.
+/// Validates the split of a PG at the end of its log. Returns the new PG and both configurations, or the reason for refusing.
 fn judge_split(
     map: &ClusterMap,
     (id, now): (PgId, &PgConfig),
@@ -45,7 +44,7 @@ fn judge_split(
 }
 
 impl Machine {
-    /// Where every PG of a pool has split there are twice as many; and so on until they are as many as they are to be.
+    /// Doubles the PG count of each pool whose PGs have all split, until it reaches the pool's target.
     pub(crate) fn count_halves(&mut self, turn: &mut Turn<'_>) {
         let all = |machine: &Self, pool: &Pool| {
             let id = |index| PgId { pool: pool.id, index };
@@ -57,7 +56,7 @@ impl Machine {
         }
     }
 
-    /// A primary says that its PG is ready to be two.
+    /// Handles a primary's report that its PG is ready to split.
     pub(crate) fn split_pg(
         &mut self,
         turn: &mut Turn<'_>,
@@ -77,7 +76,7 @@ impl Machine {
         }
     }
 
-    /// A pool is to have so many placement groups.
+    /// Sets a pool's target PG count.
     pub(crate) fn set_pgs(&mut self, turn: &mut Turn<'_>, request: &SetPgs) -> Result<(), Refusal> {
         let now = pool::named(&self.map, &request.pool)?;
         let next = Pool { pg_target: request.pgs, ..now.clone() };
@@ -99,7 +98,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The pool that should have more groups by itself, and how many.
+    /// A pool that should be split automatically, with its new PG count.
     pub(crate) fn pool_that_outgrew_its_pgs(&self) -> Option<SetPgs> {
         if self.map.settings.noautoscale || self.map.settings.norebalance {
             return None;

@@ -1,7 +1,8 @@
-//! The ordered key space the machine reads and the batches it writes: the seam to RocksDB and to the simulation.
+//! The storage interface of the state machine: an ordered key space to read, and batches to write. RocksDB and the simulation
+//! implement it.
 //!
-//! The machine never writes by itself. It reads the state as the previous command left it and answers a batch, which
-//! its driver writes together with the applied index, or not at all.
+//! The machine never writes. It reads the state as the previous command left it and returns a batch, which its driver writes
+//! atomically with the applied index.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,8 +11,8 @@ use bytes::Bytes;
 
 /// The state as the last written batch left it.
 ///
-/// A read that cannot be carried out is the implementation's to deal with: a member that cannot read its own state
-/// must stop, because no answer it could give would be the answer of the others.
+/// The implementation handles read errors. A member that cannot read its own state must stop, because its replies could
+/// differ from those of the other members.
 pub trait StateRead {
     /// The value under a key.
     fn get(&self, key: &[u8]) -> Option<Bytes>;
@@ -38,7 +39,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Changes nothing.
+    /// Whether the batch changes nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
@@ -52,7 +53,7 @@ pub struct MemoryState {
 }
 
 impl MemoryState {
-    /// Carries a batch out.
+    /// Applies a batch.
     pub fn write(&mut self, batch: &Batch) {
         for change in &batch.changes {
             match change {
@@ -94,7 +95,7 @@ impl StateRead for MemoryState {
     }
 }
 
-/// The state as it will be once the command at hand is written: reads see the command's own changes.
+/// The state with the current command's pending changes on top, so that the command reads its own writes.
 pub(crate) struct Overlay<'a> {
     base: &'a dyn StateRead,
     changes: BTreeMap<Bytes, Option<Bytes>>,
@@ -117,7 +118,7 @@ impl<'a> Overlay<'a> {
         self.changes.is_empty()
     }
 
-    /// Takes over the changes of an overlay that lay on this one.
+    /// Merges in the changes of a nested overlay.
     pub(crate) fn absorb(&mut self, batch: Batch) {
         for change in batch.changes {
             match change {

@@ -1,5 +1,5 @@
-//! The trash: a deleted volume that is to be kept for a while stays as it is, without its name, and nobody can hold it. Until
-//! its time has come it can be taken out again with every byte; what it takes up counts until then.
+//! The trash. A deleted volume with a retention keeps its data, loses its name and cannot be attached. Until the retention
+//! expires it can be restored completely, and it still counts as used space.
 //!
 //! From cluster version 4 on, retention is counted on the cluster's uptime counter, which only [`crate::retention`]
 //! advances. Before, a request for what has expired goes by the clock of commands, but the leader does not send one.
@@ -80,7 +80,7 @@ impl Machine {
         self.purge_trash(turn, &PurgeTrashRequest { mutation: None, what: Some(What::Expired(true)) })
     }
 
-    /// The rest of a deletion: the name is free already, and nobody holds the volume.
+    /// Moves a deleted volume to the trash. Its name is already released, and it is not attached.
     pub(crate) fn put_in_trash(&mut self, turn: &mut Turn<'_>, mut record: VolumeRecord, retention_s: u64) -> Volume {
         let expires_at_s = turn.now_s + retention_s;
         let volume = record.volume.get_or_insert_default();
@@ -136,7 +136,7 @@ impl Machine {
         for record in records {
             let volume = shown(&record);
             self.unindex_trashed(&volume);
-            // What was destroyed before may have changed it: as the last that needed one of its snapshots.
+            // Destroying an earlier volume may have changed this one, by releasing the last reference to one of its snapshots.
             let record = of_trash(&turn.state, VolumeId(volume.id))?;
             self.destroy(turn, record)?;
             purged.push(volume);
@@ -154,7 +154,7 @@ impl Machine {
         self.trash.iter().take(most).map(|(_, id)| of_trash(state, *id)).collect()
     }
 
-    /// The volume in the trash that is meant.
+    /// The volume in the trash that `by` refers to.
     fn trashed(&self, state: &dyn StateRead, by: Option<&VolumeRef>) -> Outcome<VolumeRecord> {
         let refused = |refusal: Refusal| Err(Failure::Refused(refusal.remedy("what there is: cairn trash list")));
         match by.and_then(|by| by.by.as_ref()) {

@@ -16,7 +16,7 @@ use crate::refusal::Refusal;
 /// The most daemons that one error message names.
 const NAMED: usize = 8;
 
-/// What a member's greeting said of its build.
+/// A member's build, from its hello.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Build {
     /// As `cairn --version` prints it; empty for release 0.1.0.
@@ -182,10 +182,10 @@ pub fn check_finalize(
     named.extend((blocking.len() > NAMED).then(|| format!("and {} more", blocking.len() - NAMED)));
     let mut remedies = vec!["start or upgrade them (`cairn upgrade host`, or `helm upgrade`)"];
     if blocking.iter().any(|daemon| daemon.state() == DaemonState::Down) {
-        remedies.push("remove a member that is gone for good with `cairn meta remove ID`");
+        remedies.push("remove a permanently lost member with `cairn meta remove ID`");
     }
     if blocking.iter().any(|daemon| of_node(daemon)) {
-        remedies.push("pass --ignore-node NAME for a node that is gone for good");
+        remedies.push("pass --ignore-node NAME for a permanently lost node");
     }
     let message = format!("cannot finalize the upgrade to cluster version {target}: {}", named.join(", "));
     Err(Refusal::precondition(message).remedy(remedies.join("; ")))

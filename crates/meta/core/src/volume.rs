@@ -1,9 +1,8 @@
-//! Volumes: created once per name, grown, deleted (into the trash, see [`crate::trash`], or at once); and when a deleted
-//! one is gone from every PG.
+//! Volumes: idempotent creation by name, resizing, deletion (at once, or into [`crate::trash`]), and tracking the purge of a
+//! deleted volume from every PG.
 //!
-//! A volume enters the map with its first attachment: until then no OSD has to know it, and nothing can have been written
-//! to it. From then on its fence stays in the map, empty while nobody holds it, until it is purged. Generations are never
-//! reused, and neither are ids.
+//! A volume enters the map with its first attachment. Before that it has no data, and no OSD needs to know it. Its fence then
+//! stays in the map until it is purged, and is empty while the volume is detached. Generations and ids are never reused.
 
 use cairn_proto::convert::{attach_mode_from, snap_phase};
 use cairn_proto::meta::{
@@ -26,7 +25,7 @@ use crate::{keys, record, snapshot, volume_group};
 /// The largest volume: 1 PiB.
 const LARGEST: u64 = 1 << 50;
 
-/// What the OSDs let through for a volume; `None` while nobody ever held it.
+/// The fence that OSDs enforce for a volume; `None` if it was never attached.
 pub(crate) fn fence_of(record: &VolumeRecord) -> Option<VolumeFence> {
     let volume = record.volume.as_ref()?;
     if record.next_generation <= 1 && record.snapshots.is_empty() {
@@ -34,8 +33,8 @@ pub(crate) fn fence_of(record: &VolumeRecord) -> Option<VolumeFence> {
     }
     let read_only = |mode| attach_mode_from(mode) == Ok(AttachMode::ReadOnly);
     let readers = volume.attachments.iter().filter(|a| read_only(a.mode));
-    // One that holds a volume alone may still write below a snapshot that is being taken, but since a restore never below
-    // what disks may hold.
+    // An exclusive writer may still write below a snapshot that is being taken. After a restore, it must never write below a
+    // layer that disks may hold.
     let shared = volume.attachments.iter().any(|a| attach_mode_from(a.mode) == Ok(AttachMode::Shared));
     Some(VolumeFence {
         pool: PoolId(volume.pool),
@@ -54,18 +53,18 @@ pub(crate) fn data_of(record: &VolumeRecord) -> VolumeId {
     record.volume.as_ref().map_or(VolumeId(0), Volume::data_id)
 }
 
-/// Nothing is left of it, and nothing leads to it any more.
+/// Removes the record of a purged volume, and the index entry that points to it.
 fn erase(turn: &mut Turn<'_>, record: &VolumeRecord) {
     let data = data_of(record);
     turn.state.delete(keys::volume(data));
     let lead = keys::volume_data(VolumeId(record.volume.as_ref().map_or(0, |volume| volume.id)));
-    // Where a volume lay before it moved, its id leads elsewhere by now.
+    // If this is the old location of a moved volume, the volume's id already points elsewhere.
     if turn.state.get(&lead).is_some_and(|value| value[..] == data.0.to_be_bytes()) {
         turn.state.delete(lead);
     }
 }
 
-/// A living volume by id or name, with its record.
+/// The record of a volume by id or name, unless it is deleted.
 pub(crate) fn find(state: &dyn StateRead, by: Option<&VolumeRef>) -> Result<Option<VolumeRecord>, Corrupt> {
     let id = match by.and_then(|by| by.by.as_ref()) {
         Some(volume_ref::By::Id(id)) => Some(VolumeId(*id)),
@@ -98,7 +97,7 @@ pub(crate) fn trashed(record: &VolumeRecord) -> Option<Trashed> {
     record.volume.as_ref().and_then(|volume| volume.trashed)
 }
 
-/// The part of a record that everybody sees.
+/// The public part of a record.
 pub(crate) fn shown(record: &VolumeRecord) -> Volume {
     let mut volume = record.volume.clone().unwrap_or_default();
     volume.published_nodes = record.publications.iter().map(|p| p.node.clone()).collect();
@@ -106,7 +105,7 @@ pub(crate) fn shown(record: &VolumeRecord) -> Volume {
     volume
 }
 
-/// A short name of a volume in a sentence.
+/// Describes a volume in a message.
 pub(crate) fn called(record: &VolumeRecord) -> String {
     format!("volume `{}`", record.volume.as_ref().map_or("", |volume| &volume.name))
 }
@@ -127,7 +126,7 @@ impl Machine {
             (Some(snapshot), snapshot_ref::By::Id(id)) => snapshot == *id,
             _ => false,
         };
-        // Asked again for a clone whose source is deleted by now.
+        // A retry for a clone whose source has been deleted since.
         if let (Some(by), Some(id)) = (
             request.source.as_ref().and_then(|source| source.by.as_ref()),
             record::volume_named(&turn.state, &request.name)?,
@@ -212,7 +211,7 @@ impl Machine {
         })
     }
 
-    /// A clone is at least as large as its source, and cut in the same way.
+    /// A clone must be at least as large as its source, and have the same object size.
     fn check_source(&self, source: &SnapshotRecord, name: &str, pool: &Pool, size: u64) -> Result<(), Refusal> {
         let snapshot = snapshot::shown(source);
         if size < snapshot.size {
@@ -235,8 +234,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Volumes are thin, so several may promise the same space; but one that could not be filled even if it were alone
-    /// is refused.
+    /// Volumes are thin, so the pool may be overcommitted. But a request that alone exceeds the free space is refused.
     pub(crate) fn check_space(&self, pool: &Pool, more: u64, what: &str) -> Result<(), Refusal> {
         if has_room(&self.map, pool, more) {
             return Ok(());
@@ -301,8 +299,7 @@ impl Machine {
         Ok(DeleteVolumeReply { existed: true, trashed: None })
     }
 
-    /// The volume is gone, its data as soon as every primary has removed it; where it has snapshots, when those have gone.
-    /// Its name was taken from it before.
+    /// Deletes a volume whose name is already released. Primaries purge its data, after its snapshots are gone.
     pub(crate) fn destroy(&mut self, turn: &mut Turn<'_>, mut record: VolumeRecord) -> Outcome<()> {
         let volume = shown(&record);
         self.tallies.entry(PoolId(volume.pool)).or_default().remove(&volume);
@@ -312,11 +309,11 @@ impl Machine {
         } else {
             self.purge_volume(turn, &mut record);
         }
-        // What a retired volume's snapshots read they hold themselves.
+        // The snapshots of a retired volume hold their own references to its parents.
         self.unpin(turn, &volume.parents)
     }
 
-    /// Nobody needs anything of it any more.
+    /// Starts purging a volume that nothing references.
     pub(crate) fn purge_volume(&mut self, turn: &mut Turn<'_>, record: &mut VolumeRecord) {
         let id = data_of(record);
         if record.next_generation <= 1 {
@@ -361,7 +358,7 @@ impl Machine {
             self.write_volume(turn, &record);
             return Ok(ReportPurgedReply {});
         }
-        // Snapshots that were on their way out went with it.
+        // Snapshots that were being deleted were purged with it.
         for mark in &record.snapshots {
             let snapshot = record::snapshot(&turn.state, SnapId(mark.id))?;
             turn.state.delete(keys::snapshot(SnapId(mark.id)));
@@ -407,7 +404,7 @@ fn source_id(source: &SnapshotRecord) -> u64 {
     source.snapshot.as_ref().map_or(0, |snapshot| snapshot.id)
 }
 
-/// A name is taken: by the same volume, asked for again, or by another one.
+/// Handles a name that is in use: accepts a retry of the same request, and refuses anything else.
 fn check_same(
     existing: &Volume,
     request: &CreateVolumeRequest,

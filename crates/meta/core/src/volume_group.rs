@@ -1,6 +1,6 @@
-//! Groups of volumes: those that belong together, for whoever takes snapshots of them or moves them as one. A volume is in one
-//! group at most, and says in which. It is deleted only once it is taken out, and a group only once it is empty: no data
-//! ever go with a group.
+//! Volume groups: volumes that are snapshotted or moved together. A volume is in at most one group, and its record names that
+//! group. A volume can be deleted only after it has left its group, and a group only when it is empty. So deleting a group
+//! never deletes data.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use crate::state::StateRead;
 use crate::volume::{check_name, shown};
 use crate::{keys, record, volume};
 
-/// The most volumes of a group, and the most of which snapshots are taken together: their holders all stand still then.
+/// The most volumes in a volume group or a snapshot group. All their writers pause during a group snapshot.
 pub(crate) const MEMBERS: usize = 64;
 
 /// A group, with its volumes as they are now.
@@ -54,7 +54,7 @@ fn known(state: &dyn StateRead, by: Option<&VolumeGroupRef>) -> Outcome<VolumeGr
     .into())
 }
 
-/// A group by id or name; one that is missing is refused in words.
+/// A group by id or name. A missing one is a refusal.
 pub(crate) fn required(state: &dyn StateRead, by: Option<&VolumeGroupRef>) -> Outcome<VolumeGroup> {
     Ok(whole(state, &known(state, by)?)?)
 }
@@ -88,7 +88,7 @@ fn named(state: &dyn StateRead, id: u64) -> Result<Option<String>, Corrupt> {
     Ok(record.map(|record| record.group.unwrap_or_default().name))
 }
 
-/// The ids of volumes that may be in this group, in order. Whoever names one twice means it once.
+/// The sorted ids of the volumes, without duplicates. Refuses a volume that is in another group.
 fn members(state: &dyn StateRead, group: u64, volumes: &[VolumeRef]) -> Outcome<Vec<u64>> {
     let mut ids = BTreeSet::new();
     for by in volumes {
@@ -116,7 +116,7 @@ impl Machine {
         let by = VolumeGroupRef { by: Some(volume_group_ref::By::Name(request.name.clone())) };
         if let Some(existing) = find(&turn.state, Some(&by))? {
             let asked = members(&turn.state, id_of(&existing), &request.volumes)?;
-            // It may have got more since.
+            // More volumes may have been added since.
             if !asked.iter().all(|volume| existing.volumes.contains(volume)) {
                 let message = format!("there is a group of volumes `{}` already, with others in it", request.name);
                 let remedy = "choose another name, or change that group";
@@ -143,7 +143,7 @@ impl Machine {
         Ok(ChangeVolumeGroupReply { group: Some(self.fill(turn, record, volumes)?) })
     }
 
-    /// The group has these volumes from now on, and they say so.
+    /// Sets the group's volumes, and updates their records.
     fn fill(&mut self, turn: &mut Turn<'_>, mut group: VolumeGroupRecord, volumes: Vec<u64>) -> Outcome<VolumeGroup> {
         let id = id_of(&group);
         let old = std::mem::replace(&mut group.volumes, volumes);

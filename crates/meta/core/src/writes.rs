@@ -1,4 +1,4 @@
-//! Writing what the map shows: memory, record and delta together, so that none of the three can be forgotten.
+//! Map updates. Each function changes the in-memory map, the stored record and the delta together.
 
 use cairn_proto::meta::{OsdRecord, Pg, Pool, VolumeRecord};
 use cairn_types::map::{Osd, PgConfig};
@@ -8,7 +8,7 @@ use crate::machine::{Machine, Turn};
 use crate::{keys, record, volume};
 
 impl Machine {
-    /// The epoch that the command at hand will bring, if it touches the map.
+    /// The epoch that the current command creates if it changes the map.
     pub(crate) fn coming_epoch(&self) -> Epoch {
         self.map.epoch.next()
     }
@@ -18,7 +18,7 @@ impl Machine {
         self.write_osd_quietly(turn, osd);
     }
 
-    /// Without a new epoch: what the record notes about an OSD but watchers need not hear at once.
+    /// Writes an OSD without a new epoch, for changes that watchers do not need at once.
     pub(crate) fn write_osd_quietly(&mut self, turn: &mut Turn<'_>, osd: Osd) {
         let notes = self.notes.entry(osd.id).or_default();
         let record = OsdRecord {

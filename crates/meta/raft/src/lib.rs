@@ -1,7 +1,7 @@
-//! One member of the metadata service without I/O: raft-rs, the state machine, and what it keeps on disk as a trait.
+//! One sans-io member of the metadata service: raft-rs, the state machine, and a trait for its storage.
 //! The daemon drives it with RocksDB, sockets and a clock; the simulation with [`MemoryStore`] and a virtual network.
 //!
-//! It never opens a file or a socket, never looks at a clock, and knows no tokio.
+//! It opens no file or socket, reads no clock, and does not depend on tokio.
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,7 @@
-//! The store as raft-rs wants to see it: read only, and only the log.
+//! Adapts the store to raft-rs's read-only `Storage` trait.
 //!
-//! It writes nothing; [`crate::Node`] writes through [`LogView::store_mut`] when raft says so. An error of the disk
-//! goes to raft as "other", on which raft panics: fail-stop is what is wanted.
+//! [`crate::Node`] does the writing, through [`LogView::store_mut`]. A disk error reaches raft-rs as "other", on which it
+//! panics. That fail-stop behaviour is intended.
 
 use prost::Message;
 use raft::eraftpb::{Entry, Snapshot};
@@ -34,7 +34,7 @@ impl<S: Store> LogView<S> {
 impl<S: Store> Storage for LogView<S> {
     fn initial_state(&self) -> raft::Result<RaftState> {
         let mut hard_state = self.0.hard_state();
-        // The commit index is not always written down; what is applied was committed.
+        // The commit index is not always persisted, but everything applied was committed.
         hard_state.commit = hard_state.commit.max(self.0.applied().index).max(self.0.truncated().index);
         Ok(RaftState::new(hard_state, self.0.conf_state()))
     }
@@ -73,7 +73,7 @@ impl<S: Store> Storage for LogView<S> {
     }
 
     fn snapshot(&self, _request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        // One that was made before the receiver became a member would be refused by it; the next one is on its way.
+        // The receiver would reject a checkpoint from before it became a member. A newer one is being made.
         let fit =
             self.0.checkpoint().map(|m| (m, membership::of_manifest(m))).filter(|(_, c)| membership::names(c, to));
         let Some((manifest, conf_state)) = fit else {

@@ -1,8 +1,9 @@
-//! raft's side of who is a member: from a command to the change of raft's configuration, and the encoding of that
-//! configuration in the store and in snapshots.
+//! Raft's side of membership: converts a command to a configuration change, and encodes configurations for the store and for
+//! snapshots.
 //!
-//! One member is added as a learner, and votes in a second step; only a replacement changes two at once, through a joint
-//! configuration. The command travels in the change's own entry, and whether it counts is the state machine's word.
+//! A member is added as a learner and promoted in a second step. Only a replacement changes two members at once, through a
+//! joint configuration. The command travels in the same entry as the change, and the state machine decides whether the change
+//! applies.
 
 use bytes::Bytes;
 use cairn_proto::meta::change_member_request::Change;
@@ -32,7 +33,7 @@ pub fn conf_change(command: &Command) -> Option<ConfChangeV2> {
     Some(ConfChangeV2 { changes: changes.into(), ..ConfChangeV2::default() })
 }
 
-/// Everybody that the configuration names: voters of both halves, and learners.
+/// All members in the configuration: the voters of both halves, and the learners.
 pub fn ids(conf_state: &ConfState) -> impl Iterator<Item = u64> {
     let lists = [&conf_state.voters, &conf_state.voters_outgoing, &conf_state.learners, &conf_state.learners_next];
     lists.into_iter().flatten().copied()
@@ -44,13 +45,13 @@ pub fn names(conf_state: &ConfState, member: u64) -> bool {
     ids(conf_state).any(|id| id == member)
 }
 
-/// Two configurations are in force.
+/// Whether this is a joint configuration.
 #[must_use]
 pub fn is_joint(conf_state: &ConfState) -> bool {
     !conf_state.voters_outgoing.is_empty()
 }
 
-/// The same configuration in the one order in which it is stored: raft keeps sets.
+/// Sorts a configuration into its canonical stored order; raft-rs uses unordered sets.
 #[must_use]
 pub fn ordered(mut conf_state: ConfState) -> ConfState {
     conf_state.voters.sort_unstable();
@@ -60,13 +61,13 @@ pub fn ordered(mut conf_state: ConfState) -> ConfState {
     conf_state
 }
 
-/// As snapshots carry it.
+/// Encodes a configuration for a snapshot.
 #[must_use]
 pub fn encode(conf_state: &ConfState) -> Bytes {
     ordered(conf_state.clone()).write_to_bytes().expect("a configuration always encodes").into()
 }
 
-/// The members as of a snapshot. An unreadable one names nobody, and so is sent to nobody.
+/// The members as of a snapshot. An unreadable configuration counts as empty, so that snapshot is never sent.
 #[must_use]
 pub fn of_manifest(manifest: &SnapshotManifest) -> ConfState {
     ConfState::parse_from_bytes(&manifest.conf_state).unwrap_or_default()

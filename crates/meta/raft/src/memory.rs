@@ -1,5 +1,5 @@
-//! A disk in memory that forgets what was not synced: what the simulation runs on, and the model of what RocksDB
-//! promises. One journal orders log and state writes; a crash keeps a prefix of what was not synced.
+//! An in-memory store that loses unsynced writes in a crash. The simulation uses it, and it models RocksDB's guarantees. One
+//! journal orders log and state writes; a crash keeps a prefix of the unsynced ones.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use crate::snapshots::{SNAPSHOT_FORMAT, digest_records};
 use crate::store::{Piece, Position, Store, StoreError, position_of};
 use crate::terms::Terms;
 
-/// Checkpoints that are kept: the newest, and the one before it for whoever is still reading it.
+/// Checkpoints kept: the newest, and the previous one for transfers that are still running.
 const KEPT_CHECKPOINTS: usize = 2;
 
-/// Everything that a disk holds of log and state.
+/// The log and the state on a disk.
 #[derive(Clone, Debug, Default)]
 struct Image {
     terms: Terms,
@@ -95,7 +95,7 @@ impl MemoryStore {
         Self { now: image.clone(), durable: image, ..Self::default() }
     }
 
-    /// Writes that a crash may take away.
+    /// The number of writes that a crash may lose.
     #[must_use]
     pub fn unsynced(&self) -> usize {
         self.unsynced.len()
@@ -124,8 +124,7 @@ impl MemoryStore {
         self
     }
 
-    /// The next sync fails, and half of what it should have kept is gone for good, though it can still be read: as
-    /// Linux does it.
+    /// Makes the next sync fail. As on Linux, half of its writes are then lost, although they can still be read.
     pub fn fail_next_sync(&mut self) {
         self.sync_fails = true;
     }

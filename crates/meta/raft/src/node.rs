@@ -1,14 +1,13 @@
-//! One metadata member without I/O of its own: raft, the state machine and the store, driven by ticks and messages.
+//! One sans-io metadata member: Raft, the state machine and the store, driven by ticks and messages.
 //!
-//! Use: call `handle_*`, [`Node::propose`] and [`Node::read_index`], as often as there is something to say, then
-//! [`Node::poll_output`] until it answers `None`, carrying out each order as it comes. What was said together is
-//! written to disk together. The order is the safety argument: what a leader sends may leave
-//! before its own disk has the entries, what a follower or a candidate sends leaves only after (Raft thesis 10.2.1),
-//! and the store is written inside `poll_output`, between those orders. An error is final: the member stops, and
-//! what it has is read again from disk by the next life.
+//! Call `handle_*`, [`Node::propose`] and [`Node::read_index`] for all pending input. Then call [`Node::poll_output`] until
+//! it returns `None`, and execute each output at once. Inputs given together are written to disk together. Safety depends on
+//! the order: a leader's messages may leave before its own disk has the entries, but those of a follower or a candidate only
+//! afterwards (Raft thesis 10.2.1). `poll_output` writes the store between those outputs. Every error is fatal: the member
+//! stops, and reads its state from disk again after a restart.
 //!
-//! It never looks at a clock and draws no random numbers but those of its seed: election timeouts too are set here,
-//! over those that raft draws for itself, so that a simulation replays.
+//! It reads no clock, and its only randomness comes from its seed. It overrides the election timeouts that raft-rs draws, so
+//! that a simulation is reproducible.
 
 mod members;
 mod ready;
@@ -33,19 +32,19 @@ use crate::reads::{Reads, Ticket};
 use crate::snapshots::{Incoming, Outgoing};
 use crate::store::{Position, Store, StoreError};
 
-/// How many times the usual amount of log may gather while a member is being sent a snapshot.
+/// The factor by which the log may exceed its usual length while a member is being sent a snapshot.
 const PATIENCE_WITH_RECEIVERS: u64 = 8;
 
-/// How one member behaves.
+/// Configuration of one member.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    /// Its number among the members, not 0.
+    /// The member's id; not 0.
     pub id: u64,
     /// Ticks without a leader after which an election may start: between this and twice this.
     pub election_ticks: usize,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: usize,
-    /// Different in every life of every member.
+    /// Random seed. It must differ between members and between restarts.
     pub seed: u64,
     /// Entries after which a new checkpoint is made and the log truncated; more where the state is large.
     pub checkpoint_entries: u64,
@@ -56,7 +55,7 @@ pub struct NodeConfig {
     pub keep_entries: u64,
     /// Bytes of one piece of a snapshot, about.
     pub chunk_bytes: usize,
-    /// The newest cluster version that it applies. Tests lower it to stand for an older build.
+    /// The newest cluster version that it applies. Tests lower it to simulate an older build.
     pub supported_version: ClusterVersion,
 }
 
@@ -78,13 +77,13 @@ impl NodeConfig {
     }
 }
 
-/// Why a member cannot go on.
+/// A fatal error of a member.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeError {
-    /// Its disk failed, or lied.
+    /// The disk failed, or returned damaged data.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// raft refused to work with what it found.
+    /// raft-rs rejected the stored state or the configuration.
     #[error("raft: {0}")]
     Raft(String),
     /// The state on disk cannot be understood.
@@ -92,50 +91,50 @@ pub enum NodeError {
     State(#[from] cairn_meta_core::Corrupt),
     /// The leader knows of entries that this member once acknowledged and no longer has.
     #[error(
-        "this member acknowledged the log through {acknowledged}, as the leader ({leader}) remembers, but has it only \
-         through {have}: its directory was wiped, or restored from an older copy; it must not vote again"
+        "the leader ({leader}) recorded that this member acknowledged the log through {acknowledged}, but its log ends \
+         at {have}: its directory was wiped, or restored from an older copy; it must not vote again"
     )]
     LostLog {
-        /// Who remembers.
+        /// The leader's id.
         leader: u64,
-        /// The end of what was acknowledged.
+        /// The last index that this member acknowledged.
         acknowledged: u64,
-        /// The end of what is there.
+        /// The last index in its log.
         have: u64,
     },
-    /// It is no member any more.
+    /// The member was removed from the cluster.
     #[error(
-        "member {id} was removed from the cluster: its number is never used again, and its directory can be deleted; \
+        "member {id} was removed from the cluster: its id is never used again, and its directory can be deleted; \
          to have a member here again, start one with a new directory and --join"
     )]
     Removed {
-        /// Itself.
+        /// This member's id.
         id: u64,
     },
     /// The others know this member by another directory, or by a newer state of it.
     #[error(
-        "member {id} begins anew or with an older copy, and the others remember another directory or more of this one: \
-         what it had promised is lost, and its vote could lose acknowledged writes; start a new member in its place, on \
+        "member {id} has a new directory or an older copy, and its peers remember another directory or a later state: \
+         it lacks votes and log entries, so its vote could lose acknowledged writes; start a replacement member on \
          an empty directory: --join MEMBERS --replace {id}"
     )]
     LostMemory {
-        /// Itself.
+        /// This member's id.
         id: u64,
     },
     /// raft and the state machine disagree about who the members are.
     #[error(
-        "log entry {index} would leave raft with the voters {raft}, and the members' record with {written}: a bug; this \
-         member stops before it carries it out"
+        "log entry {index} would leave raft with the voters {raft}, and the member list with {written}; this is a bug, \
+         and this member stops before it applies the entry"
     )]
     Members {
-        /// Where.
+        /// The index of the log entry.
         index: u64,
-        /// As raft has them.
+        /// The members according to Raft.
         raft: String,
-        /// As the state machine has them.
+        /// The members according to the state machine.
         written: String,
     },
-    /// It met something of a newer cluster version, and has neither stored nor applied it.
+    /// The member received data of a newer cluster version, and has neither stored nor applied it.
     #[error(
         "{what} needs cluster version {needed}, and this build supports versions up to {supported}; start this member \
          with the release that the other members run"
@@ -143,36 +142,36 @@ pub enum NodeError {
     Version {
         /// A log entry, a snapshot or the directory.
         what: String,
-        /// Its version.
+        /// The version that it needs.
         needed: ClusterVersion,
-        /// This build's newest.
+        /// The newest version that this build supports.
         supported: ClusterVersion,
     },
     /// The log holds an entry of a kind that this version does not write.
     #[error("log entry {index} is of a kind this version does not know; start this member with a newer version")]
     UnknownEntry {
-        /// Where.
+        /// The index of the log entry.
         index: u64,
     },
 }
 
-/// An order to the driver.
+/// An action for the driver.
 #[derive(Debug)]
 pub enum Output {
-    /// Hand this to another member; it may be lost, doubled or late, but must be whole.
+    /// Send a message to another member. It may be lost, duplicated or delayed, but not corrupted.
     Send {
-        /// To whom.
+        /// The recipient.
         to: u64,
-        /// What.
+        /// The message to send.
         message: PeerMessage,
     },
     /// A command was applied.
     Applied {
-        /// Where in the log.
+        /// Its position in the log.
         at: Position,
-        /// As given to [`Node::propose`], where it was this life of this member that proposed it.
+        /// The ticket given to [`Node::propose`], if this member proposed the command since it last started.
         ticket: Option<Ticket>,
-        /// What it did and answers; large beside the others.
+        /// Its effects and its reply. Boxed, because it is much larger than the other variants.
         applied: Box<Applied>,
     },
     /// The read may be executed on the present state.
@@ -184,28 +183,28 @@ pub enum Output {
     Role(Role),
     /// The whole state was replaced by a snapshot of another member.
     StateReplaced {
-        /// What it contains.
+        /// The snapshot's position in the log.
         at: Position,
     },
 }
 
-/// Who leads.
+/// The leadership state as this member knows it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Role {
-    /// 0: nobody known.
+    /// The leader's id; 0: unknown.
     pub leader: u64,
     /// The term this member is in.
     pub term: u64,
-    /// This member leads.
+    /// Whether this member is the leader.
     pub leading: bool,
 }
 
-/// The proposal was not taken: there is no leader, or too much is uncommitted. Nothing was written.
+/// The proposal was rejected: there is no leader, or too much is uncommitted. Nothing was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the proposal was not taken: no leader is known, or too many proposals wait to be committed")]
+#[error("the proposal was rejected: no leader is known, or too many proposals are uncommitted")]
 pub struct NotTaken;
 
-/// What is left to do of a `Ready`.
+/// How far the processing of a `Ready` has come.
 enum Stage {
     Idle,
     /// The leader's messages are out; committed entries are being applied, then the rest is persisted.
@@ -219,7 +218,7 @@ enum Stage {
     },
 }
 
-/// One member.
+/// One member of the Raft group.
 pub struct Node<S: Store> {
     config: NodeConfig,
     raw: RawNode<LogView<S>>,
@@ -237,7 +236,7 @@ pub struct Node<S: Store> {
     draws: u64,
     ticks: u64,
     bytes_since_checkpoint: u64,
-    /// The newest checkpoint was made before somebody became a member, and so cannot be sent to it.
+    /// The newest checkpoint predates a member's addition, so it cannot be sent to that member.
     checkpoint_lacks_members: bool,
     /// raft's configuration names this member, or did.
     was_member: bool,
@@ -246,7 +245,7 @@ pub struct Node<S: Store> {
 }
 
 impl<S: Store> Node<S> {
-    /// A member with what its store has.
+    /// Opens a member on the contents of its store.
     ///
     /// # Errors
     /// When the store's contents cannot be used.
@@ -306,8 +305,8 @@ impl<S: Store> Node<S> {
         self.collect_checkpoint()
     }
 
-    /// How many ticks may be let pass and handled together, at least one. A follower: up to where it would miss its leader.
-    /// A leader whom all follow: up to `margin` before they would, and so that it hears them twice between two counts.
+    /// How many ticks the driver may sleep through and then handle together; at least one. For a follower: until its election
+    /// timeout. For a leader that all follow: until `margin` before theirs, and with two heartbeats per quorum check.
     #[must_use]
     pub fn ticks_to_spare(&self, margin: usize) -> usize {
         let (raft, election) = (&self.raw.raft, self.config.election_ticks);
@@ -334,11 +333,11 @@ impl<S: Store> Node<S> {
                 Ok(message)
                     if message.get_msg_type() == MessageType::MsgPropose && !self.may_forward(&message.entries) => {}
                 Ok(message) if message.from == from => self.handle_raft(message)?,
-                _ => slog::warn!(self.logger, "dropped a message that cannot be read"; "from" => from),
+                _ => slog::warn!(self.logger, "dropping unreadable message"; "from" => from),
             },
             Some(Body::Fetch(fetch)) => self.handle_fetch(from, &fetch)?,
             Some(Body::Chunk(chunk)) => self.handle_chunk(from, &chunk)?,
-            None => slog::warn!(self.logger, "dropped an empty message"; "from" => from),
+            None => slog::warn!(self.logger, "dropping empty message"; "from" => from),
         }
         self.settle_timeout();
         Ok(())
@@ -350,8 +349,8 @@ impl<S: Store> Node<S> {
         self.raw.report_unreachable(member);
     }
 
-    /// Proposes a command. That it was taken does not mean that it will be committed: a leader may fall. It is
-    /// proposed again by its caller, under the same session and sequence, until [`Output::Applied`] answers.
+    /// Proposes a command. An accepted proposal may still be lost if the leader fails. The caller repeats it under the same
+    /// session and sequence until [`Output::Applied`] reports it.
     ///
     /// # Errors
     /// [`NotTaken`].
@@ -371,7 +370,7 @@ impl<S: Store> Node<S> {
         self.reads.add(ticket);
     }
 
-    /// Nobody waits any more for these reads.
+    /// Drops reads whose callers have stopped waiting.
     pub fn forget_reads(&mut self, gone: impl Fn(Ticket) -> bool) {
         self.reads.forget(gone);
     }
@@ -382,10 +381,10 @@ impl<S: Store> Node<S> {
         self.raw.transfer_leader(to);
     }
 
-    /// The next order; `None`: nothing to do until something is handled again.
+    /// The next action. `None`: nothing to do until the next input.
     ///
     /// # Errors
-    /// Final ones.
+    /// Every error is fatal.
     pub fn poll_output(&mut self) -> Result<Option<Output>, NodeError> {
         loop {
             if let Some(output) = self.outputs.pop_front() {
@@ -417,7 +416,7 @@ impl<S: Store> Node<S> {
         }
     }
 
-    // ---- what is known
+    // ---- accessors
 
     /// The state machine, as of [`Node::applied`].
     #[must_use]
@@ -425,30 +424,30 @@ impl<S: Store> Node<S> {
         &self.machine
     }
 
-    /// The state it stands on.
+    /// The applied state.
     #[must_use]
     pub fn state(&self) -> &dyn StateRead {
         self.store().state()
     }
 
-    /// The disk.
+    /// The member's store.
     #[must_use]
     pub fn store(&self) -> &S {
         self.raw.store().store()
     }
 
-    /// The disk, for what the driver keeps there beside log and state. Never to write either of these.
+    /// The store, for the driver's own data in it. Never use it to write the log or the state.
     pub fn store_mut(&mut self) -> &mut S {
         self.raw.mut_store().store_mut()
     }
 
-    /// The disk itself, when the member ends: the simulation takes it into the next life.
+    /// Consumes the member and returns its store, which the simulation reuses after a restart.
     #[must_use]
     pub fn into_store(self) -> S {
         self.raw.raft.r.raft_log.store.into_inner()
     }
 
-    /// Who leads.
+    /// The current leadership state.
     #[must_use]
     pub fn role(&self) -> Role {
         self.role
@@ -486,22 +485,22 @@ impl<S: Store> Node<S> {
         voters
     }
 
-    /// Reads that wait.
+    /// The number of pending reads.
     #[must_use]
     pub fn waiting_reads(&self) -> usize {
         self.reads.len()
     }
 
-    /// A snapshot is being received.
+    /// Whether a snapshot is being received.
     #[must_use]
     pub fn is_receiving(&self) -> bool {
         self.incoming.is_some()
     }
 
-    /// What must hold at any moment.
+    /// Asserts the member's invariants.
     ///
     /// # Panics
-    /// When it does not.
+    /// When one is violated.
     pub fn invariants(&self) {
         let (store, log) = (self.store(), &self.raw.raft.raft_log);
         assert!(store.applied().index <= log.committed, "applied beyond what is committed");
@@ -535,11 +534,11 @@ impl<S: Store> Node<S> {
 
     fn step(&mut self, message: Message) {
         if let Err(error) = self.raw.step(message) {
-            slog::debug!(self.logger, "raft did not take a message"; "error" => %error);
+            slog::debug!(self.logger, "raft rejected a message"; "error" => %error);
         }
     }
 
-    /// Sets the election timeout anew for each term and role: raft's own draw is not repeatable.
+    /// Draws the election timeout for each term and role, because raft-rs's own draw is not reproducible.
     fn settle_timeout(&mut self) {
         let now = (self.raw.raft.term, self.raw.raft.state);
         if now != self.drawn_for {
@@ -551,7 +550,7 @@ impl<S: Store> Node<S> {
         self.raw.raft.set_randomized_election_timeout(self.timeout);
     }
 
-    /// In a cluster that never had a leader nobody can be disturbed: the first member asks for votes at once.
+    /// In a cluster that never had a leader, the first member starts an election at once. There is no leader to disrupt.
     fn hasten_first_election(&mut self) {
         let fresh = self.raw.raft.term == 0 && self.raw.raft.leader_id == 0;
         if fresh && self.ticks.is_multiple_of(2) && self.voters().first() == Some(&self.config.id) {
@@ -570,7 +569,7 @@ impl<S: Store> Node<S> {
         }
     }
 
-    /// Marks an entry as this member's own, so that its reply finds the way back.
+    /// Tags an entry as this member's own, so that its reply can be matched to the ticket.
     fn context(&self, ticket: Ticket) -> Vec<u8> {
         [self.config.id, self.config.seed, ticket].iter().flat_map(|n| n.to_be_bytes()).collect()
     }

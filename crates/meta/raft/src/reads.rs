@@ -1,12 +1,12 @@
-//! Linearizable reads (Raft thesis 6.4): gathers reads into rounds, asks raft for a read index per round, and lets a
-//! round go when that index is applied.
+//! Linearizable reads (Raft thesis 6.4). Reads are batched into rounds. Each round requests a read index, and is released
+//! when that index is applied.
 //!
-//! raft drops a request silently when there is no leader or the leader has not committed in its term yet; a round
-//! without an answer is asked again under a new name. A read waits until then: deadlines are its caller's.
+//! raft-rs silently drops a request when there is no leader, or the leader has not committed in its term yet. An unanswered
+//! round is retried under a new id. A read waits indefinitely; its caller enforces the deadline.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Names one read or proposal of this member towards its driver.
+/// Identifies a read or a proposal between this member and its driver.
 pub type Ticket = u64;
 
 /// Rounds that may be under way at once: more would only share the same heartbeats.
@@ -23,7 +23,7 @@ struct Round {
 /// The reads of one member.
 #[derive(Debug)]
 pub(crate) struct Reads {
-    /// Makes the names of rounds unique among members and their lives.
+    /// Makes round ids unique across members and restarts.
     prefix: [u8; 16],
     next_round: u64,
     waiting: Vec<Ticket>,
@@ -43,7 +43,7 @@ impl Reads {
         self.waiting.push(ticket);
     }
 
-    /// The name of a round to ask raft about now, if there is one.
+    /// The id of a round for which to request a read index now, if any.
     pub(crate) fn next_to_ask(&mut self) -> Option<Vec<u8>> {
         if self.waiting.is_empty() || self.asked.len() >= MAX_ROUNDS {
             return None;
@@ -54,7 +54,7 @@ impl Reads {
         Some([&self.prefix[..], &number.to_be_bytes()].concat())
     }
 
-    /// raft says: what was committed when the round was asked lies at or below `index`.
+    /// Records the read index of a round: everything committed at the time of its request is at or below `index`.
     pub(crate) fn confirm(&mut self, name: &[u8], index: u64) {
         let Some(number) = name.strip_prefix(&self.prefix).and_then(|n| n.try_into().ok()) else { return };
         if let Some(round) = self.asked.remove(&u64::from_be_bytes(number)) {
@@ -75,7 +75,7 @@ impl Reads {
         ready
     }
 
-    /// Time passed: unanswered rounds wait to be asked again.
+    /// Advances time, and queues unanswered rounds for a retry.
     pub(crate) fn tick(&mut self) {
         let mut late = Vec::new();
         self.asked.retain(|_, round| {
@@ -89,14 +89,14 @@ impl Reads {
         self.waiting.append(&mut late);
     }
 
-    /// The leader changed: no earlier question will be answered.
+    /// Retries all rounds after a leader change, because earlier requests will not be answered.
     pub(crate) fn ask_all_again(&mut self) {
         for (_, mut round) in std::mem::take(&mut self.asked) {
             self.waiting.append(&mut round.tickets);
         }
     }
 
-    /// Nobody waits any more for these.
+    /// Drops reads whose callers have stopped waiting.
     pub(crate) fn forget(&mut self, gone: impl Fn(Ticket) -> bool) {
         self.waiting.retain(|t| !gone(*t));
         self.asked.values_mut().for_each(|round| round.tickets.retain(|t| !gone(*t)));

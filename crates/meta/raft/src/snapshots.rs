@@ -35,7 +35,7 @@ pub(crate) fn digest_of(records: &[Record]) -> u32 {
     digest_records(0, records.iter().map(|r| (r.key.as_ref(), r.value.as_ref())))
 }
 
-/// A snapshot on its way to this member.
+/// A snapshot that this member is receiving.
 #[derive(Debug)]
 pub(crate) struct Incoming {
     /// Stepped into raft when everything has arrived.
@@ -80,7 +80,7 @@ impl Incoming {
     }
 }
 
-/// What a receiver does about silence.
+/// What a receiver does while no chunk arrives.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Quiet {
     Wait,
@@ -88,14 +88,14 @@ pub(crate) enum Quiet {
     GiveUp,
 }
 
-/// The leader's watch over who is receiving a snapshot.
+/// The leader's timers for the members that are receiving a snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct Outgoing {
     quiet_ticks: BTreeMap<u64, u32>,
 }
 
 impl Outgoing {
-    /// Somebody is receiving a snapshot and has not fallen silent.
+    /// Whether a member is receiving a snapshot and has not timed out.
     pub(crate) fn is_active(&self) -> bool {
         !self.quiet_ticks.is_empty()
     }
@@ -106,7 +106,7 @@ impl Outgoing {
         }
     }
 
-    /// `receiving`: whom raft believes to be receiving one. Answers those that fell silent.
+    /// `receiving`: the members that Raft believes to be receiving a snapshot. Returns those that timed out.
     pub(crate) fn tick(&mut self, receiving: impl IntoIterator<Item = u64>) -> Vec<u64> {
         let mut old = std::mem::take(&mut self.quiet_ticks);
         let mut silent = Vec::new();

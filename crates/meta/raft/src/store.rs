@@ -1,8 +1,8 @@
-//! What a member keeps on its disk, as a trait: the log with its hard state, the applied state, verified
-//! checkpoints of that state, and the installation of somebody else's.
+//! The storage trait of a member: the log with its hard state, the applied state, verified checkpoints of that state, and the
+//! installation of another member's snapshot.
 //!
-//! Two implementations stand behind it: RocksDB (in `meta`) and [`crate::MemoryStore`], which loses what was not
-//! synced. Both pass the suite in `suite.rs`. The rules that it checks:
+//! There are two implementations: RocksDB (in `meta`) and [`crate::MemoryStore`], which loses unsynced writes. Both pass the
+//! suite in `suite.rs`, which checks these rules:
 //! - after [`Store::append`] returns, entries and hard state survive a crash;
 //! - [`Store::apply`] is atomic with its index but may be lost, always a suffix of the applies;
 //! - the log is truncated only up to an index that a durable, verified checkpoint contains;
@@ -22,8 +22,7 @@ pub struct Position {
     pub index: u64,
 }
 
-/// Why the store could not do what it was asked. Every one of them stops the member: it believes only a disk that
-/// it has read again after a restart.
+/// A storage error. Every one stops the member, which trusts the disk again only after rereading it at a restart.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     /// The device or the file system failed.
@@ -31,27 +30,27 @@ pub enum StoreError {
     Io {
         /// What was being done.
         what: &'static str,
-        /// What the system said.
+        /// The operating system's error.
         cause: String,
     },
     /// What was read is not what was written.
     #[error("{place} is damaged: expected {expected}, found {found}")]
     Corrupt {
-        /// Which record or file.
+        /// The damaged record or file.
         place: String,
-        /// What should be there.
+        /// What was expected there.
         expected: String,
-        /// What is there.
+        /// What was found instead.
         found: String,
     },
     /// Written by a newer program.
     #[error("{place} has format {found}, and this program knows formats up to {known}; start it with a newer version")]
     NewerFormat {
-        /// Which record or file.
+        /// The record or file.
         place: String,
-        /// Its version.
+        /// Its format version.
         found: u32,
-        /// The newest known here.
+        /// The newest format that this build knows.
         known: u32,
     },
     /// A finalized upgrade has made the directory too new for this build.
@@ -61,13 +60,13 @@ pub enum StoreError {
         ClusterVersion::NEWEST
     )]
     NewerCluster {
-        /// Which file says so.
+        /// The file that records the version.
         place: String,
-        /// What it says.
+        /// The required cluster version.
         required: ClusterVersion,
     },
-    /// The log was to be cut where no checkpoint stands for what would be lost.
-    #[error("the log cannot be truncated through {asked}: the newest verified checkpoint stands at {checkpoint}")]
+    /// A truncation would remove entries that no checkpoint covers.
+    #[error("the log cannot be truncated through {asked}: the newest verified checkpoint is at index {checkpoint}")]
     NotCheckpointed {
         /// The index asked for.
         asked: u64,
@@ -76,12 +75,12 @@ pub enum StoreError {
     },
 }
 
-/// Keys and values of a snapshot that follow one another, and whether they are the last.
+/// Consecutive records of a snapshot.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Piece {
     /// In key order.
     pub records: Vec<Record>,
-    /// Nothing follows.
+    /// Whether this is the last piece.
     pub last: bool,
 }
 
@@ -97,15 +96,15 @@ pub trait Store {
     fn term(&self, index: u64) -> Option<u64>;
     /// Term, vote and commit index as last persisted.
     fn hard_state(&self) -> HardState;
-    /// Who votes and who learns, as of [`Store::applied`].
+    /// The voters and learners, as of [`Store::applied`].
     fn conf_state(&self) -> ConfState;
     /// The entries `low..high`, which are kept; the first ones of them, once `max_bytes` are reached (at least one).
     ///
     /// # Errors
     /// When the disk fails or the entries are not there whole.
     fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>, StoreError>;
-    /// Writes entries and hard state as one. Entries from the first new index on are replaced. With `sync` it
-    /// returns when all of it, and everything before it, is on stable storage.
+    /// Writes entries and hard state atomically. Entries from the first new index on are replaced. With `sync`, it returns
+    /// when this write and all earlier ones are on stable storage.
     ///
     /// # Errors
     /// When the disk fails; then nothing may be acknowledged any more.
@@ -122,12 +121,12 @@ pub trait Store {
     fn state(&self) -> &dyn StateRead;
     /// The last position whose effects the state has.
     fn applied(&self) -> Position;
-    /// Writes the effects of one entry and its position as one; not synced.
+    /// Writes the effects of one entry and its position atomically, without a sync.
     ///
     /// # Errors
     /// When the disk fails, or a read since the last call did.
     fn apply(&mut self, at: Position, batch: &Batch) -> Result<(), StoreError>;
-    /// The same, and the members that the entry leads to: all of it as one.
+    /// Like [`Store::apply`], and writes the new configuration in the same atomic write.
     ///
     /// # Errors
     /// As [`Store::apply`].
@@ -141,14 +140,14 @@ pub trait Store {
     /// # Errors
     /// When the disk fails.
     fn start_checkpoint(&mut self) -> Result<(), StoreError>;
-    /// Whether one is being made.
+    /// Whether a checkpoint is being made.
     fn checkpoint_running(&self) -> bool;
     /// A checkpoint that became durable and was read back whole since the last call.
     ///
     /// # Errors
     /// When it could not be made or does not read back.
     fn poll_checkpoint(&mut self) -> Result<Option<SnapshotManifest>, StoreError>;
-    /// The newest durable and verified one.
+    /// The newest durable and verified checkpoint.
     fn checkpoint(&self) -> Option<&SnapshotManifest>;
     /// The records after `after` of the checkpoint at `at`, about `max_bytes` of them, at least one. `None`: this
     /// checkpoint is no longer kept.
@@ -160,8 +159,8 @@ pub trait Store {
 
     // ---- installing a snapshot
 
-    /// Prepares to receive the snapshot. What was received of the same one before (also before a restart) is
-    /// kept: the answer is the last key of it. What was received of another is dropped.
+    /// Prepares to receive a snapshot. Keeps what was already received of the same snapshot, even before a restart, and
+    /// returns its last key. Drops what was received of any other.
     ///
     /// # Errors
     /// When the disk fails.
@@ -185,17 +184,17 @@ pub trait Store {
 
     /// The cluster version that a build must support to open this store.
     fn required_version(&self) -> ClusterVersion;
-    /// Sets it, durably.
+    /// Sets [`Store::required_version`] durably.
     ///
     /// # Errors
     /// When the disk fails.
     fn set_required_version(&mut self, version: ClusterVersion) -> Result<(), StoreError>;
 
-    /// Bytes on disk, about.
+    /// The approximate size on disk, in bytes.
     fn bytes(&self) -> u64;
 }
 
-/// Where the snapshot of a manifest stands.
+/// The log position of a manifest's snapshot.
 #[must_use]
 pub fn position_of(manifest: &SnapshotManifest) -> Position {
     Position { term: manifest.term, index: manifest.index }

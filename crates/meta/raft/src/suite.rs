@@ -1,5 +1,5 @@
-//! What every [`Store`] must do, as random walks from a seed against a small model. The model remembers the state
-//! after every apply, so that after a crash it can say which of them the store is allowed to show.
+//! The conformance suite for [`Store`]: seeded random operations, checked against a small model. The model keeps the state
+//! after every apply, so it knows which states a store may show after a crash.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +12,13 @@ use raft::eraftpb::{ConfState, Entry, HardState};
 use crate::memory::{manifest_of, piece_of};
 use crate::store::{Position, Store, StoreError, position_of};
 
-/// How a kind of store is made and crashed.
+/// Creates and crashes stores of one implementation.
 pub trait Rig {
-    /// The kind.
+    /// The store under test.
     type Store: Store;
-    /// An empty one, of a cluster with the voters 1, 2 and 3.
+    /// An empty store for a cluster with the voters 1, 2 and 3.
     fn fresh(&mut self) -> Self::Store;
-    /// The same disk after a crash, which may take away unsynced writes as the dice say.
+    /// The store after a crash. `dice` selects which unsynced writes are lost.
     fn crash(&mut self, store: Self::Store, dice: u64) -> Self::Store;
 }
 
@@ -42,10 +42,10 @@ struct Model {
     term: u64,
 }
 
-/// Walks `steps` steps.
+/// Runs `steps` random operations.
 ///
 /// # Panics
-/// When the store does what it must not.
+/// When the store violates a rule.
 pub fn run<R: Rig>(rig: &mut R, seed: u64, steps: usize) {
     let mut store = rig.fresh();
     let mut model = Model::new(seed);
@@ -224,7 +224,7 @@ impl Model {
         assert_eq!(store.read_piece(unknown, None, 1).unwrap(), None);
     }
 
-    /// Receives a snapshot from nowhere: damaged first, then interrupted by a crash, then whole.
+    /// Installs a made-up snapshot: first damaged, then interrupted by a crash, then complete.
     fn install<R: Rig>(&mut self, rig: &mut R, mut store: R::Store) -> R::Store {
         self.term += 1;
         let at = Position { term: self.term, index: self.last().index + 1 + self.roll(50) };

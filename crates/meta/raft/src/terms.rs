@@ -1,7 +1,7 @@
 //! Which term each index of the log has, kept in memory as runs: raft asks for terms all the time, and a log has
 //! few of them.
 
-/// The terms of the entries after the truncated part. Never empty of meaning: `start` is where it was cut.
+/// The terms of the entries after the truncated part. `start` is the last truncated entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Terms {
     start: (u64, u64),

@@ -127,8 +127,8 @@ fn trace_in(other: &Path) -> Option<String> {
         let text = std::fs::read_to_string(other.join(MARK)).unwrap_or_default();
         let how = text.lines().next().unwrap_or_default();
         return Some(format!(
-            "{place}/{MARK} shows that a cluster exists; start its members on the hosts that have their directories, or restore a \
-             backup; if that cluster is permanently gone, remove the file: {how}"
+            "{place}/{MARK} shows that a cluster exists; start its members on the hosts that have their directories, or \
+             restore a backup; if that cluster is permanently gone, remove the file: {how}"
         ));
     }
     let whose = match MemberFile::load(other) {

@@ -1,7 +1,7 @@
-//! Compaction: history below a revision may not be read any more at once, and is removed little by little.
+//! Compaction. History below the compacted revision becomes unreadable at once, and is removed incrementally.
 //!
-//! Removal is part of `apply`: a bounded piece with every command, so that no command stalls the log and every member
-//! holds the same bytes. What stays is, per key, the newest version at the compacted revision, and everything after it.
+//! Each `apply` removes a bounded piece, so no command stalls the log and every member holds the same bytes. For each key,
+//! the newest version at the compacted revision and all later versions remain.
 
 use cairn_proto::etcdserverpb::{CompactionRequest, CompactionResponse};
 use cairn_proto::meta::RevisionRecord;
@@ -14,7 +14,7 @@ use crate::record::{self, name_of};
 use crate::refusal::{Corrupt, Outcome};
 use crate::state::{Overlay, StateRead};
 
-/// Steps looked at with one command; a revision is never split.
+/// Steps examined per command. A revision is never split.
 const PIECE: usize = 64;
 
 pub(super) fn compact(writer: &mut Writer<'_>, request: &CompactionRequest) -> Outcome<CompactionResponse> {

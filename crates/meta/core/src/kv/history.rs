@@ -1,4 +1,4 @@
-//! What happened since a revision: the past that a watch begins with.
+//! Reads the events since a revision, for watches that start in the past.
 
 use cairn_proto::meta::{KvRecord, RevisionRecord};
 use cairn_proto::mvccpb::{Event, KeyValue, event::EventType};
@@ -17,14 +17,14 @@ use crate::state::StateRead;
 pub struct Past {
     /// The revisions that touched the range, in order, with what they did there. Previous values are filled in.
     pub revisions: Vec<(i64, Vec<Event>)>,
-    /// Everything up to and with this revision was looked at: the next piece begins after it.
+    /// The last revision that was scanned. The next piece starts after it.
     pub through: i64,
 }
 
-/// What happened to a range of keys from revision `from` on, looking at about `most` steps; never half a revision.
+/// The events in a key range from revision `from` on. Scans about `most` steps, and never splits a revision.
 ///
 /// # Errors
-/// When the history before `from` is compacted into it: the caller must read the range anew.
+/// When `from` has been compacted. The caller must read the range again.
 pub fn history(
     machine: &Machine,
     state: &dyn StateRead,
@@ -35,7 +35,7 @@ pub fn history(
     read(state, &machine.kv, range, from, most)
 }
 
-/// The same from a state alone: one that was held fast while the machine went on.
+/// Like [`history`], but on a snapshot of the state, without the machine.
 ///
 /// # Errors
 /// As [`history`].

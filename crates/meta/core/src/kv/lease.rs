@@ -1,5 +1,5 @@
-//! Leases: names for a time span, to which keys are attached. Whether the time is over only the leader's clock knows; the
-//! machine grants, revokes and, told so, ends them. Keep-alives are the leader's and are not replicated.
+//! Leases: TTLs to which keys are attached. The state machine grants and revokes them, and expires them when the leader says
+//! so. Only the leader tracks the remaining time, and keep-alives are not replicated.
 
 use bytes::Bytes;
 use cairn_proto::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeResponse};
@@ -31,7 +31,7 @@ pub fn lease(state: &dyn StateRead, id: i64) -> Result<Option<LeaseRecord>, Corr
     record::load(state, &keys::lease(id))
 }
 
-/// All leases in the order of their ids: what a new leader gives their full time again.
+/// All leases, ordered by id. A new leader restarts their TTLs.
 ///
 /// # Errors
 /// When a record cannot be read.

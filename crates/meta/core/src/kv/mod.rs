@@ -1,8 +1,7 @@
-//! The key-value half: etcd's multi-version store, transactions, leases, compaction and history, as a part of the
-//! machine.
+//! The key-value store in the state machine: etcd's multi-version model, with transactions, leases, compaction and history.
 //!
-//! Revisions start at 1 and rise by one with every command that changes a key; the changes of one command are steps of
-//! one revision. Error messages are the very texts of etcd, because its clients match on them.
+//! Revisions start at 1 and increase by one with every command that changes a key. The changes of one command are the steps
+//! of one revision. Error messages copy etcd's exactly, because its clients match on them.
 
 mod compact;
 mod history;
@@ -36,7 +35,7 @@ enum End<'a> {
     Single,
     /// Every key from there on.
     Open,
-    /// Up to and without this key.
+    /// Up to this key, exclusive.
     Before(&'a [u8]),
 }
 
@@ -65,12 +64,12 @@ pub fn in_range(key: &[u8], begin: &[u8], range_end: &[u8]) -> bool {
     key >= begin && End::of(range_end).covers(begin, key)
 }
 
-/// Where the key-value half stands, as its record says.
+/// The key-value store's record, with its current and compacted revisions.
 pub(crate) fn standing(state: &dyn StateRead) -> Result<KvRecord, Corrupt> {
     Ok(record::load(state, keys::KV)?.unwrap_or_else(nothing_yet))
 }
 
-/// Before anything was written.
+/// The record of an empty store.
 pub(crate) fn nothing_yet() -> KvRecord {
     KvRecord { revision: 1, compacted: 0, pruned: 0 }
 }
@@ -91,7 +90,7 @@ fn future() -> Refusal {
     Refusal::new(ErrorCode::OutOfRange, "etcdserver: mvcc: required revision is a future revision")
 }
 
-/// Carries out a command of this half. What it wrote is taken over only when all of it succeeded.
+/// Applies a key-value command. Its writes take effect only if all of it succeeds.
 pub(crate) fn perform(machine: &mut Machine, turn: &mut Turn<'_>, payload: Payload) -> Outcome<Answer> {
     let mut writer = Writer::new(Overlay::new(&turn.state), machine.kv);
     let answer = match payload {

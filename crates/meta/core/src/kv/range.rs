@@ -15,7 +15,7 @@ use crate::record::{self, name_of};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
 
-/// A key that a range found, read only when it is wanted.
+/// A key that a range matched. Its value is read only if needed.
 pub(super) enum Found<'a> {
     Current { key: &'a [u8], value: &'a [u8] },
     Past { state: &'a dyn StateRead, step: Step },
@@ -47,7 +47,7 @@ pub(super) fn key_value(record: RevisionRecord, revision: i64) -> KeyValue {
 
 type Visit<'v> = &'v mut dyn FnMut(Found<'_>) -> Result<bool, Corrupt>;
 
-/// Visits the living keys of a range in order.
+/// Visits the existing keys of a range in order.
 pub(super) fn each_current(
     state: &dyn StateRead,
     begin: &[u8],
@@ -122,7 +122,7 @@ fn each_past(
     Ok(())
 }
 
-/// What can be said against a range request without looking at the store.
+/// Validates a range request without reading the store.
 ///
 /// # Errors
 /// When the key is missing or the sort options are unknown.
@@ -144,7 +144,7 @@ pub fn range(machine: &Machine, state: &dyn StateRead, request: &RangeRequest) -
     read(state, machine.kv.revision, machine.kv.compacted, request)
 }
 
-/// Answers a range request from a state alone: one that was held fast while the machine went on.
+/// Like [`range`], but on a snapshot of the state, without the machine.
 ///
 /// # Errors
 /// As [`range`].

@@ -19,7 +19,7 @@ pub const MOST_OPS: usize = 128;
 /// The deepest nesting of transactions in transactions.
 const DEEPEST: usize = 8;
 
-/// What can be said against a transaction without looking at the store.
+/// Validates a transaction without reading the store.
 ///
 /// # Errors
 /// When it is too large, malformed in any branch, or writes a key twice.
@@ -63,8 +63,8 @@ impl Writes {
     }
 }
 
-/// Collects the writes of a branch. The two branches of a nested transaction exclude each other, so that a key may be
-/// written in both, but not in one of them and beside it.
+/// Collects the writes of a branch. The two branches of a nested transaction are mutually exclusive, so both may write the
+/// same key. A key may not be written both inside and outside a nested transaction.
 fn writes_of(ops: &[RequestOp]) -> Result<Writes, Refusal> {
     let mut all = Writes::default();
     for op in ops {

@@ -1,4 +1,4 @@
-//! Puts and deletes: each is one step of the revision at hand.
+//! Puts and deletes. Each is one step of the current revision.
 
 use bytes::Bytes;
 use cairn_proto::etcdserverpb::{DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse};
@@ -20,10 +20,10 @@ pub(super) struct Writer<'a> {
     pub(super) events: Vec<Event>,
 }
 
-/// What can be said against a put without looking at the store.
+/// Validates a put without reading the store.
 ///
 /// # Errors
-/// When the key is missing, or something is both given and to be kept.
+/// When the key is missing, or a value or lease is given together with the flag to ignore it.
 pub fn check_put(request: &PutRequest) -> Result<(), Refusal> {
     if request.key.is_empty() {
         Err(empty_key())
@@ -36,7 +36,7 @@ pub fn check_put(request: &PutRequest) -> Result<(), Refusal> {
     }
 }
 
-/// What can be said against a deletion without looking at the store.
+/// Validates a deletion without reading the store.
 ///
 /// # Errors
 /// When the key is missing.
@@ -134,7 +134,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Ends the revision at hand, if anything was written under it.
+    /// Ends the current revision, if anything was written in it.
     pub(super) fn seal(&mut self) {
         if !self.steps.is_empty() {
             self.kv.revision += 1;

@@ -1,17 +1,17 @@
-//! Layers of snapshots that a backup does not know. What was written after such a snapshot lies in them, and nobody would
-//! see it: where a read looks and where a write goes follows from the snapshots that the map shows (decision 0087).
+//! Handles layers of snapshots that a backup does not know. Data written after such a snapshot is in its layer and would be
+//! invisible, because reads and writes only use the snapshots in the map (decision 0087).
 //!
-//! So a disk that speaks for the first time since the restore is not registered before it has named every layer it holds. One
-//! that no record explains is taken in as that of a snapshot that is going: reads see it at once, and primaries join it
-//! with what is below. An OSD that comes when the PGs have long begun again is asked like the others: where it was in sync
-//! alone, nobody else has what it holds. Nothing is registered before, so no OSD ever serves a layer that the map lacks.
+//! So a disk's first registration after the restore completes only once it has reported all its layers. A layer without a
+//! record is adopted as that of a snapshot that is being deleted: reads see it at once, and primaries merge it into the layer
+//! below. An OSD that returns long after the PGs restarted is asked too, because it may have been the only in-sync member. So
+//! no OSD ever serves a layer that the map lacks.
 //!
-//! Whoever writes after a restore writes above all of them, those that are named late included: contexts leap
-//! ([`super::transform`]), and what comes with an older one is refused. Below a layer, a write would be hidden by what is
-//! older. What was written before a layer was named is not: its PG was served by disks that had named theirs.
+//! Writes after a restore go above all these layers, including those reported late: contexts jump ahead
+//! ([`super::transform`]), and writes with an older context are refused. A write below a layer would be hidden by older data.
+//! Writes made before a layer was reported are safe, because their PG was served by disks that had reported theirs.
 //!
-//! The same is asked of whoever has what is left of a PG ([`crate::lost`]): layers were joined and forgotten while its copy was
-//! older than the others. Contexts never fall, so that whoever writes now does so above them.
+//! An OSD with the last copy of a PG ([`crate::lost`]) is asked too, because layers may have been merged and forgotten since
+//! its copy was current. Contexts never decrease, so new writes go above those layers.
 
 use cairn_proto::convert::snapshot_mark;
 use cairn_proto::meta::{HeldLayers, RegisterOsdRequest, Snapshot, SnapshotMark, SnapshotRecord, VolumeRecord};
@@ -24,7 +24,7 @@ use crate::refusal::Corrupt;
 use crate::{keys, record, volume};
 
 impl Machine {
-    /// Takes in what a disk names. `false`: there is more that must be heard before its OSD is registered.
+    /// Records the layers that a disk reports. `false`: more must follow before its OSD is registered.
     pub(crate) fn hear_layers(
         &mut self,
         turn: &mut Turn<'_>,
@@ -40,7 +40,7 @@ impl Machine {
         Ok(!request.more_layers)
     }
 
-    /// Whether a disk has not registered since the restore: it remembers no life that was given after the leap.
+    /// Whether a disk has not registered since the restore: its incarnation is from before the jump.
     fn speaks_first(&self, known: Option<OsdId>, request: &RegisterOsdRequest) -> bool {
         match known {
             Some(id) => self.map.osds[&id].incarnation.0.saturating_sub(request.last_incarnation) > LEAP / 2,
@@ -49,11 +49,11 @@ impl Machine {
     }
 
     fn explain_layers(&mut self, turn: &mut Turn<'_>, held: &HeldLayers) -> Result<(), Corrupt> {
-        // Of a volume that the backup does not know nothing can be served, and one that is being deleted goes as a whole.
+        // A volume that the backup does not know cannot be served, and one that is being deleted is purged as a whole.
         let known = record::volume(&turn.state, VolumeId(held.volume))?;
         let Some(mut volume) = known.filter(|volume| !volume.deleting) else { return Ok(()) };
         let before = volume.snapshots.len();
-        // Nobody has written above a snapshot with a higher number.
+        // No data can have been written above a snapshot with a higher id.
         let given = 1..=volume::shown(&volume).snap_context;
         for id in held.snapshots.iter().copied().filter(|id| given.contains(id)) {
             if record::snapshot(&turn.state, SnapId(id))?.is_none() {
@@ -69,7 +69,7 @@ impl Machine {
     }
 }
 
-/// The record of a snapshot of which nothing is known but that something was written above it.
+/// Creates the record, in the deleting phase, of a snapshot that is known only from its layer.
 fn begin_going(turn: &mut Turn<'_>, volume: &VolumeRecord, id: SnapId) -> SnapshotMark {
     let of = volume::shown(volume);
     let mark = snapshot_mark(id, SnapPhase::Going);

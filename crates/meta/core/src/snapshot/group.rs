@@ -1,4 +1,4 @@
-//! Groups of snapshots: of several volumes, as of one moment, and deleted as one. What they promise is in `taking`.
+//! Snapshot groups: snapshots of several volumes at one point in time, deleted together. `taking` describes their consistency.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use crate::state::StateRead;
 use crate::volume_group::{self, MEMBERS};
 use crate::{keys, record};
 
-/// The longest name of a group: a snapshot's is the group's, and its volume's.
+/// The longest group name. A member snapshot's name combines the names of the group and the volume.
 const NAME: usize = 100;
 
 /// A group, with its snapshots as they are now.
@@ -60,13 +60,13 @@ pub(super) fn of(state: &dyn StateRead, snapshot: &SnapshotRecord) -> Result<Opt
     Ok(record.and_then(|record| record.group))
 }
 
-/// Why a snapshot of a group is not deleted alone.
+/// The refusal to delete a single snapshot of a group.
 pub(super) fn inseparable(snapshot: &Snapshot, group: &SnapshotGroup) -> Refusal {
     let message = format!("snapshot `{}` was taken with group `{}`, and goes with it", snapshot.name, group.name);
     Refusal::precondition(message).remedy(format!("delete the group: cairn snapshot-group rm {}", group.name))
 }
 
-/// The group of a snapshot that is not taken is none.
+/// Removes the group of an aborted snapshot.
 pub(super) fn forget(turn: &mut Turn<'_>, snapshot: &SnapshotRecord) -> Outcome<()> {
     if let Some(group) = of(&turn.state, snapshot)? {
         remove(turn, &group);
@@ -109,7 +109,7 @@ impl Machine {
         if request.volume_group.is_some() && !request.volumes.is_empty() {
             return Err(Refusal::invalid("the request names volumes, and a group of volumes").into());
         }
-        // Before its volumes are looked for: who asks again may ask for what has changed, or is gone.
+        // Check for a retry before looking up the volumes, which may have changed or been deleted since.
         let by = SnapshotGroupRef { by: Some(snapshot_group_ref::By::Name(request.name.clone())) };
         if let Some(record) = find_record(&turn.state, Some(&by))? {
             let existing = whole(&turn.state, &record)?;
@@ -144,7 +144,7 @@ impl Machine {
             let snapshot = Snapshot { id: id.0, name, labels, group: group.0, ..Snapshot::default() };
             self.begin(turn, source, snapshot, SnapPhase::Halting, together.clone(), options)?;
         }
-        // Where nobody ever held any of them there is nothing to wait for.
+        // If none of the volumes was ever attached, there is nothing to wait for.
         self.settle(turn, &ids)?;
         let group = Some(whole(&turn.state, &record)?);
         Ok(CreateSnapshotGroupReply { group, existed: false, epoch: self.coming_epoch().0 })
@@ -170,7 +170,7 @@ impl Machine {
     }
 }
 
-/// The volumes of a new group, each once, in the order of their ids, with names for their snapshots that are free.
+/// The volumes of a new group, ordered by id. Checks for duplicates, and that their snapshots' names are free.
 fn sources_of(state: &dyn StateRead, request: &CreateSnapshotGroupRequest) -> Outcome<Vec<Source>> {
     if request.volumes.is_empty() || request.volumes.len() > MEMBERS {
         let message = format!("a group has 1 to {MEMBERS} volumes, and not {}", request.volumes.len());
@@ -189,7 +189,7 @@ fn sources_of(state: &dyn StateRead, request: &CreateSnapshotGroupRequest) -> Ou
         if let Some(existing) = names::any(state, &name)? {
             return Err(taken_name(&existing).into());
         }
-        // By its name one may be called what another is called by its number.
+        // A snapshot name built from one volume's name may equal one built from another volume's id.
         if !used.insert(name.clone()) {
             return Err(Refusal::invalid(format!("two snapshots of the group would be called `{name}`"))
                 .remedy("give the group a shorter name")
@@ -199,7 +199,7 @@ fn sources_of(state: &dyn StateRead, request: &CreateSnapshotGroupRequest) -> Ou
     Ok(sources)
 }
 
-/// A name is taken: by the same group, asked for again, or by another one.
+/// Handles a name that is in use: accepts a retry of the same request, and refuses anything else.
 fn check_same(
     record: &SnapshotGroupRecord,
     existing: &SnapshotGroup,
@@ -209,7 +209,7 @@ fn check_same(
     let is_same = match request.volume_group.as_ref().and_then(|group| group.by.as_ref()) {
         Some(volume_group_ref::By::Id(id)) => record.volume_group != 0 && record.volume_group == *id,
         Some(volume_group_ref::By::Name(name)) => record.volume_group != 0 && record.volume_group_name == *name,
-        // Each of them, and nothing else: no volume may be named twice instead of another.
+        // The same volumes exactly: one volume must not be named twice in place of another.
         None => existing.snapshots.len() == request.volumes.len() && existing.snapshots.iter().all(is_asked_for),
     };
     if is_same {

@@ -1,12 +1,12 @@
-//! How snapshots are taken. Each gets its number and stands in the map; whoever may write to its volume finishes what it has
-//! under way, and says so. Whoever comes or goes meanwhile ends it: what a fenced holder has under way nobody can wait for.
-//! Where an earlier holder may still write a fence has to hold, which is for the leader to find out.
+//! Snapshot creation. A new snapshot gets an id and enters the map. Each writer of its volume then drains its outstanding
+//! writes and reports that. If a writer attaches or detaches meanwhile, the snapshot is aborted, because a fenced writer's
+//! outstanding writes cannot be waited for. If an earlier writer may still be active, the leader waits for its fence.
 //!
-//! - *Taking*: there is one holder. It goes on at once, with the new context, and the snapshot is complete when it has said so.
-//! - *Halting*: there are several holders, of one volume that is shared or of a group of volumes. What one of them writes
-//!   after it has finished could be the reason of what another one still writes before; so each stands still until all
-//!   have finished. Then, in one command, all their snapshots are complete, and only with that do the holders get the
-//!   new context. Until then none has written with it: where it comes to nothing, all go on as if nothing had been.
+//! - *Taking*: there is one writer. It continues at once with the new context, and the snapshot completes with its report.
+//! - *Halting* (quiescing): there are several writers, of a shared volume or of a volume group. A write that one issues after
+//!   it has drained could cause a write that another still issues before it drains. So each pauses until all have drained.
+//!   One command then completes all their snapshots and gives the writers the new context. No writer has used that context
+//!   before, so an abort leaves no trace.
 
 use cairn_proto::convert::{attach_mode_from, snap_phase, snapshot_mark};
 use cairn_proto::meta::{
@@ -28,7 +28,7 @@ use crate::state::StateRead;
 use crate::volume::{called, required};
 use crate::{keys, record};
 
-/// The most snapshots of one volume, those on their way included: all of them are in the map.
+/// The most snapshots of one volume, including incomplete ones. All of them are in the map.
 const SNAPSHOTS: usize = 512;
 
 /// What `CreateSnapshotV2` and `CreateSnapshotGroupV2` add to the calls that they extend.
@@ -43,7 +43,7 @@ pub(super) struct Source {
     pub(super) record: VolumeRecord,
     /// The generations that may write.
     writers: Vec<u64>,
-    /// More than one may.
+    /// Several generations may write.
     shared: bool,
 }
 
@@ -81,7 +81,7 @@ impl Source {
     }
 }
 
-/// Whether a volume is the one that is meant. It may be deleted by now.
+/// Whether `by` refers to the snapshot's volume, which may have been deleted since.
 pub(super) fn is_meant(snapshot: &Snapshot, by: Option<&VolumeRef>) -> bool {
     match by.and_then(|by| by.by.as_ref()) {
         Some(volume_ref::By::Id(id)) => *id == snapshot.volume,
@@ -90,7 +90,7 @@ pub(super) fn is_meant(snapshot: &Snapshot, by: Option<&VolumeRef>) -> bool {
     }
 }
 
-/// What is taken as of one moment with this snapshot, itself included.
+/// The snapshots that are taken together with this one, including itself.
 fn together(snapshot: &SnapshotRecord) -> Vec<SnapId> {
     match snapshot.together.as_slice() {
         [] => vec![id_of(snapshot)],
@@ -98,8 +98,8 @@ fn together(snapshot: &SnapshotRecord) -> Vec<SnapId> {
     }
 }
 
-/// Nothing is waited for any more. The volume may have grown since the snapshot was asked for, and what was written there is
-/// in it. Neither record is written.
+/// Marks a snapshot complete. It gets the volume's current size, because it includes writes to space that was added since the
+/// request. The caller writes both records.
 fn complete(snapshot: &mut SnapshotRecord, volume: &mut VolumeRecord) {
     set_phase(snapshot, SnapPhase::Ready);
     set_mark(volume, id_of(snapshot), SnapPhase::Ready);
@@ -132,14 +132,14 @@ impl Machine {
         Ok(CreateSnapshotReply { snapshot: made.snapshot, existed: false, epoch: self.coming_epoch().0 })
     }
 
-    /// The number of a new snapshot or group.
+    /// The id of a new snapshot or snapshot group.
     pub(crate) fn next_snapshot(&mut self) -> SnapId {
         let id = SnapId(self.cluster.next_snapshot.max(1));
         self.cluster.next_snapshot = id.0 + 1;
         id
     }
 
-    /// The snapshot, which has its number and name, is in the map from now on.
+    /// Adds a snapshot, which already has its id and name, to the map.
     pub(super) fn begin(
         &mut self,
         turn: &mut Turn<'_>,
@@ -170,8 +170,8 @@ impl Machine {
         let named = SnapshotRecord { snapshot: Some(snapshot), name_per_volume, ..SnapshotRecord::default() };
         turn.state.put(names::key(&named), id.0.to_be_bytes().to_vec());
         self.pin(turn, &of.parents)?;
-        // Who holds it alone began when a fence held against all before it. Of a shared volume somebody may have been removed
-        // just now, of whom no OSD has heard: its writes would go into a snapshot that is complete.
+        // An exclusive writer started only after all earlier ones were fenced. A writer of a shared volume may have been
+        // removed just now, before any OSD knows, and its writes would go into a completed snapshot.
         let unfenced = was_held(&volume) && (writers.is_empty() || shared);
         if unfenced {
             self.fenced_at = self.coming_epoch();
@@ -187,8 +187,8 @@ impl Machine {
         Ok(made)
     }
 
-    /// One that may write has nothing under way that was begun before this snapshot. Of those with one holder, or before an
-    /// older one either.
+    /// Handles a writer's report that it has drained all writes started before this snapshot. With a single writer, the
+    /// report also covers older snapshots.
     pub(crate) fn report_drained(
         &mut self,
         turn: &mut Turn<'_>,
@@ -246,7 +246,7 @@ impl Machine {
         Ok(ReportFreezeReply {})
     }
 
-    /// These are complete, all at once, if nothing is waited for any more.
+    /// Completes these snapshots atomically, if they have nothing left to wait for.
     pub(super) fn settle(&mut self, turn: &mut Turn<'_>, together: &[SnapId]) -> Outcome<()> {
         let mut members = Vec::new();
         for id in together {
@@ -269,7 +269,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The leader has waited: for a fence where nobody holds the volume, or for a holder in vain.
+    /// Ends the leader's wait: completes a snapshot whose fence is in effect, or aborts one whose writer timed out.
     pub(crate) fn finish_snapshot(
         &mut self,
         turn: &mut Turn<'_>,
@@ -293,13 +293,12 @@ impl Machine {
             }
             _ => {}
         }
-        // One that was never held is gone by now.
+        // The snapshot of a volume that was never attached is already gone.
         let snapshot = record::snapshot(&turn.state, id)?.and_then(|record| record.snapshot);
         Ok(FinishSnapshotReply { snapshot })
     }
 
-    /// The record of a volume to whom somebody came, or from whom somebody went, who may write: what is being taken of it is
-    /// not taken.
+    /// Writes a volume's record after its set of writers changed, and aborts its incomplete snapshots.
     pub(crate) fn write_holders(&mut self, turn: &mut Turn<'_>, volume: &VolumeRecord) -> Outcome<()> {
         self.fenced_at = self.coming_epoch();
         self.write_volume(turn, volume);
@@ -315,7 +314,7 @@ impl Machine {
         Ok(())
     }
 
-    /// A snapshot is not taken, and neither is what was to be taken with it.
+    /// Aborts a snapshot and all that are taken together with it.
     fn give_up(&mut self, turn: &mut Turn<'_>, snapshot: &SnapshotRecord) -> Outcome<()> {
         group::forget(turn, snapshot)?;
         for id in together(snapshot) {
@@ -346,7 +345,7 @@ fn repeated(state: &dyn StateRead, request: &CreateSnapshotRequest, options: Opt
     Ok(None)
 }
 
-/// Why no other snapshot can have this one's name.
+/// The refusal for a name that this snapshot already has.
 pub(super) fn taken_name(existing: &Snapshot) -> Refusal {
     let message = format!("there is a snapshot `{}` already, of volume `{}`", existing.name, existing.volume_name);
     Refusal::new(ErrorCode::AlreadyExists, message).remedy("choose another name")

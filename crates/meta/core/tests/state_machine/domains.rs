@@ -1,5 +1,5 @@
-//! Failure domains are honoured, or refused in words: every level, over clusters of every shape, when a pool is made, when
-//! an OSD leaves, joins or is weighed, and when the balancer has its say.
+//! Placement respects failure domains, or the command is refused with a reason. Covers every level and cluster shape: pool
+//! creation, OSDs that leave, join or are reweighted, and balancing.
 
 use std::collections::BTreeSet;
 

@@ -363,7 +363,7 @@ fn a_group_that_must_have_been_and_that_no_disk_knows_is_led_by_nobody() {
         let born = Some(PgBorn { from, c: 9, at: Some(LogPoint { c: 3, seq: 70, hash: 5 }) });
         PgMemory { pg: Some(PgId { pool, index }.into()), c: 9, isr, born }
     };
-    // Of four became eight, and of those some split again; nobody has 6.
+    // Four PGs became eight, and some of those split again. No OSD has PG 6.
     let memories = vec![known(4, 0), known(5, 1), known(7, 3), known(13, 5)];
     for (index, name) in ["b", "c", "a"].into_iter().enumerate() {
         let memories = if name == "b" { Vec::new() } else { memories.clone() };

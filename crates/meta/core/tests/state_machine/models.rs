@@ -1,5 +1,5 @@
-//! The machine against tiny references of what it must be: a key-value store that copies itself at every revision, and
-//! the invariants of PGs (checked after every command by `cluster`) under commands drawn at random.
+//! Property tests with random commands: the key-value store against a reference model that copies itself at every revision,
+//! and the PG invariants, which `cluster` checks after every command.
 
 use std::collections::BTreeMap;
 
@@ -436,7 +436,7 @@ fn furnished(min_size: u32) -> Cluster {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// `cluster` checks the invariants after each; here is what must hold about lives and generations.
+    /// `cluster` checks the PG invariants after each command. This adds those of incarnations and generations.
     #[test]
     fn pgs_keep_their_invariants_under_any_commands(deeds in vec(deed(), 1..80), min_size in 1u32..3) {
         let mut cluster = furnished(min_size);

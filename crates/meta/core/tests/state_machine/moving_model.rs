@@ -1,5 +1,5 @@
-//! Placement under any commands: what an administrator does changes where data should be and never who has it; whatever was
-//! begun, cut short or taken back, data ends where placement wants it; and reservations hold at both ends.
+//! Placement under random commands. Administrative commands change where data should be, never which OSDs have it. After any
+//! interrupted or reverted move, data ends up where placement wants it. Reservations hold at both ends.
 
 use std::collections::BTreeMap;
 
@@ -135,7 +135,7 @@ fn act(cluster: &mut Cluster, deed: &Deed) -> Result<(), String> {
     Ok(())
 }
 
-/// No OSD receives, and no primary sends, more fills than are allowed.
+/// No OSD receives, and no primary sends, more backfills than are allowed.
 fn reserved(cluster: &Cluster, most: u32) -> Result<(), String> {
     let map = cluster.machine.map();
     let (mut at, mut led): (BTreeMap<_, u32>, BTreeMap<_, u32>) = Default::default();

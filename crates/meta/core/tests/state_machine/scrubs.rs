@@ -1,4 +1,4 @@
-//! Orders, outcomes and what they mean for the health of the cluster.
+//! Scrub orders, their results, and the health checks that follow from them.
 
 use crate::cluster::Cluster;
 use cairn_meta_core::{health, scrub};

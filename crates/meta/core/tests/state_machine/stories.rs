@@ -1,5 +1,5 @@
-//! Stories: each file under `stories/` is a list of commands and of what they answer. `STORIES=write` writes the answers
-//! anew; read the difference before believing it.
+//! Scenario tests. Each file under `stories/` lists commands and their expected replies. `STORIES=write` regenerates the
+//! replies; review the diff afterwards.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -53,7 +53,7 @@ fn stories() {
     assert!(told >= 8 || writing, "the stories are there");
 }
 
-/// Runs the commands of a story (lines that begin with `>`) and gives it back with their answers.
+/// Runs the commands of a scenario (lines that begin with `>`) and returns its text with their replies.
 fn tell(text: &str) -> String {
     let mut cluster = Cluster::new();
     let mut out = String::new();
@@ -207,7 +207,7 @@ fn perform(cluster: &mut Cluster, command: &str) -> String {
     told(cluster, result)
 }
 
-/// Commands that only look, or change what the story itself keeps.
+/// Commands that only read, or that change the scenario's own state.
 fn look(cluster: &mut Cluster, line: &Line<'_>) -> Option<String> {
     let map = cluster.machine.map();
     Some(match line.word(0) {

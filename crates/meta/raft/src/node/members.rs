@@ -1,5 +1,5 @@
-//! Who is a member: proposing a change, and what follows when one was applied. raft leaves a joint configuration by itself
-//! unless its leader falls at the wrong moment; whoever leads later sees to it here.
+//! Membership changes: proposing one, and reacting once it is applied. raft-rs leaves a joint configuration automatically,
+//! unless its leader fails at the wrong moment. The next leader then does it here.
 
 use raft::StateRole;
 use raft::eraftpb::ConfChangeV2;
@@ -9,19 +9,19 @@ use crate::membership;
 use crate::reads::Ticket;
 use crate::store::Store;
 
-/// How long a removed member stays: its last messages, and who leads now, still go out.
+/// How long a removed member keeps running, so that its last messages and the new leader's id still go out.
 const FAREWELL_TICKS: u32 = 10;
 /// Ticks in a joint configuration after which the leader ends it itself.
 const JOINT_TICKS: u32 = 20;
 
-/// How far another member is, as its leader knows.
+/// A member's replication progress, as the leader knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Following {
-    /// Its number.
+    /// The member's id.
     pub id: u64,
-    /// It votes.
+    /// Whether it is a voter.
     pub voter: bool,
-    /// Its log is the leader's through here.
+    /// Its log matches the leader's through this index.
     pub matched: u64,
 }
 
@@ -42,7 +42,7 @@ impl<S: Store> Node<S> {
         result
     }
 
-    /// How far the members are, this one included; empty unless it leads.
+    /// The progress of all members, including this one. Empty unless this member is the leader.
     #[must_use]
     pub fn following(&self) -> Vec<Following> {
         let raft = &self.raw.raft;
@@ -59,19 +59,19 @@ impl<S: Store> Node<S> {
         all
     }
 
-    /// A change is under way, or two configurations are in force.
+    /// Whether a membership change is pending, or a joint configuration is in force.
     #[must_use]
     pub fn is_changing(&self) -> bool {
         self.raw.raft.pending_conf_index > self.applied().index || membership::is_joint(&self.store().conf_state())
     }
 
-    /// Nothing that changes the members stands in the log after this; where it leads.
+    /// An index after which the log has no membership change. Valid only on the leader.
     #[must_use]
     pub fn changed_through(&self) -> u64 {
         self.raw.raft.pending_conf_index
     }
 
-    /// Two configurations are in force.
+    /// Whether a joint configuration is in force.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         membership::is_joint(&self.store().conf_state())

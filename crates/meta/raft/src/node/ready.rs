@@ -1,5 +1,5 @@
-//! One `Ready` of raft, in the order that makes it safe: the leader's messages leave, what is committed is applied, the
-//! rest is persisted in one batch, then everybody else's messages leave, and what became committed by that is applied.
+//! Processes one Raft `Ready` in the safe order: send the leader's messages, apply committed entries, persist the rest in one
+//! batch, send all other messages, then apply the entries that this committed.
 
 use cairn_meta_core::{Batch, Event};
 use cairn_proto::meta_raft::{PeerMessage, peer_message::Body};
@@ -70,7 +70,7 @@ impl<S: Store> Node<S> {
         Ok(())
     }
 
-    /// An entry that changes who is a member. The command in it decides whether it counts; a change without a command
+    /// Applies a configuration change entry. Its command decides whether the change takes effect. A change without a command
     /// ends a joint configuration.
     fn apply_change(&mut self, entry: &Entry, at: Position) -> Result<(), NodeError> {
         let unknown = |_| NodeError::UnknownEntry { index: entry.index };
@@ -93,7 +93,7 @@ impl<S: Store> Node<S> {
             let conf_state = self.raw.apply_conf_change(&change).map_err(|e| NodeError::Raft(e.to_string()))?;
             let conf_state = membership::ordered(conf_state);
             self.check_members(at, &conf_state)?;
-            slog::info!(self.logger, "the members changed"; "index" => at.index, "now" => ?conf_state);
+            slog::info!(self.logger, "membership changed"; "index" => at.index, "now" => ?conf_state);
             self.raw.mut_store().store_mut().apply_change(at, batch, &conf_state)?;
             self.notice_members();
         } else {
@@ -107,7 +107,7 @@ impl<S: Store> Node<S> {
         Ok(())
     }
 
-    /// raft's configuration and the written members are one decision: they never differ, not even between two steps.
+    /// Checks that Raft's configuration and the state machine's member list agree, as they must after every entry.
     fn check_members(&self, at: Position, conf_state: &ConfState) -> Result<(), NodeError> {
         let members = &self.machine.members().members;
         let of = |learner: bool| members.iter().filter(|m| m.learner == learner).map(|m| m.id).collect::<Vec<_>>();

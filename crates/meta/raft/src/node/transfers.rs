@@ -1,5 +1,5 @@
-//! Checkpoints and what follows from them: the log is truncated, and a member that lags behind the log is sent the state
-//! instead. The receiver pulls; see `snapshots` for the rules of both ends.
+//! Checkpoints, log truncation, and sending a snapshot to a member whose entries were truncated. The receiver pulls; see
+//! `snapshots` for the rules of both ends.
 
 use cairn_proto::meta_raft::{Chunk, FetchChunk, SnapshotManifest, peer_message::Body};
 use prost::Message as _;
@@ -12,7 +12,7 @@ use crate::snapshots::{Incoming, Quiet, SNAPSHOT_FORMAT, digest_of};
 use crate::store::{Position, Store, StoreError};
 use cairn_meta_core::Machine;
 
-/// For each time so many records in the state, the usual number of entries more lies between two checkpoints.
+/// For every this many records in the state, the checkpoint interval grows by the configured number of entries.
 const SMALL_STATE_RECORDS: u64 = 100_000;
 
 impl<S: Store> Node<S> {
@@ -21,9 +21,9 @@ impl<S: Store> Node<S> {
     pub(super) fn consider_checkpoint(&mut self) -> Result<(), NodeError> {
         let newest = self.store().checkpoint().map_or(0, |m| m.index);
         let (entries, bytes) = (self.applied().index - newest, self.bytes_since_checkpoint);
-        // Who is being sent a snapshot needs it to the end, and the log after it: a new checkpoint waits, within bounds.
+        // A receiver needs its snapshot and the log after it until the transfer ends, so delay a new checkpoint, within bounds.
         let patience = if self.outgoing.is_active() { PATIENCE_WITH_RECEIVERS } else { 1 };
-        // Each is read back whole: at a fixed distance, filling the state would take the square of its size.
+        // Every checkpoint is read back in full. With a fixed interval, filling the state would take quadratic time.
         let size = 1 + self.store().checkpoint().map_or(0, |m| m.records) / SMALL_STATE_RECORDS;
         let due = entries >= self.config.checkpoint_entries.saturating_mul(patience * size)
             || bytes >= self.config.checkpoint_bytes.saturating_mul(patience)
@@ -78,7 +78,7 @@ impl<S: Store> Node<S> {
             return Ok(());
         }
         let Ok(manifest) = SnapshotManifest::decode(&message.get_snapshot().data[..]) else {
-            slog::warn!(self.logger, "a snapshot offer cannot be read"; "from" => message.from);
+            slog::warn!(self.logger, "dropping unreadable snapshot offer"; "from" => message.from);
             return Ok(());
         };
         if manifest.format != SNAPSHOT_FORMAT {
@@ -154,7 +154,7 @@ impl<S: Store> Node<S> {
         if self.raw.mut_store().store_mut().verify_install()? {
             self.step(incoming.message);
         } else {
-            slog::warn!(self.logger, "a received snapshot does not match its digest, and is fetched again";
+            slog::warn!(self.logger, "received snapshot does not match its digest; fetching it again";
                 "from" => incoming.message.from);
         }
         Ok(())

@@ -59,7 +59,7 @@ impl<S: Store> Node<S> {
         Ok(version)
     }
 
-    /// What has not been applied yet may still be.
+    /// The version that the log's unapplied entries need. They may still be applied.
     fn needed_by_log(&self) -> Result<ClusterVersion, NodeError> {
         if self.incoming.is_some() {
             return Ok(self.required_version());

@@ -1,5 +1,5 @@
-//! An administrator who adds, removes and replaces members while the storm goes on: one change at a time, each repeated
-//! until it is answered, and now and then a disk is lost and its member replaced.
+//! A simulated administrator that adds, removes and replaces members during the faults. It makes one change at a time and
+//! retries it until it is answered. Occasionally a disk is lost and its member is replaced.
 
 use cairn_meta_raft::{MemoryStore, Store, membership};
 use cairn_proto::meta::change_member_request::Change;
@@ -146,7 +146,7 @@ impl World {
         self.admin.done += 1;
     }
 
-    /// raft's configuration and the written members are the same, at everybody.
+    /// Checks on every member that Raft's configuration equals the state machine's member list.
     pub(crate) fn judge_members(&self) {
         for (id, node) in &self.nodes {
             let conf_state = node.store().conf_state();

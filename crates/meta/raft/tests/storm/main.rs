@@ -1,5 +1,5 @@
-//! Storms from a seed: see `world` for the weather and `admin` for the changes of members. Then the storm ends, and the
-//! members must agree, have everything that was acknowledged, and have shown no reader an old state.
+//! Seeded fault injection: `world` has the faults and `admin` the membership changes. After the faults stop, the members must
+//! agree, have every acknowledged command, and have served no stale read.
 
 mod admin;
 mod world;

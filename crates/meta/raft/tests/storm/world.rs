@@ -1,5 +1,5 @@
-//! Members on disks that forget and a network that loses, doubles and delays, from a seed: members are cut off,
-//! and killed between any two of their orders; an administrator adds, removes and replaces some.
+//! A seeded simulation of members. Disks lose unsynced writes; the network loses, duplicates and delays messages. Members are
+//! partitioned, killed between any two outputs, and added, removed or replaced by an administrator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -103,7 +103,7 @@ impl World {
         let keep = self.roll(disk.unsynced() as u64 + 1) as usize;
         self.disks.insert(id, disk.crash(keep));
         self.crashes += 1;
-        // Whoever waited for this member asks another one.
+        // Clients that waited for this member retry at another one.
         let lost: Vec<usize> = self.tickets.iter().filter(|((at, _), _)| *at == id).map(|(_, c)| *c).collect();
         for client in lost.into_iter().filter(|client| *client != ADMIN) {
             self.clients[client].waiting = false;
@@ -314,7 +314,7 @@ impl World {
             down.into_iter().for_each(|id| self.start(id));
             self.step(false);
         }
-        // The last questions are answered, and whoever is being sent a snapshot gets all of it.
+        // Let the last requests be answered and running snapshot transfers finish.
         for quiet in 0..8000 {
             let first = self.nodes.values().next().map(Node::applied);
             if quiet > 400 && self.nodes.values().all(|node| Some(node.applied()) == first) {

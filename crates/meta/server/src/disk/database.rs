@@ -234,7 +234,7 @@ impl StateView {
     }
 
     pub(super) fn unwritten(&self) -> MutexGuard<'_, Unwritten> {
-        self.unwritten.lock().expect("no holder panics")
+        self.unwritten.lock().expect("the lock is not poisoned")
     }
 
     /// Writes all buffered changes to RocksDB. Call before reading or syncing RocksDB directly.

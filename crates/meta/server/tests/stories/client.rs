@@ -1,4 +1,4 @@
-//! The metadata client against real members: one goes, and neither calls nor the map's followers notice more than a pause.
+//! The metadata client against real members. When one stops, calls and map watchers see only a pause.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ async fn calls_and_the_map_survive_the_loss_of_any_member() {
         assert!(!made.existed);
         let victim = cluster.leader().await;
         cluster.stop(victim).await;
-        // The very next calls: whoever is asked first may be the one that is gone.
+        // The very next calls may try the stopped member first.
         let again = client.create_volume(volume(&format!("v{round}"))).await.unwrap();
         assert!(again.existed && again.volume == made.volume);
         client.register_osd(osd(1, round + 2)).await.unwrap();
@@ -92,7 +92,7 @@ async fn an_osd_takes_its_reports_and_its_watch_to_the_leader() {
     cluster.stop_all().await;
 }
 
-/// The leader's own timer asks for the purge, whoever leads by then.
+/// The current leader's timer triggers the purge, even after a leader change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_kept_for_long_enough_is_purged_by_itself() {
     let mut cluster = Cluster::start(3).await;

@@ -1,5 +1,5 @@
-//! Three members in one process, over real sockets and disks: the leader goes and writes go on, members come back from
-//! disk or by snapshot, retries are carried out once, and whoever lost its directory stays out.
+//! Three members in one process, over real sockets and disks. Writes continue after the leader stops, members recover from
+//! disk or by snapshot, retries are applied once, and a member that lost its directory is excluded.
 
 use std::time::Duration;
 
@@ -199,7 +199,7 @@ async fn a_member_whose_directory_was_wiped_stays_out() {
     // It gets neither votes nor entries: the others know its directory, and tell it.
     let words = cluster.ended(wiped).await;
     assert!(words.contains("remember another directory") && words.contains("--replace"), "{words}");
-    // That holds when nobody is there to tell it: with another one that forgot, it could begin a second cluster.
+    // This holds even with no peer to reject it. With another wiped member it could otherwise form a second cluster.
     let other = (leader + 2) % 3;
     cluster.stop(leader).await;
     cluster.stop(other).await;
@@ -249,7 +249,7 @@ async fn a_member_with_an_older_copy_of_its_directory_stays_out() {
         file.synced.get(&id).filter(|synced| **synced >= had + 10).copied()
     })
     .await;
-    // Nobody who runs remembers: they have it in writing.
+    // No running process has it in memory; the peers read it from their MEMBER files.
     cluster.stop_all().await;
     std::fs::remove_dir_all(cluster.member_dir(old)).unwrap();
     std::fs::rename(copy, cluster.member_dir(old)).unwrap();

@@ -1,4 +1,4 @@
-//! Debian's `etcdctl` against three members: what an operator's hands know works here.
+//! Debian's `etcdctl` against three members: the usual operator commands work.
 
 use std::process::Stdio;
 

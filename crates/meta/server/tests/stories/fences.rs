@@ -1,4 +1,4 @@
-//! What waits until the OSDs have heard who may write no more: network fences, and snapshots of a volume that several hold.
+//! Calls that wait until the OSDs have acknowledged a fence: network fences, and snapshots of a shared volume.
 
 use cairn_proto::meta::{
     AttachMode, AttachReply, AttachRequest, ChangeNetworkFencesRequest, CreateSnapshotRequest, CreateVolumeRequest,
@@ -76,7 +76,7 @@ async fn a_network_fence_waits_for_what_is_taken_from_those_who_are_meant() {
         (!fences.fences.is_empty()).then_some(())
     })
     .await;
-    // These nobody has to hear of.
+    // These need no acknowledgement from the OSDs.
     setting.meta.change_network_fences(off("10.0.0.2")).await.expect("n2 had nothing");
     let lift = ChangeNetworkFencesRequest { lift: vec!["10.0.0.2".into()], ..Default::default() };
     setting.meta.change_network_fences(lift).await.expect("nothing is taken by lifting one");

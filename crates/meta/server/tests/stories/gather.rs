@@ -1,5 +1,5 @@
-//! Members that are started by name with one list, as a StatefulSet starts them: they become a cluster once all are there,
-//! and one whose directory is lost comes back as another member, without anybody's command.
+//! Members that are started with one peer list, as in a StatefulSet. They form a cluster once all are running, and one that
+//! lost its directory rejoins automatically as a new member.
 
 use cairn_meta::Config;
 use cairn_proto::meta::change_member_request::Change;
@@ -7,13 +7,13 @@ use cairn_proto::meta::{ChangeMemberRequest, StatusRequest};
 
 use crate::support::{Cluster, get, put, retry};
 
-/// Nothing but everybody's names.
+/// Configures only the peer list.
 fn by_name(config: &mut Config) {
     config.peers = config.members.drain(..).map(|(_, address)| address).collect();
     config.id = 0;
 }
 
-/// The same, each on a machine of its own: nobody sees the others' directories.
+/// The same, with each member on its own machine, so that none sees another's directory.
 fn on_own_machines(config: &mut Config) {
     by_name(config);
     config.dir.push("own");
@@ -94,7 +94,7 @@ async fn a_member_that_comes_up_elsewhere_begins_no_second_cluster() {
     cluster.voters(&[1]).await;
     assert_eq!(cluster.status(0).await.unwrap().cluster_id, name);
     cluster.stop(0).await;
-    // On one where nobody was, but whoever starts it knows of the cluster.
+    // On a machine that never had a member, but has the deployment's marker file.
     std::fs::remove_dir_all(&own).unwrap();
     std::fs::create_dir(&other).unwrap();
     std::fs::write(other.join("CLUSTER"), "rm it").unwrap();

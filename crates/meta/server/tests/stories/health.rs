@@ -1,4 +1,4 @@
-//! The checks of health that a member makes of what it hears from the others, and not of the replicated state.
+//! Health checks that a member derives from its peers' messages rather than from the replicated state.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

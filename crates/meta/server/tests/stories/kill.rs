@@ -69,7 +69,7 @@ impl Drop for Process {
 /// Appends and applies for ever, and says each index only after its sync.
 fn writer(dir: &Path) {
     let mut store = RocksStore::open(dir, 1, &Beginning::of(&VOTERS)).unwrap();
-    // The life before may have died between an append and its apply.
+    // The previous process may have died between an append and its apply.
     (store.applied().index + 1..=store.last().index).for_each(|index| apply(&mut store, index));
     loop {
         let index = store.last().index + 1;
@@ -167,7 +167,7 @@ struct Cluster {
 
 impl Cluster {
     fn start() -> Self {
-        // Ports that were free a moment ago; a member that finds its own taken says so and the story fails.
+        // Ports that were free a moment ago. If one is taken, the member reports it and the test fails.
         let sockets: Vec<std::net::TcpListener> =
             (0..3).map(|_| std::net::TcpListener::bind("127.0.0.1:0").unwrap()).collect();
         let addresses: Vec<SocketAddr> = sockets.iter().map(|s| s.local_addr().unwrap()).collect();

@@ -1,4 +1,4 @@
-//! Stories told to whole members over real sockets and disks.
+//! Integration tests of complete members, over real sockets and disks.
 
 mod client;
 mod cluster;

@@ -26,7 +26,7 @@ async fn change(cluster: &Cluster, at: usize, change: Change) -> Result<ChangeMe
     cluster.meta(at).change_member(request).await.map(tonic::Response::into_inner)
 }
 
-/// Clients that count up, each under a key of its own, for as long as they may, asking whoever answers.
+/// Clients that each increment their own key until they are stopped, using any member that answers.
 struct Writers {
     /// Who can be asked, as it is known by now.
     addresses: Arc<Mutex<Vec<SocketAddr>>>,
@@ -122,7 +122,7 @@ async fn a_cluster_grows_from_one_to_five_and_shrinks_again_under_load() {
         writers.may_ask(&cluster.addresses);
     }
     assert!(writers.sum() > 50, "the writers got on: {}", writers.sum());
-    // The first one goes, which led when it began; then two more. Whoever asked it asks the others.
+    // Remove the first member, the initial leader, and then two more. Its clients fail over to the others.
     for gone in [1u64, 2, 3] {
         writers.get_on().await;
         let asked = (gone as usize + 1) % 5;
@@ -195,7 +195,7 @@ async fn who_is_announced_first_begins_under_that_number() {
         cluster.voters(&voters).await;
     }
     assert!(cluster.ended((leader + 1) % 3).await.contains("was removed"));
-    // raft knows nobody else: whoever is asked says so, and the next one has the next number.
+    // Raft knows no other member: every member confirms that, and the next new one gets the next id.
     let at = cluster.join(0, None).await;
     assert_eq!(at + 1, 6);
     retry("the next one votes", async || {

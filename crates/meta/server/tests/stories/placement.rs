@@ -1,4 +1,4 @@
-//! Placement through the door: dry runs at any member, refusals in words, and what the leader does by itself.
+//! Placement through the gRPC service: dry runs at any member, refusal messages, and the leader's automatic changes.
 
 use std::time::Duration;
 

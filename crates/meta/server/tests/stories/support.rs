@@ -1,4 +1,4 @@
-//! A cluster of members in this process, each with its own directory and a loopback port, for the stories told beside.
+//! Test support: a cluster of members in this process, each with its own directory and loopback port.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -50,7 +50,7 @@ pub(crate) struct Cluster {
     pub(crate) tune: fn(&mut Config),
     /// With how many it began; later ones joined.
     began_with: usize,
-    /// Whom each later one replaces; 0: nobody.
+    /// The member that each later one replaces; 0: none.
     replaces: Vec<u64>,
 }
 

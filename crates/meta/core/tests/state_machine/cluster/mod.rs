@@ -59,7 +59,7 @@ impl Cluster {
         cluster
     }
 
-    /// The metadata are lost, and made anew from the backup. The disks are as they were; some are given up.
+    /// Replaces the metadata with the backup. The disks are unchanged, and those in `lost` are declared lost.
     pub(crate) fn restore(&mut self, lost: Vec<u32>) {
         let records = || self.backup.records();
         let osds = records().filter_map(|(key, value)| awaited(key, value).unwrap());

@@ -1,4 +1,4 @@
-//! Primaries whose members all keep up: what they propose, and until when.
+//! A model of primaries whose members all keep up. They propose configuration changes until their PGs are settled.
 
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::command_reply::Result as Answer;

@@ -1,4 +1,4 @@
-//! The part of stories about data on the move: its commands and their answers.
+//! The scenario commands for data movement, and the formatting of their replies.
 
 use std::fmt::Write;
 
@@ -67,7 +67,7 @@ fn request(cluster: &Cluster, line: &Line<'_>) -> Option<ChangePlacementRequest>
     Some(ChangePlacementRequest { change: Some(change), force, ..ChangePlacementRequest::default() })
 }
 
-/// Commands that only look, or that stand for what primaries do.
+/// Commands that only read, or that simulate what primaries do.
 pub(crate) fn look(cluster: &mut Cluster, line: &Line<'_>) -> Option<String> {
     Some(match line.word(0) {
         "dry" => {
