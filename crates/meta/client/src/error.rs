@@ -8,7 +8,8 @@ pub enum MetaError {
     /// No member answered before the deadline. A mutation may or may not have been applied; repeat it with the same name to
     /// find out.
     #[error(
-        "the metadata service did not answer within {waited_ms} ms (asked {endpoints}): {last}; check that a majority of its members runs"
+        "the metadata service did not answer within {waited_ms} ms (asked {endpoints}): {last}; \
+         check that a majority of its members runs"
     )]
     Unreachable {
         /// The addresses that were tried.
