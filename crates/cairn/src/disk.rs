@@ -20,7 +20,7 @@ pub(crate) struct Disk {
     /// The directory that records which disk belongs to which slot.
     #[arg(long, value_name = "DIR", default_value = SLOTS_DIR, global = true)]
     slots_dir: PathBuf,
-    /// table or json.
+    /// Output format.
     #[arg(short, long, default_value = "table", global = true)]
     output: Format,
 }
@@ -36,7 +36,7 @@ enum DiskVerb {
         /// The slot, as SET-NUMBER. By default the one whose entry in the chart's values selects the disk.
         #[arg(long)]
         slot: Option<String>,
-        /// Say what would be done; write nothing.
+        /// Show what would be done without changing anything.
         #[arg(long)]
         dry_run: bool,
     },

@@ -1,4 +1,4 @@
-//! How a command fails: one sentence for the reader, one stable exit code for scripts.
+//! Command errors: a message for the user and a stable exit code for scripts.
 
 use std::fmt;
 
@@ -10,11 +10,11 @@ pub(crate) enum Code {
     Failed = 1,
     /// The cluster cannot be reached.
     Unreachable = 3,
-    /// What was named does not exist.
+    /// The named object does not exist.
     NotFound = 4,
-    /// `health`: something is wrong.
+    /// `health` or `explain` found a problem.
     Unhealthy = 5,
-    /// `--wait --timeout`: it is under way and was not done in time.
+    /// The operation is still in progress after `--wait --timeout`.
     Unfinished = 6,
 }
 

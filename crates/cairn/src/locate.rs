@@ -1,4 +1,4 @@
-//! `cairn locate`: where a Kubernetes node stands, from its labels, for the daemons of a pod on it.
+//! `cairn locate`: writes a Kubernetes node's zone and rack labels to files, for the daemons of a pod on that node.
 //!
 //! It runs before them as an init container, so that a daemon that is started again needs no API server.
 
@@ -11,7 +11,7 @@ use kube::{Api, Client, ResourceExt};
 
 use crate::failure::{Failure, Outcome};
 
-/// Each file, and the label that it is made of.
+/// Each output file and its source label.
 const LABELS: [(&str, &str); 2] = [("zone", "topology.kubernetes.io/zone"), ("rack", "topology.cairn.dev/rack")];
 
 /// A request through a Service that is not routed yet gets no answer at all.
@@ -21,9 +21,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Flags of `cairn locate`.
 #[derive(Args)]
 pub(crate) struct Locate {
-    /// The node's name. The cluster is that of KUBECONFIG, or the one that this pod runs in.
+    /// Node name. The cluster is that of KUBECONFIG, or the one that this pod runs in.
     node: String,
-    /// Where the files `zone` and `rack` are written, for --zone=@FILE and --rack=@FILE.
+    /// Directory for the files `zone` and `rack`, which daemons read with --zone=@FILE and --rack=@FILE.
     #[arg(long)]
     into: PathBuf,
     /// Wait while the API server cannot be reached or refuses the request.
@@ -42,7 +42,7 @@ pub(crate) async fn run(flags: Locate) -> Outcome {
     Ok(())
 }
 
-/// Every error can pass: at install the account's role may not be bound yet, and a node may be registering again.
+/// Every error may be transient: during install the role may not be bound yet, and a node may be registering again.
 async fn wait_for_node(nodes: &Api<Node>, name: &str) -> Node {
     let mut reported = String::new();
     loop {
@@ -59,7 +59,7 @@ async fn wait_for_node(nodes: &Api<Node>, name: &str) -> Node {
     }
 }
 
-/// A zone or a rack as a flag has it: its name, `@` and a file with its name, or nothing where it is not known.
+/// Parses `--zone` or `--rack`: a name, `@FILE` for a file with the name, or empty if it is unknown.
 pub(crate) fn place(text: &str) -> std::io::Result<String> {
     let text = text.strip_prefix('@').map_or(Ok(text.to_owned()), std::fs::read_to_string)?;
     Ok(Some(text.trim()).filter(|name| !name.is_empty()).unwrap_or("default").to_owned())

@@ -1,4 +1,4 @@
-//! The one binary: every role, the administrator's verbs, and a few Kubernetes verbs. Wiring and output; no logic.
+//! The `cairn` binary: all daemons, the admin commands and a few Kubernetes commands. Wiring and output only.
 
 #![forbid(unsafe_code)]
 
@@ -14,6 +14,8 @@ mod manual;
 mod output;
 mod plugin;
 mod ready;
+#[cfg(test)]
+mod reference;
 mod replace_classes;
 mod roles;
 mod size;
@@ -37,7 +39,7 @@ use crate::failure::{Code, Failure, Outcome};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Where a cluster lives when nothing else is said.
+/// Default of `--dir`.
 pub(crate) const DEFAULT_DIR: &str = "/var/lib/cairn";
 
 #[derive(Parser)]
@@ -46,8 +48,9 @@ pub(crate) const DEFAULT_DIR: &str = "/var/lib/cairn";
     version = env!("CAIRN_VERSION"),
     about = "Distributed block storage for clusters",
     max_term_width = 100,
-    after_help = "Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 cluster not reachable, 4 not found, \
-                  5 not healthy, 6 not done in time."
+    after_help =
+        "Exit codes: 0 success, 1 refused or failed, 2 usage error, 3 cluster unreachable, 4 not found, 5 unhealthy, \
+         6 timed out."
 )]
 struct Cli {
     #[command(subcommand)]
@@ -56,29 +59,29 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// Start a whole cluster on this host, and wait until it is healthy.
+    /// Start a single-host cluster, or this host's stopped daemons, and wait until they are ready.
     Up(up::Up),
-    /// Make a cluster of several hosts, beginning with this one; prints the command by which others join.
+    /// Create a multi-host cluster on its first host, and print the join command for the other hosts.
     Init(form::Init),
-    /// Make this host part of a cluster.
+    /// Join this host to an existing cluster.
     Join(form::Join),
-    /// Join tokens: create; forget a host that joined.
+    /// Create join tokens, and remove hosts from the list of joined hosts.
     Token {
         #[command(subcommand)]
         verb: form::TokenVerb,
     },
-    /// Stop a cluster of this host; its data stays.
+    /// Stop this host's daemons and keep their data.
     Down(up::Down),
-    /// Stop a cluster of this host and delete everything of it.
+    /// Stop this host's daemons and delete the cluster directory with all its data.
     Reset(up::Reset),
-    /// Rolling upgrades: status, host, finalize.
+    /// Perform and inspect rolling upgrades.
     Upgrade {
         #[command(subcommand)]
         verb: upgrade::UpgradeVerb,
         #[command(flatten)]
         target: Target,
     },
-    /// Members, leader, use of space.
+    /// Show the metadata members, the leader and space usage.
     Status {
         /// Wait until the cluster answers.
         #[arg(long)]
@@ -86,74 +89,74 @@ enum Verb {
         #[command(flatten)]
         target: Target,
     },
-    /// What is wrong, and what to do about it: detail, mute, unmute.
+    /// Show failing health checks and their remedies. Exits with code 5 if the cluster is unhealthy.
     Health {
         #[command(subcommand)]
         verb: Option<HealthVerb>,
         #[command(flatten)]
         target: Target,
     },
-    /// Volumes: create, ls, info, resize, rename, label, set, attach, detach, rm, undelete.
+    /// Manage volumes.
     Volume {
         #[command(subcommand)]
         verb: VolumeVerb,
         #[command(flatten)]
         target: Target,
     },
-    /// Snapshots of volumes: create, ls, info, rm.
+    /// Manage volume snapshots.
     Snapshot {
         #[command(subcommand)]
         verb: SnapshotVerb,
         #[command(flatten)]
         target: Target,
     },
-    /// Snapshots of several volumes as of one moment.
+    /// Manage snapshot groups: snapshots of several volumes taken at the same point in time.
     SnapshotGroup {
         #[command(subcommand)]
         verb: GroupVerb,
         #[command(flatten)]
         target: Target,
     },
-    /// Volumes that belong together: create, ls, set, rm.
+    /// Manage volume groups: named sets of volumes that can be snapshotted together.
     VolumeGroup {
         #[command(subcommand)]
         verb: VolumeGroupVerb,
         #[command(flatten)]
         target: Target,
     },
-    /// Deleted volumes that are kept for a while: list, purge.
+    /// List or purge deleted volumes that are still retained.
     Trash {
         #[command(subcommand)]
         verb: TrashVerb,
         #[command(flatten)]
         target: Target,
     },
-    /// Pools: create, ls, set, scrub.
+    /// Manage pools.
     Pool {
         #[command(subcommand)]
         verb: PoolVerb,
         #[command(flatten)]
         target: Target,
     },
-    /// Placement groups: ls, query, scrub, schedule.
+    /// Inspect and scrub placement groups (PGs).
     Pg {
         #[command(subcommand)]
         verb: PgVerb,
         #[command(flatten)]
         target: Target,
     },
-    /// Look for objects in the OSDs that belong to no volume any more, and remove them.
+    /// Find and remove orphans: objects on the OSDs that belong to no known volume.
     Gc(Gc),
-    /// Measure the cluster through the client library, on a volume that is made for it.
+    /// Benchmark the cluster through the client library, by default on a temporary volume.
     Bench(admin::Bench),
-    /// Nodes: ls, fence, unfence, fences.
+    /// List nodes and manage network fences.
     Node {
         #[command(subcommand)]
         verb: NodeVerb,
         #[command(flatten)]
         target: Target,
     },
-    /// OSDs: ls, tree, verify, drain, in, out, reweight, replace, remove, moves, balance, set. Without a verb: run one.
+    /// Manage OSDs. Without a subcommand, run an OSD daemon.
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
     Osd {
         #[command(subcommand)]
@@ -161,7 +164,7 @@ enum Verb {
         #[command(flatten)]
         role: Option<roles::OsdDaemon>,
     },
-    /// Metadata members: ls, add, remove, replace, backup, restore. Without a verb: run one.
+    /// Manage metadata members. Without a subcommand, run a metadata member.
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
     Meta {
         #[command(subcommand)]
@@ -169,25 +172,25 @@ enum Verb {
         #[command(flatten)]
         role: Option<roles::MetaDaemon>,
     },
-    /// Whether a daemon that was just started has taken up its work: meta, osd, attach, keeper. For startup probes.
+    /// Check whether a daemon is ready, for use as a startup probe.
     Ready {
         #[command(subcommand)]
         daemon: ready::Ready,
     },
-    /// Write down the zone and the rack of a Kubernetes node, from its labels.
+    /// Write a Kubernetes node's zone and rack labels to files.
     Locate(locate::Locate),
     /// The chart's hook: deletes its classes whose immutable fields change, so that Helm can create them again.
     #[command(hide = true)]
     ReplaceClasses(replace_classes::ReplaceClasses),
-    /// The disks of a Kubernetes node: ls, add. Use it as `kubectl cairn --node NAME disk`.
+    /// List and assign the disks of a Kubernetes node. Run it as `kubectl cairn --node NAME disk`.
     Disk(disk::Disk),
     /// Install this binary as the plugin `kubectl cairn`.
     KubectlPlugin(plugin::Install),
-    /// Why a claim, a pod, a volume or a node does not work: the first broken link of what it depends on, and the remedy.
+    /// Diagnose a claim, pod, volume or node: show its first broken dependency and the remedy.
     Explain(explain::Explain),
     /// Print example manifests: `cairn example claim pod | kubectl apply -f -`.
     Example(example::Example),
-    /// Print a shell's completion script.
+    /// Print a shell completion script.
     Completion(manual::Completion),
     /// Print the man page, or write the pages of all commands.
     Man(manual::Man),
@@ -195,7 +198,7 @@ enum Verb {
     Kube(kube::Verb),
     #[command(flatten)]
     Role(roles::Role),
-    /// The process behind `up`: keeps a cluster's processes running.
+    /// Run the supervisor, which keeps this host's daemons running. `cairn up` starts it.
     #[command(hide = true)]
     Supervise(up::Supervise),
 }
@@ -251,7 +254,7 @@ async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Resu
     }
 }
 
-/// The cluster of a command for volumes or snapshots.
+/// The cluster options of a volume or snapshot command.
 fn storage_target(verb: &Verb) -> Option<&Target> {
     match verb {
         Verb::Volume { target, .. }
@@ -263,7 +266,7 @@ fn storage_target(verb: &Verb) -> Option<&Target> {
     }
 }
 
-/// Commands that ask, print and end.
+/// Runs a command that is not a daemon.
 async fn command(verb: Verb) -> Outcome {
     if let Some(target) = storage_target(&verb) {
         admin::ids::learn_cluster(target).await?;

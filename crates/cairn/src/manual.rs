@@ -10,7 +10,7 @@ use crate::failure::{Failure, Outcome};
 
 #[derive(Args)]
 pub(crate) struct Completion {
-    /// The shell to complete for.
+    /// The shell to generate completions for.
     shell: Shell,
 }
 

@@ -1,20 +1,20 @@
-//! What commands print: a table for people, JSON for programs, nothing else.
+//! Command output: tables for people and JSON for programs.
 
 use clap::ValueEnum;
 use comfy_table::{ContentArrangement, Table, presets};
 use serde::Serialize;
 
-/// The forms of output.
+/// Values of `--output`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Default)]
 pub(crate) enum Format {
-    /// Columns.
+    /// Aligned text.
     #[default]
     Table,
     /// One JSON value.
     Json,
 }
 
-/// Prints rows below a heading, aligned, without lines.
+/// Prints an aligned table with a heading and no borders.
 pub(crate) fn table(heading: &[&str], rows: impl IntoIterator<Item = Vec<String>>) {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -28,7 +28,7 @@ pub(crate) fn table(heading: &[&str], rows: impl IntoIterator<Item = Vec<String>
     println!("{}", table.to_string().lines().map(str::trim_end).collect::<Vec<_>>().join("\n"));
 }
 
-/// Lines of cells, aligned to each other and to the widths of what was printed before, which grow with them.
+/// Aligns rows to `widths`, the column widths of earlier output, and widens those as needed.
 pub(crate) fn aligned(lines: &[Vec<String>], widths: &mut Vec<usize>) -> String {
     for line in lines {
         widths.resize(widths.len().max(line.len()), 0);

@@ -1,5 +1,5 @@
-//! `cairn ready`: whether a daemon that was just started has taken up its work. For whoever restarts many of them one after
-//! the other, as a Kubernetes startup probe, and may not stop the next one before.
+//! `cairn ready`: checks whether a restarted daemon is serving. As a Kubernetes startup probe, it keeps a rolling restart
+//! from stopping the next daemon too early.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,42 +15,42 @@ use crate::failure::{Code, Failure, Outcome};
 
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Which daemon.
+/// Subcommands of `cairn ready`.
 #[derive(Subcommand)]
 pub(crate) enum Ready {
-    /// A metadata member: it votes, and follows a leader.
+    /// Check that a metadata member votes and knows a leader.
     Meta {
-        /// host:port of that member.
+        /// Address of the member, as host:port.
         #[arg(long, default_value = "127.0.0.1:7400")]
         address: String,
     },
-    /// An OSD: it is up, and no placement group lacks a copy that it should have.
+    /// Check that an OSD is up, and that no placement group lacks a copy because of it.
     Osd {
-        /// The address that it was told to listen on: unix:/path or tcp:address:port.
+        /// The OSD's --listen address: unix:/path or tcp:address:port.
         #[arg(long, env = "CAIRN_OSD_ADDRESS")]
         listen: String,
-        /// The metadata members.
+        /// Metadata members as host:port, separated by commas.
         #[arg(long, env = "CAIRN_META", value_delimiter = ',', required = true)]
         meta: Vec<String>,
     },
-    /// The attach daemon: it serves its devices, and answers on its socket.
+    /// Check that the attach daemon serves its devices and answers on its socket.
     Attach {
-        /// Its unix socket.
+        /// The attach daemon's unix socket.
         #[arg(long)]
         socket: PathBuf,
-        /// Ask the process that has this --status-socket instead. It also has to be able to make block devices.
+        /// Query the process with this --status-socket instead, and also check that it can create block devices.
         #[arg(long, value_name = "PATH")]
         status_socket: Option<PathBuf>,
     },
-    /// The keeper of this host or container: it has taken over the descriptors of an earlier one.
+    /// Check that the keeper of this host or container has taken over its predecessor's file descriptors.
     Keeper {
-        /// Its unix socket.
+        /// The keeper's unix socket.
         #[arg(long)]
         socket: PathBuf,
     },
 }
 
-/// Ends well where it is ready; the exit code is 6 where that is still to come.
+/// Succeeds if the daemon is ready. The exit code is 6 if it is not ready yet.
 pub(crate) async fn run(daemon: Ready) -> Outcome {
     match daemon {
         Ready::Meta { address } => {
@@ -70,7 +70,7 @@ pub(crate) async fn run(daemon: Ready) -> Outcome {
             };
             let lacking = lacking(&map, osd);
             if lacking > 0 {
-                return not_yet(format!("{osd} has still to catch up in {lacking} placement groups"));
+                return not_yet(format!("{osd} is still catching up in {lacking} placement groups"));
             }
         }
         Ready::Attach { status_socket: Some(socket), .. } => {
@@ -99,14 +99,14 @@ fn not_yet(why: impl Into<String>) -> Outcome {
     Err(Failure::new(Code::Unfinished, why))
 }
 
-/// Brackets around an address that needs none mean nothing.
+/// Finds the OSD that is up at `listen`, ignoring unnecessary brackets around the address.
 fn listening(map: &ClusterMap, listen: &str) -> Option<OsdId> {
     let plain = |address: &str| address.replace(['[', ']'], "");
     let there = |known: &String| plain(known) == plain(listen);
     map.osds.values().find(|osd| osd.up && osd.addresses.iter().any(there)).map(|osd| osd.id)
 }
 
-/// The placement groups that have too few copies for want of this OSD's. One that only moves here has all of them elsewhere.
+/// Counts the PGs that are degraded without this OSD's copy. A PG that is only moving here has all its copies elsewhere.
 fn lacking(map: &ClusterMap, osd: OsdId) -> usize {
     let wanted = |pg: &cairn_types::PgId| map.pools.get(&pg.pool).map_or(0, |pool| pool.size as usize);
     let groups = map.pgs.iter().filter(|(_, pg)| pg.up.contains(&osd) && !pg.isr.contains(&osd));

@@ -1,4 +1,4 @@
-//! The roles as command lines: from flags to each library's configuration, and a runtime to run it on.
+//! The daemons' command lines: turns flags into each library's configuration, and runs it on a runtime.
 
 mod candidate;
 mod maintenance;
@@ -22,31 +22,31 @@ use crate::locate::place;
 use crate::size;
 use orchestrator::{Agent, Apiserver, Controllers, Relay, Scheduler, agent, apiserver, controllers, relay, scheduler};
 
-/// Long-running roles. `up` starts them; an operator who wants each under systemd starts them one by one.
+/// The daemons. `up` starts them; they can also be started one by one, for example under systemd.
 #[derive(Subcommand)]
 pub(crate) enum Role {
-    /// Run the keeper: holds the descriptors of attached devices, so that `attach` can be restarted.
+    /// Run the keeper, which holds the file descriptors of attached devices while the attach daemon restarts.
     Keeper(Keeper),
-    /// Run the node's data daemon: exports volumes as block devices.
+    /// Run the attach daemon, which exports volumes as block devices on this node.
     Attach(Attach),
     /// Run the CSI driver.
     Csi(Csi),
     /// Run the operator, which recovers from failures and paces maintenance on Kubernetes.
     Operator(operator::Operator),
-    /// Run the API server.
+    /// Run the orchestrator's API server.
     Apiserver(Apiserver),
-    /// Run the controllers.
+    /// Run the orchestrator's controllers.
     Controllers(Controllers),
-    /// Run the scheduler.
+    /// Run the orchestrator's scheduler.
     Scheduler(Scheduler),
-    /// Run the node agent.
+    /// Run the orchestrator's node agent.
     Agent(Agent),
-    /// Run the relay: leads everybody on this host to an API server that answers.
+    /// Run the relay, which forwards this host's API connections to a healthy API server.
     Relay(Relay),
     /// Freeze and thaw filesystems for one snapshot. The keeper or `attach` starts it.
     #[command(hide = true)]
     FreezeWorker,
-    /// Stand for a node's OSDs during a drain. The operator starts it.
+    /// Represent a node's OSDs during a drain. The operator starts it.
     #[command(hide = true)]
     OsdGuard(maintenance::OsdGuard),
     /// Report the directories of metadata members on a node. The operator starts it.
@@ -54,10 +54,10 @@ pub(crate) enum Role {
     MetaScan(maintenance::MetaScan),
 }
 
-/// The page of a long-running role.
+/// The metrics endpoint of a daemon.
 #[derive(Args)]
 pub(crate) struct Page {
-    /// Serve metrics for Prometheus: 127.0.0.1:PORT or unix:/path. Off where not asked for.
+    /// Serve Prometheus metrics on 127.0.0.1:PORT or unix:/path. Off by default.
     #[arg(long)]
     metrics: Option<cairn_metrics::Listen>,
 }
@@ -65,14 +65,14 @@ pub(crate) struct Page {
 /// Run an OSD.
 #[derive(Args)]
 pub(crate) struct OsdDaemon {
-    /// Serve metrics for Prometheus: 127.0.0.1:PORT or unix:/path. Off where not asked for.
-    // Not the flattened `Page`: clap never finds an optional struct present that has another one in it.
+    /// Serve Prometheus metrics on 127.0.0.1:PORT or unix:/path. Off by default.
+    // `Page` is not flattened here: clap never sees an optional struct as present if it contains a flattened one.
     #[arg(long)]
     metrics: Option<cairn_metrics::Listen>,
-    /// Its disk: a block device, or a file that is made when it is not there.
+    /// Block device or file. A file that does not exist is created.
     #[arg(long, required_unless_present = "slot")]
     device: Option<PathBuf>,
-    /// Instead of --device: its place in an OSD set of the chart, as SET-NUMBER. It waits until the slot has a disk.
+    /// Instead of --device: the OSD's slot in one of the chart's OSD sets, as SET-NUMBER. It waits until the slot has a disk.
     #[arg(long, value_parser = slot::parse, requires = "slots", conflicts_with_all = ["device", "size"])]
     slot: Option<(String, usize)>,
     /// With --slot: the set's disks, as a JSON list of the chart's entries.
@@ -81,34 +81,34 @@ pub(crate) struct OsdDaemon {
     /// With --slot: the directory that records which disk belongs to which slot.
     #[arg(long, value_name = "DIR", default_value = crate::disk::SLOTS_DIR)]
     slots_dir: PathBuf,
-    /// Size of a new file: 10Gi.
+    /// Size of a new file, such as 10Gi.
     #[arg(long, value_parser = size::parse)]
     size: Option<u64>,
-    /// It was formatted before: a blank disk is the wrong one, and stays blank.
+    /// Require a formatted disk. A blank disk is then treated as the wrong one, and is not formatted.
     #[arg(long, conflicts_with = "size")]
     formatted: bool,
-    /// The metadata members.
+    /// Metadata members as host:port, separated by commas.
     #[arg(long, value_delimiter = ',', required = true)]
     meta: Vec<String>,
-    /// Where it listens: unix:/path or tcp:address:port.
+    /// Listen addresses: unix:/path or tcp:address:port.
     #[arg(long, value_delimiter = ',', required = true)]
     listen: Vec<String>,
-    /// The machine it stands on, for placement.
+    /// Name of the OSD's host, for placement.
     #[arg(long)]
     host: String,
-    /// Its rack, or @FILE that names it.
+    /// Rack name, or @FILE to read it from a file.
     #[arg(long, default_value = "default", value_parser = place)]
     rack: String,
-    /// Its zone, or @FILE that names it.
+    /// Zone name, or @FILE to read it from a file.
     #[arg(long, default_value = "default", value_parser = place)]
     zone: String,
-    /// ssd, hdd, nvme, ...
+    /// Device class, such as ssd, hdd or nvme.
     #[arg(long, default_value = "ssd")]
     device_class: String,
-    /// Allow an address that is not loopback: whoever reaches it can do everything.
+    /// Allow a non-loopback address. Traffic is not authenticated or encrypted: anyone who reaches it has full access.
     #[arg(long)]
     insecure_listen: bool,
-    /// Tests only: what the disk does wrong stands in this file.
+    /// Tests only: a file that lists disk faults to inject.
     #[arg(long, hide = true)]
     inject_disk_faults: Option<PathBuf>,
 }
@@ -116,36 +116,36 @@ pub(crate) struct OsdDaemon {
 /// Run a metadata member.
 #[derive(Args)]
 pub(crate) struct MetaDaemon {
-    /// Serve metrics for Prometheus: 127.0.0.1:PORT or unix:/path. Off where not asked for.
-    // Not the flattened `Page`: clap never finds an optional struct present that has another one in it.
+    /// Serve Prometheus metrics on 127.0.0.1:PORT or unix:/path. Off by default.
+    // `Page` is not flattened here: clap never sees an optional struct as present if it contains a flattened one.
     #[arg(long)]
     metrics: Option<cairn_metrics::Listen>,
-    /// Its number among the members that a new cluster begins with; otherwise the cluster gives it one.
+    /// This member's id in --members. Otherwise the cluster assigns one.
     #[arg(long, default_value_t = 0)]
     id: u64,
-    /// Its directory.
+    /// Data directory of this member.
     #[arg(long)]
     dir: PathBuf,
-    /// host:port of its one listener.
+    /// Listen address, as host:port.
     #[arg(long)]
     listen: String,
-    /// Every member that a new cluster begins with: 1=host:port,2=host:port,... An existing directory goes by what it knows.
+    /// Initial members of a new cluster: 1=host:port,2=host:port,... An existing data directory uses its stored members.
     #[arg(long, value_delimiter = ',', value_parser = member)]
     members: Vec<(u64, String)>,
-    /// Members of a living cluster that a new directory joins, instead of beginning one.
+    /// With a new data directory: join the running cluster that has these members, instead of creating one.
     #[arg(long, value_delimiter = ',', conflicts_with = "members", group = "others")]
     join: Vec<String>,
-    /// Every member's address, this one's (--advertise) among them, where each is started by name with the same list, as
-    /// in a Kubernetes StatefulSet: a new directory joins the cluster that they are, or begins it with them.
+    /// Addresses of all members, including this one's --advertise address, for members that all start with the same list, as
+    /// in a StatefulSet. With a new data directory, the member joins their cluster or creates it with them.
     #[arg(long, value_delimiter = ',', conflicts_with_all = ["members", "id"], group = "others")]
     peers: Vec<String>,
-    /// With --join: take the place of this member, a dead one or one whose directory is lost.
+    /// With --join: replace the member with this id, which is dead or has lost its directory.
     #[arg(long, requires = "join", default_value_t = 0)]
     replace: u64,
-    /// With --join or --peers: the address that the others reach it at, where that is not the one it listens on.
+    /// With --join or --peers: the address at which other members reach this one, if it differs from --listen.
     #[arg(long, requires = "others", default_value = "")]
     advertise: String,
-    /// Allow an address that is not loopback: whoever reaches it can do everything.
+    /// Allow a non-loopback address. Traffic is not authenticated or encrypted: anyone who reaches it has full access.
     #[arg(long)]
     insecure_listen: bool,
 }
@@ -155,10 +155,10 @@ pub(crate) struct MetaDaemon {
 pub(crate) struct Keeper {
     #[command(flatten)]
     page: Page,
-    /// Its unix socket. If a keeper listens there, this one takes over from it.
+    /// Unix socket to listen on. If a keeper listens there already, this one takes over from it.
     #[arg(long)]
     socket: PathBuf,
-    /// After SIGTERM, how many seconds it waits for another keeper to take its descriptors over.
+    /// Seconds to wait after SIGTERM for another keeper to take over the file descriptors.
     #[arg(long, value_name = "SECONDS", default_value_t = 0)]
     handover_timeout: u64,
 }
@@ -171,35 +171,35 @@ pub(crate) struct Attach {
     /// This node's name.
     #[arg(long)]
     node: String,
-    /// Its unix socket.
+    /// Unix socket to listen on.
     #[arg(long)]
     socket: PathBuf,
-    /// Its directory.
+    /// State directory of the attach daemon.
     #[arg(long)]
     dir: PathBuf,
     /// The keeper's unix socket.
     #[arg(long)]
     keeper_socket: PathBuf,
-    /// The metadata members.
+    /// Metadata members as host:port, separated by commas.
     #[arg(long, value_delimiter = ',', required = true)]
     meta: Vec<String>,
-    /// An address by which a network fence knows this node, and no other; may be given several times. By default the one
-    /// from which it talks to the metadata members, which in a pod is the pod's.
+    /// IP address that identifies this node, and no other, for network fences. By default the source address of its
+    /// connections to the metadata members, which in a pod is the pod's address.
     #[arg(long, value_delimiter = ',')]
     address: Vec<IpAddr>,
     /// Take the devices over from an attach daemon that runs with the same --dir and --socket, and hand them to the next one.
     #[arg(long)]
     take_over: bool,
-    /// A unix socket of this process alone, for `cairn ready attach --status-socket`.
+    /// Unix socket that only this process serves, for `cairn ready attach --status-socket`.
     #[arg(long, value_name = "PATH")]
     status_socket: Option<PathBuf>,
     /// In a container: the host's network namespace, such as /host/proc/1/ns/net. The nbd driver needs it before Linux 6.4.
     #[arg(long, value_name = "PATH")]
     host_netns: Option<PathBuf>,
-    /// Its rack, or @FILE that names it.
+    /// Rack name, or @FILE to read it from a file.
     #[arg(long, default_value = "default", value_parser = place)]
     rack: String,
-    /// Its zone, or @FILE that names it.
+    /// Zone name, or @FILE to read it from a file.
     #[arg(long, default_value = "default", value_parser = place)]
     zone: String,
 }
@@ -209,28 +209,29 @@ pub(crate) struct Attach {
 pub(crate) struct Csi {
     #[command(flatten)]
     page: Page,
-    /// Its unix socket.
+    /// Unix socket to listen on.
     #[arg(long)]
     endpoint: PathBuf,
-    /// Which half: `controller` runs once per cluster, `node` on every node, `both` where there is one.
+    /// CSI services to run: `controller` once per cluster, `node` on every node, or `both` on a single node.
     #[arg(long, value_enum, default_value = "both")]
     mode: Half,
-    /// This node's name; for the node half.
+    /// This node's name; required for the node service.
     #[arg(long, default_value = "")]
     node: String,
-    /// The metadata members. The controller half needs them; the node half announces its build to them.
+    /// Metadata members as host:port, separated by commas. Required for the controller service; the node service reports its
+    /// build to them.
     #[arg(long, value_delimiter = ',')]
     meta: Vec<String>,
-    /// The attach daemon's unix socket; for the node half.
+    /// The attach daemon's unix socket; required for the node service.
     #[arg(long)]
     attach: Option<PathBuf>,
-    /// Where it announces itself to the agent (or a kubelet).
+    /// Plugin registration directory of the agent or kubelet.
     #[arg(long)]
     registration_dir: Option<PathBuf>,
     /// Serve /healthz and /readyz over HTTP on this address, such as 0.0.0.0:9808, for kubelet probes.
     #[arg(long, value_name = "ADDRESS")]
     health: Option<std::net::SocketAddr>,
-    /// How often the node half trims each mounted filesystem, such as 12h or 7d; 0 turns it off.
+    /// Interval at which the node service trims each mounted filesystem, such as 12h or 7d; 0 turns it off.
     #[arg(long, env = "CAIRN_TRIM_INTERVAL", default_value = "24h", value_parser = trim_interval)]
     trim_interval: u64,
 }
@@ -240,29 +241,29 @@ fn trim_interval(text: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("`{text}` is not a duration; write one such as 12h or 7d, or 0 to turn trimming off"))
 }
 
-/// The halves of the CSI driver.
+/// Values of `cairn csi --mode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Half {
-    /// Makes and deletes volumes and snapshots.
+    /// Creates and deletes volumes and snapshots.
     Controller,
     /// Mounts volumes.
     Node,
-    /// Both on one socket.
+    /// Both services on one socket.
     Both,
 }
 
 impl Csi {
-    /// Each half must be told whom it asks.
+    /// Checks that each selected service has its required flags.
     fn check(&self) -> Outcome {
         let wanted = [
             (Half::Controller, self.meta.is_empty(), "--meta HOST:PORT,..., the metadata members"),
-            (Half::Node, self.node.is_empty(), "--node NAME, as the attach daemon has it"),
+            (Half::Node, self.node.is_empty(), "--node NAME, the same as the attach daemon's"),
             (Half::Node, self.attach.is_none(), "--attach PATH, the attach daemon's socket"),
         ];
         let lacks = |(half, lacking, _): &&(Half, bool, &str)| *lacking && [*half, Half::Both].contains(&self.mode);
         wanted.iter().find(lacks).map_or(Ok(()), |(half, _, what)| {
             let half = if *half == Half::Node { "node" } else { "controller" };
-            Err(Failure::new(Code::Failed, format!("the {half} half of the CSI driver wants {what}")))
+            Err(Failure::new(Code::Failed, format!("the {half} service of the CSI driver needs {what}")))
         })
     }
 }
@@ -288,7 +289,7 @@ pub(crate) fn runtime(threads: usize) -> Result<tokio::runtime::Runtime, Failure
     builder.enable_all().build().map_err(Failure::while_("cannot start the runtime"))
 }
 
-/// Runs a role until it ends or a signal asks it to.
+/// Runs a daemon until it ends or receives a stop signal.
 pub(crate) fn run(role: Role) -> Outcome {
     log_to_stderr();
     match role {
@@ -316,7 +317,7 @@ pub(crate) fn run(role: Role) -> Outcome {
 /// Runs a metadata member.
 pub(crate) fn run_meta(flags: MetaDaemon) -> Outcome {
     log_to_stderr();
-    // The driver has a thread of its own. With no core to spare, a second one for the doors only passes work back and forth.
+    // The driver has its own thread. Without a spare core, a second thread for the gRPC services only adds handoffs.
     let spare = std::thread::available_parallelism().is_ok_and(|cores| cores.get() > 2);
     serve(if spare { 2 } else { 1 }, "meta", flags.metrics.clone(), |stop| meta(flags, stop))
 }
@@ -327,7 +328,7 @@ pub(crate) fn run_osd(flags: OsdDaemon) -> Outcome {
     serve(1, "osd", flags.metrics.clone(), |stop| osd(flags, stop))
 }
 
-/// A role on its runtime; SIGTERM and SIGINT cancel the token it was given.
+/// Runs a daemon on its runtime. SIGTERM and SIGINT cancel its token.
 fn serve<F: Future<Output = Result<(), E>>, E: std::fmt::Display>(
     threads: usize,
     name: &'static str,
@@ -342,7 +343,7 @@ fn serve<F: Future<Output = Result<(), E>>, E: std::fmt::Display>(
             let metrics = cairn_metrics::Metrics::new(name);
             cairn_metrics::install(&metrics);
             let served = metrics.serve(listen, stop.clone());
-            // A daemon does its work without its page too.
+            // The daemon keeps running if its metrics endpoint fails.
             tokio::spawn(async move {
                 if let Err(error) = served.await {
                     tracing::error!("{error}");
@@ -362,8 +363,8 @@ fn serve<F: Future<Output = Result<(), E>>, E: std::fmt::Display>(
     })
 }
 
-/// As many as the machine lets it have: an attached volume has a socket to every OSD that it uses, and an OSD one to each such
-/// client. The usual limit of 1024 is for programs that wait with select(2).
+/// Raises the open file limit to the hard limit. An attached volume has a socket to every OSD that it uses, and an OSD has
+/// one to each client. The usual limit of 1024 exists for programs that use select(2).
 fn allow_open_files() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
@@ -380,7 +381,7 @@ pub(crate) fn stop_on_signals(stop: CancellationToken) -> std::io::Result<tokio:
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-        tracing::info!("asked to stop");
+        tracing::info!("received stop signal");
         stop.cancel();
     }))
 }
@@ -430,7 +431,7 @@ async fn osd(flags: OsdDaemon, stop: CancellationToken) -> Outcome {
     cairn_osd::run(config, stop).await.map_err(|error| Failure::new(Code::Failed, error.to_string()))
 }
 
-/// One thread, and another for its page where that is asked for: what it keeps never waits for a reader of figures.
+/// Runs on one thread. Metrics get a second one, so that the keeper never waits for a scrape.
 fn keeper(flags: Keeper) -> Outcome {
     let stop = cairn_attach::process::stop_signals().map_err(Failure::while_("cannot handle signals"))?;
     if let Some(listen) = flags.page.metrics {

@@ -1,8 +1,8 @@
-//! Sizes as people write them: `10Gi`, `500M`, `1048576`.
+//! Parses and formats sizes: `10Gi`, `500M`, `1048576`.
 
 pub(crate) use cairn_units::{parse_block_size as parse_block, parse_size as parse};
 
-/// Bytes for people: the largest binary unit that keeps three digits.
+/// Formats bytes in the largest binary unit that gives a value of at least 1.
 pub(crate) fn show(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = bytes as f64;

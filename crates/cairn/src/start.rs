@@ -38,7 +38,7 @@ pub(crate) struct Start {
     /// The last incarnation of each OSD that did not run. The map may still show that one as up.
     incarnations: BTreeMap<Uuid, Incarnation>,
     logs: BTreeMap<String, LogMark>,
-    /// Whether other hosts can have the metadata service.
+    /// Whether metadata members may run on other hosts.
     among_hosts: bool,
 }
 
@@ -69,7 +69,7 @@ impl Start {
         Ok(start)
     }
 
-    /// Has a running supervisor restart its daemons with the saved description.
+    /// Makes a running supervisor restart its daemons with the saved configuration.
     pub(crate) async fn restart(layout: &Layout, cluster: &Cluster, supervisor: ProcessId) -> Result<Self, Failure> {
         let start = Self::observe(layout, cluster, true)?;
         supervisor.signal(Signal::USR1);
@@ -129,7 +129,7 @@ impl Start {
         let others = self.logs.iter().filter(|(name, _)| matters(name) && Some(*name) != quoted.as_ref());
         let errors = others.filter_map(|(name, log)| {
             let exited = state.processes.get(name).and_then(|running| running.last_error.clone());
-            // Beside a failed daemon, the others' warnings are only consequences.
+            // If a daemon has failed, the others' warnings are only consequences.
             Some(format!("{name}: {}", exited.or_else(|| log.last_error().filter(|_| quoted.is_none()))?))
         });
         for line in errors.take(MAX_QUOTED).chain(diagnosis::full_filesystem(&self.layout)) {
@@ -139,7 +139,7 @@ impl Start {
         Err(failure)
     }
 
-    /// A daemon that no further restart will cure, and the message for it.
+    /// A daemon that keeps failing, and the message for it.
     fn failed(&self, matters: impl Fn(&str) -> bool) -> Option<(String, String)> {
         let state = State::load(&self.layout).ok()?.unwrap_or_default();
         if state.live_supervisor().is_none() {
@@ -182,7 +182,7 @@ impl Start {
 
     /// Probes that the host's OSDs, or the one with `uuid`, have registered in this start and have their final names.
     pub(crate) fn osds_up(&self, map: &ClusterMap, uuid: Option<Uuid>) -> Result<Vec<Osd>, Seen> {
-        // In this order: the supervisor renames an OSD in the description before it drops it from `unnumbered`.
+        // In this order: the supervisor renames an OSD in `cluster.json` before it drops it from `unnumbered`.
         let (unnumbered, cluster) = (self.state()?.unnumbered, up::described(&self.layout)?);
         let mut osds = Vec::new();
         for disk in cluster.disks.iter().filter(|disk| uuid.is_none() || disk.uuid == uuid) {

@@ -1,5 +1,5 @@
-//! `cairn gc`: objects in the OSDs whose volume the metadata do not know. A light scrub of everything counts them; they go
-//! like those of a deleted volume.
+//! `cairn gc`: removes orphans, which are objects on the OSDs whose volume is not in the metadata. A light scrub of all PGs
+//! counts them, and they are removed like the objects of a deleted volume.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -17,13 +17,13 @@ use super::pg::{newest, wait};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 
-/// How to do it.
+/// Flags of `cairn gc`.
 #[derive(Args)]
 pub(crate) struct Gc {
-    /// Say what there is; remove nothing.
+    /// List the orphans without removing them.
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
-    /// Remove what is found. There is no way back.
+    /// Remove the orphans. This cannot be undone.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -45,12 +45,12 @@ pub(crate) async fn run(options: Gc) -> Outcome {
     if options.dry_run || options.yes || found.orphans == 0 {
         return Ok(());
     }
-    let message = "nothing was removed; these may be volumes that were made after the backup from which the metadata were \
-                   restored, and what is in them is then gone for good: to remove them, say --yes";
+    let message = "nothing was removed; if the metadata was restored from a backup, these objects may belong to volumes \
+         created after it, and removing them destroys that data; to remove them, pass --yes";
     Err(Failure::new(Code::Failed, message))
 }
 
-/// Has every placement group scrubbed, and shows how far that is.
+/// Scrubs every PG and shows the progress.
 async fn look(client: &MetaClient, map: &ClusterMap) -> Result<Vec<meta::PgScrub>, Failure> {
     let pgs = map.pgs.keys().copied().collect::<Vec<PgId>>();
     let ids = pgs.iter().map(|pg| (*pg).into()).collect();
@@ -59,7 +59,7 @@ async fn look(client: &MetaClient, map: &ClusterMap) -> Result<Vec<meta::PgScrub
     let mut told = None::<Instant>;
     let say = |open: usize| {
         let done = pgs.len().saturating_sub(open);
-        let words = format!("{done} of {} placement groups looked through", pgs.len());
+        let words = format!("{done} of {} placement groups scanned", pgs.len());
         if bar.is_hidden() && told.is_none_or(|at| at.elapsed() >= LINE) {
             eprintln!("{words}");
             told = Some(Instant::now());
@@ -72,13 +72,13 @@ async fn look(client: &MetaClient, map: &ClusterMap) -> Result<Vec<meta::PgScrub
     Ok(scrubs)
 }
 
-/// What the scrubs found together.
+/// The combined results of the scrubs.
 #[derive(Default)]
 struct Found {
     groups: usize,
     objects: u64,
     orphans: u64,
-    /// How many of each volume, as far as the scrubs name them.
+    /// Pool and orphan count of each volume that the scrubs list.
     volumes: BTreeMap<u64, (PoolId, u64)>,
 }
 
@@ -97,7 +97,7 @@ impl Found {
         all
     }
 
-    /// Those of volumes that no scrub had room to name.
+    /// Orphans of volumes that did not fit into any scrub's list.
     fn unnamed(&self) -> u64 {
         self.orphans.saturating_sub(self.volumes.values().map(|(_, objects)| objects).sum())
     }
@@ -119,7 +119,7 @@ impl Found {
             println!("the objects of {removing} of these volumes are being removed in the background");
         }
         if removing > 0 && (self.unnamed() > 0 || removing < self.volumes.len() as u64) {
-            println!("for the rest, give the command again when they are gone");
+            println!("when they are removed, run this command again for the rest");
         }
     }
 

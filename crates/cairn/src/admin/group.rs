@@ -1,4 +1,4 @@
-//! `cairn snapshot-group create|ls|info|rm`: snapshots of several volumes as of one moment.
+//! `cairn snapshot-group create|ls|info|rm`: snapshots of several volumes at one point in time.
 
 use cairn_csi::handle_scope;
 use cairn_meta_client::MetaClient;
@@ -12,36 +12,35 @@ use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
 
-/// What can be asked of groups of snapshots.
+/// Subcommands of `cairn snapshot-group`.
 #[derive(Subcommand)]
 pub(crate) enum GroupVerb {
-    /// Take a snapshot of each volume as of one moment: what was acknowledged before it on any of them is in, what was
-    /// written after it on any is in none. All may be in use; their writes wait until the last is ready.
+    /// Snapshot several volumes at one point in time. They may be in use; their writes pause until all are ready.
     Create {
-        /// Its name, unique among groups. Each snapshot is called NAME.VOLUME.
+        /// Group name, unique among snapshot groups. Each snapshot is named NAME.VOLUME.
         name: String,
-        /// A volume, by name or `id:NUMBER`; once for each.
+        /// Volume to include, by name or `id:NUMBER`; give the flag once per volume.
         #[arg(long = "volume", required_unless_present = "volume_group")]
         volumes: Vec<String>,
-        /// All volumes of this group, by its name or `id:NUMBER`.
+        /// Include all volumes of this volume group, by name or `id:NUMBER`.
         #[arg(long, conflicts_with = "volumes")]
         volume_group: Option<String>,
         /// Do not flush and freeze mounted filesystems first: the snapshots are crash-consistent.
         #[arg(long)]
         no_freeze: bool,
     },
-    /// All groups.
+    /// List snapshot groups.
     Ls,
-    /// One group, with its snapshots.
+    /// Show a snapshot group and its snapshots.
     Info {
-        /// Its name, or `id:NUMBER`.
+        /// Snapshot group name, or `id:NUMBER`.
         group: String,
     },
-    /// Delete a group and all its snapshots. Clones that were made of them stay as they are.
+    /// Delete a snapshot group and all its snapshots. Their clones are not affected.
     Rm {
-        /// Its name, or `id:NUMBER`.
+        /// Snapshot group name, or `id:NUMBER`.
         group: String,
-        /// Say what would be deleted; delete nothing.
+        /// Show what would be deleted without deleting it.
         #[arg(long)]
         dry_run: bool,
     },
@@ -69,7 +68,7 @@ pub(crate) async fn run(verb: GroupVerb, target: &Target) -> Outcome {
 
 async fn create(client: &MetaClient, request: meta::CreateSnapshotGroupV2Request, format: Format) -> Outcome {
     let reply = client.create_snapshot_group_v2(request).await?;
-    let group = reply.group.ok_or_else(|| Failure::new(Code::Failed, "the answer holds no group"))?;
+    let group = reply.group.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no snapshot group"))?;
     group.snapshots.iter().for_each(snapshot::warn_if_not_frozen);
     if format == Format::Json {
         output::json(&to_json(&group));
@@ -93,7 +92,7 @@ fn reference(text: &str) -> Result<meta::SnapshotGroupRef, Failure> {
 async fn find(client: &MetaClient, name: &str) -> Result<meta::SnapshotGroup, Failure> {
     let request = meta::GetSnapshotGroupRequest { group: Some(reference(name)?) };
     let group = client.get_snapshot_group(request).await?.group;
-    group.ok_or_else(|| Failure::new(Code::NotFound, format!("there is no group {name}")))
+    group.ok_or_else(|| Failure::new(Code::NotFound, format!("there is no snapshot group {name}")))
 }
 
 async fn all(client: &MetaClient) -> Result<Vec<meta::SnapshotGroup>, Failure> {

@@ -1,37 +1,36 @@
-//! Labels as people write them: `KEY=VALUE` sets one, `KEY-` takes one away. What a label may be is the metadata service's
-//! to say.
+//! Label arguments: `KEY=VALUE` sets a label and `KEY-` removes one. The metadata service validates keys and values.
 
 use std::collections::BTreeMap;
 
-/// What becomes of one label.
+/// A change to one label.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     Set(String, String),
     Remove(String),
 }
 
-/// `KEY=VALUE`.
+/// Parses `KEY=VALUE`.
 ///
 /// # Errors
-/// A sentence that shows what would be right.
+/// If the text has no `=`.
 pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or_else(|| format!("`{text}` is no label; write KEY=VALUE"))?;
+    let (key, value) = text.split_once('=').ok_or_else(|| format!("`{text}` is not a label; write KEY=VALUE"))?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// `KEY=VALUE` or `KEY-`.
+/// Parses `KEY=VALUE` or `KEY-`.
 ///
 /// # Errors
-/// A sentence that shows what would be right.
+/// If the text has neither form.
 pub(crate) fn change(text: &str) -> Result<Change, String> {
     match (pair(text), text.strip_suffix('-')) {
         (Ok((key, value)), _) => Ok(Change::Set(key, value)),
         (Err(_), Some(key)) if !key.is_empty() => Ok(Change::Remove(key.to_owned())),
-        _ => Err(format!("`{text}` changes no label; write KEY=VALUE to set one, KEY- to take one away")),
+        _ => Err(format!("`{text}` is not a label change; write KEY=VALUE to set a label, or KEY- to remove one")),
     }
 }
 
-/// In one line.
+/// Formats the labels on one line.
 pub(crate) fn shown(labels: &BTreeMap<String, String>) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ")
 }

@@ -1,4 +1,4 @@
-//! What a volume's holder may do, as people write it: a number, or `none`.
+//! Flags for a volume's I/O limits and trash retention. A limit is a number or `none`.
 
 use cairn_proto::meta;
 use clap::Args;
@@ -7,19 +7,20 @@ use serde_json::{Value, json};
 use super::pg::parse_period;
 use crate::size;
 
-/// What is set of a volume. What is left out stays as it is.
+/// Limits and retention of a volume. An omitted flag leaves its value unchanged.
 #[derive(Args, Clone, Copy, Default)]
 pub(crate) struct Limits {
-    /// Reads, writes and discards a second that whoever has it attached may make; `none` lifts it.
+    /// Maximum reads, writes and discards per second for each client that attaches the volume; `none` for no limit.
     #[arg(long, value_name = "N|none", value_parser = count)]
     iops: Option<u64>,
-    /// Bytes a second, read and written together: 50Mi; `none` lifts it.
+    /// Maximum bytes per second, reads and writes combined, such as 50Mi; `none` for no limit.
     #[arg(long, value_name = "SIZE|none", value_parser = bytes)]
     bandwidth: Option<u64>,
-    /// How many seconds' worth of both an idle volume saves up, to be used at once; `none` for nothing.
+    /// Seconds of unused --iops and --bandwidth that an idle volume may save for a burst; `none` for no bursts.
     #[arg(long, value_name = "SECONDS|none", value_parser = seconds)]
     burst: Option<u32>,
-    /// How long it stays in the trash once it is deleted: 24h; `0` for not at all. Without it, as its pool says.
+    /// How long the volume stays in the trash after deletion, such as 24h; `0` skips the trash. By default the pool's
+    /// retention applies.
     #[arg(long, value_name = "TIME", value_parser = parse_period)]
     retention: Option<u64>,
 }
@@ -29,7 +30,7 @@ impl Limits {
         matches!(self, Self { iops: None, bandwidth: None, burst: None, retention: None })
     }
 
-    /// Those of a new volume.
+    /// Applies the flags to a create request.
     pub(crate) fn begin(self, request: &mut meta::CreateVolumeRequest) {
         let or = Option::unwrap_or_default;
         let (iops, bandwidth) = (or(self.iops), or(self.bandwidth));
@@ -38,7 +39,7 @@ impl Limits {
         request.retention_s = self.retention;
     }
 
-    /// Those that change.
+    /// Applies the flags to a change request.
     pub(crate) fn change(self, request: &mut meta::ChangeVolumeRequest) {
         (request.iops, request.bandwidth, request.burst_s) = (self.iops, self.bandwidth, self.burst);
         request.retention_s = self.retention;
@@ -52,7 +53,7 @@ fn or_none<T: Default>(text: &str, parse: impl FnOnce(&str) -> Result<T, String>
 
 /// A number, or `none`.
 pub(crate) fn count(text: &str) -> Result<u64, String> {
-    or_none(text, |text| text.parse().map_err(|_| format!("`{text}` is no number; write one, or none")))
+    or_none(text, |text| text.parse().map_err(|_| format!("`{text}` is not a number; write one, or none")))
 }
 
 /// A size, or `none`.
@@ -61,10 +62,10 @@ pub(crate) fn bytes(text: &str) -> Result<u64, String> {
 }
 
 fn seconds(text: &str) -> Result<u32, String> {
-    or_none(text, |text| text.parse().map_err(|_| format!("`{text}` is no number of seconds; write one, or none")))
+    or_none(text, |text| text.parse().map_err(|_| format!("`{text}` is not a number of seconds; write one, or none")))
 }
 
-/// In one line; nothing where there are none.
+/// Formats the limits on one line; empty if there are none.
 pub(crate) fn shown(limits: Option<&meta::VolumeLimits>) -> String {
     let limits = limits.copied().unwrap_or_default();
     let iops = (limits.iops > 0).then(|| format!("{} IOPS", limits.iops));

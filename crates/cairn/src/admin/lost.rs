@@ -1,4 +1,4 @@
-//! `cairn osd lost`: what is lost with OSDs that will not come back, said before it is accepted.
+//! `cairn osd lost`: shows which data is lost with OSDs that will not return, and with `--yes` accepts the loss.
 
 use cairn_proto::meta::change_placement_request::Change;
 use cairn_proto::meta::{LoseOsds, PgRescue};
@@ -11,10 +11,10 @@ use super::pg::age;
 use crate::failure::Outcome;
 use crate::output::{self, Format};
 
-/// What a person must know who accepts it.
+/// The consequences, printed whenever a PG loses data.
 const PRICE: &str = "
-Volumes of these pools lose what was written since, here and there. Stop what uses them before it is done, and check their
-file systems afterwards, or restore them from backups. The OSDs that have what is left are started anew for it.
+Volumes in these pools lose some of the writes made since then. Stop their workloads first. Afterwards check their
+filesystems, or restore them from backups. The OSDs that have the remaining copies are restarted.
 ";
 
 pub(crate) async fn run(ids: Vec<u32>, yes: bool, target: &Target) -> Outcome {
@@ -26,18 +26,18 @@ pub(crate) async fn run(ids: Vec<u32>, yes: bool, target: &Target) -> Outcome {
         output::json(&json!({ "lost": ids, "done": yes, "placement_groups": groups }));
         return Ok(());
     }
-    println!("{}: {}", if yes { "given up" } else { "would be given up" }, names(&ids));
+    println!("{}: {}", if yes { "declared lost" } else { "would be declared lost" }, names(&ids));
     if reply.rescues.is_empty() {
-        println!("  no placement group loses anything by it; what waits for other OSDs goes on waiting");
+        println!("  no placement group loses data; those that wait for other OSDs keep waiting");
     } else {
-        println!("  only they had everything of these placement groups, which go on with what is left:");
+        println!("  these placement groups have no other in-sync copy, and continue from an older one:");
         println!();
         output::table(&["PG", "LOST", "DOWN SINCE", "GOES ON WITH", "WHICH HAS"], reply.rescues.iter().map(row));
         println!("{PRICE}");
     }
     if !yes {
         let numbers = ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-        println!("Nothing is changed yet. If these disks will never be used again: cairn osd lost {numbers} --yes");
+        println!("Nothing was changed. If these disks will never be used again: cairn osd lost {numbers} --yes");
     }
     Ok(())
 }
@@ -45,8 +45,8 @@ pub(crate) async fn run(ids: Vec<u32>, yes: bool, target: &Target) -> Outcome {
 fn row(rescue: &PgRescue) -> Vec<String> {
     let since = if rescue.since_s == 0 { "unknown".to_owned() } else { age(rescue.since_s) };
     let has = match rescue.until_s {
-        0 => "a part at most".to_owned(),
-        until_s => format!("all until {}", age(until_s)),
+        0 => "partial data at most".to_owned(),
+        until_s => format!("all data until {}", age(until_s)),
     };
     vec![pg_name(rescue), names(&rescue.lost), since, names(&[rescue.osd]), has]
 }

@@ -1,20 +1,21 @@
-//! A volume as Kubernetes is told of it by hand: a PersistentVolume that names it by its handle, and the claim that this
-//! one volume is for.
+//! Manifests that bind an existing volume in Kubernetes: a PersistentVolume with its handle, and a claim pre-bound to it.
 
 use cairn_csi::DRIVER;
 use cairn_proto::meta;
 use cairn_types::handle::Handle;
 use serde_json::{Value, json};
 
-/// `NAMESPACE/NAME` of a claim; `NAME` is one of the namespace `default`.
+/// `NAMESPACE/NAME` of a claim. A bare `NAME` is in the namespace `default`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Claim {
     namespace: String,
     name: String,
 }
 
+/// Parses `--pvc`.
+///
 /// # Errors
-/// A sentence that shows what would be right.
+/// If the text is not a valid claim name.
 pub(crate) fn claim(text: &str) -> Result<Claim, String> {
     let (namespace, name) = text.split_once('/').unwrap_or(("default", text));
     let plain = |part: &str| {
@@ -23,7 +24,9 @@ pub(crate) fn claim(text: &str) -> Result<Claim, String> {
         part.len() <= 253 && part.starts_with(edge) && part.ends_with(edge) && part.chars().all(inner)
     };
     if !plain(namespace) || !plain(name) {
-        return Err(format!("`{text}` names no claim; write NAMESPACE/NAME, in small letters, digits and `-`"));
+        return Err(format!(
+            "`{text}` is not a claim name; write NAMESPACE/NAME, in lower-case letters, digits and `-`"
+        ));
     }
     Ok(Claim { namespace: namespace.to_owned(), name: name.to_owned() })
 }

@@ -1,4 +1,4 @@
-//! `cairn meta ls`, `add`, `remove`, `replace`, `promote`, `update`, `backup`, `restore`: the metadata members themselves.
+//! `cairn meta ls|add|remove|replace|promote|update|backup|restore`: membership and backups of the metadata service.
 
 use std::path::PathBuf;
 
@@ -12,99 +12,102 @@ use super::{Metadata, Target};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 
-/// A member that is asked for a backup gives the next piece within this time.
+/// Timeout for each chunk of a backup stream.
 const SILENCE: std::time::Duration = std::time::Duration::from_secs(30);
 
-/// What can be asked of the metadata members.
+/// Subcommands of `cairn meta`.
 #[derive(Subcommand)]
 pub(crate) enum MetaVerb {
-    /// The members: who votes, who leads, how far each is.
+    /// List the metadata members with their roles and replication progress.
     Ls(Target),
-    /// Add a member: a learner that votes by itself once it has caught up. One of this host's cluster is started and
-    /// waited for; elsewhere it is started with `cairn meta --dir DIR --listen ADDRESS --join MEMBERS`, before or after.
+    /// Add a member. It joins as a learner and becomes a voter once it has caught up. A member on this host is started and
+    /// awaited; on another host, start it with `cairn meta --dir DIR --listen ADDRESS --join MEMBERS`, before or after this
+    /// command.
     Add {
-        /// host:port that the others will reach it at. Without it: one of this host.
+        /// Address (host:port) at which the other members reach it. By default an address on this host.
         address: Option<String>,
-        /// Leave it a learner, until `cairn meta promote`.
+        /// Keep it a learner until `cairn meta promote`.
         #[arg(long)]
         learner: bool,
-        /// Say what would be done; do nothing.
+        /// Show what would be done without changing anything.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// Remove a member. Refused where no majority would be left.
+    /// Remove a member. Refused if no majority would be left.
     Remove {
-        /// Its number.
+        /// Member id, as shown by `cairn meta ls`.
         id: u64,
-        /// Say what would be done; do nothing.
+        /// Show what would be done without changing anything.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// Replace a member, a dead one or one whose disk is lost: a new one catches up, and takes its vote in the step in
-    /// which the old one goes. One of this host's cluster is started and waited for, in a directory of its own.
+    /// Replace a member that is dead or has lost its disk. The new member catches up, then takes over the vote in the same
+    /// step that removes the old one. A member on this host is started in a new directory and awaited.
     Replace {
-        /// The number of the one that goes.
+        /// Id of the member to replace.
         id: u64,
-        /// host:port of the new one. Without it: the old one's, where that does not answer, or another one of this host.
+        /// Address (host:port) of the new member. By default the old member's address if nothing answers there, otherwise
+        /// another address on this host.
         address: Option<String>,
-        /// Say what would be done; do nothing.
+        /// Show what would be done without changing anything.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// Give a learner its vote.
+    /// Promote a learner to a voter.
     Promote {
-        /// Its number.
+        /// Member id, as shown by `cairn meta ls`.
         id: u64,
-        /// Say what would be done; do nothing.
+        /// Show what would be done without changing anything.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// Tell the others that a member is reached at another address. For a host that `cairn init` or `cairn join` set up,
-    /// `cairn up --address` there does this and moves its other daemons too.
+    /// Change a member's address. On a host set up by `cairn init` or `cairn join`, `cairn up --address` does this and also
+    /// moves the host's other daemons.
     Update {
-        /// Its number.
+        /// Member id, as shown by `cairn meta ls`.
         id: u64,
-        /// host:port.
+        /// New address, as host:port.
         address: String,
-        /// Say what would be done; do nothing.
+        /// Show what would be done without changing anything.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// Write the whole metadata, as of now, into a file.
+    /// Write a backup of all metadata to a file.
     Backup {
-        /// The file; must not be there.
+        /// Output file; must not exist.
         file: PathBuf,
         #[command(flatten)]
         target: Target,
     },
-    /// Make the directory of a new member from a backup, when all members are lost. The cluster goes on from there under
-    /// a new raft identity; refused while a member of the old one answers.
+    /// Create member directories from a backup after all members are lost. The cluster continues under a new Raft identity.
+    /// Refused while a member of the old cluster answers.
     Restore {
-        /// The backup.
+        /// Backup file written by `cairn meta backup`.
         file: PathBuf,
-        /// The new member's directory; must be empty. Without it: those of all members of the cluster in --dir.
+        /// Directory of the new member; must be empty. By default all members of the cluster in --dir are restored.
         #[arg(long)]
         data: Option<PathBuf>,
-        /// The new member's number.
+        /// Id of the new member.
         #[arg(long, default_value_t = 1)]
         id: u64,
-        /// All members that the restored cluster begins with: 1=host:port,...
+        /// Initial members of the restored cluster: 1=host:port,...
         #[arg(long, value_delimiter = ',', value_parser = crate::roles::member)]
         members: Vec<(u64, String)>,
-        /// An OSD that is lost for ever; the others are waited for, because they may know more than the backup.
+        /// Number of a permanently lost OSD. The cluster waits for all other OSDs, because their state may be newer than the
+        /// backup.
         #[arg(long)]
         lost_osd: Vec<u32>,
-        /// Check the backup and say what would be made; make nothing.
+        /// Check the backup and show what would be created without creating it.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
@@ -162,7 +165,7 @@ async fn list(target: &Target) -> Outcome {
         let becomes = match (m.replaces, m.learner, m.stay_learner) {
             (0, true, false) => "votes once it has caught up".to_owned(),
             (0, _, _) => String::new(),
-            (old, _, _) => format!("takes the place of member {old}"),
+            (old, _, _) => format!("replaces member {old}"),
         };
         let reachable = if m.healthy { "yes" } else { "no" };
         let log = if m.matched == 0 { "-".to_owned() } else { m.matched.to_string() };
@@ -170,7 +173,10 @@ async fn list(target: &Target) -> Outcome {
     });
     output::table(&["MEMBER", "ADDRESS", "ROLE", "REACHABLE", "LOG", "NEXT"], rows);
     if status.leader_id == status.member_id && !status.settled {
-        println!("the latest change is not known to a majority yet: until it is, no other member may be lost for good");
+        println!(
+            "a majority has not applied the latest membership change yet; until then, the cluster cannot survive the \
+             permanent loss of another member"
+        );
     }
     Ok(())
 }
@@ -182,7 +188,7 @@ fn to_json(m: &meta::Member, leader: u64) -> Value {
     })
 }
 
-/// A new member: announced, and where it is one of this host started and waited for.
+/// Adds a member. If it runs on this host, also starts it and waits for it.
 async fn begin(target: &Target, address: Option<String>, mut add: meta::AddMember, dry_run: bool) -> Outcome {
     let metadata = target.connect()?;
     let here = Here::at(target)?;
@@ -190,7 +196,8 @@ async fn begin(target: &Target, address: Option<String>, mut add: meta::AddMembe
         (_, Some(address)) => address,
         (Some(here), None) => here.address(add.replaces, &metadata.status().await?)?,
         (None, None) => {
-            let message = "say where it is to be: no cluster runs here from --dir, so the address is not known";
+            let message =
+                "specify the new member's address: no cluster runs from --dir on this host, so there is no default";
             return Err(Failure::new(Code::Failed, message));
         }
     };
@@ -199,7 +206,7 @@ async fn begin(target: &Target, address: Option<String>, mut add: meta::AddMembe
         next_step(&reply, dry_run, target);
         return Ok(());
     };
-    // What would be refused is refused before anything stops.
+    // Fail before any daemon is stopped.
     let request = meta::ChangeMemberRequest { dry_run: true, change: Some(Change::Add(add.clone())), mutation: None };
     metadata.0.change_member(request).await?;
     let made_room = here.make_room(&add).await?;
@@ -238,7 +245,7 @@ fn next_step(reply: &meta::ChangeMemberReply, dry_run: bool, target: &Target) {
     let Some(member) = reply.member.as_ref().filter(|_| !dry_run && target.output == Format::Table) else { return };
     let others: Vec<&str> =
         reply.members.iter().filter(|m| !m.learner && m.id != member.replaces).map(|m| m.address.as_str()).collect();
-    println!("start it there: cairn meta --dir DIR --listen {} --join {}", member.address, others.join(","));
+    println!("start it on its host: cairn meta --dir DIR --listen {} --join {}", member.address, others.join(","));
 }
 
 async fn backup(file: &std::path::Path, target: &Target) -> Outcome {
@@ -253,7 +260,7 @@ async fn backup(file: &std::path::Path, target: &Target) -> Outcome {
 }
 
 impl Metadata {
-    /// Writes a metadata backup; its bytes, its records, and the last log entry in it.
+    /// Writes a metadata backup. Returns its size in bytes, its record count and its last log index.
     pub(crate) async fn write_backup(&self, file: &std::path::Path) -> Result<(u64, u64, u64), Failure> {
         let failed = |error: cairn_meta::backup::BackupError| Failure::new(Code::Failed, error.to_string());
         let mut writer = cairn_meta::backup::Writer::create(file).map_err(failed)?;
@@ -261,19 +268,20 @@ impl Metadata {
         let (mut index, mut last) = (0, false);
         loop {
             let next = tokio::time::timeout(SILENCE, pieces.message()).await;
-            let next = next.map_err(|_| Failure::new(Code::Failed, "the backup broke off: the member fell silent"))?;
-            let Some(piece) = next.map_err(Failure::while_("the backup broke off"))? else { break };
+            let next = next
+                .map_err(|_| Failure::new(Code::Failed, "the backup was interrupted: the member stopped responding"))?;
+            let Some(piece) = next.map_err(Failure::while_("the backup was interrupted"))? else { break };
             index = piece.head.as_ref().map_or(index, |head| head.index);
             last = writer.take(piece).map_err(failed)?;
         }
         if !last {
-            return Err(Failure::new(Code::Failed, "the backup broke off; nothing was written; try again"));
+            return Err(Failure::new(Code::Failed, "the backup was interrupted; nothing was written; try again"));
         }
         let (bytes, records) = writer.finish().map_err(failed)?;
         Ok((bytes, records, index))
     }
 
-    /// The leader's own words, if it can be asked: it alone knows how far the others are.
+    /// The leader's status if it is reachable. Only the leader knows the other members' progress.
     pub(super) async fn at_leader(&self) -> Result<meta::StatusReply, Failure> {
         let status = self.status().await?;
         let leader = status.members.iter().find(|m| m.id == status.leader_id && m.id != status.member_id);

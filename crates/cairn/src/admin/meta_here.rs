@@ -1,5 +1,5 @@
-//! `cairn meta add` and `replace` where the new member is to run on this host: announced, described, started and waited
-//! for by the one command. Elsewhere the member is only announced; its host starts it.
+//! `cairn meta add` and `replace` for a member on this host: registers it, adds it to `cluster.json`, starts it and waits for
+//! it. A member on another host is only registered; that host starts it.
 
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -19,12 +19,12 @@ use crate::wait::{require, wait};
 
 const UNSETTLED: &str = "no majority has applied the change; `cairn meta ls` shows the members";
 
-/// This host's part of a cluster that runs.
+/// This host's part of a running cluster.
 pub(crate) struct Here {
     layout: Layout,
     cluster: Cluster,
     supervisor: ProcessId,
-    /// Nobody else changes the description meanwhile.
+    /// The lock on `cluster.json`.
     alone: File,
 }
 
@@ -35,7 +35,7 @@ impl From<ClusterError> for Failure {
 }
 
 impl Here {
-    /// `None`: the target is no cluster of this host, or does not run here.
+    /// `None` if the target is not a cluster that runs on this host.
     pub(crate) fn at(target: &Target) -> Result<Option<Self>, Failure> {
         if !target.meta.is_empty() || !target.dir.join("cluster.json").exists() {
             return Ok(None);
@@ -49,7 +49,7 @@ impl Here {
         Ok(Some(Self { layout, cluster, supervisor, alone }))
     }
 
-    /// Where the new member is to listen, if nothing was said.
+    /// The default address of the new member.
     pub(crate) fn address(&self, replaces: u64, status: &StatusReply) -> Result<String, Failure> {
         let old = status.members.iter().find(|m| m.id == replaces);
         if let Some(old) = old.filter(|old| !old.healthy && self.is_here(&old.address)) {
@@ -61,7 +61,7 @@ impl Here {
         }
     }
 
-    /// Whether the members that listen there run on this host.
+    /// Whether `address` belongs to this host.
     pub(crate) fn is_here(&self, address: &str) -> bool {
         let Ok(address) = address.parse::<SocketAddr>() else { return false };
         match &self.cluster.network {
@@ -70,7 +70,7 @@ impl Here {
         }
     }
 
-    /// The old one makes room where the new one takes its very address. Whether it had to.
+    /// Stops the old member if the new one takes its address. Returns whether it did.
     pub(crate) async fn make_room(&mut self, add: &AddMember) -> Result<bool, Failure> {
         let old = self.cluster.members.iter().find(|m| m.id == add.replaces && m.address == add.address);
         let Some(old) = old.map(|m| m.id).filter(|old| self.cluster.own_members.contains(old)) else {
@@ -87,13 +87,13 @@ impl Here {
         Ok(true)
     }
 
-    /// It was not to be: the old one runs again.
+    /// Restarts the old member after a failed replacement.
     pub(crate) fn take_back(&mut self, add: &AddMember) -> Outcome {
         self.cluster.own_members.push(add.replaces);
         self.tell()
     }
 
-    /// The member starts, and the description is open to others again.
+    /// Starts the member and releases the lock on `cluster.json`.
     pub(crate) fn start(mut self, id: u64, address: String) -> Result<Start, Failure> {
         self.cluster.add_own_member(id, address);
         let start = Start::observe(&self.layout, &self.cluster, false)?;
@@ -109,8 +109,8 @@ impl Here {
     }
 }
 
-/// This host hears at once of what was changed, and not only when it looks the next time: whoever stops or restores it now
-/// goes by what its description says.
+/// Updates `cluster.json` now instead of at the supervisor's next poll, because a stop or restore right after this command
+/// relies on it.
 pub(crate) async fn follow(target: &Target) -> Outcome {
     let Some(mut here) = Here::at(target)? else { return Ok(()) };
     let status = Metadata::of_cluster(&here.cluster)?.0.status(StatusRequest { confirmed: true }).await?;
@@ -135,14 +135,15 @@ fn own_port(network: &Network, status: &StatusReply) -> Result<String, Failure> 
     }
 }
 
-/// Until it votes, or has begun to learn where it is to stay a learner.
+/// Waits until the member votes or, if it stays a learner, until the leader reaches it.
 pub(crate) async fn wait_for(metadata: &Metadata, start: &Start, id: u64, learner: bool) -> Outcome {
-    let what = if learner { "to begin" } else { "to catch up and vote; it goes on by itself: cairn meta ls" };
+    let what =
+        if learner { "to start" } else { "to catch up and vote (it continues in the background; see `cairn meta ls`)" };
     let (what, name) = (format!("member {id} {what}"), roles::member_name(id));
     let joined = wait(&what, async || {
         let status = metadata.at_leader().await?;
         let member = status.members.iter().find(|m| m.id == id).ok_or("it is not among the members")?;
-        require(member.healthy || !member.learner, || "the leader does not reach it")?;
+        require(member.healthy || !member.learner, || "the leader cannot reach it")?;
         require(learner || !member.learner, || format!("it is a learner at log entry {}", member.matched))?;
         let replaced = learner || status.members.iter().all(|m| m.id != member.replaces);
         require(replaced, || format!("member {} is still listed", member.replaces))?;
@@ -151,7 +152,7 @@ pub(crate) async fn wait_for(metadata: &Metadata, start: &Start, id: u64, learne
     start.watch(|role| role == name, joined).await
 }
 
-/// Until a majority of the members acts on the latest change: from then on one more of them may be lost.
+/// Waits until a majority has applied the latest change. Only then can the cluster survive the loss of another member.
 pub(crate) async fn wait_until_settled(metadata: &Metadata) -> Outcome {
-    wait("the members to know of the change", async || require(metadata.at_leader().await?.settled, || UNSETTLED)).await
+    wait("the members to apply the change", async || require(metadata.at_leader().await?.settled, || UNSETTLED)).await
 }

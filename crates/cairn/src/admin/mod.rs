@@ -1,4 +1,4 @@
-//! The administrator's verbs: what the metadata service knows, shown, and the few things an admin asks of it.
+//! The admin commands, and the options and metadata client that they share.
 
 mod gc;
 mod group;
@@ -53,27 +53,27 @@ pub(crate) use trash::{TrashVerb, run as trash};
 pub(crate) use volume::{VolumeVerb, all as all_volumes, attach_daemon, find as find_volume, run as volume};
 pub(crate) use volume_group::{VolumeGroupVerb, run as volume_group};
 
-/// Which cluster, and how to print.
+/// Options that select the cluster and the output format.
 #[derive(Args, Clone)]
 pub(crate) struct Target {
-    /// The cluster's directory on this host; its metadata members are found there.
+    /// The cluster's directory on this host.
     #[arg(long, env = "CAIRN_DIR", default_value = crate::DEFAULT_DIR, global = true)]
     pub(crate) dir: PathBuf,
-    /// The metadata members instead: host:port, separated by commas.
+    /// Metadata members as host:port, separated by commas. By default those of the cluster in --dir.
     #[arg(long, env = "CAIRN_META", value_delimiter = ',', global = true)]
     meta: Vec<String>,
-    /// table or json.
+    /// Output format.
     #[arg(short, long, default_value = "table", global = true)]
     pub(crate) output: Format,
 }
 
 impl Target {
-    /// For commands that have these options in a way of their own.
+    /// For commands that declare these options themselves.
     pub(crate) fn new(dir: PathBuf, meta: Vec<String>, output: Format) -> Self {
         Self { dir, meta, output }
     }
 
-    /// The members as far as this host, or whoever asks, knows them.
+    /// The members from `--meta`, or else from this host's `cluster.json`.
     fn endpoints(&self) -> Vec<String> {
         let described = || Cluster::load(&Layout::at(&self.dir).ok()?).ok()?;
         match self.meta.is_empty() && self.dir.join("cluster.json").exists() {
@@ -136,7 +136,7 @@ impl Metadata {
         Ok(nodes.into_iter().map(|node| node.name).collect())
     }
 
-    /// The pool that a new cluster on one host starts with, unless there is a pool already. Whether it was made.
+    /// Creates the default pool of a new single-host cluster, unless a pool exists. Returns whether it did.
     pub(crate) async fn create_default_pool(&self, osds: u32) -> Result<bool, Failure> {
         if !self.0.list_pools(api::ListPoolsRequest {}).await?.pools.is_empty() {
             return Ok(false);

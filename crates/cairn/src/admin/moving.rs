@@ -1,5 +1,5 @@
-//! The verbs that make data move: what they print before, while and after. What they change is one command of the metadata
-//! service; how far it is, is read off the map.
+//! Shared code of the commands that move data: the plan, the progress and the result. Each makes one change in the metadata
+//! service, and progress is computed from the cluster map.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
@@ -17,26 +17,26 @@ use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
 
-/// Between looks while waiting.
+/// Poll interval with `--wait`.
 const LOOK: Duration = Duration::from_millis(500);
-/// Without a terminal, one line in so much time at most.
+/// Minimum interval between progress lines when there is no terminal.
 pub(crate) const LINE: Duration = Duration::from_secs(5);
-/// Groups listed in a table.
+/// Maximum number of PGs in the plan's table.
 const LISTED: usize = 20;
 
-/// How a verb that moves data is carried out.
+/// Flags of the commands that move data.
 #[derive(Args, Clone)]
 pub(crate) struct Way {
-    /// Only say what would be moved, and which placement groups lack copies meanwhile.
+    /// Show what would move and which placement groups would lack copies meanwhile, without changing anything.
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Wait until everything has moved, and show how far it is.
+    /// Wait until all data has moved, and show progress.
     #[arg(long, visible_alias = "watch", conflicts_with = "dry_run")]
     pub(crate) wait: bool,
-    /// With --wait: give up after so many seconds (exit code 6). The data goes on moving.
+    /// With --wait: stop waiting after this many seconds (exit code 6). The data keeps moving.
     #[arg(long, requires = "wait")]
     pub(crate) timeout: Option<u64>,
-    /// Although a pool could then not place all its copies: they stay where they are until it can.
+    /// Proceed even if a pool could then not place all its copies. Those copies stay where they are until it can.
     #[arg(long)]
     pub(crate) force: bool,
     #[command(flatten)]
@@ -46,16 +46,16 @@ pub(crate) struct Way {
 /// An OSD's number: `3` or `osd-3`.
 ///
 /// # Errors
-/// A sentence that shows what would be right.
+/// If the text has neither form.
 pub(crate) fn osd_number(text: &str) -> Result<u32, String> {
     let digits = text.strip_prefix("osd-").or_else(|| text.strip_prefix("osd.")).unwrap_or(text);
-    digits.parse().map_err(|_| format!("`{text}` is no OSD; write its number, as in 3 or osd-3"))
+    digits.parse().map_err(|_| format!("`{text}` is not an OSD; write its number, as in 3 or osd-3"))
 }
 
-/// A weight as people write it: 1.0 is one TiB.
+/// Parses a weight; 1.0 corresponds to one TiB.
 ///
 /// # Errors
-/// A sentence that shows what would be right.
+/// If the text is not a positive number in range.
 pub(crate) fn weight(text: &str) -> Result<u32, String> {
     let wrong = || format!("`{text}` is not a weight; write a number above 0, 1.0 for each TiB");
     let number: f64 = text.parse().map_err(|_| wrong())?;
@@ -63,19 +63,19 @@ pub(crate) fn weight(text: &str) -> Result<u32, String> {
     if scaled >= 1.0 && scaled <= f64::from(u32::MAX) { Ok(scaled as u32) } else { Err(wrong()) }
 }
 
-/// What a verb does, in words and as a command.
+/// A placement change and the messages that describe it.
 pub(crate) struct Deed {
-    /// Nothing: only look.
+    /// `None` only shows the pending moves.
     pub(crate) change: Option<Change>,
     /// "osd-3 is out of placement".
     pub(crate) done: String,
     /// "osd-3 would go out of placement".
     pub(crate) would: String,
-    /// This OSD must be left by everything; otherwise all groups must be where they belong.
+    /// The OSD that must become empty. With `None`, `--wait` waits until all PGs are in place.
     pub(crate) empties: Option<u32>,
 }
 
-/// Carries a verb out, or says what it would do.
+/// Applies the change, or with `--dry-run` shows its plan.
 pub(crate) async fn carry_out(deed: Deed, way: &Way) -> Outcome {
     let metadata = way.target.connect()?;
     let json = way.target.output == Format::Json;
@@ -102,7 +102,7 @@ pub(crate) async fn carry_out(deed: Deed, way: &Way) -> Outcome {
     }
     println!("moved: {} copied in {}", size::show(plan.bytes), lasting(begun.elapsed().as_secs()));
     if let Some(osd) = deed.empties {
-        println!("osd-{osd} holds nothing that is needed any more; to forget it: cairn osd remove {osd}");
+        println!("osd-{osd} no longer holds any needed data; to remove it: cairn osd remove {osd}");
     }
     Ok(())
 }
@@ -112,14 +112,14 @@ impl Metadata {
         Ok(self.0.change_placement(ChangePlacementRequest { change, force, ..Default::default() }).await?)
     }
 
-    /// What is to be moved once this change is made; without one, what is to be moved now.
+    /// The moves that this change would cause or, without a change, the pending moves.
     pub(crate) async fn plan(&self, change: Option<Change>, force: bool) -> Result<ChangePlacementReply, Failure> {
         let request = ChangePlacementRequest { change, force, dry_run: true, ..Default::default() };
         Ok(self.0.change_placement(request).await?)
     }
 }
 
-// ------------------------------------------------------------------------------------------------------- what is shown
+// -------------------------------------------------------------------------------------------------------------- output
 
 fn shown(head: &str, plan: &ChangePlacementReply, json: bool, took: Option<Duration>) -> Outcome {
     if json {
@@ -129,12 +129,12 @@ fn shown(head: &str, plan: &ChangePlacementReply, json: bool, took: Option<Durat
     println!("{head}");
     if plan.to_come > 0 {
         println!(
-            "  to split    {} more placement groups come; what moves then is known when they are there",
+            "  to split    {} more placement groups will be created; their moves are planned after the split",
             plan.to_come
         );
     }
     if plan.moves.is_empty() {
-        println!("  nothing is to be moved{}", if plan.to_come > 0 { " yet" } else { "" });
+        println!("  nothing to move{}", if plan.to_come > 0 { " yet" } else { "" });
         tell_notes(&plan.notes);
         return Ok(());
     }
@@ -144,7 +144,7 @@ fn shown(head: &str, plan: &ChangePlacementReply, json: bool, took: Option<Durat
         size::show(plan.bytes)
     );
     if plan.bytes_before > 0 {
-        println!("  before      {} were still to be copied", size::show(plan.bytes_before));
+        println!("  before      {} were already waiting to be copied", size::show(plan.bytes_before));
     }
     tell_notes(&plan.notes);
     println!("  spread      {} of an OSD's share at most", percent(plan.spread));
@@ -198,7 +198,7 @@ fn plan_json(head: &str, plan: &ChangePlacementReply, took: Option<Duration>) ->
     })
 }
 
-/// A time for people.
+/// Formats a duration for display.
 pub(crate) fn lasting(seconds: u64) -> String {
     match (seconds / 3600, seconds / 60 % 60, seconds % 60) {
         (h @ 72.., ..) => format!("{} days", h / 24),
@@ -210,11 +210,11 @@ pub(crate) fn lasting(seconds: u64) -> String {
 
 // ------------------------------------------------------------------------------------------------------------ waiting
 
-/// What one look shows.
+/// The result of one poll.
 struct Progress {
     groups: usize,
     bytes: u64,
-    /// Groups that come yet of those that split.
+    /// PGs that pending splits will create.
     to_come: u32,
     done: bool,
 }
@@ -228,7 +228,7 @@ impl Progress {
         Self { groups: left.len(), bytes, to_come, done: left.is_empty() && to_come == 0 }
     }
 
-    /// Seconds to go, from what was done so far.
+    /// Estimated seconds left, from the progress so far.
     fn eta(&self, first: &Self, since: Duration) -> Option<u64> {
         let (made, left) = match first.bytes > self.bytes {
             true => (first.bytes - self.bytes, self.bytes),
@@ -243,7 +243,7 @@ impl Progress {
         let copied = size::show(first.bytes.saturating_sub(self.bytes));
         if self.to_come > 0 {
             return format!(
-                "{} placement groups come yet of those that split, {} to be moved",
+                "{} placement groups still to be created by splits, {} to be moved",
                 self.to_come, self.groups
             );
         }
@@ -275,7 +275,7 @@ async fn wait(
             eprintln!("{words}");
             told = Some(Instant::now());
         }
-        // What stands in the way is said once.
+        // Print each reason for a delay once.
         for note in plan.notes.iter().filter(|note| !note.starts_with("every")) {
             if !notes.contains(note) {
                 bar.suspend(|| eprintln!("{note}"));
@@ -288,8 +288,10 @@ async fn wait(
         }
         if timeout.is_some_and(|timeout| begun.elapsed() >= timeout) {
             bar.abandon();
-            let message =
-                format!("not done after {}: {words}; it goes on (cairn osd moves)", lasting(begun.elapsed().as_secs()));
+            let message = format!(
+                "not done after {}: {words}; the data keeps moving (see `cairn osd moves`)",
+                lasting(begun.elapsed().as_secs())
+            );
             return Err(Failure::new(Code::Unfinished, message));
         }
         tokio::time::sleep(LOOK).await;
@@ -308,7 +310,7 @@ pub(crate) fn bar(all: u64) -> ProgressBar {
     bar
 }
 
-/// A request to change what is set.
+/// Changes the cluster-wide settings.
 pub(crate) async fn change_settings(request: meta::ChangeSettingsRequest, target: &Target) -> Outcome {
     let settings = target.connect()?.0.change_settings(request).await?.settings.unwrap_or_default();
     let rows = [

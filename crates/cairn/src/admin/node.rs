@@ -1,4 +1,4 @@
-//! `cairn node ls|fence|unfence|fences`: who attaches volumes, and who may not.
+//! `cairn node ls|fence|unfence|fences`: the nodes that attach volumes, and network fences.
 
 use cairn_meta_client::MetaClient;
 use cairn_proto::meta;
@@ -9,25 +9,25 @@ use super::Target;
 use crate::failure::Outcome;
 use crate::output::{self, Format};
 
-/// What can be asked of nodes.
+/// Subcommands of `cairn node`.
 #[derive(Subcommand)]
 pub(crate) enum NodeVerb {
-    /// All nodes that can attach volumes.
+    /// List the nodes that can attach volumes.
     Ls,
-    /// Take from every node with an address in these networks what it has attached, and give it nothing new. What it still
-    /// writes is refused by the OSDs; its own OSDs go on.
+    /// Fence networks: every node with an address in them loses its attachments and cannot attach volumes. The OSDs refuse
+    /// its writes; OSDs on that node keep running.
     Fence {
         /// CIDR blocks or addresses: 10.0.0.0/24, 10.0.0.7, fd00::/64.
         #[arg(required = true)]
         networks: Vec<String>,
     },
-    /// Let nodes in these networks attach volumes again.
+    /// Remove network fences, so that nodes in these networks can attach volumes again.
     Unfence {
-        /// As `node fences` shows them.
+        /// Networks, as shown by `cairn node fences`.
         #[arg(required = true)]
         networks: Vec<String>,
     },
-    /// All networks that are fenced off.
+    /// List the fenced networks.
     Fences,
 }
 

@@ -1,4 +1,4 @@
-//! `cairn osd`: where OSDs stand, and the verbs that move data off them and onto them (`moving` carries those out).
+//! `cairn osd`: lists OSDs and changes their placement. `moving` applies the changes that move data.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,18 +17,18 @@ use crate::form::{OsdCreate, create_osd, forget_disk};
 use crate::output::{self, Format};
 use crate::size;
 
-/// What can be asked of OSDs.
+/// Subcommands of `cairn osd`.
 #[derive(Subcommand)]
 pub(crate) enum OsdVerb {
-    /// Make a disk of this host an OSD: format it, and start its process.
+    /// Format a disk of this host as an OSD and start its daemon.
     Create(OsdCreate),
-    /// All OSDs.
+    /// List OSDs.
     Ls(Target),
-    /// All OSDs where they stand: zone, rack, host.
+    /// Show OSDs by zone, rack and host.
     Tree(Target),
-    /// Compare all copies of every placement group that an OSD has data of.
+    /// Scrub every placement group that has a copy on an OSD.
     Scrub {
-        /// Which one: 3 or osd-3.
+        /// The OSD, as 3 or osd-3.
         #[arg(value_parser = osd_number)]
         id: u32,
         #[command(flatten)]
@@ -36,117 +36,118 @@ pub(crate) enum OsdVerb {
         #[command(flatten)]
         target: Target,
     },
-    /// Check a device that no OSD uses: superblocks, log, index, every block's checksum. Writes nothing.
+    /// Check a stopped OSD's device without writing to it: superblocks, log, index and all block checksums.
     Verify {
         /// A block device or a file.
         path: PathBuf,
-        /// table or json.
+        /// Output format.
         #[arg(short, long, default_value = "table")]
         output: Format,
     },
     /// Check that every PG keeps min_size in-sync copies if these OSDs stop together. Exit code 1 if not.
     OkToStop {
-        /// Which ones: 3 or osd-3.
+        /// The OSDs, each as 3 or osd-3.
         #[arg(value_parser = osd_number, required = true)]
         ids: Vec<u32>,
         #[command(flatten)]
         target: Target,
     },
-    /// Move everything off an OSD; it stays in use until others have all of it.
+    /// Move all data off an OSD. It keeps serving until other OSDs have its data.
     Drain {
-        /// Which one: 3 or osd-3.
+        /// The OSD, as 3 or osd-3.
         #[arg(value_parser = osd_number)]
         id: u32,
         #[command(flatten)]
         way: Way,
     },
-    /// Take an OSD out of placement: the same as drain, by the name Ceph gives it.
+    /// Take an OSD out of placement. This is Ceph's name for `drain`.
     Out {
-        /// Which one: 3 or osd-3.
+        /// The OSD, as 3 or osd-3.
         #[arg(value_parser = osd_number)]
         id: u32,
         #[command(flatten)]
         way: Way,
     },
-    /// Put an OSD into placement: data moves onto it.
+    /// Put an OSD into placement, so that data moves onto it.
     In {
-        /// Which one: 3 or osd-3.
+        /// The OSD, as 3 or osd-3.
         #[arg(value_parser = osd_number)]
         id: u32,
         #[command(flatten)]
         way: Way,
     },
-    /// Give an OSD a larger or smaller share of the data.
+    /// Change an OSD's weight, which determines its share of the data.
     Reweight {
-        /// Which one: 3 or osd-3.
+        /// The OSD, as 3 or osd-3.
         #[arg(value_parser = osd_number)]
         id: u32,
-        /// 1.0 for each TiB.
+        /// New weight, above 0; 1.0 corresponds to one TiB.
         #[arg(value_parser = parse_weight)]
         weight: u32,
         #[command(flatten)]
         way: Way,
     },
-    /// Put a new OSD in the place of another: the data of one moves to the other, and nothing else.
+    /// Replace an OSD with another. Only the old OSD's data moves, and all of it goes to the new one.
     Replace {
-        /// The one that goes.
+        /// The OSD to replace, as 3 or osd-3.
         #[arg(value_parser = osd_number)]
         id: u32,
-        /// The one that comes; it must have joined already.
+        /// The new OSD; it must have joined the cluster already.
         #[arg(long, value_parser = osd_number)]
         with: u32,
         #[command(flatten)]
         way: Way,
     },
-    /// Give up OSDs that are lost for good. Placement groups that only they had in sync go on with an older copy, if there is
-    /// one: what was written since is lost. Without --yes: only say which, and since when.
+    /// Declare OSDs permanently lost. A placement group with no other in-sync copy continues from an older copy, if one
+    /// exists, and loses all later writes. Without --yes, only show the affected placement groups.
     Lost {
-        /// Which ones, all that are lost: 3 or osd-3.
+        /// All lost OSDs, each as 3 or osd-3.
         #[arg(value_parser = osd_number, required = true)]
         ids: Vec<u32>,
-        /// Their disks will never be used again. Do it.
+        /// Accept the data loss, and confirm that these disks will never be used again.
         #[arg(long)]
         yes: bool,
-        /// Only say what would be lost, as without --yes.
+        /// Only show what would be lost; the same as omitting --yes.
         #[arg(long, conflicts_with = "yes")]
         dry_run: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// Forget an OSD that is drained or lost. Refused while anything needs it.
+    /// Remove a drained or lost OSD from the cluster. Refused while it is still needed.
     Remove {
-        /// Which one: 3 or osd-3.
+        /// The OSD, as 3 or osd-3.
         #[arg(value_parser = osd_number)]
         id: u32,
         #[command(flatten)]
         way: Way,
     },
-    /// What is still to be moved.
+    /// Show the pending data moves.
     Moves {
         #[command(flatten)]
         way: Way,
     },
-    /// Even out how placement groups are spread over OSDs, by exceptions. It is also done by itself, a few at a time.
+    /// Even out placement groups across OSDs with placement exceptions. The cluster also does this automatically, a few at a
+    /// time.
     Balance {
-        /// Copies moved at most.
+        /// Maximum number of copies to move.
         #[arg(long, default_value_t = 16)]
         most: u32,
         #[command(flatten)]
         way: Way,
     },
-    /// Set a flag for maintenance, or a value. Without a name: show what is set.
+    /// Set a cluster-wide maintenance flag or value. Without a name, show the current settings.
     Set {
-        /// Which one.
+        /// The flag or value to set.
         #[arg(value_enum)]
         name: Option<Setting>,
-        /// For what has a value: seconds, or milliseconds, or a number.
+        /// New value of down-out-after (seconds), backfills (count) or client-latency (milliseconds).
         value: Option<u32>,
         #[command(flatten)]
         target: Target,
     },
-    /// Unset a flag.
+    /// Clear a cluster-wide flag, or reset a value to its default.
     Unset {
-        /// Which one.
+        /// The flag or value to reset.
         #[arg(value_enum)]
         name: Setting,
         #[command(flatten)]
@@ -154,24 +155,24 @@ pub(crate) enum OsdVerb {
     },
 }
 
-/// What can be set for the whole cluster.
+/// Cluster-wide settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Setting {
-    /// An OSD that stays down is not taken out.
+    /// Do not take down OSDs out automatically.
     Noout,
-    /// Placement groups that have all their copies do not move.
+    /// Do not move placement groups that have all their copies.
     Norebalance,
-    /// An OSD that joins stays out of placement.
+    /// Keep new OSDs out of placement.
     Noin,
-    /// Placement groups are not evened out by themselves.
+    /// Do not balance placement groups automatically.
     Nobalance,
-    /// A pool that has too few placement groups for its OSDs is not given more by itself.
+    /// Do not split a pool's placement groups automatically when it has too few for its OSDs.
     Noautoscale,
-    /// Seconds after which a down OSD is taken out (600).
+    /// Seconds until a down OSD is taken out; by default 600.
     DownOutAfter,
-    /// Placement groups filled at once at one OSD (8).
+    /// Concurrent backfills per OSD; by default 8.
     Backfills,
-    /// Milliseconds that clients may wait before recovery gives way (20).
+    /// Client latency in milliseconds above which recovery slows down; by default 20.
     ClientLatency,
 }
 
@@ -192,7 +193,7 @@ impl Setting {
         match (flag, number, value) {
             (Some(flag), _, None) => *flag = Some(on),
             (_, Some(number), Some(value)) if on => *number = Some(value),
-            // Unset, a value is its default again.
+            // `unset` restores a value's default.
             (_, Some(number), None) if !on => {
                 *number = Some(match self {
                     Self::DownOutAfter => usual.down_out_s,
@@ -201,9 +202,12 @@ impl Setting {
                 });
             }
             (Some(_), _, Some(_)) => {
-                return Err(Failure::new(Code::Failed, "a flag has no value: set it, or unset it"));
+                return Err(Failure::new(
+                    Code::Failed,
+                    "this flag takes no value; use `cairn osd set NAME` or `cairn osd unset NAME`",
+                ));
             }
-            _ => return Err(Failure::new(Code::Failed, "this wants a number: cairn osd set NAME NUMBER")),
+            _ => return Err(Failure::new(Code::Failed, "this setting needs a value: cairn osd set NAME NUMBER")),
         }
         Ok(request)
     }
@@ -242,17 +246,17 @@ pub(crate) async fn run(verb: OsdVerb) -> Outcome {
     Ok(())
 }
 
-/// The verbs after which data moves.
+/// Runs the subcommands that move data.
 async fn move_data(verb: OsdVerb) -> Outcome {
     let placed = |id, placed| Some(Change::Place(PlaceOsd { id, placed: Some(placed), weight: None }));
     let deed = |change, done: String, would: String, empties| Deed { change, done, would, empties };
     let (deed, way) = match verb {
         OsdVerb::Drain { id, way } | OsdVerb::Out { id, way } => {
-            let (done, would) = ("is out of placement: what it has moves", "would go out of placement");
+            let (done, would) = ("is out of placement: its data moves to other OSDs", "would go out of placement");
             (deed(placed(id, false), format!("osd-{id} {done}"), format!("osd-{id} {would}"), Some(id)), way)
         }
         OsdVerb::In { id, way } => {
-            let (done, would) = ("is in placement: its share moves to it", "would come into placement");
+            let (done, would) = ("is in placement: its share of the data moves to it", "would come into placement");
             (deed(placed(id, true), format!("osd-{id} {done}"), format!("osd-{id} {would}"), None), way)
         }
         OsdVerb::Reweight { id, weight, way } => {
@@ -263,8 +267,8 @@ async fn move_data(verb: OsdVerb) -> Outcome {
         }
         OsdVerb::Replace { id, with, way } => {
             let change = Some(Change::Replace(ReplaceOsd { old: id, with }));
-            let done = format!("osd-{with} has taken the place of osd-{id}");
-            (deed(change, done, format!("osd-{with} would take the place of osd-{id}"), Some(id)), way)
+            let done = format!("osd-{with} has replaced osd-{id}");
+            (deed(change, done, format!("osd-{with} would replace osd-{id}"), Some(id)), way)
         }
         OsdVerb::Remove { id, way } => return remove(id, way).await,
         OsdVerb::Balance { most, way } => {
@@ -272,7 +276,7 @@ async fn move_data(verb: OsdVerb) -> Outcome {
             (deed(change, "balanced".to_owned(), "balancing would move".to_owned(), None), way)
         }
         OsdVerb::Moves { way } => {
-            let words = "what is to be moved".to_owned();
+            let words = "pending moves".to_owned();
             (deed(None, words.clone(), words, None), way)
         }
         OsdVerb::Create(_)
@@ -288,18 +292,18 @@ async fn move_data(verb: OsdVerb) -> Outcome {
     moving::carry_out(deed, &way).await
 }
 
-/// The cluster forgets an OSD, and this host its disk, where it is one of this host's.
+/// Removes an OSD from the cluster and, if its disk is on this host, from `cluster.json`.
 async fn remove(id: u32, way: Way) -> Outcome {
     let known = way.target.connect()?.map().await?.osds.get(&OsdId(id)).cloned();
     let change = Some(Change::Remove(DropOsd { id }));
-    let (done, would) = (format!("osd-{id} is forgotten"), format!("osd-{id} would be forgotten"));
+    let (done, would) = (format!("osd-{id} is removed"), format!("osd-{id} would be removed"));
     moving::carry_out(Deed { change, done, would, empties: None }, &way).await?;
     let Some(osd) = known.filter(|_| !way.dry_run) else { return Ok(()) };
-    // Beside the answer of the cluster, which may be JSON.
+    // Standard error, because standard output may be JSON.
     match forget_disk(&way.target.dir, &osd)? {
-        Some(disk) => eprintln!("its process ends; {} is left as it is", disk.device.display()),
+        Some(disk) => eprintln!("its daemon stops; {} is left unchanged", disk.device.display()),
         None => eprintln!(
-            "its process on host {} is refused from now on; said on that host, this command ends it too",
+            "the cluster now rejects its daemon on host {}; when run on that host, this command also stops the daemon",
             osd.location.host
         ),
     }

@@ -1,4 +1,4 @@
-//! `cairn pg`: placement groups, who serves them, and their scrubs.
+//! `cairn pg`: placement groups, their OSDs and their scrubs.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -15,53 +15,53 @@ use super::Target;
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 
-/// What can be asked of placement groups.
+/// Subcommands of `cairn pg`.
 #[derive(Subcommand)]
 pub(crate) enum PgVerb {
-    /// All placement groups.
+    /// List placement groups.
     Ls {
-        /// Only those of this pool.
+        /// List only the placement groups of this pool.
         #[arg(long)]
         pool: Option<String>,
     },
-    /// Everything that is known of one.
+    /// Show the full state of a placement group as JSON.
     Query {
-        /// Its name, as `pg ls` shows it: 1.3
+        /// The placement group, as shown by `cairn pg ls`: 1.3.
         #[arg(value_parser = parse_pg)]
         pg: PgId,
     },
-    /// Compare all copies of one.
+    /// Scrub a placement group: compare all its copies.
     Scrub {
-        /// Its name, as `pg ls` shows it: 1.3
+        /// The placement group, as shown by `cairn pg ls`: 1.3.
         #[arg(value_parser = parse_pg)]
         pg: PgId,
         #[command(flatten)]
         how: How,
     },
-    /// How often groups are scrubbed by themselves; without options, what is set.
+    /// Set the schedule of automatic scrubs. Without options, show it.
     Schedule {
-        /// Between light scrubs of a group: 12h, 1d. 0: the default.
+        /// Interval between light scrubs of each placement group, such as 12h or 1d; 0 restores the default.
         #[arg(long, value_parser = parse_period)]
         light: Option<u64>,
-        /// Between deep scrubs of a group: 7d, 4w. 0: the default.
+        /// Interval between deep scrubs of each placement group, such as 7d or 4w; 0 restores the default.
         #[arg(long, value_parser = parse_period)]
         deep: Option<u64>,
-        /// Begin none by themselves.
+        /// Stop starting automatic scrubs.
         #[arg(long, conflicts_with = "resume")]
         pause: bool,
-        /// Begin them by themselves again.
+        /// Resume automatic scrubs.
         #[arg(long)]
         resume: bool,
     },
 }
 
-/// How to scrub.
+/// Flags of the scrub commands.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct How {
-    /// Read all data and hold it against its checksums.
+    /// Also read all data and verify its checksums.
     #[arg(long)]
     deep: bool,
-    /// Return when it is done; the exit code says whether data is lost.
+    /// Wait until the scrub ends, and fail if a block has no good copy.
     #[arg(long)]
     wait: bool,
 }
@@ -111,13 +111,13 @@ fn parse_pg(text: &str) -> Result<PgId, String> {
     let parsed = text.split_once('.').and_then(|(pool, index)| {
         Some(PgId { pool: PoolId(pool.parse().ok()?), index: u32::from_str_radix(index, 16).ok()? })
     });
-    parsed.ok_or_else(|| format!("`{text}` is not a placement group; they are written as in `cairn pg ls`: 1.3"))
+    parsed.ok_or_else(|| format!("`{text}` is not a placement group; write it as in `cairn pg ls`: 1.3"))
 }
 
-/// Seconds, as people write them: 12h.
+/// Parses a period such as `12h` as seconds.
 ///
 /// # Errors
-/// A sentence that shows what would be right.
+/// If the text is not a period.
 pub(crate) fn parse_period(text: &str) -> Result<u64, String> {
     parse_seconds(text, LargestUnit::Week).ok_or_else(|| format!("`{text}` is not a period; write 12h, 1d or 4w"))
 }
@@ -134,7 +134,7 @@ async fn scrub(client: &MetaClient, pgs: Vec<PgId>, how: How, target: &Target) -
                 &json!({"ordered": pgs.iter().map(ToString::to_string).collect::<Vec<_>>(), "deep": how.deep}),
             ),
             Format::Table => {
-                println!("{kind} scrub of {} placement groups ordered; `cairn pg ls` shows what it finds", pgs.len())
+                println!("{kind} scrub of {} placement groups requested; `cairn pg ls` shows the results", pgs.len())
             }
         }
         return Ok(());
@@ -165,7 +165,7 @@ async fn scrub(client: &MetaClient, pgs: Vec<PgId>, how: How, target: &Target) -
     Err(Failure::new(Code::Unhealthy, message))
 }
 
-/// Until none of the orders is open any more. Says with each look how many are.
+/// Waits until all requested scrubs have ended, and reports the progress at each poll.
 pub(crate) async fn wait(
     client: &MetaClient,
     pgs: &[PgId],
@@ -223,7 +223,7 @@ pub(crate) fn newest(scrub: &meta::PgScrub) -> Option<&meta::ScrubFindings> {
     scrub.light.as_ref().or(scrub.deep.as_ref())
 }
 
-// ------------------------------------------------------------------------------------------------------------- shown
+// ------------------------------------------------------------------------------------------------------------ output
 
 fn show_schedule(set: &meta::ScrubSchedule, target: &Target) {
     if target.output == Format::Json {
@@ -271,7 +271,7 @@ async fn list(client: &MetaClient, map: &ClusterMap, pool: Option<&str>, target:
 async fn query(client: &MetaClient, map: &ClusterMap, pg: PgId) -> Outcome {
     let none = || Failure::new(Code::NotFound, format!("there is no placement group {pg}"));
     let config = map.pgs.get(&pg).ok_or_else(none)?;
-    // There is more than a table has room for.
+    // Too much for a table.
     output::json(&to_json(map, pg, config, scrubs(client).await?.get(&pg)));
     Ok(())
 }
@@ -303,7 +303,7 @@ fn state(map: &ClusterMap, pg: PgId, config: &PgConfig) -> String {
     }
 }
 
-/// How long ago that was, for people; 0 is never.
+/// Formats the time since `at_s`; 0 means never.
 pub(crate) fn age(at_s: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     match now.saturating_sub(at_s) {

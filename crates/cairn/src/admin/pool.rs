@@ -1,4 +1,4 @@
-//! `cairn pool`: what there is, a new one, other copies or more placement groups for one, and what is allowed in it.
+//! `cairn pool`: lists, creates and scrubs pools, and changes their replication, PG count, quotas and retention.
 
 mod copies;
 mod create;
@@ -16,35 +16,34 @@ use crate::size;
 use copies::Copies;
 use create::Create;
 
-/// What can be asked of pools.
+/// Subcommands of `cairn pool`.
 #[derive(Subcommand)]
 pub(crate) enum PoolVerb {
-    /// All pools.
+    /// List pools.
     Ls,
-    /// Compare all copies of everything in a pool.
+    /// Scrub every placement group of a pool.
     Scrub {
-        /// Its name.
+        /// Pool name.
         name: String,
         #[command(flatten)]
         how: super::pg::How,
     },
-    /// Make a pool.
+    /// Create a pool.
     Create(Create),
-    /// Change a pool: its copies, what is allowed in it, or how many placement groups it has.
+    /// Change a pool's replication, quotas, retention or number of placement groups.
     Set {
-        /// Which one.
+        /// Pool name.
         name: String,
-        /// So many placement groups, a power of two: each splits in two until there are so many, while clients go on. There
-        /// is no way back to fewer.
+        /// New number of placement groups, a power of two. They split while clients keep running. The number cannot be reduced.
         #[arg(long, conflicts_with_all = ["quota", "max_volumes", "retention"])]
         pgs: Option<u32>,
-        /// Bytes that all volumes may have together, those in the trash too: 10Ti; `none` for no bound.
+        /// Maximum total size of the pool's volumes, including the trash, such as 10Ti; `none` for no limit.
         #[arg(long, value_name = "SIZE|none", value_parser = limits::bytes)]
         quota: Option<u64>,
-        /// How many volumes there may be, those in the trash too; `none` for no bound.
+        /// Maximum number of volumes, including the trash; `none` for no limit.
         #[arg(long, value_name = "N|none", value_parser = limits::count)]
         max_volumes: Option<u64>,
-        /// How long a deleted volume that does not say so itself stays in the trash: 24h; `0` for not at all.
+        /// How long a deleted volume without its own retention stays in the trash, such as 24h; `0` skips the trash.
         #[arg(long, value_name = "TIME", value_parser = super::pg::parse_period)]
         retention: Option<u64>,
         #[command(flatten)]
@@ -70,13 +69,13 @@ pub(crate) async fn run(verb: PoolVerb, target: &Target) -> Outcome {
         }
         PoolVerb::Set { name, pgs: None, quota, max_volumes, retention, way, .. } => {
             if (quota, max_volumes, retention) == (None, None, None) {
-                let words = "nothing is to be set; give --size, --min-size, --device-class, --quota, --max-volumes, \
+                let words = "nothing to set; pass --size, --min-size, --device-class, --quota, --max-volumes, \
                              --retention or --pgs";
                 return Err(Failure::new(Code::Failed, words));
             }
             if way.dry_run || way.wait {
-                let words =
-                    "--dry-run and --wait are for what moves data; what is allowed in a pool moves and deletes nothing";
+                let words = "--dry-run and --wait apply only to changes that move data; quotas and retention do not move or \
+                     delete any";
                 return Err(Failure::new(Code::Failed, words));
             }
             if way.force {
@@ -138,9 +137,9 @@ fn rules_shown(rules: &meta::PoolRules) -> String {
     let volumes = if rules.max_volumes == 0 { "any number of".to_owned() } else { rules.max_volumes.to_string() };
     let kept = match rules.retention_s {
         0 => "deleted at once".to_owned(),
-        seconds => format!("kept for {} once they are deleted", moving::lasting(seconds)),
+        seconds => format!("kept for {} after deletion", moving::lasting(seconds)),
     };
-    format!("{quota} together, {volumes} volumes, {kept}")
+    format!("{quota} in total, {volumes} volumes, {kept}")
 }
 
 /// `3 of 10`.

@@ -17,7 +17,7 @@ pub(super) fn print(format: Format, mut object: Value, extra: &[(&str, Value)], 
     }
 }
 
-/// The key that tells a `--dry-run` from the real thing.
+/// The JSON key that marks a `--dry-run`.
 pub(super) fn dry_run(is_dry_run: bool) -> (&'static str, Value) {
     ("dry_run", is_dry_run.into())
 }

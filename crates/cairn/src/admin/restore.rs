@@ -1,5 +1,5 @@
-//! `cairn meta restore`: refused while anybody of the old cluster answers; then one directory, or those of all members of
-//! a cluster that `cairn up` made.
+//! `cairn meta restore`: restores one member's directory, or those of all members on this host. It refuses while a member of
+//! the old cluster answers.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -16,10 +16,10 @@ use super::{Metadata, Target};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 
-/// How long a member is given to say that it lives.
+/// Timeout for checking whether an old member still runs.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// As asked for.
+/// The flags of `cairn meta restore`.
 pub(crate) struct Options {
     pub(crate) file: PathBuf,
     pub(crate) data: Option<PathBuf>,
@@ -50,7 +50,7 @@ pub(crate) async fn run(options: Options, target: &Target) -> Outcome {
     Ok(())
 }
 
-/// All directories, or none. What the members of this host's cluster had is put aside, and never deleted.
+/// Restores all directories or none. Existing member directories on this host are renamed, never deleted.
 fn make(all: &[One], put_aside: bool) -> Result<(), RestoreError> {
     let mut made: Vec<(&One, Option<PathBuf>)> = Vec::new();
     for one in all {
@@ -69,7 +69,7 @@ fn make(all: &[One], put_aside: bool) -> Result<(), RestoreError> {
     Ok(())
 }
 
-/// Where the old contents went; `None`: there were none.
+/// Renames the old directory and returns its new path; `None` if there was nothing to keep.
 fn aside(one: &One) -> Result<Option<PathBuf>, RestoreError> {
     if one.refuse_if_used().is_ok() {
         return Ok(None);
@@ -83,20 +83,20 @@ fn aside(one: &One) -> Result<Option<PathBuf>, RestoreError> {
     }
 }
 
-/// One directory as told, or those of the cluster on this host.
+/// The directory given by `--data`, or else those of this host's members.
 fn plan(options: &Options, target: &Target) -> Result<Vec<One>, Failure> {
     let one =
         |id, dir, members| One { file: options.file.clone(), dir, id, members, lost_osds: options.lost_osd.clone() };
     if let Some(dir) = &options.data {
         if options.members.is_empty() {
-            let message = "say who the members of the restored cluster are: --members 1=host:port,...";
+            let message = "specify the members of the restored cluster: --members 1=host:port,...";
             return Err(Failure::new(Code::Failed, message));
         }
         return Ok(vec![one(options.id, dir.clone(), options.members.clone())]);
     }
     let failed = |error: String| Failure::new(Code::Failed, error);
     if !target.dir.join("cluster.json").exists() {
-        let message = format!("there is no cluster in {}; say --data DIR and --members", target.dir.display());
+        let message = format!("there is no cluster in {}; pass --data DIR and --members", target.dir.display());
         return Err(Failure::new(Code::NotFound, message));
     }
     let layout = Layout::at(&target.dir).map_err(|error| failed(error.to_string()))?;
@@ -114,7 +114,7 @@ fn plan(options: &Options, target: &Target) -> Result<Vec<One>, Failure> {
     Ok(cluster.own_members.iter().map(|id| one(*id, layout.meta(*id), members.clone())).collect())
 }
 
-/// Two clusters of one name would each take writes that the other does not know.
+/// Two clusters with the same id would accept conflicting writes.
 async fn refuse_if_alive(address: &str, head: &meta::BackupHead) -> Outcome {
     let Ok(metadata) = Metadata::at(&[address.to_owned()]) else { return Ok(()) };
     let answer = tokio::time::timeout(PATIENCE, metadata.status()).await;
@@ -124,8 +124,8 @@ async fn refuse_if_alive(address: &str, head: &meta::BackupHead) -> Outcome {
         return Ok(());
     }
     let message = format!(
-        "member {} of this very cluster answers at {address}: a restored cluster beside it would fork it; replace single \
-         members with `cairn meta replace`, or stop this one for good first",
+        "member {} of this cluster still answers at {address}, so a restore would fork the cluster; replace single \
+         members with `cairn meta replace`, or stop this member permanently first",
         status.member_id
     );
     Err(Failure::new(Code::Failed, message))
@@ -140,22 +140,20 @@ fn tell(options: &Options, all: &[One], head: &meta::BackupHead, target: &Target
         }));
         return;
     }
-    let would = if options.dry_run { "would make" } else { "made" };
+    let would = if options.dry_run { "would create" } else { "created" };
     println!("{would} {} from the state of log entry {}, map epoch {}", dirs.join(", "), head.index, head.epoch);
     if options.data.is_none() {
         println!(
-            "what these directories held before lies beside them (*.before-restore-*); delete it when all is well"
+            "the previous contents are kept next to them (*.before-restore-*); delete those once the cluster is healthy"
         );
     }
     let named: Vec<u64> = all.iter().map(|one| one.id).collect();
     let elsewhere = all.first().into_iter().flat_map(|one| &one.members).filter(|(id, _)| !named.contains(id));
     let elsewhere: Vec<String> = elsewhere.map(|(id, address)| format!("member {id} at {address}")).collect();
     if !elsewhere.is_empty() {
-        println!("do the same, with the same file and the same --lost-osd, where these run: {}", elsewhere.join(", "));
+        println!("repeat this command with the same file and --lost-osd on the hosts of: {}", elsewhere.join(", "));
     }
-    println!(
-        "what was decided after that backup is not known; start the members, then the OSDs: no placement group is"
-    );
-    println!("served before every OSD has said what its disk knows (cairn health shows who is awaited)");
-    println!("nobody holds a volume any more: attach anew what was attached, and delete the pods that use one");
+    println!("metadata changes after the backup are lost; start the members, then the OSDs: no placement group is");
+    println!("served until every OSD has reported its state (`cairn health` lists the missing OSDs)");
+    println!("all attachments have ended: attach the volumes again, and delete the pods that use them");
 }

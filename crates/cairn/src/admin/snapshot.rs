@@ -13,36 +13,36 @@ use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
 
-/// What can be asked of snapshots.
+/// Subcommands of `cairn snapshot`.
 #[derive(Subcommand)]
 pub(crate) enum SnapshotVerb {
-    /// Take a snapshot: everything acknowledged before, and nothing written after. Its volume may be in use.
+    /// Take a snapshot. It contains every write acknowledged before it and none issued after. The volume may be in use.
     Create {
-        /// Its name, unique among the snapshots of its volume; without --volume: `VOLUME@NAME`.
+        /// Snapshot name, unique within its volume. Without --volume, write `VOLUME@NAME`.
         name: String,
-        /// The volume, by name or `id:NUMBER`.
+        /// Volume name, or `id:NUMBER`.
         #[arg(long)]
         volume: Option<String>,
         /// Do not flush and freeze a mounted filesystem first: the snapshot is crash-consistent.
         #[arg(long)]
         no_freeze: bool,
     },
-    /// All snapshots, or those of one volume.
+    /// List snapshots.
     Ls {
-        /// The volume, by name or `id:NUMBER`.
+        /// List only the snapshots of this volume, by name or `id:NUMBER`.
         #[arg(long)]
         volume: Option<String>,
     },
-    /// One snapshot.
+    /// Show a snapshot.
     Info {
         /// `VOLUME@NAME`, `id:NUMBER`, or a name that only one snapshot has.
         snapshot: String,
     },
-    /// Delete a snapshot. Clones that were made of it stay as they are.
+    /// Delete a snapshot. Its clones are not affected.
     Rm {
         /// `VOLUME@NAME`, `id:NUMBER`, or a name that only one snapshot has.
         snapshot: String,
-        /// Say what would be deleted; delete nothing.
+        /// Show what would be deleted without deleting it.
         #[arg(long)]
         dry_run: bool,
     },
@@ -67,7 +67,8 @@ pub(crate) async fn run(verb: SnapshotVerb, target: &Target) -> Outcome {
             };
             let reply = create(&client, request).await?;
             let verb = if reply.existed { "exists already" } else { "taken" };
-            let snapshot = reply.snapshot.ok_or_else(|| Failure::new(Code::Failed, "the answer holds no snapshot"))?;
+            let snapshot =
+                reply.snapshot.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no snapshot"))?;
             let (name, size) = (&snapshot.name, size::show(snapshot.size));
             let text = format!("snapshot {name} {verb}: of volume {}, {size}", snapshot.volume_name);
             report::print(target.output, to_json(&snapshot), &[], &text);

@@ -12,7 +12,7 @@ use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
 
-/// Members, leader, use of space.
+/// Prints the members, the leader and space usage.
 pub(crate) async fn status(target: &Target, wait: bool) -> Outcome {
     let metadata = target.connect()?;
     let status = if wait { answered(&metadata, target).await } else { metadata.status().await };
@@ -46,7 +46,7 @@ pub(crate) async fn status(target: &Target, wait: bool) -> Outcome {
     Ok(())
 }
 
-/// Each attempt has a patience of its own, so that no pause is wanted between two.
+/// Retries until the cluster answers. Each attempt waits for its own timeout, so no pause is needed.
 async fn answered(metadata: &Metadata, target: &Target) -> Result<meta::StatusReply, Failure> {
     loop {
         match metadata.status().await {
@@ -96,33 +96,33 @@ fn status_json(status: &meta::StatusReply, health: &str) -> Value {
     })
 }
 
-/// What can be done with health checks.
+/// Subcommands of `cairn health`.
 #[derive(Subcommand)]
 pub(crate) enum HealthVerb {
-    /// With everything that is concerned, and what each check means.
+    /// Also list everything that each check affects, and explain the check.
     Detail,
-    /// Take a check out of the status; it is still shown.
+    /// Exclude a check from the overall status. It is still shown.
     Mute {
-        /// Its code: OSD_DOWN, PG_DEGRADED, ...
+        /// Check code, such as OSD_DOWN or PG_DEGRADED.
         code: String,
-        /// For how long: 30m, 1h, 7d. Without it: until it is unmuted.
+        /// Duration, such as 30m, 1h or 7d. By default until it is unmuted.
         #[arg(long = "for", value_parser = duration)]
         lasts: Option<u64>,
     },
-    /// Let a check count again.
+    /// Include a muted check in the overall status again.
     Unmute {
-        /// Its code.
+        /// Check code, such as OSD_DOWN or PG_DEGRADED.
         code: String,
     },
 }
 
-/// Seconds of `30s`, `5m`, `1h`, `7d`.
+/// Parses `30s`, `5m`, `1h` or `7d` as seconds.
 fn duration(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}` is no duration; write 30m, 1h or 7d");
+    let wrong = || format!("`{text}` is not a duration; write 30m, 1h or 7d");
     parse_seconds(text, LargestUnit::Day).filter(|seconds| *seconds > 0).ok_or_else(wrong)
 }
 
-/// What is wrong, and what to do about it. The exit code says whether anything is.
+/// Prints the failing checks and their remedies. Fails if the cluster is unhealthy.
 pub(crate) async fn health(verb: Option<HealthVerb>, target: &Target) -> Outcome {
     match verb {
         None => show_health(target, false).await,
@@ -163,7 +163,7 @@ async fn show_health(target: &Target, detailed: bool) -> Outcome {
             println!("  remedy: {}", check.remedy);
         }
         if !detailed && health.checks.iter().any(|check| !check.details.is_empty()) {
-            println!("\n`cairn health detail` names what is concerned");
+            println!("\n`cairn health detail` lists what is affected");
         }
     }
     if health.status == "OK" {

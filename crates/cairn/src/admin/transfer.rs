@@ -1,7 +1,7 @@
-//! `cairn volume du|diff|export|import|rollback|flatten|move`: what goes through whole volumes.
+//! `cairn volume du|diff|export|import|rollback|flatten|move`: commands that scan or copy whole volumes.
 //!
-//! What writes attaches the volume to this program, alone, and detaches it when it is done; a volume that is in use is
-//! refused, unless it is only flattened or moved: that its holder does. What only reads does so from a snapshot.
+//! A command that writes attaches the volume exclusively until it ends, and refuses a volume that is in use. Flatten and move
+//! are the exceptions: the attached node does them. A command that only reads uses a snapshot.
 
 pub(super) mod bench;
 pub(super) mod files;
@@ -34,20 +34,20 @@ pub(crate) use hold::release_commands;
 pub(crate) use import::{Import, import};
 pub(crate) use relocation::{Move, relocate};
 
-/// What `export` is told.
+/// Flags of `cairn volume export`.
 #[derive(Args)]
 pub(crate) struct Export {
-    /// Its name, or `id:NUMBER`.
+    /// Volume name, or `id:NUMBER`.
     volume: String,
-    /// A file, which must not exist; `-`: standard output.
+    /// Output file, which must not exist; `-` for standard output.
     file: String,
-    /// As it was in this snapshot; otherwise as it is now, in use or not: a snapshot is taken for as long as it lasts.
+    /// Export this snapshot. By default the current content is exported through a temporary snapshot.
     #[arg(long, value_name = "SNAPSHOT")]
     snapshot: Option<String>,
-    /// Only what was written after this older snapshot, as a diff.
+    /// Export only the changes since this older snapshot, as a diff.
     #[arg(long, value_name = "SNAPSHOT")]
     from: Option<String>,
-    /// Everything, but as a diff: without zeros, and with the name of the snapshot.
+    /// Export everything in the diff format, which omits zeros and records the snapshot's name.
     #[arg(long)]
     diff: bool,
     /// Do not flush and freeze a mounted filesystem for the temporary snapshot.
@@ -58,38 +58,38 @@ pub(crate) struct Export {
     framed: bool,
 }
 
-/// What `diff` is told.
+/// Flags of `cairn volume diff`.
 #[derive(Args)]
 pub(crate) struct Diff {
-    /// Its name, or `id:NUMBER`.
+    /// Volume name, or `id:NUMBER`.
     volume: String,
-    /// Since this snapshot; otherwise everything that has content.
+    /// Show changes since this snapshot. By default show all ranges that have data.
     #[arg(long, value_name = "SNAPSHOT")]
     from: Option<String>,
-    /// Until this snapshot; otherwise until now.
+    /// Show changes up to this snapshot. By default up to the current content.
     #[arg(long, value_name = "SNAPSHOT")]
     to: Option<String>,
 }
 
-/// What `rollback` is told.
+/// Flags of `cairn volume rollback`.
 #[derive(Args)]
 pub(crate) struct Rollback {
-    /// Its name, or `id:NUMBER`.
+    /// Volume name, or `id:NUMBER`.
     volume: String,
-    /// The snapshot, which stays.
+    /// Snapshot to roll back to. It is kept.
     #[arg(long, value_name = "SNAPSHOT")]
     to: String,
-    /// Say how much would be written; write nothing.
+    /// Show how much would be written without writing it.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// What `flatten` is told.
+/// Flags of `cairn volume flatten`.
 #[derive(Args)]
 pub(crate) struct Flatten {
-    /// Its name, or `id:NUMBER`.
+    /// Volume name, or `id:NUMBER`.
     volume: String,
-    /// Say how much would be copied; copy nothing.
+    /// Show how much would be copied without copying it.
     #[arg(long)]
     dry_run: bool,
 }
@@ -98,7 +98,7 @@ fn failed(error: TransferError) -> Failure {
     Failure::new(Code::Failed, error.to_string())
 }
 
-/// A snapshot of this volume that can be read.
+/// Looks up a complete snapshot of this volume.
 async fn snapshot_of(
     client: &MetaClient,
     volume: &meta::Volume,
@@ -121,7 +121,7 @@ fn id_of(reply: &meta::GetSnapshotReply) -> SnapId {
     SnapId(reply.snapshot.as_ref().map_or(0, |snapshot| snapshot.id))
 }
 
-/// A diff begins at an older snapshot.
+/// Checks that `from` is older than `to`.
 fn in_order(from: Option<&meta::GetSnapshotReply>, to: Option<&meta::GetSnapshotReply>) -> Outcome {
     match (from, to) {
         (Some(from), Some(to)) if id_of(from) >= id_of(to) => {
@@ -155,7 +155,7 @@ fn bytes_of(extents: &[Extent]) -> u64 {
 
 // ------------------------------------------------------------------------------------------------------------------- du
 
-/// What one volume, or one snapshot of it, takes.
+/// Space used by one volume or snapshot.
 struct Use {
     volume: String,
     snapshot: Option<String>,
@@ -169,7 +169,7 @@ impl Use {
     }
 }
 
-/// How much of volumes, and of their snapshots, has content of their own.
+/// Prints how much data each volume and each of its snapshots has of its own.
 pub(crate) async fn du(names: &[String], target: &Target) -> Outcome {
     let cluster = Cluster::new(target.connect()?.0);
     let volumes = match names {
@@ -215,7 +215,7 @@ pub(crate) async fn du(names: &[String], target: &Target) -> Outcome {
 
 // ----------------------------------------------------------------------------------------------------------------- diff
 
-/// What has changed between two snapshots, or until now.
+/// Prints the ranges that changed between two snapshots, or since one.
 pub(crate) async fn diff(options: &Diff, target: &Target) -> Outcome {
     let cluster = Cluster::new(target.connect()?.0);
     let volume = find(&cluster.client, &options.volume).await?;
@@ -225,7 +225,7 @@ pub(crate) async fn diff(options: &Diff, target: &Target) -> Outcome {
     let view = match &to {
         Some(reply) => Some(cluster.open(&Holding::of_snapshot(reply)?)),
         None => match cluster.look_at(&volume).await? {
-            // A clone that nobody attached yet is what it was made of.
+            // A clone that was never attached has exactly its parent's content.
             None if from.is_none() => cluster.parent_of(&volume).await?,
             view => view,
         },
@@ -248,7 +248,7 @@ pub(crate) async fn diff(options: &Diff, target: &Target) -> Outcome {
 
 // --------------------------------------------------------------------------------------------------------------- export
 
-/// A volume, or a snapshot of it, out into a file.
+/// Writes a volume or one of its snapshots to a file.
 pub(crate) async fn export(options: &Export, target: &Target) -> Outcome {
     let cluster = Cluster::new(target.connect()?.0);
     let volume = find(&cluster.client, &options.volume).await?;
@@ -304,7 +304,7 @@ pub(crate) async fn export(options: &Export, target: &Target) -> Outcome {
 
 // --------------------------------------------------------------------------------------------- rollback, flatten
 
-/// A volume as it was in a snapshot.
+/// Rolls a volume back to a snapshot.
 pub(crate) async fn rollback(options: &Rollback, target: &Target) -> Outcome {
     let cluster = Cluster::new(target.connect()?.0);
     let volume = find(&cluster.client, &options.volume).await?;
@@ -316,11 +316,8 @@ pub(crate) async fn rollback(options: &Rollback, target: &Target) -> Outcome {
             None => Vec::new(),
         };
         let bytes: u64 = changed.iter().map(|extent| extent.len).sum();
-        let text = format!(
-            "would make volume {} as it was in snapshot {name}: {} differ at most",
-            volume.name,
-            size::show(bytes)
-        );
+        let text =
+            format!("would roll volume {} back to snapshot {name}: at most {} differ", volume.name, size::show(bytes));
         report::print(target.output, to_json(&volume), &[report::dry_run(true), ("bytes", bytes.into())], &text);
         return Ok(());
     }
@@ -333,7 +330,8 @@ pub(crate) async fn rollback(options: &Rollback, target: &Target) -> Outcome {
     progress.finish_and_clear();
     let unfinished = |failure: Failure| {
         let message = format!(
-            "{failure}; volume {} stays closed until it is done: cairn volume rollback {} --to {name}",
+            "{failure}; volume {} cannot be attached until the rollback is completed: cairn volume rollback {} --to \
+             {name}",
             volume.name, volume.name
         );
         Failure::new(failure.code, message)
@@ -346,7 +344,7 @@ pub(crate) async fn rollback(options: &Rollback, target: &Target) -> Outcome {
     Ok(())
 }
 
-/// A clone that needs its parents no more.
+/// Makes a clone independent of its parents.
 pub(crate) async fn flatten(options: &Flatten, target: &Target) -> Outcome {
     let cluster = Cluster::new(target.connect()?.0);
     let volume = find(&cluster.client, &options.volume).await?;
@@ -370,15 +368,15 @@ pub(crate) async fn flatten(options: &Flatten, target: &Target) -> Outcome {
     }
     if let Some(node) = in_use::holder(&volume)? {
         in_use::flatten(&volume, node, target).await?;
-        hold::done(&volume, "has everything of its own", target.output);
+        hold::done(&volume, "is flattened", target.output);
         return Ok(());
     }
     copy_up(cluster.hold(&volume, None).await?, &volume, "flattened").await?;
-    hold::done(&volume, "has everything of its own", target.output);
+    hold::done(&volume, "is flattened", target.output);
     Ok(())
 }
 
-/// What is held gets everything of its own that it reads from parents, and is let go.
+/// Copies into the attached volume all data that it reads from its parents, then detaches it.
 async fn copy_up(held: Held, volume: &meta::Volume, word: &'static str) -> Outcome {
     let progress = bar(volume.size, word);
     let mut tell = |at| progress.set_position(at);

@@ -1,4 +1,4 @@
-//! `cairn trash list|purge`: deleted volumes that are still there. `cairn volume undelete` takes one out.
+//! `cairn trash list|purge`: deleted volumes that are still retained. `cairn volume undelete` restores one.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -15,21 +15,21 @@ use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
 
-/// What can be asked of the trash.
+/// Subcommands of `cairn trash`.
 #[derive(Subcommand)]
 pub(crate) enum TrashVerb {
-    /// What is in it, and for how long.
+    /// List the volumes in the trash and their remaining retention.
     #[command(alias = "ls")]
     List,
-    /// Delete a volume in the trash, or all of them, with all data. There is no way back.
+    /// Permanently delete one or all volumes in the trash. This cannot be undone.
     Purge {
-        /// The name it had, or `id:NUMBER`.
+        /// The volume's former name, or `id:NUMBER`.
         #[arg(required_unless_present = "all", conflicts_with = "all")]
         volume: Option<String>,
-        /// Everything that is in the trash.
+        /// Purge every volume in the trash.
         #[arg(long)]
         all: bool,
-        /// Say what would be deleted; delete nothing.
+        /// Show what would be deleted without deleting it.
         #[arg(long)]
         dry_run: bool,
     },
@@ -69,7 +69,7 @@ async fn content(client: &MetaClient) -> Result<Vec<meta::Volume>, Failure> {
     all(client, meta::ListVolumesRequest { trash: true, ..Default::default() }).await
 }
 
-/// The one that is meant.
+/// Finds a trashed volume by former name or id.
 fn find(volumes: Vec<meta::Volume>, wanted: &str) -> Result<meta::Volume, Failure> {
     let by = reference(wanted)?.by;
     let is_meant = |volume: &meta::Volume| match &by {
@@ -81,12 +81,11 @@ fn find(volumes: Vec<meta::Volume>, wanted: &str) -> Result<meta::Volume, Failur
     match (meant.pop(), meant.is_empty()) {
         (Some(volume), true) => Ok(volume),
         (None, _) => {
-            let words = format!("there is no volume {wanted} in the trash; what there is: cairn trash list");
+            let words = format!("there is no volume {wanted} in the trash; see `cairn trash list`");
             Err(Failure::new(Code::NotFound, words))
         }
         (Some(_), false) => {
-            let words =
-                format!("several volumes in the trash were called {wanted}; say which by its number: id:NUMBER");
+            let words = format!("several volumes in the trash were called {wanted}; select one with id:NUMBER");
             Err(Failure::new(Code::Failed, words))
         }
     }
@@ -106,7 +105,7 @@ fn purged(volumes: &[meta::Volume], verb: &str, format: Format) -> Outcome {
     Ok(())
 }
 
-/// How long a volume stays in the trash from now on.
+/// Formats a trashed volume's remaining retention.
 pub(crate) fn left(volume: &meta::Volume) -> String {
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     lasting(volume.trashed.map_or(0, |trashed| trashed.expires_at_s).saturating_sub(now_s))

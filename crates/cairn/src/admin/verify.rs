@@ -1,4 +1,4 @@
-//! `cairn osd verify`: a device that no OSD uses, read from end to end.
+//! `cairn osd verify`: checks the whole device of a stopped OSD.
 
 use std::path::Path;
 
@@ -23,7 +23,7 @@ pub(super) fn run(path: &Path, format: Format) -> Outcome {
         return Ok(());
     }
     let problems = if report.found == 1 { "1 problem".to_owned() } else { format!("{} problems", report.found) };
-    let help = "peers have the data: let a scrub repair it, or put a new OSD on this device";
+    let help = "other OSDs have the data: let a scrub repair it, or put a new OSD on this device";
     let message = format!("{}: {problems}; {help}", path.display());
     Err(Failure::new(Code::Failed, message))
 }

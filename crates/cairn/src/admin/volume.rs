@@ -17,141 +17,141 @@ use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
 
-/// What can be asked of volumes.
+/// Subcommands of `cairn volume`.
 #[derive(Subcommand)]
 pub(crate) enum VolumeVerb {
-    /// Make a volume.
+    /// Create a volume, or clone a snapshot.
     Create {
-        /// Its name.
+        /// Volume name.
         name: String,
-        /// Its size: 10Gi. Of a clone it may be left out.
+        /// Volume size, such as 10Gi. Optional for a clone.
         #[arg(long, value_parser = size::parse, required_unless_present = "from", default_value = "0", hide_default_value = true)]
         size: u64,
-        /// A clone of this snapshot (`VOLUME@NAME`): there at once, and independent of what becomes of the snapshot's volume.
+        /// Clone this snapshot (`VOLUME@NAME`). The clone is usable at once, and is not affected by changes to the source volume.
         #[arg(long, value_name = "SNAPSHOT")]
         from: Option<String>,
-        /// Its pool; may be left out when there is only one, or for a clone beside its source.
+        /// Pool name. Optional if there is only one pool, or for a clone in its source's pool.
         #[arg(long, default_value = "")]
         pool: String,
-        /// A label; may be given several times.
+        /// Label to set; give the flag once per label.
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = labels::pair)]
         label: Vec<(String, String)>,
-        /// The logical sector size of its block devices. By default 4096, or for a clone that of its snapshot.
+        /// Logical sector size in bytes. By default 4096, or for a clone that of its snapshot.
         #[arg(long, value_name = "512|4096", value_parser = sector_size)]
         sector_size: Option<u32>,
         #[command(flatten)]
         limits: Limits,
     },
-    /// All volumes.
+    /// List volumes.
     #[command(alias = "list")]
     Ls {
-        /// Only those with this label; given several times, with all of them.
+        /// List only volumes with this label. With several labels, all must match.
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = labels::pair)]
         label: Vec<(String, String)>,
     },
-    /// One volume: who holds it, under which generation.
+    /// Show a volume and its attachments.
     Info {
-        /// Its name, or `id:NUMBER`.
+        /// Volume name, or `id:NUMBER`.
         volume: String,
     },
-    /// Make a volume larger.
+    /// Grow a volume.
     Resize {
-        /// Its name, or `id:NUMBER`.
+        /// Volume name, or `id:NUMBER`.
         volume: String,
-        /// The new size.
+        /// New size, such as 20Gi. A volume cannot shrink.
         #[arg(long, value_parser = size::parse)]
         size: u64,
     },
-    /// Give a volume another name. Whoever has it attached goes on.
+    /// Rename a volume. Its attachments are not affected.
     Rename {
-        /// Its name, or `id:NUMBER`.
+        /// Volume name, or `id:NUMBER`.
         volume: String,
-        /// The new one.
+        /// New name.
         new: String,
     },
-    /// Set labels of a volume (`KEY=VALUE`), and take some away (`KEY-`).
+    /// Set (`KEY=VALUE`) or remove (`KEY-`) a volume's labels.
     Label {
-        /// Its name, or `id:NUMBER`.
+        /// Volume name, or `id:NUMBER`.
         volume: String,
-        /// At most 64, with keys and values of at most 256 bytes.
+        /// Label changes. A volume has at most 64 labels, with keys and values of at most 256 bytes.
         #[arg(required = true, value_name = "KEY=VALUE|KEY-", value_parser = labels::change)]
         changes: Vec<labels::Change>,
     },
     /// Change a volume's limits, its retention in the trash, or its sector size.
     Set {
-        /// Its name, or `id:NUMBER`.
+        /// Volume name, or `id:NUMBER`.
         volume: String,
-        /// The logical sector size of its block devices. The volume must be detached; its data does not change.
+        /// Logical sector size in bytes. The volume must be detached; its data does not change.
         #[arg(long, value_name = "512|4096", value_parser = sector_size)]
         sector_size: Option<u32>,
         #[command(flatten)]
         limits: Limits,
     },
-    /// Make a volume a block device (or an NBD socket) on this host, and print its path.
+    /// Attach a volume to this host as a block device or an NBD socket, and print its path.
     Attach {
-        /// Its name, or `id:NUMBER`.
+        /// Volume name, or `id:NUMBER`.
         volume: String,
-        /// A unix socket that speaks NBD instead of a block device.
+        /// Export an NBD unix socket instead of a block device.
         #[arg(long)]
         nbd: bool,
-        /// In this way, and not in the best that this host's kernel can do: fuse-loop, kernel-nbd, ublk or nbd-socket.
+        /// Exporter to use: fuse-loop, kernel-nbd, ublk or nbd-socket. By default the best that this host's kernel supports.
         #[arg(long, value_name = "NAME", conflicts_with = "nbd")]
         exporter: Option<String>,
-        /// Only for reading.
+        /// Attach read-only.
         #[arg(long)]
         read_only: bool,
-        /// Beside other nodes that attach it shared too: for programs that agree among themselves who writes where.
+        /// Allow other nodes to attach it with --shared too. The applications must coordinate their writes.
         #[arg(long, conflicts_with = "read_only")]
         shared: bool,
-        /// Take it from whoever holds it: their writes are refused from then on, late ones too.
+        /// Take the volume from the node that has it attached. That node's writes are refused from then on, even delayed ones.
         #[arg(long)]
         steal: bool,
     },
     /// Remove the volume's device from this host, or end the attachment of a command such as `import` that was killed.
     Detach {
-        /// Its name, or `id:NUMBER`.
+        /// Volume name, or `id:NUMBER`.
         volume: String,
     },
-    /// Delete a volume and its data; where it, or its pool, has a retention, it is kept in the trash for so long.
+    /// Delete a volume and its data. If the volume or its pool has a retention, it moves to the trash for that long.
     #[command(visible_alias = "delete")]
     Rm {
-        /// Its name, or `id:NUMBER`.
+        /// Volume name, or `id:NUMBER`.
         volume: String,
-        /// Past the trash: its data is gone at once.
+        /// Skip the trash and delete the data immediately.
         #[arg(long)]
         now: bool,
-        /// Say what would be deleted; delete nothing.
+        /// Show what would be deleted without deleting it.
         #[arg(long)]
         dry_run: bool,
     },
-    /// How much space volumes and their snapshots use: of each what was written since the one before.
+    /// Show the space used by volumes and their snapshots. Each counts the data written since the previous snapshot.
     Du {
-        /// Their names, or `id:NUMBER`; none: all volumes.
+        /// Volume names, or `id:NUMBER`. By default all volumes.
         volumes: Vec<String>,
     },
-    /// Which parts of a volume have content, or have changed since a snapshot.
+    /// List the ranges of a volume that have data, or that changed since a snapshot.
     Diff(transfer::Diff),
-    /// Write a volume, or what has changed since a snapshot, into a file or a pipe. It may be in use.
+    /// Write a volume, or its changes since a snapshot, to a file or a pipe. The volume may be in use.
     Export(transfer::Export),
-    /// Make a volume of a file or a pipe, or bring one up to date with a diff.
+    /// Create a volume from a file or a pipe, or apply a diff to an existing volume.
     Import(transfer::Import),
-    /// Make a volume as it was in a snapshot. It must not be in use; what was written since is lost.
+    /// Roll a volume back to a snapshot, discarding all later writes. The volume must not be in use.
     Rollback(transfer::Rollback),
-    /// Make a clone independent of what it was made of, also while this host uses it.
+    /// Make a clone independent of its parent by copying the shared data. The clone may be in use on this host.
     Flatten(transfer::Flatten),
-    /// Bring a volume to another pool, also while it is in use.
+    /// Move a volume to another pool. The volume may be in use.
     Move(transfer::Move),
-    /// Take a volume out of the trash again.
+    /// Restore a volume from the trash.
     Undelete {
-        /// The name it had, or `id:NUMBER`.
+        /// The volume's former name, or `id:NUMBER`.
         volume: String,
-        /// Another name, where its own is taken by now.
+        /// Restore it under this name, for example if its former name is taken.
         #[arg(long, default_value = "")]
         name: String,
-        /// Print the PersistentVolume and the claim that bind it in Kubernetes: `... --pvc NS/NAME | kubectl apply -f -`.
+        /// Print a PersistentVolume and a claim with this name that bind the volume; pipe them to `kubectl apply -f -`.
         #[arg(long, value_name = "NAMESPACE/NAME", value_parser = manifest::claim)]
         pvc: Option<manifest::Claim>,
-        /// With --pvc: as a raw device, and not as a filesystem.
+        /// With --pvc: bind it as a raw block device instead of a filesystem.
         #[arg(long, requires = "pvc")]
         block: bool,
     },
@@ -190,7 +190,7 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
         }
         VolumeVerb::Rename { volume, new } => {
             let request = meta::ChangeVolumeRequest { name: new, ..changing(&volume)? };
-            let words = format!("is what {volume} is called now");
+            let words = format!("was renamed from {volume}");
             one(client.change_volume(request).await?.volume, &words, target.output)
         }
         VolumeVerb::Label { volume, changes } => {
@@ -211,8 +211,8 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
         VolumeVerb::Undelete { volume, name, pvc, block } => {
             let request = meta::UndeleteVolumeRequest { mutation: None, volume: Some(reference(&volume)?), name };
             let volume = client.undelete_volume(request).await?.volume;
-            let Some(pvc) = pvc else { return one(volume, "is back", target.output) };
-            let volume = volume.ok_or_else(|| Failure::new(Code::Failed, "the answer holds no volume"))?;
+            let Some(pvc) = pvc else { return one(volume, "restored", target.output) };
+            let volume = volume.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no volume"))?;
             let handle = handle_scope(&client).await?.volume(volume.id);
             match target.output {
                 Format::Json => output::json(&manifest::bound_json(&volume, handle, &pvc, block)),
@@ -272,7 +272,7 @@ async fn create(
         );
         return Err(Failure::new(Code::Failed, message));
     }
-    one(reply.volume, if reply.existed { "exists already" } else { "made" }, format)
+    one(reply.volume, if reply.existed { "exists already" } else { "created" }, format)
 }
 
 /// A flag of `create` that an existing volume does not match. The metadata service compares only source and size when a
@@ -294,7 +294,7 @@ fn unmet_flag(
 
 async fn set(client: &MetaClient, name: &str, sector_size: Option<u32>, limits: Limits, format: Format) -> Outcome {
     if limits.is_empty() && sector_size.is_none() {
-        let words = "nothing is to be set; give --iops, --bandwidth, --burst, --retention or --sector-size";
+        let words = "nothing to set; pass --iops, --bandwidth, --burst, --retention or --sector-size";
         return Err(Failure::new(Code::Failed, words));
     }
     let (mut volume, mut words) = (find(client, name).await?, Vec::new());
@@ -314,7 +314,7 @@ async fn set(client: &MetaClient, name: &str, sector_size: Option<u32>, limits: 
         })?;
         volume = reply.volume.unwrap_or_default();
         let limits = limits::shown(volume.limits.as_ref());
-        words.push(if limits.is_empty() { "has no limits".to_owned() } else { format!("may do {limits}") });
+        words.push(if limits.is_empty() { "has no limits".to_owned() } else { format!("is limited to {limits}") });
     }
     one(Some(volume), &words.join(" and "), format)
 }
@@ -352,7 +352,7 @@ pub(super) fn request_id() -> String {
     format!("cli-{}", std::process::id())
 }
 
-/// A device of the volume on this host grows at once. Elsewhere it does when this is asked there.
+/// Grows the volume's device on this host. A device on another host grows when the command is run there.
 async fn take_on_size(target: &Target, volume: &meta::Volume) -> Outcome {
     let mut here = false;
     if let Ok(mut daemon) = attach_daemon(target).await {
@@ -366,8 +366,8 @@ async fn take_on_size(target: &Target, volume: &meta::Volume) -> Outcome {
     if volume.attachments.len() > usize::from(here) {
         let nodes: Vec<&str> = volume.attachments.iter().map(|attachment| attachment.node.as_str()).collect();
         eprintln!(
-            "it is attached to {}: where Kubernetes did not do it, the device of another host takes on the size when this \
-             command is given there too",
+            "it is attached to {}: unless Kubernetes attached it, run this command on each other host too, so that \
+             its device grows",
             nodes.join(", ")
         );
     }
@@ -387,7 +387,7 @@ pub(super) fn refused(status: tonic::Status) -> Failure {
 }
 
 fn exported(exported: Option<Exported>, format: Format) -> Outcome {
-    let exported = exported.ok_or_else(|| Failure::new(Code::Failed, "the answer names no device"))?;
+    let exported = exported.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no device"))?;
     if format == Format::Json {
         output::json(&json!({
             "volume": exported.volume, "name": exported.name, "exporter": exported.exporter,
@@ -423,13 +423,13 @@ async fn remove(client: &MetaClient, name: &str, now: bool, dry_run: bool, forma
         (None, Format::Table) => println!("volume {} deleted", volume.name),
         (Some(trashed), Format::Table) => {
             println!("volume {} is in the trash, and deleted in {}", volume.name, trash::left(&trashed));
-            println!("to have it back: cairn volume undelete id:{}", volume.id);
+            println!("to restore it: cairn volume undelete id:{}", volume.id);
         }
     }
     Ok(())
 }
 
-/// How long a volume would be kept: by its own word, or by its pool's.
+/// The volume's own retention, or else its pool's.
 async fn retention_of(client: &MetaClient, volume: &meta::Volume) -> Result<u64, Failure> {
     if let Some(own) = volume.retention_s {
         return Ok(own);
@@ -445,7 +445,7 @@ pub(crate) async fn find(client: &MetaClient, name: &str) -> Result<meta::Volume
     volume.ok_or_else(|| Failure::new(Code::NotFound, format!("there is no volume {name}")))
 }
 
-/// Every volume that a request asks for, page by page.
+/// Lists all matching volumes, page by page.
 pub(crate) async fn all(client: &MetaClient, wanted: meta::ListVolumesRequest) -> Result<Vec<meta::Volume>, Failure> {
     let mut volumes = Vec::new();
     let mut page_token = String::new();
@@ -476,7 +476,7 @@ pub(super) fn reference(text: &str) -> Result<meta::VolumeRef, Failure> {
     Ok(meta::VolumeRef { by: Some(by) })
 }
 
-/// What a clone was made of. One that is on its way to another pool reads where it lay before, which is nobody's business.
+/// A clone's parent. A volume that is moving between pools also has a parent, which is internal and not shown.
 fn parent(volume: &meta::Volume) -> Option<&meta::Parent> {
     volume.parents.first().filter(|_| volume.moves_to != volume.pool_name)
 }
@@ -508,7 +508,7 @@ pub(super) fn with_handle(mut object: Value, handle: Handle) -> Value {
 }
 
 fn one(volume: Option<meta::Volume>, verb: &str, format: Format) -> Outcome {
-    let volume = volume.ok_or_else(|| Failure::new(Code::Failed, "the answer holds no volume"))?;
+    let volume = volume.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no volume"))?;
     if format == Format::Json {
         output::json(&to_json(&volume));
     } else {
@@ -552,7 +552,7 @@ fn info(volume: &meta::Volume, handle: Handle, format: Format) -> Outcome {
     println!("pool        {}", volume.pool_name);
     if !volume.moves_to.is_empty() {
         let left =
-            if volume.moves_to == volume.pool_name { ", and is still copying from where it lay before" } else { "" };
+            if volume.moves_to == volume.pool_name { ", and is still copying from its previous pool" } else { "" };
         println!("moves to    {}{left}", volume.moves_to);
     }
     println!(
@@ -574,7 +574,7 @@ fn info(volume: &meta::Volume, handle: Handle, format: Format) -> Outcome {
         println!("limits      {limits}");
     }
     if let Some(seconds) = volume.retention_s {
-        println!("retention   {} in the trash once it is deleted", moving::lasting(seconds));
+        println!("retention   {} in the trash after deletion", moving::lasting(seconds));
     }
     for (key, value) in &volume.labels {
         println!("label       {key}={value}");

@@ -1,4 +1,4 @@
-//! `cairn volume-group create|ls|set|rm`: volumes that belong together.
+//! `cairn volume-group create|ls|set|rm`: named sets of volumes.
 
 use cairn_meta_client::MetaClient;
 use cairn_proto::meta;
@@ -9,30 +9,30 @@ use super::{Target, report, volume};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 
-/// What can be asked of groups of volumes.
+/// Subcommands of `cairn volume-group`.
 #[derive(Subcommand)]
 pub(crate) enum VolumeGroupVerb {
-    /// Make a group. A volume is in one at most, and cannot be deleted while it is.
+    /// Create a volume group. A volume can be in only one group, and cannot be deleted while it is in one.
     Create {
-        /// Its name, unique among groups of volumes.
+        /// Group name, unique among volume groups.
         name: String,
-        /// A volume, by name or `id:NUMBER`; once for each.
+        /// Volume to include, by name or `id:NUMBER`; give the flag once per volume.
         #[arg(long = "volume")]
         volumes: Vec<String>,
     },
-    /// All groups.
+    /// List volume groups.
     Ls,
-    /// Say which volumes a group has from now on. Without any it is empty.
+    /// Replace the volumes of a group. Without --volume, empty the group.
     Set {
-        /// Its name, or `id:NUMBER`.
+        /// Volume group name, or `id:NUMBER`.
         group: String,
-        /// A volume, by name or `id:NUMBER`; once for each.
+        /// Volume to include, by name or `id:NUMBER`; give the flag once per volume.
         #[arg(long = "volume")]
         volumes: Vec<String>,
     },
-    /// Delete a group that is empty.
+    /// Delete an empty volume group.
     Rm {
-        /// Its name, or `id:NUMBER`.
+        /// Volume group name, or `id:NUMBER`.
         group: String,
     },
 }
@@ -55,7 +55,7 @@ pub(crate) async fn run(verb: VolumeGroupVerb, target: &Target) -> Outcome {
         VolumeGroupVerb::Rm { group } => {
             let request = meta::DeleteVolumeGroupRequest { mutation: None, group: Some(reference(&group)?) };
             if !client.delete_volume_group(request).await?.existed {
-                return Err(Failure::new(Code::NotFound, format!("there is no group of volumes {group}")));
+                return Err(Failure::new(Code::NotFound, format!("there is no volume group {group}")));
             }
             report::print(target.output, json!({"deleted": group}), &[], &format!("group {group} deleted"));
             Ok(())

@@ -1,5 +1,5 @@
-//! What the API server says of a subject and of what it depends on. A refusal concerns one question; silence concerns all
-//! that would follow, so that a server that hangs is waited for once.
+//! Fetches the subject and its dependencies from the API server. An error affects one request. A timeout skips all later
+//! requests, so that a hung server is waited for only once.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::failure::Failure;
 
-/// How long one answer may take.
+/// Timeout for each request.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 const VOLUMES: &str = "/api/v1/persistentvolumes";
@@ -23,7 +23,7 @@ const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
 struct Server {
     client: Client,
     objects: Objects,
-    /// Why it is asked nothing more.
+    /// Why no further requests are sent.
     silent: Option<String>,
 }
 
@@ -38,14 +38,14 @@ pub(super) async fn objects(client: Client, subject: &Subject) -> (Objects, bool
     server.nodes(subject).await;
     server.events().await;
     match server.silent {
-        // Half a picture misleads more than none.
+        // Partial results would mislead more than none.
         Some(why) => (Objects::unheard(&why), is_ours),
         None => (server.objects, is_ours),
     }
 }
 
 impl Server {
-    /// What is at a path; `None`: nothing.
+    /// Gets the object at `path`; `None` if it does not exist.
     async fn ask(&mut self, path: &str) -> Said<Option<Value>> {
         if let Some(why) = &self.silent {
             return Err(why.clone());
@@ -62,7 +62,7 @@ impl Server {
         Err(why)
     }
 
-    /// One object by its name. What can be no name is none.
+    /// Gets one object by name. An invalid name counts as not found.
     async fn one(&mut self, kind: Kind, folder: &str, name: &str) -> Option<Value> {
         let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '.');
         if name.is_empty() || !name.chars().all(plain) {
@@ -74,7 +74,7 @@ impl Server {
         found
     }
 
-    /// Those of a collection that are meant.
+    /// Lists a collection and keeps the matching objects.
     async fn all(&mut self, kind: Kind, folder: &str, is_meant: impl Fn(&Value) -> bool) {
         let answer = self.ask(folder).await.map(|list| {
             let items = list.and_then(|list| list.get("items")?.as_array().cloned()).unwrap_or_default();
@@ -121,7 +121,7 @@ impl Server {
         self.objects.of(kind).iter().map(|object| text(object, "/metadata/name").to_owned()).collect()
     }
 
-    /// Where the volumes are attached; of a node, what is attached there.
+    /// Fetches the attachments of the subject's volumes or, for a node, those on it.
     async fn attachments(&mut self, subject: &Subject) {
         let volume = |one: &Value| text(one, "/spec/source/persistentVolumeName").to_owned();
         if let Subject::Node { name } = subject {
@@ -136,7 +136,7 @@ impl Server {
         }
     }
 
-    /// Those that pods and volumes are on. For a pod that has no place, all: one of them may be what it needs.
+    /// Fetches the nodes of the pods and volumes. For an unscheduled pod it fetches all, since any may be a candidate.
     async fn nodes(&mut self, subject: &Subject) {
         let placed = self.objects.of(Kind::Pod).iter().chain(self.objects.of(Kind::Attachment));
         let mut names: BTreeSet<String> = placed.map(|one| text(one, "/spec/nodeName").to_owned()).collect();
@@ -158,7 +158,7 @@ impl Server {
     async fn events(&mut self) {
         let about = [Kind::Claim, Kind::Volume, Kind::Pod].into_iter().flat_map(|kind| self.objects.of(kind));
         let folder = |object: &Value| {
-            // Events about what is in no namespace are in this one.
+            // Events about cluster-scoped objects are in this namespace.
             let namespace = Some(text(object, "/metadata/namespace")).filter(|name| !name.is_empty());
             let (namespace, uid) = (namespace.unwrap_or("default"), text(object, "/metadata/uid"));
             format!("/api/v1/namespaces/{namespace}/events?fieldSelector=involvedObject.uid%3D{uid}")

@@ -1,4 +1,4 @@
-//! What the metadata service says of the volumes that a subject has, and what the attach daemon of this host does.
+//! Fetches the subject's volumes from the metadata service, and the exports of this host's attach daemon.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use serde_json::Value;
 use crate::admin::{Target, all_volumes, attach_daemon, find_volume};
 use crate::failure::{Code, Failure};
 
-/// The attach daemon is on this host: it answers at once, or not at all.
+/// Short, because the attach daemon is local.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// `None`: the subject has nothing to do with it.
+/// `None` if the subject does not depend on Cairn's storage.
 pub(super) async fn storage(target: &Target, subject: &Subject, objects: &Objects) -> Option<Said<Storage>> {
     if !is_concerned(subject, objects) {
         return None;
@@ -27,7 +27,7 @@ pub(super) async fn storage(target: &Target, subject: &Subject, objects: &Object
     Some(ask(target, subject, objects).await.map_err(|failure| failure.message))
 }
 
-/// Whether one of its volumes is, or will be, of this storage; where nobody says, it may be.
+/// Whether one of the subject's volumes is or will be a Cairn volume. True if that is unknown.
 fn is_concerned(subject: &Subject, objects: &Objects) -> bool {
     let is_ours = |volume: &Value| text(volume, "/spec/csi/driver") == DRIVER;
     let will_be = |claim: &Value| {
@@ -91,8 +91,7 @@ async fn volumes(
     Ok(volumes)
 }
 
-/// Volumes that no PersistentVolume leads to: by their own names, or by the claims that they were made for, where the
-/// provisioner has told the driver.
+/// Volumes without a PersistentVolume. They are found by name, or by their claim if the provisioner passed it to the driver.
 async fn unheard_of(client: &MetaClient, subject: &Subject, objects: &Objects) -> Result<Vec<meta::Volume>, Failure> {
     match subject {
         Subject::Volume { name } => match find_volume(client, name).await {

@@ -1,5 +1,4 @@
-//! `cairn explain`: asks every layer about one thing, and shows the chain of what it depends on. What the answers mean is
-//! decided in `cairn-explain`.
+//! `cairn explain`: queries every layer about one object and prints its dependency chain. `cairn-explain` does the diagnosis.
 
 mod api;
 mod metadata;
@@ -14,38 +13,38 @@ use crate::failure::{Code, Failure, Outcome};
 use crate::kube::{Scope, client};
 use crate::output::{self, Format};
 
-/// What can be asked about.
+/// The kinds of object that can be explained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Thing {
-    /// A PersistentVolumeClaim, and the way to the pods that use it.
+    /// A PersistentVolumeClaim and the pods that use it.
     #[value(alias = "claim", alias = "persistentvolumeclaim")]
     Pvc,
-    /// A pod, with its claims.
+    /// A pod and its claims.
     Pod,
-    /// A PersistentVolume, or a volume of the storage: its name, or id:NUMBER.
+    /// A PersistentVolume or a Cairn volume, by name or id:NUMBER.
     #[value(alias = "pv", alias = "persistentvolume")]
     Volume,
-    /// A node.
+    /// A node and its attached volumes.
     Node,
 }
 
 #[derive(Args)]
 pub(crate) struct Explain {
-    /// What it is.
+    /// Kind of object.
     kind: Thing,
-    /// What it is called.
+    /// Name of the object.
     name: String,
     #[command(flatten)]
     scope: Scope,
-    /// The metadata members: host:port, separated by commas; by default those of the cluster in --dir.
+    /// Metadata members as host:port, separated by commas. By default those of the cluster in --dir.
     #[arg(long, env = "CAIRN_META", value_delimiter = ',')]
     meta: Vec<String>,
-    /// table or json.
+    /// Output format.
     #[arg(short, long, default_value = "table")]
     output: Format,
 }
 
-/// The exit code says whether everything is whole.
+/// Succeeds only if every link of the chain is healthy.
 pub(crate) async fn run(asked: Explain) -> Outcome {
     let Explain { kind, name, scope, meta, output } = asked;
     let (server, namespace) = match client(&scope).await {
@@ -65,7 +64,7 @@ pub(crate) async fn run(asked: Explain) -> Outcome {
     let up = match (scope.dir.join("cluster.json").exists(), scope.dir.to_str()) {
         (true, Some(crate::DEFAULT_DIR)) => Some("cairn up".to_owned()),
         (true, _) => Some(format!("cairn up --dir {}", scope.dir.display())),
-        // On its hosts, and not on this one.
+        // The cluster runs on other hosts.
         (false, _) => is_ours.then(|| "cairn up".to_owned()),
     };
     let target = Target::new(scope.dir, meta, output);
@@ -83,7 +82,7 @@ pub(crate) async fn run(asked: Explain) -> Outcome {
     verdict(&facts.subject, &chain)
 }
 
-/// Whether the subject exists, or somebody who would know does not answer.
+/// Whether the subject exists, or may exist because the layer that would know did not answer.
 fn is_known(subject: &Subject, objects: &Objects, storage: Option<&Said<Storage>>) -> bool {
     let stored = |is_there: &dyn Fn(&Storage) -> bool| match storage {
         Some(Ok(storage)) => is_there(storage),
@@ -107,7 +106,7 @@ fn show(subject: &Subject, chain: &Chain) {
     let rows = chain.links.iter().map(|link| {
         let state = match link.state {
             State::Whole => "ok",
-            // Those after the first may be broken by it.
+            // Later broken links may be consequences of the first.
             State::Broken if first == Some(link) => "BROKEN",
             State::Broken => "broken",
             State::Silent => "silent",
@@ -120,7 +119,7 @@ fn show(subject: &Subject, chain: &Chain) {
             println!("\nbroken  {}: {}", link.what, link.fact);
             println!("remedy  {}", link.remedy.as_deref().unwrap_or_default());
         }
-        None if chain.silent().next().is_none() => println!("\n{subject} is whole, with everything it depends on"),
+        None if chain.silent().next().is_none() => println!("\n{subject} and everything it depends on are healthy"),
         None => {}
     }
 }
@@ -143,12 +142,15 @@ fn to_json(subject: &Subject, chain: &Chain) -> Value {
 
 fn verdict(subject: &Subject, chain: &Chain) -> Outcome {
     if let Some(link) = chain.broken() {
-        return Err(Failure::new(Code::Unhealthy, format!("{subject} is not whole: look at {}", link.what)));
+        return Err(Failure::new(
+            Code::Unhealthy,
+            format!("{subject} is not healthy: the first broken link is {}", link.what),
+        ));
     }
     let silent: Vec<&str> = chain.silent().map(|link| link.what.as_str()).collect();
     if silent.is_empty() {
         return Ok(());
     }
-    let message = format!("{subject} is whole as far as anybody answers; silent: {}", silent.join(", "));
+    let message = format!("no fault found for {subject}, but these did not answer: {}", silent.join(", "));
     Err(Failure::new(Code::Unreachable, message))
 }

@@ -1,4 +1,4 @@
-//! `cairn osd create`: a disk of this host becomes an OSD, formatted here, registered by its own process.
+//! `cairn osd create`: formats a disk of this host as an OSD. The OSD's daemon then registers it.
 
 use std::cmp::Ordering;
 use std::io::{Seek, SeekFrom};
@@ -28,27 +28,27 @@ use crate::start::Start;
 use crate::wait::wait;
 use crate::{size, up};
 
-/// Zeroed at both ends of what is wiped.
+/// Bytes that `--wipe` zeroes at each end of the device.
 const WIPED: u64 = 1 << 20;
 
-/// A disk for an OSD.
+/// Flags of `cairn osd create`.
 #[derive(Args)]
 pub(crate) struct OsdCreate {
-    /// A block device, or a file that is made when it is not there.
+    /// Block device or file. A file that does not exist is created.
     device: PathBuf,
-    /// Size of a new file: 100Gi (thin: it takes what is stored). A larger size grows an OSD's file.
+    /// Size of a new sparse file, such as 100Gi. For an existing OSD, a larger size grows its file.
     #[arg(long, value_parser = size::parse)]
     size: Option<u64>,
-    /// ssd, hdd, nvme, ...; by default ssd.
+    /// Device class, such as ssd, hdd or nvme; by default ssd.
     #[arg(long)]
     device_class: Option<String>,
-    /// Delete what is on it: a filesystem, a partition table, an OSD of another cluster. Never while it is in use.
+    /// Erase an existing filesystem, partition table or OSD of another cluster. Refused while the device is in use.
     #[arg(long)]
     wipe: bool,
-    /// Only say what would be moved to it.
+    /// Show what would move to the new OSD without creating it.
     #[arg(long, conflicts_with = "wipe")]
     dry_run: bool,
-    /// Tests only: what the disk does wrong stands in this file.
+    /// Tests only: a file that lists disk faults to inject.
     #[arg(long, hide = true)]
     inject_disk_faults: Option<PathBuf>,
     #[command(flatten)]
@@ -61,7 +61,7 @@ impl OsdCreate {
     }
 }
 
-/// Formats, adds it to this host's description, and waits until the cluster counts on it.
+/// Formats the disk, adds it to `cluster.json`, and waits until the OSD is up.
 pub(crate) async fn create(options: OsdCreate) -> Outcome {
     if options.dry_run {
         return plan(options).await;
@@ -79,7 +79,7 @@ pub(crate) async fn create(options: OsdCreate) -> Outcome {
     let device = std::path::absolute(&options.device)
         .map_err(Failure::while_(format!("cannot resolve {}", options.device.display())))?;
     numbering::survey(&layout, &mut cluster);
-    // The same command again waits for what it began.
+    // A repeated command resumes the wait.
     let (uuid, returning) = match known(&layout, &cluster, &device)? {
         Some(index) => (keep(&layout, &mut cluster, index, &options, &device)?, true),
         None => add(&mut cluster, &layout, &options, &device, (&status.cluster_id, &map))?,
@@ -157,7 +157,7 @@ fn keep(
     if options.device_class.as_ref().is_some_and(|class| *class != disk.device_class) {
         return Err(refuse(format!("with device class {}; leave --device-class out", disk.device_class)));
     }
-    let uuid = disk.uuid.ok_or_else(|| refuse("and is not formatted; `cairn health` says why".to_owned()))?;
+    let uuid = disk.uuid.ok_or_else(|| refuse("and is not formatted; `cairn health` shows why".to_owned()))?;
     if let Some(size) = options.size {
         grow_file(layout, cluster, disk, size)?;
     }
@@ -171,13 +171,15 @@ pub(crate) fn grow_file(layout: &Layout, cluster: &Cluster, disk: &OsdDisk, size
     };
     let (path, contents) = Search::new(layout, cluster, disk).locate().map_err(refuse)?;
     if contents == Contents::Missing {
-        // Its OSD makes it.
+        // The OSD creates the file.
         return Ok(());
     }
     let len = measure(&path)?;
     match len.cmp(&size) {
         Ordering::Equal => Ok(()),
-        _ if !path.is_file() => Err(refuse("it is a block device; grow that itself, and the OSD follows".to_owned())),
+        _ if !path.is_file() => {
+            Err(refuse("it is a block device; grow the device, and the OSD uses the new space".to_owned()))
+        }
         Ordering::Greater => Err(refuse(format!("it has {}, and cannot shrink; leave the size out", size::show(len)))),
         Ordering::Less => {
             let file = std::fs::File::options().write(true).open(&path);
@@ -191,7 +193,7 @@ fn measure(device: &Path) -> Result<u64, Failure> {
     end.map_err(Failure::while_(format!("cannot measure {}", device.display())))
 }
 
-/// What the cluster would move to it.
+/// Prints what would move to the new OSD.
 async fn plan(options: OsdCreate) -> Outcome {
     let cluster = up::described(&up::existing(&options.target.dir)?)?;
     let (device_class, device) = (options.class(), options.device);
@@ -208,8 +210,8 @@ async fn plan(options: OsdCreate) -> Outcome {
     moving::carry_out(deed, &way).await
 }
 
-/// Checks, formats and describes a disk that is none of this host's yet. Its uuid, and whether it was an OSD of the
-/// cluster before.
+/// Checks and formats a new disk, and adds it to `cluster.json`. Returns its uuid, and whether it was an OSD of this cluster
+/// before.
 fn add(
     cluster: &mut Cluster,
     layout: &Layout,
@@ -230,18 +232,18 @@ fn add(
     Ok((uuid, returning))
 }
 
-/// Formats a blank disk. One that was an OSD of this cluster comes back as what it was. Its name, and whether it was.
+/// Formats a blank disk; a former OSD of this cluster keeps its identity. Returns the uuid, and whether it is a former OSD.
 fn prepare(device: &Path, size: Option<u64>, wipe: bool, cluster: &str) -> Result<(Uuid, bool), Failure> {
     let is_new = check(device, size)?;
     let outcome = format(device, size, wipe, cluster);
     if outcome.is_err() && is_new {
-        // What this command made and could not use.
+        // Remove a file that this command created and could not use.
         let _ = std::fs::remove_file(device);
     }
     outcome
 }
 
-/// What can be said of a path without opening it. Whether it is a new file.
+/// Checks the path without opening it. Returns whether it is a new file.
 fn check(device: &Path, size: Option<u64>) -> Result<bool, Failure> {
     let refuse = |message: String| Err(Failure::new(Code::Failed, message));
     let shown = device.display();
@@ -252,14 +254,14 @@ fn check(device: &Path, size: Option<u64>) -> Result<bool, Failure> {
             let folder = device.parent().filter(|folder| folder.as_os_str().is_empty() || folder.is_dir());
             let Some(size) = size.filter(|_| folder.is_some()) else {
                 return match folder {
-                    Some(_) => refuse(format!("{shown} does not exist; give --size to make a file of that size")),
-                    None => refuse(format!("{shown} cannot be made: its directory does not exist")),
+                    Some(_) => refuse(format!("{shown} does not exist; give --size to create a file of that size")),
+                    None => refuse(format!("{shown} cannot be created: its directory does not exist")),
                 };
             };
             check_osd_size(size).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
             return Ok(true);
         }
-        Err(error) => return refuse(format!("cannot look at {shown}: {error}")),
+        Err(error) => return refuse(format!("cannot access {shown}: {error}")),
     };
     if kind.is_dir() {
         return refuse(format!("{shown} is a directory; name a file in it and give --size"));
@@ -268,7 +270,7 @@ fn check(device: &Path, size: Option<u64>) -> Result<bool, Failure> {
         return refuse(format!("{shown} is neither a block device nor a file"));
     }
     if size.is_some() {
-        return refuse(format!("{shown} is there already and has its size; leave --size out"));
+        return refuse(format!("{shown} exists already, so its size is fixed; leave --size out"));
     }
     if kind.is_file() {
         check_osd_size(kind.len()).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
@@ -285,19 +287,19 @@ fn format(device: &Path, size: Option<u64>, wiped: bool, cluster: &str) -> Resul
     match cairn_store::read_superblock(&disk) {
         Ok(Some(found)) if found.identity.cluster.to_string() == cluster && wiped => {
             return Err(failed(
-                &"it is one of this cluster already, and comes back as what it was without --wipe; if nobody needs what \
-                  is on it, wipe its first MiB by hand",
+                &"it is an OSD of this cluster already, and rejoins with its data without --wipe; if its data is \
+                     not needed, wipe its first MiB by hand",
             ));
         }
         Ok(Some(found)) if !wiped => {
             let theirs = found.identity.cluster;
             if !theirs.is_nil() && theirs.to_string() != cluster {
-                return Err(failed(&format!("it is one of another cluster ({theirs}); --wipe deletes what is on it")));
+                return Err(failed(&format!("it is an OSD of another cluster ({theirs}); --wipe erases it")));
             }
             return Ok((found.identity.osd_uuid, found.identity.osd.is_some()));
         }
         Err(error) if !wiped => return Err(failed(&error)),
-        // Whatever is on it is not wanted.
+        // `--wipe` erases any content.
         Ok(_) | Err(_) if wiped => wipe(&disk).map_err(|error| failed(&error))?,
         Ok(_) | Err(_) => {}
     }
@@ -309,7 +311,7 @@ fn format(device: &Path, size: Option<u64>, wiped: bool, cluster: &str) -> Resul
     Ok((format.osd_uuid, false))
 }
 
-/// Whatever makes a device its own marks one of its ends.
+/// Zeroes both ends of the device, where filesystems and partition tables keep their signatures.
 fn wipe(disk: &FileDisk) -> Result<(), cairn_disk::Error> {
     let len = WIPED.min(disk.len());
     let zeros = cairn_disk::AlignedBuf::zeroed(len as usize).freeze();
@@ -318,10 +320,10 @@ fn wipe(disk: &FileDisk) -> Result<(), cairn_disk::Error> {
     disk.sync()
 }
 
-/// An OSD was removed from the cluster. A disk of this host that was that OSD is described no longer, and its process ends.
+/// Removes a removed OSD's disk from `cluster.json` if it is on this host, which stops its daemon.
 pub(crate) fn forget(dir: &Path, osd: &Osd) -> Result<Option<OsdDisk>, Failure> {
     let failed = |error: &dyn std::fmt::Display| Failure::new(Code::Failed, error.to_string());
-    // Asked from a machine that is no host of the cluster.
+    // This machine is not a host of the cluster.
     let Ok(layout) = up::existing(dir) else { return Ok(None) };
     let _alone = Cluster::lock(&layout).map_err(|error| failed(&error))?;
     let mut cluster = up::described(&layout)?;
@@ -337,7 +339,7 @@ pub(crate) fn forget(dir: &Path, osd: &Osd) -> Result<Option<OsdDisk>, Failure> 
     Ok(Some(disk))
 }
 
-/// What `reset` leaves because it lies elsewhere.
+/// The disks outside the cluster's directory, which `reset` does not delete.
 pub(crate) fn outside(layout: &Layout, cluster: &Cluster) -> Vec<PathBuf> {
     let devices = cluster.disks.iter().map(|disk| disk.device.clone());
     devices.filter(|device| !device.starts_with(layout.root())).collect()

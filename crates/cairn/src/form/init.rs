@@ -1,4 +1,4 @@
-//! `cairn init` and `cairn token`: the first host, and the token that lets others join it.
+//! `cairn init` and `cairn token`: sets up the first host, and manages the tokens with which other hosts join.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -18,64 +18,65 @@ use crate::kube::Scope;
 use crate::start::Start;
 use crate::up;
 
-/// A documentation address (RFC 5737): any that is not ours shows which way the default route goes.
+/// A documentation address (RFC 5737), used to find the source address of the default route.
 const ELSEWHERE: (std::net::Ipv4Addr, u16) = (std::net::Ipv4Addr::new(198, 51, 100, 1), 9);
 
-/// How long a token counts when nothing else is said.
+/// Default lifetime of a join token.
 const VALID_HOURS: u64 = 24;
 
-/// The first host of a cluster.
+/// Flags of `cairn init`.
 #[derive(Args)]
 pub(crate) struct Init {
     #[command(flatten)]
     host: HostArgs,
-    /// The addresses of all metadata members, this host's among them: 1, 3 or 5, each IP or IP:PORT. By default this
-    /// host alone.
+    /// Addresses of all metadata members, including this host: 1, 3 or 5, each IP or IP:PORT, separated by commas. By default
+    /// only this host.
     #[arg(long, value_delimiter = ',')]
     members: Vec<String>,
-    /// Run pods too: every host is a node, and the metadata members' hosts are the control plane.
+    /// Also run the orchestrator: every host is a node, and the metadata members' hosts run the control plane.
     #[arg(long)]
     orchestrator: bool,
-    /// The pods' network; each node gets a /24 of it.
+    /// Pod network; each node gets a /24 of it.
     #[arg(long, requires = "orchestrator", default_value = "10.244.0.0/16")]
     pod_cidr: Ipv4Net,
-    /// The network from which Services get their addresses.
+    /// Network for Service cluster IPs.
     #[arg(long, requires = "orchestrator", default_value = "10.96.0.0/16")]
     service_cidr: Ipv4Net,
-    /// Addresses for Services of type LoadBalancer: FIRST-LAST or ADDRESS/BITS, or several with commas between, of the
-    /// hosts' own network and nobody else's.
+    /// Addresses for LoadBalancer Services: FIRST-LAST or ADDRESS/BITS, separated by commas. They must be unused addresses of
+    /// the hosts' network.
     #[arg(long, requires = "orchestrator")]
     load_balancer_pool: Option<cairn_controllers::Pool>,
 }
 
-/// What can be asked of join tokens.
+/// Subcommands of `cairn token`.
 #[derive(Subcommand)]
 pub(crate) enum TokenVerb {
-    /// Print a new join token; on the first host.
+    /// Print a new join token. Run it on the first host.
     Create {
-        /// The cluster's directory.
+        /// The cluster's directory on this host.
         #[arg(long, env = "CAIRN_DIR", default_value = crate::DEFAULT_DIR)]
         dir: PathBuf,
-        /// For how many hours it counts.
+        /// Lifetime of the token in hours, 1 to 8760.
         #[arg(long, default_value_t = VALID_HOURS, value_parser = clap::value_parser!(u64).range(1..=24 * 365))]
         valid_hours: u64,
     },
-    /// Forget a host that is gone for good, so that its name and address can join again; on the first host.
+    /// Forget a permanently removed host, so that its name and address can join again. Run it on the first host.
     Forget {
-        /// Its name.
+        /// Name of the host.
         host: String,
-        /// The cluster's directory.
+        /// The cluster's directory on this host.
         #[arg(long, env = "CAIRN_DIR", default_value = crate::DEFAULT_DIR)]
         dir: PathBuf,
     },
 }
 
-/// Makes a cluster on this host, for others to join.
+/// Creates a cluster on this host that other hosts can join.
 pub(crate) async fn init(options: Init) -> Outcome {
     let host = &options.host;
     let address = host.address.or_else(|| address_towards(ELSEWHERE.into())).ok_or_else(|| {
-        let message = "this host has no way out, so its address is not known: say --address (127.0.0.1 for a cluster of \
-                       this host alone)";
+        let message =
+            "this host has no default route, so its address is unknown; pass --address (127.0.0.1 for a single-host \
+             cluster)";
         Failure::new(Code::Failed, message)
     })?;
     host.check_fresh()?;
@@ -104,9 +105,7 @@ pub(crate) async fn init(options: Init) -> Outcome {
     println!("host `{}` runs: {}", cluster.node, roles_line(&cluster));
     let flag = if address.is_loopback() { "" } else { " --insecure-listen" };
     println!("\nOn each other host, within {VALID_HOURS} hours:\n  cairn join {token}{flag}");
-    println!(
-        "\n`cairn token create` makes another token; `cairn osd create PATH|DEVICE` makes a disk of a host an OSD."
-    );
+    println!("\n`cairn token create` prints another token; `cairn osd create PATH|DEVICE` adds an OSD on a host.");
     if options.orchestrator {
         println!("For kubectl, on any host of the control plane: export KUBECONFIG={}", layout.kubeconfig().display());
     }
@@ -134,7 +133,7 @@ pub(crate) async fn token(verb: TokenVerb) -> Outcome {
     }
 }
 
-/// A host that still serves is not forgotten: a second one of its name would be the same failure domain.
+/// Refuses a host that still serves: a second host with its name would share its failure domain.
 async fn forget(layout: &Layout, host: &str) -> Outcome {
     let cluster = up::described(layout)?;
     let map = Metadata::of_cluster(&cluster)?.map().await?;
@@ -146,15 +145,17 @@ async fn forget(layout: &Layout, host: &str) -> Outcome {
             true => "the first host keeps the list of hosts, and stays in it",
             false => "move its data away with `cairn osd drain` and `cairn osd remove`, then `cairn down` on it",
         };
-        let message = format!("host `{host}` is there: it runs {what}; {remedy}");
+        let message = format!("host `{host}` is still in use: it runs {what}; {remedy}");
         return Err(Failure::new(Code::Failed, message));
     }
     if cluster.orchestrator.is_some() {
         let (client, _) =
             crate::kube::client(&Scope { namespace: None, kubeconfig: None, dir: layout.root().into() }).await?;
         if kube::Api::<Node>::all(client).get_opt(host).await?.is_some() {
-            let message =
-                format!("its pod network would be given away while it is a node; `kubectl delete node {host}` first");
+            let message = format!(
+                "the host is still a node, and its pod network would be reassigned; run `kubectl delete node \
+                     {host}` first"
+            );
             return Err(Failure::new(Code::Failed, message));
         }
     }
@@ -172,7 +173,7 @@ fn failed(error: &dyn std::fmt::Display) -> Failure {
 
 fn invite(layout: &Layout, cluster: &Cluster, valid_hours: u64) -> Result<Token, Failure> {
     let Some(network) = cluster.network.as_ref().filter(|network| network.door) else {
-        let message = "tokens are made on the first host, where `cairn init` ran: it keeps the authority's key";
+        let message = "tokens are created on the first host, where `cairn init` ran, because it has the CA key";
         return Err(Failure::new(Code::Failed, message));
     };
     let token = Token {
@@ -201,14 +202,14 @@ fn members(named: &[String], network: &Network) -> Result<Vec<Member>, Failure> 
         match parsed {
             Ok(address) if addresses.contains(&address) => return refuse(format!("--members names {address} twice")),
             Ok(address) => addresses.push(address),
-            Err(_) => return refuse(format!("`{text}` is no member's address; write IP or IP:PORT")),
+            Err(_) => return refuse(format!("`{text}` is not a member address; write IP or IP:PORT")),
         }
     }
     if ![1, 3, 5].contains(&addresses.len()) {
-        return refuse(format!("{} metadata members cannot agree well; name 1, 3 or 5", addresses.len()));
+        return refuse(format!("{} is not a supported number of metadata members; name 1, 3 or 5", addresses.len()));
     }
     if !addresses.contains(&own) {
-        return refuse(format!("this host is {own}, which is not among --members; add it, or say --address"));
+        return refuse(format!("this host is {own}, which is not among --members; add it, or pass --address"));
     }
     Ok(addresses.into_iter().zip(1..).map(|(address, id)| Member { id, address: address.to_string() }).collect())
 }

@@ -1,5 +1,5 @@
-//! `cairn join TOKEN`: this host becomes part of a cluster, as a metadata member where the cluster has a place for it,
-//! and as a node that carries OSDs, attaches volumes and, where the cluster has the orchestrator, runs pods.
+//! `cairn join TOKEN`: adds this host to a cluster. It runs OSDs and attaches volumes. It also runs a metadata member if its
+//! address is in the member list, and pods if the cluster has the orchestrator.
 
 use cairn_host::Cluster;
 use cairn_host::cluster::Network;
@@ -10,26 +10,26 @@ use super::{HostArgs, address_towards, check_exposure, check_node, check_ports, 
 use crate::failure::{Code, Failure, Outcome};
 use crate::start::Start;
 
-/// Another host of a cluster.
+/// Flags of `cairn join`.
 #[derive(Args)]
 pub(crate) struct Join {
-    /// As `cairn init` or `cairn token create` on the first host printed it; `-` reads it from standard input, where
-    /// nobody else on this host sees it.
+    /// Join token from `cairn init` or `cairn token create`. `-` reads it from standard input, which keeps it out of the
+    /// process list.
     token: String,
     #[command(flatten)]
     host: HostArgs,
-    /// Run the control plane although this host is no metadata member: for one that is to become a member.
+    /// Run the control plane on a host that is not a metadata member yet, but will become one.
     #[arg(long)]
     control_plane: bool,
 }
 
-/// Joins.
+/// Joins the cluster and starts this host's daemons.
 pub(crate) async fn join(options: Join) -> Outcome {
     let host = &options.host;
     let failed = |error: &dyn std::fmt::Display| Failure::new(Code::Failed, error.to_string());
     let token: Token = said(&options.token)?.parse().map_err(|error| failed(&error))?;
     let address = host.address.or_else(|| address_towards(token.door)).ok_or_else(|| {
-        let message = format!("this host has no way to {}, where the token leads; check its network", token.door);
+        let message = format!("this host has no route to {}, the token's join endpoint; check its network", token.door);
         Failure::new(Code::Unreachable, message)
     })?;
     host.check_fresh()?;

@@ -1,5 +1,5 @@
-//! Forming a cluster of several hosts: `init` on the first, `join TOKEN` on each other, `osd create` for each disk.
-//! What `up` does for one host in one step is here the administrator's, host by host.
+//! Sets up a multi-host cluster: `init` on the first host, `join TOKEN` on each other host, and `osd create` for each disk.
+//! `up` does all of this in one step for a single host.
 
 mod disk;
 mod init;
@@ -24,35 +24,35 @@ pub(crate) use disk::{OsdCreate, create as create_osd, forget as forget_disk, gr
 pub(crate) use init::{Init, TokenVerb, init, token};
 pub(crate) use join::{Join, join};
 
-/// A member that the others do not know after so long is not one of theirs.
+/// A member that knows no leader after this long has been rejected by the others.
 const TAKEN_IN: Duration = Duration::from_secs(10);
 
-/// What every host is told, on `init` and on `join`.
+/// Flags shared by `init` and `join`.
 #[derive(Args)]
 pub(crate) struct HostArgs {
-    /// Where this host keeps everything of the cluster.
+    /// The cluster's directory on this host.
     #[arg(long, env = "CAIRN_DIR", default_value = crate::DEFAULT_DIR)]
     dir: PathBuf,
-    /// This host's name; by default the host name.
+    /// This host's name in the cluster; by default the host name.
     #[arg(long)]
     node: Option<String>,
-    /// This host's address, as the others reach it; by default the one that it leaves by.
+    /// IP address at which other hosts reach this one; by default the source address of its route to them.
     #[arg(long)]
     address: Option<IpAddr>,
-    /// First of the ports to use: the metadata member, the join door, the orchestrator's three, then the OSDs from ten above.
-    /// By default 7400.
+    /// First port to use, 1024 to 65000; by default 7400. The metadata member, the join endpoint and the orchestrator use the
+    /// first five ports, and OSDs start at the base port plus 10.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1024..=65000))]
     base_port: Option<u16>,
-    /// Its rack, for placement.
+    /// This host's rack, for placement.
     #[arg(long, default_value = "default")]
     rack: String,
-    /// Its zone, for placement.
+    /// This host's zone, for placement.
     #[arg(long, default_value = "default")]
     zone: String,
-    /// Allow an address that is not loopback: whoever reaches it can do everything.
+    /// Allow a non-loopback address. Traffic is not authenticated or encrypted: anyone who reaches it has full access.
     #[arg(long)]
     insecure_listen: bool,
-    /// Milliseconds until a process that died is started again.
+    /// Delay in milliseconds before a daemon that exited is restarted.
     #[arg(long, default_value_t = cairn_host::cluster::DEFAULT_RESTART_DELAY_MS)]
     restart_delay_ms: u64,
 }
@@ -63,7 +63,7 @@ impl HostArgs {
         if self.dir.join("cluster.json").exists() {
             let message = format!(
                 "this host belongs to a cluster already ({}), and no flag was applied; `cairn up` starts it, `cairn up \
-                 --address ADDRESS` gives it another address, and --dir names a directory for another cluster",
+                 --address ADDRESS` changes its address, and --dir names a directory for another cluster",
                 self.dir.display()
             );
             return Err(Failure::new(Code::Failed, message));
@@ -71,7 +71,7 @@ impl HostArgs {
         Ok(())
     }
 
-    /// Makes the directory, once nothing is left to be refused.
+    /// Creates the directory. Call it after all checks have passed.
     fn layout(&self) -> Result<Layout, Failure> {
         Layout::at(&self.dir).map_err(|error| Failure::new(Code::Failed, error.to_string()))
     }
@@ -85,29 +85,30 @@ impl HostArgs {
     }
 }
 
-/// Links are not encrypted yet, and nobody opens them to the world without saying so.
+/// Traffic between daemons is not encrypted, so a non-loopback address needs `--insecure-listen`.
 pub(crate) fn check_exposure(address: IpAddr, insecure_listen: bool) -> Outcome {
     if address.is_unspecified() || address.is_multicast() {
-        let message = format!("{address} is no address that others reach; name one of this host's with --address");
+        let message =
+            format!("{address} is not an address that other hosts can reach; pass one of this host's with --address");
         return Err(Failure::new(Code::Failed, message));
     }
     if address.is_loopback() || insecure_listen {
         return Ok(());
     }
     let message = format!(
-        "{address} can be reached from other machines, and the links between daemons are not encrypted yet: say \
-         --insecure-listen if that network is closed, or --address 127.0.0.1 for a cluster of this host alone"
+        "{address} can be reached from other machines, and traffic between daemons is not encrypted; pass \
+         --insecure-listen if that network is trusted, or --address 127.0.0.1 for a single-host cluster"
     );
     Err(Failure::new(Code::Failed, message))
 }
 
 pub(crate) fn warn_if_exposed(address: IpAddr) {
     if !address.is_loopback() {
-        eprintln!("warning: the links are not encrypted: whoever reaches {address} can read and write every volume");
+        eprintln!("warning: traffic is not encrypted: anyone who reaches {address} can read and write every volume");
     }
 }
 
-/// The address by which this host leaves for there, if it can. Nothing is sent.
+/// The source address of this host's route to `there`, if it has one. Sends no packet.
 fn address_towards(there: SocketAddr) -> Option<IpAddr> {
     let outward = || -> std::io::Result<IpAddr> {
         let any: IpAddr = if there.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -118,7 +119,7 @@ fn address_towards(there: SocketAddr) -> Option<IpAddr> {
     outward().ok()
 }
 
-/// Whether this host can listen there, asked before anything is made.
+/// Checks that this host can listen on `address`, before anything is created.
 fn check_port(address: SocketAddr) -> Outcome {
     TcpListener::bind(address).map(|_| ()).map_err(|error| {
         let message = match error.kind() {
@@ -148,13 +149,13 @@ fn check_ports(network: &Network, members: &[cairn_host::cluster::Member]) -> Ou
     Ok(())
 }
 
-/// Whether this host can run pods, asked before anything is made.
+/// Checks that this host can run pods, before anything is created.
 fn check_node(node: &Orchestrator) -> Outcome {
     cairn_host::runtime::check().map_err(|why| Failure::new(Code::Failed, why))?;
     [node.api_address(), node.agent_address(), node.entrance()].into_iter().try_for_each(check_port)
 }
 
-/// Waits for what this host can have: with too few metadata members, that is only its own daemons.
+/// Waits until this host is ready. Without a metadata quorum, waits only for its own daemons.
 async fn settle(start: &Start, cluster: &Cluster, quiet: bool) -> Outcome {
     start.watch(|_| true, wait_for_host(start, cluster, quiet)).await
 }
@@ -177,13 +178,13 @@ async fn wait_for_host(start: &Start, cluster: &Cluster, quiet: bool) -> Outcome
             Some(_) => "`cairn up` on their hosts, or here with `--meta HOST:PORT` if they have other addresses now",
         };
         println!(
-            "the metadata service waits for members: {there} of {} are there, {} make a majority; {remedy}",
+            "the metadata service waits for members: {there} of {} are running, and a majority is {}; {remedy}",
             cluster.members.len(),
             cluster.majority()
         );
         return Ok(());
     }
-    wait("the metadata service to take this host's new address", async || {
+    wait("the metadata service to record this host's new address", async || {
         let pending = up::described(start.layout())?.readdressed;
         require(
             pending.is_empty(),
@@ -196,8 +197,9 @@ async fn wait_for_host(start: &Start, cluster: &Cluster, quiet: bool) -> Outcome
         if !takes_part(&member.address).await {
             let id = member.id;
             println!(
-                "metadata member {id} is not taken in by the others: this host had that place before and has lost what it \
-                 knew; `cairn meta replace {id}` here gives it a new one (`cairn meta ls` shows all)"
+                "metadata member {id} is rejected by the others: this host was that member before and has lost its \
+                 data; run `cairn meta replace {id}` here to add it as a new member (`cairn meta ls` lists the \
+                 members)"
             );
         }
     }
@@ -215,7 +217,7 @@ async fn wait_for_host(start: &Start, cluster: &Cluster, quiet: bool) -> Outcome
     wait("every daemon to run", async || start.all_run()).await
 }
 
-/// Whether the member itself knows a leader, or comes to within a moment.
+/// Whether the member knows a leader, or learns of one within `TAKEN_IN`.
 async fn takes_part(address: &str) -> bool {
     let Ok(member) = Metadata::at(&[address.to_owned()]) else { return false };
     let follows = async {
@@ -236,7 +238,7 @@ async fn reachable(cluster: &Cluster) -> usize {
     futures::future::join_all(dials).await.into_iter().flatten().count()
 }
 
-/// `up` on a host of a formed cluster: what a stopped one left starts again.
+/// `up` on a host of a multi-host cluster: waits for its restarted daemons.
 pub(crate) async fn resume(start: &Start, cluster: &Cluster, quiet: bool) -> Outcome {
     settle(start, cluster, quiet).await?;
     println!("host `{}` runs: {}", cluster.node, roles_line(cluster));

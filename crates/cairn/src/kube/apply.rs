@@ -20,7 +20,7 @@ pub(super) async fn run(files: &[PathBuf], scope: &Scope, dry_run: bool) -> Outc
     Ok(())
 }
 
-/// Applies every document of `text`; `said` gets one line for each object.
+/// Applies every document of `text`, and reports one line for each object.
 pub(crate) async fn apply_text(
     client: &Client,
     namespace: &str,

@@ -1,4 +1,4 @@
-//! From a kubeconfig to a client.
+//! Builds a Kubernetes client from a kubeconfig.
 
 use kube::Client;
 use kube::config::{Config, KubeConfigOptions, Kubeconfig};

@@ -53,7 +53,7 @@ fn targets(words: &[String]) -> Result<Vec<(&str, &str)>, Failure> {
     }
 }
 
-/// Whether it was there.
+/// Returns whether the object existed.
 async fn delete(client: &Client, path: &str) -> Result<bool, Failure> {
     let body = br#"{"apiVersion":"v1","kind":"DeleteOptions","propagationPolicy":"Background"}"#;
     let request = Request::delete(path)

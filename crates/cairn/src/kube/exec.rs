@@ -28,7 +28,7 @@ pub(super) async fn run(
         })
     });
     let (out, err) = tokio::join!(out, err);
-    out.and(err).map_err(Failure::while_("the connection to the pod broke off"))?;
+    out.and(err).map_err(Failure::while_("the connection to the pod was lost"))?;
     let status = match status {
         Some(status) => status.await,
         None => None,

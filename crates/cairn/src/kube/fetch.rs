@@ -1,4 +1,4 @@
-//! `cairn get`: the server's own tables, or the objects as they are, once or with every change.
+//! `cairn get`: prints the server's tables or the raw objects, and optionally watches for changes.
 
 use std::pin::pin;
 
@@ -16,15 +16,15 @@ use crate::output;
 /// How objects are shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Form {
-    /// The server's columns.
+    /// The default columns.
     Table,
-    /// All of the server's columns.
+    /// All columns.
     Wide,
-    /// As JSON.
+    /// The objects as JSON.
     Json,
-    /// As YAML.
+    /// The objects as YAML.
     Yaml,
-    /// `kind/name`.
+    /// Only `kind/name`.
     Name,
 }
 
@@ -62,7 +62,7 @@ pub(super) async fn run(query: Query, scope: &Scope) -> Outcome {
     follow(&client, &path, name.as_deref(), version_of(&answer), &mut printed).await
 }
 
-/// Prints every change after a version. A server that goes away, or a version that is too old, ends it in words.
+/// Prints every change after a resource version. Fails if the server goes away or the version has expired.
 async fn follow(
     client: &kube::Client,
     path: &str,
@@ -92,12 +92,12 @@ async fn follow(
                 }
             }
         }
-        // Servers end watches after a while; it goes on from what was seen last.
+        // Servers close watches periodically; resume from the last version seen.
         version = newest.unwrap_or(version);
     }
 }
 
-/// The version a list, a table or an object is at; of a table of one change, its row's.
+/// The resource version of a list, table or object. For the table of a watch event, that of its row.
 fn version_of(answer: &Value) -> String {
     let row = &answer["rows"][0]["object"]["metadata"]["resourceVersion"];
     let own = &answer["metadata"]["resourceVersion"];
@@ -129,11 +129,11 @@ fn escape(value: &str) -> String {
     out
 }
 
-/// What was printed so far, for lines that come later to stand below it.
+/// Output state, which aligns later lines with earlier ones.
 struct Printed<'a> {
     query: &'a Query,
     resource: &'a Resource,
-    /// Which of the server's columns.
+    /// Indexes of the columns to print.
     shown: Vec<usize>,
     widths: Vec<usize>,
 }
@@ -164,7 +164,7 @@ impl Printed<'_> {
         }
     }
 
-    /// Rows of a table; below a heading where it is the first.
+    /// Prints a table's rows, with a heading the first time.
     fn lines(&mut self, answer: &Value) {
         let (wide, namespaces) = (self.query.form == Form::Wide, self.query.all_namespaces);
         // Later events of a watch may leave the columns out: they are the same.

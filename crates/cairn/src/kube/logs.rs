@@ -1,4 +1,4 @@
-//! `cairn logs`.
+//! `cairn logs`: prints or follows a container's log.
 
 use futures::AsyncBufReadExt;
 use k8s_openapi::api::core::v1::Pod;
@@ -15,7 +15,7 @@ pub(super) async fn run(pod: &str, params: LogParams, scope: &Scope) -> Outcome 
     let mut line = String::new();
     loop {
         line.clear();
-        let read = lines.read_line(&mut line).await.map_err(Failure::while_("the log broke off"))?;
+        let read = lines.read_line(&mut line).await.map_err(Failure::while_("the log stream was interrupted"))?;
         if read == 0 {
             return Ok(());
         }

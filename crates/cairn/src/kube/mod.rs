@@ -1,5 +1,4 @@
-//! `apply`, `get`, `delete`, `logs`, `exec`: the few Kubernetes verbs for who has no kubectl. Tables come from the
-//! server; this only prints them.
+//! `apply`, `get`, `delete`, `logs` and `exec`, for hosts without kubectl. The server renders the tables.
 
 mod apply;
 mod connect;
@@ -18,75 +17,75 @@ use crate::failure::Outcome;
 pub(crate) use apply::apply_text;
 pub(crate) use connect::client;
 
-/// The verbs.
+/// The Kubernetes commands.
 #[derive(Subcommand)]
 pub(crate) enum Verb {
-    /// Make objects as a manifest says, or change them to be so.
+    /// Create or update Kubernetes objects from a manifest, with server-side apply.
     Apply {
-        /// Manifest (YAML or JSON, several documents allowed); `-` reads standard input.
+        /// Manifest file (YAML or JSON, one or more documents); `-` reads standard input.
         #[arg(short, long, required = true)]
         filename: Vec<PathBuf>,
         #[command(flatten)]
         scope: Scope,
-        /// Show what would be done; change nothing.
+        /// Show what would be done without changing anything.
         #[arg(long)]
         dry_run: bool,
     },
-    /// Show objects.
+    /// Show Kubernetes objects.
     Get {
-        /// What: `pods`, `pvc`, `pvc/data`, ...
+        /// Resource type, optionally with a name: `pods`, `pvc`, `pvc/data`.
         resource: String,
-        /// One object's name.
+        /// Show only the object with this name.
         name: Option<String>,
         #[command(flatten)]
         scope: Scope,
-        /// All namespaces.
+        /// List objects in all namespaces.
         #[arg(short = 'A', long)]
         all_namespaces: bool,
-        /// Only objects with these labels.
+        /// Label selector, such as app=web.
         #[arg(short = 'l', long)]
         selector: Option<String>,
-        /// Only objects with these fields.
+        /// Field selector, such as metadata.name=data.
         #[arg(long)]
         field_selector: Option<String>,
-        /// table, wide, json, yaml or name.
+        /// Output format.
         #[arg(short, long, default_value = "table")]
         output: fetch::Form,
-        /// Go on with every change, until interrupted.
+        /// Keep printing changes until interrupted.
         #[arg(short, long)]
         watch: bool,
     },
-    /// Delete objects and wait until they are gone.
+    /// Delete Kubernetes objects and wait until they are gone.
     Delete {
-        /// Manifest whose objects go.
+        /// Delete the objects in this manifest file.
         #[arg(short, long)]
         filename: Vec<PathBuf>,
-        /// What, and the names: `pod shell`.
+        /// Resource type and names: `pod a b` or `pod/a pvc/b`.
         #[arg(required_unless_present = "filename", conflicts_with = "filename")]
         target: Vec<String>,
         #[command(flatten)]
         scope: Scope,
-        /// Seconds to wait.
+        /// Seconds to wait for the deletion.
         #[arg(long, default_value_t = 60)]
         timeout_s: u64,
-        /// Show what would be deleted; delete nothing.
+        /// Show what would be deleted without deleting it.
         #[arg(long)]
         dry_run: bool,
     },
     /// Print a pod's log.
     Logs {
-        /// The pod.
+        /// Pod name.
         pod: String,
-        /// One of its containers.
+        /// Container name, for a pod with several containers.
         #[arg(short, long)]
         container: Option<String>,
-        /// Go on as the log grows.
+        /// Keep printing new lines.
         #[arg(short, long)]
         follow: bool,
-        /// Put the time before each line.
+        /// Prefix each line with its timestamp.
         #[arg(long)]
         timestamps: bool,
-        /// Only the last lines.
+        /// Print only this many lines from the end.
         #[arg(long)]
         tail: Option<i64>,
         #[command(flatten)]
@@ -94,37 +93,37 @@ pub(crate) enum Verb {
     },
     /// Run a command in a pod.
     Exec {
-        /// The pod.
+        /// Pod name.
         pod: String,
-        /// One of its containers.
+        /// Container name, for a pod with several containers.
         #[arg(short, long)]
         container: Option<String>,
-        /// Pass standard input on.
+        /// Pass standard input to the command.
         #[arg(short = 'i', long)]
         stdin: bool,
         #[command(flatten)]
         scope: Scope,
-        /// The command, after `--`.
+        /// The command and its arguments, after `--`.
         #[arg(last = true, required = true)]
         command: Vec<String>,
     },
 }
 
-/// Which cluster, which namespace.
+/// Options that select the cluster and the namespace.
 #[derive(Args, Clone)]
 pub(crate) struct Scope {
-    /// The namespace.
+    /// Kubernetes namespace; by default that of the kubeconfig's context.
     #[arg(short, long)]
     pub(crate) namespace: Option<String>,
-    /// Credentials; by default $KUBECONFIG, or the kubeconfig in --dir.
+    /// Kubeconfig file; by default the one in --dir.
     #[arg(long, env = "KUBECONFIG")]
     pub(crate) kubeconfig: Option<PathBuf>,
-    /// The cluster's directory.
+    /// The cluster's directory on this host.
     #[arg(long, env = "CAIRN_DIR", default_value = crate::DEFAULT_DIR)]
     pub(crate) dir: PathBuf,
 }
 
-/// Runs one verb.
+/// Runs a Kubernetes command.
 pub(crate) async fn run(verb: Verb) -> Outcome {
     match verb {
         Verb::Apply { filename, scope, dry_run } => apply::run(&filename, &scope, dry_run).await,

@@ -1,5 +1,4 @@
-//! From what a person types (`pvc`, `pods`, `PersistentVolumeClaim`) to a resource of the API, by asking the server
-//! what it serves.
+//! Resolves a resource name (`pvc`, `pods`, `PersistentVolumeClaim`) through the server's API discovery.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResource;
 use kube::Client;
@@ -43,7 +42,7 @@ impl Catalogue {
             let Some(version) = group.preferred_version.or_else(|| group.versions.first().cloned()) else { continue };
             match client.list_api_group_resources(&version.group_version).await {
                 Ok(list) => add(&mut all, &version.group_version, list.resources),
-                // Some groups have servers of their own, and one that is away says nothing about the others.
+                // An aggregated API group may be down while the others work.
                 Err(kube::Error::Api(_)) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -51,7 +50,7 @@ impl Catalogue {
         Ok(Self(all))
     }
 
-    /// By any of its names, in any case.
+    /// Finds a resource by any of its names, ignoring case.
     pub(crate) fn named(&self, typed: &str) -> Result<&Resource, Failure> {
         let wanted = typed.to_lowercase();
         self.0.iter().find(|resource| resource.names.contains(&wanted)).ok_or_else(|| {
@@ -61,7 +60,7 @@ impl Catalogue {
         })
     }
 
-    /// By what stands in a manifest.
+    /// Finds a resource by a manifest's `apiVersion` and `kind`.
     pub(crate) fn of_manifest(&self, api_version: &str, kind: &str) -> Result<&Resource, Failure> {
         let found = self.0.iter().find(|resource| resource.api_version == api_version && resource.kind == kind);
         found.ok_or_else(|| {

@@ -31,7 +31,7 @@ Cluster options:
 /// Flags of `cairn kubectl-plugin`.
 #[derive(Args)]
 pub(crate) struct Install {
-    /// A directory on the PATH.
+    /// Directory for the `kubectl-cairn` link; it must be on the PATH.
     #[arg(long, value_name = "DIR", default_value = "/usr/local/bin")]
     into: PathBuf,
 }

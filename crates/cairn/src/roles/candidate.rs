@@ -1,4 +1,4 @@
-//! Roles of which one works at a time, while those of other hosts stand by.
+//! Leader election for daemons of which only one is active, while those on other hosts stand by.
 
 use std::path::PathBuf;
 
@@ -9,16 +9,16 @@ use tokio_util::sync::CancellationToken;
 use crate::failure::{Code, Failure, Outcome};
 use crate::kube::{Scope, client};
 
-/// Whether a role has to be elected.
+/// The leader election flag.
 #[derive(Args)]
 pub(super) struct Candidate {
-    /// Work only while elected, under this name, which no other that runs has: the host's.
+    /// Run only while elected leader, under this unique name, such as the host name.
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     leader_elect: Option<String>,
 }
 
 impl Candidate {
-    /// Does `work` while it holds `lease`. A deposed leader fails: its next life begins without what this one believed.
+    /// Runs `work` while holding `lease`. A deposed leader exits with an error, so that it restarts without stale state.
     pub(super) async fn run<E: std::fmt::Display>(
         self,
         lease: &str,

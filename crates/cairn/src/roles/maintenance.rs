@@ -16,7 +16,7 @@ const MAX_DIRECTORIES: usize = 32;
 /// Flags of a guard.
 #[derive(Args)]
 pub(crate) struct OsdGuard {
-    /// The metadata members.
+    /// Metadata members as host:port, separated by commas.
     #[arg(long, value_delimiter = ',', required = true)]
     meta: Vec<String>,
     /// Serve /readyz on this address:port.

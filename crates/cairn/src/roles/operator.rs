@@ -1,4 +1,4 @@
-//! `cairn operator`: its flags, and from these the library's configuration.
+//! `cairn operator`: turns its flags into the library's configuration.
 
 use std::net::SocketAddr;
 
@@ -18,7 +18,7 @@ pub(crate) struct Operator {
     /// This replica's name in the leader election, such as its pod's name.
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     leader_elect: String,
-    /// The metadata members.
+    /// Metadata members as host:port, separated by commas.
     #[arg(long, value_delimiter = ',', required = true)]
     meta: Vec<String>,
     /// Serve /healthz and /readyz on this address:port.

@@ -1,4 +1,4 @@
-//! The orchestrator's roles: their flags, and from these each library's configuration.
+//! The orchestrator's daemons: turns their flags into each library's configuration.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -17,37 +17,37 @@ use crate::failure::{Failure, Outcome};
 pub(crate) struct Apiserver {
     #[command(flatten)]
     pub(super) page: Page,
-    /// address:port of its HTTPS listener.
+    /// HTTPS listen address, as address:port.
     #[arg(long)]
     listen: SocketAddr,
-    /// The members of its store, which speaks etcd's API.
+    /// Endpoints of the store, which serves etcd's API, separated by commas.
     #[arg(long, value_delimiter = ',', required = true)]
     etcd: Vec<String>,
-    /// Its certificate.
+    /// Server certificate file (PEM).
     #[arg(long)]
     cert: PathBuf,
-    /// Its key.
+    /// Private key file of --cert (PEM).
     #[arg(long)]
     key: PathBuf,
-    /// Who signs its clients' certificates.
+    /// CA certificate file for verifying clients.
     #[arg(long)]
     client_ca: PathBuf,
-    /// Signs the tokens of service accounts (Ed25519).
+    /// Ed25519 key file for signing service account tokens.
     #[arg(long)]
     token_key: PathBuf,
-    /// Who signs the agents' certificates.
+    /// CA certificate file for verifying the agents.
     #[arg(long)]
     agent_ca: PathBuf,
-    /// Its client certificate towards the agents.
+    /// Client certificate file for connections to the agents.
     #[arg(long)]
     agent_cert: PathBuf,
-    /// And the key.
+    /// Private key file of --agent-cert.
     #[arg(long)]
     agent_key: PathBuf,
-    /// The network from which Services get their addresses. Pods, nodes and everybody they talk to have others.
+    /// Network for Service cluster IPs. It must not overlap any address of pods, nodes or their peers.
     #[arg(long, default_value_t)]
     service_cidr: cairn_apiserver::Subnet,
-    /// Allow an address that is not loopback.
+    /// Allow a non-loopback listen address.
     #[arg(long)]
     insecure_listen: bool,
 }
@@ -59,17 +59,17 @@ pub(crate) struct Controllers {
     candidate: Candidate,
     #[command(flatten)]
     pub(super) page: Page,
-    /// Credentials.
+    /// Kubeconfig file for the API server.
     #[arg(long)]
     kubeconfig: PathBuf,
     /// The CSI driver's unix socket.
     #[arg(long, required_unless_present = "external_csi")]
     csi: Option<PathBuf>,
-    /// Call no driver: leave provisioning, attaching, growing and snapshots to the stock CSI sidecars.
+    /// Do not call the driver: leave provisioning, attaching, resizing and snapshots to the standard CSI sidecars.
     #[arg(long, conflicts_with = "csi")]
     external_csi: bool,
-    /// Addresses for Services of type LoadBalancer: FIRST-LAST or ADDRESS/BITS, or several with commas between, of the
-    /// nodes' own network and nobody else's.
+    /// Addresses for LoadBalancer Services: FIRST-LAST or ADDRESS/BITS, separated by commas. They must be unused addresses of
+    /// the nodes' network.
     #[arg(long)]
     load_balancer_pool: Option<cairn_controllers::Pool>,
 }
@@ -81,7 +81,7 @@ pub(crate) struct Scheduler {
     candidate: Candidate,
     #[command(flatten)]
     pub(super) page: Page,
-    /// Credentials.
+    /// Kubeconfig file for the API server.
     #[arg(long)]
     kubeconfig: PathBuf,
 }
@@ -91,7 +91,7 @@ pub(crate) struct Scheduler {
 pub(crate) struct Relay {
     #[command(flatten)]
     pub(super) page: Page,
-    /// The host's directory.
+    /// The cluster's directory on this host.
     #[arg(long)]
     dir: PathBuf,
 }
@@ -104,7 +104,7 @@ pub(crate) struct Agent {
     /// This node's name.
     #[arg(long)]
     node: String,
-    /// Credentials.
+    /// Kubeconfig file for the API server.
     #[arg(long)]
     kubeconfig: PathBuf,
     /// The container runtime's unix socket.
@@ -113,49 +113,49 @@ pub(crate) struct Agent {
     /// The cgroup under which pods run.
     #[arg(long, default_value = "/cairn")]
     cgroup_parent: String,
-    /// Pod volumes and its own state.
+    /// Directory for pod volumes and the agent's state.
     #[arg(long)]
     root: PathBuf,
-    /// Where plugins announce themselves.
+    /// Directory in which CSI plugins register.
     #[arg(long)]
     registration_dir: PathBuf,
-    /// address:port of its HTTPS listener.
+    /// HTTPS listen address, as address:port.
     #[arg(long)]
     listen: SocketAddr,
-    /// The address that the node and its host-network pods show; by default the one it listens on.
+    /// IP address reported for the node and its host-network pods; by default that of --listen.
     #[arg(long)]
     node_address: Option<IpAddr>,
-    /// The pods' network, as the Node shows it.
+    /// This node's pod network, as reported in the Node.
     #[arg(long)]
     pod_cidr: Option<Ipv4Net>,
-    /// The network of all nodes' pods: those of other nodes are reached through a tunnel (VXLAN, UDP port 4789).
+    /// Pod network of the whole cluster. Pods on other nodes are reached through VXLAN (UDP port 4789).
     #[arg(long, requires = "service_cidr")]
     cluster_cidr: Option<Ipv4Net>,
-    /// TCP ports of this node that no pod may call: 7400,7410-7473.
+    /// TCP ports of this node that pods may not connect to, such as 7400,7410-7473.
     #[arg(long, requires = "cluster_cidr")]
     closed_ports: Option<cairn_agent::Ports>,
-    /// The API server's --service-cidr: the node leads callers of Services to pods, and answers for the cluster's names.
+    /// The API server's --service-cidr. Enables Service routing and cluster DNS on this node.
     #[arg(long, requires_all = ["pod_cidr", "pod_bridge", "pod_gateway"])]
     service_cidr: Option<Ipv4Net>,
-    /// The pods' bridge; for --service-cidr.
+    /// With --service-cidr: name of the pod bridge.
     #[arg(long)]
     pod_bridge: Option<String>,
-    /// The bridge's own address, where pods ask for names; for --service-cidr.
+    /// With --service-cidr: address of the pod bridge, where pods reach the cluster DNS.
     #[arg(long)]
     pod_gateway: Option<Ipv4Addr>,
-    /// More labels of the Node: key=value.
+    /// Additional Node label, as KEY=VALUE.
     #[arg(long, value_parser = label)]
     label: Vec<(String, String)>,
-    /// Its certificate.
+    /// Server certificate file (PEM).
     #[arg(long)]
     cert: PathBuf,
-    /// Its key.
+    /// Private key file of --cert (PEM).
     #[arg(long)]
     key: PathBuf,
-    /// Who signs its clients' certificates.
+    /// CA certificate file for verifying clients.
     #[arg(long)]
     client_ca: PathBuf,
-    /// Allow an address that is not loopback.
+    /// Allow a non-loopback listen address.
     #[arg(long)]
     insecure_listen: bool,
 }
@@ -219,7 +219,7 @@ pub(super) async fn agent(flags: Agent, stop: CancellationToken) -> Result<(), c
     cairn_agent::run(config, stop).await
 }
 
-/// Clap has seen to it that all of the flags are there, or the first is not.
+/// Clap ensures that `--service-cidr` comes with the other three flags.
 fn service_network(flags: &Agent) -> Option<cairn_agent::ServiceNetwork> {
     Some(cairn_agent::ServiceNetwork {
         services: flags.service_cidr?,

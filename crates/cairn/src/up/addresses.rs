@@ -8,7 +8,7 @@ use crate::admin::Metadata;
 use crate::failure::{Code, Failure};
 use crate::form;
 
-/// Applies both flags to the description in memory. Returns one line for each change.
+/// Applies both flags to the configuration in memory. Returns one line for each change.
 pub(super) async fn apply(flags: &Up, layout: &Layout, cluster: &mut Cluster) -> Result<Vec<String>, Failure> {
     let mut changes = Vec::new();
     let Some(network) = cluster.network.clone() else { return Ok(changes) };

@@ -14,36 +14,36 @@ const DEFAULT_OSD_SIZE: u64 = 10 << 30;
 
 #[derive(Args)]
 pub(crate) struct Up {
-    /// Where the cluster keeps everything.
+    /// The cluster's directory on this host.
     #[arg(long, env = "CAIRN_DIR", default_value = crate::DEFAULT_DIR)]
     pub(super) dir: PathBuf,
-    /// Metadata members: 1, 3 or 5; by default 3. Decided at the first start.
+    /// Number of metadata members: 1, 3 or 5; by default 3. Fixed at the first start.
     #[arg(long)]
     members: Option<u32>,
-    /// OSDs, each in a file of its own; by default 3. A larger number at a later start adds OSDs.
+    /// Number of file-backed OSDs; by default 3. A larger number at a later start adds OSDs.
     #[arg(long)]
     osds: Option<u32>,
-    /// Size of each OSD's file (thin); by default 10Gi. A larger size at a later start grows the files.
+    /// Size of each OSD's sparse file; by default 10Gi. A larger size at a later start grows the files.
     #[arg(long, value_parser = size::parse)]
     osd_size: Option<u64>,
-    /// First of the loopback ports to use; by default 7400, and 0 takes free ones. Decided at the first start.
+    /// First loopback port to use; by default 7400, and 0 picks free ports. Fixed at the first start.
     #[arg(long)]
     base_port: Option<u16>,
-    /// This node's name; by default the host name. Decided at the first start.
+    /// This node's name; by default the host name. Fixed at the first start.
     #[arg(long)]
     node: Option<String>,
-    /// Only storage: no API server, controllers, scheduler, agent or containers. Decided at the first start.
+    /// Run only storage: no API server, controllers, scheduler, agent or containers. Fixed at the first start.
     #[arg(long)]
     pub(super) storage_only: bool,
-    /// Addresses for Services of type LoadBalancer: FIRST-LAST or ADDRESS/BITS, or several with commas between, of the
-    /// node's own network and nobody else's. May be given at a later start too.
+    /// Addresses for LoadBalancer Services: FIRST-LAST or ADDRESS/BITS, separated by commas. They must be unused addresses of
+    /// the node's network. May also be given at a later start.
     #[arg(long, conflicts_with = "storage_only")]
     load_balancer_pool: Option<cairn_controllers::Pool>,
-    /// Leave provisioning, attaching, growing, snapshots and the driver's registration to the stock CSI sidecars, which you
-    /// run yourself. Decided at the first start.
+    /// Leave provisioning, attaching, resizing, snapshots and driver registration to the standard CSI sidecars, which you run
+    /// yourself. Fixed at the first start.
     #[arg(long, conflicts_with = "storage_only")]
     external_csi: bool,
-    /// Milliseconds until a process that died is started again; by default 1000.
+    /// Delay in milliseconds before a daemon that exited is restarted; by default 1000.
     #[arg(long)]
     restart_delay_ms: Option<u64>,
     /// Move a host that `cairn init` or `cairn join` set up to this IP address. The host may be running.
@@ -61,7 +61,7 @@ pub(crate) struct Up {
 }
 
 impl Up {
-    /// For a new cluster.
+    /// The options of a new cluster.
     pub(super) fn options(&self) -> Result<ClusterOptions, Failure> {
         if self.address.is_some() || !self.meta.is_empty() {
             let message = format!(
@@ -84,7 +84,7 @@ impl Up {
         })
     }
 
-    /// Applies the flags, other than the addresses, to the description in memory. Returns one line for each change.
+    /// Applies the flags, other than the addresses, to the configuration in memory. Returns one line for each change.
     pub(super) fn apply(&self, layout: &Layout, cluster: &mut Cluster) -> Result<Vec<String>, Failure> {
         self.check(cluster)?;
         let mut changes = Vec::new();
@@ -184,7 +184,7 @@ fn check_osds(cluster: &Cluster, wanted: usize) -> Option<String> {
         _ if wanted == all => return None,
         None if wanted > all || (wanted == files && files > 0) => return None,
         Some(_) if wanted > all => "add one with `cairn osd create`",
-        _ => "take one away with `cairn osd drain` and `cairn osd remove`",
+        _ => "remove one with `cairn osd drain` and `cairn osd remove`",
     };
     Some(format!("--osds {wanted}: this host has {all}; leave the flag out, and {remedy}"))
 }

@@ -1,4 +1,4 @@
-//! `up`, `down`, `reset` and the supervisor behind them: a whole cluster on this host for who has the binary.
+//! `cairn up`, `down`, `reset` and `supervise`: starts, stops and deletes the cluster on this host.
 
 mod addresses;
 mod flags;
@@ -22,32 +22,32 @@ pub(crate) use flags::Up;
 
 #[derive(Args)]
 pub(crate) struct Down {
-    /// The cluster's directory.
+    /// The cluster's directory on this host.
     #[arg(long, env = "CAIRN_DIR", default_value = crate::DEFAULT_DIR)]
     dir: PathBuf,
 }
 
 #[derive(Args)]
 pub(crate) struct Reset {
-    /// The cluster's directory.
+    /// The cluster's directory on this host.
     #[arg(long, env = "CAIRN_DIR", default_value = crate::DEFAULT_DIR)]
     dir: PathBuf,
-    /// Do it: every volume and everything else of this cluster is deleted.
+    /// Confirm the deletion of every volume and all other data in the cluster's directory.
     #[arg(long)]
     yes: bool,
-    /// Say what would be deleted; delete nothing.
+    /// Show what would be deleted without deleting it.
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
 }
 
 #[derive(Args)]
 pub(crate) struct Supervise {
-    /// The cluster's directory.
+    /// The cluster's directory on this host.
     #[arg(long)]
     dir: PathBuf,
 }
 
-/// Starts a cluster (or what a stopped one left) and returns when it is healthy.
+/// Creates or restarts a cluster, and returns when it is healthy.
 pub(crate) async fn up(options: Up) -> Outcome {
     let start = Instant::now();
     let say = |line: &str| {
@@ -102,7 +102,7 @@ fn create(layout: &Layout, flags: &Up, state: &State) -> Result<Cluster, Failure
         cairn_host::runtime::check().map_err(failed)?;
     }
     let mut cluster = Cluster::create(layout, &flags.options()?)?;
-    // The OSD files of a description that was lost may be there.
+    // OSD files may remain from a cluster whose `cluster.json` was lost.
     supervisor::prepare(layout, &mut cluster, state)?;
     Ok(cluster)
 }
@@ -150,7 +150,7 @@ async fn change(layout: &Layout, flags: &Up, state: &State, say: &impl Fn(&str))
     Ok(cluster)
 }
 
-/// What the machine calls itself.
+/// The machine's host name.
 pub(crate) fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().to_lowercase()
 }
@@ -166,7 +166,10 @@ fn next_steps(layout: &Layout, cluster: &Cluster) {
     }
     let measured = cluster.own_members.first().map_or_else(|| "csi".to_owned(), |id| format!("meta-{id}"));
     let page = roles::metrics_socket(layout, &measured);
-    println!("  curl --unix-socket {} http://localhost/metrics      (every role has such a page)", page.display());
+    println!(
+        "  curl --unix-socket {} http://localhost/metrics      (every daemon has a metrics socket)",
+        page.display()
+    );
     println!("  cairn down --dir {dir}       stops it, and keeps its data");
 }
 
@@ -182,7 +185,7 @@ pub(crate) async fn down(options: Down) -> Outcome {
 pub(crate) async fn take_away(options: Reset) -> Outcome {
     let layout = existing(&options.dir)?;
     let root = layout.root().display().to_string();
-    // A description that cannot be read is no reason to keep it.
+    // An unreadable `cluster.json` does not prevent the reset.
     let cluster = Cluster::load(&layout).ok().flatten();
     let outside = cluster.as_ref().map(|cluster| form::disks_outside(&layout, cluster)).unwrap_or_default();
     if !options.yes {
@@ -196,17 +199,17 @@ pub(crate) async fn take_away(options: Reset) -> Outcome {
         if options.dry_run {
             return Ok(());
         }
-        return Err(Failure::new(Code::Failed, "nothing was deleted; say --yes to do it"));
+        return Err(Failure::new(Code::Failed, "nothing was deleted; pass --yes to confirm"));
     }
     reset::reset(&layout).await.map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
     println!("{root} is gone");
     for device in outside {
-        println!("{} is left as it is; wipe its first MiB to use it for something else", device.display());
+        println!("{} is left unchanged; wipe its first MiB to use it for something else", device.display());
     }
     Ok(())
 }
 
-/// The process behind `up`.
+/// Runs the supervisor that `up` starts.
 pub(crate) async fn supervise(options: Supervise) -> Outcome {
     let layout = existing(&options.dir)?;
     let cluster = described(&layout)?;
@@ -216,13 +219,13 @@ pub(crate) async fn supervise(options: Supervise) -> Outcome {
         .map_err(|error| Failure::new(Code::Failed, error.to_string()))
 }
 
-/// What was decided for this host.
+/// Loads this host's configuration, which must exist.
 pub(crate) fn described(layout: &Layout) -> Result<Cluster, Failure> {
     let cluster = Cluster::load(layout).map_err(|error| Failure::new(Code::Failed, error.to_string()))?;
-    cluster.ok_or_else(|| Failure::new(Code::NotFound, "there is no cluster; `cairn up` or `cairn init` makes one"))
+    cluster.ok_or_else(|| Failure::new(Code::NotFound, "there is no cluster; `cairn up` or `cairn init` creates one"))
 }
 
-/// The layout of a cluster that must be there already.
+/// The layout of an existing cluster.
 pub(crate) fn existing(dir: &Path) -> Result<Layout, Failure> {
     if !dir.join("cluster.json").exists() {
         let message = format!("there is no cluster in {}; name its directory with --dir", dir.display());

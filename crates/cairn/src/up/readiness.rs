@@ -42,7 +42,7 @@ pub(crate) async fn members(start: &Start, cluster: &Cluster) -> Outcome {
     Ok(())
 }
 
-/// Waits until a cluster of this host alone serves volumes.
+/// Waits until a single-host cluster serves volumes.
 pub(super) async fn storage(start: &Start, cluster: &Cluster, say: &impl Fn(&str)) -> Outcome {
     let metadata = Metadata::of_cluster(cluster)?;
     members(start, cluster).await?;
@@ -58,7 +58,7 @@ pub(super) async fn storage(start: &Start, cluster: &Cluster, say: &impl Fn(&str
     let osds = wait("the OSDs to come up", async || start.osds_up(&metadata.map().await?, None)).await?.len();
     say(&format!("storage: {osds} OSDs are up"));
     if metadata.create_default_pool(osds as u32).await? {
-        say("storage: made pool `default`; its copies lie on different OSDs of this one host (failure domain osd)");
+        say("storage: created pool `default`; its copies are on different OSDs of this host (failure domain osd)");
     }
     let health = wait("the cluster to become healthy", async || {
         let health = metadata.health().await?;

@@ -25,7 +25,7 @@ pub(crate) struct Host {
     /// The binary to restart on; by default this one. Name the previous release's binary to roll back.
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
-    /// Make the checks and list the restarts; change nothing.
+    /// Run the checks and list the restarts without changing anything.
     #[arg(long)]
     dry_run: bool,
     /// How long each daemon may take to become ready: 90s, 5m, 1h.

@@ -1,4 +1,4 @@
-//! `cairn pool set --size`, `--min-size` and `--device-class`: other copies for a pool in use.
+//! `cairn pool set --size`, `--min-size` and `--device-class`: changes the replication of a pool that is in use.
 
 use cairn_proto::meta;
 use cairn_proto::meta::change_placement_request::Change;
@@ -6,16 +6,16 @@ use clap::Args;
 
 use super::moving::Deed;
 
-/// What a pool is to keep. What is not given stays as it is.
+/// A pool's replication. An omitted flag leaves its value unchanged.
 #[derive(Args)]
 pub(crate) struct Copies {
-    /// So many copies of each object: new ones are filled, and those that are too many go.
+    /// Number of copies of each object. New copies are backfilled, and surplus ones are removed.
     #[arg(long, conflicts_with_all = ["pgs", "quota", "max_volumes", "retention"])]
     size: Option<u32>,
-    /// Copies without which it serves no I/O. More than now counts once every placement group has so many in sync.
+    /// Minimum number of in-sync copies for I/O. An increase takes effect once every placement group has that many.
     #[arg(long, conflicts_with_all = ["pgs", "quota", "max_volumes", "retention"])]
     min_size: Option<u32>,
-    /// Only OSDs of this class; `any` for all.
+    /// Use only OSDs of this device class; `any` for all.
     #[arg(long, value_name = "CLASS|any", conflicts_with_all = ["pgs", "quota", "max_volumes", "retention"])]
     device_class: Option<String>,
 }

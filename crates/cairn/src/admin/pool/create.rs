@@ -1,4 +1,4 @@
-//! `cairn pool create`, also for scripts that run it again, or before the OSDs are there.
+//! `cairn pool create`, with flags for scripts that run it repeatedly or before the OSDs exist.
 
 use std::time::Duration;
 
@@ -12,71 +12,72 @@ use super::pool_json;
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 
-/// Between two attempts with `--wait`.
+/// Interval between attempts with `--wait`.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// A new pool.
+/// Flags of `cairn pool create`.
 #[derive(Args)]
 pub(crate) struct Create {
-    /// Its name.
+    /// Pool name.
     name: String,
-    /// Copies of each object.
+    /// Number of copies of each object.
     #[arg(long, default_value_t = 3)]
     size: u32,
-    /// Copies without which it serves no I/O; by default one less than the size.
+    /// Minimum number of in-sync copies for I/O; by default one less than --size.
     #[arg(long)]
     min_size: Option<u32>,
-    /// Where copies must differ: osd, host, rack or zone.
+    /// Level across which copies are spread: osd, host, rack or zone.
     #[arg(long, default_value = "host")]
     failure_domain: FailureDomain,
-    /// Only OSDs of this class.
+    /// Use only OSDs of this device class.
     #[arg(long)]
     device_class: Option<String>,
-    /// Placement groups, a power of two; by default by the number of OSDs.
+    /// Number of placement groups, a power of two; 0 derives it from the number of OSDs.
     #[arg(long, default_value_t = 0)]
     pg_count: u32,
-    /// How many OSDs the pool will grow to: the number of its placement groups is chosen for them at once, so that none
-    /// has to be split later.
+    /// Number of OSDs that the pool will grow to. The number of placement groups is chosen for it, which avoids later splits.
     #[arg(long, default_value_t = 0)]
     expect_osds: u32,
-    /// Make it although it cannot be placed in full today.
+    /// Create the pool even if not all copies can be placed yet.
     #[arg(long)]
     allow_degraded: bool,
-    /// Leave a pool of that name as it is, and call that done.
+    /// If a pool with this name exists, succeed without changing it.
     #[arg(long)]
     if_not_exists: bool,
-    /// Wait until the cluster answers and has the OSDs for it.
+    /// Wait until the cluster answers and has enough OSDs.
     #[arg(long)]
     wait: bool,
-    /// With --wait: give up after so many seconds (exit code 6).
+    /// With --wait: stop waiting after this many seconds (exit code 6).
     #[arg(long, requires = "wait")]
     timeout: Option<u64>,
 }
 
-/// Makes it, and says so.
+/// Creates the pool and prints the result.
 pub(super) async fn run(options: Create, client: &MetaClient, format: Format) -> Outcome {
     if options.pg_count != 0 && options.expect_osds != 0 {
         eprintln!("warning: --expect-osds has no effect, because --pg-count gives the number of placement groups");
     }
     let made = match options.timeout {
         None => attempt(&options, client).await?,
-        Some(seconds) => tokio::time::timeout(Duration::from_secs(seconds), attempt(&options, client))
-            .await
-            .map_err(|_| Failure::new(Code::Unfinished, format!("the pool could not be made within {seconds} s")))??,
+        Some(seconds) => {
+            tokio::time::timeout(Duration::from_secs(seconds), attempt(&options, client)).await.map_err(|_| {
+                Failure::new(Code::Unfinished, format!("the pool could not be created within {seconds} s"))
+            })??
+        }
     };
     match (made, format) {
         (Some(pool), Format::Json) => output::json(&pool_json(&pool)),
         (Some(pool), Format::Table) => println!(
-            "pool {} made: {} copies on different {}s, {} placement groups",
+            "pool {} created: {} copies on different {}s, {} placement groups",
             pool.name, pool.size, pool.failure_domain, pool.pg_count
         ),
         (None, Format::Json) => output::json(&serde_json::Value::Null),
-        (None, Format::Table) => println!("there is a pool {} already; it stays as it is", options.name),
+        (None, Format::Table) => println!("pool {} exists already, and was not changed", options.name),
     }
     Ok(())
 }
 
-/// The pool that was made; `None`: it was there.
+/// Returns the new pool, or `None` if it existed.
 async fn attempt(options: &Create, client: &MetaClient) -> Result<Option<meta::Pool>, Failure> {
     let mut said = String::new();
     loop {
@@ -99,7 +100,7 @@ async fn attempt(options: &Create, client: &MetaClient) -> Result<Option<meta::P
     }
 }
 
-/// Whether members or OSDs that are still to come would change the answer.
+/// Whether the error can clear once more members or OSDs have started.
 fn may_pass(error: &MetaError) -> bool {
     match error {
         MetaError::Unreachable { .. } => true,

@@ -33,7 +33,7 @@ pub(super) fn add_failing_daemons(health: &mut HealthReply, target: &Target) {
         return;
     };
     for (name, error) in diagnosis::failing(&state, FAILED_STARTS) {
-        // The metadata service judges OSDs and members, and knows which ones are out or muted.
+        // The metadata service reports OSDs and members itself, and knows which are out or muted.
         let severity = if name.starts_with("osd-") || name.starts_with("meta-") { "NOTE" } else { "WARN" };
         if severity == "WARN" && health.status == "OK" {
             severity.clone_into(&mut health.status);

@@ -1,4 +1,5 @@
-//! `cairn bench`: one job on a volume in the hands of this program, and its figures. It writes to nobody's volume unasked.
+//! `cairn bench`: runs one job through the client library and prints the results. It writes to an existing volume only with
+//! `--overwrite`.
 
 use std::time::Duration;
 
@@ -13,37 +14,37 @@ use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
 
-/// Writes all of a new volume: what was never written is read without the disks.
+/// Fills a new volume, because reads of unwritten ranges do not touch the disks.
 const FILL: Job = Job { block: 1 << 20, depth: 8, read_percent: 0, random: false, time: None, seed: 0 };
 
-/// A cluster that leaves a request unanswered for so long is not measured.
+/// The benchmark fails if a request takes this long.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The flags, in fio's words.
+/// Flags of `cairn bench`, named as in fio.
 #[derive(Args)]
 pub(crate) struct Bench {
-    /// What is asked.
+    /// I/O pattern.
     #[arg(long, value_enum, default_value = "randwrite")]
     rw: Pattern,
-    /// Bytes of each request; 4k is 4096, as in fio.
+    /// Request size in bytes; 4k is 4096, as in fio.
     #[arg(long, default_value = "4Ki", value_parser = size::parse_block)]
     bs: u64,
-    /// Requests at once.
+    /// Number of concurrent requests, 1 to 256.
     #[arg(long, default_value_t = 16, value_parser = value_parser!(u16).range(1..=256))]
     iodepth: u16,
-    /// For how many seconds.
+    /// Duration in seconds.
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
     runtime: u64,
-    /// Of the volume that is made, filled, and deleted afterwards.
+    /// Size of the temporary volume, which is filled first and deleted afterwards.
     #[arg(long, default_value = "1Gi", value_parser = size::parse)]
     size: u64,
-    /// Its pool.
+    /// Pool of the temporary volume.
     #[arg(long)]
     pool: Option<String>,
-    /// Use this volume as it is, instead of making one.
+    /// Use this existing volume instead of a temporary one.
     #[arg(long, conflicts_with_all = ["size", "pool"])]
     volume: Option<String>,
-    /// Allow writes to --volume: what it holds is lost.
+    /// Allow writes to --volume. This destroys its data.
     #[arg(long, requires = "volume")]
     overwrite: bool,
     #[command(flatten)]
@@ -56,19 +57,19 @@ enum Pattern {
     Write,
     Randread,
     Randwrite,
-    /// 70 % reads.
+    /// Random I/O with 70% reads.
     Randrw,
 }
 
-/// Runs the job and prints its figures.
+/// Runs the job and prints the results.
 pub(crate) async fn run(options: Bench) -> Outcome {
     let cluster = Cluster::new(options.target.connect()?.0);
     let figures = match &options.volume {
         Some(name) => {
             let volume = find_volume(&cluster.client, name).await?;
-            // Another command of this host would be taken for one that has died, and fenced.
+            // Otherwise another command on this host would be treated as dead, and fenced.
             if let Some(holder) = volume.attachments.first() {
-                let message = format!("volume {name} is held by {}; detach it, or leave out --volume", holder.node);
+                let message = format!("volume {name} is attached to {}; detach it, or leave out --volume", holder.node);
                 return Err(Failure::new(Code::Failed, message));
             }
             measure(&cluster, &volume, None, options.job(volume.size)?).await?
@@ -98,11 +99,11 @@ impl Bench {
         };
         let largest = volume_size.min(MAX_DATA);
         if !(1..=largest).contains(&self.bs) {
-            return Err(Failure::new(Code::Failed, format!("--bs is between 1 byte and {} here", size::show(largest))));
+            return Err(Failure::new(Code::Failed, format!("--bs must be between 1 byte and {}", size::show(largest))));
         }
         if let Some(name) = self.volume.as_ref().filter(|_| read_percent < 100 && !self.overwrite) {
             let message =
-                format!("this would destroy what volume {name} holds; say --overwrite, or leave out --volume");
+                format!("this would destroy the data of volume {name}; pass --overwrite, or leave out --volume");
             return Err(Failure::new(Code::Failed, message));
         }
         let (time, seed) = (Some(Duration::from_secs(self.runtime)), std::process::id().into());
@@ -136,5 +137,5 @@ async fn measure(cluster: &Cluster, volume: &meta::Volume, fill: Option<Job>, jo
     let figures = unless_interrupted(work).await;
     drop(volume);
     held.release(meta::Completed::Nothing).await?;
-    figures?.map_err(|error| Failure::new(Code::Failed, format!("{error}; `cairn health` may say why")))
+    figures?.map_err(|error| Failure::new(Code::Failed, format!("{error}; `cairn health` may show the cause")))
 }

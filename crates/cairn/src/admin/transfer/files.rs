@@ -1,4 +1,4 @@
-//! Files and pipes on this host. A file appears under its name when it is whole.
+//! Local files and pipes for import and export. An output file gets its final name only when it is complete.
 
 use std::io::{Read, Seek as _, SeekFrom};
 use std::os::unix::fs::FileExt as _;
@@ -27,21 +27,21 @@ enum Place {
 pub(crate) struct Output {
     place: Place,
     at: u64,
-    /// Zeros that are still a hole.
+    /// Pending zeros that have not been written.
     hole: u64,
-    /// What was written.
+    /// Bytes written.
     bytes: u64,
 }
 
 impl Output {
-    /// Of a file beside which it is written until it is whole, or `-`.
+    /// Opens a temporary file next to `name`, or standard output for `-`.
     pub(crate) async fn create(name: &str) -> Result<Self, Failure> {
         let place = if name == "-" {
             Place::Pipe(tokio::io::stdout())
         } else {
             let (part, name) = (PathBuf::from(format!("{name}.part")), PathBuf::from(name));
             if name.exists() {
-                let message = format!("{} exists already; take it away, or name another file", name.display());
+                let message = format!("{} exists already; remove it, or name another file", name.display());
                 return Err(Failure::new(Code::Failed, message));
             }
             let opened = OpenOptions::new().write(true).create(true).truncate(true).open(&part).await;
@@ -56,7 +56,7 @@ impl Output {
         Self { place: Place::Framed(tokio::io::stdout()), at: 0, hole: 0, bytes: 0 }
     }
 
-    /// Everything is durable under its name; or nothing is left of it. Gives how many bytes were written.
+    /// Syncs and renames a complete file, or deletes an incomplete one. Returns the bytes written.
     pub(crate) async fn end(mut self, whole: bool) -> Result<u64, Failure> {
         match &mut self.place {
             Place::Framed(out) if whole => {
@@ -75,7 +75,7 @@ impl Output {
                 if whole {
                     saved.await.map_err(Failure::while_(format!("cannot write {}", name.display())))?;
                 } else {
-                    // What is left of it nobody needs; that it cannot be removed says nothing new.
+                    // The export has failed already, so a failed cleanup is not reported.
                     let _ = tokio::fs::remove_file(&part).await;
                 }
             }

@@ -1,4 +1,4 @@
-//! Volumes in the hands of this program: attached for as long as it runs, or looked at without being held.
+//! Opens volumes for a command: attached while the command runs, or inspected without an attachment.
 
 use std::io::IsTerminal;
 
@@ -18,7 +18,7 @@ use crate::output::{self, Format};
 
 /// Label of a snapshot that exists only for an export, and of a volume whose import is not complete.
 pub(super) const TEMPORARY: &str = "cairn.io/temporary";
-/// How the node name starts under which a command attaches a volume.
+/// Prefix of the node name under which a command attaches a volume.
 const COMMAND_NODE: &str = "admin:";
 
 impl From<AttachError> for Failure {
@@ -30,13 +30,13 @@ impl From<AttachError> for Failure {
     }
 }
 
-/// The cluster with its data path.
+/// Clients for the metadata service and the data path.
 pub(super) struct Cluster {
     pub(super) client: MetaClient,
     maps: MapWatch,
 }
 
-/// A volume that nobody else has now.
+/// A volume that this command has attached exclusively.
 pub(super) struct Held {
     id: VolumeId,
     pub(super) volume: Volume,
@@ -51,12 +51,12 @@ impl Cluster {
     }
 
     pub(super) fn open(&self, holding: &Holding) -> Volume {
-        // Whoever holds a volume has a say in its snapshots.
+        // An attached client takes part in the volume's snapshots.
         let meta = (holding.generation != Generation(0)).then(|| self.client.clone());
         Volume::open(holding, self.maps.clone(), meta, Options::default())
     }
 
-    /// A volume as it is now, only to see what of it has content; nothing if no OSD knows it yet.
+    /// Opens a volume only to list its allocated ranges. `None` if no OSD knows it yet.
     pub(super) async fn look_at(&self, volume: &meta::Volume) -> Result<Option<Volume>, Failure> {
         let map = self.client.map_once().await?;
         if !map.volumes.contains_key(&volume.data_id()) {
@@ -66,7 +66,7 @@ impl Cluster {
         Ok(Some(self.open(&holding)))
     }
 
-    /// The snapshot that a clone was made of, which may have lost its name.
+    /// Opens a clone's parent snapshot, which may have been deleted.
     pub(super) async fn parent_of(&self, volume: &meta::Volume) -> Result<Option<Volume>, Failure> {
         let Some((parent, further)) = volume.parents.split_first() else { return Ok(None) };
         let epoch = self.client.map_once().await?.epoch;
@@ -82,7 +82,7 @@ impl Cluster {
         Ok(Some(self.open(&Holding { view, epoch, ..Holding::of_onlooker(&source)? })))
     }
 
-    /// A snapshot of this volume, where one is named.
+    /// Opens the named snapshot of this volume, if a name is given.
     pub(super) async fn snapshot(
         &self,
         volume: &meta::Volume,
@@ -104,7 +104,7 @@ impl Cluster {
         Ok(snapshot::create(&self.client, request).await?.snapshot.unwrap_or_default().id)
     }
 
-    /// Attaches the volume to this program, alone. What an earlier one on this host left is taken over.
+    /// Attaches the volume exclusively. Takes over an attachment left by an earlier command on this host.
     pub(super) async fn hold(&self, volume: &meta::Volume, restores: Option<SnapId>) -> Result<Held, Failure> {
         let node = format!("{COMMAND_NODE}{}", rustix::system::uname().nodename().to_string_lossy());
         let (id, mode) = (VolumeId(volume.id), AttachMode::Exclusive);
@@ -115,7 +115,7 @@ impl Cluster {
 }
 
 impl Held {
-    /// Goes on in the pool that the volume is to lie in.
+    /// Continues in the pool that the volume is moving to.
     pub(super) async fn enter_pool(self, cluster: &Cluster) -> Result<Self, Failure> {
         self.volume.close().await;
         match self.holding.enter_pool(&self.client, self.id).await {
@@ -127,13 +127,13 @@ impl Held {
         }
     }
 
-    /// Lets it go, and says what was completed.
+    /// Detaches the volume and records what was completed.
     pub(super) async fn end(self, completed: meta::Completed) -> Result<(), Failure> {
         self.volume.close().await;
         self.release(completed).await
     }
 
-    /// The same without waiting for what is under way: that is fenced off.
+    /// Like `end`, but fences requests in flight instead of waiting for them.
     pub(super) async fn release(self, completed: meta::Completed) -> Result<(), Failure> {
         drop(self.volume);
         let by = Some(meta::volume_ref::By::Id(self.id.0));
@@ -171,7 +171,7 @@ pub(super) async fn unless_interrupted<T>(work: impl Future<Output = T>) -> Resu
     }
 }
 
-/// A bar on a terminal's standard error; nothing elsewhere.
+/// A progress bar on standard error, hidden if that is not a terminal.
 pub(super) fn bar(bytes: u64, word: &'static str) -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::with_draw_target(Some(bytes), ProgressDrawTarget::hidden());
@@ -180,7 +180,7 @@ pub(super) fn bar(bytes: u64, word: &'static str) -> ProgressBar {
     ProgressBar::new(bytes).with_style(style.expect("the template is right")).with_message(word)
 }
 
-/// One volume, and what became of it.
+/// Prints the result of a command on one volume.
 pub(super) fn done(volume: &meta::Volume, words: &str, format: Format) {
     match format {
         Format::Json => output::json(&to_json(volume)),

@@ -1,4 +1,4 @@
-//! `cairn volume import`: makes a volume of raw bytes, a diff or an rbd image, or applies a diff to an existing one.
+//! `cairn volume import`: creates a volume from raw bytes, a diff or an rbd image, or applies a diff to an existing one.
 
 mod incremental;
 mod sectors;
@@ -29,15 +29,15 @@ const MAX_LABEL: usize = 256;
 /// The arguments of `import`.
 #[derive(Args)]
 pub(crate) struct Import {
-    /// A file or a device: raw bytes, a diff (`export --from`, `rbd export-diff`) or an image with its snapshots
-    /// (`rbd export --export-format 2`); `-`: standard input.
+    /// Input file or device, or `-` for standard input: raw bytes, a diff (`export --from`, `rbd export-diff`) or an image
+    /// with its snapshots (`rbd export --export-format 2`).
     file: String,
-    /// The volume: a new one, or the one that the diff continues.
+    /// Name of the new volume, or of the volume to apply the diff to.
     volume: String,
-    /// The volume's size, if it is to be larger than the input. Required for raw bytes from a pipe.
+    /// Volume size, if it should be larger than the input. Required for raw bytes from a pipe.
     #[arg(long, value_parser = size::parse)]
     size: Option<u64>,
-    /// The pool of a new volume; may be left out when there is only one.
+    /// Pool of the new volume; optional if there is only one pool.
     #[arg(long, default_value = "")]
     pool: String,
     /// Take a snapshot of this name at the end. A diff that ends at a snapshot gives its own name by default.
@@ -49,7 +49,7 @@ pub(crate) struct Import {
     /// Copy the input byte for byte, whatever format it seems to have.
     #[arg(long)]
     raw: bool,
-    /// The logical sector size. By default it is what the imported partition table or filesystem needs, or else 4096.
+    /// Logical sector size in bytes. By default what the imported partition table or filesystem needs, or else 4096.
     #[arg(long, value_name = "512|4096", value_parser = sector_size)]
     sector_size: Option<u32>,
     /// Receive the input from `kubectl cairn`, which reads the file.

@@ -1,4 +1,4 @@
-//! A clone that is flattened while it is attached: the attach daemon that holds it does that, beside what it serves.
+//! Flattens a clone that is in use. The attach daemon does the copying while it serves I/O.
 
 use cairn_proto::attach::{FlattenRequest, InfoRequest};
 use cairn_proto::meta;
@@ -8,7 +8,7 @@ use crate::admin::Target;
 use crate::admin::volume::{attach_daemon, refused, request_id};
 use crate::failure::{Code, Failure, Outcome};
 
-/// The node whose attach daemon has the clone; nothing where a program may hold it. What one like this left is taken over.
+/// The node whose attach daemon has the clone. `None` if this command may attach it, taking over from an earlier command.
 pub(super) fn holder(volume: &meta::Volume) -> Result<Option<&str>, Failure> {
     match &volume.attachments[..] {
         [] => Ok(None),
@@ -22,7 +22,7 @@ pub(super) fn holder(volume: &meta::Volume) -> Result<Option<&str>, Failure> {
     }
 }
 
-/// Has the attach daemon of this host do it, and shows how far it is. It stops with this program.
+/// Asks this host's attach daemon to flatten the clone, and shows the progress. The copying stops if this command ends.
 pub(super) async fn flatten(volume: &meta::Volume, node: &str, target: &Target) -> Outcome {
     let name = &volume.name;
     let elsewhere = |why: &str| {
@@ -30,9 +30,10 @@ pub(super) async fn flatten(volume: &meta::Volume, node: &str, target: &Target) 
         Failure::new(Code::Failed, message)
     };
     let daemon = attach_daemon(target).await;
-    let mut daemon = daemon.map_err(|_| elsewhere("and no attach daemon answers here; give the command there"))?;
+    let mut daemon =
+        daemon.map_err(|_| elsewhere("and no attach daemon answers here; run this command on that node"))?;
     if daemon.info(InfoRequest {}).await.map_err(refused)?.into_inner().node != node {
-        return Err(elsewhere("which flattens it while it is in use; give the command there"));
+        return Err(elsewhere("which flattens it while it is in use; run this command on that node"));
     }
     let request = FlattenRequest { volume: volume.id, request_id: request_id() };
     let progress = bar(volume.size, "flattened");
@@ -44,7 +45,7 @@ pub(super) async fn flatten(volume: &meta::Volume, node: &str, target: &Target) 
             }
             progress.set_position(reply.through);
         }
-        Err(Failure::new(Code::Failed, "the attach daemon stopped half way; give the command again"))
+        Err(Failure::new(Code::Failed, "the attach daemon stopped before it finished; run this command again"))
     };
     let copied: Result<Outcome, Failure> = unless_interrupted(copied).await;
     progress.finish_and_clear();

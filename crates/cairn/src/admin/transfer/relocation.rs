@@ -1,5 +1,5 @@
-//! `cairn volume move`: one volume to another pool. Who has it brings it there while it is in use; one that nobody has is
-//! brought by this program, which holds it for so long.
+//! `cairn volume move`: moves a volume to another pool. The attached node copies a volume that is in use. Otherwise this
+//! command attaches the volume and copies it.
 
 use std::time::Duration;
 
@@ -15,40 +15,40 @@ use crate::failure::{Code, Failure, Outcome};
 use crate::output::Format;
 use crate::size;
 
-/// Between looks while waiting.
+/// Poll interval with `--wait`.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// What `move` is told.
+/// Flags of `cairn volume move`.
 #[derive(Args)]
 pub(crate) struct Move {
-    /// Its name, or `id:NUMBER`.
+    /// Volume name, or `id:NUMBER`.
     volume: String,
-    /// The pool that it is to lie in; its own: it goes nowhere else any more.
+    /// Destination pool. The volume's current pool cancels a pending move.
     #[arg(long)]
     pool: String,
-    /// Say how much would be copied; move nothing.
+    /// Show how much would be copied without moving anything.
     #[arg(long)]
     dry_run: bool,
-    /// Wait until all of it is there.
+    /// Wait until all data is in the destination pool.
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
 }
 
-/// Who has a volume, or is about to, and so brings it to its new pool. What a program like this left is taken over.
+/// The node that has attached the volume or is about to, and so copies it. An earlier command's attachment is taken over.
 fn holder(volume: &meta::Volume) -> Option<&str> {
     let attached = volume.attachments.iter().map(|attachment| &*attachment.node);
     let published = volume.published_nodes.iter().map(String::as_str);
     attached.chain(published).find(|node| !node.starts_with("admin:"))
 }
 
-/// The same command again is how to wait for it: it says how far the volume is, or what is in its way by now.
+/// Waits by repeating the request, whose reply has the progress or the reason why the move is blocked.
 pub(crate) async fn relocate(options: &Move, target: &Target) -> Outcome {
     let cluster = Cluster::new(target.connect()?.0);
     let (volume, pool, dry_run) = (Some(reference(&options.volume)?), options.pool.clone(), options.dry_run);
     let request = meta::MoveVolumeRequest { mutation: None, volume, pool, dry_run };
     loop {
         let answer = cluster.client.move_volume(request.clone()).await?.volume;
-        let volume = answer.ok_or_else(|| Failure::new(Code::Failed, "the answer holds no volume"))?;
+        let volume = answer.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no volume"))?;
         if dry_run {
             return foresee(&cluster, &volume, &options.pool, target.output).await;
         }
@@ -59,7 +59,7 @@ pub(crate) async fn relocate(options: &Move, target: &Target) -> Outcome {
         match holder(&volume) {
             None => bring(&cluster, &volume).await?,
             Some(node) if !options.wait => {
-                let words = format!("goes to pool {}: node {node} copies it while it is in use", volume.moves_to);
+                let words = format!("is moving to pool {}: node {node} copies it while it is in use", volume.moves_to);
                 hold::done(&volume, &words, target.output);
                 return Ok(());
             }
@@ -88,8 +88,8 @@ async fn bring(cluster: &Cluster, volume: &meta::Volume) -> Outcome {
     copy_up(held, volume, "moved").await.map_err(|failure| {
         let (name, pool) = (&volume.name, &volume.moves_to);
         let message = format!(
-            "{failure}; volume {name} can be used as it is, and whoever has it copies the rest, or this does when nobody has \
-             it: cairn volume move {name} --pool {pool}"
+            "{failure}; volume {name} remains usable; the node that attaches it copies the rest, or while it is \
+             detached run: cairn volume move {name} --pool {pool}"
         );
         Failure::new(failure.code, message)
     })

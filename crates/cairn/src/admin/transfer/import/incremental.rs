@@ -33,7 +33,8 @@ pub(super) async fn apply(
         let unchanged = cairn_transfer::is_as(&held.volume, &view, base).await.map_err(failed)?;
         if !unchanged && !was_closed && !options.force {
             let message = format!(
-                "volume {name} was written since snapshot `{from}`, which the diff continues; --force: what was written is lost"
+                "volume {name} was written since snapshot `{from}`, which the diff continues; --force discards those \
+                 writes"
             );
             return Err(Failure::new(Code::Failed, message));
         }
@@ -63,7 +64,8 @@ pub(super) async fn apply(
     let written = written.await.and_then(|written| written);
     let layout = release(held, written).await.map_err(|failure| {
         let message = format!(
-            "{failure}; volume {name} stays closed until a whole diff is imported, or: cairn volume rollback {name} --to id:{}",
+            "{failure}; volume {name} cannot be attached until a complete diff is imported, or it is rolled back: \
+             cairn volume rollback {name} --to id:{}",
             base.0
         );
         Failure::new(failure.code, message)
@@ -99,7 +101,7 @@ async fn check_target(job: &Job<'_>, volume: &meta::Volume, header: &Header, fro
     let bases = snapshots.iter().filter(|taken| taken.name == from || imported_as(taken, from));
     let Some(base) = bases.map(|taken| taken.id).max() else {
         let message = format!(
-            "the diff continues snapshot `{from}`, which volume {name} does not have; import what comes before it first"
+            "the diff continues snapshot `{from}`, which volume {name} does not have; import the earlier diffs first"
         );
         return Err(Failure::new(Code::NotFound, message));
     };
