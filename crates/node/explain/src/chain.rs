@@ -1,31 +1,31 @@
-//! The chain: what the subject depends on, each link after those that it depends on itself.
+//! The dependency chain of a subject. Each link comes after the links that it depends on.
 
 use std::collections::BTreeSet;
 
 use crate::facts::{Facts, Kind, Subject};
 use crate::{claim, node, pod, storage, volume};
 
-/// How a link is.
+/// The state of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// As it should be.
+    /// It works.
     Whole,
-    /// It does not do what the next links need.
+    /// It does not provide what the later links need.
     Broken,
-    /// Its layer could not be asked.
+    /// Its layer did not answer.
     Silent,
 }
 
-/// One thing that others depend on.
+/// One dependency.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// What it is: `claim default/data`. Unique within a chain.
+    /// The object's name, such as `claim default/data`. Unique within a chain.
     pub what: String,
-    /// How it is.
+    /// Whether it works.
     pub state: State,
-    /// One sentence: of a broken link the cause, of a silent one why nobody answered.
+    /// One sentence: the status, the cause of a broken link, or why a silent one did not answer.
     pub fact: String,
-    /// The command that mends a broken one.
+    /// The command that fixes a broken link.
     pub remedy: Option<String>,
 }
 
@@ -43,7 +43,7 @@ impl Link {
     }
 }
 
-/// All links, in the order in which they depend on one another.
+/// All links, in dependency order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chain {
     /// The first depends on none of the others.
@@ -51,19 +51,19 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// The first broken link: those after it may be broken by it.
+    /// The first broken link. Later broken links may be its consequences.
     #[must_use]
     pub fn broken(&self) -> Option<&Link> {
         self.links.iter().find(|link| link.state == State::Broken)
     }
 
-    /// The layers that could not be asked.
+    /// The layers that did not answer.
     pub fn silent(&self) -> impl Iterator<Item = &Link> {
         self.links.iter().filter(|link| link.state == State::Silent)
     }
 }
 
-/// Makes the chain. The same facts always make the same.
+/// Builds the chain. The result depends only on the input.
 #[must_use]
 pub fn explain(facts: &Facts) -> Chain {
     let mut links: Vec<Link> = facts.objects.silences().into_iter().map(|(why, kinds)| unheard(why, &kinds)).collect();
@@ -78,16 +78,16 @@ pub fn explain(facts: &Facts) -> Chain {
         Subject::Volume { name } => volume::links(facts, name),
         Subject::Node { name } => node::with_volumes(facts, name),
     });
-    // Volumes that the API server has never heard of, or says nothing about.
+    // Volumes that have no known PersistentVolume.
     let stored = facts.metadata().into_iter().flat_map(|storage| &storage.volumes);
     links.extend(stored.filter_map(|one| volume::stored(facts, one.id, None)));
-    // What two pods share is told once.
+    // A link that two pods share is listed once.
     let mut told = BTreeSet::new();
     links.retain(|link| told.insert(link.what.clone()));
     Chain { links }
 }
 
-/// The API server, where it did not say everything.
+/// The link for an API server that failed to return these kinds.
 fn unheard(why: &str, kinds: &[&str]) -> Link {
     match kinds.len() == Kind::ALL.len() {
         true => Link::silent("API server", why),

@@ -1,4 +1,4 @@
-//! What is said when everything is whole, and when one thing is not.
+//! Tests the chain of a healthy cluster, and of clusters with one fault each.
 
 use cairn_proto::attach::Exported;
 use cairn_proto::meta::{HealthCheck, PoolRules, Trashed};
@@ -41,7 +41,7 @@ fn a_whole_chain_has_every_link_after_what_it_depends_on() {
     assert!(chain.links.iter().all(|link| link.state == State::Whole && link.remedy.is_none()));
 }
 
-/// What is not as it should be; the first broken link, and what its cause and its remedy contain.
+/// A fault, the first broken link that it causes, and texts that the link's cause and remedy contain.
 type Situation = (fn(&mut Scene), &'static str, &'static str, &'static str);
 
 fn check(situations: &[Situation]) {
@@ -49,7 +49,7 @@ fn check(situations: &[Situation]) {
         let mut scene = Scene::new();
         happens(&mut scene);
         let chain = explain(&scene.facts());
-        let broken = chain.broken().unwrap_or_else(|| panic!("situation {at}, {what}: everything is whole"));
+        let broken = chain.broken().unwrap_or_else(|| panic!("situation {at}, {what}: no link is broken"));
         assert_eq!(broken.what, *what, "situation {at}: {broken:?}");
         assert!(broken.fact.contains(cause), "situation {at}: {broken:?}");
         assert!(broken.remedy.as_ref().is_some_and(|given| given.contains(remedy)), "situation {at}: {broken:?}");
@@ -85,7 +85,7 @@ fn claims_without_a_volume() {
                 scene.the(Kind::Claim)["spec"]["storageClassName"] = json!("slow");
             },
             "class slow",
-            "there are: fast",
+            "existing classes: fast",
             r#""metadata":{"name":"slow"}"#,
         ),
         (
@@ -95,7 +95,7 @@ fn claims_without_a_volume() {
                     json!("slow");
             },
             "class slow",
-            "there are: fast",
+            "existing classes: fast",
             r#""metadata":{"name":"slow"}"#,
         ),
         (
@@ -158,7 +158,7 @@ fn claims_without_a_volume() {
             "0 bytes free",
             "cairn trash purge --all",
         ),
-        (|scene| scene.unbound(), claim, "nobody has said why", "cairn up"),
+        (|scene| scene.unbound(), claim, "no event gives a reason", "cairn up"),
         (|scene| scene.all(Kind::Claim).clear(), claim, "does not exist", r#""kind":"PersistentVolumeClaim""#),
     ]);
 }
@@ -203,7 +203,7 @@ fn storage_that_does_not_serve() {
                 scene.storage.map.volumes.insert(VolumeId(7), going);
             },
             "volume id:7",
-            "its data are being removed",
+            "its data is being removed",
             "kubectl -n default delete pvc data",
         ),
         (
@@ -220,7 +220,7 @@ fn nodes_and_the_way_to_them() {
     let (attachment, device) = ("attachment of pvc-1 to node a", "device of volume id:7 on node a");
     check(&[
         (|scene| scene.ready(0, "False", "no runtime"), "node a", "not ready: no runtime", "ssh a cairn up"),
-        (|scene| scene.ready(0, "Unknown", "no lease"), "node a", "silent: no lease", "ssh a cairn up"),
+        (|scene| scene.ready(0, "Unknown", "no lease"), "node a", "not responding: no lease", "ssh a cairn up"),
         (
             |scene| scene.the(Kind::CsiNode)["spec"]["drivers"] = json!([]),
             "driver csi.cairn.dev on node a",
@@ -248,7 +248,7 @@ fn nodes_and_the_way_to_them() {
                 scene.ready(1, "Unknown", "no lease");
             },
             attachment,
-            "node b, which is silent",
+            "node b, which is not responding",
             "kubectl taint nodes b node.kubernetes.io/out-of-service=nodeshutdown:NoExecute",
         ),
         (
@@ -270,14 +270,14 @@ fn nodes_and_the_way_to_them() {
             "kubectl describe volumeattachment csi-1",
         ),
         (
-            // The fence of whoever had it before does not hold yet.
+            // The previous attachment is not fenced yet.
             |scene| {
                 scene.unstarted();
                 scene.storage.volumes[0].attachments.clear();
                 scene.storage.map.osds.get_mut(&OsdId(1)).expect("it is there").acked_epoch = Epoch(4);
             },
             device,
-            "osd-1 on host b has not said yet that it refuses earlier holders",
+            "osd-1 on host b has not acknowledged the fence of earlier attachments",
             "ssh b \"pkill",
         ),
         (
@@ -345,7 +345,7 @@ fn pods_that_do_not_run() {
                 scene.container(json!({"name": "main", "image": "nope", "state": {"waiting": waiting}}));
             },
             container,
-            "image nope cannot be had: no such host",
+            "image nope cannot be pulled: no such host",
             "kubectl -n default set image pod/shell main=IMAGE",
         ),
         (
@@ -415,7 +415,7 @@ fn a_silent_layer_is_named_and_the_others_go_on() {
     assert_eq!((chain.broken(), silent(&chain)), (None, vec!["API server".to_owned()]));
     assert!(names(&chain).contains(&"placement groups of pool default") && names(&chain).contains(&"volume id:7"));
 
-    // Who may not see everything is told what it is that is missing.
+    // A user with limited permissions is told which kinds are missing.
     let mut facts = Scene::new().facts();
     facts.objects.hear(Kind::Attachment, Err("forbidden".into()));
     let chain = explain(&facts);

@@ -1,4 +1,4 @@
-//! A claim: its class, whether it has a volume and why not, and that volume.
+//! Links of a claim: its class, its binding or why it has none, and its volume.
 
 use cairn_quantity::bytes;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use crate::{pod, volume};
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 const DEFAULT_CLASS_BETA: &str = "storageclass.beta.kubernetes.io/is-default-class";
 
-/// A claim, and the way to the pods that use it.
+/// The links of a claim and of the pods that use it.
 pub(crate) fn with_users(facts: &Facts, namespace: &str, name: &str) -> Vec<Link> {
     let mut links = links(facts, namespace, name);
     if let Some(claim) = facts.objects.within(Kind::Claim, namespace, name) {
@@ -23,7 +23,7 @@ pub(crate) fn with_users(facts: &Facts, namespace: &str, name: &str) -> Vec<Link
     links
 }
 
-/// A claim and what it stands on.
+/// The links of a claim and its dependencies.
 pub(crate) fn links(facts: &Facts, namespace: &str, name: &str) -> Vec<Link> {
     let what = format!("claim {namespace}/{name}");
     let Some(claim) = facts.objects.within(Kind::Claim, namespace, name) else {
@@ -44,14 +44,14 @@ fn absent(what: String, namespace: &str, name: &str) -> Link {
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name, "namespace": namespace},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
     });
-    Link::broken(what, "it does not exist, and a pod wants it", format!("echo '{claim}' | kubectl apply -f -"))
+    Link::broken(what, "it does not exist, and a pod needs it", format!("echo '{claim}' | kubectl apply -f -"))
 }
 
 fn is_bound(claim: &Value) -> bool {
     text(claim, "/status/phase") == "Bound"
 }
 
-/// A class makes volumes; a claim that has one needs it no more.
+/// The link of the claim's class. A bound claim no longer needs its class.
 fn class(facts: &Facts, claim: &Value) -> Option<Link> {
     if facts.objects.is_silent(Kind::Class) {
         return None;
@@ -61,7 +61,7 @@ fn class(facts: &Facts, claim: &Value) -> Option<Link> {
         let is_default = |class: &Value| {
             [DEFAULT_CLASS, DEFAULT_CLASS_BETA].iter().any(|key| class["metadata"]["annotations"][key] == "true")
         };
-        let cause = "the claim names none, and none is the default";
+        let cause = "the claim names no class, and none is the default";
         let remedy = match classes.first() {
             Some(class) => {
                 format!("kubectl annotate storageclass {} {DEFAULT_CLASS}=true", text(class, "/metadata/name"))
@@ -79,15 +79,15 @@ fn class(facts: &Facts, claim: &Value) -> Option<Link> {
         Some(class) => {
             let when = match text(class, "/volumeBindingMode") {
                 "WaitForFirstConsumer" => "where the first pod runs",
-                _ => "at once",
+                _ => "immediately",
             };
-            Link::whole(what, format!("{} makes its volumes, {when}", text(class, "/provisioner")))
+            Link::whole(what, format!("{} provisions its volumes, {when}", text(class, "/provisioner")))
         }
-        None if is_bound(claim) => Link::whole(what, "it is gone; only new volumes would need it"),
+        None if is_bound(claim) => Link::whole(what, "it was deleted; only new volumes would need it"),
         None => {
             let names: Vec<&str> = classes.iter().map(|class| text(class, "/metadata/name")).collect();
             let there = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-            Link::broken(what, format!("it does not exist; there are: {there}"), make_class(facts, name, false))
+            Link::broken(what, format!("it does not exist; existing classes: {there}"), make_class(facts, name, false))
         }
     })
 }
@@ -110,7 +110,8 @@ fn own(facts: &Facts, what: String, claim: &Value) -> Link {
     match text(claim, "/status/phase") {
         "Bound" => bound(facts, what, claim),
         "Lost" => {
-            let cause = format!("its volume {} is gone, and what was in it", text(claim, "/spec/volumeName"));
+            let cause =
+                format!("its volume {} no longer exists, and its data is lost", text(claim, "/spec/volumeName"));
             let (namespace, name) = (text(claim, "/metadata/namespace"), text(claim, "/metadata/name"));
             Link::broken(what, cause, format!("kubectl -n {namespace} delete pvc {name}"))
         }
@@ -118,7 +119,7 @@ fn own(facts: &Facts, what: String, claim: &Value) -> Link {
     }
 }
 
-/// It has a volume; perhaps it wants a larger one.
+/// The link of a bound claim, which may be waiting for a resize.
 fn bound(facts: &Facts, what: String, claim: &Value) -> Link {
     let (asked, has) = (text(claim, "/spec/resources/requests/storage"), text(claim, "/status/capacity/storage"));
     let grows = bytes(asked).zip(bytes(has)).is_some_and(|(asked, has)| asked > has);
@@ -134,17 +135,17 @@ fn bound(facts: &Facts, what: String, claim: &Value) -> Link {
         };
         return Link::broken(what, text(event, "/message"), remedy);
     }
-    let growing = if grows { format!("; it grows to {asked}") } else { String::new() };
+    let growing = if grows { format!("; it is growing to {asked}") } else { String::new() };
     Link::whole(what, format!("has {has} of volume {}{growing}", text(claim, "/spec/volumeName")))
 }
 
-/// It has no volume yet.
+/// The link of a claim that has no volume yet.
 fn pending(facts: &Facts, what: String, claim: &Value) -> Link {
     let class = class_of(facts, claim);
     let is_late = class.is_some_and(|class| text(class, "/volumeBindingMode") == "WaitForFirstConsumer");
     let users = users(facts, claim);
     if is_late && users.is_empty() {
-        let cause = "no pod uses it, and its class makes the volume where the first one runs";
+        let cause = "no pod uses it, and its class provisions the volume only for the first pod";
         return Link::broken(what, cause, consumer(claim));
     }
     if let Some(event) = facts.objects.newest(claim, &["ProvisioningFailed", "FailedBinding"]) {
@@ -152,17 +153,17 @@ fn pending(facts: &Facts, what: String, claim: &Value) -> Link {
     }
     let selected = &claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"];
     if let Some(user) = users.first().filter(|_| is_late && selected.is_null()) {
-        return Link::whole(what, format!("its volume is made when pod {} has its place", full_name(user)));
+        return Link::whole(what, format!("its volume is provisioned once pod {} is scheduled", full_name(user)));
     }
     let maker = class.map_or("", |class| text(class, "/provisioner"));
     if !maker.is_empty() && maker != facts.driver {
         let cause = format!("it waits for a volume from {maker}, which has not answered");
         return Link::broken(what, cause, "kubectl get csidrivers,pods --all-namespaces");
     }
-    Link::broken(what, "it has no volume yet, and nobody has said why", start_controllers(facts))
+    Link::broken(what, "it has no volume yet, and no event gives a reason", start_controllers(facts))
 }
 
-/// A pod that does nothing but use the claim.
+/// The command that starts a pod whose only purpose is to use the claim.
 fn consumer(claim: &Value) -> String {
     let (namespace, name) = (text(claim, "/metadata/namespace"), text(claim, "/metadata/name"));
     let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": name}});

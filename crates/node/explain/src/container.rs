@@ -1,4 +1,4 @@
-//! Containers: their images, what they lack, and how they end.
+//! Links of containers: image pulls, missing configuration, crashes and readiness.
 
 use serde_json::Value;
 
@@ -6,7 +6,7 @@ use crate::chain::Link;
 use crate::facts::Facts;
 use crate::object::{full_name, list, text};
 
-/// Every container that shows how it is. One that is only being made is the pod's business.
+/// The links of all containers that have a state. One that is still being created is covered by the pod's link.
 pub(crate) fn links(facts: &Facts, pod: &Value) -> Vec<Link> {
     let first = list(pod, "/status/initContainerStatuses").iter().map(|status| (status, true));
     let all = first.chain(list(pod, "/status/containerStatuses").iter().map(|status| (status, false)));
@@ -22,7 +22,7 @@ fn link(facts: &Facts, pod: &Value, status: &Value, initial: bool) -> Option<Lin
         "ContainerCreating" | "PodInitializing" => return None,
         "CrashLoopBackOff" => return Some(crashing(what, pod, status, "/lastState/terminated")),
         "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName" | "ImageInspectError" => {
-            let cause = format!("its image {} cannot be had: {message}", text(status, "/image"));
+            let cause = format!("its image {} cannot be pulled: {message}", text(status, "/image"));
             let remedy = format!("{} set image pod/{} {name}=IMAGE", kubectl(pod), text(pod, "/metadata/name"));
             return Some(Link::broken(what, cause, remedy));
         }
@@ -30,7 +30,7 @@ fn link(facts: &Facts, pod: &Value, status: &Value, initial: bool) -> Option<Lin
     }
     let ended = status.pointer("/state/terminated/exitCode").and_then(Value::as_i64);
     Some(match ended {
-        Some(0) => Link::whole(what, "has ended well"),
+        Some(0) => Link::whole(what, "completed successfully"),
         Some(_) => crashing(what, pod, status, "/state/terminated"),
         None if initial || status["ready"] == true => Link::whole(what, "runs"),
         None => {
@@ -41,20 +41,20 @@ fn link(facts: &Facts, pod: &Value, status: &Value, initial: bool) -> Option<Lin
     })
 }
 
-/// It ended with an error, at `path` of its status.
+/// The link of a container that failed. `path` is where its status records the termination.
 fn crashing(what: String, pod: &Value, status: &Value, path: &str) -> Link {
     let last = |field: &str| text(status, &format!("{path}/{field}"));
     let name = text(status, "/name");
     if last("reason") == "OOMKilled" {
-        let cause = "it was killed because it used more memory than it may";
+        let cause = "it was killed because it exceeded its memory limit";
         return Link::broken(what, cause, format!("{} describe pod {}", kubectl(pod), text(pod, "/metadata/name")));
     }
     let code = status.pointer(&format!("{path}/exitCode")).and_then(Value::as_i64);
     let code = code.map_or_else(|| "an error".to_owned(), |code| format!("exit code {code}"));
     let said = last("message").trim().lines().next_back().map(|line| format!(": {line}")).unwrap_or_default();
-    // While it waits for its next start, the life before is the one that tells.
+    // While it waits for a restart, the previous container's log has the error.
     let previous = if path.starts_with("/lastState") { " --previous" } else { "" };
-    let cause = format!("its program ends with {code}{said}");
+    let cause = format!("its process exited with {code}{said}");
     Link::broken(what, cause, logs(pod, name, previous))
 }
 
@@ -66,7 +66,7 @@ fn logs(pod: &Value, container: &str, more: &str) -> String {
     format!("{} logs {} -c {container}{more}", kubectl(pod), text(pod, "/metadata/name"))
 }
 
-/// The command that makes what a message says is not found; for everything else one that shows more.
+/// The command that creates the ConfigMap or Secret that `message` reports as missing, or else `kubectl describe`.
 pub(crate) fn supply(pod: &Value, message: &str) -> String {
     for (kind, made) in [("configmap", "configmap"), ("secret", "secret generic")] {
         let quoted = message.split_once(&format!("{kind} \"")).and_then(|(_, rest)| rest.split_once("\" not found"));

@@ -1,4 +1,4 @@
-//! What is known when a chain is made: what each layer said, or why it said nothing.
+//! The input of a diagnosis: each layer's reply, or why it gave none.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,34 +10,34 @@ use serde_json::Value;
 
 use crate::object::text;
 
-/// What a layer said, or one sentence that says why it did not.
+/// A layer's reply, or a sentence that says why there is none.
 pub type Said<T> = Result<T, String>;
 
-/// What is asked about.
+/// The object to explain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
     /// A PersistentVolumeClaim.
     Claim {
-        /// Where it is.
+        /// The claim's namespace.
         namespace: String,
-        /// What it is called there.
+        /// The claim's name.
         name: String,
     },
     /// A pod.
     Pod {
-        /// Where it is.
+        /// The pod's namespace.
         namespace: String,
-        /// What it is called there.
+        /// The pod's name.
         name: String,
     },
-    /// A PersistentVolume, or a volume of the storage that has none.
+    /// A PersistentVolume, or a Cairn volume that has none.
     Volume {
-        /// Of either.
+        /// The name of either.
         name: String,
     },
     /// A node.
     Node {
-        /// As Kubernetes calls it.
+        /// The node's name in Kubernetes.
         name: String,
     },
 }
@@ -75,11 +75,11 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// All of them.
+    /// Every kind.
     pub const ALL: [Self; 8] =
         [Self::Class, Self::Claim, Self::Volume, Self::Attachment, Self::Node, Self::CsiNode, Self::Pod, Self::Event];
 
-    /// As the API names several of them.
+    /// The kind's plural resource name in the API.
     #[must_use]
     pub fn plural(self) -> &'static str {
         match self {
@@ -95,7 +95,7 @@ impl Kind {
     }
 }
 
-/// What the API server said: the objects that have to do with the subject.
+/// The API objects that relate to the subject.
 #[derive(Clone, Debug, Default)]
 pub struct Objects {
     found: BTreeMap<Kind, Vec<Value>>,
@@ -103,7 +103,7 @@ pub struct Objects {
 }
 
 impl Objects {
-    /// Takes an answer in; several about one kind add up.
+    /// Adds a reply. Replies for the same kind accumulate.
     pub fn hear(&mut self, kind: Kind, answer: Said<Vec<Value>>) {
         match answer {
             Ok(more) => self.found.entry(kind).or_default().extend(more),
@@ -111,32 +111,32 @@ impl Objects {
         }
     }
 
-    /// What is known when the server says nothing at all.
+    /// The result when the API server is unreachable.
     #[must_use]
     pub fn unheard(why: &str) -> Self {
         let silent = Kind::ALL.map(|kind| (kind, why.to_owned())).into();
         Self { found: BTreeMap::new(), silent }
     }
 
-    /// Every object of a kind that was heard of.
+    /// All fetched objects of a kind.
     #[must_use]
     pub fn of(&self, kind: Kind) -> &[Value] {
         self.found.get(&kind).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Whether the server did not say everything about a kind: what is missing may be there.
+    /// Whether a request for this kind failed, so that a missing object may still exist.
     #[must_use]
     pub fn is_silent(&self, kind: Kind) -> bool {
         self.silent.contains_key(&kind)
     }
 
-    /// An object that belongs to no namespace.
+    /// Finds a cluster-scoped object.
     #[must_use]
     pub fn named(&self, kind: Kind, name: &str) -> Option<&Value> {
         self.of(kind).iter().find(|object| text(object, "/metadata/name") == name)
     }
 
-    /// An object of a namespace.
+    /// Finds a namespaced object.
     #[must_use]
     pub fn within(&self, kind: Kind, namespace: &str, name: &str) -> Option<&Value> {
         let is_it = |object: &&Value| {
@@ -153,7 +153,7 @@ impl Objects {
         self.of(Kind::Event).iter().filter(is_meant).max_by(|one, other| time(one).cmp(time(other)))
     }
 
-    /// Why something was not said, and about which kinds.
+    /// Each request error, and the kinds that it affects.
     pub(crate) fn silences(&self) -> BTreeMap<&str, Vec<&'static str>> {
         let mut silences: BTreeMap<&str, Vec<&'static str>> = BTreeMap::new();
         for (kind, why) in &self.silent {
@@ -169,53 +169,53 @@ fn time(event: &Value) -> &str {
     fields.into_iter().map(|field| text(event, field)).find(|time| !time.is_empty()).unwrap_or_default()
 }
 
-/// What the metadata service said.
+/// The state read from the metadata service.
 #[derive(Clone, Debug, Default)]
 pub struct Storage {
     /// OSDs, pools, placement groups.
     pub map: ClusterMap,
-    /// All checks.
+    /// The health checks.
     pub health: HealthReply,
-    /// All pools with their use.
+    /// All pools with their usage.
     pub pools: Vec<PoolStatus>,
-    /// Who can attach volumes.
+    /// The nodes that can attach volumes.
     pub nodes: Vec<Node>,
-    /// What scrubs found.
+    /// The scrub results.
     pub scrubs: Vec<PgScrub>,
-    /// The volumes that have to do with the subject; those in the trash too.
+    /// The volumes that relate to the subject, including trashed ones.
     pub volumes: Vec<Volume>,
     /// Their snapshots.
     pub snapshots: Vec<Snapshot>,
 }
 
-/// What the attach daemon of this host has.
+/// The exports of this host's attach daemon.
 #[derive(Clone, Debug, Default)]
 pub struct Here {
-    /// What the storage calls this host.
+    /// This host's node name in Cairn.
     pub node: String,
-    /// The devices.
+    /// The exported devices.
     pub exports: Vec<Exported>,
 }
 
-/// Everything that a chain is made of.
+/// All input of a diagnosis.
 #[derive(Clone, Debug)]
 pub struct Facts {
-    /// What is asked about.
+    /// The object to explain.
     pub subject: Subject,
-    /// The name of the storage's CSI driver.
+    /// The name of Cairn's CSI driver.
     pub driver: String,
-    /// The command that starts a host's part of the cluster, where `cairn up` runs its processes; `None`: Kubernetes does.
+    /// The `cairn up` command that starts a host's daemons; `None` if Kubernetes runs them.
     pub up: Option<String>,
-    /// What the API server said.
+    /// The API server's objects.
     pub objects: Objects,
-    /// What the metadata service said; `None`: the subject has nothing to do with it.
+    /// The metadata service's state; `None` if the subject does not depend on it.
     pub storage: Option<Said<Storage>>,
     /// `None`: no volume is attached by this host.
     pub here: Option<Here>,
 }
 
 impl Facts {
-    /// What the metadata service said, if it did.
+    /// The metadata service's state, if it answered.
     pub(crate) fn metadata(&self) -> Option<&Storage> {
         self.storage.as_ref()?.as_ref().ok()
     }

@@ -1,4 +1,4 @@
-//! Objects that are deleted and still there: a finalizer holds them, and somebody must let go.
+//! Links of objects whose deletion is blocked by a finalizer.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,7 @@ use crate::facts::{Facts, Kind};
 use crate::object::{claims_of, full_name, has_ended, list, text};
 use crate::start::start_controllers;
 
-/// Finalizers of Kubernetes and of the CSI sidecars, whose controllers take them away by themselves.
+/// Finalizers of Kubernetes and the CSI sidecars, which their controllers remove automatically.
 const KNOWN: [&str; 6] = [
     "kubernetes.io/",
     "external-provisioner.volume.kubernetes.io/",
@@ -17,7 +17,7 @@ const KNOWN: [&str; 6] = [
     "orphan",
 ];
 
-/// The link of an object that is being deleted; `None`: it is to stay. `resource` is what kubectl calls its kind.
+/// The link of an object that is being deleted, or else `None`. `resource` is its kind as kubectl names it.
 pub(crate) fn leaving(facts: &Facts, what: &str, resource: &str, object: &Value) -> Option<Link> {
     let since = text(object, "/metadata/deletionTimestamp");
     if since.is_empty() {
@@ -32,11 +32,13 @@ pub(crate) fn leaving(facts: &Facts, what: &str, resource: &str, object: &Value)
     if let Some(foreign) = foreign {
         let others: Vec<&&str> = finalizers.iter().filter(|one| *one != foreign).collect();
         let patch = json!({"metadata": {"finalizers": others}});
-        let cause = format!("it is deleted since {since}, and whoever set the finalizer {foreign} has not let go");
+        let cause = format!(
+            "it has been terminating since {since}, and the finalizer {foreign} has not been removed by its owner"
+        );
         return Some(Link::broken(what, cause, format!("kubectl patch {named} --type=merge -p '{patch}'")));
     }
     let (holder, remedy) = match finalizers.first() {
-        None => ("its end is under way".to_owned(), format!("kubectl wait --for=delete {named}")),
+        None => ("the deletion is in progress".to_owned(), format!("kubectl wait --for=delete {named}")),
         Some(_) if resource == "pvc" => match users(facts, object).first() {
             Some(pod) => in_use(pod),
             None => unanswered(facts, &finalizers),
@@ -50,7 +52,7 @@ pub(crate) fn leaving(facts: &Facts, what: &str, resource: &str, object: &Value)
             None => unanswered(facts, &finalizers),
         },
     };
-    Some(Link::broken(what, format!("it is deleted since {since}, and {holder}"), remedy))
+    Some(Link::broken(what, format!("it has been terminating since {since}, and {holder}"), remedy))
 }
 
 fn in_use(pod: &Value) -> (String, String) {
@@ -59,7 +61,7 @@ fn in_use(pod: &Value) -> (String, String) {
 }
 
 fn unanswered(facts: &Facts, finalizers: &[&str]) -> (String, String) {
-    let holder = format!("its controller has not taken the finalizer {} away yet", finalizers.join(", "));
+    let holder = format!("its controller has not removed the finalizer {} yet", finalizers.join(", "));
     (holder, start_controllers(facts))
 }
 
@@ -74,7 +76,7 @@ pub(crate) fn users<'a>(facts: &'a Facts, claim: &Value) -> Vec<&'a Value> {
     facts.objects.of(Kind::Pod).iter().filter(uses).collect()
 }
 
-/// The claim that a PersistentVolume is for, if it is there.
+/// The claim that a PersistentVolume is bound to, if it exists.
 fn claim_of<'a>(facts: &'a Facts, volume: &Value) -> Option<&'a Value> {
     let (namespace, name) = (text(volume, "/spec/claimRef/namespace"), text(volume, "/spec/claimRef/name"));
     facts.objects.within(Kind::Claim, namespace, name)

@@ -1,8 +1,8 @@
-//! Why something does not work: from what each layer says to the chain of what a claim, a pod, a volume or a node depends
-//! on, its first broken link, and the command that mends it.
+//! The diagnosis behind `cairn explain`. From each layer's state it builds the dependency chain of a claim, pod, volume or
+//! node, with the first broken link and the command that fixes it.
 //!
-//! It asks nobody: facts are arguments. A layer that could not be asked is a link that says so, and the others are judged
-//! without it. API objects are read as they come, so that those of any Kubernetes will do.
+//! It does no I/O. A layer that did not answer becomes a link that says so, and the other links are evaluated without it. API
+//! objects are read as untyped JSON, so that any Kubernetes version works.
 
 #![forbid(unsafe_code)]
 

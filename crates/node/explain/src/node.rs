@@ -1,4 +1,4 @@
-//! A node: whether it answers, whether the driver and the attach daemon are there, and how volumes get to it.
+//! Links of a node: its readiness, its CSI driver and attach daemon, and its attachments and devices.
 
 use cairn_types::map::Osd;
 use cairn_types::{OsdId, PoolId};
@@ -25,12 +25,12 @@ pub(crate) fn with_volumes(facts: &Facts, name: &str) -> Vec<Link> {
     links
 }
 
-/// A node, and what volumes need there.
+/// The links of a node and of the daemons that volumes need on it.
 pub(crate) fn links(facts: &Facts, name: &str) -> Vec<Link> {
     [own(facts, name), driver(facts, name), registered(facts, name)].into_iter().flatten().collect()
 }
 
-/// What the agent says, or its silence.
+/// The link for the node's Ready condition.
 pub(crate) fn own(facts: &Facts, name: &str) -> Option<Link> {
     let what = format!("node {name}");
     let Some(node) = facts.objects.named(Kind::Node, name) else {
@@ -41,27 +41,27 @@ pub(crate) fn own(facts: &Facts, name: &str) -> Option<Link> {
         return Some(leaving);
     }
     let ready = condition(node, "Ready");
-    let message = ready.map_or("its agent has said nothing yet", |ready| text(ready, "/message"));
+    let message = ready.map_or("its agent has not reported yet", |ready| text(ready, "/message"));
     Some(match ready.map_or("", |ready| text(ready, "/status")) {
         "True" => {
-            let cordoned = if node["spec"]["unschedulable"] == true { "; it takes no new pods" } else { "" };
+            let cordoned = if node["spec"]["unschedulable"] == true { "; it is cordoned" } else { "" };
             let pressed = ["MemoryPressure", "DiskPressure", "PIDPressure"].into_iter();
             let pressed = pressed.filter(|one| condition(node, one).is_some_and(|one| text(one, "/status") == "True"));
             let pressed: String = pressed.map(|one| format!("; {one}")).collect();
             Link::whole(what, format!("ready{cordoned}{pressed}"))
         }
         "False" => Link::broken(what, format!("it is not ready: {message}"), start(facts, Part::Agent, name)),
-        _ => Link::broken(what, format!("it is silent: {message}"), start(facts, Part::Agent, name)),
+        _ => Link::broken(what, format!("it is not responding: {message}"), start(facts, Part::Agent, name)),
     })
 }
 
-/// The driver as a node knows it.
+/// The driver's entry in the node's CSINode.
 fn registration<'a>(facts: &'a Facts, node: &str) -> Option<&'a Value> {
     let known = facts.objects.named(Kind::CsiNode, node)?;
     list(known, "/spec/drivers").iter().find(|driver| text(driver, "/name") == facts.driver)
 }
 
-/// What the storage calls a node.
+/// The node's name in Cairn.
 fn storage_name<'a>(facts: &'a Facts, node: &'a str) -> &'a str {
     registration(facts, node).map_or(node, |driver| text(driver, "/nodeID"))
 }
@@ -90,7 +90,7 @@ fn registered(facts: &Facts, node: &str) -> Option<Link> {
         return Some(Link::broken(what, cause, start(facts, Part::Attach, node)));
     };
     if !known.fenced_by.is_empty() {
-        let cause = format!("the network {} is fenced off: who is in it can attach no volume", known.fenced_by);
+        let cause = format!("the network {} is fenced off: its nodes cannot attach volumes", known.fenced_by);
         return Some(Link::broken(what, cause, format!("cairn node unfence {}", known.fenced_by)));
     }
     Some(Link::whole(what, format!("the metadata service knows it; it has {} volumes", known.attached_volumes)))
@@ -108,7 +108,7 @@ fn osds(facts: &Facts, storage: &Storage, node: &str) -> Option<Link> {
     (!there.is_empty()).then(|| Link::whole(what, format!("{} are up", there.len())))
 }
 
-/// The attachment of one of the storage's volumes to a node. Other drivers may need none.
+/// The link for a Cairn volume's attachment to a node. Other drivers may not need an attachment.
 pub(crate) fn attachment(facts: &Facts, volume: &Value, node: &str) -> Option<Link> {
     handle(facts, volume)?;
     if facts.objects.is_silent(Kind::Attachment) {
@@ -120,12 +120,12 @@ pub(crate) fn attachment(facts: &Facts, volume: &Value, node: &str) -> Option<Li
             list(volume, "/spec/accessModes").iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany");
         return Some(match attachments_of(facts, volume).next().filter(|_| !shared) {
             Some(other) => elsewhere(facts, what, volume, other),
-            None => Link::broken(what, "nobody has asked for it yet", start_controllers(facts)),
+            None => Link::broken(what, "it has not been requested yet", start_controllers(facts)),
         });
     };
     let error = text(own, "/status/attachError/message");
     Some(match own["status"]["attached"] == true {
-        true => Link::whole(what, "the storage has published the volume there"),
+        true => Link::whole(what, "the driver has published the volume to the node"),
         false if error.is_empty() => Link::broken(what, "the driver has not answered yet", start_controllers(facts)),
         false => {
             let name = text(own, "/metadata/name");
@@ -134,16 +134,17 @@ pub(crate) fn attachment(facts: &Facts, volume: &Value, node: &str) -> Option<Li
     })
 }
 
-/// A volume for one node at a time is still at another one.
+/// The link for a single-node volume that is still attached to another node.
 fn elsewhere(facts: &Facts, what: String, volume: &Value, attachment: &Value) -> Link {
     let (name, holder) = (text(attachment, "/metadata/name"), text(attachment, "/spec/nodeName"));
     let node = facts.objects.named(Kind::Node, holder);
     let silent = node.is_some_and(|node| condition(node, "Ready").is_some_and(|one| text(one, "/status") == "Unknown"));
     if silent {
         let cause = format!(
-            "the volume is still attached to node {holder}, which is silent; it follows when the pods there are given up"
+            "the volume is still attached to node {holder}, which is not responding; it is detached once the pods \
+             there are deleted"
         );
-        // They are given up at once, and what the node may still write is refused.
+        // The taint deletes those pods immediately, and the node's further writes are fenced.
         let remedy = format!("kubectl taint nodes {holder} node.kubernetes.io/out-of-service=nodeshutdown:NoExecute");
         return Link::broken(what, cause, remedy);
     }
@@ -159,12 +160,12 @@ fn elsewhere(facts: &Facts, what: String, volume: &Value, attachment: &Value) ->
         }
         None => {
             let remedy = format!("kubectl wait --for=delete volumeattachment {name}");
-            Link::broken(what, format!("{at}; nobody uses it there any more, and it is being detached"), remedy)
+            Link::broken(what, format!("{at}; no pod uses it there any more, and it is being detached"), remedy)
         }
     }
 }
 
-/// The device of a volume on its pod's node: who holds the volume, and what stands in the way of holding it.
+/// The link for a volume's device on its pod's node: whether the node has the attachment, or what blocks it.
 pub(crate) fn device(facts: &Facts, volume: &Value, node: &str, pod: &Value, started: bool) -> Option<Link> {
     let (id, storage) = (handle(facts, volume)?, facts.metadata()?);
     let stored = storage.volumes.iter().find(|one| one.id == id)?;
@@ -177,7 +178,7 @@ pub(crate) fn device(facts: &Facts, volume: &Value, node: &str, pod: &Value, sta
     let here = facts.here.as_ref().filter(|here| here.node == name);
     let export = here.and_then(|here| here.exports.iter().find(|export| export.volume == id));
     if let Some(export) = export.filter(|export| matches!(export.state.as_str(), "fenced" | "failed")) {
-        let cause = format!("{} is {}: its pod gets I/O errors until it is started anew", export.device, export.state);
+        let cause = format!("{} is {}: its pod gets I/O errors until it is recreated", export.device, export.state);
         return Some(Link::broken(what, cause, anew()));
     }
     if let Some(holder) = stored.attachments.iter().find(|holder| holder.node == name) {
@@ -185,7 +186,7 @@ pub(crate) fn device(facts: &Facts, volume: &Value, node: &str, pod: &Value, sta
         return Some(Link::whole(what, format!("{device}holds the volume under generation {}", holder.generation)));
     }
     if started {
-        let cause = "the node has lost the volume while its pod runs: what it writes is refused";
+        let cause = "the node has lost the volume while its pod runs: its writes are refused";
         return Some(Link::broken(what, cause, anew()));
     }
     let groups = groups_of(&storage.map, PoolId(stored.pool));
@@ -193,8 +194,10 @@ pub(crate) fn device(facts: &Facts, volume: &Value, node: &str, pod: &Value, sta
     let mut late = members.filter(|osd| is_up(&storage.map, *osd) && !knows(storage, *osd));
     late.next().map(|osd| {
         let host = storage.map.osds.get(&osd).map_or("", |osd| osd.location.host.as_str());
-        let cause =
-            format!("{osd} on host {host} has not said yet that it refuses earlier holders; a new one waits for that");
+        let cause = format!(
+            "{osd} on host {host} has not acknowledged the fence of earlier attachments yet; a new attachment \
+                 waits for that"
+        );
         Link::broken(what, cause, restart_osds(facts, host))
     })
 }

@@ -1,4 +1,4 @@
-//! API objects as they come: their fields by path. What is absent reads as empty, as the API means it.
+//! Reads fields of untyped API objects by path. An absent field reads as empty, as in the API.
 
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ pub fn class_name(claim: &Value) -> Option<&str> {
     annotated.or_else(|| claim.pointer("/spec/storageClassName")).and_then(Value::as_str)
 }
 
-/// The claims that a pod uses, by name; those that are made for it alone too.
+/// The names of the claims that a pod uses, including those of its ephemeral volumes.
 #[must_use]
 pub fn claims_of(pod: &Value) -> Vec<String> {
     let own = |volume: &Value| format!("{}-{}", text(pod, "/metadata/name"), text(volume, "/name"));
@@ -42,7 +42,7 @@ pub fn claims_of(pod: &Value) -> Vec<String> {
     list(pod, "/spec/volumes").iter().filter_map(claim).collect()
 }
 
-/// Whether a pod has ended for good.
+/// Whether a pod is in a terminal phase.
 pub(crate) fn has_ended(pod: &Value) -> bool {
     matches!(text(pod, "/status/phase"), "Succeeded" | "Failed")
 }

@@ -1,4 +1,4 @@
-//! A pod: its claims, its place, the way of its volumes to it, and its containers.
+//! Links of a pod: its claims, its scheduling, its attachments and mounts, and its containers.
 
 use serde_json::Value;
 
@@ -22,7 +22,7 @@ pub(crate) fn links(facts: &Facts, namespace: &str, name: &str) -> Vec<Link> {
     links
 }
 
-/// From the scheduler's word to the mounts on the node.
+/// The links from scheduling to the mounts on the node.
 pub(crate) fn way(facts: &Facts, pod: &Value) -> Vec<Link> {
     let what = format!("place of pod {}", full_name(pod));
     let place = text(pod, "/spec/nodeName");
@@ -48,7 +48,7 @@ pub(crate) fn way(facts: &Facts, pod: &Value) -> Vec<Link> {
     links
 }
 
-/// Whether any of its containers has ever run: then its volumes were there.
+/// Whether any container has ever run, which proves that the volumes were mounted.
 fn has_started(pod: &Value) -> bool {
     let all = list(pod, "/status/initContainerStatuses").iter().chain(list(pod, "/status/containerStatuses"));
     let ran = ["/state/running", "/state/terminated", "/lastState/terminated"];
@@ -58,26 +58,26 @@ fn has_started(pod: &Value) -> bool {
 fn mounts(facts: &Facts, pod: &Value, started: bool) -> Option<Link> {
     let what = format!("volumes of pod {}", full_name(pod));
     if started {
-        return Some(Link::whole(what, "in place"));
+        return Some(Link::whole(what, "mounted"));
     }
     let reasons = ["FailedMount", "FailedMapVolume", "FailedAttachVolume", "FailedCreatePodSandBox"];
     let message = text(facts.objects.newest(pod, &reasons)?, "/message");
     Some(Link::broken(what, message, container::supply(pod, message)))
 }
 
-/// No node was chosen.
+/// The link of a pod that has no node.
 fn unplaced(facts: &Facts, what: String, pod: &Value) -> Link {
     let said = condition(pod, "PodScheduled").map_or("", |condition| text(condition, "/message"));
     if said.is_empty() {
         let scheduler = Some(text(pod, "/spec/schedulerName")).filter(|name| !name.is_empty());
-        let cause = format!("{} has not said yet where it goes", scheduler.unwrap_or("the scheduler"));
+        let cause = format!("{} has not scheduled it yet", scheduler.unwrap_or("the scheduler"));
         let remedy = facts.up.clone().unwrap_or_else(|| "kubectl -n kube-system get pods".to_owned());
         return Link::broken(what, cause, remedy);
     }
     Link::broken(what, said, make_room(facts, pod, said))
 }
 
-/// The command after which there is a node for the pod, by what its scheduler says of the nodes.
+/// The command that makes a node available to the pod, chosen from the scheduler's message.
 fn make_room(facts: &Facts, pod: &Value, said: &str) -> String {
     let nodes = facts.objects.of(Kind::Node);
     let name = |node: &Value| text(node, "/metadata/name").to_owned();
@@ -108,7 +108,7 @@ fn make_room(facts: &Facts, pod: &Value, said: &str) -> String {
             let label = label.and_then(|(key, value)| Some(format!("{key}={}", value.as_str()?)));
             label.zip(first(&|_| true)).map(|(label, node)| format!("kubectl label nodes {node} {label}"))
         }
-        // A volume that only some nodes reach wants one of these; another host has room for what is too much here.
+        // A volume with node affinity needs one of those nodes. A lack of resources needs another host.
         None if said.contains("volume node affinity") => cordoned().or_else(unready),
         None if said.contains("Insufficient") || said.contains("Too many pods") => {
             facts.up.is_some().then(|| "cairn token create".to_owned())
@@ -119,7 +119,7 @@ fn make_room(facts: &Facts, pod: &Value, said: &str) -> String {
     remedy.unwrap_or_else(look)
 }
 
-/// The pod as a whole: what its containers do not show.
+/// The link of the pod itself, for what its containers' links do not show.
 fn own(facts: &Facts, pod: &Value) -> Link {
     let what = format!("pod {}", full_name(pod));
     if let Some(leaving) = leaving(facts, &what, "pod", pod) {
@@ -128,7 +128,7 @@ fn own(facts: &Facts, pod: &Value) -> Link {
     let (namespace, name) = (text(pod, "/metadata/namespace"), text(pod, "/metadata/name"));
     let is_ready = condition(pod, "Ready").is_some_and(|ready| text(ready, "/status") == "True");
     match text(pod, "/status/phase") {
-        "Succeeded" => Link::whole(what, "has ended well"),
+        "Succeeded" => Link::whole(what, "completed successfully"),
         "Failed" => {
             let said = [text(pod, "/status/reason"), text(pod, "/status/message")];
             let said: Vec<&str> = said.into_iter().filter(|word| !word.is_empty()).collect();

@@ -1,4 +1,4 @@
-//! Volumes that are to be made: which pool a class means, and the command that lets the storage make what it refused.
+//! Provisioning: the pool that a class selects, and the command that resolves a refusal to create or grow a volume.
 
 use std::collections::BTreeSet;
 
@@ -18,9 +18,9 @@ pub(crate) fn class_of<'a>(facts: &'a Facts, claim: &Value) -> Option<&'a Value>
     facts.objects.named(Kind::Class, class_name(claim)?)
 }
 
-/// What a class asks of the pool of its volumes.
+/// A class's requirements for the pool of its volumes.
 struct Wanted<'a> {
-    /// Its name; empty: any that fits.
+    /// The pool's name; empty for any pool that fits.
     pool: &'a str,
     copies: Option<u32>,
     domain: Option<&'a str>,
@@ -55,8 +55,8 @@ pub(crate) fn pool_for<'a>(facts: &Facts, storage: &'a Storage, claim: &Value) -
     }
 }
 
-/// The command after which the storage makes (or grows) the claim's volume, judged by what it has and may have. What is none
-/// of these is in the event's own words.
+/// The command that lets Cairn create or grow the claim's volume, chosen from the pools and their quotas. For any other cause
+/// it is `kubectl describe`, which shows the event.
 pub(crate) fn permit(facts: &Facts, claim: &Value) -> String {
     let look = || {
         let (namespace, name) = (text(claim, "/metadata/namespace"), text(claim, "/metadata/name"));
@@ -76,7 +76,7 @@ pub(crate) fn permit(facts: &Facts, claim: &Value) -> String {
     room(pool, status, asked.saturating_sub(has), has == 0).unwrap_or_else(look)
 }
 
-/// Gives the class a pool as it asks for one, where there is none.
+/// The command that provides a pool that meets the class's requirements, if none does.
 fn demands(facts: &Facts, storage: &Storage, class: &Value, pool: Option<&Pool>) -> Option<String> {
     let wanted = Wanted::of(class);
     if pool.is_some_and(|pool| wanted.fits(pool)) {
@@ -86,7 +86,7 @@ fn demands(facts: &Facts, storage: &Storage, class: &Value, pool: Option<&Pool>)
         storage.map.osds.values().filter(|osd| osd.placed).map(|osd| osd.location.host.as_str()).collect();
     let apart = wanted.domain.is_none_or(|domain| domain == "host");
     if apart && wanted.copies.is_some_and(|copies| hosts.len() < copies as usize) {
-        // It prints what another host is to be told.
+        // It prints the token with which another host joins.
         return Some(if facts.up.is_some() { "cairn token create" } else { "cairn osd tree" }.to_owned());
     }
     let size = wanted.copies.map(|copies| format!(" --size {copies}")).unwrap_or_default();
@@ -98,13 +98,13 @@ fn demands(facts: &Facts, storage: &Storage, class: &Value, pool: Option<&Pool>)
     };
     match pool {
         None => Some(format!("cairn pool create {name}{size}{domain}")),
-        // Where its copies are kept apart is a pool's for ever.
+        // A pool's failure domain cannot be changed.
         Some(pool) if wanted.domain.is_some_and(|domain| domain != pool.failure_domain.as_str()) => None,
         Some(_) => Some(format!("cairn pool set {name}{size}")),
     }
 }
 
-/// Room for so many bytes more, and for one more volume where it is new.
+/// The command that provides space for `more` bytes and, if `new`, for one more volume.
 fn room(pool: &Pool, status: &PoolStatus, more: u64, new: bool) -> Option<String> {
     let (name, rules) = (&pool.name, status.rules.unwrap_or_default());
     let needed = status.provisioned.saturating_add(more);
@@ -120,7 +120,7 @@ fn room(pool: &Pool, status: &PoolStatus, more: u64, new: bool) -> Option<String
     })
 }
 
-/// Bytes in the largest unit that keeps them whole.
+/// Formats bytes in the largest unit that divides them.
 pub(crate) fn human(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let power = if bytes == 0 { 0 } else { (bytes.trailing_zeros() / 10).min(5) };

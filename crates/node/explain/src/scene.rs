@@ -1,4 +1,4 @@
-//! One picture in which everything is whole, for tests to break one thing of.
+//! A test fixture of a healthy cluster, into which each test injects one fault.
 
 use std::collections::BTreeMap;
 
@@ -135,7 +135,7 @@ impl Scene {
         self.all(Kind::Event).push(event);
     }
 
-    /// The claim has no volume yet, and the pod no place.
+    /// Makes the claim unbound and the pod unscheduled.
     pub(crate) fn unbound(&mut self) {
         let claim = self.the(Kind::Claim);
         claim["spec"]["volumeName"] = json!("");
@@ -146,7 +146,7 @@ impl Scene {
         self.unplaced("pod has unbound immediate PersistentVolumeClaims");
     }
 
-    /// The storage refuses to make the claim's volume.
+    /// Makes provisioning fail for the claim.
     pub(crate) fn refused(&mut self, why: &str, parameters: Value) {
         self.unbound();
         self.the(Kind::Class)["parameters"] = parameters;
@@ -160,7 +160,7 @@ impl Scene {
         pod["status"] = json!({"phase": "Pending", "conditions": [condition]});
     }
 
-    /// The pod has its place, and none of its containers has run.
+    /// Makes the pod scheduled, with no container started.
     pub(crate) fn unstarted(&mut self) {
         self.the(Kind::Pod)["status"] = json!({"phase": "Pending"});
     }

@@ -1,22 +1,21 @@
-//! The command by which a process that should run is started again. Who runs it decides: `cairn up` on its host, or
-//! Kubernetes, where the chart put it.
+//! Remedy commands that restart a daemon: `cairn up` on its host, or kubectl where the chart runs it.
 
 use crate::facts::Facts;
 
-/// A part of the cluster that runs on a host.
+/// A daemon that runs on a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
     /// The node's agent, or kubelet.
     Agent,
-    /// The node half of the CSI driver.
+    /// The CSI driver's node service.
     Driver,
-    /// The daemon that has the devices.
+    /// The attach daemon.
     Attach,
     /// The OSDs.
     Osd,
 }
 
-/// Starts a part on a host.
+/// The command that starts a daemon on a host.
 pub(crate) fn start(facts: &Facts, part: Part, host: &str) -> String {
     if let Some(up) = &facts.up {
         return if is_here(facts, host) { up.clone() } else { format!("ssh {host} {up}") };
@@ -25,20 +24,20 @@ pub(crate) fn start(facts: &Facts, part: Part, host: &str) -> String {
         Part::Agent => return format!("ssh {host} systemctl restart kubelet"),
         Part::Driver => "component=csi-node",
         Part::Attach => "component=attach",
-        // Each set of OSDs is a component of its own. The keeper must stay: with it go the devices in use.
+        // Each OSD set is its own component. The keeper must keep running, or the devices in use are lost.
         Part::Osd => "component notin (attach, csi-controller, csi-node, keeper, meta, pool)",
     };
     let selector = format!("app.kubernetes.io/part-of=cairn,app.kubernetes.io/{component}");
     format!("kubectl -n cairn delete pod --field-selector spec.nodeName={host} -l '{selector}'")
 }
 
-/// Starts what makes, attaches and deletes volumes for the API.
+/// The command that starts the controllers that provision, attach and delete volumes.
 pub(crate) fn start_controllers(facts: &Facts) -> String {
     let chart = || "kubectl -n cairn rollout restart deployment/cairn-csi-controller".to_owned();
     facts.up.clone().unwrap_or_else(chart)
 }
 
-/// Ends the OSDs of a host, which are up and do not answer; whoever runs them starts them again.
+/// The command that kills a host's OSDs when they are up but unresponsive. The supervisor or kubelet restarts them.
 pub(crate) fn restart_osds(facts: &Facts, host: &str) -> String {
     let end = "pkill -9 -f '[c]airn osd --device'";
     match facts.up {

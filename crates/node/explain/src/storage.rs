@@ -1,4 +1,4 @@
-//! What volumes stand on: the metadata service, the OSDs of their pool, its placement groups, and the pool's own rules.
+//! Links of the storage layer: the metadata service, and each pool's OSDs, placement groups and quotas.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ pub(crate) fn links(facts: &Facts, storage: &Storage) -> Vec<Link> {
     links
 }
 
-/// Those of the volumes that there are, and of those that are to be made. Where nobody says which these are: all.
+/// The pools of the subject's existing and pending volumes, or all pools if those are unknown.
 fn pools(facts: &Facts, storage: &Storage) -> BTreeSet<PoolId> {
     let known = storage.volumes.iter().map(|volume| PoolId(volume.pool));
     let unmade = facts.objects.of(Kind::Claim).iter().filter(|claim| text(claim, "/spec/volumeName").is_empty());
@@ -42,7 +42,7 @@ fn service(storage: &Storage) -> Link {
     let counting = health.checks.iter().filter(|check| !check.muted && check.severity != "NOTE");
     let codes: Vec<&str> = counting.map(|check| check.code.as_str()).collect();
     let codes = if codes.is_empty() { String::new() } else { format!(" ({})", codes.join(", ")) };
-    let fact = format!("answers with map {epoch}; the cluster's health is {}{codes}", health.status);
+    let fact = format!("answers with map epoch {epoch}; the cluster's health is {}{codes}", health.status);
     Link::whole("metadata service", fact)
 }
 
@@ -50,7 +50,7 @@ pub(crate) fn is_up(map: &ClusterMap, osd: OsdId) -> bool {
     map.osds.get(&osd).is_some_and(|osd| osd.up && osd.incarnation > osd.dead_through)
 }
 
-/// Whether a group serves I/O.
+/// Whether a PG serves I/O.
 fn is_active(map: &ClusterMap, pool: &Pool, pg: &PgConfig) -> bool {
     living(map, pg) >= pool.min_size as usize && pg.primary.is_some_and(|osd| is_up(map, osd))
 }
@@ -63,7 +63,7 @@ pub(crate) fn groups_of(map: &ClusterMap, pool: PoolId) -> impl Iterator<Item = 
     map.pgs.range(PgId { pool, index: 0 }..=PgId { pool, index: u32::MAX })
 }
 
-/// One that is down breaks nothing while the others serve; one that is full breaks every write.
+/// A down OSD breaks this link only if a PG stops serving without it. A full OSD always does.
 fn osds(facts: &Facts, storage: &Storage, pool: &Pool) -> Link {
     let map = &storage.map;
     let what = format!("OSDs of pool {}", pool.name);
@@ -94,24 +94,24 @@ fn groups(map: &ClusterMap, pool: &Pool) -> Link {
     if let Some((id, pg)) = idle.next() {
         let (has, needs) = (living(map, pg), pool.min_size);
         let why = match has < needs as usize {
-            true => format!("{has} of the {needs} copies that it needs are in sync, and others are being filled"),
-            false => "none of its copies leads it yet".to_owned(),
+            true => format!("{has} of the {needs} copies that it needs are in sync, and others are being backfilled"),
+            false => "it has no active primary yet".to_owned(),
         };
         let more = idle.count();
-        let more = if more == 0 { String::new() } else { format!("; so it is with {more} more") };
+        let more = if more == 0 { String::new() } else { format!("; the same applies to {more} more") };
         return Link::broken(what, format!("{id} serves no I/O: {why}{more}"), "cairn osd moves");
     }
     let thin = groups_of(map, pool.id).filter(|(_, pg)| living(map, pg) < pool.size as usize).count();
-    let thin = if thin == 0 { String::new() } else { format!(", {thin} with fewer copies than wanted") };
+    let thin = if thin == 0 { String::new() } else { format!(", {thin} degraded") };
     Link::whole(what, format!("all {all} serve I/O{thin}"))
 }
 
-/// What a pool may have concerns only what is to be made: its volumes go on.
+/// Quotas affect only new volumes, so they never break this link.
 fn rules(storage: &Storage, pool: &Pool) -> Link {
     let status = status(storage, pool).cloned().unwrap_or_default();
     let quota = match status.rules.unwrap_or_default().quota {
         0 => "no quota".to_owned(),
-        quota => format!("{} of its quota of {} taken", human(status.provisioned), human(quota)),
+        quota => format!("{} of its quota of {} used", human(status.provisioned), human(quota)),
     };
     let (copies, domain) = (pool.size, pool.failure_domain.as_str());
     let fact = format!("{copies} copies on different {domain}s, {} volumes, {quota}", status.volumes);

@@ -1,4 +1,4 @@
-//! A PersistentVolume, and the volume of the storage that it stands for.
+//! Links of a PersistentVolume and of the Cairn volume behind it.
 
 use cairn_proto::meta::{SnapshotPhase, Volume};
 use cairn_types::handle::{ForeignHandle, Handle};
@@ -13,7 +13,7 @@ use crate::provision::human;
 use crate::start::start_controllers;
 use crate::{claim, node};
 
-/// What a volume is for, itself, and where it is attached.
+/// The links of a volume, its claim and its attachments.
 pub(crate) fn links(facts: &Facts, name: &str) -> Vec<Link> {
     let Some(volume) = facts.objects.named(Kind::Volume, name) else { return Vec::new() };
     let (namespace, user) = (text(volume, "/spec/claimRef/namespace"), text(volume, "/spec/claimRef/name"));
@@ -29,12 +29,12 @@ pub(crate) fn links(facts: &Facts, name: &str) -> Vec<Link> {
     links
 }
 
-/// A PersistentVolume, and what it stands for.
+/// The links of a PersistentVolume and its Cairn volume.
 pub(crate) fn of_name(facts: &Facts, name: &str) -> Vec<Link> {
     let what = format!("persistent volume {name}");
     let Some(volume) = facts.objects.named(Kind::Volume, name) else {
         let missing = !facts.objects.is_silent(Kind::Volume);
-        let cause = "it does not exist any more, and is the way to the data; the storage may still have them";
+        let cause = "it no longer exists; the Cairn volume with its data may still exist";
         return missing.then(|| Link::broken(what, cause, "cairn volume ls")).into_iter().collect();
     };
     if let Some(foreign) = foreign(facts, volume) {
@@ -54,7 +54,7 @@ pub(crate) fn attachments_of<'a>(facts: &'a Facts, volume: &'a Value) -> impl It
     attachments.filter(move |one| text(one, "/spec/source/persistentVolumeName") == name)
 }
 
-/// The storage's own number of a PersistentVolume, where it is one of its volumes.
+/// The Cairn volume id of a PersistentVolume, if it belongs to this cluster.
 pub(crate) fn handle(facts: &Facts, volume: &Value) -> Option<u64> {
     parsed_handle(facts, volume).filter(|_| foreign(facts, volume).is_none()).map(|handle| handle.number)
 }
@@ -78,9 +78,9 @@ fn own(facts: &Facts, what: String, volume: &Value) -> Link {
     let failed = facts.objects.newest(volume, &["VolumeFailedDelete"]);
     match (text(volume, "/status/phase"), failed) {
         ("Released" | "Failed", Some(event)) => Link::broken(what, text(event, "/message"), look()),
-        ("Released", None) if is_kept => Link::whole(what, "its claim is gone, and it is kept, as its policy says"),
+        ("Released", None) if is_kept => Link::whole(what, "its claim was deleted, and its reclaim policy retains it"),
         ("Released", None) => {
-            let cause = "its claim is gone, and its controller has not deleted it yet";
+            let cause = "its claim was deleted, and its controller has not deleted it yet";
             Link::broken(what, cause, start_controllers(facts))
         }
         ("Failed", None) => Link::broken(what, text(volume, "/status/message"), look()),
@@ -92,7 +92,7 @@ fn own(facts: &Facts, what: String, volume: &Value) -> Link {
     }
 }
 
-/// A volume as the metadata service knows it; `None`: nobody could be asked.
+/// The link of a volume in the metadata service; `None` if the service did not answer.
 pub(crate) fn stored(facts: &Facts, id: u64, object: Option<&Value>) -> Option<Link> {
     let storage = facts.metadata()?;
     let what = format!("volume id:{id}");
@@ -100,11 +100,11 @@ pub(crate) fn stored(facts: &Facts, id: u64, object: Option<&Value>) -> Option<L
         return Some(absent(storage, what, id, object));
     };
     if volume.trashed.is_some() {
-        let cause = format!("{} was deleted; it is in the trash, and whole", volume.name);
+        let cause = format!("{} was deleted; it is in the trash with its data intact", volume.name);
         return Some(Link::broken(what, cause, format!("cairn volume undelete id:{id}")));
     }
     if volume.restoring != 0 {
-        let cause = "it is being rolled back to a snapshot, and nobody else may attach it until that is done";
+        let cause = "it is being rolled back to a snapshot, and cannot be attached until that is done";
         let remedy = format!("cairn volume rollback id:{id} --to id:{}", volume.restoring);
         return Some(Link::broken(what, cause, remedy));
     }
@@ -118,8 +118,8 @@ pub(crate) fn stored(facts: &Facts, id: u64, object: Option<&Value>) -> Option<L
 fn absent(storage: &Storage, what: String, id: u64, object: Option<&Value>) -> Link {
     let goes = storage.map.volumes.get(&VolumeId(id)).is_some_and(|fence| fence.purging);
     let cause = match goes {
-        true => "it is deleted in the storage, and its data are being removed",
-        false => "the storage has no such volume any more",
+        true => "it was deleted in Cairn, and its data is being removed",
+        false => "it no longer exists in Cairn",
     };
     let claim = object.map_or("", |object| text(object, "/spec/claimRef/name"));
     let remedy = match object {

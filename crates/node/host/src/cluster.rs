@@ -1,6 +1,6 @@
-//! The host's description, `cluster.json`: the metadata members and which of them run here, the disks that carry OSDs,
-//! and the ports. `up`, `init` and `join` create it; later flags of `up` and `osd create` change it, and the supervisor
-//! keeps its members and disks current.
+//! The host's configuration, `cluster.json`: the metadata members and which of them run here, the OSDs' disks, and the ports.
+//! `up`, `init` and `join` create it; later flags of `up` and `osd create` change it, and the supervisor keeps its members
+//! and disks current.
 //!
 //! Release 0.1.0 reads the same format. It ignores the fields that it does not know, and drops them when it saves.
 
@@ -21,22 +21,22 @@ use crate::{Layout, relocation, roles};
 const FORMAT: u32 = 3;
 const SUPPORTED: RangeInclusive<u32> = 3..=FORMAT;
 
-/// What the administrator asks for when a whole cluster shall stand on this host.
+/// Options of a new single-host cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
-    /// Metadata members: 1 or 3.
+    /// Number of metadata members: 1, 3 or 5.
     pub members: u32,
     /// OSDs, each backed by a file.
     pub osds: u32,
     /// Bytes of each OSD's file.
     pub osd_size: u64,
-    /// First of the ports; 0 takes free ones.
+    /// First port to use; 0 picks free ports.
     pub base_port: u16,
     /// Start the orchestrator (API server, controllers, scheduler, agent, containerd) too.
     pub orchestrator: bool,
     /// The name of this node.
     pub node: String,
-    /// How long a process that died stays down before it is started again.
+    /// Delay before a daemon that exited is restarted.
     pub restart_delay_ms: u64,
     /// Addresses for Services of type LoadBalancer, as the controllers take them.
     pub load_balancer_pool: Option<String>,
@@ -44,26 +44,26 @@ pub struct ClusterOptions {
     pub external_csi: bool,
 }
 
-/// What was decided.
+/// The contents of `cluster.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cluster {
-    /// Of this file.
+    /// The file's format version.
     pub format: u32,
     /// The name of this node.
     pub node: String,
-    /// Where this host stands.
+    /// This host's rack.
     pub rack: String,
-    /// Where this host stands.
+    /// This host's zone.
     pub zone: String,
     /// Every metadata member of the cluster.
     pub members: Vec<Member>,
-    /// Those that run on this host.
+    /// Ids of the members that run on this host.
     pub own_members: Vec<u64>,
-    /// Those of them that join a cluster which lives already.
+    /// Those of `own_members` that join a running cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub joining: Vec<u64>,
-    /// The cluster's name, once it has one. From then on no member is told with whom the cluster began: its directory
-    /// knows, and one that does not is no member.
+    /// The cluster's id, once it is formed. From then on members start without the initial member list: each reads it from
+    /// its directory, and one with an empty directory is not a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub formed: Option<String>,
     /// Members of this host whose new address in `members` the metadata service does not have yet.
@@ -74,7 +74,7 @@ pub struct Cluster {
     pub cluster_version: Option<u32>,
     /// The OSDs of this host.
     pub disks: Vec<OsdDisk>,
-    /// Present on a host of a cluster of several; absent where `up` made all of it on one.
+    /// Present on a host of a multi-host cluster; absent in a single-host cluster created by `up`.
     pub network: Option<Network>,
     /// Present where the orchestrator runs.
     pub orchestrator: Option<Orchestrator>,
@@ -82,7 +82,7 @@ pub struct Cluster {
     pub restart_delay_ms: u64,
 }
 
-/// The file: the description, and the directory in which it was written.
+/// The file: the configuration, and the directory in which it was written.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     #[serde(flatten)]
@@ -93,9 +93,9 @@ struct Stored {
 /// One metadata member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// From 1.
+    /// The member's id, from 1.
     pub id: u64,
-    /// host:port of its one listener.
+    /// Its listen address, as host:port.
     pub address: String,
 }
 
@@ -106,16 +106,16 @@ pub struct OsdDisk {
     pub slot: u32,
     /// A block device or a file: where the disk was last found.
     pub device: PathBuf,
-    /// Bytes of a file of `cairn up`, which its OSD makes at the first start.
+    /// Size of a file of `cairn up`, which its OSD creates at the first start.
     pub size: Option<u64>,
     /// The uuid in its superblock. Once that is known, no other disk is opened or formatted in its place.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uuid: Option<Uuid>,
-    /// By which address it is known in the map.
+    /// Its listen address, which is also its address in the cluster map.
     pub listen: String,
-    /// ssd, hdd, nvme, ...
+    /// Device class, such as ssd, hdd or nvme.
     pub device_class: String,
-    /// Tests only: what the disk does wrong stands in this file.
+    /// Tests only: a file that lists disk faults to inject.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inject_disk_faults: Option<PathBuf>,
 }
@@ -125,22 +125,22 @@ pub struct OsdDisk {
 pub struct Network {
     /// This host's address.
     pub address: IpAddr,
-    /// First of its ports: the metadata member, the join door, the orchestrator's three, then the OSDs.
+    /// The first of its ports: the metadata member, the join endpoint, three for the orchestrator, then the OSDs.
     pub base_port: u16,
     /// Daemons may listen on an address that is not loopback.
     pub insecure_listen: bool,
-    /// Whether this host lets others join: it keeps the authority's key.
+    /// Whether this is the first host, which has the CA key and serves the join endpoint.
     pub door: bool,
 }
 
-/// Why there is no cluster to start.
+/// Why the configuration cannot be created, read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// A count that cannot work.
+    /// An invalid count or size.
     #[error("{0}")]
     Refused(String),
     /// A port is taken.
-    #[error("port {0} is in use; stop what listens there, or choose other ports with --base-port (0 takes free ones)")]
+    #[error("port {0} is in use; stop what listens there, or choose other ports with --base-port (0 picks free ones)")]
     PortTaken(u16),
     /// The file cannot be read or written.
     #[error("cannot use {0}: {1}")]
@@ -150,14 +150,14 @@ pub enum ClusterError {
     Unsupported(UnsupportedFormat),
     /// The file is damaged.
     #[error(
-        "{0} is not a cluster description this version reads ({1}); the data beside it is untouched: put back a copy of the \
-         file, or run the version that wrote it; a cluster that `cairn up` made is described again by `cairn up` with the same \
-         options, once the file is moved away"
+        "{0} is not a cluster configuration that this version can read ({1}); the data is untouched: put back a copy \
+         of the file, or run the version that wrote it; for a cluster that `cairn up` created, the file can also be \
+         moved away and recreated by `cairn up` with the same options"
     )]
     Unreadable(PathBuf, String),
 }
 
-/// Between the first port of a host and that of its first OSD.
+/// Offset of the first OSD port from the host's base port.
 const OSD_PORTS: u16 = 10;
 
 impl Network {
@@ -167,13 +167,13 @@ impl Network {
         SocketAddr::new(self.address, self.base_port)
     }
 
-    /// Where other hosts knock.
+    /// The address of the join endpoint.
     #[must_use]
     pub fn door_address(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.base_port + 1)
     }
 
-    /// The ports of the storage daemons, which ask nobody who he is: `7400,7410-7473`.
+    /// The ports of the storage daemons, which do not authenticate clients: `7400,7410-7473`.
     pub(crate) fn storage_ports(&self) -> String {
         let first = u32::from(self.base_port + OSD_PORTS);
         format!("{},{first}-{}", self.base_port, first + MOST_OSDS - 1)
@@ -186,7 +186,7 @@ impl Network {
 }
 
 impl Cluster {
-    /// Describes a new cluster of this host alone.
+    /// Creates and saves the configuration of a new single-host cluster.
     ///
     /// # Errors
     /// When the options cannot work, a port is taken, or the file cannot be written.
@@ -196,7 +196,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// A host of a cluster of several, with no OSD yet.
+    /// The configuration of a host in a multi-host cluster, with no OSD yet.
     #[must_use]
     pub fn of_host(node: String, place: (String, String), members: Vec<Member>, network: Network) -> Self {
         let own_address = network.meta_address().to_string();
@@ -219,7 +219,7 @@ impl Cluster {
         }
     }
 
-    /// Writes the file: beside it, then renamed, so that a reader never sees half of it. Durable when it returns.
+    /// Writes the file atomically and durably.
     ///
     /// # Errors
     /// When it cannot be written.
@@ -240,7 +240,7 @@ impl Cluster {
         stored.is_some_and(|(cluster, directory)| cluster == *self && directory.as_deref() == Some(layout.root()))
     }
 
-    /// Reads the description, if there is one. In a directory that was moved or copied, its paths lead into the new one.
+    /// Reads the configuration, if there is one. In a moved or copied directory, its paths are rebased to the new one.
     ///
     /// # Errors
     /// When the file is unreadable.
@@ -267,7 +267,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until nobody else changes the file; nobody does until what this returns is dropped.
+    /// Waits for the exclusive lock on the configuration, which is held until the returned file is dropped.
     ///
     /// # Errors
     /// When the lock's file cannot be used.
@@ -279,7 +279,7 @@ impl Cluster {
         Ok(file)
     }
 
-    /// The same without waiting; `None`: somebody changes it now.
+    /// Like [`Self::lock`] without waiting; `None` if another process has the lock.
     #[must_use]
     pub fn try_lock(layout: &Layout) -> Option<File> {
         let file = File::create(layout.run().join("cluster.lock")).ok()?;
@@ -289,10 +289,13 @@ impl Cluster {
     fn decide(layout: &Layout, options: &ClusterOptions) -> Result<Self, ClusterError> {
         let refuse = |why: String| Err(ClusterError::Refused(why));
         if ![1, 3, 5].contains(&options.members) {
-            return refuse(format!("{} metadata members cannot agree well; use 1, 3 or 5", options.members));
+            return refuse(format!("{} is not a supported number of metadata members; use 1, 3 or 5", options.members));
         }
         if options.osds == 0 || options.osds > MOST_OSDS {
-            return refuse(format!("{} OSDs on one host; use 1 to {MOST_OSDS}", options.osds));
+            return refuse(format!(
+                "{} is not a supported number of OSDs on one host; use 1 to {MOST_OSDS}",
+                options.osds
+            ));
         }
         check_osd_size(options.osd_size)?;
         let mut ports = Ports::new(options.base_port);
@@ -380,7 +383,7 @@ impl Cluster {
         self.members.iter().map(|member| member.address.clone()).collect()
     }
 
-    /// Members without whom nothing is decided.
+    /// The number of members in a quorum.
     #[must_use]
     pub fn majority(&self) -> usize {
         self.members.len() / 2 + 1
@@ -412,10 +415,10 @@ impl OsdDisk {
     }
 }
 
-/// Refuses an OSD without room beside its own structures.
+/// Checks that an OSD is large enough for its own metadata.
 ///
 /// # Errors
-/// In words.
+/// If it is smaller than 1 GiB.
 pub fn check_osd_size(size: u64) -> Result<(), ClusterError> {
     if size >= MIN_OSD_SIZE {
         return Ok(());
@@ -424,20 +427,20 @@ pub fn check_osd_size(size: u64) -> Result<(), ClusterError> {
     Err(ClusterError::Refused(message))
 }
 
-/// Below this an OSD has no room beside its own structures.
+/// A smaller OSD has no space for data next to its own metadata.
 const MIN_OSD_SIZE: u64 = 1 << 30;
 
-/// OSDs of one host.
+/// Maximum number of OSDs on one host.
 const MOST_OSDS: u32 = 64;
 
-/// How long a process that died stays down.
+/// Default delay before a daemon that exited is restarted.
 pub const DEFAULT_RESTART_DELAY_MS: u64 = 1000;
 
 /// The device class of an OSD for which none is given.
 pub const DEFAULT_CLASS: &str = "ssd";
 const DEFAULT_PLACE: &str = "default";
 
-/// Hands out ports, each bound while the others are looked for, so that no two are the same.
+/// Allocates ports. Each stays bound while the others are chosen, so that all differ.
 struct Ports {
     next: u16,
     held: Vec<TcpListener>,

@@ -1,5 +1,4 @@
-//! Where one host's cluster keeps its files. Everything lies below one directory, so that taking the cluster away is
-//! deleting that directory.
+//! The paths of a cluster's files on one host. All are below one directory, so deleting it removes the cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +8,7 @@ pub struct Layout {
     root: PathBuf,
 }
 
-/// Sockets lie up to this deep below the root, and a unix socket's path has at most 107 bytes.
+/// The longest socket path relative to the root. A unix socket's full path has at most 107 bytes.
 const LONGEST_SOCKET: usize = "/run/containerd-debug.sock.ttrpc".len();
 
 /// Why a directory cannot hold a cluster.
@@ -18,13 +17,13 @@ pub enum LayoutError {
     /// A unix socket below it would have too long a name.
     #[error("the directory {0} is too deep: unix sockets below it would exceed 107 bytes; choose a shorter --dir")]
     TooDeep(PathBuf),
-    /// It cannot be made or looked at.
-    #[error("cannot use the directory {0}: {1}; choose another --dir or mend its permissions")]
+    /// It cannot be created or accessed.
+    #[error("cannot use the directory {0}: {1}; choose another --dir or fix its permissions")]
     Unusable(PathBuf, std::io::Error),
 }
 
 impl Layout {
-    /// Takes a directory for a cluster, making it (mode 0700) when it is not there.
+    /// Opens a cluster directory, and creates it with mode 0700 if it does not exist.
     ///
     /// # Errors
     /// When it cannot be made, or is too deep for the sockets in it.
@@ -90,19 +89,19 @@ impl Layout {
         self.run().join(format!("{name}.sock"))
     }
 
-    /// What was decided when the cluster was made: ports, counts, sizes.
+    /// The host's configuration: ports, members and disks.
     #[must_use]
     pub fn cluster_file(&self) -> PathBuf {
         self.root.join("cluster.json")
     }
 
-    /// Whom the first host lets in; mode 0600.
+    /// The first host's list of tokens and joined hosts; mode 0600.
     #[must_use]
     pub fn invitations(&self) -> PathBuf {
         self.pki().join("invitations.json")
     }
 
-    /// Which processes run now.
+    /// The supervisor's list of running processes.
     #[must_use]
     pub fn state_file(&self) -> PathBuf {
         self.run().join("state.json")
@@ -138,7 +137,7 @@ impl Layout {
         self.root.join("agent")
     }
 
-    /// Where CSI plugins announce themselves to the agent.
+    /// Where CSI plugins register with the agent.
     #[must_use]
     pub fn plugin_registry(&self) -> PathBuf {
         self.root.join("agent").join("plugins_registry")

@@ -1,8 +1,7 @@
-//! Runs a cluster's processes on one host: where its files lie, the certificates they trust, the order in which they
-//! start, what happens when one dies, and how all of it is taken away again.
+//! Runs a cluster's daemons on one host: their files, certificates, start order, restarts, upgrades and teardown.
 //!
-//! This is the parent process of every OSD it starts, and so the one witness whose word proves an OSD dead: it saw
-//! it exit. It knows the roles only by their command lines.
+//! The supervisor is the parent of every OSD that it starts, so it can prove that an OSD has exited. It knows the daemons
+//! only by their command lines.
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,6 @@
-//! The metadata members come and go while hosts run. The description of this host follows those that a majority names:
-//! a member that was removed is not started again, one that was added for this host's address is, and every process
-//! that starts is told of the present ones. In the other direction, a readdressed host reports its members' addresses.
+//! Keeps the members in `cluster.json` in line with the membership that a quorum confirms. A removed member is not restarted,
+//! one added for this host's address is started, and each new process gets the current list. In the other direction, a
+//! readdressed host reports its members' addresses.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::Member;
 use crate::{Cluster, Layout};
 
-/// Between two looks; and where the last one found all members well, and as they were.
+/// Poll interval, and the longer one used while all members are healthy and unchanged.
 const LOOK: Duration = Duration::from_secs(2);
 const CALM_LOOK: Duration = Duration::from_secs(10);
-/// The same while the metadata service lacks the new address of a member of this host.
+/// Poll interval while the metadata service lacks the new address of a member of this host.
 const READDRESS_POLL: Duration = Duration::from_millis(100);
 /// How long the members may take to answer.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Follows them until `shutdown`; says so when the description has changed. `reloaded` says that a command has changed
-/// the members' addresses in it.
+/// Polls the membership until `shutdown`, and signals `changed` after updating the configuration. `reloaded` signals that a
+/// command has changed the members' addresses in it.
 pub(crate) async fn follow(layout: Layout, changed: Arc<Notify>, reloaded: Arc<Notify>, shutdown: CancellationToken) {
     let work = async {
         let (mut client, mut found) = (None, None);
@@ -50,17 +50,17 @@ pub(crate) async fn follow(layout: Layout, changed: Arc<Notify>, reloaded: Arc<N
 #[derive(PartialEq)]
 enum Found {
     Changed,
-    /// One is missing, or does not vote yet: a change may come soon.
+    /// A member is missing or does not vote yet, so a change may come soon.
     Unsettled,
     Calm,
 }
 
-/// `None`: it could not be known, or somebody else is changing the description. A client is `kept` while it gets answers.
+/// Polls once. `None` if the members do not answer or the configuration is locked. `kept` caches a working client.
 async fn look(layout: &Layout, kept: &mut Option<MetaClient>) -> Option<Found> {
     let _alone = Cluster::try_lock(layout)?;
     let mut cluster = Cluster::load(layout).ok()??;
     let client = kept.take().or_else(|| MetaClient::new(&cluster.meta_endpoints()).ok())?;
-    // Confirmed by a majority: one that lags might still name whom the others removed.
+    // Confirmed by a quorum, because a lagging member may still list a removed one.
     let asked = client.status(StatusRequest { confirmed: true });
     let status = tokio::time::timeout(PATIENCE, asked).await.ok()?.ok()?;
     let before = cluster.clone();
@@ -80,15 +80,15 @@ async fn look(layout: &Layout, kept: &mut Option<MetaClient>) -> Option<Found> {
     }
     match cluster.save(layout) {
         Ok(()) => {
-            tracing::info!(members = ?cluster.meta_endpoints(), own = ?cluster.own_members, "the metadata members")
+            tracing::info!(members = ?cluster.meta_endpoints(), own = ?cluster.own_members, "metadata members updated")
         }
-        Err(error) => tracing::error!(%error, "the description is out of date"),
+        Err(error) => tracing::error!(%error, "cannot update cluster.json"),
     }
     Some(Found::Changed)
 }
 
 impl Cluster {
-    /// Takes over who the members are. Nothing is believed of another cluster, and nothing before there is one.
+    /// Adopts the member list from `status`. Ignores a status from another cluster, or from one that is not formed yet.
     pub fn follow_members(&mut self, layout: &Layout, status: &StatusReply) {
         let known = self.formed.as_ref().is_none_or(|name| *name == status.cluster_id);
         if status.cluster_id.is_empty() || status.members.is_empty() || !known {
@@ -109,9 +109,9 @@ impl Cluster {
         self.members = members;
         let here = self.network.as_ref().map(|network| network.meta_address().to_string());
         for member in status.members.iter().filter(|m| m.learner && Some(&m.address) == here.as_ref()) {
-            // Announced somewhere else for this host, whose directory is still to be made.
+            // A member added for this host from elsewhere, whose directory does not exist yet.
             if !layout.meta(member.id).join("MEMBER").exists() && !self.joining.contains(&member.id) {
-                // The address may be that of the one whose place it takes.
+                // It may have the address of the member that it replaces.
                 self.own_members.retain(|own| *own != member.replaces && *own != member.id);
                 self.own_members.push(member.id);
                 self.joining.push(member.id);
@@ -122,7 +122,7 @@ impl Cluster {
         self.joining.retain(|id| status.members.iter().any(|m| m.id == *id && m.learner));
     }
 
-    /// A member was announced for this host, under this number.
+    /// Records a new member of this host.
     pub fn add_own_member(&mut self, id: u64, address: String) {
         self.members.retain(|member| member.id != id);
         self.members.push(Member { id, address });

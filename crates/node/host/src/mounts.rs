@@ -1,4 +1,4 @@
-//! Mounts below a directory: found by what the kernel says, never by what we remember.
+//! Finds and unmounts filesystems, always from the kernel's mount table.
 
 use std::path::{Path, PathBuf};
 
@@ -20,8 +20,7 @@ pub(crate) fn of(device: &str) -> Vec<PathBuf> {
     mounts.filter(|mount| mount.source == Path::new(device)).map(|mount| mount.point).collect()
 }
 
-/// Unmounts; a filesystem whose device is gone is detached by force. A FUSE connection is aborted by that, so that
-/// nobody waits for an answer that never comes.
+/// Unmounts, by force if the device is gone. That also aborts a FUSE connection, so that no process keeps waiting on it.
 pub(crate) fn unmount(point: &Path) {
     if rustix::mount::unmount(point, UnmountFlags::empty()).is_ok() {
         return;

@@ -1,5 +1,5 @@
-//! The orchestrator's part of a host's description: its ports, the networks of pods and Services, and whether the control
-//! plane runs here. Pure.
+//! The orchestrator section of a host's configuration: its ports, the pod and Service networks, and whether the control plane
+//! runs here. No I/O.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use crate::ClusterOptions;
 use crate::cluster::{Member, Network};
 
-/// Fixed bits of one node's pod network.
+/// Prefix length of one node's pod network.
 const NODE_BITS: u8 = 24;
 
-/// Above a host's first port.
+/// Offsets from the host's base port.
 const API_PORT: u16 = 2;
 const AGENT_PORT: u16 = 3;
 const RELAY_PORT: u16 = 4;
@@ -26,13 +26,13 @@ pub struct Orchestrator {
     pub api_port: u16,
     /// The agent's port.
     pub agent_port: u16,
-    /// The relay's port on loopback, on a host among several.
+    /// The relay's loopback port; only in a multi-host cluster.
     pub relay_port: Option<u16>,
     /// Whether an API server, controllers and a scheduler run here.
     pub control_plane: bool,
-    /// This node's pods.
+    /// This node's pod network.
     pub pods: Ipv4Net,
-    /// The same on all nodes.
+    /// The cluster-wide networks.
     pub networks: Networks,
     /// See [`ClusterOptions`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -42,29 +42,35 @@ pub struct Orchestrator {
     pub external_csi: bool,
 }
 
-/// The addresses that a cluster gives out.
+/// The cluster-wide networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Networks {
-    /// To pods: a /24 for each node.
+    /// The pod network; each node gets a /24 of it.
     pub pods: Ipv4Net,
-    /// To Services.
+    /// The network for Service cluster IPs.
     pub services: Ipv4Net,
 }
 
 impl Networks {
-    /// Whether a host of this name and address can be a node.
+    /// Checks that a host with this name and address can be a node.
     ///
     /// # Errors
-    /// Why not, with the remedy.
+    /// The cause and the remedy.
     pub fn check(&self, node: &str, address: IpAddr) -> Result<(), String> {
         let Self { pods, services } = self;
         let address = match address {
             IpAddr::V4(address) if !address.is_loopback() => address,
-            _ => return Err(format!("a node needs an IPv4 address that others reach, not {address}: say --address")),
+            _ => {
+                return Err(format!(
+                    "a node needs an IPv4 address that other hosts can reach, not {address}; pass --address"
+                ));
+            }
         };
         for (flag, network) in [("--pod-cidr", pods), ("--service-cidr", services)] {
             if network.trunc() != *network || !(8..=NODE_BITS).contains(&network.prefix_len()) {
-                return Err(format!("{flag} {network}: write a network's first address, and 8 to {NODE_BITS} bits"));
+                return Err(format!(
+                    "{flag} {network}: write a network's first address, and a prefix length of 8 to {NODE_BITS} bits"
+                ));
             }
             if network.contains(&address) {
                 return Err(format!("this host's address {address} is in {flag} {network}; one of them must change"));
@@ -79,7 +85,7 @@ impl Networks {
         };
         if !node.split('.').all(is_label) {
             return Err(format!(
-                "`{node}` cannot be a Node's name, which is a DNS name in lower case; say another with --node"
+                "`{node}` is not a valid Node name, which must be a lower-case DNS name; choose another with --node"
             ));
         }
         Ok(())
@@ -92,7 +98,7 @@ impl Networks {
 }
 
 impl Orchestrator {
-    /// All of it on this host. Clusters side by side on one machine differ in their ports, and so in their networks.
+    /// For a single-host cluster. Clusters on one machine differ in their ports, from which their networks are derived.
     pub(crate) fn alone(api_port: u16, agent_port: u16, options: &ClusterOptions) -> Self {
         let networks = networks_by_port(api_port);
         Self {
@@ -108,7 +114,7 @@ impl Orchestrator {
         }
     }
 
-    /// On the first of several hosts.
+    /// For the first host of a multi-host cluster.
     #[must_use]
     pub fn first(network: &Network, networks: Networks, load_balancer_pool: Option<String>) -> Self {
         Self {
@@ -136,14 +142,14 @@ impl Orchestrator {
         SocketAddr::new(self.address, self.agent_port)
     }
 
-    /// Where everybody on this host calls the API: at the relay, where there is one.
+    /// The API address for clients on this host: the relay's if there is one.
     #[must_use]
     pub fn entrance(&self) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.relay_port.unwrap_or(self.api_port)).into()
     }
 
-    /// Where API servers may be, in the order in which this host tries them: its own, then those beside metadata members.
-    /// Each node begins with another of these.
+    /// Candidate API servers in the order in which this host tries them: its own, then those on the metadata members' hosts.
+    /// Each node starts at a different one.
     pub(crate) fn api_servers(&self, members: &[Member]) -> Vec<SocketAddr> {
         let beside = |member: &Member| {
             let address: SocketAddr = member.address.parse().ok()?;

@@ -1,11 +1,10 @@
-//! The cluster's certificate authority and what it signs: the API server's and the agent's certificates, one client
-//! certificate for each role that calls the API server, and the administrator's, which lies in the kubeconfig. Beside them
-//! the key that signs the tokens of service accounts.
+//! The cluster's CA and the certificates that it signs: for the API server, the agent, each daemon that calls the API server,
+//! and the administrator's kubeconfig. Also the key that signs service account tokens.
 //!
-//! Agents open every pod to whoever they believe, so they believe another authority, which signs for API servers only.
+//! An agent gives its clients access to every pod, so it trusts a second CA that signs only for API servers.
 //!
-//! The authorities' keys stay on the host where the cluster was made, which issues each node's credentials when it joins.
-//! Keys are files of mode 0600 in a folder of mode 0700.
+//! The CA keys stay on the first host, which issues each node's credentials when it joins. Keys are files of mode 0600 in a
+//! directory of mode 0700.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -29,7 +28,7 @@ use crate::orchestrator::{Networks, Orchestrator};
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// A key or certificate could not be generated.
-    #[error("cannot make a certificate: {0}")]
+    #[error("cannot generate a certificate: {0}")]
     Generate(#[from] rcgen::Error),
     /// A file could not be written or read.
     #[error("cannot use {0}: {1}")]
@@ -39,7 +38,7 @@ pub enum PkiError {
 /// The key of service accounts' tokens.
 pub(crate) const TOKEN_KEY: &str = "tokens.key";
 
-/// The two authorities, as their files are named.
+/// The file names of the two CAs.
 const CLUSTER: &str = "ca";
 const AGENT_CLIENTS: &str = "agent-clients-ca";
 
@@ -47,7 +46,7 @@ const AGENT_CLIENTS: &str = "agent-clients-ca";
 const MASTERS: [(&str, &str); 3] =
     [("admin", "cairn-admin"), ("controllers", "system:cairn-controllers"), ("scheduler", "system:cairn-scheduler")];
 
-/// The user that a control-plane host's controllers are.
+/// The user name of a control-plane host's controllers.
 pub(crate) const CONTROLLERS_USER: &str = MASTERS[1].1;
 
 /// Certificates and keys (PEM) for one host, by the names of their files.
@@ -60,7 +59,7 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// Makes the authorities, the tokens' key and this host's own credentials, unless they are there already.
+/// Creates the CAs, the token key and this host's credentials, unless they exist.
 ///
 /// # Errors
 /// When a key cannot be generated or a file not written.
@@ -72,7 +71,7 @@ pub fn ensure(layout: &Layout, node: &str, orchestrator: &Orchestrator) -> Resul
     if layout.kubeconfig().exists() {
         return Ok(());
     }
-    // Among several hosts `found` has made it.
+    // In a multi-host cluster `found` has created it.
     if orchestrator.relay_port.is_none() {
         make_authority(layout, CLUSTER)?;
     }
@@ -80,13 +79,13 @@ pub fn ensure(layout: &Layout, node: &str, orchestrator: &Orchestrator) -> Resul
     Credentials::issue(layout, node, orchestrator.address, &orchestrator.networks, true)?.install(layout, orchestrator)
 }
 
-/// Makes the authority of a cluster of several hosts, and the certificate of the door at which the others knock. The hash of
-/// the authority's certificate, which tokens carry.
+/// Creates the CA of a multi-host cluster and the join endpoint's certificate. Returns the hash of the CA certificate, which
+/// tokens contain.
 ///
 /// # Errors
 /// When a key cannot be generated or a file not written.
 pub fn found(layout: &Layout) -> Result<[u8; 32], PkiError> {
-    // Of an attempt that did not come to its end: `ensure` would take it for a sign that all is made.
+    // Left by an interrupted attempt; `ensure` would conclude from it that everything exists.
     let _ = std::fs::remove_file(layout.kubeconfig());
     make_authority(layout, CLUSTER)?;
     let mut door = Credentials::default();
@@ -96,7 +95,7 @@ pub fn found(layout: &Layout) -> Result<[u8; 32], PkiError> {
 }
 
 impl Credentials {
-    /// For a node, by the host that has the authorities' keys.
+    /// Issues a node's credentials. Runs on the host that has the CA keys.
     pub(crate) fn issue(
         layout: &Layout,
         node: &str,
@@ -128,7 +127,7 @@ impl Credentials {
         Ok(files)
     }
 
-    /// Writes them, and a kubeconfig for each client. The administrator's comes last: where it is, everything else is.
+    /// Writes the files, and a kubeconfig for each client. The administrator's is written last, and marks completion.
     ///
     /// # Errors
     /// When a file cannot be written.
@@ -168,7 +167,7 @@ impl Credentials {
     }
 }
 
-/// The hash of the authority's certificate, from its file.
+/// Reads the CA certificate and returns its hash.
 ///
 /// # Errors
 /// When there is none that can be read.

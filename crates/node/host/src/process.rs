@@ -1,4 +1,4 @@
-//! Processes by identity: a pid alone may have been given to another process since, a pid with its start time not.
+//! Identifies a process by pid and start time, because a pid alone may have been reused.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -7,10 +7,10 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 
-/// One process, for as long as it lives.
+/// The identity of one process within one boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ProcessId {
-    /// As the kernel numbers it.
+    /// The kernel's process id.
     pub pid: u32,
     /// When it started, in clock ticks since boot (proc(5), field 22 of stat).
     pub start_ticks: u64,
@@ -57,23 +57,23 @@ impl ProcessId {
         self.executable() == Self::own().executable()
     }
 
-    /// Sends a signal, unless the process is gone. Whether it was sent.
+    /// Sends a signal, unless the process has exited. Returns whether it was sent.
     pub fn signal(self, signal: Signal) -> bool {
         let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) else { return false };
         self.is_alive() && rustix::process::kill_process(pid, signal).is_ok()
     }
 
-    /// Asks it to end, waits, and then makes it end.
+    /// Sends SIGTERM, then SIGKILL if the process has not exited in time.
     pub async fn stop(self, patience: Duration) {
         self.signal(Signal::TERM);
         if !self.gone_within(patience).await {
-            tracing::warn!(pid = self.pid, "did not stop in time; killing it");
+            tracing::warn!(pid = self.pid, "process did not stop in time; killing it");
             self.signal(Signal::KILL);
             self.gone_within(Duration::from_secs(5)).await;
         }
     }
 
-    /// Waits for it to be gone; false when it still runs at the end of `limit`.
+    /// Waits for the process to exit. Returns false if it still runs after `limit`.
     pub async fn gone_within(self, limit: Duration) -> bool {
         let deadline = tokio::time::Instant::now() + limit;
         while self.is_alive() {
@@ -86,7 +86,7 @@ impl ProcessId {
     }
 }
 
-/// Names this start of the machine: after another one a [`ProcessId`] means nobody, or somebody else.
+/// The kernel's boot id. A [`ProcessId`] is valid only within one boot.
 #[must_use]
 pub fn boot() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()

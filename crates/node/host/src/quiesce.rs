@@ -1,6 +1,6 @@
-//! The orderly way down: pods leave their volumes, volumes leave the node, and only then do the daemons stop.
+//! Orderly shutdown: removes the pods, then the devices, before the daemons stop.
 //!
-//! Each step is tried whatever became of the one before; `reset` removes what is left by force.
+//! Each step runs even if the previous one failed; `reset` removes the rest by force.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use tokio::task::JoinSet;
 
 use crate::{Cluster, Layout, mounts, runtime};
 
-/// What each step gets.
+/// Timeout for each step.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// What the attach daemon gets to say what it exports.
+/// Timeout for the attach daemon to list its exports.
 const ANSWER: Duration = Duration::from_secs(5);
 
 /// Removes every pod and every exported device of this host.
@@ -31,12 +31,12 @@ pub(crate) async fn pods_and_devices(layout: &Layout, cluster: &Cluster) {
         mounts::unmount(&point);
     }
     if !within(PATIENCE, "removing the devices", unexport_all(layout)).await {
-        // Whoever still uses one gets errors from now on, but what was written until now is not lost.
-        within(PATIENCE, "writing out what is in memory", sync_filesystems()).await;
+        // Remaining users get I/O errors from now on, but their earlier writes are not lost.
+        within(PATIENCE, "syncing the filesystems", sync_filesystems()).await;
     }
 }
 
-/// Where volumes are mounted that no pod of this cluster has.
+/// Mount points of volumes that do not belong to a pod of this cluster.
 pub(crate) async fn mounted_by_others(layout: &Layout) -> Vec<PathBuf> {
     let asked = async {
         let mut daemon = AttachDaemonClient::connect(endpoint(layout)).await.ok()?;
@@ -54,7 +54,7 @@ fn endpoint(layout: &Layout) -> String {
 async fn unexport_all(layout: &Layout) -> Result<(), String> {
     let mut daemon = AttachDaemonClient::connect(endpoint(layout)).await.map_err(|error| error.to_string())?;
     let exports = daemon.list(ListRequest {}).await.map_err(|status| status.message().to_owned())?.into_inner().exports;
-    // All at once: each looks for some seconds whether its users leave.
+    // Concurrently, because each waits some seconds for the device's users to close it.
     let mut removals = JoinSet::new();
     for export in exports {
         let mut daemon = daemon.clone();
@@ -66,7 +66,7 @@ async fn unexport_all(layout: &Layout) -> Result<(), String> {
     if refused.is_empty() { Ok(()) } else { Err(refused.join("; ")) }
 }
 
-/// On a thread that nobody waits for at the end: it may hang until the devices fail.
+/// Runs on a detached thread, because it may hang until the devices fail.
 async fn sync_filesystems() -> Result<(), String> {
     let (done, synced) = oneshot::channel();
     std::thread::spawn(move || {
@@ -76,12 +76,12 @@ async fn sync_filesystems() -> Result<(), String> {
     synced.await.map_err(|error| error.to_string())
 }
 
-/// Whether it was done.
+/// Runs a step with a timeout, and returns whether it succeeded.
 async fn within(limit: Duration, what: &str, step: impl Future<Output = Result<(), String>>) -> bool {
     match tokio::time::timeout(limit, step).await {
         Ok(Ok(())) => return true,
-        Ok(Err(error)) => tracing::warn!(what, error, "left for the teardown by force"),
-        Err(_) => tracing::warn!(what, "took too long; left for the teardown by force"),
+        Ok(Err(error)) => tracing::warn!(what, error, "shutdown step failed; leaving it to the forced teardown"),
+        Err(_) => tracing::warn!(what, "shutdown step timed out; leaving it to the forced teardown"),
     }
     false
 }
@@ -100,7 +100,7 @@ mod tests {
 
     use super::*;
 
-    /// Exports three volumes, of which somebody uses the first.
+    /// Exports three volumes, of which the first is in use.
     #[derive(Default)]
     struct Daemon {
         removed: Mutex<Vec<u64>>,

@@ -1,4 +1,4 @@
-//! Gives a host another IP address: in its description, its certificates and the first host's list of hosts.
+//! Changes a host's IP address in its configuration, its certificates and the first host's list of hosts.
 //!
 //! The rest follows when the daemons start. OSDs and the agent register their addresses, the supervisor updates its
 //! members' addresses in the metadata service, and the other hosts read them from there.
@@ -15,7 +15,7 @@ pub fn is_local(address: IpAddr) -> bool {
     !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }
 
-/// The cause and the remedy, if the host no longer has the address in its description.
+/// The cause and the remedy, if the host no longer has its configured address.
 #[must_use]
 pub fn missing_address(cluster: &Cluster) -> Option<String> {
     let address = cluster.network.as_ref().map(|network| network.address).filter(|address| !is_local(*address))?;
@@ -34,7 +34,7 @@ pub fn planned_address(cluster: &Cluster) -> Option<IpAddr> {
 }
 
 impl Cluster {
-    /// Replaces this host's address everywhere in the description. All ports stay.
+    /// Replaces this host's address everywhere in the configuration. All ports stay.
     pub fn readdress(&mut self, address: IpAddr) {
         let Some(network) = &mut self.network else { return };
         network.address = address;

@@ -1,8 +1,8 @@
-//! The relay: one address on loopback at which everybody on this host finds an API server that answers.
+//! The relay: a loopback address that forwards this host's API connections to a healthy API server.
 //!
-//! It copies bytes and reads none; TLS goes from end to end. It stays with one server for as long as that one can read its
-//! store. When it goes to another, or the same is back, it hangs up on all callers: a host that lost power closes no
-//! connection, and a watch would wait for it for ever.
+//! It only copies bytes, so TLS is end to end. It keeps one server as long as that server can read its store. When it
+//! switches servers, or the same one comes back, it closes all client connections: a host that lost power closes none, and a
+//! watch would hang forever.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,22 +17,25 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{Cluster, Layout};
 
-/// Between two looks at the server, and what it gets to answer.
+/// Interval and timeout of the health probe.
 const LOOK: Duration = Duration::from_secs(2);
-/// The least time between two looks, and between two attempts to reach the server.
+/// Minimum interval between probes, and between connection attempts.
 const RETRY: Duration = Duration::from_millis(200);
-/// How long a caller waits for any server.
+/// How long a client waits for any server.
 const PATIENCE: Duration = Duration::from_secs(8);
-/// Connections at once from the host itself, and as many from its pods, which cannot take the host's away. More are closed.
+/// Connection limit, applied separately to the host and to its pods so that pods cannot starve the host. Further connections
+/// are closed.
 const CALLERS: usize = 4096;
 
 /// Why the relay cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum RelayError {
-    /// The host's description has no place for one.
-    #[error("this host is no node among several; `cairn init --orchestrator` or `cairn join` makes it one")]
+    /// The host's configuration has no relay.
+    #[error(
+        "this host is not a node of a multi-host cluster; `cairn init --orchestrator` or `cairn join` makes it one"
+    )]
     NoNode,
-    /// The node's kubeconfig.
+    /// The node's kubeconfig cannot be used.
     #[error("cannot use the node's credentials: {0}")]
     Credentials(#[from] kube::config::KubeconfigError),
     /// The port is taken.
@@ -43,7 +46,7 @@ pub enum RelayError {
 /// Serves until `shutdown`.
 ///
 /// # Errors
-/// When it cannot begin.
+/// When it cannot start.
 pub async fn run(layout: Layout, cluster: Cluster, shutdown: CancellationToken) -> Result<(), RelayError> {
     let node = cluster.orchestrator.filter(|node| node.relay_port.is_some()).ok_or(RelayError::NoNode)?;
     let kubeconfig = Kubeconfig::read_from(layout.pki().join("node.kubeconfig"))?;
@@ -60,10 +63,10 @@ pub async fn run(layout: Layout, cluster: Cluster, shutdown: CancellationToken) 
     Ok(())
 }
 
-/// Asks servers for something that is in their store.
+/// Probes a server with a request that reads its store.
 struct Probe {
     config: kube::Config,
-    /// Who answered last, and the connection to it.
+    /// The last server that answered, and its client.
     last: Option<(SocketAddr, kube::Client)>,
 }
 
@@ -79,7 +82,7 @@ impl Probe {
         let request = http::Request::get("/api/v1/namespaces/default").body(Vec::new()).ok()?;
         match timeout(LOOK, client.request_text(request)).await.ok()? {
             Ok(_) => {}
-            // Wrong roles for nodes must not keep out the administrator who would mend them.
+            // Broken RBAC for nodes must not lock out the administrator who would fix it.
             Err(kube::Error::Api(status)) if status.code == 403 => {}
             Err(_) => return None,
         }
@@ -88,11 +91,11 @@ impl Probe {
     }
 }
 
-/// Where callers are led.
+/// The server that clients are forwarded to.
 #[derive(Default)]
 struct Way {
     server: watch::Sender<Option<SocketAddr>>,
-    /// A caller did not get through.
+    /// Signaled when a client could not connect.
     blocked: Notify,
 }
 
@@ -105,7 +108,7 @@ async fn relay(
     let accept = async {
         loop {
             let Ok((caller, from)) = listener.accept().await else {
-                // Out of descriptors, most likely: that passes.
+                // Most likely out of file descriptors, which is transient.
                 sleep(RETRY).await;
                 continue;
             };
@@ -119,7 +122,7 @@ async fn relay(
 }
 
 impl Way {
-    /// Where none answers, it stays with the one it has: that one tells callers what is wrong.
+    /// Keeps choosing a healthy server. If none is, it keeps the current one, whose errors tell clients what is wrong.
     async fn choose(&self, servers: impl Fn() -> Vec<SocketAddr>, mut answers: impl AsyncFnMut(SocketAddr) -> bool) {
         let mut missed = 0u32;
         loop {
@@ -127,7 +130,7 @@ impl Way {
             if let Some(server) = present
                 && answers(server).await
             {
-                // Once is a server that was slow.
+                // A single failure may only be a slow reply.
                 if std::mem::take(&mut missed) > 1 {
                     self.server.send_replace(present);
                 }
@@ -136,7 +139,7 @@ impl Way {
                 missed = missed.saturating_add(1);
                 for server in servers().into_iter().filter(|server| Some(*server) != present) {
                     if answers(server).await {
-                        tracing::info!(%server, "callers are led to this API server");
+                        tracing::info!(%server, "forwarding to API server");
                         self.server.send_replace(Some(server));
                         missed = 0;
                         break;
@@ -160,7 +163,7 @@ impl Way {
         };
         tokio::select! {
             never = questions => never,
-            // A caller keeps no seat after the server has hung up.
+            // Release the client's connection slot once the server has closed.
             copied = tokio::io::copy(&mut answered, &mut to_caller) => copied.map(drop),
             _ = chosen.changed() => Ok(()),
         }
@@ -210,7 +213,7 @@ mod tests {
             silent.set(Some(one));
             assert!(watcher.read_u8().await.is_err());
             let (mut watcher, _still_open) = call(&second).await;
-            // The only one that is left is away for two looks, and back.
+            // The only remaining server misses two probes, and comes back.
             away.set(2);
             assert!(watcher.read_u8().await.is_err());
             call(&second).await;

@@ -17,7 +17,7 @@ use crate::{Cluster, Layout, disks, roles};
 /// For a connection to a port of this host, and for a reply on it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The directory in which the description was written, if that is another one. Release 0.1.0 does not record it.
+/// The directory in which the configuration was written, if that is another one. Release 0.1.0 does not record it.
 pub(crate) fn origin(layout: &Layout, cluster: &Cluster, recorded: Option<PathBuf>) -> Option<PathBuf> {
     let of_socket = |disk: &OsdDisk| Some(Path::new(disk.listen.strip_prefix("unix:")?).parent()?.parent()?.to_owned());
     let origin = recorded.or_else(|| cluster.disks.iter().find_map(of_socket));

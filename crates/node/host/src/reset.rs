@@ -1,4 +1,4 @@
-//! Taking a cluster off the host: stop what runs, remove by force what a crash left, delete the directory.
+//! Stops or removes a cluster on this host: stops the daemons, cleans up after crashes, and deletes the directory.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::{Cluster, Layout, mounts, quiesce, relocation, runtime};
 /// How long an orderly stop may take.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Why something is left.
+/// Why a stop or reset is incomplete.
 #[derive(Debug, thiserror::Error)]
 pub enum ResetError {
-    /// Whoever works there would get errors, and lose what is not written out.
-    #[error("volumes are mounted on this host, and nothing was stopped; first: umount {}", listed(.0))]
+    /// Users of these mounts would get I/O errors and lose unsynced data.
+    #[error("volumes are mounted on this host, so nothing was stopped; first run: umount {}", listed(.0))]
     Mounted(Vec<PathBuf>),
     /// The supervisor did not end.
     #[error(
@@ -33,7 +33,7 @@ pub enum ResetError {
     /// It is not known what runs.
     #[error(transparent)]
     State(#[from] StateError),
-    /// Another release describes the cluster, and may have made things that this one would leave behind.
+    /// Another release wrote the configuration, and may have created things that this one would leave behind.
     #[error(transparent)]
     Unsupported(cairn_types::UnsupportedFormat),
     /// Files are left.
@@ -43,7 +43,7 @@ pub enum ResetError {
     #[error("cannot remove the volumes' devices: {0}")]
     Devices(#[from] cairn_attach::Error),
     /// Parts of the container runtime are left.
-    #[error("the container runtime left: {}", .0.join("; "))]
+    #[error("cannot clean up after the container runtime: {}", .0.join("; "))]
     Containers(Vec<String>),
 }
 
@@ -51,7 +51,7 @@ fn listed(points: &[PathBuf]) -> String {
     points.iter().map(|point| point.display().to_string()).collect::<Vec<_>>().join(" ")
 }
 
-/// Stops a cluster and keeps its data. Whether one ran.
+/// Stops a cluster and keeps its data. Returns whether it was running.
 ///
 /// # Errors
 /// When volumes are mounted outside of its pods, or the supervisor does not end.
@@ -96,7 +96,7 @@ fn described(name: &str, log: &LogMark) -> String {
     log.last_error().map_or_else(|| name.to_owned(), |error| format!("{name} (last logged: {error})"))
 }
 
-/// A daemon that was killed may take a moment to be gone, with the last of its I/O.
+/// Retries, because a killed daemon may take a moment to finish its last I/O and exit.
 async fn remove_devices(layout: &Layout) -> Result<(), cairn_attach::Error> {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
     loop {
@@ -110,10 +110,10 @@ async fn remove_devices(layout: &Layout) -> Result<(), cairn_attach::Error> {
     }
 }
 
-/// Stops a cluster and removes everything of it.
+/// Stops a cluster and deletes all its data.
 ///
 /// # Errors
-/// When something is left; the sentence says what.
+/// When something cannot be removed; the error names it.
 pub async fn reset(layout: &Layout) -> Result<(), ResetError> {
     if let Err(ClusterError::Unsupported(error)) = Cluster::load(layout) {
         return Err(ResetError::Unsupported(error));

@@ -13,7 +13,7 @@ use crate::{Cluster, Layout, runtime};
 pub struct Role {
     /// Unique on this host: `meta-1`, `osd-0`, `attach`, ...
     pub name: String,
-    /// What it is, which decides what its death means.
+    /// The kind of daemon, which determines how its exit is handled.
     pub kind: RoleKind,
     /// The program; `None` is the `cairn` binary itself.
     pub program: Option<PathBuf>,
@@ -45,7 +45,7 @@ impl Role {
 pub enum RoleKind {
     /// A metadata member.
     Meta,
-    /// An object storage daemon: when it exits, its parent's word proves its incarnation dead.
+    /// An object storage daemon. The supervisor reports its exit, which proves its incarnation dead.
     Osd,
     /// Holds device descriptors and does nothing else.
     Keeper,
@@ -55,7 +55,7 @@ pub enum RoleKind {
     Csi,
     /// The API server.
     ApiServer,
-    /// Leads this host to an API server that answers.
+    /// Forwards this host's API connections to a healthy API server.
     Relay,
     /// The container runtime.
     Containerd,
@@ -174,7 +174,7 @@ fn csi(layout: &Layout, cluster: &Cluster) -> Role {
 
 fn apiserver(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Role {
     let pki = layout.pki();
-    // The member of this host first: it does not fall silent unless we do.
+    // This host's member first, because it is reachable whenever this host is.
     let mut members: Vec<&Member> = cluster.members.iter().collect();
     members.sort_by_key(|member| !cluster.own_members.contains(&member.id));
     let args = Args::of("apiserver")
@@ -264,7 +264,7 @@ impl Args {
         self
     }
 
-    /// Every role of ours has a page of metrics on a socket of its own.
+    /// Adds the metrics socket that every Cairn daemon has.
     fn measured_role(self, layout: &Layout, name: String, kind: RoleKind) -> Role {
         let socket = metrics_socket(layout, &name);
         self.with("--metrics", format!("unix:{}", socket.display())).role(name, kind)

@@ -1,5 +1,4 @@
-//! The cluster's own containerd: where it lies, what its pods' network is called, and the images that must be there
-//! before the first pod starts.
+//! The cluster's own containerd: its paths, its pod network, and the images that must exist before the first pod starts.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,7 +8,7 @@ use cairn_agent::containerd::{self, Settings};
 use crate::Layout;
 use crate::orchestrator::Orchestrator;
 
-/// Debian's static busybox, in the places it has been.
+/// Known locations of Debian's static busybox.
 const BUSYBOX: [&str; 2] = ["/bin/busybox", "/usr/bin/busybox"];
 
 /// What manifests mean by `busybox`.
@@ -39,7 +38,7 @@ pub fn check() -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "pods need what this host lacks: {}; on Debian: apt-get install {}",
+        "this host lacks programs that pods need: {}; on Debian: apt-get install {}",
         programs.join(", "),
         packages.join(" ")
     ))
@@ -61,7 +60,7 @@ pub fn settings(layout: &Layout, orchestrator: &Orchestrator) -> Settings {
 /// Waits for containerd to serve, then imports the pause and busybox images, which need no registry.
 ///
 /// # Errors
-/// A sentence: containerd does not serve, or an image cannot be built or imported.
+/// When containerd does not serve, or an image cannot be built or imported.
 pub async fn import_images(settings: &Settings) -> Result<(), String> {
     let socket = settings.socket();
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);

@@ -1,5 +1,5 @@
-//! The parent's testimony: an OSD whose exit its parent saw is dead, and the metadata service may promote others
-//! without waiting for leases to run out.
+//! Reports an OSD's exit to the metadata service. The parent process has proof that the OSD is dead, so the service can
+//! promote other OSDs without waiting for leases to expire.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use cairn_proto::meta::DownEvidence;
 use cairn_types::{Incarnation, OsdId};
 use tokio::net::{TcpStream, UnixStream};
 
-/// A listener on this host answers at once, or there is none.
+/// Timeout for connecting to a listener on this host.
 const ANSWERS_WITHIN: Duration = Duration::from_millis(500);
 
-/// Speaks to the metadata service; asks it which OSD listens where.
+/// Finds an OSD by its listen address and reports its exit.
 pub(crate) struct Witness {
     endpoints: Vec<String>,
 }
@@ -22,9 +22,9 @@ impl Witness {
         Self { endpoints }
     }
 
-    /// Reports the OSD that listened at `address` dead. Not where somebody still answers there: then it was another process
-    /// that ended, because the OSD of an earlier supervisor has the disk. When the metadata service cannot be reached, its
-    /// own silence is found out by its peers, only later.
+    /// Reports the OSD that listened at `address` as dead, unless a process still answers there: then an earlier supervisor's
+    /// OSD has the disk, and the process that exited was another one. If the metadata service is unreachable, the OSD's peers
+    /// detect the failure later.
     pub(crate) async fn saw_exit(&self, address: &str) {
         if !is_left(address).await {
             tracing::warn!(address, "another process still serves this OSD");
@@ -33,13 +33,13 @@ impl Witness {
         let Ok(client) = MetaClient::new(&self.endpoints) else { return };
         let Some((osd, incarnation)) = registered_at(&client, address).await else { return };
         match client.osd_is_down(None, osd, incarnation, DownEvidence::Exited).await {
-            Ok(_) => tracing::info!(%osd, %incarnation, "reported dead: its process exited"),
-            Err(error) => tracing::warn!(%osd, %error, "could not report its exit"),
+            Ok(_) => tracing::info!(%osd, %incarnation, "OSD reported dead: its process exited"),
+            Err(error) => tracing::warn!(%osd, %error, "cannot report OSD exit"),
         }
     }
 }
 
-/// Whether surely nobody listens there. A process that stands still does.
+/// Whether it is certain that no process listens at `address`. A frozen process still listens.
 pub(crate) async fn is_left(address: &str) -> bool {
     let connected = async {
         match (address.strip_prefix("unix:"), address.strip_prefix("tcp:")) {
@@ -54,7 +54,7 @@ pub(crate) async fn is_left(address: &str) -> bool {
 
 async fn registered_at(client: &MetaClient, address: &str) -> Option<(OsdId, Incarnation)> {
     let map = client.map_once().await.ok()?;
-    // One that lived there before and was taken away is down.
+    // A removed OSD that had the same address is down.
     let osd = map.osds.values().find(|osd| osd.up && osd.addresses.iter().any(|known| known == address))?;
     Some((osd.id, osd.incarnation))
 }

@@ -27,7 +27,7 @@ pub enum Contents {
     Other,
     /// The path does not exist.
     Missing,
-    /// Why it is not known.
+    /// The read failed, with this error.
     Unreadable(String),
 }
 

@@ -1,4 +1,4 @@
-//! The OSDs' disks: what is on one, where one is today, and the number that names its process and files.
+//! The OSDs' disks: identifies their contents, finds their current paths, and names their processes and files.
 
 mod identify;
 pub mod numbering;

@@ -60,7 +60,7 @@ fn assign(slots: &[u32], ids: &[Option<u32>], movable: impl Fn(usize) -> bool) -
     new.into_iter().map(|slot| slot.expect("there are as many slots as disks")).collect()
 }
 
-/// Gives the disks their new slots, and saves the description. The OSDs whose slot changes must be stopped.
+/// Gives the disks their new slots, and saves the configuration. The OSDs whose slot changes must be stopped.
 ///
 /// The uuids are saved before any file is renamed, so that after a crash [`Search`] finds each file under either name.
 pub(crate) fn apply(

@@ -1,5 +1,5 @@
-//! The door: a TLS listener on the first host, which keeps the authority's key. It tells invited newcomers who the
-//! metadata members are, and everybody else why not. It changes nothing but the list of hosts.
+//! The join endpoint: a TLS listener on the first host, which has the CA key. It sends the metadata members to a host with a
+//! valid token, and the reason for the refusal to any other. It changes only the list of hosts.
 //!
 //! A readdressed host asks here for new certificates. It has no token, and presents a client certificate instead.
 
@@ -23,36 +23,36 @@ use crate::orchestrator::Orchestrator;
 use crate::pki::Credentials;
 use crate::{Cluster, Layout};
 
-/// What one visitor gets.
+/// Timeout for one connection.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Visitors at once.
+/// Maximum number of concurrent connections.
 const VISITORS: usize = 16;
 
-/// Why there is no door.
+/// Why the join endpoint cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum DoorError {
     /// It cannot listen.
     #[error("no host can join: cannot listen on {0}: {1}")]
     Listen(std::net::SocketAddr, std::io::Error),
-    /// Certificate or key.
-    #[error("no host can join: the door's certificate cannot be used: {0}")]
+    /// Its certificate or key cannot be used.
+    #[error("no host can join: the join endpoint's certificate cannot be used: {0}")]
     Tls(String),
 }
 
 /// Serves until `shutdown`.
 ///
 /// # Errors
-/// When it cannot begin.
+/// When it cannot listen or load its certificate.
 pub async fn serve(layout: Layout, network: Network, shutdown: CancellationToken) -> Result<(), DoorError> {
     let acceptor = TlsAcceptor::from(Arc::new(server_config(&layout)?));
     let address = network.door_address();
     let listener = TcpListener::bind(address).await.map_err(|error| DoorError::Listen(address, error))?;
     let seats = Arc::new(Semaphore::new(VISITORS));
-    // One at a time writes the list.
+    // Serializes updates of the host list.
     let desk = Arc::new(tokio::sync::Mutex::new(layout));
     loop {
-        // Whoever finds all seats taken waits in the listener's queue.
+        // At the connection limit, further clients wait in the listen queue.
         let next = async {
             let seat = Arc::clone(&seats).acquire_owned().await;
             (listener.accept().await, seat)
@@ -62,7 +62,7 @@ pub async fn serve(layout: Layout, network: Network, shutdown: CancellationToken
             () = shutdown.cancelled() => return Ok(()),
         };
         let (Ok((stream, peer)), Ok(seat)) = accepted else {
-            // Out of descriptors, most likely: that passes.
+            // Most likely out of file descriptors, which is transient.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
@@ -70,9 +70,9 @@ pub async fn serve(layout: Layout, network: Network, shutdown: CancellationToken
         tokio::spawn(async move {
             let visit = tokio::time::timeout(PATIENCE, receive(acceptor, stream, &desk)).await;
             match visit {
-                Ok(Ok(said)) => tracing::info!(%peer, said, "somebody knocked at the join door"),
-                Ok(Err(error)) => tracing::warn!(%peer, %error, "a visit at the join door came to nothing"),
-                Err(_) => tracing::warn!(%peer, "a visitor at the join door said nothing in time"),
+                Ok(Ok(said)) => tracing::info!(%peer, outcome = said, "join request handled"),
+                Ok(Err(error)) => tracing::warn!(%peer, %error, "join request failed"),
+                Err(_) => tracing::warn!(%peer, "join request timed out"),
             }
             drop(seat);
         });
@@ -98,8 +98,8 @@ async fn receive(
     let user = stream.get_ref().1.peer_certificates().and_then(|chain| renewal::user_of(chain.first()?));
     let outcome = answer(&*desk.lock().await, &question, user.as_deref()).await;
     let said = match &outcome {
-        Ok(_) => format!("`{}` at {} was let in", who.node, who.address),
-        Err(why) => format!("somebody at {} was refused: {why}", who.address),
+        Ok(_) => format!("`{}` at {} was admitted", who.node, who.address),
+        Err(why) => format!("a host at {} was refused: {why}", who.address),
     };
     let (welcome, refused) = match outcome {
         Ok(welcome) => (Some(welcome), String::new()),
@@ -130,7 +130,7 @@ async fn answer(layout: &Layout, question: &Question, user: Option<&str>) -> Res
     Ok(Welcome { members: cluster.members, authority, seat })
 }
 
-/// The control plane runs beside the metadata members.
+/// Assigns the host its part of the orchestrator. The metadata members' hosts run the control plane.
 fn seat(
     layout: &Layout,
     cluster: &Cluster,
@@ -139,12 +139,15 @@ fn seat(
 ) -> Result<Option<Seat>, String> {
     let Newcomer { node, address, control_plane } = newcomer;
     let Some(Orchestrator { networks, load_balancer_pool, .. }) = cluster.orchestrator.clone() else {
-        let refusal = "it was made without --orchestrator and has no control plane; join without --control-plane";
+        let refusal = "it was created without --orchestrator and has no control plane; join without --control-plane";
         return if *control_plane { Err(refusal.to_owned()) } else { Ok(None) };
     };
     networks.check(node, *address)?;
     let pods = list.share(node, &networks).ok_or_else(|| {
-        format!("every /24 of the pod network {} has its node; `cairn token forget` one that is gone", networks.pods)
+        format!(
+            "every /24 of the pod network {} is assigned; free one with `cairn token forget` for a removed host",
+            networks.pods
+        )
     })?;
     let mut members = cluster.members.iter().filter_map(|member| member.address.parse::<std::net::SocketAddr>().ok());
     let control_plane = *control_plane || members.any(|member| member.ip() == *address);

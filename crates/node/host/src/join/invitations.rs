@@ -1,4 +1,4 @@
-//! Who may come in, and who came: the first host's list, in a file of mode 0600. Secrets are kept as hashes.
+//! The first host's list of valid tokens and joined hosts, in a file of mode 0600. Secrets are stored as hashes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,15 +21,15 @@ use crate::{Layout, pki, process};
 /// The formats that this build reads. Format 1 is written without a `format` field.
 const SUPPORTED: RangeInclusive<u32> = 1..=1;
 
-/// The list.
+/// The valid tokens and the joined hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitations {
-    /// Hash of the secret, and until when it counts (seconds since 1970).
+    /// Expiry time (Unix seconds) by hash of the secret.
     open: BTreeMap<String, u64>,
-    /// For the same hashes: when each was made, and for how long. Release 0.1.0 does not write it.
+    /// Creation time and lifetime for the same hashes. Release 0.1.0 does not write it.
     #[serde(default)]
     issued: BTreeMap<String, Issued>,
-    /// Hosts by name, with the address they came from.
+    /// Each host's address, by name.
     hosts: BTreeMap<String, IpAddr>,
     /// The pod network of each host that joined.
     #[serde(default)]
@@ -68,58 +68,59 @@ impl Moment {
     }
 }
 
-/// Why somebody is not let in, or the list not kept.
+/// Why a host is refused, or the list cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum InvitationError {
-    /// A secret that was never given, or was forgotten since.
+    /// The secret was never issued, or has been dropped from the list.
     #[error(
-        "this cluster did not make that token, or has forgotten it; `cairn token create` on the first host makes another"
+        "this cluster did not make that token, or has forgotten it; `cairn token create` on the first host prints a \
+         new one"
     )]
     Unknown,
-    /// Too late.
-    #[error("the token has expired; `cairn token create` on the first host makes another")]
+    /// The token's lifetime is over.
+    #[error("the token has expired; `cairn token create` on the first host prints a new one")]
     Expired,
-    /// Two hosts of one name would be one failure domain, and take each other's volumes away.
+    /// Two hosts with one name would share a failure domain, and take over each other's attachments.
     #[error(
-        "a host named `{name}` has joined from {address} already; choose another name with --node, or, if that host is \
-         gone for good, `cairn token forget {name}` on the first host"
+        "a host named `{name}` has joined from {address} already; choose another name with --node, or, if that host \
+         was removed permanently, run `cairn token forget {name}` on the first host"
     )]
     NameTaken {
-        /// The name.
+        /// The requested name.
         name: String,
-        /// Whose it is.
+        /// The address of the host that has it.
         address: IpAddr,
     },
-    /// One address, two hosts.
+    /// Another host has the address.
     #[error(
-        "the host `{name}` has joined from {address} already; choose another --address, or, if that host is gone for good, \
-         `cairn token forget {name}` on the first host"
+        "the host `{name}` has joined from {address} already; choose another --address, or, if that host was removed \
+         permanently, run `cairn token forget {name}` on the first host"
     )]
     AddressTaken {
-        /// Whose it is.
+        /// The host that has the address.
         name: String,
-        /// The address.
+        /// The requested address.
         address: IpAddr,
     },
-    /// A name that nothing else could carry.
+    /// The name is not a valid host name.
     #[error(
-        "`{}` cannot be a host's name: up to 63 letters, digits, `-`, `.` and `_`; say another with --node",
+        "`{}` is not a valid host name: use up to 63 letters, digits, `-`, `.` and `_`; choose another with --node",
         .0.escape_debug()
     )]
     BadName(String),
-    /// It cannot be a node.
+    /// The host cannot become a node of the orchestrator.
     #[error("{0}")]
     NoSeat(String),
     /// Another release wrote the file.
     #[error(transparent)]
     Unsupported(UnsupportedFormat),
-    /// The file.
-    #[error("cannot use {0}: {1}; moved away, it is made anew by `cairn token create`, which then knows no host")]
+    /// The file cannot be read or written.
+    #[error("cannot use {0}: {1}; if it is moved away, `cairn token create` recreates it with an empty list of hosts")]
     File(PathBuf, String),
 }
 
 impl Invitations {
-    /// Reads the list; an empty one where there is none.
+    /// Reads the list, which is empty if the file does not exist.
     ///
     /// # Errors
     /// When the file cannot be read.
@@ -136,7 +137,7 @@ impl Invitations {
         })
     }
 
-    /// Writes it: beside it, then renamed, so that a reader never sees half of it.
+    /// Writes the list atomically.
     ///
     /// # Errors
     /// When it cannot be written.
@@ -150,10 +151,10 @@ impl Invitations {
             .map_err(|error| InvitationError::File(file, error))
     }
 
-    /// Changes it on disk: the door and a command change it one after the other.
+    /// Updates the file under a lock, because both the join endpoint and commands change it.
     ///
     /// # Errors
-    /// When it cannot be read or written, or the change refuses; then it stays as it was.
+    /// When the file cannot be read or written, or `change` fails. The file is then unchanged.
     pub fn change<T>(
         layout: &Layout,
         change: impl FnOnce(&mut Self) -> Result<T, InvitationError>,
@@ -170,7 +171,7 @@ impl Invitations {
         Ok(outcome)
     }
 
-    /// A secret counts for so many seconds. What has expired is forgotten.
+    /// Adds a secret that is valid for `valid_s` seconds, and drops expired ones.
     pub fn invite(&mut self, secret: &[u8], valid_s: u64, now: &Moment) {
         let expired: Vec<String> = self.open.keys().filter(|hash| !self.is_valid(hash, now)).cloned().collect();
         self.open.retain(|hash, _| !expired.contains(hash));
@@ -186,10 +187,10 @@ impl Invitations {
         }
     }
 
-    /// Lets a newcomer in, or not. The same host may come again: its first answer may have been lost.
+    /// Checks the secret and records the host. A host may repeat its request, since the reply may have been lost.
     ///
     /// # Errors
-    /// The reason, in words for the newcomer.
+    /// When the token is unknown or expired, or the name or address is invalid or taken.
     pub fn admit(&mut self, secret: &[u8], newcomer: &Newcomer, now: &Moment) -> Result<(), InvitationError> {
         newcomer.check()?;
         let hash = hashed(secret);
@@ -238,7 +239,7 @@ impl Invitations {
         }
     }
 
-    /// A host's pod network: the one that it had, or the next that is free. The very first is the first host's.
+    /// A host's pod network: its previous one, or the next free one. The first /24 belongs to the first host.
     pub(super) fn share(&mut self, node: &str, networks: &Networks) -> Option<Ipv4Net> {
         let free = || networks.shares().skip(1).find(|share| self.pods.values().all(|taken| taken != share));
         let share = self.pods.get(node).copied().or_else(free)?;
@@ -246,20 +247,20 @@ impl Invitations {
         Some(share)
     }
 
-    /// Forgets a host that is gone for good: its name and address may come again. Whether it was known.
+    /// Removes a host, so that its name and address can join again. Returns whether it was known.
     pub fn forget(&mut self, node: &str) -> bool {
         self.pods.remove(node);
         self.hosts.remove(node).is_some()
     }
 
-    /// The first host itself, which needs no invitation.
+    /// Records the first host, which needs no token.
     pub fn founded_by(&mut self, node: &str, address: IpAddr) {
         self.hosts.insert(node.to_owned(), address);
     }
 }
 
 impl Newcomer {
-    /// Its name becomes a failure domain, a node and a line in logs.
+    /// Validates the host's name, which is used as a failure domain, as a node name and in logs.
     ///
     /// # Errors
     /// [`InvitationError::BadName`].

@@ -1,4 +1,4 @@
-//! The newcomer's side: dial the door, make sure that it is the right one, say the secret, and take the answer home.
+//! The joining host's side: connects to the join endpoint, verifies its CA, sends the secret and returns the reply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,38 +15,38 @@ use tokio_rustls::TlsConnector;
 use super::protocol::{self, Answer, DOOR_NAME, FORMAT, Newcomer, Question, Welcome};
 use super::token::Token;
 
-/// Until the door answers.
+/// Timeout for the whole request.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Why a host did not join.
 #[derive(Debug, thiserror::Error)]
 pub enum KnockError {
-    /// Nobody there.
+    /// The join endpoint does not answer.
     #[error(
-        "the first host does not answer on {door}: {cause}; check that it runs (`cairn up` there) and that this \
-         network reaches it"
+        "the first host does not answer on {door}: {cause}; check that it runs (`cairn up` there) and that it is \
+         reachable from this host"
     )]
     Unreachable {
-        /// Where it was looked for.
+        /// The endpoint's address.
         door: std::net::SocketAddr,
-        /// What happened.
+        /// The connection error.
         cause: String,
     },
-    /// Somebody else.
+    /// The endpoint belongs to another cluster.
     #[error(
-        "whoever answers on {0} is not the cluster this token was made for: its authority has another hash. Nothing \
-         was told to it; make a new token with `cairn token create` on the first host"
+        "the server at {0} is not the cluster this token was made for: its CA certificate has another hash. The \
+         secret was not sent; create a new token with `cairn token create` on the first host"
     )]
     Impostor(std::net::SocketAddr),
     /// The first host runs another release.
     #[error(transparent)]
     Unsupported(#[from] cairn_types::UnsupportedFormat),
-    /// The cluster does not want it.
+    /// The cluster refused the request.
     #[error("the cluster refused: {0}")]
     Refused(String),
 }
 
-/// Asks to be let in.
+/// Sends a join request.
 ///
 /// # Errors
 /// [`KnockError`].
@@ -97,7 +97,7 @@ pub(super) fn client_config(authority: [u8; 32]) -> ConfigBuilder<ClientConfig, 
         .with_custom_certificate_verifier(Arc::new(pinned))
 }
 
-/// Believes the one authority whose certificate has the hash, and what that authority signed.
+/// Trusts only the CA whose certificate has the pinned hash, and the certificates that it signed.
 #[derive(Debug)]
 struct Pinned {
     authority: [u8; 32],
@@ -159,7 +159,7 @@ mod tests {
     use crate::join::{Invitations, Moment, serve};
     use crate::{Cluster, Layout, pki};
 
-    /// A first host with an open door, and a token for it.
+    /// A first host that serves the join endpoint, and a token for it.
     async fn first_host(folder: &tempfile::TempDir, name: &str) -> (Layout, Token, CancellationToken) {
         let layout = Layout::at(&folder.path().join(name)).unwrap();
         let authority = pki::found(&layout).unwrap();

@@ -1,9 +1,8 @@
-//! How a second host comes to a cluster: a token, made where the cluster's authority lives, and a door there at which
-//! the newcomer knocks. The token carries the hash of the authority's certificate, so the newcomer knows that it talks
-//! to the right cluster before it says its secret; and the secret, so that the cluster knows who was invited.
+//! How a host joins a cluster. The first host issues a token and serves the join endpoint. The token contains the hash of the
+//! CA certificate, so that the joining host can verify the cluster, and a secret, which it then sends to authenticate itself.
 //!
-//! What passes through the door is small: who the metadata members are, which of them the newcomer shall be, and, where the
-//! cluster runs pods, the newcomer's share of their network and its credentials.
+//! The reply lists the metadata members, which may include the joining host. If the cluster runs pods, it also has the host's
+//! pod network and credentials.
 
 mod door;
 mod invitations;

@@ -1,4 +1,4 @@
-//! What is said at the door, inside TLS: one question, one answer, each a length and JSON.
+//! The join protocol: one request and one reply over TLS, each a length followed by JSON.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -18,20 +18,20 @@ use crate::pki::Credentials;
 pub(super) const FORMAT: u32 = 2;
 const SUPPORTED: RangeInclusive<u32> = 2..=FORMAT;
 
-/// The name in the door's certificate: the same for every cluster, whatever its address.
+/// The server name in the join endpoint's certificate. It is the same for every cluster and address.
 pub(super) const DOOR_NAME: &str = "cairn-join";
 
-/// No message is longer.
+/// Maximum message size in bytes.
 const LONGEST: usize = 64 << 10;
 
 /// A host that wants to join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Newcomer {
-    /// Its name.
+    /// The host's name.
     pub node: String,
-    /// Its address, as the others reach it.
+    /// The address at which other hosts reach it.
     pub address: IpAddr,
-    /// It wants to be of the control plane, also if it is no metadata member yet.
+    /// Whether it asks to run the control plane even if it is not a metadata member yet.
     #[serde(default)]
     pub control_plane: bool,
 }
@@ -43,30 +43,30 @@ pub(super) struct Question {
     pub(super) newcomer: Newcomer,
 }
 
-/// What a host that was let in learns.
+/// What an admitted host receives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
-    /// Every metadata member; the newcomer knows itself by its address.
+    /// Every metadata member. The joining host finds itself by its address.
     pub members: Vec<Member>,
-    /// The authority's certificate (PEM).
+    /// The CA certificate (PEM).
     pub authority: String,
-    /// Where the cluster runs pods.
+    /// Present if the cluster runs pods.
     pub seat: Option<Seat>,
 }
 
-/// A newcomer's place in the orchestrator.
+/// A joining host's part of the orchestrator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seat {
     pub(super) control_plane: bool,
     pub(super) pods: Ipv4Net,
     pub(super) networks: Networks,
     pub(super) load_balancer_pool: Option<String>,
-    /// What it shows to the others.
+    /// The host's certificates and keys.
     pub credentials: Credentials,
 }
 
 impl Seat {
-    /// The orchestrator's part of the newcomer's description.
+    /// The orchestrator section of the joining host's configuration.
     #[must_use]
     pub fn orchestrator(&self, network: &Network) -> Orchestrator {
         let like_the_first = Orchestrator::first(network, self.networks, self.load_balancer_pool.clone());
@@ -78,7 +78,7 @@ impl Seat {
 pub(super) struct Answer {
     pub(super) format: u32,
     pub(super) welcome: Option<Welcome>,
-    /// Why not, when there is no welcome.
+    /// The reason for the refusal, if `welcome` is absent.
     pub(super) refused: String,
 }
 
@@ -96,7 +96,7 @@ pub(super) async fn read<T: DeserializeOwned>(
 ) -> std::io::Result<Result<T, UnsupportedFormat>> {
     let len = stream.read_u32_le().await? as usize;
     if len > LONGEST {
-        return Err(std::io::Error::other(format!("a message of {len} bytes; at most {LONGEST} are taken")));
+        return Err(std::io::Error::other(format!("the message has {len} bytes; at most {LONGEST} are allowed")));
     }
     let mut text = vec![0; len];
     stream.read_exact(&mut text).await?;

@@ -122,7 +122,7 @@ pub(super) fn issue(
         return Err(refused(format!("the certificate of `{user}` does not allow readdressing host `{node}`")));
     }
     let Some(Orchestrator { networks, load_balancer_pool, .. }) = cluster.orchestrator.clone() else {
-        return Err(refused("it was made without --orchestrator, and issues no certificates".to_owned()));
+        return Err(refused("it was created without --orchestrator, and issues no certificates".to_owned()));
     };
     let pods = list.has_host(&node).then(|| list.share(&node, &networks)).flatten();
     let pods = pods.ok_or_else(|| refused(format!("it has no host `{node}`; `cairn join` adds one")))?;

@@ -1,4 +1,4 @@
-//! The join token as text: one word that survives copying, and says so when it did not.
+//! The join token's text form: a single word with a checksum that detects copying errors.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -17,33 +17,35 @@ const PREFIX: &str = "cairn-join-";
 const FORMAT: u32 = 1;
 const SUPPORTED: RangeInclusive<u32> = 1..=FORMAT;
 
-/// Bytes of the hash, of the secret, and of the sum over all that is before it.
+/// Lengths in bytes of the CA hash, the secret and the checksum.
 const HASH: usize = 32;
 const SECRET: usize = 16;
 const SUM: usize = 4;
 
-/// Everything a newcomer needs to find the cluster, to know it, and to be let in.
+/// What a joining host needs to find the cluster, verify it and authenticate itself.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
-    /// Where the door is.
+    /// The address of the join endpoint.
     pub door: SocketAddr,
-    /// SHA-256 of the authority's certificate (DER).
+    /// SHA-256 of the CA certificate (DER).
     pub authority: [u8; HASH],
-    /// Who shows it was invited.
+    /// Authenticates the joining host.
     pub secret: [u8; SECRET],
 }
 
-/// Text that is no token.
+/// Why a text is not a valid token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Something else altogether.
-    #[error("this is no join token: one begins with `{PREFIX}`; `cairn token create` on the first host prints one")]
+    /// It does not have the token prefix.
+    #[error(
+        "no join token was given: a token begins with `{PREFIX}`; `cairn token create` on the first host prints one"
+    )]
     NotOne,
     /// Another release made it.
     #[error(transparent)]
     Unsupported(#[from] UnsupportedFormat),
     /// A part is missing or changed.
-    #[error("the join token is damaged; copy the whole of it, as `cairn token create` on the first host prints it")]
+    #[error("the join token is damaged; copy all of it, as `cairn token create` on the first host prints it")]
     Damaged,
 }
 
@@ -55,7 +57,7 @@ impl fmt::Display for Token {
     }
 }
 
-/// Never the secret.
+/// Omits the secret.
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Token({})", self.door)
@@ -86,7 +88,7 @@ impl FromStr for Token {
     }
 }
 
-/// Finds slips of the hand, nothing more.
+/// A checksum against copying errors; it gives no security.
 fn sum(bytes: &[u8]) -> [u8; SUM] {
     let digest = Sha256::digest(bytes);
     [digest[0], digest[1], digest[2], digest[3]]

@@ -46,7 +46,7 @@ impl Board {
     pub(super) fn change(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.state());
         if let Err(error) = self.write() {
-            tracing::error!(%error, "the state file is out of date");
+            tracing::error!(%error, "cannot update the state file");
         }
     }
 

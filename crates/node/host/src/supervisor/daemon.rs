@@ -83,14 +83,14 @@ impl Daemon {
             }
             let why = running.last_error.as_deref().or(running.last_exit.as_deref()).unwrap_or("unknown");
             let pause = if upgraded { Duration::ZERO } else { delay };
-            tracing::warn!(role = self.name, why, pause_ms = pause.as_millis() as u64, "ended; starting it again");
+            tracing::warn!(role = self.name, why, pause_ms = pause.as_millis() as u64, "daemon exited; restarting it");
             // An OSD's exit, seen by its parent, proves its incarnation dead.
             if let Some(address) = role.osd_address() {
                 self.stop.run_until_cancelled(self.witness.saw_exit(address)).await;
             }
             tokio::select! {
                 () = sleep(pause) => {}
-                // The change may be the cure.
+                // A changed command line may fix the failure.
                 Ok(()) = self.role.changed(), if running.failures > 1 => {}
                 () = self.stop.cancelled() => return,
             }
@@ -120,7 +120,7 @@ impl Daemon {
     }
 
     async fn watch_adopted(&self, process: ProcessId, running: &mut Running) {
-        tracing::info!(role = self.name, pid = process.pid, "still runs, and is not started again before it ends");
+        tracing::info!(role = self.name, pid = process.pid, "adopting running daemon");
         let ended = async {
             while process.is_alive() {
                 sleep(ADOPTED_POLL).await;
@@ -129,7 +129,7 @@ impl Daemon {
         if self.until_exit(ended, running).await.is_none() {
             return process.stop(STOP_TIMEOUT).await;
         }
-        running.last_exit = Some("ended; an earlier supervisor had started it".to_owned());
+        running.last_exit = Some("exited; an earlier supervisor had started it".to_owned());
         running.last_error = logs::take_fatal_error(&self.layout, &self.name);
     }
 

@@ -1,11 +1,11 @@
-//! Keeps a cluster's processes running: starts them in order, starts again what dies, and says to the metadata
-//! service that an OSD is dead when it saw it exit. Ends with all of them stopped, on SIGTERM or SIGINT.
+//! The supervisor: starts a host's daemons in order, restarts those that exit, and reports OSD exits to the metadata service.
+//! On SIGTERM or SIGINT it stops them all.
 //!
-//! One task for each process; none knows of another. What runs is written to the state file after each change, so
-//! that a person, a test or the next supervisor can tell. What a supervisor that was killed has left running has the locks
-//! and the ports, and serves: the next one watches it, and starts another when it has ended.
+//! Each daemon has an independent task. The state file lists the running processes and is rewritten after each change, for
+//! commands, tests and the next supervisor. Daemons of a killed supervisor keep serving with their locks and ports; the next
+//! supervisor adopts them, and restarts each when it exits.
 //!
-//! SIGHUP makes it read the description again. SIGUSR1 also restarts every daemon but the keeper and containerd.
+//! SIGHUP reloads the configuration. SIGUSR1 also restarts every daemon except the keeper and containerd.
 
 mod board;
 mod daemon;
@@ -53,11 +53,11 @@ pub enum SuperviseError {
     Signal(std::io::Error),
 }
 
-/// Brings the description up to date before a start: the directory's path, where each disk is, and, unless an OSD
-/// runs, the OSDs' names. Blocks while it reads the disks.
+/// Updates the configuration before a start: the directory's path, each disk's path and, unless an OSD runs, the OSDs' names.
+/// Blocks while it reads the disks.
 ///
 /// # Errors
-/// When the description cannot be saved. `cluster` can be started all the same.
+/// When the configuration cannot be saved. `cluster` can still be started.
 pub fn prepare(layout: &Layout, cluster: &mut Cluster, state: &State) -> Result<(), ClusterError> {
     let stopped = cluster.disks.iter().all(|disk| state.live_process(&disk.role_name()).is_none());
     let ids = numbering::survey(layout, cluster);
@@ -81,7 +81,7 @@ pub async fn supervise(
     }
     relocation::check_no_twin(&layout, &cluster).await.map_err(SuperviseError::Twin)?;
     stop_on_signals(&shutdown)?;
-    // Before the state file names this process: who reads it may send a signal at once.
+    // Before the state file names this process, because its readers may send a signal immediately.
     let mut reread = signal(SignalKind::hangup()).map_err(SuperviseError::Signal)?;
     let mut restart = signal(SignalKind::user_defined1()).map_err(SuperviseError::Signal)?;
     let board = Arc::new(Board::new(&layout, left.processes.clone()));
@@ -90,7 +90,7 @@ pub async fn supervise(
     if let Some(_lock) = Cluster::try_lock(&layout)
         && let Err(error) = prepare(&layout, &mut cluster, &left)
     {
-        tracing::error!(%error, "the description is out of date");
+        tracing::error!(%error, "cannot update cluster.json");
     }
     // Storage does not depend on containerd, and on a full disk it starts without it.
     if let Some(Err(error)) = cluster.orchestrator.as_ref().map(|part| runtime::settings(&layout, part).write()) {
@@ -126,7 +126,7 @@ pub async fn supervise(
     Ok(())
 }
 
-/// Everything that runs here, and what shall.
+/// The configuration, and the tasks of the running daemons.
 struct Supervisor {
     layout: Layout,
     cluster: Cluster,
@@ -149,7 +149,7 @@ struct Task {
 }
 
 impl Supervisor {
-    /// Lets other hosts join, where this is the first one.
+    /// Starts the join endpoint if this is the first host.
     async fn open_door(&mut self) {
         if let Some(door) = self.door.take() {
             door.abort();
@@ -167,13 +167,13 @@ impl Supervisor {
     fn load(&mut self) {
         match Cluster::load(&self.layout) {
             Ok(Some(cluster)) => self.cluster = cluster,
-            Ok(None) => tracing::error!("there is no cluster description any more; going on with the last one"),
-            Err(error) => tracing::error!(%error, "going on with the last cluster description"),
+            Ok(None) => tracing::error!("cluster.json is missing; keeping the previous configuration"),
+            Err(error) => tracing::error!(%error, "cannot read cluster.json; keeping the previous configuration"),
         }
     }
 
-    /// The description has changed: what was added to it starts, a metadata member or an OSD that is no more in it ends, and
-    /// what else runs hears of the change when it is started the next time.
+    /// Applies a changed configuration: starts added daemons, and stops removed members and OSDs. The other daemons get the
+    /// change at their next start.
     async fn reread(&mut self) {
         self.load();
         let roles = roles::all(&self.layout, &self.cluster);
@@ -227,7 +227,7 @@ impl Supervisor {
         let renamed: Vec<&String> = (0..names.len()).filter(is_renamed).map(|index| &names[index]).collect();
         self.stop_where(|task| renamed.contains(&&task.name)).await;
         if let Err(error) = numbering::apply(&self.layout, &mut cluster, &slots, false) {
-            tracing::error!(%error, "the description is out of date");
+            tracing::error!(%error, "cannot update cluster.json");
         }
         drop(lock);
         // While another new OSD has no number, it may still vacate the slot that one of these needs.
@@ -292,7 +292,7 @@ async fn prepare_images(settings: cairn_agent::containerd::Settings) {
     }
 }
 
-/// Clients of the API first, so that nothing brings back what is taken away; then pods and devices; then the rest.
+/// Stops the API clients first, so that they recreate nothing; then removes pods and devices; then stops the rest.
 async fn stop_all(layout: &Layout, cluster: &Cluster, tasks: Vec<Task>) {
     let (clients, rest) = tasks.into_iter().partition(|task| task.kind >= RoleKind::Client);
     stop_group(clients).await;
@@ -313,7 +313,7 @@ async fn stop_group(group: Vec<Task>) {
     }
     for task in group {
         if task.handle.await.is_err() {
-            tracing::error!(role = task.name, "the task that supervised it panicked");
+            tracing::error!(role = task.name, "supervision task panicked");
         }
     }
 }
@@ -330,7 +330,7 @@ fn stop_on_signals(shutdown: &CancellationToken) -> Result<(), SuperviseError> {
     Ok(())
 }
 
-/// Everything retries by itself; this only spares the log the sight of it.
+/// Waits for a daemon's dependencies. Every daemon retries by itself; this only avoids errors in the logs.
 async fn wait_for_what_it_needs(kind: RoleKind, cluster: &Cluster, board: &Board, shutdown: &CancellationToken) {
     let addresses = match kind {
         RoleKind::Meta | RoleKind::Keeper | RoleKind::Relay | RoleKind::Containerd => return,
@@ -364,7 +364,7 @@ fn own_members(cluster: &Cluster) -> Vec<String> {
     own.map(|member| member.address.clone()).collect()
 }
 
-/// Devices wait for their attach daemon, so it comes back at once; for others somebody else steps in.
+/// The attach daemon restarts immediately, because its devices wait for it. Other daemons have peers that take over.
 fn restart_delay(kind: RoleKind, asked: Duration) -> Duration {
     if kind == RoleKind::Attach { asked.min(Duration::from_millis(20)) } else { asked }
 }

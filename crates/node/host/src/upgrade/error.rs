@@ -22,7 +22,7 @@ pub enum UpgradeError {
          rollback after `cairn upgrade finalize`, so use a release that supports version {cluster}"
     )]
     TooOld {
-        /// The binary.
+        /// The rejected binary.
         binary: PathBuf,
         /// The newest version that it supports.
         supported: ClusterVersion,

@@ -12,7 +12,7 @@ use super::selector::Request;
 /// An OSD that the cluster knows on this node.
 #[derive(Clone, Debug)]
 pub struct Registered {
-    /// Its identity.
+    /// The uuid in its superblock.
     pub uuid: Uuid,
     /// The position of the container that last ran it, in whichever set.
     pub index: usize,

@@ -51,7 +51,7 @@ pub enum State {
 pub struct Device {
     /// Its node first, then the other paths that lead to it.
     pub names: Vec<PathBuf>,
-    /// Bytes.
+    /// Capacity in bytes.
     pub size: u64,
     /// Whether the kernel takes it for a spinning disk.
     pub rotational: bool,
