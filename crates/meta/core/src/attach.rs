@@ -13,11 +13,11 @@ use cairn_proto::meta::{
 use cairn_types::map::Location;
 use cairn_types::volume::AttachMode;
 
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::network_fence::checked_addresses;
 use crate::refusal::{Outcome, Refusal};
 use crate::state::StateRead;
-use crate::volume::{called, required, shown};
+use crate::volume::{describe_volume, required, shown};
 use crate::{keys, record, relocation, sectors, snapshot};
 
 /// Prefix of node names that denote an administrative program. Such a program may attach a volume while it runs.
@@ -25,19 +25,19 @@ pub(crate) const PROGRAM: &str = "admin:";
 /// The volume limit of a node that reports none.
 const VOLUMES: u32 = 512;
 /// The most nodes that can use one volume at once.
-const HOLDERS: usize = 256;
+const MAX_ATTACHMENTS: usize = 256;
 
 /// Two attachments are compatible if neither is exclusive.
-fn at_peace(one: AttachMode, other: AttachMode) -> bool {
+fn modes_compatible(one: AttachMode, other: AttachMode) -> bool {
     one != AttachMode::Exclusive && other != AttachMode::Exclusive
 }
 
 /// How many volumes can be published to a node at once.
-pub(crate) fn most_volumes(node: Option<&NodeRecord>) -> u32 {
+pub(crate) fn volume_limit(node: Option<&NodeRecord>) -> u32 {
     node.map(|node| node.max_volumes).filter(|most| *most > 0).unwrap_or(VOLUMES)
 }
 
-pub(crate) fn word(mode: AttachMode) -> &'static str {
+pub(crate) fn mode_name(mode: AttachMode) -> &'static str {
     match mode {
         AttachMode::Exclusive => "alone",
         AttachMode::ReadOnly => "read-only",
@@ -48,7 +48,7 @@ pub(crate) fn word(mode: AttachMode) -> &'static str {
 impl Machine {
     pub(crate) fn register_node(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: RegisterNodeRequest,
     ) -> Outcome<RegisterNodeReply> {
         if request.name.is_empty() || request.name.len() > 253 || request.name.chars().any(char::is_control) {
@@ -65,11 +65,11 @@ impl Machine {
         let node = NodeRecord { name, location: Some((&location).into()), max_volumes, addresses };
         if self.nodes.get(&node.name) != Some(&node) {
             let name = node.name.clone();
-            record::store(&mut turn.state, keys::node(&name), &node);
+            record::store(&mut ctx.state, keys::node(&name), &node);
             self.nodes.insert(name.clone(), node);
             // The node may have a new address that is fenced.
             if self.check_fenced(&name).is_err() {
-                self.take_from_fenced(turn)?;
+                self.take_from_fenced(ctx)?;
             }
         }
         Ok(RegisterNodeReply {})
@@ -85,7 +85,7 @@ impl Machine {
 
     /// Whether one more volume may be published to the node. Volumes that it attaches without a publication do not count.
     fn check_load(&self, name: &str) -> Result<(), Refusal> {
-        let most = most_volumes(self.nodes.get(name));
+        let most = volume_limit(self.nodes.get(name));
         let there = self.published.values().filter(|nodes| nodes.iter().any(|node| node == name)).count();
         if there < most as usize {
             return Ok(());
@@ -97,10 +97,10 @@ impl Machine {
 
     pub(crate) fn publish_volume(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &PublishVolumeRequest,
     ) -> Outcome<PublishVolumeReply> {
-        let mut record = required(&turn.state, request.volume.as_ref())?;
+        let mut record = required(&ctx.state, request.volume.as_ref())?;
         self.check_node(&request.node)?;
         let mode = attach_mode_from(request.mode)?;
         sectors::check_mode(&record, mode)?;
@@ -112,35 +112,44 @@ impl Machine {
             if other.node == request.node {
                 let message = format!(
                     "{} is published to node `{}` already, {} and not {}",
-                    called(&record),
+                    describe_volume(&record),
                     request.node,
-                    word(theirs),
-                    word(mode)
+                    mode_name(theirs),
+                    mode_name(mode)
                 );
                 return Err(Refusal::new(ErrorCode::AlreadyExists, message).remedy("unpublish it first").into());
             }
-            if !at_peace(mode, theirs) {
-                let message = format!("{} is published to node `{}` ({})", called(&record), other.node, word(theirs));
+            if !modes_compatible(mode, theirs) {
+                let message = format!(
+                    "{} is published to node `{}` ({})",
+                    describe_volume(&record),
+                    other.node,
+                    mode_name(theirs)
+                );
                 return Err(Refusal::new(ErrorCode::Conflict, message).remedy("unpublish it there first").into());
             }
         }
-        if record.publications.len() >= HOLDERS {
-            return Err(Refusal::precondition(format!("{HOLDERS} nodes hold {} already", called(&record))).into());
+        if record.publications.len() >= MAX_ATTACHMENTS {
+            return Err(Refusal::precondition(format!(
+                "{MAX_ATTACHMENTS} nodes hold {} already",
+                describe_volume(&record)
+            ))
+            .into());
         }
         self.check_fenced(&request.node)?;
         self.check_load(&request.node)?;
         record.publications.push(Publication { node: request.node.clone(), mode: request.mode });
-        self.write_volume(turn, &record);
+        self.write_volume(ctx, &record);
         Ok(PublishVolumeReply {})
     }
 
     /// Also fences any remaining attachment on that node, so the node has no access afterwards.
     pub(crate) fn unpublish_volume(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &UnpublishVolumeRequest,
     ) -> Outcome<UnpublishVolumeReply> {
-        let Some(mut record) = crate::volume::find(&turn.state, request.volume.as_ref())? else {
+        let Some(mut record) = crate::volume::find(&ctx.state, request.volume.as_ref())? else {
             return Ok(UnpublishVolumeReply {});
         };
         let before = record.clone();
@@ -149,15 +158,15 @@ impl Machine {
         let volume = record.volume.get_or_insert_default();
         volume.attachments.retain(|attachment| stays(&attachment.node));
         if record.volume != before.volume {
-            self.write_holders(turn, &record)?;
+            self.write_attachments(ctx, &record)?;
         } else if record != before {
-            self.write_volume(turn, &record);
+            self.write_volume(ctx, &record);
         }
         Ok(UnpublishVolumeReply {})
     }
 
-    pub(crate) fn attach(&mut self, turn: &mut Turn<'_>, request: &AttachRequest) -> Outcome<AttachReply> {
-        let mut record = required(&turn.state, request.volume.as_ref())?;
+    pub(crate) fn attach(&mut self, ctx: &mut ApplyCtx<'_>, request: &AttachRequest) -> Outcome<AttachReply> {
+        let mut record = required(&ctx.state, request.volume.as_ref())?;
         self.check_node(&request.node)?;
         session_from(&request.data_session)?;
         let mode = attach_mode_from(request.mode)?;
@@ -173,23 +182,24 @@ impl Machine {
         self.check_fenced(&request.node)?;
         self.check_origin(&request.node, &request.address)?;
         check_publication(&record, request, mode)?;
-        check_restore(&turn.state, &record, request, mode)?;
+        check_restore(&ctx.state, &record, request, mode)?;
         let replaced = |a: &Attachment| a.node == request.node || a.generation == request.replaces;
         // A client that resumes an attachment checked first that it still had it, but may have been taken over since. It must
         // not take the volume back from its successor and resend its old writes.
         if request.replaces != 0 && !held.iter().any(replaced) {
-            let message = format!("generation {} does not hold {} any more", request.replaces, called(&record));
+            let message =
+                format!("generation {} does not hold {} any more", request.replaces, describe_volume(&record));
             return Err(Refusal::precondition(message).remedy("attach it anew").into());
         }
-        if !request.steal && !is_for_alone(&record, &request.node) {
-            check_holders(&record, held.iter().filter(|a| !replaced(a)), mode)?;
+        if !request.steal && !is_published_only_to(&record, &request.node) {
+            check_attachments(&record, held.iter().filter(|a| !replaced(a)), mode)?;
         }
         let generation = record.next_generation;
         let volume = record.volume.get_or_insert_default();
         let mut kept = Vec::new();
-        for holder in volume.attachments.drain(..).filter(|a| !replaced(a)) {
-            if at_peace(mode, attach_mode_from(holder.mode)?) {
-                kept.push(holder);
+        for existing in volume.attachments.drain(..).filter(|a| !replaced(a)) {
+            if modes_compatible(mode, attach_mode_from(existing.mode)?) {
+                kept.push(existing);
             }
         }
         kept.push(Attachment {
@@ -201,12 +211,12 @@ impl Machine {
         volume.attachments = kept;
         volume.restoring = request.restores;
         record.next_generation += 1;
-        self.write_holders(turn, &record)?;
+        self.write_attachments(ctx, &record)?;
         Ok(AttachReply { volume: Some(shown(&record)), generation, epoch: self.coming_epoch().0 })
     }
 
-    pub(crate) fn detach(&mut self, turn: &mut Turn<'_>, request: &DetachRequest) -> Outcome<DetachReply> {
-        let Some(mut record) = crate::volume::find(&turn.state, request.volume.as_ref())? else {
+    pub(crate) fn detach(&mut self, ctx: &mut ApplyCtx<'_>, request: &DetachRequest) -> Outcome<DetachReply> {
+        let Some(mut record) = crate::volume::find(&ctx.state, request.volume.as_ref())? else {
             return Ok(DetachReply {});
         };
         let volume = record.volume.get_or_insert_default();
@@ -215,7 +225,7 @@ impl Machine {
             if request.completed() == Completed::Nothing {
                 return Ok(DetachReply {});
             }
-            return Err(overtaken(&record, request.generation).into());
+            return Err(superseded(&record, request.generation).into());
         };
         let alone = attach_mode_from(ended.mode)? == AttachMode::Exclusive;
         let parents = match request.completed() {
@@ -233,47 +243,52 @@ impl Machine {
                 return Err(Refusal::precondition(message).into());
             }
         };
-        self.write_holders(turn, &record)?;
-        self.unpin(turn, &parents)?;
+        self.write_attachments(ctx, &record)?;
+        self.unpin(ctx, &parents)?;
         Ok(DetachReply {})
     }
 
     /// Finishes flattening a clone. It must be attached exclusively, because other nodes would keep reading the parents.
     pub(crate) fn release_parents(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ReleaseParentsRequest,
     ) -> Outcome<ReleaseParentsReply> {
-        let mut record = required(&turn.state, request.volume.as_ref())?;
+        let mut record = required(&ctx.state, request.volume.as_ref())?;
         let volume = record.volume.get_or_insert_default();
-        let holder = volume.attachments.iter().find(|attachment| attachment.generation == request.generation);
-        let Some(mode) = holder.map(|holder| holder.mode) else {
-            return Err(overtaken(&record, request.generation).into());
+        let existing = volume.attachments.iter().find(|attachment| attachment.generation == request.generation);
+        let Some(mode) = existing.map(|existing| existing.mode) else {
+            return Err(superseded(&record, request.generation).into());
         };
         let mode = attach_mode_from(mode)?;
         if mode != AttachMode::Exclusive {
-            let message = format!("{} is attached {}, and others may read its parents", called(&record), word(mode));
+            let message = format!(
+                "{} is attached {}, and others may read its parents",
+                describe_volume(&record),
+                mode_name(mode)
+            );
             return Err(Refusal::precondition(message).remedy("detach it everywhere, and flatten it then").into());
         }
         // The client copied from the parents that the volume had before it moved to another pool.
         let nearest = volume.parents.first().map_or(0, |parent| parent.snapshot);
         if request.nearest != 0 && nearest != 0 && request.nearest != nearest {
-            let message = format!("{} has moved to another pool since, and reads what it left", called(&record));
+            let message =
+                format!("{} has moved to another pool since, and reads what it left", describe_volume(&record));
             return Err(Refusal::precondition(message).remedy("begin again").into());
         }
         relocation::arrive(volume);
         let parents = std::mem::take(&mut volume.parents);
         if !parents.is_empty() {
-            self.write_volume(turn, &record);
-            self.unpin(turn, &parents)?;
+            self.write_volume(ctx, &record);
+            self.unpin(ctx, &parents)?;
         }
         Ok(ReleaseParentsReply {})
     }
 }
 
 /// The refusal for a generation that was taken over.
-pub(crate) fn overtaken(record: &VolumeRecord, generation: u64) -> Refusal {
-    Refusal::precondition(format!("generation {generation} does not hold {} any more", called(record)))
+pub(crate) fn superseded(record: &VolumeRecord, generation: u64) -> Refusal {
+    Refusal::precondition(format!("generation {generation} does not hold {} any more", describe_volume(record)))
         .remedy("begin again")
 }
 
@@ -287,12 +302,12 @@ fn check_restore(
     let volume = record.volume.as_ref().map_or(0, |volume| volume.id);
     let restoring = record.volume.as_ref().map_or(0, |volume| volume.restoring);
     if request.restores == 0 {
-        return if restoring == 0 { Ok(()) } else { Err(half_restored(state, record).into()) };
+        return if restoring == 0 { Ok(()) } else { Err(rollback_in_progress(state, record).into()) };
     }
     let by = SnapshotRef { by: Some(snapshot_ref::By::Id(request.restores)) };
     let wanted = snapshot::shown(&snapshot::known(state, Some(&by))?);
     if wanted.volume != volume || wanted.phase() != SnapshotPhase::Ready {
-        let message = format!("`{}` is no complete snapshot of {}", wanted.name, called(record));
+        let message = format!("`{}` is no complete snapshot of {}", wanted.name, describe_volume(record));
         return Err(Refusal::precondition(message).into());
     }
     if mode != AttachMode::Exclusive {
@@ -302,12 +317,12 @@ fn check_restore(
 }
 
 /// The refusal for any other use of a partly rolled back volume.
-pub(crate) fn half_restored(state: &dyn StateRead, record: &VolumeRecord) -> Refusal {
+pub(crate) fn rollback_in_progress(state: &dyn StateRead, record: &VolumeRecord) -> Refusal {
     let volume = record.volume.clone().unwrap_or_default();
     let by = SnapshotRef { by: Some(snapshot_ref::By::Id(volume.restoring)) };
     let name = snapshot::find(state, Some(&by)).ok().flatten().map(|record| snapshot::shown(&record).name);
     let name = name.unwrap_or_else(|| format!("id:{}", volume.restoring));
-    Refusal::precondition(format!("{} is being rolled back to snapshot `{name}`", called(record)))
+    Refusal::precondition(format!("{} is being rolled back to snapshot `{name}`", describe_volume(record)))
         .remedy(format!("where that was interrupted, finish it: cairn volume rollback {} --to {name}", volume.name))
 }
 
@@ -317,15 +332,23 @@ fn check_publication(record: &VolumeRecord, request: &AttachRequest, mode: Attac
     let here = record.publications.iter().find(|p| p.node == request.node);
     if let Some(publication) = here {
         if attach_mode_from(publication.mode)? == AttachMode::ReadOnly && mode != AttachMode::ReadOnly {
-            let message = format!("{} is published to node `{}` read-only", called(record), request.node);
+            let message = format!("{} is published to node `{}` read-only", describe_volume(record), request.node);
             return Err(Refusal::precondition(message).remedy("attach it read-only").into());
         }
         return Ok(());
     }
-    match record.publications.iter().find(|p| attach_mode_from(p.mode).is_ok_and(|theirs| !at_peace(mode, theirs))) {
+    match record
+        .publications
+        .iter()
+        .find(|p| attach_mode_from(p.mode).is_ok_and(|theirs| !modes_compatible(mode, theirs)))
+    {
         Some(other) if !request.steal => {
-            let message =
-                format!("{} is published to node `{}` and not to `{}`", called(record), other.node, request.node);
+            let message = format!(
+                "{} is published to node `{}` and not to `{}`",
+                describe_volume(record),
+                other.node,
+                request.node
+            );
             Err(Refusal::new(ErrorCode::Conflict, message)
                 .remedy(format!("unpublish it from `{}`, or take it over", other.node))
                 .into())
@@ -335,28 +358,31 @@ fn check_publication(record: &VolumeRecord, request: &AttachRequest, mode: Attac
 }
 
 /// Whether the volume is published only to this node. Any other attachment, such as a dead node's, is then taken over.
-fn is_for_alone(record: &VolumeRecord, node: &str) -> bool {
+fn is_published_only_to(record: &VolumeRecord, node: &str) -> bool {
     !record.publications.is_empty() && record.publications.iter().all(|publication| publication.node == node)
 }
 
-fn check_holders<'a>(
+fn check_attachments<'a>(
     record: &VolumeRecord,
-    holders: impl Iterator<Item = &'a Attachment>,
+    others: impl Iterator<Item = &'a Attachment>,
     mode: AttachMode,
 ) -> Outcome<()> {
     let mut count = 0;
-    for holder in holders {
+    for existing in others {
         count += 1;
-        let theirs = attach_mode_from(holder.mode)?;
-        if !at_peace(mode, theirs) {
-            let message = format!("{} is attached to node `{}` ({})", called(record), holder.node, word(theirs));
+        let theirs = attach_mode_from(existing.mode)?;
+        if !modes_compatible(mode, theirs) {
+            let message =
+                format!("{} is attached to node `{}` ({})", describe_volume(record), existing.node, mode_name(theirs));
             return Err(Refusal::new(ErrorCode::Conflict, message)
                 .remedy("detach it there, or take it over: the other holder's writes are then refused")
                 .into());
         }
     }
-    if count >= HOLDERS {
-        return Err(Refusal::precondition(format!("{HOLDERS} nodes hold {} already", called(record))).into());
+    if count >= MAX_ATTACHMENTS {
+        return Err(
+            Refusal::precondition(format!("{MAX_ATTACHMENTS} nodes hold {} already", describe_volume(record))).into()
+        );
     }
     Ok(())
 }

@@ -30,20 +30,20 @@ pub(crate) fn candidates<'a>(map: &'a ClusterMap, pool: &'a Pool) -> impl Iterat
 fn free_by_domain(map: &ClusterMap, pool: &Pool) -> Vec<u64> {
     let mut free = BTreeMap::new();
     for osd in candidates(map, pool) {
-        *free.entry(domain_of(osd, pool.failure_domain)).or_insert(0u64) += room(osd);
+        *free.entry(domain_of(osd, pool.failure_domain)).or_insert(0u64) += free_space(osd);
     }
     free.into_values().collect()
 }
 
-fn room(osd: &Osd) -> u64 {
+fn free_space(osd: &Osd) -> u64 {
     (osd.capacity / 100 * FULL_PERCENT).saturating_sub(osd.used)
 }
 
 /// Whether `bytes` are [`available`]. Usually the first few OSDs are enough to tell.
-pub(crate) fn has_room(map: &ClusterMap, pool: &Pool, bytes: u64) -> bool {
+pub(crate) fn has_space(map: &ClusterMap, pool: &Pool, bytes: u64) -> bool {
     let mut domains = BTreeSet::new();
     let enough = |osd| domains.insert(domain_of(osd, pool.failure_domain)) && domains.len() >= pool.size as usize;
-    candidates(map, pool).filter(|osd| room(osd) >= bytes).any(enough) || bytes <= available(map, pool)
+    candidates(map, pool).filter(|osd| free_space(osd) >= bytes).any(enough) || bytes <= available(map, pool)
 }
 
 /// Failure domains that a pool can use.
@@ -62,7 +62,7 @@ pub(crate) fn available(map: &ClusterMap, pool: &Pool) -> u64 {
     let copies = (pool.size as usize).min(free.len());
     free.sort_unstable_by(|a, b| b.cmp(a));
     // With the k largest domains capped at u, the rest must hold (copies - k) copies between them.
-    let rest = |k: usize| free[k..].iter().map(|room| u128::from(*room)).sum::<u128>();
+    let rest = |k: usize| free[k..].iter().map(|free_space| u128::from(*free_space)).sum::<u128>();
     let fits = (0..copies).map(|k| rest(k) / (copies - k) as u128).min().unwrap_or(0);
     u64::try_from(fits).unwrap_or(u64::MAX)
 }
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     fn map_of(free: &[u64]) -> ClusterMap {
-        let osd = |(id, room): (usize, &u64)| Osd {
+        let osd = |(id, free_space): (usize, &u64)| Osd {
             id: OsdId(id as u32),
             uuid: Uuid::from_u128(id as u128),
             incarnation: Incarnation(1),
@@ -104,8 +104,8 @@ mod tests {
             weight: 1,
             location: Location { zone: "z".into(), rack: "r".into(), host: format!("h{id}") },
             device_class: "ssd".into(),
-            capacity: room * 100,
-            used: room * (FULL_PERCENT - 1),
+            capacity: free_space * 100,
+            used: free_space * (FULL_PERCENT - 1),
             acked_epoch: Epoch(0),
         };
         let osds = free.iter().enumerate().map(osd).map(|osd| (osd.id, osd)).collect();
@@ -140,10 +140,10 @@ mod tests {
         #[test]
         fn available_is_the_greatest_that_fits(free in proptest::collection::vec(0u64..50, 1..6), size in 1u32..4) {
             let copies = u64::from(size).min(free.len() as u64);
-            let fits = |u: u64| free.iter().map(|room| (*room).min(u)).sum::<u64>() >= copies * u;
+            let fits = |u: u64| free.iter().map(|free_space| (*free_space).min(u)).sum::<u64>() >= copies * u;
             let answer = available(&map_of(&free), &pool(size));
             prop_assert!(fits(answer) && !fits(answer + 1), "{answer}");
-            prop_assert!((0..60).all(|bytes| has_room(&map_of(&free), &pool(size), bytes) == (bytes <= answer)));
+            prop_assert!((0..60).all(|bytes| has_space(&map_of(&free), &pool(size), bytes) == (bytes <= answer)));
         }
     }
 

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use cairn_proto::meta::{ChangeVolumeReply, ChangeVolumeRequest, ErrorCode, VolumeLimits};
 
 use crate::capacity::human;
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Outcome, Refusal};
 use crate::trash::check_retention;
-use crate::volume::{called, check_name, required, shown};
+use crate::volume::{check_name, describe_volume, required, shown};
 use crate::{keys, record};
 
 /// The most labels of one volume.
@@ -18,19 +18,19 @@ const LABELS: usize = 64;
 const LABEL_BYTES: usize = 256;
 
 /// The highest IOPS limit.
-const MOST_IOPS: u64 = 10_000_000;
+const MAX_IOPS: u64 = 10_000_000;
 /// The lowest bandwidth limit, in bytes per second. The largest request takes half a minute at this rate.
-const LEAST_BANDWIDTH: u64 = 1 << 20;
-const MOST_BANDWIDTH: u64 = 1 << 40;
-const LONGEST_BURST_S: u32 = 3600;
+const MIN_BANDWIDTH: u64 = 1 << 20;
+const MAX_BANDWIDTH: u64 = 1 << 40;
+const MAX_BURST_S: u32 = 3600;
 
 impl Machine {
     pub(crate) fn change_volume(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: ChangeVolumeRequest,
     ) -> Outcome<ChangeVolumeReply> {
-        let mut record = required(&turn.state, request.volume.as_ref())?;
+        let mut record = required(&ctx.state, request.volume.as_ref())?;
         let before = record.clone();
         let volume = record.volume.get_or_insert_default();
         request.remove_labels.iter().for_each(|key| drop(volume.labels.remove(key)));
@@ -48,17 +48,18 @@ impl Machine {
         let renamed = !request.name.is_empty() && request.name != volume.name;
         if renamed {
             check_name("volume", &request.name)?;
-            if record::volume_named(&turn.state, &request.name)?.is_some() {
-                let words = format!("{} cannot be called `{}`: another volume is", called(&before), request.name);
+            if record::volume_named(&ctx.state, &request.name)?.is_some() {
+                let words =
+                    format!("{} cannot be called `{}`: another volume is", describe_volume(&before), request.name);
                 return Err(Refusal::new(ErrorCode::AlreadyExists, words).remedy("choose another name").into());
             }
             // Nothing is written before everything has been checked.
-            turn.state.delete(keys::volume_name(&volume.name));
-            turn.state.put(keys::volume_name(&request.name), volume.id.to_be_bytes().to_vec());
+            ctx.state.delete(keys::volume_name(&volume.name));
+            ctx.state.put(keys::volume_name(&request.name), volume.id.to_be_bytes().to_vec());
             volume.name = request.name;
         }
         if record != before {
-            self.write_volume(turn, &record);
+            self.write_volume(ctx, &record);
         }
         Ok(ChangeVolumeReply { volume: Some(shown(&record)) })
     }
@@ -66,19 +67,19 @@ impl Machine {
 
 /// Validates the changed limits, and returns them as stored: `None` if there are none.
 pub(crate) fn limits(now: VolumeLimits, next: VolumeLimits) -> Result<Option<VolumeLimits>, Refusal> {
-    if next.iops != now.iops && next.iops > MOST_IOPS {
+    if next.iops != now.iops && next.iops > MAX_IOPS {
         let message = format!("a limit of {} IOPS is none", next.iops);
-        return Err(Refusal::invalid(message).remedy(format!("use 1 to {MOST_IOPS}, or 0 for no limit")));
+        return Err(Refusal::invalid(message).remedy(format!("use 1 to {MAX_IOPS}, or 0 for no limit")));
     }
-    let sane = LEAST_BANDWIDTH..=MOST_BANDWIDTH;
+    let sane = MIN_BANDWIDTH..=MAX_BANDWIDTH;
     if next.bandwidth != now.bandwidth && next.bandwidth != 0 && !sane.contains(&next.bandwidth) {
         let message = format!("a volume cannot be limited to {} a second", human(next.bandwidth));
-        let (least, most) = (human(LEAST_BANDWIDTH), human(MOST_BANDWIDTH));
+        let (least, most) = (human(MIN_BANDWIDTH), human(MAX_BANDWIDTH));
         return Err(Refusal::invalid(message).remedy(format!("use {least} to {most}, or 0 for no limit")));
     }
-    if next.burst_s > LONGEST_BURST_S {
+    if next.burst_s > MAX_BURST_S {
         let message = format!("a volume cannot save up {} seconds", next.burst_s);
-        return Err(Refusal::invalid(message).remedy(format!("use 0 to {LONGEST_BURST_S} seconds")));
+        return Err(Refusal::invalid(message).remedy(format!("use 0 to {MAX_BURST_S} seconds")));
     }
     Ok(Some(next).filter(|limits| *limits != VolumeLimits::default()))
 }

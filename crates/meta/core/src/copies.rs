@@ -11,7 +11,7 @@ use cairn_types::map::{ClusterMap, PgConfig, Pool};
 use cairn_types::{OsdId, PoolId};
 
 use crate::capacity::{self, FULL_PERCENT};
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::pg::is_up;
 use crate::query::pgs_of;
 use crate::refusal::Refusal;
@@ -19,7 +19,7 @@ use crate::{plan, pool};
 
 impl Machine {
     /// Changes a pool's copies. `force`: even if some of them cannot be placed.
-    pub(crate) fn set_copies(&mut self, turn: &mut Turn<'_>, set: &SetCopies, force: bool) -> Result<(), Refusal> {
+    pub(crate) fn set_copies(&mut self, ctx: &mut ApplyCtx<'_>, set: &SetCopies, force: bool) -> Result<(), Refusal> {
         let now = pool::named(&self.map, &set.pool)?.clone();
         let rules = self.rules.get(&now.id).copied().unwrap_or_default();
         let device_class = match &set.device_class {
@@ -41,13 +41,13 @@ impl Machine {
             self.check_places(&wanted)?;
         }
         let rises_to = if wanted.min_size > now.min_size { wanted.min_size } else { 0 };
-        self.write_rules(turn, now.id, PoolRules { min_size: rises_to, ..rules });
+        self.write_rules(ctx, now.id, PoolRules { min_size: rises_to, ..rules });
         let next = Pool { min_size: wanted.min_size.min(now.min_size), ..wanted };
         if next != now {
-            self.write_pool(turn, next);
-            self.place_pgs(turn);
+            self.write_pool(ctx, next);
+            self.place_pgs(ctx);
         }
-        self.raise_min_sizes(turn);
+        self.raise_min_sizes(ctx);
         Ok(())
     }
 
@@ -56,8 +56,8 @@ impl Machine {
         let remedy = "add OSDs first; with --force copies stay where they are until there is a place for them";
         self.check_domains(wanted).map_err(|refusal| refusal.remedy(remedy))?;
         // As if all of its PGs were new to these OSDs.
-        let nothing_yet = Pool { pg_target: 0, ..wanted.clone() };
-        pool::check_load(&self.map, &nothing_yet, wanted.pg_target).map_err(|refusal| refusal.remedy(remedy))?;
+        let empty_record = Pool { pg_target: 0, ..wanted.clone() };
+        pool::check_load(&self.map, &empty_record, wanted.pg_target).map_err(|refusal| refusal.remedy(remedy))?;
         let (placer, sizes) = (self.placer(wanted), plan::sizes(&self.map));
         let mut coming: BTreeMap<OsdId, u64> = BTreeMap::new();
         for (id, pg) in pgs_of(&self.map, wanted.id) {
@@ -65,22 +65,22 @@ impl Machine {
                 *coming.entry(osd).or_default() += sizes[id];
             }
         }
-        let room = |id: OsdId| {
+        let free_space = |id: OsdId| {
             let osd = &self.map.osds[&id];
             (osd.capacity / 100 * FULL_PERCENT).saturating_sub(osd.used)
         };
-        match coming.into_iter().find(|(osd, bytes)| *bytes > room(*osd)) {
+        match coming.into_iter().find(|(osd, bytes)| *bytes > free_space(*osd)) {
             None => Ok(()),
             Some((osd, bytes)) => {
-                let (bytes, room) = (capacity::human(bytes), capacity::human(room(osd)));
-                let message = format!("{osd} would be given about {bytes}, and has room for {room}");
+                let (bytes, free_space) = (capacity::human(bytes), capacity::human(free_space(osd)));
+                let message = format!("{osd} would be given about {bytes}, and has room for {free_space}");
                 Err(Refusal::new(ErrorCode::NoSpace, message).remedy(remedy))
             }
         }
     }
 
     /// Applies a pending higher `min_size` to pools whose PGs all have that many copies in sync.
-    pub(crate) fn raise_min_sizes(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn raise_min_sizes(&mut self, ctx: &mut ApplyCtx<'_>) {
         // After a restore, the in-sync sets are not known yet.
         if self.cluster.restoring.is_some() {
             return;
@@ -92,14 +92,14 @@ impl Machine {
         let due: Vec<(PoolId, PoolRules)> = self.rules.iter().filter(due).map(|(id, rules)| (*id, *rules)).collect();
         for (id, rules) in due {
             let Some(pool) = self.map.pools.get(&id).cloned() else { continue };
-            self.write_pool(turn, Pool { min_size: rules.min_size, ..pool });
-            self.write_rules(turn, id, PoolRules { min_size: 0, ..rules });
+            self.write_pool(ctx, Pool { min_size: rules.min_size, ..pool });
+            self.write_rules(ctx, id, PoolRules { min_size: 0, ..rules });
         }
     }
 }
 
 /// Describes the pools whose redundancy a change reduces.
-pub(crate) fn given_up(before: &ClusterMap, after: &ClusterMap) -> Vec<String> {
+pub(crate) fn reduced_redundancy(before: &ClusterMap, after: &ClusterMap) -> Vec<String> {
     let mut words = Vec::new();
     for (now, then) in before.pools.iter().filter_map(|(id, now)| Some((now, after.pools.get(id)?))) {
         let name = &now.name;

@@ -91,12 +91,12 @@ pub fn health(machine: &Machine) -> HealthReply {
     checks.extend(pools_crowded(map));
     checks.extend(pools_too_few_domains(map));
     checks.extend(crate::health_placement::checks(machine));
-    summed_up(checks)
+    summarize(checks)
 }
 
 /// Builds a reply from checks: sorted, with the worst severity as the status. Notes alone leave it OK.
 #[must_use]
-pub fn summed_up(mut checks: Vec<HealthCheck>) -> HealthReply {
+pub fn summarize(mut checks: Vec<HealthCheck>) -> HealthReply {
     checks.sort_by_key(|check| (check.muted, check.severity != ERROR, check.severity == NOTE, check.code.clone()));
     let worst = checks.first().filter(|worst| worst.severity != NOTE && !worst.muted);
     let status = worst.map_or("OK", |worst| &worst.severity).to_owned();

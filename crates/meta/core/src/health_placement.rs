@@ -8,7 +8,7 @@ use crate::health::{NOTE, check, counted};
 use crate::machine::Machine;
 use crate::pg::is_up;
 use crate::plan::{is_misplaced, is_settled};
-use crate::pool::{most_pgs, target_pgs};
+use crate::pool::{max_pgs, target_pgs};
 use crate::query::pgs_of;
 
 /// A pool with this many times fewer PGs than it would be given today is worth a warning.
@@ -18,7 +18,7 @@ const SMALL: usize = 8;
 
 pub(crate) fn checks(machine: &Machine) -> Vec<HealthCheck> {
     let map = machine.map();
-    [flags(map), misplaced(map), no_room(map), few_pgs(map)].into_iter().flatten().collect()
+    [flags(map), misplaced(map), backfill_full(map), few_pgs(map)].into_iter().flatten().collect()
 }
 
 fn flags(map: &ClusterMap) -> Option<HealthCheck> {
@@ -50,7 +50,7 @@ fn misplaced(map: &ClusterMap) -> Option<HealthCheck> {
 }
 
 /// Backfill targets that are full.
-fn no_room(map: &ClusterMap) -> Option<HealthCheck> {
+fn backfill_full(map: &ClusterMap) -> Option<HealthCheck> {
     let full = |osd: &&Osd| u128::from(osd.used) * 100 >= u128::from(osd.capacity) * u128::from(FULL_PERCENT);
     let unsettled = || map.pgs.values().filter(|pg| !is_settled(pg));
     let wanted = |osd: &&Osd| unsettled().any(|pg| pg.up.contains(&osd.id) && !pg.isr.contains(&osd.id));
@@ -65,7 +65,7 @@ fn no_room(map: &ClusterMap) -> Option<HealthCheck> {
 pub(crate) fn too_few_pgs(map: &ClusterMap, pool: &Pool) -> bool {
     let grown = capacity::candidates(map, pool).count() > SMALL;
     let target = target_pgs(map, pool);
-    grown && pool.pg_target.saturating_mul(TOO_FEW) <= target && target <= most_pgs(map, pool)
+    grown && pool.pg_target.saturating_mul(TOO_FEW) <= target && target <= max_pgs(map, pool)
 }
 
 fn few_pgs(map: &ClusterMap) -> Option<HealthCheck> {

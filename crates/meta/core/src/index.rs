@@ -38,11 +38,11 @@ impl Index {
     }
 
     /// Counts a record's attachments in (1) or out (-1).
-    pub(crate) fn count_holders(&mut self, record: &VolumeRecord, by: i64) {
-        for holder in record.volume.iter().flat_map(|volume| &volume.attachments) {
-            match self.attachments_of(&holder.node).saturating_add_signed(by) {
-                0 => self.attachments.remove(&holder.node),
-                count => self.attachments.insert(holder.node.clone(), count),
+    pub(crate) fn count_attachments(&mut self, record: &VolumeRecord, by: i64) {
+        for attachment in record.volume.iter().flat_map(|volume| &volume.attachments) {
+            match self.attachments_of(&attachment.node).saturating_add_signed(by) {
+                0 => self.attachments.remove(&attachment.node),
+                count => self.attachments.insert(attachment.node.clone(), count),
             };
         }
     }

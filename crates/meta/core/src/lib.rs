@@ -13,12 +13,12 @@
 #![forbid(unsafe_code)]
 
 mod attach;
+mod backfills;
 mod capacity;
 mod change;
 mod clock;
 pub mod conditions;
 mod copies;
-mod fills;
 pub mod health;
 mod health_placement;
 mod history;

@@ -14,7 +14,7 @@ use cairn_types::map::{OlderCopy, Osd, PgConfig};
 use cairn_types::peer::LogPoint;
 use cairn_types::{OsdId, PgId, Version};
 
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::pg::is_up;
 use crate::refusal::Refusal;
 
@@ -43,25 +43,25 @@ impl Machine {
         self.map.pgs.values().any(|pg| pg.isr == [osd] && pg.anew.is_some_and(|at| at.version.c == pg.c))
     }
 
-    pub(crate) fn lose_osds(&mut self, turn: &mut Turn<'_>, request: &LoseOsds) -> Result<Vec<PgRescue>, Refusal> {
+    pub(crate) fn lose_osds(&mut self, ctx: &mut ApplyCtx<'_>, request: &LoseOsds) -> Result<Vec<PgRescue>, Refusal> {
         let lost: BTreeSet<OsdId> = request.ids.iter().copied().map(OsdId).collect();
-        self.check_lost_for_good(&lost)?;
+        self.check_permanently_lost(&lost)?;
         let rescues = self.rescues(&lost)?;
         for osd in lost.iter().filter_map(|id| self.map.osds.get(id)).cloned().collect::<Vec<_>>() {
             // Keep it out of placement, in case it does come back.
             self.notes.entry(osd.id).or_default().out_by_itself = false;
-            self.write_osd(turn, Osd { up: false, placed: false, dead_through: osd.incarnation, ..osd });
+            self.write_osd(ctx, Osd { up: false, placed: false, dead_through: osd.incarnation, ..osd });
         }
         for id in rescues.iter().map(|rescue| OsdId(rescue.osd)).collect::<BTreeSet<_>>() {
             let osd = self.map.osds[&id].clone();
-            self.declare_down(turn, Osd { dead_through: osd.incarnation, ..osd });
+            self.declare_down(ctx, Osd { dead_through: osd.incarnation, ..osd });
         }
-        self.place_pgs(turn);
+        self.place_pgs(ctx);
         for rescue in &rescues {
             let id: PgId = rescue.pg.unwrap_or_default().into();
             let now = self.map.pgs[&id].clone();
             let (c, left) = (now.c.next(), vec![OsdId(rescue.osd)]);
-            let version = Version { c, seq: turn.now_s.saturating_mul(ENTRIES_A_SECOND) };
+            let version = Version { c, seq: ctx.now_s.saturating_mul(ENTRIES_A_SECOND) };
             let next = PgConfig {
                 c,
                 interval: c,
@@ -72,12 +72,12 @@ impl Machine {
                 anew: Some(LogPoint { version, hash: 0 }),
                 ..now
             };
-            self.write_pg(turn, id, next);
+            self.write_pg(ctx, id, next);
         }
         Ok(rescues)
     }
 
-    fn check_lost_for_good(&self, lost: &BTreeSet<OsdId>) -> Result<(), Refusal> {
+    fn check_permanently_lost(&self, lost: &BTreeSet<OsdId>) -> Result<(), Refusal> {
         if lost.is_empty() {
             return Err(Refusal::invalid("the request names no OSD"));
         }

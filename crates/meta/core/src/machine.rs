@@ -140,14 +140,14 @@ pub struct Machine {
 }
 
 /// The pending writes and events of the command that is being applied.
-pub(crate) struct Turn<'a> {
+pub(crate) struct ApplyCtx<'a> {
     pub(crate) state: Overlay<'a>,
     pub(crate) touched: Touched,
     pub(crate) events: Vec<Event>,
     pub(crate) now_s: u64,
 }
 
-impl<'a> Turn<'a> {
+impl<'a> ApplyCtx<'a> {
     /// Starts a command on this state. Dropping it without taking its batch makes it a dry run.
     pub(crate) fn on(state: &'a dyn StateRead) -> Self {
         Self { state: Overlay::new(state), touched: Touched::default(), events: Vec::new(), now_s: 0 }
@@ -173,7 +173,7 @@ impl Machine {
             let expected = format!("state format 1 to {}", ClusterVersion::NEWEST);
             return Err(Corrupt::new(name_of(keys::CLUSTER), expected, format!("format {}", cluster.format)));
         }
-        let kv = crate::kv::standing(state)?;
+        let kv = crate::kv::kv_record(state)?;
         let mut machine = Self {
             map: ClusterMap { epoch: Epoch(cluster.epoch), cluster_version, ..ClusterMap::default() },
             cluster,
@@ -236,7 +236,7 @@ impl Machine {
         record::each(state, keys::VOLUMES, keys::VOLUMES, &mut |_, record: VolumeRecord| {
             let shown = record.volume.clone().unwrap_or_default();
             self.note_publications(&record);
-            self.index.count_holders(&record, 1);
+            self.index.count_attachments(&record, 1);
             if !record.deleting && !record.retired {
                 self.tallies.entry(PoolId(shown.pool)).or_default().add(&shown);
                 self.index_trashed(&shown);
@@ -255,7 +255,7 @@ impl Machine {
     /// # Errors
     /// When a record of this member's state cannot be read. The member must stop, because its state has diverged.
     pub fn apply(&mut self, state: &dyn StateRead, index: u64, command: &[u8]) -> Result<Applied, Corrupt> {
-        let mut turn = Turn::on(state);
+        let mut ctx = ApplyCtx::on(state);
         let command = match Command::decode(command) {
             Ok(command) => command,
             Err(error) => {
@@ -285,31 +285,31 @@ impl Machine {
         let (cluster, kv) = (self.cluster.clone(), self.kv);
         let (clock_s, behind_s) = clock::follow(self.cluster.clock_s, self.cluster.behind_s, command.now_s);
         (self.cluster.clock_s, self.cluster.behind_s) = (clock_s, behind_s);
-        turn.now_s = self.cluster.clock_s;
+        ctx.now_s = self.cluster.clock_s;
         let (seq, acked_through) = (command.seq, command.acked_through);
         // Before the cluster is initialized, no reply is stored. A later retry counts as a new request.
         let decided = self.cluster().is_some() || matches!(command.payload, Some(Payload::InitCluster(_)));
-        let reply = match self.perform(&mut turn, command) {
+        let reply = match self.perform(&mut ctx, command) {
             Ok(answer) => CommandReply { index, result: Some(answer) },
             Err(Failure::Corrupt(corrupt)) => return Err(corrupt),
             Err(Failure::Refused(refusal)) => {
-                assert!(turn.state.is_unchanged() && turn.events.is_empty(), "a refusal changes nothing: {refusal}");
+                assert!(ctx.state.is_unchanged() && ctx.events.is_empty(), "a refusal changes nothing: {refusal}");
                 CommandReply { index, result: Some(Answer::Error(refusal.into())) }
             }
         };
-        self.publish_map(&mut turn);
-        crate::kv::prune(self, &mut turn)?;
+        self.publish_map(&mut ctx);
+        crate::kv::prune(self, &mut ctx)?;
         if self.cluster != cluster {
-            record::store(&mut turn.state, keys::CLUSTER.to_vec(), &self.cluster);
+            record::store(&mut ctx.state, keys::CLUSTER.to_vec(), &self.cluster);
         }
         if self.kv != kv {
-            record::store(&mut turn.state, keys::KV.to_vec(), &self.kv);
+            record::store(&mut ctx.state, keys::KV.to_vec(), &self.kv);
         }
         if let Some(id) = session.as_ref().filter(|_| decided) {
             let encoded = Bytes::from(reply.encode_to_vec());
-            self.sessions.remember(&mut turn.state, (id, seq, acked_through), index, encoded);
+            self.sessions.remember(&mut ctx.state, (id, seq, acked_through), index, encoded);
         }
-        Ok(Applied { batch: turn.state.into_batch(), reply, events: turn.events })
+        Ok(Applied { batch: ctx.state.into_batch(), reply, events: ctx.events })
     }
 
     fn repeat(&self, state: &dyn StateRead, id: &keys::Session, seq: u64) -> Result<Applied, Corrupt> {
@@ -318,13 +318,13 @@ impl Machine {
         Ok(Applied { batch: Batch::default(), reply, events: Vec::new() })
     }
 
-    fn perform(&mut self, turn: &mut Turn<'_>, command: Command) -> Outcome<Answer> {
+    fn perform(&mut self, ctx: &mut ApplyCtx<'_>, command: Command) -> Outcome<Answer> {
         self.check_version(&command)?;
         let payload = command.payload.ok_or_else(|| {
             Refusal::new(ErrorCode::UnsupportedVersion, "the command carries nothing that this version knows")
         })?;
         if let Payload::InitCluster(request) = payload {
-            return self.init_cluster(turn, &request).map(Answer::InitCluster);
+            return self.init_cluster(ctx, &request).map(Answer::InitCluster);
         }
         if self.cluster().is_none() {
             return Err(Refusal::new(ErrorCode::NotInitialised, "the cluster has no name yet")
@@ -334,73 +334,73 @@ impl Machine {
         let plain = snapshot::Options::default();
         Ok(match payload {
             Payload::InitCluster(_) => unreachable!("answered above"),
-            Payload::RaiseClusterVersion(r) => Answer::RaiseClusterVersion(self.raise_cluster_version(turn, r)?),
-            Payload::BeginMembers(r) => Answer::BeginMembers(self.begin_members(turn, r)?),
-            Payload::ChangeMember(r) => Answer::ChangeMember(self.change_member(turn, &r)?),
-            Payload::MuteHealth(r) => Answer::MuteHealth(self.mute_health(turn, &r)?),
-            Payload::RegisterOsd(r) => Answer::RegisterOsd(self.register_osd(turn, r)?),
-            Payload::OsdReports(r) => Answer::OsdReports(self.osd_reports(turn, &r)?),
-            Payload::ReportDown(r) => Answer::ReportDown(self.report_down(turn, &r)?),
-            Payload::ChangePgs(r) => Answer::ChangePgs(self.change_pgs(turn, r)?),
-            Payload::ReportPurged(r) => Answer::ReportPurged(self.report_purged(turn, &r)?),
-            Payload::OrderScrub(r) => Answer::OrderScrub(self.order_scrub(turn, &r)?),
-            Payload::ScheduleScrubs(r) => Answer::ScheduleScrubs(self.schedule_scrubs(turn, &r)?),
-            Payload::ReportScrub(r) => Answer::ReportScrub(self.report_scrub(turn, r)?),
-            Payload::PurgeOrphans(_) => Answer::PurgeOrphans(self.purge_orphans(turn)?),
-            Payload::SetOsdPlaced(r) => Answer::SetOsdPlaced(self.set_osd_placed(turn, &r)?),
-            Payload::RemoveOsd(r) => Answer::RemoveOsd(self.remove_osd(turn, &r)?),
-            Payload::ChangePlacement(r) => Answer::ChangePlacement(self.change_placement(turn, &r)?),
-            Payload::ChangeSettings(r) => Answer::ChangeSettings(self.change_settings(turn, &r)?),
-            Payload::CreatePool(r) => Answer::CreatePool(self.create_pool(turn, r)?),
-            Payload::CreateVolume(r) => Answer::CreateVolume(self.create_volume(turn, r, None)?),
-            Payload::ResizeVolume(r) => Answer::ResizeVolume(self.resize_volume(turn, &r)?),
-            Payload::DeleteVolume(r) => Answer::DeleteVolume(self.delete_volume(turn, &r)?),
-            Payload::ChangeVolume(r) => Answer::ChangeVolume(self.change_volume(turn, r)?),
-            Payload::UndeleteVolume(r) => Answer::UndeleteVolume(self.undelete_volume(turn, &r)?),
-            Payload::PurgeTrash(r) => Answer::PurgeTrash(self.purge_trash(turn, &r)?),
-            Payload::ChangePool(r) => Answer::ChangePool(self.change_pool(turn, &r)?),
-            Payload::RegisterNode(r) => Answer::RegisterNode(self.register_node(turn, r)?),
-            Payload::PublishVolume(r) => Answer::PublishVolume(self.publish_volume(turn, &r)?),
-            Payload::UnpublishVolume(r) => Answer::UnpublishVolume(self.unpublish_volume(turn, &r)?),
-            Payload::Attach(r) => Answer::Attach(self.attach(turn, &r)?),
-            Payload::Detach(r) => Answer::Detach(self.detach(turn, &r)?),
-            Payload::ReleaseParents(r) => Answer::ReleaseParents(self.release_parents(turn, &r)?),
-            Payload::MoveVolume(r) => Answer::MoveVolume(self.move_volume(turn, &r)?),
-            Payload::EnterPool(r) => Answer::EnterPool(self.enter_pool(turn, &r)?),
-            Payload::CreateVolumeGroup(r) => Answer::CreateVolumeGroup(self.create_volume_group(turn, r)?),
-            Payload::ChangeVolumeGroup(r) => Answer::ChangeVolumeGroup(self.change_volume_group(turn, &r)?),
-            Payload::DeleteVolumeGroup(r) => Answer::DeleteVolumeGroup(self.delete_volume_group(turn, &r)?),
-            Payload::ChangeNetworkFences(r) => Answer::ChangeNetworkFences(self.change_network_fences(turn, &r)?),
-            Payload::CreateSnapshot(r) => Answer::CreateSnapshot(self.create_snapshot(turn, r, plain)?),
-            Payload::DeleteSnapshot(r) => Answer::DeleteSnapshot(self.delete_snapshot(turn, &r)?),
-            Payload::ReportDrained(r) => Answer::ReportDrained(self.report_drained(turn, &r)?),
-            Payload::FinishSnapshot(r) => Answer::FinishSnapshot(self.finish_snapshot(turn, &r)?),
-            Payload::CreateSnapshotGroup(r) => Answer::CreateSnapshotGroup(self.create_snapshot_group(turn, r, plain)?),
-            Payload::DeleteSnapshotGroup(r) => Answer::DeleteSnapshotGroup(self.delete_snapshot_group(turn, &r)?),
-            Payload::CreateVolumeV2(r) => Answer::CreateVolume(self.create_volume_v2(turn, r)?),
-            Payload::SetSectorSize(r) => Answer::ChangeVolume(self.set_sector_size(turn, &r)?),
+            Payload::RaiseClusterVersion(r) => Answer::RaiseClusterVersion(self.raise_cluster_version(ctx, r)?),
+            Payload::BeginMembers(r) => Answer::BeginMembers(self.begin_members(ctx, r)?),
+            Payload::ChangeMember(r) => Answer::ChangeMember(self.change_member(ctx, &r)?),
+            Payload::MuteHealth(r) => Answer::MuteHealth(self.mute_health(ctx, &r)?),
+            Payload::RegisterOsd(r) => Answer::RegisterOsd(self.register_osd(ctx, r)?),
+            Payload::OsdReports(r) => Answer::OsdReports(self.osd_reports(ctx, &r)?),
+            Payload::ReportDown(r) => Answer::ReportDown(self.report_down(ctx, &r)?),
+            Payload::ChangePgs(r) => Answer::ChangePgs(self.change_pgs(ctx, r)?),
+            Payload::ReportPurged(r) => Answer::ReportPurged(self.report_purged(ctx, &r)?),
+            Payload::OrderScrub(r) => Answer::OrderScrub(self.order_scrub(ctx, &r)?),
+            Payload::ScheduleScrubs(r) => Answer::ScheduleScrubs(self.schedule_scrubs(ctx, &r)?),
+            Payload::ReportScrub(r) => Answer::ReportScrub(self.report_scrub(ctx, r)?),
+            Payload::PurgeOrphans(_) => Answer::PurgeOrphans(self.purge_orphans(ctx)?),
+            Payload::SetOsdPlaced(r) => Answer::SetOsdPlaced(self.set_osd_placed(ctx, &r)?),
+            Payload::RemoveOsd(r) => Answer::RemoveOsd(self.remove_osd(ctx, &r)?),
+            Payload::ChangePlacement(r) => Answer::ChangePlacement(self.change_placement(ctx, &r)?),
+            Payload::ChangeSettings(r) => Answer::ChangeSettings(self.change_settings(ctx, &r)?),
+            Payload::CreatePool(r) => Answer::CreatePool(self.create_pool(ctx, r)?),
+            Payload::CreateVolume(r) => Answer::CreateVolume(self.create_volume(ctx, r, None)?),
+            Payload::ResizeVolume(r) => Answer::ResizeVolume(self.resize_volume(ctx, &r)?),
+            Payload::DeleteVolume(r) => Answer::DeleteVolume(self.delete_volume(ctx, &r)?),
+            Payload::ChangeVolume(r) => Answer::ChangeVolume(self.change_volume(ctx, r)?),
+            Payload::UndeleteVolume(r) => Answer::UndeleteVolume(self.undelete_volume(ctx, &r)?),
+            Payload::PurgeTrash(r) => Answer::PurgeTrash(self.purge_trash(ctx, &r)?),
+            Payload::ChangePool(r) => Answer::ChangePool(self.change_pool(ctx, &r)?),
+            Payload::RegisterNode(r) => Answer::RegisterNode(self.register_node(ctx, r)?),
+            Payload::PublishVolume(r) => Answer::PublishVolume(self.publish_volume(ctx, &r)?),
+            Payload::UnpublishVolume(r) => Answer::UnpublishVolume(self.unpublish_volume(ctx, &r)?),
+            Payload::Attach(r) => Answer::Attach(self.attach(ctx, &r)?),
+            Payload::Detach(r) => Answer::Detach(self.detach(ctx, &r)?),
+            Payload::ReleaseParents(r) => Answer::ReleaseParents(self.release_parents(ctx, &r)?),
+            Payload::MoveVolume(r) => Answer::MoveVolume(self.move_volume(ctx, &r)?),
+            Payload::EnterPool(r) => Answer::EnterPool(self.enter_pool(ctx, &r)?),
+            Payload::CreateVolumeGroup(r) => Answer::CreateVolumeGroup(self.create_volume_group(ctx, r)?),
+            Payload::ChangeVolumeGroup(r) => Answer::ChangeVolumeGroup(self.change_volume_group(ctx, &r)?),
+            Payload::DeleteVolumeGroup(r) => Answer::DeleteVolumeGroup(self.delete_volume_group(ctx, &r)?),
+            Payload::ChangeNetworkFences(r) => Answer::ChangeNetworkFences(self.change_network_fences(ctx, &r)?),
+            Payload::CreateSnapshot(r) => Answer::CreateSnapshot(self.create_snapshot(ctx, r, plain)?),
+            Payload::DeleteSnapshot(r) => Answer::DeleteSnapshot(self.delete_snapshot(ctx, &r)?),
+            Payload::ReportDrained(r) => Answer::ReportDrained(self.report_drained(ctx, &r)?),
+            Payload::FinishSnapshot(r) => Answer::FinishSnapshot(self.finish_snapshot(ctx, &r)?),
+            Payload::CreateSnapshotGroup(r) => Answer::CreateSnapshotGroup(self.create_snapshot_group(ctx, r, plain)?),
+            Payload::DeleteSnapshotGroup(r) => Answer::DeleteSnapshotGroup(self.delete_snapshot_group(ctx, &r)?),
+            Payload::CreateVolumeV2(r) => Answer::CreateVolume(self.create_volume_v2(ctx, r)?),
+            Payload::SetSectorSize(r) => Answer::ChangeVolume(self.set_sector_size(ctx, &r)?),
             Payload::CreateSnapshotV2(r) => {
                 let options = snapshot::Options { name_per_volume: r.name_per_volume, skip_freeze: r.skip_freeze };
-                Answer::CreateSnapshot(self.create_snapshot(turn, r.snapshot.unwrap_or_default(), options)?)
+                Answer::CreateSnapshot(self.create_snapshot(ctx, r.snapshot.unwrap_or_default(), options)?)
             }
             Payload::CreateSnapshotGroupV2(r) => {
                 let options = snapshot::Options { skip_freeze: r.skip_freeze, ..plain };
-                Answer::CreateSnapshotGroup(self.create_snapshot_group(turn, r.group.unwrap_or_default(), options)?)
+                Answer::CreateSnapshotGroup(self.create_snapshot_group(ctx, r.group.unwrap_or_default(), options)?)
             }
-            Payload::ReportFreeze(r) => Answer::ReportFreeze(self.report_freeze(turn, r)?),
-            Payload::GrowOsd(r) => Answer::GrowOsd(self.grow_osd(turn, &r)?),
-            Payload::AdvanceUptime(r) => Answer::PurgeTrash(self.advance_uptime(turn, r)?),
+            Payload::ReportFreeze(r) => Answer::ReportFreeze(self.report_freeze(ctx, r)?),
+            Payload::GrowOsd(r) => Answer::GrowOsd(self.grow_osd(ctx, &r)?),
+            Payload::AdvanceUptime(r) => Answer::PurgeTrash(self.advance_uptime(ctx, r)?),
             Payload::KvPut(_)
             | Payload::KvDeleteRange(_)
             | Payload::KvTxn(_)
             | Payload::KvCompact(_)
             | Payload::LeaseGrant(_)
             | Payload::LeaseRevoke(_)
-            | Payload::LeaseExpire(_) => return crate::kv::perform(self, turn, payload),
+            | Payload::LeaseExpire(_) => return crate::kv::perform(self, ctx, payload),
         })
     }
 
-    fn init_cluster(&mut self, turn: &mut Turn<'_>, request: &InitCluster) -> Outcome<InitClusterReply> {
+    fn init_cluster(&mut self, ctx: &mut ApplyCtx<'_>, request: &InitCluster) -> Outcome<InitClusterReply> {
         if self.cluster().is_none() {
             let cluster = uuid_from("the cluster's uuid", &request.cluster)?;
             let min_protocol = u16::try_from(request.min_protocol)
@@ -414,7 +414,7 @@ impl Machine {
             self.map.min_protocol = min_protocol;
             self.reach(ClusterVersion::from_wire(request.cluster_version));
             self.raise_epoch();
-            turn.events.push(Event::Map(self.map_full()));
+            ctx.events.push(Event::Map(self.map_full()));
         }
         Ok(InitClusterReply { cluster: self.cluster.cluster.clone() })
     }
@@ -425,17 +425,17 @@ impl Machine {
     }
 
     /// Ends a command that changed the map: one new epoch, one delta.
-    fn publish_map(&mut self, turn: &mut Turn<'_>) {
-        if turn.touched == Touched::default() {
+    fn publish_map(&mut self, ctx: &mut ApplyCtx<'_>) {
+        if ctx.touched == Touched::default() {
             return;
         }
-        self.raise_min_sizes(turn);
+        self.raise_min_sizes(ctx);
         self.raise_epoch();
-        let touched = std::mem::take(&mut turn.touched);
+        let touched = std::mem::take(&mut ctx.touched);
         for id in &touched.volumes {
             self.index.note_fence(*id, self.map.volumes.get(id));
         }
-        turn.events.push(Event::Map(touched.update(&self.map)));
+        ctx.events.push(Event::Map(touched.update(&self.map)));
         self.history.push(self.map.epoch, touched);
     }
 

@@ -12,13 +12,13 @@ use cairn_proto::meta::{
     MemberRecord, MembersRecord, PromoteMember, UpdateMember,
 };
 
-use crate::machine::{Event, Machine, Turn};
+use crate::machine::{ApplyCtx, Event, Machine};
 use crate::refusal::{Outcome, Refusal};
 use crate::{keys, record};
 
 /// The most voting members: each write waits for a majority of them.
-pub const MOST_VOTERS: usize = 7;
-const LONGEST_ADDRESS: usize = 256;
+pub const MAX_VOTERS: usize = 7;
+const MAX_ADDRESS_BYTES: usize = 256;
 
 impl Machine {
     /// The metadata members; empty until the first leader has recorded them.
@@ -27,7 +27,11 @@ impl Machine {
         &self.members
     }
 
-    pub(crate) fn begin_members(&mut self, turn: &mut Turn<'_>, request: BeginMembers) -> Outcome<BeginMembersReply> {
+    pub(crate) fn begin_members(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: BeginMembers,
+    ) -> Outcome<BeginMembersReply> {
         if !self.members.members.is_empty() {
             return Ok(BeginMembersReply {});
         }
@@ -44,13 +48,13 @@ impl Machine {
         let genesis: Vec<u64> = members.iter().map(|m| m.id).collect();
         let next_id = genesis.last().expect("there is one") + 1;
         let record = MembersRecord { members, next_id, genesis, lineage: request.lineage, leaving: Vec::new() };
-        self.write_members(turn, record);
+        self.write_members(ctx, record);
         Ok(BeginMembersReply {})
     }
 
     pub(crate) fn change_member(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ChangeMemberRequest,
     ) -> Outcome<ChangeMemberReply> {
         if self.members.members.is_empty() {
@@ -58,10 +62,10 @@ impl Machine {
             return Err(Refusal::precondition(words).remedy("try again in a moment").into());
         }
         let (member, words) = match &request.change {
-            Some(Change::Add(add)) => self.add_member(turn, add)?,
-            Some(Change::Remove(id)) => self.drop_member(turn, *id)?,
-            Some(Change::Promote(promote)) => self.promote_member(turn, promote)?,
-            Some(Change::Update(update)) => self.update_member(turn, update)?,
+            Some(Change::Add(add)) => self.add_member(ctx, add)?,
+            Some(Change::Remove(id)) => self.drop_member(ctx, *id)?,
+            Some(Change::Promote(promote)) => self.promote_member(ctx, promote)?,
+            Some(Change::Update(update)) => self.update_member(ctx, update)?,
             None => return Err(Refusal::invalid("the request names no change").into()),
         };
         Ok(ChangeMemberReply {
@@ -77,20 +81,20 @@ impl Machine {
     ///
     /// # Errors
     /// When the change would be refused.
-    pub fn rehearse_member(
+    pub fn dry_run_member_change(
         &self,
         state: &dyn crate::StateRead,
         request: &ChangeMemberRequest,
     ) -> Result<ChangeMemberReply, crate::Failure> {
         let mut copy = self.clone();
-        let mut turn = Turn::on(state);
-        copy.change_member(&mut turn, request)
+        let mut ctx = ApplyCtx::on(state);
+        copy.change_member(&mut ctx, request)
     }
 
-    fn write_members(&mut self, turn: &mut Turn<'_>, members: MembersRecord) {
-        record::store(&mut turn.state, keys::MEMBERS.to_vec(), &members);
+    fn write_members(&mut self, ctx: &mut ApplyCtx<'_>, members: MembersRecord) {
+        record::store(&mut ctx.state, keys::MEMBERS.to_vec(), &members);
         self.members = members;
-        turn.events.push(Event::Members(self.members.clone()));
+        ctx.events.push(Event::Members(self.members.clone()));
     }
 
     fn member(&self, id: u64) -> Result<&MemberRecord, Refusal> {
@@ -103,7 +107,7 @@ impl Machine {
 
     /// Adds a new member, or starts one that was added in advance. A request for a new member carries the next id, which Raft
     /// adds in the same entry. A request for a member added in advance carries no id, because it already has one.
-    fn add_member(&mut self, turn: &mut Turn<'_>, add: &AddMember) -> Result<(MemberRecord, String), Refusal> {
+    fn add_member(&mut self, ctx: &mut ApplyCtx<'_>, add: &AddMember) -> Result<(MemberRecord, String), Refusal> {
         check_address(&add.address)?;
         let all = &self.members.members;
         if let Some(known) = all.iter().find(|m| !add.directory.is_empty() && m.directory == add.directory) {
@@ -119,7 +123,7 @@ impl Machine {
                 let words = format!("member {} was announced at {} meanwhile", expected.id, add.address);
                 return Err(Refusal::new(ErrorCode::Conflict, words).remedy("try again"));
             }
-            return self.claim_member(turn, add, expected.clone());
+            return self.claim_member(ctx, add, expected.clone());
         }
         if add.replaces != 0 {
             self.member(add.replaces)?;
@@ -135,8 +139,8 @@ impl Machine {
             return Err(Refusal::precondition(words).remedy(remedy));
         }
         let voters = all.len() - usize::from(add.replaces != 0);
-        if voters >= MOST_VOTERS {
-            let words = format!("there are {} members, and more than {MOST_VOTERS} only make writes slower", all.len());
+        if voters >= MAX_VOTERS {
+            let words = format!("there are {} members, and more than {MAX_VOTERS} only make writes slower", all.len());
             return Err(Refusal::precondition(words).remedy("replace one instead: cairn meta replace ID ADDRESS"));
         }
         if add.id != self.members.next_id {
@@ -155,7 +159,7 @@ impl Machine {
         members.members.push(added.clone());
         members.next_id += 1;
         members.leaving.clear();
-        self.write_members(turn, members);
+        self.write_members(ctx, members);
         let what = match (add.replaces, add.stay_learner) {
             (0, true) => "and stays a learner until it is promoted".to_owned(),
             (0, false) => "and votes once it has caught up".to_owned(),
@@ -167,7 +171,7 @@ impl Machine {
     /// Binds a learner that was added in advance to the directory with which it starts.
     fn claim_member(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         add: &AddMember,
         mut expected: MemberRecord,
     ) -> Result<(MemberRecord, String), Refusal> {
@@ -183,11 +187,11 @@ impl Machine {
         }
         expected.directory = add.directory.clone();
         let claimed = expected.clone();
-        self.rewrite(turn, id, |member| *member = claimed);
+        self.rewrite(ctx, id, |member| *member = claimed);
         Ok((expected, format!("member {id} has begun")))
     }
 
-    fn drop_member(&mut self, turn: &mut Turn<'_>, id: u64) -> Result<(MemberRecord, String), Refusal> {
+    fn drop_member(&mut self, ctx: &mut ApplyCtx<'_>, id: u64) -> Result<(MemberRecord, String), Refusal> {
         let gone = self.member(id)?.clone();
         let mut members = self.members.clone();
         members.members.retain(|m| m.id != id);
@@ -198,14 +202,14 @@ impl Machine {
         settle(&mut members, &gone);
         // A single step without a joint configuration: Raft has already removed it.
         members.leaving.clear();
-        self.write_members(turn, members);
+        self.write_members(ctx, members);
         let words = format!("member {id} at {} is removed; its number is never used again", gone.address);
         Ok((gone, words))
     }
 
     fn promote_member(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         promote: &PromoteMember,
     ) -> Result<(MemberRecord, String), Refusal> {
         let (id, old) = (promote.id, promote.instead_of);
@@ -227,7 +231,7 @@ impl Machine {
         promoted.learner = false;
         promoted.stay_learner = false;
         let promoted = promoted.clone();
-        self.write_members(turn, members);
+        self.write_members(ctx, members);
         let words = match left {
             Some(_) => format!("member {id} votes, and member {old} is removed"),
             None => format!("member {id} votes"),
@@ -235,7 +239,11 @@ impl Machine {
         Ok((promoted, words))
     }
 
-    fn update_member(&mut self, turn: &mut Turn<'_>, update: &UpdateMember) -> Result<(MemberRecord, String), Refusal> {
+    fn update_member(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        update: &UpdateMember,
+    ) -> Result<(MemberRecord, String), Refusal> {
         check_address(&update.address)?;
         let mut member = self.member(update.id)?.clone();
         if let Some(there) = self.members.members.iter().find(|m| m.address == update.address && m.id != update.id) {
@@ -243,17 +251,17 @@ impl Machine {
             return Err(Refusal::new(ErrorCode::AlreadyExists, words));
         }
         member.address = update.address.clone();
-        self.rewrite(turn, update.id, |m| m.address = update.address.clone());
+        self.rewrite(ctx, update.id, |m| m.address = update.address.clone());
         let words = format!("member {} is reached at {}", update.id, update.address);
         Ok((member, words))
     }
 
-    fn rewrite(&mut self, turn: &mut Turn<'_>, id: u64, change: impl FnOnce(&mut MemberRecord)) {
+    fn rewrite(&mut self, ctx: &mut ApplyCtx<'_>, id: u64, change: impl FnOnce(&mut MemberRecord)) {
         let mut members = self.members.clone();
         if let Some(member) = members.members.iter_mut().find(|m| m.id == id) {
             change(member);
         }
-        self.write_members(turn, members);
+        self.write_members(ctx, members);
     }
 }
 
@@ -275,7 +283,7 @@ fn settle(members: &mut MembersRecord, gone: &MemberRecord) {
 }
 
 fn check_address(address: &str) -> Result<(), Refusal> {
-    let sound = address.len() <= LONGEST_ADDRESS
+    let sound = address.len() <= MAX_ADDRESS_BYTES
         && address
             .rsplit_once(':')
             .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0))

@@ -21,7 +21,7 @@ use cairn_types::{OsdId, PgId};
 use prost::Message;
 
 use crate::capacity::{self, FULL_PERCENT};
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::pg::is_up;
 use crate::refusal::{Failure, Outcome, Refusal};
 use crate::state::StateRead;
@@ -32,7 +32,7 @@ const BALANCE_STEPS: u32 = 16;
 /// The number that automatic balancing moves at a time.
 const AUTOMATIC_STEPS: u32 = 4;
 /// The most copies that one balance command moves.
-const MOST_STEPS: u32 = 1024;
+const MAX_BALANCE_STEPS: u32 = 1024;
 
 /// Returns what a request would move, without applying it.
 ///
@@ -44,11 +44,11 @@ pub fn dry_run(
     request: &ChangePlacementRequest,
 ) -> Outcome<ChangePlacementReply> {
     let mut copy = machine.clone();
-    let before = machine.standing(false);
+    let before = machine.pending_moves(false);
     let mut rescues = Vec::new();
     if let Some(change) = &request.change {
         let payload = match change {
-            Change::Add(add) => Payload::RegisterOsd(newcomer(machine, add)),
+            Change::Add(add) => Payload::RegisterOsd(simulated_registration(machine, add)),
             _ => {
                 let request = ChangePlacementRequest { dry_run: false, mutation: None, ..request.clone() };
                 Payload::ChangePlacement(request)
@@ -70,8 +70,8 @@ pub fn dry_run(
             _ => {}
         }
     }
-    let mut after = copy.standing(true);
-    let mut notes = copies::given_up(&machine.map, &copy.map);
+    let mut after = copy.pending_moves(true);
+    let mut notes = copies::reduced_redundancy(&machine.map, &copy.map);
     notes.append(&mut after.notes);
     Ok(ChangePlacementReply {
         bytes_before: before.bytes,
@@ -83,7 +83,7 @@ pub fn dry_run(
 }
 
 /// The registration that a new disk would send.
-fn newcomer(machine: &Machine, add: &AddOsd) -> RegisterOsdRequest {
+fn simulated_registration(machine: &Machine, add: &AddOsd) -> RegisterOsdRequest {
     RegisterOsdRequest {
         // A uuid that no real disk has.
         uuid: vec![0xff; 16].into(),
@@ -116,30 +116,30 @@ pub fn due(machine: &Machine, now_s: u64, balance: bool) -> Option<ChangePlaceme
 impl Machine {
     pub(crate) fn change_placement(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ChangePlacementRequest,
     ) -> Outcome<ChangePlacementReply> {
         if request.dry_run {
             return Err(Refusal::invalid("a dry run is no command").into());
         }
-        let before = self.standing(false);
+        let before = self.pending_moves(false);
         let mut rescues = Vec::new();
         match request.change.as_ref().ok_or_else(|| Refusal::invalid("the request names no change"))? {
-            Change::Place(place) => self.place_osd(turn, *place, request.force)?,
-            Change::Replace(replace) => self.replace_osd(turn, *replace, request.force)?,
-            Change::Remove(remove) => self.drop_osd(turn, *remove)?,
-            Change::Balance(balance) => self.balance(turn, balance),
-            Change::OutSilent(_) => self.out_silent(turn),
-            Change::SetPgs(set) => self.set_pgs(turn, set)?,
-            Change::SetCopies(set) => self.set_copies(turn, set, request.force)?,
-            Change::Lose(lose) => rescues = self.lose_osds(turn, lose)?,
+            Change::Place(place) => self.place_osd(ctx, *place, request.force)?,
+            Change::Replace(replace) => self.replace_osd(ctx, *replace, request.force)?,
+            Change::Remove(remove) => self.drop_osd(ctx, *remove)?,
+            Change::Balance(balance) => self.balance(ctx, balance),
+            Change::OutSilent(_) => self.out_silent(ctx),
+            Change::SetPgs(set) => self.set_pgs(ctx, set)?,
+            Change::SetCopies(set) => self.set_copies(ctx, set, request.force)?,
+            Change::Lose(lose) => rescues = self.lose_osds(ctx, lose)?,
             Change::Add(_) => {
                 let refusal = Refusal::invalid("an OSD is added when it registers");
                 return Err(refusal.remedy("cairn osd create DEVICE, on its host").into());
             }
         }
-        let after = self.standing(false);
-        let changed = turn.touched != crate::history::Touched::default();
+        let after = self.pending_moves(false);
+        let changed = ctx.touched != crate::history::Touched::default();
         let epoch = if changed { self.coming_epoch() } else { self.map.epoch };
         Ok(ChangePlacementReply {
             epoch: epoch.0,
@@ -150,19 +150,23 @@ impl Machine {
         })
     }
 
-    pub(crate) fn set_osd_placed(&mut self, turn: &mut Turn<'_>, request: &SetOsdPlaced) -> Outcome<SetOsdPlacedReply> {
+    pub(crate) fn set_osd_placed(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: &SetOsdPlaced,
+    ) -> Outcome<SetOsdPlacedReply> {
         let place = PlaceOsd { id: request.id, placed: Some(request.placed), weight: request.weight };
-        let before = turn.touched.clone();
-        self.place_osd(turn, place, true)?;
-        let epoch = if turn.touched == before { self.map.epoch } else { self.coming_epoch() };
+        let before = ctx.touched.clone();
+        self.place_osd(ctx, place, true)?;
+        let epoch = if ctx.touched == before { self.map.epoch } else { self.coming_epoch() };
         Ok(SetOsdPlacedReply { epoch: epoch.0 })
     }
 
-    pub(crate) fn remove_osd(&mut self, turn: &mut Turn<'_>, request: &RemoveOsd) -> Outcome<RemoveOsdReply> {
+    pub(crate) fn remove_osd(&mut self, ctx: &mut ApplyCtx<'_>, request: &RemoveOsd) -> Outcome<RemoveOsdReply> {
         if !self.map.osds.contains_key(&OsdId(request.id)) {
             return Ok(RemoveOsdReply { epoch: self.map.epoch.0 });
         }
-        self.drop_osd(turn, DropOsd { id: request.id })?;
+        self.drop_osd(ctx, DropOsd { id: request.id })?;
         Ok(RemoveOsdReply { epoch: self.coming_epoch().0 })
     }
 
@@ -179,7 +183,7 @@ impl Machine {
         self.map.osds.get(&id).ok_or_else(|| Refusal::not_found(format!("there is no {id}")))
     }
 
-    fn place_osd(&mut self, turn: &mut Turn<'_>, request: PlaceOsd, force: bool) -> Result<(), Refusal> {
+    fn place_osd(&mut self, ctx: &mut ApplyCtx<'_>, request: PlaceOsd, force: bool) -> Result<(), Refusal> {
         let osd = self.known(request.id)?.clone();
         let weight = request.weight.unwrap_or(osd.weight);
         if weight == 0 {
@@ -198,17 +202,17 @@ impl Machine {
         let settled = notes.out_by_itself && request.placed.is_some();
         notes.out_by_itself &= !settled;
         if next != osd {
-            self.write_osd(turn, next);
-            self.place_pgs(turn);
+            self.write_osd(ctx, next);
+            self.place_pgs(ctx);
         } else if settled {
-            self.write_osd_quietly(turn, next);
+            self.write_osd_quietly(ctx, next);
         }
         Ok(())
     }
 
     fn check_not_replaced(&self, id: OsdId) -> Result<(), Refusal> {
-        let name = self.name_of_place(id);
-        let in_place = |other: &&Osd| other.id != id && other.placed && self.name_of_place(other.id) == name;
+        let name = self.placement_id(id);
+        let in_place = |other: &&Osd| other.id != id && other.placed && self.placement_id(other.id) == name;
         match self.map.osds.values().find(in_place) {
             Some(other) => Err(Refusal::precondition(format!("{} took the place of {id}", other.id))
                 .remedy(format!("remove it (cairn osd remove {}), wipe its disk and add it as a new OSD", id.0))),
@@ -217,7 +221,7 @@ impl Machine {
     }
 
     /// The id that placement hashes for an OSD. A replacement uses the id of the OSD that it replaced.
-    fn name_of_place(&self, id: OsdId) -> OsdId {
+    fn placement_id(&self, id: OsdId) -> OsdId {
         self.notes.get(&id).and_then(|notes| notes.stands_for).unwrap_or(id)
     }
 
@@ -237,16 +241,16 @@ impl Machine {
         }
         let holds = self.pgs_on(osd.id).next().is_some();
         let others = without.osds.values().filter(|other| other.placed && is_up(&without, other.id));
-        let room: u64 = others.map(|o| (o.capacity / 100 * FULL_PERCENT).saturating_sub(o.used)).sum();
-        if holds && osd.used > room {
-            let (used, room) = (capacity::human(osd.used), capacity::human(room));
-            let message = format!("{} holds {used}, and the others have room for {room}", osd.id);
+        let free_space: u64 = others.map(|o| (o.capacity / 100 * FULL_PERCENT).saturating_sub(o.used)).sum();
+        if holds && osd.used > free_space {
+            let (used, free_space) = (capacity::human(osd.used), capacity::human(free_space));
+            let message = format!("{} holds {used}, and the others have room for {free_space}", osd.id);
             return Err(Refusal::new(ErrorCode::NoSpace, message).remedy("add OSDs first"));
         }
         Ok(())
     }
 
-    fn replace_osd(&mut self, turn: &mut Turn<'_>, request: ReplaceOsd, force: bool) -> Result<(), Refusal> {
+    fn replace_osd(&mut self, ctx: &mut ApplyCtx<'_>, request: ReplaceOsd, force: bool) -> Result<(), Refusal> {
         let (old, new) = (self.known(request.old)?.clone(), self.known(request.with)?.clone());
         if old.id == new.id {
             return Err(Refusal::invalid(format!("{} cannot take its own place", old.id)));
@@ -266,18 +270,18 @@ impl Machine {
         if !force {
             self.check_without(&old, Some(new.id))?;
         }
-        let name = self.name_of_place(old.id);
+        let name = self.placement_id(old.id);
         let same = old.capacity == new.capacity;
         self.notes.entry(new.id).or_default().stands_for = Some(name);
         self.notes.entry(old.id).or_default().out_by_itself = false;
         let weight = if same { old.weight } else { new.weight };
-        self.write_osd(turn, Osd { placed: true, weight, ..new });
-        self.write_osd(turn, Osd { placed: false, ..old });
-        self.place_pgs(turn);
+        self.write_osd(ctx, Osd { placed: true, weight, ..new });
+        self.write_osd(ctx, Osd { placed: false, ..old });
+        self.place_pgs(ctx);
         Ok(())
     }
 
-    fn drop_osd(&mut self, turn: &mut Turn<'_>, request: DropOsd) -> Result<(), Refusal> {
+    fn drop_osd(&mut self, ctx: &mut ApplyCtx<'_>, request: DropOsd) -> Result<(), Refusal> {
         let osd = self.known(request.id)?;
         let (id, number) = (osd.id, osd.id.0);
         let member: Vec<(&PgId, &PgConfig)> = self.pgs_on(id).collect();
@@ -301,10 +305,10 @@ impl Machine {
         }
         self.map.osds.remove(&id);
         self.notes.remove(&id);
-        turn.state.delete(crate::keys::osd(id));
-        turn.touched.osds.insert(id);
-        self.await_no_longer(turn, id);
-        self.place_pgs(turn);
+        ctx.state.delete(crate::keys::osd(id));
+        ctx.touched.osds.insert(id);
+        self.stop_awaiting(ctx, id);
+        self.place_pgs(ctx);
         Ok(())
     }
 
@@ -324,16 +328,16 @@ impl Machine {
         self.map.osds.values().filter(late).find(helps).filter(|_| enough && !settings.noout).map(|osd| osd.id)
     }
 
-    fn out_silent(&mut self, turn: &mut Turn<'_>) {
-        if self.silent_for_too_long(turn.now_s).is_none() {
+    fn out_silent(&mut self, ctx: &mut ApplyCtx<'_>) {
+        if self.silent_for_too_long(ctx.now_s).is_none() {
             return;
         }
-        while let Some(id) = self.silent_for_too_long(turn.now_s) {
+        while let Some(id) = self.silent_for_too_long(ctx.now_s) {
             self.notes.entry(id).or_default().out_by_itself = true;
             let osd = Osd { placed: false, ..self.map.osds[&id].clone() };
-            self.write_osd(turn, osd);
+            self.write_osd(ctx, osd);
         }
-        self.place_pgs(turn);
+        self.place_pgs(ctx);
     }
 
     /// The placement exceptions that balancing would change, with their new values.
@@ -344,7 +348,7 @@ impl Machine {
             return Vec::new();
         }
         let asked = if request.most == 0 { BALANCE_STEPS } else { request.most };
-        let mut left = asked.min(MOST_STEPS) as usize;
+        let mut left = asked.min(MAX_BALANCE_STEPS) as usize;
         let mut changes = Vec::new();
         for pool in self.map.pools.values() {
             let (placer, now) = (self.placer(pool), self.exceptions_of(pool.id));
@@ -368,13 +372,13 @@ impl Machine {
         changes
     }
 
-    fn balance(&mut self, turn: &mut Turn<'_>, request: &BalancePgs) {
+    fn balance(&mut self, ctx: &mut ApplyCtx<'_>, request: &BalancePgs) {
         let mut changed = BTreeSet::new();
         for (id, exceptions) in self.balanced(request) {
-            self.write_exceptions(turn, id, exceptions);
+            self.write_exceptions(ctx, id, exceptions);
             changed.insert(id);
         }
-        self.place_some(turn, |id| changed.contains(id));
+        self.place_some(ctx, |id| changed.contains(id));
     }
 }
 

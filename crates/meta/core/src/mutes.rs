@@ -3,7 +3,7 @@
 use cairn_proto::meta::{MuteHealthReply, MuteHealthRequest};
 use cairn_types::Feature;
 
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Outcome, Refusal};
 use crate::{keys, record};
 
@@ -46,23 +46,27 @@ pub(crate) fn check_code(code: &str, known: &[&str]) -> Result<(), Refusal> {
 }
 
 impl Machine {
-    pub(crate) fn mute_health(&mut self, turn: &mut Turn<'_>, request: &MuteHealthRequest) -> Outcome<MuteHealthReply> {
+    pub(crate) fn mute_health(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: &MuteHealthRequest,
+    ) -> Outcome<MuteHealthReply> {
         let code = request.code.as_str();
         if !self.map.allows(Feature::MuteNewChecks) {
             check_code(code, FIRST_CODES)?;
         }
-        if !request.unmute && request.until_s != 0 && request.until_s <= turn.now_s {
+        if !request.unmute && request.until_s != 0 && request.until_s <= ctx.now_s {
             return Err(Refusal::invalid("the time until which it is to be muted has passed").into());
         }
         let mut mutes = self.mutes.clone();
         // Expired mutes are removed with the next change.
-        mutes.until_s.retain(|_, until_s| *until_s == 0 || *until_s > turn.now_s);
+        mutes.until_s.retain(|_, until_s| *until_s == 0 || *until_s > ctx.now_s);
         match request.unmute {
             true => mutes.until_s.remove(code),
             false => mutes.until_s.insert(code.to_owned(), request.until_s),
         };
         if mutes != self.mutes {
-            record::store(&mut turn.state, keys::MUTES.to_vec(), &mutes);
+            record::store(&mut ctx.state, keys::MUTES.to_vec(), &mutes);
             self.mutes = mutes;
         }
         Ok(MuteHealthReply {})

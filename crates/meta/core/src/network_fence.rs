@@ -18,16 +18,16 @@ use cairn_types::VolumeId;
 
 use crate::attach::PROGRAM;
 use crate::health::{counted, note};
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::network::Network;
 use crate::refusal::{Outcome, Refusal};
 use crate::state::StateRead;
 use crate::{keys, record};
 
 /// The most network fences.
-const MOST: usize = 1024;
+const MAX_FENCES: usize = 1024;
 /// The most addresses by which a node is known.
-const ADDRESSES: usize = 256;
+const MAX_ADDRESSES: usize = 256;
 
 /// A node's addresses as stored. Addresses beyond the limit are dropped, because a refused node could attach nothing.
 pub(crate) fn checked_addresses(node: &str, addresses: &[String]) -> Result<Vec<String>, Refusal> {
@@ -35,7 +35,7 @@ pub(crate) fn checked_addresses(node: &str, addresses: &[String]) -> Result<Vec<
         Ok(address) => Ok(address.to_canonical().to_string()),
         Err(_) => Err(Refusal::invalid(format!("`{}` is no address of node `{node}`", text.escape_debug()))),
     };
-    addresses.iter().take(ADDRESSES).map(plain).collect()
+    addresses.iter().take(MAX_ADDRESSES).map(plain).collect()
 }
 
 fn addresses(node: &NodeRecord) -> Vec<IpAddr> {
@@ -122,7 +122,7 @@ impl Machine {
 
     pub(crate) fn change_network_fences(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ChangeNetworkFencesRequest,
     ) -> Outcome<ChangeNetworkFencesReply> {
         let parse = |texts: &[String]| texts.iter().map(|text| text.parse::<Network>()).collect::<Result<Vec<_>, _>>();
@@ -134,31 +134,31 @@ impl Machine {
         fences.retain(|there| !lift.iter().any(|network| network.to_string() == there.cidr));
         for cidr in fence.iter().map(Network::to_string) {
             if !fences.iter().any(|there| there.cidr == cidr) {
-                fences.push(NetworkFence { cidr, since_s: turn.now_s, nodes: Vec::new() });
+                fences.push(NetworkFence { cidr, since_s: ctx.now_s, nodes: Vec::new() });
             }
         }
-        if fences.len() > MOST {
-            let message = format!("there would be {} network fences, and there can be {MOST}", fences.len());
+        if fences.len() > MAX_FENCES {
+            let message = format!("there would be {} network fences, and there can be {MAX_FENCES}", fences.len());
             return Err(Refusal::new(ErrorCode::QuotaExceeded, message)
                 .remedy("fence larger blocks, or lift some")
                 .into());
         }
         if !fence.is_empty() {
-            self.check_located(&turn.state)?;
+            self.check_located(&ctx.state)?;
         }
         if fences != self.fences.fences {
             self.fences.fences = fences;
-            self.take_from_fenced(turn)?;
+            self.take_from_fenced(ctx)?;
         }
         Ok(ChangeNetworkFencesReply { fences: self.shown_fences(), taken: self.taken_within(&fence) })
     }
 
     /// Removes the attachments of fenced nodes, and stores the fences.
-    pub(crate) fn take_from_fenced(&mut self, turn: &mut Turn<'_>) -> Outcome<()> {
+    pub(crate) fn take_from_fenced(&mut self, ctx: &mut ApplyCtx<'_>) -> Outcome<()> {
         let fenced: BTreeSet<String> = self.fenced().into_keys().map(str::to_owned).collect();
         for id in self.held() {
             // Read volumes one by one: aborting a group snapshot changes other volumes.
-            let mut volume = record::volume(&turn.state, id)?.unwrap_or_default();
+            let mut volume = record::volume(&ctx.state, id)?.unwrap_or_default();
             let shown = volume.volume.get_or_insert_default();
             let (pool, mut losers) = (shown.pool, Vec::new());
             shown.attachments.retain(|holder| {
@@ -169,13 +169,13 @@ impl Machine {
             if losers.is_empty() {
                 continue;
             }
-            self.write_holders(turn, &volume)?;
+            self.write_attachments(ctx, &volume)?;
             let epoch = self.coming_epoch().0;
             for node in losers {
                 self.fences.taken.entry(node).or_default().epochs.insert(pool, epoch);
             }
         }
-        record::store(&mut turn.state, keys::NETWORK_FENCES.to_vec(), &self.fences);
+        record::store(&mut ctx.state, keys::NETWORK_FENCES.to_vec(), &self.fences);
         Ok(())
     }
 
@@ -215,6 +215,6 @@ mod tests {
     #[test]
     fn a_node_with_very_many_addresses_is_known_by_the_first() {
         let all: Vec<String> = (0..1000_u32).map(|n| IpAddr::from(n.to_be_bytes()).to_string()).collect();
-        assert_eq!(checked_addresses("n1", &all).unwrap(), all[..ADDRESSES]);
+        assert_eq!(checked_addresses("n1", &all).unwrap(), all[..MAX_ADDRESSES]);
     }
 }

@@ -13,16 +13,16 @@ use cairn_types::map::{Osd, WEIGHT_ONE};
 use cairn_types::{Epoch, Feature, Incarnation, OsdId};
 use uuid::Uuid;
 
-use crate::machine::{Machine, OsdNotes, Turn};
+use crate::machine::{ApplyCtx, Machine, OsdNotes};
 use crate::pg::is_up;
 use crate::refusal::{Outcome, Refusal};
 
 /// Failure reports within this window count together. A reporter repeats its report every second.
-const AT_ONCE_S: u64 = 3;
+const REPORT_WINDOW_S: u64 = 3;
 /// An OSD that was marked down for silence stays down at least this long, even if it reports again.
 const SUSPICION_S: u64 = 10;
 /// The most addresses of one OSD.
-const ADDRESSES: usize = 8;
+const MAX_ADDRESSES: usize = 8;
 
 /// The weight for a capacity. 1 TiB has weight 1.0, and no weight is zero.
 fn weight_of(capacity: u64) -> u32 {
@@ -33,7 +33,7 @@ fn weight_of(capacity: u64) -> u32 {
 impl Machine {
     pub(crate) fn register_osd(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: RegisterOsdRequest,
     ) -> Outcome<RegisterOsdReply> {
         let uuid = uuid_from("the OSD's uuid", &request.uuid)?;
@@ -41,16 +41,16 @@ impl Machine {
         let known = self.map.osds.values().find(|osd| osd.uuid == uuid).map(|osd| osd.id);
         match known {
             Some(id) => self.check_return(id, &request)?,
-            None => self.check_newcomer(uuid, &request)?,
+            None => self.check_new_osd(uuid, &request)?,
         }
-        if !self.hear_layers(turn, known, &request)? {
+        if !self.record_layers(ctx, known, &request)? {
             return Ok(RegisterOsdReply { name_layers: true, ..RegisterOsdReply::default() });
         }
         let taken_back = request.id.filter(|_| known.is_none() && self.is_after_backup(&request)).map(OsdId);
         let id = known.or(taken_back).unwrap_or(OsdId(self.cluster.next_osd));
         let before = self.map.osds.get(&id);
         let dead_through = match taken_back {
-            Some(_) => Self::life_before(request.last_incarnation),
+            Some(_) => Self::incarnation_floor(request.last_incarnation),
             None => before.map_or(Incarnation(0), |osd| osd.incarnation),
         };
         let osd = Osd {
@@ -77,11 +77,11 @@ impl Machine {
         let notes = self.notes.entry(id).or_default();
         let (confirmed, stands_for) = (notes.confirmed, notes.stands_for);
         *notes = OsdNotes { confirmed, stands_for, ..OsdNotes::default() };
-        self.write_osd(turn, osd);
-        self.hear_memories(turn, id, &request.memories);
-        self.renew_pgs(turn, id);
+        self.write_osd(ctx, osd);
+        self.record_pg_memories(ctx, id, &request.memories);
+        self.renew_pgs(ctx, id);
         if moved {
-            self.place_pgs(turn);
+            self.place_pgs(ctx);
         }
         Ok(RegisterOsdReply {
             id: id.0,
@@ -98,7 +98,7 @@ impl Machine {
         if follows { weight_of(capacity) } else { osd.weight }
     }
 
-    pub(crate) fn grow_osd(&mut self, turn: &mut Turn<'_>, request: &GrowOsdRequest) -> Outcome<GrowOsdReply> {
+    pub(crate) fn grow_osd(&mut self, ctx: &mut ApplyCtx<'_>, request: &GrowOsdRequest) -> Outcome<GrowOsdReply> {
         let id = OsdId(request.id);
         self.check_alive(id, Incarnation(request.incarnation))?;
         let before = self.map.osds[&id].clone();
@@ -107,9 +107,9 @@ impl Machine {
         }
         let weight = self.weight_with(&before, request.capacity);
         let reweighted = weight != before.weight;
-        self.write_osd(turn, Osd { capacity: request.capacity, weight, ..before });
+        self.write_osd(ctx, Osd { capacity: request.capacity, weight, ..before });
         if reweighted {
-            self.place_pgs(turn);
+            self.place_pgs(ctx);
         }
         Ok(GrowOsdReply { epoch: self.coming_epoch().0 })
     }
@@ -120,8 +120,8 @@ impl Machine {
         if place.host.is_empty() {
             return Err(Refusal::invalid("the OSD does not say which host it stands on"));
         }
-        if request.addresses.is_empty() || request.addresses.len() > ADDRESSES {
-            let message = format!("an OSD has 1 to {ADDRESSES} addresses, and not {}", request.addresses.len());
+        if request.addresses.is_empty() || request.addresses.len() > MAX_ADDRESSES {
+            let message = format!("an OSD has 1 to {MAX_ADDRESSES} addresses, and not {}", request.addresses.len());
             return Err(Refusal::invalid(message));
         }
         if request.capacity == 0 {
@@ -172,7 +172,7 @@ impl Machine {
         Ok(())
     }
 
-    fn check_newcomer(&self, uuid: Uuid, request: &RegisterOsdRequest) -> Result<(), Refusal> {
+    fn check_new_osd(&self, uuid: Uuid, request: &RegisterOsdRequest) -> Result<(), Refusal> {
         if request.id.is_none() && request.cluster.is_empty() && request.last_incarnation == 0 {
             return Ok(());
         }
@@ -188,18 +188,18 @@ impl Machine {
     }
 
     /// Records that the OSD ran under its current incarnation. From now on its disk must have that incarnation.
-    pub(crate) fn confirm(&mut self, turn: &mut Turn<'_>, id: OsdId) {
+    pub(crate) fn confirm(&mut self, ctx: &mut ApplyCtx<'_>, id: OsdId) {
         let osd = self.map.osds[&id].clone();
         let notes = self.notes.entry(id).or_default();
         if notes.confirmed != osd.incarnation.0 {
             notes.confirmed = osd.incarnation.0;
-            self.write_osd_quietly(turn, osd);
+            self.write_osd_quietly(ctx, osd);
         }
     }
 
-    pub(crate) fn osd_reports(&mut self, turn: &mut Turn<'_>, request: &OsdReports) -> Outcome<OsdReportsReply> {
-        let dead: Vec<bool> = request.reports.iter().map(|report| !self.hear(turn, report)).collect();
-        let raised = turn.touched != crate::history::Touched::default();
+    pub(crate) fn osd_reports(&mut self, ctx: &mut ApplyCtx<'_>, request: &OsdReports) -> Outcome<OsdReportsReply> {
+        let dead: Vec<bool> = request.reports.iter().map(|report| !self.apply_report(ctx, report)).collect();
+        let raised = ctx.touched != crate::history::Touched::default();
         let epoch = if raised { self.coming_epoch() } else { self.map.epoch };
         let replies =
             dead.into_iter().map(|dead| ReportOsdReply { epoch: epoch.0, dead, ..ReportOsdReply::default() }).collect();
@@ -207,12 +207,12 @@ impl Machine {
     }
 
     /// Applies one report. `false`: the reporting OSD must stop.
-    fn hear(&mut self, turn: &mut Turn<'_>, report: &ReportOsdRequest) -> bool {
+    fn apply_report(&mut self, ctx: &mut ApplyCtx<'_>, report: &ReportOsdRequest) -> bool {
         let id = OsdId(report.id);
         if self.check_alive(id, Incarnation(report.incarnation)).is_err() {
             return false;
         }
-        self.confirm(turn, id);
+        self.confirm(ctx, id);
         let mut osd = self.map.osds[&id].clone();
         let before = osd.clone();
         // An epoch that was never issued acknowledges nothing.
@@ -222,20 +222,20 @@ impl Machine {
         osd.used = report.used.min(osd.capacity);
         let notes = self.notes.entry(id).or_default();
         let slow = std::mem::replace(&mut notes.oldest_io_ms, report.oldest_io_ms) != report.oldest_io_ms;
-        if !osd.up && !self.is_suspect(id, turn.now_s) {
+        if !osd.up && !self.is_suspect(id, ctx.now_s) {
             osd.up = true;
             osd.placed = self.is_placed_on_arrival(Some(&osd));
             let notes = self.notes.entry(id).or_default();
             notes.suspicions.clear();
             (notes.down_since_s, notes.out_by_itself) = (0, false);
             let moved = osd.placed != before.placed;
-            self.write_osd(turn, osd);
-            self.revive_pgs(turn, id);
+            self.write_osd(ctx, osd);
+            self.revive_pgs(ctx, id);
             if moved {
-                self.place_pgs(turn);
+                self.place_pgs(ctx);
             }
         } else if osd != before || slow {
-            self.write_osd_quietly(turn, osd);
+            self.write_osd_quietly(ctx, osd);
         }
         true
     }
@@ -244,19 +244,19 @@ impl Machine {
     /// share no PG do not count. Their former PGs dropped one of the two when they lost contact, and no third OSD has shown
     /// which of them is cut off.
     fn is_accused(&self, id: OsdId, now_s: u64) -> bool {
-        let shares = |other: &OsdId| self.share_a_group(id, *other);
-        let voices = self.accusers(id, now_s, AT_ONCE_S).filter(shares).count();
-        voices >= self.voices_needed(id)
+        let shares = |other: &OsdId| self.share_a_pg(id, *other);
+        let voices = self.accusers(id, now_s, REPORT_WINDOW_S).filter(shares).count();
+        voices >= self.reporters_needed(id)
     }
 
     /// Whether enough peers did so recently. A down OSD stays down while this holds.
     fn is_suspect(&self, id: OsdId, now_s: u64) -> bool {
-        self.accusers(id, now_s, SUSPICION_S).count() >= self.voices_needed(id)
+        self.accusers(id, now_s, SUSPICION_S).count() >= self.reporters_needed(id)
     }
 
     /// Whether either OSD currently reports the other as silent.
     pub(crate) fn have_lost_each_other(&self, one: OsdId, other: OsdId, now_s: u64) -> bool {
-        let accuses = |by, of| self.accusers(of, now_s, AT_ONCE_S).any(|accuser| accuser == by);
+        let accuses = |by, of| self.accusers(of, now_s, REPORT_WINDOW_S).any(|accuser| accuser == by);
         accuses(one, other) || accuses(other, one)
     }
 
@@ -265,16 +265,20 @@ impl Machine {
         suspicions.filter(move |s| s.at_s + within_s >= now_s).map(|s| OsdId(s.reporter))
     }
 
-    fn voices_needed(&self, id: OsdId) -> usize {
+    fn reporters_needed(&self, id: OsdId) -> usize {
         let others = self.map.osds.keys().filter(|other| **other != id && is_up(&self.map, **other));
-        others.filter(|other| self.share_a_group(id, **other)).take(2).count().max(1)
+        others.filter(|other| self.share_a_pg(id, **other)).take(2).count().max(1)
     }
 
-    fn share_a_group(&self, one: OsdId, other: OsdId) -> bool {
+    fn share_a_pg(&self, one: OsdId, other: OsdId) -> bool {
         self.pgs_on(one).any(|(_, pg)| pg.acting.contains(&one) && pg.acting.contains(&other))
     }
 
-    pub(crate) fn report_down(&mut self, turn: &mut Turn<'_>, request: &ReportDownRequest) -> Outcome<ReportDownReply> {
+    pub(crate) fn report_down(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: &ReportDownRequest,
+    ) -> Outcome<ReportDownReply> {
         let (id, incarnation) = (OsdId(request.osd), Incarnation(request.incarnation));
         let osd = self.map.osds.get(&id).ok_or_else(|| Refusal::not_found(format!("there is no {id}")))?.clone();
         if incarnation > osd.incarnation {
@@ -284,13 +288,13 @@ impl Machine {
         if incarnation == osd.incarnation && incarnation > osd.dead_through {
             let reporter = request.reporter.map(OsdId);
             match request.evidence() {
-                DownEvidence::Silent => self.suspect(turn, osd, reporter)?,
-                DownEvidence::Refused => self.refused(turn, id, reporter)?,
-                DownEvidence::Exited => self.declare_down(turn, Osd { dead_through: incarnation, ..osd }),
+                DownEvidence::Silent => self.suspect(ctx, osd, reporter)?,
+                DownEvidence::Refused => self.refused(ctx, id, reporter)?,
+                DownEvidence::Exited => self.declare_down(ctx, Osd { dead_through: incarnation, ..osd }),
                 DownEvidence::Unspecified => return Err(Refusal::invalid("the report brings no evidence").into()),
             }
         }
-        let applied = turn.touched != crate::history::Touched::default();
+        let applied = ctx.touched != crate::history::Touched::default();
         let epoch = if applied { self.coming_epoch() } else { self.map.epoch };
         Ok(ReportDownReply { epoch: epoch.0, applied })
     }
@@ -308,39 +312,39 @@ impl Machine {
     /// Handles a report of silence. Without a reporter it comes from the leader, whose timeout is longer than any OSD's. That
     /// report alone is enough, so the silence of the last OSD is detected too. The gRPC service rejects any other report
     /// without a reporter.
-    fn suspect(&mut self, turn: &mut Turn<'_>, osd: Osd, reporter: Option<OsdId>) -> Result<(), Refusal> {
+    fn suspect(&mut self, ctx: &mut ApplyCtx<'_>, osd: Osd, reporter: Option<OsdId>) -> Result<(), Refusal> {
         let Some(reporter) = reporter else {
             if osd.up {
-                self.declare_down(turn, osd);
+                self.declare_down(ctx, osd);
             }
             return Ok(());
         };
         let reporter = self.check_witness(osd.id, Some(reporter))?;
         let notes = self.notes.entry(osd.id).or_default();
-        notes.suspicions.retain(|s| s.reporter != reporter.0 && s.at_s + SUSPICION_S >= turn.now_s);
-        notes.suspicions.push(Suspicion { reporter: reporter.0, at_s: turn.now_s });
-        if osd.up && self.is_accused(osd.id, turn.now_s) {
-            self.declare_down(turn, osd);
+        notes.suspicions.retain(|s| s.reporter != reporter.0 && s.at_s + SUSPICION_S >= ctx.now_s);
+        notes.suspicions.push(Suspicion { reporter: reporter.0, at_s: ctx.now_s });
+        if osd.up && self.is_accused(osd.id, ctx.now_s) {
+            self.declare_down(ctx, osd);
         } else {
-            self.write_osd_quietly(turn, osd);
+            self.write_osd_quietly(ctx, osd);
         }
         Ok(())
     }
 
     /// Handles one OSD's report of a refused connection. It affects the PGs that the two share, but is no proof of death.
-    fn refused(&mut self, turn: &mut Turn<'_>, osd: OsdId, reporter: Option<OsdId>) -> Result<(), Refusal> {
+    fn refused(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId, reporter: Option<OsdId>) -> Result<(), Refusal> {
         let reporter = self.check_witness(osd, reporter)?;
-        self.leave_pgs(turn, osd, |pg| pg.acting.contains(&reporter));
+        self.leave_pgs(ctx, osd, |pg| pg.acting.contains(&reporter));
         Ok(())
     }
 
-    pub(crate) fn declare_down(&mut self, turn: &mut Turn<'_>, osd: Osd) {
+    pub(crate) fn declare_down(&mut self, ctx: &mut ApplyCtx<'_>, osd: Osd) {
         let id = osd.id;
         if osd.up {
-            self.notes.entry(id).or_default().down_since_s = turn.now_s.max(1);
+            self.notes.entry(id).or_default().down_since_s = ctx.now_s.max(1);
         }
-        self.write_osd(turn, Osd { up: false, ..osd });
-        self.leave_pgs(turn, id, |_| true);
+        self.write_osd(ctx, Osd { up: false, ..osd });
+        self.leave_pgs(ctx, id, |_| true);
     }
 }
 

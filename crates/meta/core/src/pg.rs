@@ -1,7 +1,7 @@
 //! The rules for changing a placement group's configuration.
 //!
 //! A configuration changes in four ways, each raising its version `c` by one:
-//! - Its primary proposes a change by compare-and-swap ([`judge`]). Members join the in-sync set only from `acting`. Slow
+//! - Its primary proposes a change by compare-and-swap ([`check_change`]). Members join the in-sync set only from `acting`. Slow
 //!   members leave it, but never so that fewer than the pool's `min_size` remain. Only members that are down and out may
 //!   leave below that, if the primary cannot continue otherwise. Such a PG serves no I/O until others have joined.
 //! - An OSD fails ([`without`]). It leaves every set, but the in-sync set only if `min_size` allows. A new primary always
@@ -23,8 +23,8 @@ use cairn_proto::meta::{ChangePgsReply, ChangePgsRequest, PgChange, PgOutcome};
 use cairn_types::map::{ClusterMap, PgConfig};
 use cairn_types::{Incarnation, OsdId, PgId};
 
-use crate::fills;
-use crate::machine::{Machine, Turn};
+use crate::backfills;
+use crate::machine::{ApplyCtx, Machine};
 use crate::planted::{Bug, planted};
 use crate::refusal::{Outcome, Refusal};
 
@@ -34,7 +34,7 @@ pub(crate) fn is_up(map: &ClusterMap, osd: OsdId) -> bool {
 }
 
 /// Validates a primary's proposal. Returns the next configuration, or the reason for refusing it.
-pub(crate) fn judge(
+pub(crate) fn check_change(
     map: &ClusterMap,
     now: &PgConfig,
     min_size: u32,
@@ -58,9 +58,9 @@ pub(crate) fn judge(
     }
     let needed = now.isr.iter().find(|osd| !has(&isr, osd) && !map.is_gone(**osd));
     if let Some(osd) = needed.filter(|_| (isr.len() as u32) < min_size) {
-        let wish = isr.len();
+        let proposed_len = isr.len();
         return Err(format!(
-            "the in-sync set would have {wish} of at least {min_size} members; \
+            "the in-sync set would have {proposed_len} of at least {min_size} members; \
              without {osd}, which is not out for good, no write may be acknowledged"
         ));
     }
@@ -136,42 +136,42 @@ fn renewed(now: &PgConfig, mut next: PgConfig) -> Option<PgConfig> {
 }
 
 impl Machine {
-    pub(crate) fn change_pgs(&mut self, turn: &mut Turn<'_>, request: ChangePgsRequest) -> Outcome<ChangePgsReply> {
+    pub(crate) fn change_pgs(&mut self, ctx: &mut ApplyCtx<'_>, request: ChangePgsRequest) -> Outcome<ChangePgsReply> {
         let reporter = OsdId(request.reporter);
         self.check_alive(reporter, Incarnation(request.incarnation))?;
-        self.confirm(turn, reporter);
+        self.confirm(ctx, reporter);
         let mut outcomes = Vec::with_capacity(request.changes.len());
         let before = self.map.pgs.len();
         for change in request.changes {
-            outcomes.push(self.change_pg(turn, reporter, change));
+            outcomes.push(self.change_pg(ctx, reporter, change));
         }
         if self.map.pgs.len() != before {
-            self.count_halves(turn);
-            let split = turn.touched.pgs.clone();
-            self.place_some(turn, |id| split.contains(id));
+            self.update_pg_counts(ctx);
+            let split = ctx.touched.pgs.clone();
+            self.place_some(ctx, |id| split.contains(id));
         }
         let applied = outcomes.iter().any(|outcome| outcome.applied);
         let epoch = if applied { self.coming_epoch() } else { self.map.epoch };
         Ok(ChangePgsReply { epoch: epoch.0, outcomes })
     }
 
-    fn change_pg(&mut self, turn: &mut Turn<'_>, reporter: OsdId, change: PgChange) -> PgOutcome {
+    fn change_pg(&mut self, ctx: &mut ApplyCtx<'_>, reporter: OsdId, change: PgChange) -> PgOutcome {
         let id: PgId = change.pg.unwrap_or_default().into();
         let (Some(now), Some(pool)) = (self.map.pgs.get(&id), self.map.pools.get(&id.pool)) else {
             let refused = format!("there is no placement group {id}");
             return PgOutcome { pg: change.pg, applied: false, now: None, refused };
         };
         if let Some(at) = change.split_at {
-            return self.split_pg(turn, (id, now.clone()), reporter, (&change, at.into()));
+            return self.split_pg(ctx, (id, now.clone()), reporter, (&change, at.into()));
         }
-        let judged = judge(&self.map, now, pool.min_size, reporter, &change)
-            .and_then(|next| fills::check(self, (id, now), &next, reporter).map(|()| next));
+        let judged = check_change(&self.map, now, pool.min_size, reporter, &change)
+            .and_then(|next| backfills::check(self, (id, now), &next, reporter).map(|()| next));
         let judged = judged.and_then(|next| self.check_lost(now, pool.min_size, next));
-        let judged = judged.and_then(|next| self.check_heir(reporter, next, turn.now_s));
+        let judged = judged.and_then(|next| self.check_handover(reporter, next, ctx.now_s));
         match judged {
             Ok(next) => {
                 let now = Some((id, &next).into());
-                self.write_pg(turn, id, next);
+                self.write_pg(ctx, id, next);
                 PgOutcome { pg: change.pg, applied: true, now, refused: String::new() }
             }
             Err(refused) => PgOutcome { pg: change.pg, applied: false, now: Some((id, now).into()), refused },
@@ -180,7 +180,7 @@ impl Machine {
 
     /// Refuses a handover to a member that cannot reach another in-sync member, if the old primary stays in sync. The new
     /// primary could not serve, or only with one copy fewer. The old primary cannot detect this, because it reaches both.
-    fn check_heir(&self, reporter: OsdId, next: PgConfig, now_s: u64) -> Result<PgConfig, String> {
+    fn check_handover(&self, reporter: OsdId, next: PgConfig, now_s: u64) -> Result<PgConfig, String> {
         let Some(heir) = next.primary.filter(|heir| *heir != reporter && next.isr.contains(&reporter)) else {
             return Ok(next);
         };
@@ -191,19 +191,19 @@ impl Machine {
     }
 
     /// Takes an OSD out of every PG that `concerns` holds for.
-    pub(crate) fn leave_pgs(&mut self, turn: &mut Turn<'_>, osd: OsdId, concerns: impl Fn(&PgConfig) -> bool) {
+    pub(crate) fn leave_pgs(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId, concerns: impl Fn(&PgConfig) -> bool) {
         let mut changes = Vec::new();
         for (id, pg) in self.pgs_on(osd).filter(|(_, pg)| concerns(pg)) {
             let min_size = self.map.pools.get(&id.pool).map_or(1, |pool| pool.min_size);
             changes.extend(without(&self.map, pg, min_size, osd).map(|next| (*id, next)));
         }
         for (id, next) in changes {
-            self.write_pg(turn, id, next);
+            self.write_pg(ctx, id, next);
         }
     }
 
     /// Handles a new incarnation of an OSD: PGs that it led start a new interval, and PGs that waited for it get it as primary.
-    pub(crate) fn renew_pgs(&mut self, turn: &mut Turn<'_>, osd: OsdId) {
+    pub(crate) fn renew_pgs(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId) {
         let mut changes = Vec::new();
         for (id, pg) in self.pgs_on(osd).filter(|(_, pg)| pg.isr.contains(&osd)) {
             if pg.primary.is_some_and(|primary| primary != osd) {
@@ -214,19 +214,19 @@ impl Machine {
             changes.push((*id, PgConfig { c, interval: c, primary, ..pg.clone() }));
         }
         for (id, next) in changes {
-            self.write_pg(turn, id, next);
+            self.write_pg(ctx, id, next);
         }
     }
 
     /// Handles an OSD that is up again in the same incarnation: PGs without a primary may get one now.
-    pub(crate) fn revive_pgs(&mut self, turn: &mut Turn<'_>, osd: OsdId) {
+    pub(crate) fn revive_pgs(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId) {
         let mut changes = Vec::new();
         for (id, pg) in self.pgs_on(osd).filter(|(_, pg)| pg.primary.is_none() && pg.isr.contains(&osd)) {
             let next = PgConfig { primary: elect(&self.map, pg, None), ..pg.clone() };
             changes.extend(renewed(pg, next).map(|next| (*id, next)));
         }
         for (id, next) in changes {
-            self.write_pg(turn, id, next);
+            self.write_pg(ctx, id, next);
         }
     }
 

@@ -10,7 +10,7 @@ use cairn_types::map::{PgConfig, Pool};
 use cairn_types::{OsdId, PgId, PoolId};
 
 use crate::keys;
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::pg::is_up;
 use crate::query::pgs_of;
 use crate::record::{self, name_of};
@@ -47,27 +47,27 @@ impl Machine {
         })
     }
 
-    pub(crate) fn write_exceptions(&mut self, turn: &mut Turn<'_>, id: PgId, exceptions: Vec<Exception>) {
+    pub(crate) fn write_exceptions(&mut self, ctx: &mut ApplyCtx<'_>, id: PgId, exceptions: Vec<Exception>) {
         if exceptions.is_empty() {
             if self.exceptions.remove(&id).is_some() {
-                turn.state.delete(keys::exceptions(id));
+                ctx.state.delete(keys::exceptions(id));
             }
             return;
         }
         let one = |e: &Exception| meta::Exception { from: e.from.0, to: e.to.0 };
         let record = ExceptionsRecord { exceptions: exceptions.iter().map(one).collect() };
-        record::store(&mut turn.state, keys::exceptions(id), &record);
+        record::store(&mut ctx.state, keys::exceptions(id), &record);
         self.exceptions.insert(id, exceptions);
     }
 
     /// Recomputes `up` for every PG, and assigns the first members of PGs that never had any. Drops exceptions that no longer
     /// have an effect.
-    pub(crate) fn place_pgs(&mut self, turn: &mut Turn<'_>) {
-        self.place_some(turn, |_| true);
+    pub(crate) fn place_pgs(&mut self, ctx: &mut ApplyCtx<'_>) {
+        self.place_some(ctx, |_| true);
     }
 
     /// The same when no OSD has changed: only the selected PGs and unplaced ones are recomputed.
-    pub(crate) fn place_some(&mut self, turn: &mut Turn<'_>, meant: impl Fn(&PgId) -> bool) {
+    pub(crate) fn place_some(&mut self, ctx: &mut ApplyCtx<'_>, meant: impl Fn(&PgId) -> bool) {
         let (mut changes, mut outgrown) = (Vec::new(), Vec::new());
         for pool in self.map.pools.values() {
             let placer = self.placer(pool);
@@ -99,10 +99,10 @@ impl Machine {
             }
         }
         for (id, next) in changes {
-            self.write_pg(turn, id, next);
+            self.write_pg(ctx, id, next);
         }
         for (id, exceptions) in outgrown {
-            self.write_exceptions(turn, id, exceptions);
+            self.write_exceptions(ctx, id, exceptions);
         }
     }
 

@@ -86,7 +86,7 @@ impl Machine {
     }
 
     /// The pending movement as one reply. `listed`: include each PG.
-    pub(crate) fn standing(&self, listed: bool) -> ChangePlacementReply {
+    pub(crate) fn pending_moves(&self, listed: bool) -> ChangePlacementReply {
         let (moves, spread) = (moves(&self.map), self.spread_permille());
         ChangePlacementReply {
             epoch: self.map.epoch.0,

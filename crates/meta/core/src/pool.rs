@@ -8,22 +8,26 @@ use cairn_types::size::OBJECT_SIZE;
 use cairn_types::{OsdId, PoolId};
 
 use crate::capacity;
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Outcome, Refusal};
 
 /// The most copies.
-const SIZES: u32 = 8;
+const MAX_COPIES: u32 = 8;
 /// The smallest object.
-const SMALLEST_OBJECT: u32 = 64 << 10;
+const MIN_OBJECT_SIZE: u32 = 64 << 10;
 /// The most PGs of one pool.
-pub(crate) const MOST_PGS: u32 = 16_384;
+pub(crate) const MAX_PGS: u32 = 16_384;
 /// The default target of PG copies per OSD.
 const PGS_PER_OSD: u32 = 64;
 /// The hard limit on the average number of PG copies per OSD. Each costs a log, a heartbeat entry and memory.
-const MOST_PGS_PER_OSD: u64 = 256;
+const MAX_PGS_PER_OSD: u64 = 256;
 
 impl Machine {
-    pub(crate) fn create_pool(&mut self, turn: &mut Turn<'_>, request: CreatePoolRequest) -> Outcome<CreatePoolReply> {
+    pub(crate) fn create_pool(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: CreatePoolRequest,
+    ) -> Outcome<CreatePoolReply> {
         let asked = request.pool.ok_or_else(|| Refusal::invalid("the request describes no pool"))?;
         let pool = self.completed(asked, request.expected_osds)?;
         if self.map.pools.values().any(|other| other.name == pool.name) {
@@ -34,8 +38,8 @@ impl Machine {
             self.check_domains(&pool)?;
         }
         self.cluster.next_pool += 1;
-        self.write_pool(turn, pool.clone());
-        self.place_pgs(turn);
+        self.write_pool(ctx, pool.clone());
+        self.place_pgs(ctx);
         Ok(CreatePoolReply { pool: Some((&pool).into()) })
     }
 
@@ -109,7 +113,7 @@ pub(crate) fn named<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Pool, Ref
 
 /// The number of PGs that suits so many OSDs.
 fn pgs_for(osds: u32, size: u32) -> u32 {
-    (osds.saturating_mul(PGS_PER_OSD) / size.max(1)).clamp(16, MOST_PGS / 2).next_power_of_two()
+    (osds.saturating_mul(PGS_PER_OSD) / size.max(1)).clamp(16, MAX_PGS / 2).next_power_of_two()
 }
 
 /// The number of PGs that a pool would be given if it were made today.
@@ -119,7 +123,7 @@ pub(crate) fn target_pgs(map: &ClusterMap, pool: &Pool) -> u32 {
 
 /// The most PGs that a pool may have without overloading its OSDs. PGs of other pools on the same OSDs count, assuming an
 /// even spread.
-pub(crate) fn most_pgs(map: &ClusterMap, pool: &Pool) -> u32 {
+pub(crate) fn max_pgs(map: &ClusterMap, pool: &Pool) -> u32 {
     let osds: BTreeSet<OsdId> = capacity::candidates(map, pool).map(|osd| osd.id).collect();
     let carried = |other: &Pool| {
         let theirs: Vec<OsdId> = capacity::candidates(map, other).map(|osd| osd.id).collect();
@@ -127,20 +131,20 @@ pub(crate) fn most_pgs(map: &ClusterMap, pool: &Pool) -> u32 {
         u64::from(other.pg_target) * u64::from(other.size) * shared / theirs.len().max(1) as u64
     };
     let others: u64 = map.pools.values().filter(|other| other.id != pool.id).map(carried).sum();
-    let left = (osds.len() as u64 * MOST_PGS_PER_OSD).saturating_sub(others) / u64::from(pool.size.max(1));
-    left.checked_ilog2().map_or(0, |power| 1 << power.min(MOST_PGS.ilog2()))
+    let left = (osds.len() as u64 * MAX_PGS_PER_OSD).saturating_sub(others) / u64::from(pool.size.max(1));
+    left.checked_ilog2().map_or(0, |power| 1 << power.min(MAX_PGS.ilog2()))
 }
 
 /// Refuses to give a pool more PGs than its OSDs should carry.
 pub(crate) fn check_load(map: &ClusterMap, now: &Pool, pgs: u32) -> Result<(), Refusal> {
-    let most = most_pgs(map, now);
+    let most = max_pgs(map, now);
     if pgs <= now.pg_target || pgs <= most {
         return Ok(());
     }
     let osds = capacity::candidates(map, now).count();
     let on = if osds == 1 { "1 OSD".to_owned() } else { format!("{osds} OSDs") };
     let message = format!(
-        "pool `{}` cannot have {pgs} placement groups on {on}: an OSD carries at most {MOST_PGS_PER_OSD} copies of \
+        "pool `{}` cannot have {pgs} placement groups on {on}: an OSD carries at most {MAX_PGS_PER_OSD} copies of \
          groups on average, those of other pools counted",
         now.name
     );
@@ -152,8 +156,8 @@ pub(crate) fn check_load(map: &ClusterMap, now: &Pool, pgs: u32) -> Result<(), R
 }
 
 pub(crate) fn check_numbers(pool: &Pool) -> Result<(), Refusal> {
-    if !(1..=SIZES).contains(&pool.size) {
-        return Err(Refusal::invalid(format!("a pool makes 1 to {SIZES} copies, and not {}", pool.size)));
+    if !(1..=MAX_COPIES).contains(&pool.size) {
+        return Err(Refusal::invalid(format!("a pool makes 1 to {MAX_COPIES} copies, and not {}", pool.size)));
     }
     if pool.min_size == 0 {
         return Err(Refusal::invalid("a pool cannot serve I/O without a copy: min_size is 1 at least"));
@@ -162,10 +166,10 @@ pub(crate) fn check_numbers(pool: &Pool) -> Result<(), Refusal> {
         let message = format!("min_size {} is more than the {} copies there are", pool.min_size, pool.size);
         return Err(Refusal::invalid(message));
     }
-    if !pool.object_size.is_power_of_two() || !(SMALLEST_OBJECT..=OBJECT_SIZE).contains(&pool.object_size) {
+    if !pool.object_size.is_power_of_two() || !(MIN_OBJECT_SIZE..=OBJECT_SIZE).contains(&pool.object_size) {
         let message = format!(
             "the object size must be a power of two from {} to {}, and {} is not",
-            capacity::human(SMALLEST_OBJECT.into()),
+            capacity::human(MIN_OBJECT_SIZE.into()),
             capacity::human(OBJECT_SIZE.into()),
             pool.object_size
         );
@@ -175,9 +179,9 @@ pub(crate) fn check_numbers(pool: &Pool) -> Result<(), Refusal> {
 }
 
 pub(crate) fn check_pgs(pgs: u32) -> Result<(), Refusal> {
-    if !pgs.is_power_of_two() || pgs > MOST_PGS {
-        let nearest = pgs.min(MOST_PGS).next_power_of_two();
-        let message = format!("the number of PGs must be a power of two up to {MOST_PGS}, and {pgs} is not");
+    if !pgs.is_power_of_two() || pgs > MAX_PGS {
+        let nearest = pgs.min(MAX_PGS).next_power_of_two();
+        let message = format!("the number of PGs must be a power of two up to {MAX_PGS}, and {pgs} is not");
         return Err(Refusal::invalid(message).remedy(format!("use {nearest}")));
     }
     Ok(())

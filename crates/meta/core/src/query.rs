@@ -115,7 +115,7 @@ pub fn snapshot(machine: &Machine, state: &dyn StateRead, by: &SnapshotRef) -> O
 ///
 /// # Errors
 /// When its record cannot be read.
-pub fn snapshot_on_its_way(state: &dyn StateRead, id: SnapId) -> Result<Option<(Snapshot, bool)>, Corrupt> {
+pub fn snapshot_progress(state: &dyn StateRead, id: SnapId) -> Result<Option<(Snapshot, bool)>, Corrupt> {
     Ok(record::snapshot(state, id)?.map(|record| (snapshot::shown(&record), record.unfenced)))
 }
 
@@ -232,18 +232,18 @@ pub fn usage(machine: &Machine) -> Usage {
 pub fn deletions(machine: &Machine, state: &dyn StateRead, most: usize) -> Result<(u64, Vec<Deletion>), Corrupt> {
     let all = machine.volumes_in_transit().flat_map(|(volume, fence)| {
         // The snapshots of a volume that is being purged are purged with it.
-        let going = fence.snapshots.iter().filter(|(_, phase)| **phase == SnapPhase::Going && !fence.purging);
-        let parts = going.map(|(snapshot, _)| Some(*snapshot)).chain(fence.purging.then_some(None));
+        let deleting_marks = fence.snapshots.iter().filter(|(_, phase)| **phase == SnapPhase::Going && !fence.purging);
+        let parts = deleting_marks.map(|(snapshot, _)| Some(*snapshot)).chain(fence.purging.then_some(None));
         parts.map(move |snapshot| (*volume, fence.pool, snapshot))
     });
     let mut first = Vec::new();
     for (id, pool, snapshot) in all.clone().take(most) {
         let of = record::volume(state, id)?.unwrap_or_default();
         let (what, done) = match snapshot {
-            None => (volume::called(&of), of.purged.len()),
+            None => (volume::describe_volume(&of), of.purged.len()),
             Some(id) => {
                 let joined = record::snapshot(state, id)?.unwrap_or_default().joined;
-                (format!("snapshot {} of {}", id.0, volume::called(&of)), joined.len())
+                (format!("snapshot {} of {}", id.0, volume::describe_volume(&of)), joined.len())
             }
         };
         first.push(Deletion { what, done_pgs: done as u32, pgs: pgs_of(&machine.map, pool).count() as u32 });
@@ -275,7 +275,7 @@ pub fn nodes(machine: &Machine) -> Vec<Node> {
                 location: node.location.clone(),
                 attached_volumes: machine.index.attachments_of(&node.name),
                 osds: osds.get(host).cloned().unwrap_or_default(),
-                max_volumes: crate::attach::most_volumes(Some(node)),
+                max_volumes: crate::attach::volume_limit(Some(node)),
                 addresses: node.addresses.clone(),
                 fenced_by: fenced.get(node.name.as_str()).map_or(String::new(), |(network, _)| network.to_string()),
             }

@@ -17,14 +17,14 @@ use cairn_types::map::{Pool, SnapPhase};
 use cairn_types::volume::AttachMode;
 use cairn_types::{PoolId, VolumeId};
 
-use crate::attach::{half_restored, overtaken, word};
+use crate::attach::{mode_name, rollback_in_progress, superseded};
 use crate::capacity::human;
 use crate::health::counted;
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Outcome, Refusal};
-use crate::snapshot::{GENERATIONS, was_held};
+use crate::snapshot::{GENERATIONS, was_attached};
 use crate::state::StateRead;
-use crate::volume::{called, required, shown};
+use crate::volume::{describe_volume, required, shown};
 use crate::{keys, pool, record};
 
 /// Whether the volume is in its target pool and still has data to copy from the old one.
@@ -41,10 +41,11 @@ pub(crate) fn arrive(volume: &mut Volume) {
 
 /// Only an exclusive attachment sees every write to the volume.
 fn check_alone(record: &VolumeRecord) -> Outcome<()> {
-    for holder in record.volume.iter().flat_map(|volume| &volume.attachments) {
-        let mode = attach_mode_from(holder.mode)?;
+    for attachment in record.volume.iter().flat_map(|volume| &volume.attachments) {
+        let mode = attach_mode_from(attachment.mode)?;
         if mode != AttachMode::Exclusive {
-            let message = format!("{} is attached to node `{}` ({})", called(record), holder.node, word(mode));
+            let message =
+                format!("{} is attached to node `{}` ({})", describe_volume(record), attachment.node, mode_name(mode));
             let remedy = "only who has it alone can bring it to another pool: detach it everywhere, and move it then";
             return Err(Refusal::precondition(message).remedy(remedy).into());
         }
@@ -54,18 +55,22 @@ fn check_alone(record: &VolumeRecord) -> Outcome<()> {
 
 impl Machine {
     /// Sets a volume's target pool. Naming its current pool cancels a move that has not started; a running copy continues.
-    pub(crate) fn move_volume(&mut self, turn: &mut Turn<'_>, request: &MoveVolumeRequest) -> Outcome<MoveVolumeReply> {
-        let mut record = required(&turn.state, request.volume.as_ref())?;
+    pub(crate) fn move_volume(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: &MoveVolumeRequest,
+    ) -> Outcome<MoveVolumeReply> {
+        let mut record = required(&ctx.state, request.volume.as_ref())?;
         let before = record.clone();
         let pool = pool::named(&self.map, &request.pool)?.clone();
         let stays = shown(&record).pool == pool.id.0;
         if !stays {
-            self.check_move(&turn.state, &record, &pool)?;
+            self.check_move(&ctx.state, &record, &pool)?;
         }
         if request.dry_run {
             return Ok(MoveVolumeReply { volume: Some(shown(&record)) });
         }
-        let held = was_held(&record);
+        let held = was_attached(&record);
         let volume = record.volume.get_or_insert_default();
         if stays && !is_arriving(volume) {
             volume.moves_to.clear();
@@ -76,20 +81,20 @@ impl Machine {
             self.put_into(volume, &pool);
         }
         if record != before {
-            self.write_volume(turn, &record);
+            self.write_volume(ctx, &record);
         }
         Ok(MoveVolumeReply { volume: Some(shown(&record)) })
     }
 
     fn check_move(&self, state: &dyn StateRead, record: &VolumeRecord, pool: &Pool) -> Outcome<()> {
-        let (name, volume) = (called(record), shown(record));
+        let (name, volume) = (describe_volume(record), shown(record));
         if is_arriving(&volume) {
             let message = format!("{name} has not arrived in pool `{}` yet", volume.pool_name);
             let remedy = format!("wait for that first: cairn volume move {} --pool {}", volume.name, volume.pool_name);
             return Err(Refusal::precondition(message).remedy(format!("{remedy} --wait")).into());
         }
         if volume.restoring != 0 {
-            return Err(half_restored(state, record).into());
+            return Err(rollback_in_progress(state, record).into());
         }
         if volume.snapshots > 0 {
             let snapshots = counted(volume.snapshots as usize, "snapshot", "snapshots");
@@ -103,7 +108,7 @@ impl Machine {
             let remedy = format!("make it independent first: cairn volume flatten {}", volume.name);
             return Err(Refusal::precondition(message).remedy(remedy).into());
         }
-        let reads = was_held(record) || !volume.parents.is_empty();
+        let reads = was_attached(record) || !volume.parents.is_empty();
         if reads && pool.object_size != volume.object_size {
             let (theirs, own) = (pool.object_size, volume.object_size);
             let message = format!("pool `{}` has objects of {theirs} bytes, and {name} has some of {own}", pool.name);
@@ -126,25 +131,25 @@ impl Machine {
     }
 
     /// Switches pools once the attached node has no outstanding I/O. A retry after a lost reply returns the current location.
-    pub(crate) fn enter_pool(&mut self, turn: &mut Turn<'_>, request: &EnterPoolRequest) -> Outcome<EnterPoolReply> {
-        let record = required(&turn.state, request.volume.as_ref())?;
+    pub(crate) fn enter_pool(&mut self, ctx: &mut ApplyCtx<'_>, request: &EnterPoolRequest) -> Outcome<EnterPoolReply> {
+        let record = required(&ctx.state, request.volume.as_ref())?;
         let volume = shown(&record);
-        if !volume.attachments.iter().any(|holder| holder.generation == request.generation) {
-            return Err(overtaken(&record, request.generation).into());
+        if !volume.attachments.iter().any(|attachment| attachment.generation == request.generation) {
+            return Err(superseded(&record, request.generation).into());
         }
         check_alone(&record)?;
         if volume.moves_to.is_empty() || is_arriving(&volume) {
             return Ok(EnterPoolReply { volume: Some(volume), epoch: self.map.epoch.0 });
         }
         let pool = pool::named(&self.map, &volume.moves_to)?.clone();
-        self.check_move(&turn.state, &record, &pool)?;
-        let moved = self.begin_there(turn, record, &pool)?;
+        self.check_move(&ctx.state, &record, &pool)?;
+        let moved = self.switch_location(ctx, record, &pool)?;
         Ok(EnterPoolReply { volume: Some(shown(&moved)), epoch: self.coming_epoch().0 })
     }
 
     /// In one epoch: moves the generation from the old location to the new one, and snapshots the old data. No client can
     /// write there any more: earlier generations are fenced, and the exclusive one has finished its writes.
-    fn begin_there(&mut self, turn: &mut Turn<'_>, mut old: VolumeRecord, pool: &Pool) -> Outcome<VolumeRecord> {
+    fn switch_location(&mut self, ctx: &mut ApplyCtx<'_>, mut old: VolumeRecord, pool: &Pool) -> Outcome<VolumeRecord> {
         let of = old.volume.clone().unwrap_or_default();
         let last = self.next_snapshot();
         let mark = snapshot_mark(last, SnapPhase::Ready);
@@ -157,7 +162,7 @@ impl Machine {
             pool: of.pool,
             pool_name: of.pool_name.clone(),
             size: of.size,
-            created_at_s: turn.now_s,
+            created_at_s: ctx.now_s,
             phase: mark.phase,
             ..Snapshot::default()
         };
@@ -165,15 +170,15 @@ impl Machine {
         let (own, snapshot) = (of.parents.clone(), Some(snapshot));
         let snapshot = SnapshotRecord { snapshot, retired: true, parents: own.clone(), ..SnapshotRecord::default() };
         let parents = self.parents_of(&snapshot)?;
-        record::store(&mut turn.state, keys::snapshot(last), &snapshot);
-        self.pin(turn, &own)?;
-        self.pin(turn, &parents)?;
+        record::store(&mut ctx.state, keys::snapshot(last), &snapshot);
+        self.pin(ctx, &own)?;
+        self.pin(ctx, &parents)?;
 
         let id = VolumeId(self.cluster.next_volume);
         self.cluster.next_volume += 1;
         let mut volume = Volume { data: id.0, parents, snap_context: 0, ..of };
         self.put_into(&mut volume, pool);
-        turn.state.put(keys::volume_data(VolumeId(volume.id)), id.0.to_be_bytes().to_vec());
+        ctx.state.put(keys::volume_data(VolumeId(volume.id)), id.0.to_be_bytes().to_vec());
         let new = VolumeRecord {
             volume: Some(volume),
             next_generation: old.next_generation,
@@ -186,10 +191,10 @@ impl Machine {
         let place = old.volume.get_or_insert_default();
         place.attachments.clear();
         place.moves_to.clear();
-        self.write_volume(turn, &old);
-        self.write_volume(turn, &new);
+        self.write_volume(ctx, &old);
+        self.write_volume(ctx, &new);
         // The old location now references the parents only through its snapshot.
-        self.unpin(turn, &own)?;
+        self.unpin(ctx, &own)?;
         Ok(new)
     }
 }

@@ -22,16 +22,16 @@ use cairn_types::map::{PgConfig, Pool};
 use cairn_types::{ConfVersion, Incarnation, OsdId, PgId};
 use prost::Message;
 
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::pg::elect;
-use crate::pool::MOST_PGS;
+use crate::pool::MAX_PGS;
 use crate::refusal::Corrupt;
 use crate::{keys, record};
 
 /// How far counters jump: more than any cluster counts between a backup and its loss.
-const LEAP: u64 = 1 << 32;
+const COUNTER_JUMP: u64 = 1 << 32;
 /// The same for the 32-bit ids of pools and OSDs.
-const SMALL_LEAP: u32 = 1 << 12;
+const SMALL_COUNTER_JUMP: u32 = 1 << 12;
 
 /// Parameters of a restore.
 #[derive(Clone, Debug, Default)]
@@ -55,7 +55,7 @@ pub fn has_lineage(key: &[u8]) -> bool {
 /// Records that a restored state has even where the backup has none.
 #[must_use]
 pub fn needed() -> Vec<(Bytes, Bytes)> {
-    vec![(Bytes::from_static(keys::KV), Bytes::from(crate::kv::nothing_yet().encode_to_vec()))]
+    vec![(Bytes::from_static(keys::KV), Bytes::from(crate::kv::empty_record().encode_to_vec()))]
 }
 
 /// The OSD's id, if this is the record of an OSD that must report after the restore.
@@ -79,13 +79,13 @@ pub fn transform(restoration: &Restoration, key: &[u8], value: &Bytes) -> Result
     let transformed = match kind {
         _ if key == keys::CLUSTER => {
             let mut cluster: ClusterRecord = record::decode(key, value)?;
-            cluster.epoch += LEAP;
-            cluster.next_volume += LEAP;
+            cluster.epoch += COUNTER_JUMP;
+            cluster.next_volume += COUNTER_JUMP;
             // Above every snapshot context, including that of a volume that never had a snapshot.
-            cluster.next_snapshot = cluster.next_snapshot.max(1) + LEAP;
-            cluster.next_pool += SMALL_LEAP;
+            cluster.next_snapshot = cluster.next_snapshot.max(1) + COUNTER_JUMP;
+            cluster.next_pool += SMALL_COUNTER_JUMP;
             cluster.osds_after_backup = cluster.next_osd;
-            cluster.next_osd += SMALL_LEAP;
+            cluster.next_osd += SMALL_COUNTER_JUMP;
             let (awaited, lost) = (restoration.awaited.clone(), restoration.lost.clone());
             cluster.lost_with_state.clone_from(&lost);
             cluster.restoring = (!awaited.is_empty()).then_some(Restoring { awaited, lost });
@@ -97,7 +97,7 @@ pub fn transform(restoration: &Restoration, key: &[u8], value: &Bytes) -> Result
         }
         _ if key == keys::KV => {
             let mut kv: KvRecord = record::decode(key, value)?;
-            kv.revision += LEAP as i64;
+            kv.revision += COUNTER_JUMP as i64;
             // Clients that watch or read from a revision issued after the backup must start over.
             kv.compacted = kv.revision;
             kv.encode_to_vec()
@@ -107,7 +107,7 @@ pub fn transform(restoration: &Restoration, key: &[u8], value: &Bytes) -> Result
             osd.suspicions.clear();
             if let Some(osd) = &mut osd.osd {
                 // All earlier incarnations are dead.
-                osd.incarnation += LEAP;
+                osd.incarnation += COUNTER_JUMP;
                 osd.dead_through = osd.incarnation;
                 osd.up = false;
             }
@@ -120,11 +120,11 @@ pub fn transform(restoration: &Restoration, key: &[u8], value: &Bytes) -> Result
         }
         keys::VOLUMES => {
             let mut volume: VolumeRecord = record::decode(key, value)?;
-            volume.next_generation += LEAP;
+            volume.next_generation += COUNTER_JUMP;
             let shown = volume.volume.get_or_insert_default();
             // A volume created since an earlier restore may have no context yet, but its id includes that restore's jump.
             let number = shown.data_id().0;
-            shown.snap_context = shown.snap_context.max(number - number % LEAP) + LEAP;
+            shown.snap_context = shown.snap_context.max(number - number % COUNTER_JUMP) + COUNTER_JUMP;
             shown.attachments.clear();
             volume.least_context = shown.snap_context;
             // Drop publications too: the volume may have left that node, so it must be published again.
@@ -162,12 +162,12 @@ impl Machine {
     pub(crate) fn is_after_backup(&self, request: &RegisterOsdRequest) -> bool {
         let from = self.cluster.osds_after_backup;
         let ours = request.cluster[..] == self.map.cluster.as_bytes()[..];
-        from != 0 && ours && request.id.is_some_and(|id| (from..from.saturating_add(SMALL_LEAP)).contains(&id))
+        from != 0 && ours && request.id.is_some_and(|id| (from..from.saturating_add(SMALL_COUNTER_JUMP)).contains(&id))
     }
 
     /// The incarnation after which such a disk continues, above any that it ever had.
-    pub(crate) fn life_before(last_incarnation: u64) -> Incarnation {
-        Incarnation(last_incarnation.saturating_add(LEAP))
+    pub(crate) fn incarnation_floor(last_incarnation: u64) -> Incarnation {
+        Incarnation(last_incarnation.saturating_add(COUNTER_JUMP))
     }
 
     /// Until all OSDs have reported, a PG keeps its known configuration and has no primary.
@@ -179,35 +179,35 @@ impl Machine {
     }
 
     /// Records the PG configurations that a registering OSD reports. After the last OSD, the PGs restart.
-    pub(crate) fn hear_memories(&mut self, turn: &mut Turn<'_>, osd: OsdId, memories: &[PgMemory]) {
+    pub(crate) fn record_pg_memories(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId, memories: &[PgMemory]) {
         let Some(restoring) = self.cluster.restoring.as_mut() else { return };
         restoring.awaited.retain(|awaited| *awaited != osd.0);
         for memory in memories {
             let id: PgId = memory.pg.unwrap_or_default().into();
-            self.remember_half(turn, id, memory);
+            self.recreate_split_pg(ctx, id, memory);
             let Some(known) = self.map.pgs.get(&id).filter(|known| memory.c > known.c.0) else { continue };
             let isr: Vec<OsdId> = memory.isr.iter().copied().map(OsdId).collect();
             let newer =
                 PgConfig { c: ConfVersion(memory.c), acting: isr.clone(), isr, backfill: Vec::new(), ..known.clone() };
-            self.put_pg(turn, id, newer);
+            self.put_pg(ctx, id, newer);
         }
         if self.awaited_osds().is_empty() {
-            self.begin_again(turn);
+            self.restart_pgs(ctx);
         }
     }
 
     /// Recreates a PG that was split off after the backup as soon as one disk reports it. No other PG has its objects.
-    fn remember_half(&mut self, turn: &mut Turn<'_>, id: PgId, memory: &PgMemory) {
-        let Some(pool) = self.map.pools.get(&id.pool).filter(|_| id.index < MOST_PGS).cloned() else { return };
+    fn recreate_split_pg(&mut self, ctx: &mut ApplyCtx<'_>, id: PgId, memory: &PgMemory) {
+        let Some(pool) = self.map.pools.get(&id.pool).filter(|_| id.index < MAX_PGS).cloned() else { return };
         let Some(born) = memory.born.filter(|_| !self.map.pgs.contains_key(&id)) else { return };
         let pg_target = (id.index + 1).next_power_of_two().max(pool.pg_target);
-        self.write_pool(turn, Pool { pg_target, ..pool });
-        self.put_pg(turn, id, PgConfig { born: Some(born.into()), ..PgConfig::default() });
+        self.write_pool(ctx, Pool { pg_target, ..pool });
+        self.put_pg(ctx, id, PgConfig { born: Some(born.into()), ..PgConfig::default() });
     }
 
     /// Adds PGs that no disk reports but that must have existed, because later splits exist. No other PG has their objects,
     /// so no OSD may serve those as if they had never been written.
-    fn keep_places_of_lost_halves(&mut self, turn: &mut Turn<'_>, restoring: &Restoring) {
+    fn keep_places_of_lost_halves(&mut self, ctx: &mut ApplyCtx<'_>, restoring: &Restoring) {
         let mut lost: Vec<OsdId> = restoring.lost.iter().copied().map(OsdId).collect();
         if lost.is_empty() {
             // Its data was on disks that no report mentions.
@@ -219,7 +219,7 @@ impl Machine {
             let last = self.map.pgs.range(id(0)..=id(u32::MAX)).next_back().map_or(0, |(id, _)| id.index);
             for index in pool.pg_count..(last + 1).next_power_of_two() / 2 {
                 if !self.map.pgs.contains_key(&id(index)) {
-                    self.put_pg(turn, id(index), PgConfig { isr: lost.clone(), ..PgConfig::default() });
+                    self.put_pg(ctx, id(index), PgConfig { isr: lost.clone(), ..PgConfig::default() });
                 }
             }
         }
@@ -240,27 +240,27 @@ impl Machine {
     }
 
     /// Stops waiting for an OSD that will never return.
-    pub(crate) fn await_no_longer(&mut self, turn: &mut Turn<'_>, osd: OsdId) {
+    pub(crate) fn stop_awaiting(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId) {
         if self.cluster.restoring.is_some() {
             self.cluster.lost_with_state.push(osd.0);
         }
-        self.hear_memories(turn, osd, &[]);
+        self.record_pg_memories(ctx, osd, &[]);
     }
 
-    fn begin_again(&mut self, turn: &mut Turn<'_>) {
+    fn restart_pgs(&mut self, ctx: &mut ApplyCtx<'_>) {
         let restoring = self.cluster.restoring.take().unwrap_or_default();
-        self.count_halves(turn);
-        self.keep_places_of_lost_halves(turn, &restoring);
-        self.count_halves(turn);
+        self.update_pg_counts(ctx);
+        self.keep_places_of_lost_halves(ctx, &restoring);
+        self.update_pg_counts(ctx);
         let pgs: Vec<(PgId, PgConfig)> = self.map.pgs.iter().map(|(id, pg)| (*id, pg.clone())).collect();
         for (id, pg) in pgs.into_iter().filter(|(_, pg)| !pg.isr.is_empty()) {
             // Never reuse a configuration version that was issued after the backup.
-            let c = ConfVersion(pg.c.0 + LEAP);
+            let c = ConfVersion(pg.c.0 + COUNTER_JUMP);
             let mut next = PgConfig { c, interval: c, acting: pg.isr.clone(), backfill: Vec::new(), ..pg };
             next.primary = elect(&self.map, &next, None);
-            self.put_pg(turn, id, next);
+            self.put_pg(ctx, id, next);
         }
         // The split-off PGs that only the disks knew.
-        self.place_pgs(turn);
+        self.place_pgs(ctx);
     }
 }

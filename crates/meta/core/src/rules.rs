@@ -11,7 +11,7 @@ use cairn_types::map::Pool;
 
 use crate::capacity::{NEARFULL_PERCENT, human};
 use crate::health::{check, counted};
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
 use crate::trash::check_retention;
@@ -25,7 +25,11 @@ impl Machine {
         })
     }
 
-    pub(crate) fn change_pool(&mut self, turn: &mut Turn<'_>, request: &ChangePoolRequest) -> Outcome<ChangePoolReply> {
+    pub(crate) fn change_pool(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: &ChangePoolRequest,
+    ) -> Outcome<ChangePoolReply> {
         let pool = self.map.pools.values().find(|pool| pool.name == request.pool).map(|pool| pool.id);
         let pool = pool.ok_or_else(|| {
             let message = format!("there is no pool `{}`", request.pool.escape_debug());
@@ -39,14 +43,14 @@ impl Machine {
             retention_s: request.retention_s.unwrap_or(now.retention_s),
             ..now
         };
-        self.write_rules(turn, pool, rules);
+        self.write_rules(ctx, pool, rules);
         Ok(ChangePoolReply { rules: Some(rules) })
     }
 
-    pub(crate) fn write_rules(&mut self, turn: &mut Turn<'_>, pool: PoolId, rules: PoolRules) {
+    pub(crate) fn write_rules(&mut self, ctx: &mut ApplyCtx<'_>, pool: PoolId, rules: PoolRules) {
         if rules != self.rules.get(&pool).copied().unwrap_or_default() {
             let record = PoolRulesRecord { pool: pool.0, rules: Some(rules) };
-            record::store(&mut turn.state, keys::pool_rules(pool), &record);
+            record::store(&mut ctx.state, keys::pool_rules(pool), &record);
             self.rules.insert(pool, rules);
         }
     }

@@ -16,7 +16,7 @@ use cairn_types::{Incarnation, OsdId, PgId, PoolId, VolumeId};
 
 use crate::health::{check, counted};
 use crate::keys;
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::query::is_active;
 use crate::record;
 use crate::refusal::{Corrupt, Outcome, Refusal};
@@ -27,7 +27,7 @@ const LIGHT_S: u64 = 24 * 3600;
 /// The default interval between deep scrubs.
 const DEEP_S: u64 = 7 * LIGHT_S;
 /// The shortest configurable interval.
-const SHORTEST_S: u64 = 60;
+const MIN_INTERVAL_S: u64 = 60;
 /// The most orders in one reply.
 const ORDERS: usize = 4;
 /// The most damaged blocks that are listed individually.
@@ -35,7 +35,7 @@ const NAMED: usize = 64;
 /// Volumes whose orphans one command removes; the map's delta holds them all.
 const PURGED: u64 = 256;
 /// Set in the id of a manual order. The id of a scheduled order is its due time.
-const BY_HAND: u64 = 1 << 63;
+const MANUAL_ORDER: u64 = 1 << 63;
 
 /// The scrub state of all PGs.
 #[derive(Clone, Debug, Default)]
@@ -108,13 +108,13 @@ pub fn pgs(machine: &Machine) -> ListPgsReply {
 
 impl Machine {
     /// A split-off PG inherits its parent's scrub times. Findings stay with the parent until the next scrub.
-    pub(crate) fn scrub_half_as(&mut self, turn: &mut Turn<'_>, whole: PgId, half: PgId) {
+    pub(crate) fn inherit_scrub(&mut self, ctx: &mut ApplyCtx<'_>, whole: PgId, half: PgId) {
         let PgScrub { light_s, deep_s, .. } = self.scrub_of(whole);
-        self.write_scrub(turn, half, PgScrub { pg: Some(half.into()), light_s, deep_s, ..PgScrub::default() });
+        self.write_scrub(ctx, half, PgScrub { pg: Some(half.into()), light_s, deep_s, ..PgScrub::default() });
     }
 
-    fn write_scrub(&mut self, turn: &mut Turn<'_>, id: PgId, scrub: PgScrub) {
-        record::store(&mut turn.state, keys::scrub(id), &scrub);
+    fn write_scrub(&mut self, ctx: &mut ApplyCtx<'_>, id: PgId, scrub: PgScrub) {
+        record::store(&mut ctx.state, keys::scrub(id), &scrub);
         self.scrubs.pgs.insert(id, scrub);
     }
 
@@ -122,7 +122,11 @@ impl Machine {
         self.scrubs.pgs.get(&id).cloned().unwrap_or_else(|| PgScrub { pg: Some(id.into()), ..PgScrub::default() })
     }
 
-    pub(crate) fn order_scrub(&mut self, turn: &mut Turn<'_>, request: &OrderScrubRequest) -> Outcome<OrderScrubReply> {
+    pub(crate) fn order_scrub(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: &OrderScrubRequest,
+    ) -> Outcome<OrderScrubReply> {
         let ids: Vec<PgId> = request.pgs.iter().map(|pg| (*pg).into()).collect();
         if let Some(unknown) = ids.iter().find(|id| !self.map.pgs.contains_key(id)) {
             return Err(Refusal::not_found(format!("there is no placement group {unknown}")).into());
@@ -132,22 +136,22 @@ impl Machine {
             // A light scrub does not replace a pending deep one.
             let deep = request.deep || scrub.ordered.is_some_and(|ordered| ordered.deep);
             scrub.orders += 1;
-            scrub.ordered = Some(ScrubOrder { pg: Some(id.into()), deep, order: BY_HAND | scrub.orders });
-            self.write_scrub(turn, id, scrub);
+            scrub.ordered = Some(ScrubOrder { pg: Some(id.into()), deep, order: MANUAL_ORDER | scrub.orders });
+            self.write_scrub(ctx, id, scrub);
         }
         Ok(OrderScrubReply {})
     }
 
     pub(crate) fn schedule_scrubs(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ScheduleScrubsRequest,
     ) -> Outcome<ScheduleScrubsReply> {
         let set = self.scrubs.schedule;
         if let Some(short) =
-            [request.light_s, request.deep_s].into_iter().flatten().find(|s| (1..SHORTEST_S).contains(s))
+            [request.light_s, request.deep_s].into_iter().flatten().find(|s| (1..MIN_INTERVAL_S).contains(s))
         {
-            let message = format!("{short} s between scrubs is too short; the shortest is {SHORTEST_S} s");
+            let message = format!("{short} s between scrubs is too short; the shortest is {MIN_INTERVAL_S} s");
             return Err(Refusal::invalid(message).into());
         }
         let schedule = ScrubSchedule {
@@ -156,7 +160,7 @@ impl Machine {
             paused: request.paused.unwrap_or(set.paused),
         };
         if schedule != set {
-            record::store(&mut turn.state, keys::SCRUB_SCHEDULE.to_vec(), &schedule);
+            record::store(&mut ctx.state, keys::SCRUB_SCHEDULE.to_vec(), &schedule);
             self.scrubs.schedule = schedule;
         }
         Ok(ScheduleScrubsReply { schedule: pgs(self).schedule })
@@ -164,7 +168,7 @@ impl Machine {
 
     pub(crate) fn report_scrub(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: ReportScrubRequest,
     ) -> Outcome<ReportScrubReply> {
         let id: PgId = request.pg.unwrap_or_default().into();
@@ -179,7 +183,7 @@ impl Machine {
         findings.orphans.truncate(NAMED);
         let mut scrub = self.scrub_of(id);
         // A scheduled order's time cannot be later than the clock that scheduled it.
-        let at = turn.now_s.max(if request.order & BY_HAND == 0 { request.order } else { 0 });
+        let at = ctx.now_s.max(if request.order & MANUAL_ORDER == 0 { request.order } else { 0 });
         scrub.light_s = scrub.light_s.max(at);
         if request.deep {
             scrub.deep_s = scrub.deep_s.max(at);
@@ -189,13 +193,13 @@ impl Machine {
             scrub.light = Some(findings);
         }
         scrub.ordered.take_if(|ordered| ordered.order == request.order);
-        self.write_scrub(turn, id, scrub);
+        self.write_scrub(ctx, id, scrub);
         Ok(ReportScrubReply {})
     }
 
     /// Recreates the volumes of the orphans that the last scrubs found as deleted volumes, so that primaries purge them. Ids
     /// are never reused, so an id without a record is unused, however old the findings are.
-    pub(crate) fn purge_orphans(&mut self, turn: &mut Turn<'_>) -> Outcome<PurgeOrphansReply> {
+    pub(crate) fn purge_orphans(&mut self, ctx: &mut ApplyCtx<'_>) -> Outcome<PurgeOrphansReply> {
         let mut orphaned: BTreeMap<VolumeId, PoolId> = BTreeMap::new();
         for (pg, scrub) in self.scrubs.pgs.iter().filter(|(pg, _)| self.map.pgs.contains_key(pg)) {
             let newest = scrub.light.as_ref().or(scrub.deep.as_ref());
@@ -207,11 +211,11 @@ impl Machine {
             if volumes == PURGED {
                 break;
             }
-            if record::volume(&turn.state, id)?.is_none() {
+            if record::volume(&ctx.state, id)?.is_none() {
                 let volume = Volume { id: id.0, pool: pool.0, ..Volume::default() };
                 // Mark it as once attached, because OSDs have data of it.
                 let mut record = VolumeRecord { volume: Some(volume), next_generation: 2, ..VolumeRecord::default() };
-                self.purge_volume(turn, &mut record);
+                self.purge_volume(ctx, &mut record);
                 volumes += 1;
             }
         }
@@ -311,7 +315,7 @@ mod tests {
         assert!(scrubs.due(pg, now + DEEP_S).unwrap().deep);
         scrubs.schedule.paused = true;
         assert_eq!(scrubs.due(pg, now + DEEP_S), None);
-        let ordered = Some(ScrubOrder { pg: Some(pg.into()), deep: true, order: BY_HAND | 1 });
+        let ordered = Some(ScrubOrder { pg: Some(pg.into()), deep: true, order: MANUAL_ORDER | 1 });
         scrubs.pgs.insert(pg, PgScrub { ordered, ..done });
         assert_eq!(scrubs.due(pg, now), ordered);
     }

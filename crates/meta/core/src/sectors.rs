@@ -8,9 +8,9 @@ use cairn_proto::meta::{
 use cairn_types::BLOCK_SIZE;
 use cairn_types::volume::AttachMode;
 
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Outcome, Refusal};
-use crate::volume::{called, required, shown};
+use crate::volume::{describe_volume, required, shown};
 
 /// The value of `Volume.sector_size` for a size in bytes.
 fn stored(sector_size: u32) -> Result<u32, Refusal> {
@@ -26,18 +26,19 @@ pub(crate) fn check_mode(record: &VolumeRecord, mode: AttachMode) -> Result<(), 
     if mode != AttachMode::Shared || record.volume.as_ref().is_none_or(|volume| volume.sector_size == 0) {
         return Ok(());
     }
-    let message = format!("{} has 512-byte sectors, so only one node at a time can write to it", called(record));
+    let message =
+        format!("{} has 512-byte sectors, so only one node at a time can write to it", describe_volume(record));
     Err(Refusal::precondition(message).remedy("attach it exclusively or read-only, or use 4096-byte sectors"))
 }
 
 impl Machine {
     pub(crate) fn create_volume_v2(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: CreateVolumeV2Request,
     ) -> Outcome<CreateVolumeReply> {
         let wanted = (request.sector_size != 0).then(|| stored(request.sector_size)).transpose()?;
-        let reply = self.create_volume(turn, request.volume.unwrap_or_default(), wanted)?;
+        let reply = self.create_volume(ctx, request.volume.unwrap_or_default(), wanted)?;
         let differing = reply.volume.as_ref().filter(|volume| wanted.is_some_and(|size| size != volume.sector_size));
         if let Some(existing) = differing {
             let (name, has) = (&existing.name, existing.sector_bytes());
@@ -50,17 +51,17 @@ impl Machine {
 
     pub(crate) fn set_sector_size(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &SetSectorSizeRequest,
     ) -> Outcome<ChangeVolumeReply> {
         let wanted = stored(request.sector_size)?;
-        let mut record = required(&turn.state, request.volume.as_ref())?;
+        let mut record = required(&ctx.state, request.volume.as_ref())?;
         let volume = shown(&record);
         if volume.sector_size == wanted {
             return Ok(ChangeVolumeReply { volume: Some(volume) });
         }
         if let Some(attachment) = volume.attachments.first() {
-            let message = format!("{} is attached to node `{}`", called(&record), attachment.node);
+            let message = format!("{} is attached to node `{}`", describe_volume(&record), attachment.node);
             let remedy = "detach it, or stop its pod, before you change its sector size";
             return Err(Refusal::precondition(message).remedy(remedy).into());
         }
@@ -68,7 +69,7 @@ impl Machine {
         for publication in &record.publications {
             check_mode(&record, attach_mode_from(publication.mode)?)?;
         }
-        self.write_volume(turn, &record);
+        self.write_volume(ctx, &record);
         Ok(ChangeVolumeReply { volume: Some(shown(&record)) })
     }
 }

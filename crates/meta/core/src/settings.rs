@@ -2,16 +2,16 @@
 
 use cairn_proto::meta::{ChangeSettingsReply, ChangeSettingsRequest, Settings};
 
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Outcome, Refusal};
 
 /// The highest limit on concurrent backfills per OSD.
-const MOST_BACKFILLS: u32 = 256;
+const MAX_BACKFILLS: u32 = 256;
 
 impl Machine {
     pub(crate) fn change_settings(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ChangeSettingsRequest,
     ) -> Outcome<ChangeSettingsReply> {
         check(request)?;
@@ -31,7 +31,7 @@ impl Machine {
         }
         self.map.settings = next;
         self.cluster.settings = Some(shown);
-        turn.touched.settings = true;
+        ctx.touched.settings = true;
         Ok(ChangeSettingsReply { settings: Some(shown), epoch: self.coming_epoch().0 })
     }
 }
@@ -41,8 +41,8 @@ fn check(request: &ChangeSettingsRequest) -> Result<(), Refusal> {
         let message = "an OSD must be down for a second at least before it is taken out";
         return Err(Refusal::invalid(message).remedy("to take one out at once: cairn osd drain"));
     }
-    if request.backfills.is_some_and(|most| most == 0 || most > MOST_BACKFILLS) {
-        return Err(Refusal::invalid(format!("1 to {MOST_BACKFILLS} groups may be filled at once at one OSD"))
+    if request.backfills.is_some_and(|most| most == 0 || most > MAX_BACKFILLS) {
+        return Err(Refusal::invalid(format!("1 to {MAX_BACKFILLS} groups may be filled at once at one OSD"))
             .remedy("to stop movement: cairn osd set norebalance"));
     }
     if request.client_latency_ms == Some(0) {

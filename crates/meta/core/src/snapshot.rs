@@ -17,7 +17,7 @@ use cairn_types::map::SnapPhase;
 use cairn_types::{Feature, PgId, PoolId, SnapId, VolumeId};
 
 pub(crate) use self::taking::Options;
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
 use crate::{keys, record, version};
@@ -82,7 +82,7 @@ fn volume_of(record: &SnapshotRecord) -> VolumeId {
 }
 
 /// Whether any OSD may know the volume.
-pub(crate) fn was_held(volume: &VolumeRecord) -> bool {
+pub(crate) fn was_attached(volume: &VolumeRecord) -> bool {
     volume.next_generation > 1
 }
 
@@ -98,7 +98,7 @@ fn set_phase(snapshot: &mut SnapshotRecord, phase: SnapPhase) {
 }
 
 /// The record of a snapshot that another record refers to. A missing one is corruption.
-fn certain(state: &dyn StateRead, id: SnapId) -> Result<SnapshotRecord, Corrupt> {
+fn referenced_record(state: &dyn StateRead, id: SnapId) -> Result<SnapshotRecord, Corrupt> {
     record::snapshot(state, id)?
         .ok_or_else(|| Corrupt::new(record::name_of(&keys::snapshot(id)), "a snapshot of a volume", "nothing"))
 }
@@ -113,7 +113,7 @@ fn check_unused(state: &dyn StateRead, snapshot: &SnapshotRecord) -> Outcome<()>
     let volume = volume_record(state, volume_of(snapshot))?;
     let restoring = volume.volume.as_ref().map_or(0, |volume| volume.restoring);
     if restoring == id_of(snapshot).0 && !volume.retired {
-        return Err(crate::attach::half_restored(state, &volume).into());
+        return Err(crate::attach::rollback_in_progress(state, &volume).into());
     }
     Ok(())
 }
@@ -121,40 +121,40 @@ fn check_unused(state: &dyn StateRead, snapshot: &SnapshotRecord) -> Outcome<()>
 impl Machine {
     pub(crate) fn delete_snapshot(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &DeleteSnapshotRequest,
     ) -> Outcome<DeleteSnapshotReply> {
-        let Some(mut snapshot) = find(&turn.state, request.snapshot.as_ref())? else {
+        let Some(mut snapshot) = find(&ctx.state, request.snapshot.as_ref())? else {
             return Ok(DeleteSnapshotReply { existed: false });
         };
-        if let Some(group) = group::of(&turn.state, &snapshot)? {
+        if let Some(group) = group::of(&ctx.state, &snapshot)? {
             return Err(group::inseparable(&shown(&snapshot), &group).into());
         }
-        check_unused(&turn.state, &snapshot)?;
-        self.delete_one(turn, &mut snapshot)?;
+        check_unused(&ctx.state, &snapshot)?;
+        self.delete_one(ctx, &mut snapshot)?;
         Ok(DeleteSnapshotReply { existed: true })
     }
 
     /// Removes the snapshot's name. Its data is deleted at once, or when its last clone is gone.
-    fn delete_one(&mut self, turn: &mut Turn<'_>, snapshot: &mut SnapshotRecord) -> Outcome<()> {
+    fn delete_one(&mut self, ctx: &mut ApplyCtx<'_>, snapshot: &mut SnapshotRecord) -> Outcome<()> {
         let id = id_of(snapshot);
-        turn.state.delete(names::key(snapshot));
+        ctx.state.delete(names::key(snapshot));
         if shown(snapshot).children > 0 {
             snapshot.retired = true;
-            record::store(&mut turn.state, keys::snapshot(id), &*snapshot);
+            record::store(&mut ctx.state, keys::snapshot(id), &*snapshot);
             return Ok(());
         }
-        self.drop_snapshot(turn, snapshot)
+        self.drop_snapshot(ctx, snapshot)
     }
 
     /// Starts deleting the data of a snapshot that has no readers.
-    fn drop_snapshot(&mut self, turn: &mut Turn<'_>, snapshot: &mut SnapshotRecord) -> Outcome<()> {
-        let mut volume = volume_record(&turn.state, volume_of(snapshot))?;
+    fn drop_snapshot(&mut self, ctx: &mut ApplyCtx<'_>, snapshot: &mut SnapshotRecord) -> Outcome<()> {
+        let mut volume = volume_record(&ctx.state, volume_of(snapshot))?;
         if !snapshot.retired {
-            turn.state.delete(names::key(snapshot));
+            ctx.state.delete(names::key(snapshot));
         }
-        if !was_held(&volume) {
-            return self.forget_snapshot(turn, &mut volume, snapshot);
+        if !was_attached(&volume) {
+            return self.forget_snapshot(ctx, &mut volume, snapshot);
         }
         let id = id_of(snapshot);
         snapshot.awaited.clear();
@@ -162,33 +162,33 @@ impl Machine {
         snapshot.unfenced = false;
         set_phase(snapshot, SnapPhase::Going);
         set_mark(&mut volume, id, SnapPhase::Going);
-        record::store(&mut turn.state, keys::snapshot(id), &*snapshot);
-        self.write_volume(turn, &volume);
+        record::store(&mut ctx.state, keys::snapshot(id), &*snapshot);
+        self.write_volume(ctx, &volume);
         Ok(())
     }
 
     /// Removes the record of a snapshot that has no data left.
     fn forget_snapshot(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         volume: &mut VolumeRecord,
         snapshot: &SnapshotRecord,
     ) -> Outcome<()> {
         let id = id_of(snapshot);
-        turn.state.delete(keys::snapshot(id));
+        ctx.state.delete(keys::snapshot(id));
         volume.snapshots.retain(|mark| mark.id != id.0);
         if volume.retired && volume.snapshots.is_empty() {
-            self.purge_volume(turn, volume);
+            self.purge_volume(ctx, volume);
         } else {
-            self.write_volume(turn, volume);
+            self.write_volume(ctx, volume);
         }
-        self.unpin(turn, &snapshot.parents)
+        self.unpin(ctx, &snapshot.parents)
     }
 
     /// Handles a primary's report that it has merged the layers above these snapshots into those below.
     pub(crate) fn snapshots_joined(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         pg: PgId,
         request: &ReportPurgedRequest,
     ) -> Outcome<()> {
@@ -198,7 +198,7 @@ impl Machine {
             return Err(Refusal::precondition(message).into());
         }
         for id in request.snapshots.iter().map(|id| SnapId(*id)) {
-            let Some(mut snapshot) = record::snapshot(&turn.state, id)? else { continue };
+            let Some(mut snapshot) = record::snapshot(&ctx.state, id)? else { continue };
             let pool = PoolId(shown(&snapshot).pool);
             if shown(&snapshot).phase() != SnapshotPhase::Going || pg.pool != pool {
                 continue;
@@ -216,10 +216,10 @@ impl Machine {
             };
             let all = PgId { pool, index: 0 }..=PgId { pool, index: u32::MAX };
             if self.map.pgs.range(all).all(|(pg, config)| joined(pg, config.interval.0)) {
-                let mut volume = volume_record(&turn.state, volume_of(&snapshot))?;
-                self.forget_snapshot(turn, &mut volume, &snapshot)?;
+                let mut volume = volume_record(&ctx.state, volume_of(&snapshot))?;
+                self.forget_snapshot(ctx, &mut volume, &snapshot)?;
             } else if snapshot.joined != before {
-                record::store(&mut turn.state, keys::snapshot(id), &snapshot);
+                record::store(&mut ctx.state, keys::snapshot(id), &snapshot);
             }
         }
         Ok(())
@@ -243,26 +243,26 @@ impl Machine {
     }
 
     /// Adds a reference to each of these snapshots.
-    pub(crate) fn pin(&mut self, turn: &mut Turn<'_>, parents: &[Parent]) -> Outcome<()> {
+    pub(crate) fn pin(&mut self, ctx: &mut ApplyCtx<'_>, parents: &[Parent]) -> Outcome<()> {
         for parent in parents {
-            let mut snapshot = certain(&turn.state, SnapId(parent.snapshot))?;
+            let mut snapshot = referenced_record(&ctx.state, SnapId(parent.snapshot))?;
             snapshot.snapshot.get_or_insert_default().children += 1;
-            record::store(&mut turn.state, keys::snapshot(SnapId(parent.snapshot)), &snapshot);
+            record::store(&mut ctx.state, keys::snapshot(SnapId(parent.snapshot)), &snapshot);
         }
         Ok(())
     }
 
     /// Removes a reference from each of these snapshots.
-    pub(crate) fn unpin(&mut self, turn: &mut Turn<'_>, parents: &[Parent]) -> Outcome<()> {
+    pub(crate) fn unpin(&mut self, ctx: &mut ApplyCtx<'_>, parents: &[Parent]) -> Outcome<()> {
         for parent in parents {
             let id = SnapId(parent.snapshot);
-            let mut snapshot = certain(&turn.state, id)?;
+            let mut snapshot = referenced_record(&ctx.state, id)?;
             let children = &mut snapshot.snapshot.get_or_insert_default().children;
             *children = children.saturating_sub(1);
             let last = *children == 0;
-            record::store(&mut turn.state, keys::snapshot(id), &snapshot);
+            record::store(&mut ctx.state, keys::snapshot(id), &snapshot);
             if last && snapshot.retired {
-                self.drop_snapshot(turn, &mut snapshot)?;
+                self.drop_snapshot(ctx, &mut snapshot)?;
             }
         }
         Ok(())

@@ -10,20 +10,20 @@ use cairn_types::peer::LogPoint;
 use cairn_types::{OsdId, PgId};
 
 use crate::health_placement::too_few_pgs;
-use crate::machine::{Machine, Turn};
-use crate::pg::judge;
+use crate::machine::{ApplyCtx, Machine};
+use crate::pg::check_change;
 use crate::pool;
 use crate::refusal::Refusal;
 
 /// Validates the split of a PG at the end of its log. Returns the new PG and both configurations, or the reason for refusing.
-fn judge_split(
+fn check_split(
     map: &ClusterMap,
     (id, now): (PgId, &PgConfig),
     reporter: OsdId,
     (change, at): (&PgChange, LogPoint),
 ) -> Result<(PgId, PgConfig, PgConfig), String> {
     let pool = map.pools.get(&id.pool).ok_or("there is no such pool")?;
-    let next = judge(map, now, pool.min_size, reporter, change)?;
+    let next = check_change(map, now, pool.min_size, reporter, change)?;
     let half = PgId { index: id.index + pool.pg_count, ..id };
     if map.pgs.contains_key(&half) {
         return Err(format!("{id} has split already: {half} is the other half"));
@@ -45,31 +45,31 @@ fn judge_split(
 
 impl Machine {
     /// Doubles the PG count of each pool whose PGs have all split, until it reaches the pool's target.
-    pub(crate) fn count_halves(&mut self, turn: &mut Turn<'_>) {
+    pub(crate) fn update_pg_counts(&mut self, ctx: &mut ApplyCtx<'_>) {
         let all = |machine: &Self, pool: &Pool| {
             let id = |index| PgId { pool: pool.id, index };
             let halves = id(pool.pg_count)..id(pool.next_pg_count());
             pool.is_splitting() && machine.map.pgs.range(halves).count() == pool.pg_count as usize
         };
         while let Some(pool) = self.map.pools.values().find(|pool| all(self, pool)).cloned() {
-            self.write_pool(turn, Pool { pg_count: pool.next_pg_count(), ..pool });
+            self.write_pool(ctx, Pool { pg_count: pool.next_pg_count(), ..pool });
         }
     }
 
     /// Handles a primary's report that its PG is ready to split.
     pub(crate) fn split_pg(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         (id, now): (PgId, PgConfig),
         reporter: OsdId,
         (change, at): (&PgChange, LogPoint),
     ) -> PgOutcome {
-        match judge_split(&self.map, (id, &now), reporter, (change, at)) {
+        match check_split(&self.map, (id, &now), reporter, (change, at)) {
             Ok((half, one, other)) => {
                 let now = Some((id, &one).into());
-                self.put_pg(turn, id, one);
-                self.put_pg(turn, half, other);
-                self.scrub_half_as(turn, id, half);
+                self.put_pg(ctx, id, one);
+                self.put_pg(ctx, half, other);
+                self.inherit_scrub(ctx, id, half);
                 PgOutcome { pg: change.pg, applied: true, now, refused: String::new() }
             }
             Err(refused) => PgOutcome { pg: change.pg, applied: false, now: Some((id, &now).into()), refused },
@@ -77,7 +77,7 @@ impl Machine {
     }
 
     /// Sets a pool's target PG count.
-    pub(crate) fn set_pgs(&mut self, turn: &mut Turn<'_>, request: &SetPgs) -> Result<(), Refusal> {
+    pub(crate) fn set_pgs(&mut self, ctx: &mut ApplyCtx<'_>, request: &SetPgs) -> Result<(), Refusal> {
         let now = pool::named(&self.map, &request.pool)?;
         let next = Pool { pg_target: request.pgs, ..now.clone() };
         pool::check_pgs(next.pg_target)?;
@@ -93,7 +93,7 @@ impl Machine {
         }
         pool::check_load(&self.map, now, next.pg_target)?;
         if next != *now {
-            self.write_pool(turn, next);
+            self.write_pool(ctx, next);
         }
         Ok(())
     }

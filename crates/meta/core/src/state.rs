@@ -153,7 +153,7 @@ impl StateRead for Overlay<'_> {
         let ours = self.changes.range::<[u8], _>(range);
         let ours: Box<dyn Iterator<Item = _>> = if reverse { Box::new(ours.rev()) } else { Box::new(ours) };
         let mut ours = ours.peekable();
-        let mut going = true;
+        let mut proceed = true;
         self.base.scan(from, reverse, &mut |key, value| {
             while let Some((own, _)) = ours.peek() {
                 let order = if reverse { key.cmp(own) } else { own.as_ref().cmp(key) };
@@ -162,18 +162,18 @@ impl StateRead for Overlay<'_> {
                 }
                 let (own, change) = ours.next().expect("it was peeked at");
                 if let Some(own_value) = change {
-                    going = visit(own, own_value);
+                    proceed = visit(own, own_value);
                 }
-                if order.is_eq() || !going {
-                    return going;
+                if order.is_eq() || !proceed {
+                    return proceed;
                 }
             }
-            going = visit(key, value);
-            going
+            proceed = visit(key, value);
+            proceed
         });
-        while going && let Some((own, change)) = ours.next() {
+        while proceed && let Some((own, change)) = ours.next() {
             if let Some(own_value) = change {
-                going = visit(own, own_value);
+                proceed = visit(own, own_value);
             }
         }
     }

@@ -10,17 +10,17 @@ use cairn_proto::meta::{
 };
 use cairn_types::{Feature, PoolId, VolumeId};
 
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::record::name_of;
 use crate::refusal::{Corrupt, Failure, Outcome, Refusal};
 use crate::state::StateRead;
-use crate::volume::{called, check_name, shown};
+use crate::volume::{check_name, describe_volume, shown};
 use crate::{keys, record};
 
 /// The longest time in the trash: ten years.
-const LONGEST_S: u64 = 10 * 365 * 86_400;
+const MAX_RETENTION_S: u64 = 10 * 365 * 86_400;
 /// Volumes that one command purges; the map's delta holds them all.
-const AT_ONCE: usize = 256;
+const MAX_PURGED_PER_COMMAND: usize = 256;
 
 /// How long a volume was to be kept when it was deleted.
 pub(crate) fn retention_s(trashed: Trashed) -> u64 {
@@ -28,7 +28,7 @@ pub(crate) fn retention_s(trashed: Trashed) -> u64 {
 }
 
 pub(crate) fn check_retention(retention_s: Option<u64>) -> Result<(), Refusal> {
-    if retention_s.is_some_and(|seconds| seconds > LONGEST_S) {
+    if retention_s.is_some_and(|seconds| seconds > MAX_RETENTION_S) {
         let message = "a deleted volume is kept for ten years at most";
         return Err(Refusal::invalid(message).remedy("give a shorter time, or do not delete the volume"));
     }
@@ -61,51 +61,60 @@ impl Machine {
     }
 
     /// Adds to the uptime counter, starts counting for volumes that were deleted since, and purges what has expired.
-    pub(crate) fn advance_uptime(&mut self, turn: &mut Turn<'_>, request: AdvanceUptime) -> Outcome<PurgeTrashReply> {
+    pub(crate) fn advance_uptime(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: AdvanceUptime,
+    ) -> Outcome<PurgeTrashReply> {
         if request.from_s != self.cluster.uptime_s {
             return Ok(PurgeTrashReply::default());
         }
         self.cluster.uptime_s = request.from_s.saturating_add(request.elapsed_s);
-        let uncounted = self.trash_by_uptime.iter().take_while(|(at, _)| *at == 0).take(AT_ONCE);
+        let uncounted = self.trash_by_uptime.iter().take_while(|(at, _)| *at == 0).take(MAX_PURGED_PER_COMMAND);
         for id in uncounted.map(|(_, id)| *id).collect::<Vec<_>>() {
-            let mut record = of_trash(&turn.state, id)?;
+            let mut record = of_trash(&ctx.state, id)?;
             let volume = record.volume.get_or_insert_default();
             self.unindex_trashed(volume);
             let trashed = volume.trashed.get_or_insert_default();
             // One second more, because the counter is rounded down.
             trashed.expires_at_uptime_s = self.cluster.uptime_s.saturating_add(retention_s(*trashed) + 1);
             self.index_trashed(volume);
-            self.write_volume(turn, &record);
+            self.write_volume(ctx, &record);
         }
-        self.purge_trash(turn, &PurgeTrashRequest { mutation: None, what: Some(What::Expired(true)) })
+        self.purge_trash(ctx, &PurgeTrashRequest { mutation: None, what: Some(What::Expired(true)) })
     }
 
     /// Moves a deleted volume to the trash. Its name is already released, and it is not attached.
-    pub(crate) fn put_in_trash(&mut self, turn: &mut Turn<'_>, mut record: VolumeRecord, retention_s: u64) -> Volume {
-        let expires_at_s = turn.now_s + retention_s;
+    pub(crate) fn put_in_trash(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        mut record: VolumeRecord,
+        retention_s: u64,
+    ) -> Volume {
+        let expires_at_s = ctx.now_s + retention_s;
         let volume = record.volume.get_or_insert_default();
         let tally = self.tallies.entry(PoolId(volume.pool)).or_default();
         tally.remove(volume);
-        volume.trashed = Some(Trashed { deleted_at_s: turn.now_s, expires_at_s, expires_at_uptime_s: 0 });
+        volume.trashed = Some(Trashed { deleted_at_s: ctx.now_s, expires_at_s, expires_at_uptime_s: 0 });
         tally.add(volume);
         self.index_trashed(volume);
-        self.write_volume(turn, &record);
+        self.write_volume(ctx, &record);
         shown(&record)
     }
 
     pub(crate) fn undelete_volume(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &UndeleteVolumeRequest,
     ) -> Outcome<UndeleteVolumeReply> {
-        let mut record = self.trashed(&turn.state, request.volume.as_ref())?;
-        let words = called(&record);
+        let mut record = self.trashed(&ctx.state, request.volume.as_ref())?;
+        let words = describe_volume(&record);
         let volume = record.volume.get_or_insert_default();
         if !request.name.is_empty() {
             check_name("volume", &request.name)?;
             volume.name.clone_from(&request.name);
         }
-        if record::volume_named(&turn.state, &volume.name)?.is_some() {
+        if record::volume_named(&ctx.state, &volume.name)?.is_some() {
             let name = &volume.name;
             let message = format!("{words} cannot come back as `{name}`: another volume is called that by now");
             return Err(Refusal::new(ErrorCode::AlreadyExists, message)
@@ -117,18 +126,22 @@ impl Machine {
         tally.remove(volume);
         volume.trashed = None;
         tally.add(volume);
-        turn.state.put(keys::volume_name(&volume.name), volume.id.to_be_bytes().to_vec());
-        self.write_volume(turn, &record);
+        ctx.state.put(keys::volume_name(&volume.name), volume.id.to_be_bytes().to_vec());
+        self.write_volume(ctx, &record);
         Ok(UndeleteVolumeReply { volume: Some(shown(&record)) })
     }
 
-    pub(crate) fn purge_trash(&mut self, turn: &mut Turn<'_>, request: &PurgeTrashRequest) -> Outcome<PurgeTrashReply> {
+    pub(crate) fn purge_trash(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: &PurgeTrashRequest,
+    ) -> Outcome<PurgeTrashReply> {
         let records = match request.what.as_ref() {
-            Some(What::Volume(by)) => vec![self.trashed(&turn.state, Some(by))?],
-            Some(What::All(true)) => self.in_trash(&turn.state, AT_ONCE)?,
+            Some(What::Volume(by)) => vec![self.trashed(&ctx.state, Some(by))?],
+            Some(What::All(true)) => self.in_trash(&ctx.state, MAX_PURGED_PER_COMMAND)?,
             Some(What::Expired(true)) => {
-                let expired = self.expired(turn.now_s).take(AT_ONCE);
-                expired.map(|id| of_trash(&turn.state, id)).collect::<Result<_, _>>()?
+                let expired = self.expired(ctx.now_s).take(MAX_PURGED_PER_COMMAND);
+                expired.map(|id| of_trash(&ctx.state, id)).collect::<Result<_, _>>()?
             }
             _ => return Err(Refusal::invalid("the request does not say what to purge").into()),
         };
@@ -137,13 +150,13 @@ impl Machine {
             let volume = shown(&record);
             self.unindex_trashed(&volume);
             // Destroying an earlier volume may have changed this one, by releasing the last reference to one of its snapshots.
-            let record = of_trash(&turn.state, VolumeId(volume.id))?;
-            self.destroy(turn, record)?;
+            let record = of_trash(&ctx.state, VolumeId(volume.id))?;
+            self.destroy(ctx, record)?;
             purged.push(volume);
         }
         let more = match request.what {
             Some(What::All(_)) => !self.trash.is_empty(),
-            Some(What::Expired(_)) => self.expired(turn.now_s).next().is_some(),
+            Some(What::Expired(_)) => self.expired(ctx.now_s).next().is_some(),
             _ => false,
         };
         Ok(PurgeTrashReply { purged, more })

@@ -7,7 +7,7 @@ use cairn_proto::meta::{
 use cairn_types::{ClusterVersion, Feature, NotFinalized};
 use prost::Message;
 
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::planted::{Bug, planted};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
@@ -121,10 +121,10 @@ impl Machine {
 
     pub(crate) fn raise_cluster_version(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: RaiseClusterVersion,
     ) -> Outcome<RaiseClusterVersionReply> {
-        turn.touched.settings |= self.reach(ClusterVersion::from_wire(request.version));
+        ctx.touched.settings |= self.reach(ClusterVersion::from_wire(request.version));
         Ok(RaiseClusterVersionReply { version: self.cluster.cluster_version })
     }
 

@@ -14,16 +14,16 @@ use cairn_types::map::{Pool, VolumeFence};
 use cairn_types::volume::AttachMode;
 use cairn_types::{BLOCK_SIZE, Feature, Generation, Incarnation, OsdId, PgId, PoolId, SnapId, VolumeId};
 
-use crate::capacity::{available, has_room, human};
+use crate::capacity::{available, has_space, human};
 use crate::change;
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
 use crate::trash::check_retention;
 use crate::{keys, record, snapshot, volume_group};
 
 /// The largest volume: 1 PiB.
-const LARGEST: u64 = 1 << 50;
+const MAX_SIZE: u64 = 1 << 50;
 
 /// The fence that OSDs enforce for a volume; `None` if it was never attached.
 pub(crate) fn fence_of(record: &VolumeRecord) -> Option<VolumeFence> {
@@ -54,13 +54,13 @@ pub(crate) fn data_of(record: &VolumeRecord) -> VolumeId {
 }
 
 /// Removes the record of a purged volume, and the index entry that points to it.
-fn erase(turn: &mut Turn<'_>, record: &VolumeRecord) {
+fn erase(ctx: &mut ApplyCtx<'_>, record: &VolumeRecord) {
     let data = data_of(record);
-    turn.state.delete(keys::volume(data));
+    ctx.state.delete(keys::volume(data));
     let lead = keys::volume_data(VolumeId(record.volume.as_ref().map_or(0, |volume| volume.id)));
     // If this is the old location of a moved volume, the volume's id already points elsewhere.
-    if turn.state.get(&lead).is_some_and(|value| value[..] == data.0.to_be_bytes()) {
-        turn.state.delete(lead);
+    if ctx.state.get(&lead).is_some_and(|value| value[..] == data.0.to_be_bytes()) {
+        ctx.state.delete(lead);
     }
 }
 
@@ -82,8 +82,10 @@ pub(crate) fn required(state: &dyn StateRead, by: Option<&VolumeRef>) -> Outcome
     }
     Err(match by.and_then(|by| by.by.as_ref()) {
         Some(volume_ref::By::Id(id)) => match record::volume_known_as(state, VolumeId(*id))? {
-            Some(record) if !record.deleting => Refusal::not_found(format!("{} is in the trash", called(&record)))
-                .remedy(format!("to have it back: cairn volume undelete id:{id}")),
+            Some(record) if !record.deleting => {
+                Refusal::not_found(format!("{} is in the trash", describe_volume(&record)))
+                    .remedy(format!("to have it back: cairn volume undelete id:{id}"))
+            }
             _ => Refusal::not_found(format!("there is no volume with id {id}")),
         },
         Some(volume_ref::By::Name(name)) => Refusal::not_found(format!("there is no volume `{}`", name.escape_debug())),
@@ -106,7 +108,7 @@ pub(crate) fn shown(record: &VolumeRecord) -> Volume {
 }
 
 /// Describes a volume in a message.
-pub(crate) fn called(record: &VolumeRecord) -> String {
+pub(crate) fn describe_volume(record: &VolumeRecord) -> String {
     format!("volume `{}`", record.volume.as_ref().map_or("", |volume| &volume.name))
 }
 
@@ -114,7 +116,7 @@ impl Machine {
     /// `sector_size` is as stored; `None`: that of the source.
     pub(crate) fn create_volume(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: CreateVolumeRequest,
         sector_size: Option<u32>,
     ) -> Outcome<CreateVolumeReply> {
@@ -129,15 +131,15 @@ impl Machine {
         // A retry for a clone whose source has been deleted since.
         if let (Some(by), Some(id)) = (
             request.source.as_ref().and_then(|source| source.by.as_ref()),
-            record::volume_named(&turn.state, &request.name)?,
+            record::volume_named(&ctx.state, &request.name)?,
         ) {
-            let existing = record::volume_known_as(&turn.state, id)?.map(|record| shown(&record)).unwrap_or_default();
+            let existing = record::volume_known_as(&ctx.state, id)?.map(|record| shown(&record)).unwrap_or_default();
             if same_source(&existing, by) && (request.size == 0 || whole_blocks(request.size)? == existing.size) {
                 return Ok(CreateVolumeReply { volume: Some(existing), existed: true });
             }
         }
         let source = match &request.source {
-            Some(source) => Some(snapshot::known(&turn.state, Some(source))?),
+            Some(source) => Some(snapshot::known(&ctx.state, Some(source))?),
             None => None,
         };
         let source = source.as_ref();
@@ -149,8 +151,8 @@ impl Machine {
             Some(snapshot) if request.size == 0 => snapshot.size,
             _ => whole_blocks(request.size)?,
         };
-        if let Some(id) = record::volume_named(&turn.state, &request.name)? {
-            let existing = record::volume_known_as(&turn.state, id)?
+        if let Some(id) = record::volume_named(&ctx.state, &request.name)? {
+            let existing = record::volume_known_as(&ctx.state, id)?
                 .ok_or_else(|| Corrupt::new(record::name_of(&keys::volume(id)), "the named volume", "nothing"))?;
             check_same(&shown(&existing), &request, source.map_or(0, source_id), &pool, size)?;
             return Ok(CreateVolumeReply { volume: Some(shown(&existing)), existed: true });
@@ -165,7 +167,7 @@ impl Machine {
             }
             None => Vec::new(),
         };
-        self.pin(turn, &parents)?;
+        self.pin(ctx, &parents)?;
         let id = VolumeId(self.cluster.next_volume);
         self.cluster.next_volume += 1;
         let volume = Volume {
@@ -175,7 +177,7 @@ impl Machine {
             pool_name: pool.name.clone(),
             size,
             labels: request.labels,
-            created_at_s: turn.now_s,
+            created_at_s: ctx.now_s,
             object_size: pool.object_size,
             parents,
             retention_s: request.retention_s,
@@ -184,9 +186,9 @@ impl Machine {
             sector_size: sector_size.unwrap_or(source.map_or(0, |source| snapshot::shown(source).sector_size)),
             ..Volume::default()
         };
-        turn.state.put(keys::volume_name(&volume.name), id.0.to_be_bytes().to_vec());
+        ctx.state.put(keys::volume_name(&volume.name), id.0.to_be_bytes().to_vec());
         let record = VolumeRecord { volume: Some(volume), next_generation: 1, ..VolumeRecord::default() };
-        self.write_volume(turn, &record);
+        self.write_volume(ctx, &record);
         self.tallies.entry(pool.id).or_default().add(&shown(&record));
         Ok(CreateVolumeReply { volume: record.volume, existed: false })
     }
@@ -236,7 +238,7 @@ impl Machine {
 
     /// Volumes are thin, so the pool may be overcommitted. But a request that alone exceeds the free space is refused.
     pub(crate) fn check_space(&self, pool: &Pool, more: u64, what: &str) -> Result<(), Refusal> {
-        if has_room(&self.map, pool, more) {
+        if has_space(&self.map, pool, more) {
             return Ok(());
         }
         let free = available(&self.map, pool);
@@ -246,12 +248,12 @@ impl Machine {
 
     pub(crate) fn resize_volume(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ResizeVolumeRequest,
     ) -> Outcome<ResizeVolumeReply> {
-        let mut record = required(&turn.state, request.volume.as_ref())?;
+        let mut record = required(&ctx.state, request.volume.as_ref())?;
         let size = whole_blocks(request.size)?;
-        let name = called(&record);
+        let name = describe_volume(&record);
         let volume = record.volume.get_or_insert_default();
         let now = volume.size;
         if size < now {
@@ -266,86 +268,86 @@ impl Machine {
             self.check_space(pool, size - now, &what)?;
             volume.size = size;
             self.tallies.entry(PoolId(volume.pool)).or_default().provisioned += size - now;
-            self.write_volume(turn, &record);
+            self.write_volume(ctx, &record);
         }
         Ok(ResizeVolumeReply { volume: Some(shown(&record)) })
     }
 
     pub(crate) fn delete_volume(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &DeleteVolumeRequest,
     ) -> Outcome<DeleteVolumeReply> {
-        let Some(record) = find(&turn.state, request.volume.as_ref())? else {
+        let Some(record) = find(&ctx.state, request.volume.as_ref())? else {
             return Ok(DeleteVolumeReply::default());
         };
         let volume = shown(&record);
-        if let Some(holder) = volume.attachments.first() {
-            let message = format!("{} is attached to node `{}`", called(&record), holder.node);
+        if let Some(attachment) = volume.attachments.first() {
+            let message = format!("{} is attached to node `{}`", describe_volume(&record), attachment.node);
             return Err(Refusal::precondition(message).remedy("detach it first").into());
         }
         if let Some(node) = volume.published_nodes.first() {
-            let message = format!("{} is published to node `{node}`", called(&record));
+            let message = format!("{} is published to node `{node}`", describe_volume(&record));
             return Err(Refusal::precondition(message).remedy("unpublish it first").into());
         }
-        volume_group::check_free(&turn.state, &volume)?;
-        turn.state.delete(keys::volume_name(&volume.name));
+        volume_group::check_free(&ctx.state, &volume)?;
+        ctx.state.delete(keys::volume_name(&volume.name));
         let retention_s = if request.now { 0 } else { self.retention_of(&volume) };
         if retention_s > 0 {
-            let trashed = Some(self.put_in_trash(turn, record, retention_s));
+            let trashed = Some(self.put_in_trash(ctx, record, retention_s));
             return Ok(DeleteVolumeReply { existed: true, trashed });
         }
-        self.destroy(turn, record)?;
+        self.destroy(ctx, record)?;
         Ok(DeleteVolumeReply { existed: true, trashed: None })
     }
 
     /// Deletes a volume whose name is already released. Primaries purge its data, after its snapshots are gone.
-    pub(crate) fn destroy(&mut self, turn: &mut Turn<'_>, mut record: VolumeRecord) -> Outcome<()> {
+    pub(crate) fn destroy(&mut self, ctx: &mut ApplyCtx<'_>, mut record: VolumeRecord) -> Outcome<()> {
         let volume = shown(&record);
         self.tallies.entry(PoolId(volume.pool)).or_default().remove(&volume);
         if volume.snapshots > 0 {
             record.retired = true;
-            self.write_volume(turn, &record);
+            self.write_volume(ctx, &record);
         } else {
-            self.purge_volume(turn, &mut record);
+            self.purge_volume(ctx, &mut record);
         }
         // The snapshots of a retired volume hold their own references to its parents.
-        self.unpin(turn, &volume.parents)
+        self.unpin(ctx, &volume.parents)
     }
 
     /// Starts purging a volume that nothing references.
-    pub(crate) fn purge_volume(&mut self, turn: &mut Turn<'_>, record: &mut VolumeRecord) {
+    pub(crate) fn purge_volume(&mut self, ctx: &mut ApplyCtx<'_>, record: &mut VolumeRecord) {
         let id = data_of(record);
         if record.next_generation <= 1 {
-            erase(turn, record);
+            erase(ctx, record);
             if self.map.volumes.remove(&id).is_some() {
-                turn.touched.volumes.insert(id);
+                ctx.touched.volumes.insert(id);
             }
         } else {
             record.deleting = true;
-            self.write_volume(turn, record);
+            self.write_volume(ctx, record);
         }
     }
 
     pub(crate) fn report_purged(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ReportPurgedRequest,
     ) -> Outcome<ReportPurgedReply> {
         let (id, reporter) = (VolumeId(request.volume), OsdId(request.reporter));
         self.check_alive(reporter, Incarnation(request.incarnation))?;
         let pg: PgId = request.pg.unwrap_or_default().into();
-        let Some(mut record) = record::volume(&turn.state, id)? else {
+        let Some(mut record) = record::volume(&ctx.state, id)? else {
             return Ok(ReportPurgedReply {});
         };
         let pool = PoolId(record.volume.as_ref().map_or(0, |volume| volume.pool));
         if !request.snapshots.is_empty() && !record.deleting {
             self.check_primary(pg, reporter)?;
-            self.snapshots_joined(turn, pg, request)?;
+            self.snapshots_joined(ctx, pg, request)?;
             return Ok(ReportPurgedReply {});
         }
         if !record.deleting || pg.pool != pool || !request.snapshots.is_empty() {
-            let message = format!("{} is not being purged from placement group {pg}", called(&record));
+            let message = format!("{} is not being purged from placement group {pg}", describe_volume(&record));
             return Err(Refusal::precondition(message).into());
         }
         self.check_primary(pg, reporter)?;
@@ -355,18 +357,18 @@ impl Machine {
         }
         let all = PgId { pool, index: 0 }..=PgId { pool, index: u32::MAX };
         if record.purged.len() < self.map.pgs.range(all).count() {
-            self.write_volume(turn, &record);
+            self.write_volume(ctx, &record);
             return Ok(ReportPurgedReply {});
         }
         // Snapshots that were being deleted were purged with it.
         for mark in &record.snapshots {
-            let snapshot = record::snapshot(&turn.state, SnapId(mark.id))?;
-            turn.state.delete(keys::snapshot(SnapId(mark.id)));
-            self.unpin(turn, &snapshot.unwrap_or_default().parents)?;
+            let snapshot = record::snapshot(&ctx.state, SnapId(mark.id))?;
+            ctx.state.delete(keys::snapshot(SnapId(mark.id)));
+            self.unpin(ctx, &snapshot.unwrap_or_default().parents)?;
         }
-        erase(turn, &record);
+        erase(ctx, &record);
         self.map.volumes.remove(&id);
-        turn.touched.volumes.insert(id);
+        ctx.touched.volumes.insert(id);
         Ok(ReportPurgedReply {})
     }
 
@@ -379,8 +381,8 @@ impl Machine {
 }
 
 fn whole_blocks(size: u64) -> Result<u64, Refusal> {
-    if size == 0 || size > LARGEST {
-        let message = format!("a volume has 1 byte to {}, and not {size} bytes", human(LARGEST));
+    if size == 0 || size > MAX_SIZE {
+        let message = format!("a volume has 1 byte to {}, and not {size} bytes", human(MAX_SIZE));
         return Err(Refusal::new(ErrorCode::OutOfRange, message));
     }
     Ok(size.next_multiple_of(BLOCK_SIZE.into()))

@@ -11,7 +11,7 @@ use cairn_proto::meta::{
 };
 use cairn_types::VolumeId;
 
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::page::{Entry, page};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
@@ -22,7 +22,7 @@ use crate::{keys, record, volume};
 pub(crate) const MEMBERS: usize = 64;
 
 /// A group, with its volumes as they are now.
-fn whole(state: &dyn StateRead, record: &VolumeGroupRecord) -> Result<VolumeGroup, Corrupt> {
+fn with_volumes(state: &dyn StateRead, record: &VolumeGroupRecord) -> Result<VolumeGroup, Corrupt> {
     let volumes = record.volumes.iter().map(|id| {
         let missing = || Corrupt::new(record::name_of(&keys::volume(VolumeId(*id))), "a volume of a group", "nothing");
         Ok(shown(&record::volume_known_as(state, VolumeId(*id))?.ok_or_else(missing)?))
@@ -56,14 +56,14 @@ fn known(state: &dyn StateRead, by: Option<&VolumeGroupRef>) -> Outcome<VolumeGr
 
 /// A group by id or name. A missing one is a refusal.
 pub(crate) fn required(state: &dyn StateRead, by: Option<&VolumeGroupRef>) -> Outcome<VolumeGroup> {
-    Ok(whole(state, &known(state, by)?)?)
+    Ok(with_volumes(state, &known(state, by)?)?)
 }
 
 /// Groups in the order of their ids, a page at a time.
 pub(crate) fn list(state: &dyn StateRead, request: &ListVolumeGroupsRequest) -> Outcome<ListVolumeGroupsReply> {
     let asked = (request.page_token.as_str(), request.page_size);
     let (groups, next_page_token) = page(state, keys::VOLUME_GROUPS, asked, |record: VolumeGroupRecord| {
-        let shown = whole(state, &record)?;
+        let shown = with_volumes(state, &record)?;
         Ok(Some(Entry { id: shown.id, shown, records: 1 + record.volumes.len() }))
     })?;
     Ok(ListVolumeGroupsReply { groups, next_page_token })
@@ -109,64 +109,69 @@ fn members(state: &dyn StateRead, group: u64, volumes: &[VolumeRef]) -> Outcome<
 impl Machine {
     pub(crate) fn create_volume_group(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: CreateVolumeGroupRequest,
     ) -> Outcome<CreateVolumeGroupReply> {
         check_name("group of volumes", &request.name)?;
         let by = VolumeGroupRef { by: Some(volume_group_ref::By::Name(request.name.clone())) };
-        if let Some(existing) = find(&turn.state, Some(&by))? {
-            let asked = members(&turn.state, id_of(&existing), &request.volumes)?;
+        if let Some(existing) = find(&ctx.state, Some(&by))? {
+            let asked = members(&ctx.state, id_of(&existing), &request.volumes)?;
             // More volumes may have been added since.
             if !asked.iter().all(|volume| existing.volumes.contains(volume)) {
                 let message = format!("there is a group of volumes `{}` already, with others in it", request.name);
                 let remedy = "choose another name, or change that group";
                 return Err(Refusal::new(ErrorCode::AlreadyExists, message).remedy(remedy).into());
             }
-            return Ok(CreateVolumeGroupReply { group: Some(whole(&turn.state, &existing)?), existed: true });
+            return Ok(CreateVolumeGroupReply { group: Some(with_volumes(&ctx.state, &existing)?), existed: true });
         }
         let id = self.cluster.next_volume;
-        let volumes = members(&turn.state, id, &request.volumes)?;
+        let volumes = members(&ctx.state, id, &request.volumes)?;
         self.cluster.next_volume += 1;
-        turn.state.put(keys::volume_group_name(&request.name), id.to_be_bytes().to_vec());
-        let group = VolumeGroup { id, name: request.name, created_at_s: turn.now_s, volumes: Vec::new() };
+        ctx.state.put(keys::volume_group_name(&request.name), id.to_be_bytes().to_vec());
+        let group = VolumeGroup { id, name: request.name, created_at_s: ctx.now_s, volumes: Vec::new() };
         let record = VolumeGroupRecord { group: Some(group), volumes: Vec::new() };
-        Ok(CreateVolumeGroupReply { group: Some(self.fill(turn, record, volumes)?), existed: false })
+        Ok(CreateVolumeGroupReply { group: Some(self.set_volumes(ctx, record, volumes)?), existed: false })
     }
 
     pub(crate) fn change_volume_group(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ChangeVolumeGroupRequest,
     ) -> Outcome<ChangeVolumeGroupReply> {
-        let record = known(&turn.state, request.group.as_ref())?;
-        let volumes = members(&turn.state, id_of(&record), &request.volumes)?;
-        Ok(ChangeVolumeGroupReply { group: Some(self.fill(turn, record, volumes)?) })
+        let record = known(&ctx.state, request.group.as_ref())?;
+        let volumes = members(&ctx.state, id_of(&record), &request.volumes)?;
+        Ok(ChangeVolumeGroupReply { group: Some(self.set_volumes(ctx, record, volumes)?) })
     }
 
     /// Sets the group's volumes, and updates their records.
-    fn fill(&mut self, turn: &mut Turn<'_>, mut group: VolumeGroupRecord, volumes: Vec<u64>) -> Outcome<VolumeGroup> {
+    fn set_volumes(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        mut group: VolumeGroupRecord,
+        volumes: Vec<u64>,
+    ) -> Outcome<VolumeGroup> {
         let id = id_of(&group);
         let old = std::mem::replace(&mut group.volumes, volumes);
         let leaving = old.iter().filter(|volume| !group.volumes.contains(volume)).map(|volume| (*volume, 0));
         let coming = group.volumes.iter().filter(|volume| !old.contains(volume)).map(|volume| (*volume, id));
         for (volume, group) in leaving.chain(coming) {
-            let mut record = record::volume_known_as(&turn.state, VolumeId(volume))?.unwrap_or_default();
+            let mut record = record::volume_known_as(&ctx.state, VolumeId(volume))?.unwrap_or_default();
             record.volume.get_or_insert_default().volume_group = group;
-            self.write_volume(turn, &record);
+            self.write_volume(ctx, &record);
         }
-        record::store(&mut turn.state, keys::volume_group(id), &group);
-        Ok(whole(&turn.state, &group)?)
+        record::store(&mut ctx.state, keys::volume_group(id), &group);
+        Ok(with_volumes(&ctx.state, &group)?)
     }
 
     pub(crate) fn delete_volume_group(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &DeleteVolumeGroupRequest,
     ) -> Outcome<DeleteVolumeGroupReply> {
-        let Some(record) = find(&turn.state, request.group.as_ref())? else {
+        let Some(record) = find(&ctx.state, request.group.as_ref())? else {
             return Ok(DeleteVolumeGroupReply { existed: false });
         };
-        let group = whole(&turn.state, &record)?;
+        let group = with_volumes(&ctx.state, &record)?;
         if let Some(volume) = group.volumes.first() {
             let (name, count) = (&group.name, group.volumes.len());
             let message = format!("the group `{name}` has {count} volumes, `{}` first", volume.name);
@@ -174,8 +179,8 @@ impl Machine {
                 .remedy(format!("take them out first: cairn volume-group set {name}"))
                 .into());
         }
-        turn.state.delete(keys::volume_group(group.id));
-        turn.state.delete(keys::volume_group_name(&group.name));
+        ctx.state.delete(keys::volume_group(group.id));
+        ctx.state.delete(keys::volume_group_name(&group.name));
         Ok(DeleteVolumeGroupReply { existed: true })
     }
 }

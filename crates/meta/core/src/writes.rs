@@ -4,7 +4,7 @@ use cairn_proto::meta::{OsdRecord, Pg, Pool, VolumeRecord};
 use cairn_types::map::{Osd, PgConfig};
 use cairn_types::{Epoch, PgId};
 
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::{keys, record, volume};
 
 impl Machine {
@@ -13,13 +13,13 @@ impl Machine {
         self.map.epoch.next()
     }
 
-    pub(crate) fn write_osd(&mut self, turn: &mut Turn<'_>, osd: Osd) {
-        turn.touched.osds.insert(osd.id);
-        self.write_osd_quietly(turn, osd);
+    pub(crate) fn write_osd(&mut self, ctx: &mut ApplyCtx<'_>, osd: Osd) {
+        ctx.touched.osds.insert(osd.id);
+        self.write_osd_quietly(ctx, osd);
     }
 
     /// Writes an OSD without a new epoch, for changes that watchers do not need at once.
-    pub(crate) fn write_osd_quietly(&mut self, turn: &mut Turn<'_>, osd: Osd) {
+    pub(crate) fn write_osd_quietly(&mut self, ctx: &mut ApplyCtx<'_>, osd: Osd) {
         let notes = self.notes.entry(osd.id).or_default();
         let record = OsdRecord {
             osd: Some((&osd).into()),
@@ -30,26 +30,26 @@ impl Machine {
             out_by_itself: notes.out_by_itself,
             stands_for: notes.stands_for.map(|osd| osd.0),
         };
-        record::store(&mut turn.state, keys::osd(osd.id), &record);
+        record::store(&mut ctx.state, keys::osd(osd.id), &record);
         self.map.osds.insert(osd.id, osd);
     }
 
-    pub(crate) fn write_pg(&mut self, turn: &mut Turn<'_>, id: PgId, pg: PgConfig) {
+    pub(crate) fn write_pg(&mut self, ctx: &mut ApplyCtx<'_>, id: PgId, pg: PgConfig) {
         let pg = self.held_back(id, pg);
-        self.put_pg(turn, id, pg);
+        self.put_pg(ctx, id, pg);
     }
 
-    pub(crate) fn put_pg(&mut self, turn: &mut Turn<'_>, id: PgId, mut pg: PgConfig) {
-        pg.older = self.older_copies(turn.now_s, id, &pg);
-        turn.touched.pgs.insert(id);
-        record::store(&mut turn.state, keys::pg(id), &Pg::from((id, &pg)));
+    pub(crate) fn put_pg(&mut self, ctx: &mut ApplyCtx<'_>, id: PgId, mut pg: PgConfig) {
+        pg.older = self.older_copies(ctx.now_s, id, &pg);
+        ctx.touched.pgs.insert(id);
+        record::store(&mut ctx.state, keys::pg(id), &Pg::from((id, &pg)));
         self.index.note_pg(id, self.map.pgs.get(&id), &pg);
         self.map.pgs.insert(id, pg);
     }
 
-    pub(crate) fn write_pool(&mut self, turn: &mut Turn<'_>, pool: cairn_types::map::Pool) {
-        turn.touched.pools.insert(pool.id);
-        record::store(&mut turn.state, keys::pool(pool.id), &Pool::from(&pool));
+    pub(crate) fn write_pool(&mut self, ctx: &mut ApplyCtx<'_>, pool: cairn_types::map::Pool) {
+        ctx.touched.pools.insert(pool.id);
+        record::store(&mut ctx.state, keys::pool(pool.id), &Pool::from(&pool));
         self.tallies.entry(pool.id).or_default();
         self.map.pools.insert(pool.id, pool);
     }
@@ -63,20 +63,20 @@ impl Machine {
     }
 
     /// Also brings the map's fence in line with the record.
-    pub(crate) fn write_volume(&mut self, turn: &mut Turn<'_>, record: &VolumeRecord) {
+    pub(crate) fn write_volume(&mut self, ctx: &mut ApplyCtx<'_>, record: &VolumeRecord) {
         let id = volume::data_of(record);
         // The command has just read this record, so it can be read.
         if self.map.volumes.get(&id).is_some_and(|fence| !fence.generations.is_empty())
-            && let Ok(Some(before)) = record::volume(&turn.state, id)
+            && let Ok(Some(before)) = record::volume(&ctx.state, id)
         {
-            self.index.count_holders(&before, -1);
+            self.index.count_attachments(&before, -1);
         }
-        self.index.count_holders(record, 1);
-        record::store(&mut turn.state, keys::volume(id), record);
+        self.index.count_attachments(record, 1);
+        record::store(&mut ctx.state, keys::volume(id), record);
         self.note_publications(record);
         let fence = volume::fence_of(record);
         if fence.as_ref() != self.map.volumes.get(&id) {
-            turn.touched.volumes.insert(id);
+            ctx.touched.volumes.insert(id);
             match fence {
                 Some(fence) => self.map.volumes.insert(id, fence),
                 None => self.map.volumes.remove(&id),

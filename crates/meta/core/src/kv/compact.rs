@@ -9,7 +9,7 @@ use cairn_proto::meta::RevisionRecord;
 use super::write::Writer;
 use super::{compacted, future, header};
 use crate::keys::{self, Step};
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::record::{self, name_of};
 use crate::refusal::{Corrupt, Outcome};
 use crate::state::{Overlay, StateRead};
@@ -29,14 +29,14 @@ pub(super) fn compact(writer: &mut Writer<'_>, request: &CompactionRequest) -> O
 }
 
 /// Removes the next piece of compacted history.
-pub(crate) fn prune(machine: &mut Machine, turn: &mut Turn<'_>) -> Result<(), Corrupt> {
+pub(crate) fn prune(machine: &mut Machine, ctx: &mut ApplyCtx<'_>) -> Result<(), Corrupt> {
     let (from, target) = (machine.kv.pruned, machine.kv.compacted);
     if from >= target {
         return Ok(());
     }
     let mut piece: Vec<(Step, RevisionRecord)> = Vec::new();
     let mut reached = target;
-    record::each(&turn.state, b"r", &keys::revision(Step { revision: from, sub: 0 }), &mut |key, record| {
+    record::each(&ctx.state, b"r", &keys::revision(Step { revision: from, sub: 0 }), &mut |key, record| {
         let step = keys::parse_revision(key).ok_or_else(|| Corrupt::new(name_of(key), "a revision's key", ""))?;
         if step.revision > target {
             return Ok(false);
@@ -49,12 +49,12 @@ pub(crate) fn prune(machine: &mut Machine, turn: &mut Turn<'_>) -> Result<(), Co
         Ok(true)
     })?;
     for (step, record) in piece {
-        if let Some(before) = predecessor(&turn.state, &record.key, step)? {
-            remove(&mut turn.state, &record.key, before);
+        if let Some(before) = predecessor(&ctx.state, &record.key, step)? {
+            remove(&mut ctx.state, &record.key, before);
         }
         // A deletion at the compacted revision itself can still be watched.
         if record.deleted && step.revision < target {
-            remove(&mut turn.state, &record.key, step);
+            remove(&mut ctx.state, &record.key, step);
         }
     }
     machine.kv.pruned = reached;

@@ -5,7 +5,7 @@ use cairn_proto::mvccpb::{Event, KeyValue, event::EventType};
 
 use super::compact::predecessor;
 use super::range::key_value;
-use super::{compacted, in_range, standing};
+use super::{compacted, in_range, kv_record};
 use crate::keys::{self, Step};
 use crate::machine::Machine;
 use crate::record::{self, name_of};
@@ -40,7 +40,7 @@ pub fn history(
 /// # Errors
 /// As [`history`].
 pub fn history_of(state: &dyn StateRead, range: (&[u8], &[u8]), from: i64, most: usize) -> Outcome<Past> {
-    read(state, &standing(state)?, range, from, most)
+    read(state, &kv_record(state)?, range, from, most)
 }
 
 fn read(

@@ -15,9 +15,9 @@ use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
 
 /// The longest time-to-live, as in etcd.
-const LONGEST_S: i64 = 9_000_000_000;
+const MAX_TTL_S: i64 = 9_000_000_000;
 /// The shortest: a lease must outlive the election of a new leader.
-const SHORTEST_S: i64 = 2;
+const MIN_TTL_S: i64 = 2;
 
 pub(super) fn not_found() -> Refusal {
     Refusal::not_found("etcdserver: requested lease not found")
@@ -55,13 +55,13 @@ pub(super) fn grant(writer: &mut Writer<'_>, request: &LeaseGrantRequest, now_s:
     if request.id <= 0 {
         return Err(Refusal::invalid("the proposer of a lease must give it a positive id").into());
     }
-    if request.ttl > LONGEST_S {
+    if request.ttl > MAX_TTL_S {
         return Err(Refusal::new(ErrorCode::OutOfRange, "etcdserver: too large lease TTL").into());
     }
     if lease(&writer.state, request.id)?.is_some() {
         return Err(Refusal::precondition("etcdserver: lease already exists").into());
     }
-    let ttl_s = request.ttl.max(SHORTEST_S);
+    let ttl_s = request.ttl.max(MIN_TTL_S);
     let granted = LeaseRecord { id: request.id, ttl_s, granted_at_s: now_s };
     record::store(&mut writer.state, keys::lease(request.id), &granted);
     writer.events.push(Event::LeaseGranted { id: request.id, ttl_s });

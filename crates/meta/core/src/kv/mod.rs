@@ -19,10 +19,10 @@ pub(crate) use compact::prune;
 pub use history::{Past, history, history_of};
 pub use lease::{lease, lease_keys, leases};
 pub use range::{check_range, range, range_of};
-pub use txn::{MOST_OPS, check_txn};
+pub use txn::{MAX_OPS, check_txn};
 pub use write::{check_delete_range, check_put};
 
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::{Overlay, StateRead};
 use crate::{keys, record};
@@ -65,12 +65,12 @@ pub fn in_range(key: &[u8], begin: &[u8], range_end: &[u8]) -> bool {
 }
 
 /// The key-value store's record, with its current and compacted revisions.
-pub(crate) fn standing(state: &dyn StateRead) -> Result<KvRecord, Corrupt> {
-    Ok(record::load(state, keys::KV)?.unwrap_or_else(nothing_yet))
+pub(crate) fn kv_record(state: &dyn StateRead) -> Result<KvRecord, Corrupt> {
+    Ok(record::load(state, keys::KV)?.unwrap_or_else(empty_record))
 }
 
 /// The record of an empty store.
-pub(crate) fn nothing_yet() -> KvRecord {
+pub(crate) fn empty_record() -> KvRecord {
     KvRecord { revision: 1, compacted: 0, pruned: 0 }
 }
 
@@ -91,14 +91,14 @@ fn future() -> Refusal {
 }
 
 /// Applies a key-value command. Its writes take effect only if all of it succeeds.
-pub(crate) fn perform(machine: &mut Machine, turn: &mut Turn<'_>, payload: Payload) -> Outcome<Answer> {
-    let mut writer = Writer::new(Overlay::new(&turn.state), machine.kv);
+pub(crate) fn perform(machine: &mut Machine, ctx: &mut ApplyCtx<'_>, payload: Payload) -> Outcome<Answer> {
+    let mut writer = Writer::new(Overlay::new(&ctx.state), machine.kv);
     let answer = match payload {
         Payload::KvPut(request) => Answer::KvPut(writer.put(request)?),
         Payload::KvDeleteRange(request) => Answer::KvDeleteRange(writer.delete_range(&request)?),
         Payload::KvTxn(request) => Answer::KvTxn(txn::run(&mut writer, request)?),
         Payload::KvCompact(request) => Answer::KvCompact(compact::compact(&mut writer, &request)?),
-        Payload::LeaseGrant(request) => Answer::LeaseGrant(lease::grant(&mut writer, &request, turn.now_s)?),
+        Payload::LeaseGrant(request) => Answer::LeaseGrant(lease::grant(&mut writer, &request, ctx.now_s)?),
         Payload::LeaseRevoke(request) => Answer::LeaseRevoke(lease::revoke(&mut writer, request.id)?),
         Payload::LeaseExpire(request) => {
             lease::expire(&mut writer, &request.ids)?;
@@ -108,7 +108,7 @@ pub(crate) fn perform(machine: &mut Machine, turn: &mut Turn<'_>, payload: Paylo
     };
     let (kv, events, batch) = writer.finish();
     machine.kv = kv;
-    turn.events.extend(events);
-    turn.state.absorb(batch);
+    ctx.events.extend(events);
+    ctx.state.absorb(batch);
     Ok(answer)
 }

@@ -8,7 +8,7 @@ use cairn_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use cairn_proto::meta::RevisionRecord;
 use cairn_proto::mvccpb::KeyValue;
 
-use super::{End, compacted, empty_key, future, header, standing};
+use super::{End, compacted, empty_key, future, header, kv_record};
 use crate::keys::{self, Step};
 use crate::machine::Machine;
 use crate::record::{self, name_of};
@@ -149,7 +149,7 @@ pub fn range(machine: &Machine, state: &dyn StateRead, request: &RangeRequest) -
 /// # Errors
 /// As [`range`].
 pub fn range_of(state: &dyn StateRead, request: &RangeRequest) -> Outcome<RangeResponse> {
-    let kv = standing(state)?;
+    let kv = kv_record(state)?;
     read(state, kv.revision, kv.compacted, request)
 }
 

@@ -15,9 +15,9 @@ use super::{check_delete_range, check_put, check_range, empty_key, header, in_ra
 use crate::refusal::{Corrupt, Outcome, Refusal};
 
 /// The most comparisons, and the most operations of one branch.
-pub const MOST_OPS: usize = 128;
+pub const MAX_OPS: usize = 128;
 /// The deepest nesting of transactions in transactions.
-const DEEPEST: usize = 8;
+const MAX_NESTING: usize = 8;
 
 /// Validates a transaction without reading the store.
 ///
@@ -32,7 +32,7 @@ pub fn check_txn(request: &TxnRequest) -> Result<(), Refusal> {
 
 fn check_shape(request: &TxnRequest, depth: usize) -> Result<(), Refusal> {
     let most = request.compare.len().max(request.success.len()).max(request.failure.len());
-    if most > MOST_OPS || depth > DEEPEST {
+    if most > MAX_OPS || depth > MAX_NESTING {
         return Err(Refusal::invalid("etcdserver: too many operations in txn request"));
     }
     if request.compare.iter().any(|compare| compare.key.is_empty()) {

@@ -18,59 +18,59 @@ use cairn_proto::meta::{HeldLayers, RegisterOsdRequest, Snapshot, SnapshotMark, 
 use cairn_types::map::SnapPhase;
 use cairn_types::{OsdId, SnapId, VolumeId};
 
-use super::LEAP;
-use crate::machine::{Machine, Turn};
+use super::COUNTER_JUMP;
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::Corrupt;
 use crate::{keys, record, volume};
 
 impl Machine {
     /// Records the layers that a disk reports. `false`: more must follow before its OSD is registered.
-    pub(crate) fn hear_layers(
+    pub(crate) fn record_layers(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         known: Option<OsdId>,
         request: &RegisterOsdRequest,
     ) -> Result<bool, Corrupt> {
-        if !self.speaks_first(known, request) && !known.is_some_and(|id| self.is_to_rescue(id)) {
+        if !self.is_first_since_restore(known, request) && !known.is_some_and(|id| self.is_to_rescue(id)) {
             return Ok(true);
         }
         for held in &request.layers {
-            self.explain_layers(turn, held)?;
+            self.explain_layers(ctx, held)?;
         }
         Ok(!request.more_layers)
     }
 
     /// Whether a disk has not registered since the restore: its incarnation is from before the jump.
-    fn speaks_first(&self, known: Option<OsdId>, request: &RegisterOsdRequest) -> bool {
+    fn is_first_since_restore(&self, known: Option<OsdId>, request: &RegisterOsdRequest) -> bool {
         match known {
-            Some(id) => self.map.osds[&id].incarnation.0.saturating_sub(request.last_incarnation) > LEAP / 2,
+            Some(id) => self.map.osds[&id].incarnation.0.saturating_sub(request.last_incarnation) > COUNTER_JUMP / 2,
             None => self.is_after_backup(request),
         }
     }
 
-    fn explain_layers(&mut self, turn: &mut Turn<'_>, held: &HeldLayers) -> Result<(), Corrupt> {
+    fn explain_layers(&mut self, ctx: &mut ApplyCtx<'_>, held: &HeldLayers) -> Result<(), Corrupt> {
         // A volume that the backup does not know cannot be served, and one that is being deleted is purged as a whole.
-        let known = record::volume(&turn.state, VolumeId(held.volume))?;
+        let known = record::volume(&ctx.state, VolumeId(held.volume))?;
         let Some(mut volume) = known.filter(|volume| !volume.deleting) else { return Ok(()) };
         let before = volume.snapshots.len();
         // No data can have been written above a snapshot with a higher id.
         let given = 1..=volume::shown(&volume).snap_context;
         for id in held.snapshots.iter().copied().filter(|id| given.contains(id)) {
-            if record::snapshot(&turn.state, SnapId(id))?.is_none() {
-                let mark = begin_going(turn, &volume, SnapId(id));
+            if record::snapshot(&ctx.state, SnapId(id))?.is_none() {
+                let mark = adopt_as_deleting(ctx, &volume, SnapId(id));
                 volume.snapshots.push(mark);
             }
         }
         if volume.snapshots.len() > before {
             volume.snapshots.sort_unstable_by_key(|mark| mark.id);
-            self.write_volume(turn, &volume);
+            self.write_volume(ctx, &volume);
         }
         Ok(())
     }
 }
 
 /// Creates the record, in the deleting phase, of a snapshot that is known only from its layer.
-fn begin_going(turn: &mut Turn<'_>, volume: &VolumeRecord, id: SnapId) -> SnapshotMark {
+fn adopt_as_deleting(ctx: &mut ApplyCtx<'_>, volume: &VolumeRecord, id: SnapId) -> SnapshotMark {
     let of = volume::shown(volume);
     let mark = snapshot_mark(id, SnapPhase::Going);
     let snapshot = Snapshot {
@@ -81,11 +81,11 @@ fn begin_going(turn: &mut Turn<'_>, volume: &VolumeRecord, id: SnapId) -> Snapsh
         pool: of.pool,
         pool_name: of.pool_name,
         size: of.size,
-        created_at_s: turn.now_s,
+        created_at_s: ctx.now_s,
         phase: mark.phase,
         ..Snapshot::default()
     };
     let record = SnapshotRecord { snapshot: Some(snapshot), ..SnapshotRecord::default() };
-    record::store(&mut turn.state, keys::snapshot(id), &record);
+    record::store(&mut ctx.state, keys::snapshot(id), &record);
     mark
 }

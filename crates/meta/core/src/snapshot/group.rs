@@ -11,8 +11,8 @@ use cairn_types::SnapId;
 use cairn_types::map::SnapPhase;
 
 use super::taking::{Options, Source, is_meant, taken_name};
-use super::{certain, check_unused, names, shown};
-use crate::machine::{Machine, Turn};
+use super::{check_unused, names, referenced_record, shown};
+use crate::machine::{ApplyCtx, Machine};
 use crate::page::{Entry, page};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
@@ -20,11 +20,11 @@ use crate::volume_group::{self, MEMBERS};
 use crate::{keys, record};
 
 /// The longest group name. A member snapshot's name combines the names of the group and the volume.
-const NAME: usize = 100;
+const MAX_NAME_BYTES: usize = 100;
 
 /// A group, with its snapshots as they are now.
-fn whole(state: &dyn StateRead, record: &SnapshotGroupRecord) -> Result<SnapshotGroup, Corrupt> {
-    let snapshots = record.snapshots.iter().map(|id| Ok(shown(&certain(state, SnapId(*id))?)));
+fn with_snapshots(state: &dyn StateRead, record: &SnapshotGroupRecord) -> Result<SnapshotGroup, Corrupt> {
+    let snapshots = record.snapshots.iter().map(|id| Ok(shown(&referenced_record(state, SnapId(*id))?)));
     let snapshots = snapshots.collect::<Result<_, Corrupt>>()?;
     Ok(SnapshotGroup { snapshots, ..record.group.clone().unwrap_or_default() })
 }
@@ -41,14 +41,14 @@ fn find_record(state: &dyn StateRead, by: Option<&SnapshotGroupRef>) -> Result<O
 
 /// A group by id or name, with its snapshots.
 pub(crate) fn find(state: &dyn StateRead, by: Option<&SnapshotGroupRef>) -> Result<Option<SnapshotGroup>, Corrupt> {
-    find_record(state, by)?.map(|record| whole(state, &record)).transpose()
+    find_record(state, by)?.map(|record| with_snapshots(state, &record)).transpose()
 }
 
 /// Groups in the order of their ids, a page at a time.
 pub(crate) fn list(state: &dyn StateRead, request: &ListSnapshotGroupsRequest) -> Outcome<ListSnapshotGroupsReply> {
     let asked = (request.page_token.as_str(), request.page_size);
     let (groups, next_page_token) = page(state, keys::SNAPSHOT_GROUPS, asked, |record: SnapshotGroupRecord| {
-        let shown = whole(state, &record)?;
+        let shown = with_snapshots(state, &record)?;
         Ok(Some(Entry { id: shown.id, shown, records: 1 + record.snapshots.len() }))
     })?;
     Ok(ListSnapshotGroupsReply { groups, next_page_token })
@@ -67,23 +67,23 @@ pub(super) fn inseparable(snapshot: &Snapshot, group: &SnapshotGroup) -> Refusal
 }
 
 /// Removes the group of an aborted snapshot.
-pub(super) fn forget(turn: &mut Turn<'_>, snapshot: &SnapshotRecord) -> Outcome<()> {
-    if let Some(group) = of(&turn.state, snapshot)? {
-        remove(turn, &group);
+pub(super) fn forget(ctx: &mut ApplyCtx<'_>, snapshot: &SnapshotRecord) -> Outcome<()> {
+    if let Some(group) = of(&ctx.state, snapshot)? {
+        remove(ctx, &group);
     }
     Ok(())
 }
 
-fn remove(turn: &mut Turn<'_>, group: &SnapshotGroup) {
-    turn.state.delete(keys::snapshot_group(group.id));
-    turn.state.delete(keys::snapshot_group_name(&group.name));
+fn remove(ctx: &mut ApplyCtx<'_>, group: &SnapshotGroup) {
+    ctx.state.delete(keys::snapshot_group(group.id));
+    ctx.state.delete(keys::snapshot_group_name(&group.name));
 }
 
 fn check_name(name: &str) -> Outcome<()> {
     crate::volume::check_name("group of snapshots", name)?;
-    if name.len() > NAME {
+    if name.len() > MAX_NAME_BYTES {
         let message = format!("`{}` cannot be the name of a group of snapshots", name.escape_debug());
-        return Err(Refusal::invalid(message).remedy(format!("use at most {NAME} bytes")).into());
+        return Err(Refusal::invalid(message).remedy(format!("use at most {MAX_NAME_BYTES} bytes")).into());
     }
     Ok(())
 }
@@ -100,7 +100,7 @@ fn member_name(group: &str, source: &Source) -> String {
 impl Machine {
     pub(crate) fn create_snapshot_group(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         mut request: CreateSnapshotGroupRequest,
         options: Options,
     ) -> Outcome<CreateSnapshotGroupReply> {
@@ -111,61 +111,61 @@ impl Machine {
         }
         // Check for a retry before looking up the volumes, which may have changed or been deleted since.
         let by = SnapshotGroupRef { by: Some(snapshot_group_ref::By::Name(request.name.clone())) };
-        if let Some(record) = find_record(&turn.state, Some(&by))? {
-            let existing = whole(&turn.state, &record)?;
+        if let Some(record) = find_record(&ctx.state, Some(&by))? {
+            let existing = with_snapshots(&ctx.state, &record)?;
             check_same(&record, &existing, &request)?;
             let epoch = self.map.epoch.0;
             return Ok(CreateSnapshotGroupReply { group: Some(existing), existed: true, epoch });
         }
         let origin = match request.volume_group.take() {
-            Some(by) => volume_group::required(&turn.state, Some(&by))?,
+            Some(by) => volume_group::required(&ctx.state, Some(&by))?,
             None => VolumeGroup::default(),
         };
         let by_id = |of: &Volume| VolumeRef { by: Some(volume_ref::By::Id(of.id)) };
         request.volumes.extend(origin.volumes.iter().map(by_id));
-        let sources = sources_of(&turn.state, &request)?;
+        let sources = sources_of(&ctx.state, &request)?;
         let group = self.next_snapshot();
         let members: Vec<_> = sources.into_iter().map(|source| (self.next_snapshot(), source)).collect();
         let together: Vec<u64> = members.iter().map(|(id, _)| id.0).collect();
         let ids: Vec<SnapId> = members.iter().map(|(id, _)| *id).collect();
         let shown =
-            SnapshotGroup { id: group.0, name: request.name.clone(), created_at_s: turn.now_s, snapshots: Vec::new() };
+            SnapshotGroup { id: group.0, name: request.name.clone(), created_at_s: ctx.now_s, snapshots: Vec::new() };
         let record = SnapshotGroupRecord {
             group: Some(shown),
             snapshots: together.clone(),
             volume_group: origin.id,
             volume_group_name: origin.name,
         };
-        record::store(&mut turn.state, keys::snapshot_group(group.0), &record);
-        turn.state.put(keys::snapshot_group_name(&request.name), group.0.to_be_bytes().to_vec());
+        record::store(&mut ctx.state, keys::snapshot_group(group.0), &record);
+        ctx.state.put(keys::snapshot_group_name(&request.name), group.0.to_be_bytes().to_vec());
         for (id, source) in members {
             let name = member_name(&request.name, &source);
             let labels = request.labels.clone();
             let snapshot = Snapshot { id: id.0, name, labels, group: group.0, ..Snapshot::default() };
-            self.begin(turn, source, snapshot, SnapPhase::Halting, together.clone(), options)?;
+            self.begin(ctx, source, snapshot, SnapPhase::Halting, together.clone(), options)?;
         }
         // If none of the volumes was ever attached, there is nothing to wait for.
-        self.settle(turn, &ids)?;
-        let group = Some(whole(&turn.state, &record)?);
+        self.settle(ctx, &ids)?;
+        let group = Some(with_snapshots(&ctx.state, &record)?);
         Ok(CreateSnapshotGroupReply { group, existed: false, epoch: self.coming_epoch().0 })
     }
 
     pub(crate) fn delete_snapshot_group(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &DeleteSnapshotGroupRequest,
     ) -> Outcome<DeleteSnapshotGroupReply> {
-        let Some(record) = find_record(&turn.state, request.group.as_ref())? else {
+        let Some(record) = find_record(&ctx.state, request.group.as_ref())? else {
             return Ok(DeleteSnapshotGroupReply { existed: false });
         };
         for id in &record.snapshots {
-            check_unused(&turn.state, &certain(&turn.state, SnapId(*id))?)?;
+            check_unused(&ctx.state, &referenced_record(&ctx.state, SnapId(*id))?)?;
         }
         for id in &record.snapshots {
-            let mut snapshot = certain(&turn.state, SnapId(*id))?;
-            self.delete_one(turn, &mut snapshot)?;
+            let mut snapshot = referenced_record(&ctx.state, SnapId(*id))?;
+            self.delete_one(ctx, &mut snapshot)?;
         }
-        remove(turn, &record.group.unwrap_or_default());
+        remove(ctx, &record.group.unwrap_or_default());
         Ok(DeleteSnapshotGroupReply { existed: true })
     }
 }
@@ -180,7 +180,7 @@ fn sources_of(state: &dyn StateRead, request: &CreateSnapshotGroupRequest) -> Ou
     let mut sources = sources.collect::<Outcome<Vec<_>>>()?;
     sources.sort_unstable_by_key(Source::id);
     if let Some(pair) = sources.windows(2).find(|pair| pair[0].id() == pair[1].id()) {
-        let message = format!("{} is named twice", crate::volume::called(&pair[0].record));
+        let message = format!("{} is named twice", crate::volume::describe_volume(&pair[0].record));
         return Err(Refusal::invalid(message).remedy("name each volume once").into());
     }
     let mut used = BTreeSet::new();

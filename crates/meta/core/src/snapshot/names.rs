@@ -4,7 +4,7 @@
 use cairn_proto::meta::{Snapshot, SnapshotRecord};
 use cairn_types::{SnapId, VolumeId};
 
-use super::{certain, shown, with_volume_name};
+use super::{referenced_record, shown, with_volume_name};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
 use crate::{keys, record};
@@ -24,7 +24,7 @@ pub(super) fn key(record: &SnapshotRecord) -> Vec<u8> {
 }
 
 fn at(state: &dyn StateRead, key: &[u8]) -> Result<Option<Snapshot>, Corrupt> {
-    record::number_at(state, key)?.map(|id| Ok(shown(&certain(state, SnapId(id))?))).transpose()
+    record::number_at(state, key)?.map(|id| Ok(shown(&referenced_record(state, SnapId(id))?))).transpose()
 }
 
 /// The snapshot whose name is unique in the cluster.

@@ -19,13 +19,14 @@ use cairn_types::volume::AttachMode;
 use cairn_types::{SnapId, VolumeId};
 
 use super::{
-    MAX_PARENTS, certain, group, id_of, names, set_mark, set_phase, shown, volume_of, volume_record, was_held,
+    MAX_PARENTS, group, id_of, names, referenced_record, set_mark, set_phase, shown, volume_of, volume_record,
+    was_attached,
 };
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::planted::{Bug, planted};
 use crate::refusal::{Outcome, Refusal};
 use crate::state::StateRead;
-use crate::volume::{called, required};
+use crate::volume::{describe_volume, required};
 use crate::{keys, record};
 
 /// The most snapshots of one volume, including incomplete ones. All of them are in the map.
@@ -52,24 +53,28 @@ impl Source {
         let record = required(state, by)?;
         let volume = crate::volume::shown(&record);
         if volume.restoring != 0 {
-            return Err(crate::attach::half_restored(state, &record).into());
+            return Err(crate::attach::rollback_in_progress(state, &record).into());
         }
         if record.snapshots.len() >= SNAPSHOTS {
-            let message =
-                format!("{} has {SNAPSHOTS} snapshots, those that are being deleted included", called(&record));
+            let message = format!(
+                "{} has {SNAPSHOTS} snapshots, those that are being deleted included",
+                describe_volume(&record)
+            );
             return Err(Refusal::precondition(message).remedy("delete some, and wait until they have gone").into());
         }
         if volume.parents.len() >= MAX_PARENTS {
-            let message =
-                format!("{} has {MAX_PARENTS} parents, so a snapshot of it could not be cloned", called(&record));
+            let message = format!(
+                "{} has {MAX_PARENTS} parents, so a snapshot of it could not be cloned",
+                describe_volume(&record)
+            );
             let remedy = format!("flatten it first: cairn volume flatten {}", volume.name);
             return Err(Refusal::precondition(message).remedy(remedy).into());
         }
         let (mut writers, mut shared) = (Vec::new(), false);
-        for holder in &volume.attachments {
-            let mode = attach_mode_from(holder.mode)?;
+        for attachment in &volume.attachments {
+            let mode = attach_mode_from(attachment.mode)?;
             if mode != AttachMode::ReadOnly {
-                writers.push(holder.generation);
+                writers.push(attachment.generation);
             }
             shared |= mode == AttachMode::Shared;
         }
@@ -111,24 +116,24 @@ fn complete(snapshot: &mut SnapshotRecord, volume: &mut VolumeRecord) {
 impl Machine {
     pub(crate) fn create_snapshot(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: CreateSnapshotRequest,
         options: Options,
     ) -> Outcome<CreateSnapshotReply> {
         crate::volume::check_name("snapshot", &request.name)?;
         crate::change::check_labels(&request.labels)?;
-        if let Some(existing) = repeated(&turn.state, &request, options)? {
+        if let Some(existing) = repeated(&ctx.state, &request, options)? {
             return Ok(CreateSnapshotReply { snapshot: Some(existing), existed: true, epoch: self.map.epoch.0 });
         }
-        let source = Source::of(&turn.state, request.volume.as_ref())?;
+        let source = Source::of(&ctx.state, request.volume.as_ref())?;
         let phase = match source {
-            _ if !was_held(&source.record) => SnapPhase::Ready,
+            _ if !was_attached(&source.record) => SnapPhase::Ready,
             Source { shared: true, .. } => SnapPhase::Halting,
             _ => SnapPhase::Taking,
         };
         let id = self.next_snapshot();
         let snapshot = Snapshot { id: id.0, name: request.name, labels: request.labels, ..Snapshot::default() };
-        let made = self.begin(turn, source, snapshot, phase, vec![id.0], options)?;
+        let made = self.begin(ctx, source, snapshot, phase, vec![id.0], options)?;
         Ok(CreateSnapshotReply { snapshot: made.snapshot, existed: false, epoch: self.coming_epoch().0 })
     }
 
@@ -142,7 +147,7 @@ impl Machine {
     /// Adds a snapshot, which already has its id and name, to the map.
     pub(super) fn begin(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         source: Source,
         snapshot: Snapshot,
         phase: SnapPhase,
@@ -160,7 +165,7 @@ impl Machine {
             pool: of.pool,
             pool_name: of.pool_name.clone(),
             size: of.size,
-            created_at_s: turn.now_s,
+            created_at_s: ctx.now_s,
             phase: mark.phase,
             sector_size: of.sector_size,
             skip_freeze: options.skip_freeze,
@@ -168,22 +173,22 @@ impl Machine {
         };
         let name_per_volume = options.name_per_volume;
         let named = SnapshotRecord { snapshot: Some(snapshot), name_per_volume, ..SnapshotRecord::default() };
-        turn.state.put(names::key(&named), id.0.to_be_bytes().to_vec());
-        self.pin(turn, &of.parents)?;
+        ctx.state.put(names::key(&named), id.0.to_be_bytes().to_vec());
+        self.pin(ctx, &of.parents)?;
         // An exclusive writer started only after all earlier ones were fenced. A writer of a shared volume may have been
         // removed just now, before any OSD knows, and its writes would go into a completed snapshot.
-        let unfenced = was_held(&volume) && (writers.is_empty() || shared);
+        let unfenced = was_attached(&volume) && (writers.is_empty() || shared);
         if unfenced {
             self.fenced_at = self.coming_epoch();
         }
         let together = if phase == SnapPhase::Halting { together } else { Vec::new() };
         let made = SnapshotRecord { awaited: writers, parents: of.parents, unfenced, together, ..named };
-        record::store(&mut turn.state, keys::snapshot(id), &made);
+        record::store(&mut ctx.state, keys::snapshot(id), &made);
         volume.snapshots.push(mark);
         if phase != SnapPhase::Halting {
             volume.volume.get_or_insert_default().snap_context = id.0;
         }
-        self.write_volume(turn, &volume);
+        self.write_volume(ctx, &volume);
         Ok(made)
     }
 
@@ -191,10 +196,10 @@ impl Machine {
     /// report also covers older snapshots.
     pub(crate) fn report_drained(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ReportDrainedRequest,
     ) -> Outcome<ReportDrainedReply> {
-        let Some(mut volume) = record::volume(&turn.state, VolumeId(request.volume))? else {
+        let Some(mut volume) = record::volume(&ctx.state, VolumeId(request.volume))? else {
             return Ok(ReportDrainedReply {});
         };
         let before = volume.clone();
@@ -204,7 +209,7 @@ impl Machine {
             if phase != SnapPhase::Taking && (phase != SnapPhase::Halting || mark.id != request.snapshot) {
                 continue;
             }
-            let mut snapshot = certain(&turn.state, SnapId(mark.id))?;
+            let mut snapshot = referenced_record(&ctx.state, SnapId(mark.id))?;
             let count = snapshot.awaited.len();
             snapshot.awaited.retain(|generation| *generation != request.generation);
             if snapshot.awaited.len() == count {
@@ -215,19 +220,19 @@ impl Machine {
             } else if snapshot.awaited.is_empty() {
                 complete(&mut snapshot, &mut volume);
             }
-            record::store(&mut turn.state, keys::snapshot(SnapId(mark.id)), &snapshot);
+            record::store(&mut ctx.state, keys::snapshot(SnapId(mark.id)), &snapshot);
         }
         if volume != before {
-            self.write_volume(turn, &volume);
+            self.write_volume(ctx, &volume);
         }
-        self.settle(turn, &halted)?;
+        self.settle(ctx, &halted)?;
         Ok(ReportDrainedReply {})
     }
 
     /// Records a node's freeze while the snapshot waits for that node. Of several nodes, a failure counts.
     pub(crate) fn report_freeze(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: ReportFreezeRequest,
     ) -> Outcome<ReportFreezeReply> {
         let freeze = request.freeze.ok_or_else(|| Refusal::invalid("the report has no outcome"))?;
@@ -235,22 +240,22 @@ impl Machine {
             return Err(Refusal::invalid("the error may have at most 256 bytes, and no control characters").into());
         }
         let id = SnapId(request.snapshot);
-        let waiting = record::snapshot(&turn.state, id)?.filter(|found| found.awaited.contains(&request.generation));
+        let waiting = record::snapshot(&ctx.state, id)?.filter(|found| found.awaited.contains(&request.generation));
         if let Some(mut found) = waiting {
             let recorded = &mut found.snapshot.get_or_insert_default().freeze;
             if recorded.as_ref().is_none_or(|earlier| earlier.outcome() != FreezeOutcome::Failed) {
                 *recorded = Some(freeze);
-                record::store(&mut turn.state, keys::snapshot(id), &found);
+                record::store(&mut ctx.state, keys::snapshot(id), &found);
             }
         }
         Ok(ReportFreezeReply {})
     }
 
     /// Completes these snapshots atomically, if they have nothing left to wait for.
-    pub(super) fn settle(&mut self, turn: &mut Turn<'_>, together: &[SnapId]) -> Outcome<()> {
+    pub(super) fn settle(&mut self, ctx: &mut ApplyCtx<'_>, together: &[SnapId]) -> Outcome<()> {
         let mut members = Vec::new();
         for id in together {
-            let member = certain(&turn.state, *id)?;
+            let member = referenced_record(&ctx.state, *id)?;
             let halting = snap_phase(shown(&member).phase()) == SnapPhase::Halting;
             if !halting || (!member.awaited.is_empty() && !planted(Bug::HaltForOne)) || member.unfenced {
                 return Ok(());
@@ -259,12 +264,12 @@ impl Machine {
         }
         for mut member in members {
             let id = id_of(&member);
-            let mut volume = volume_record(&turn.state, volume_of(&member))?;
+            let mut volume = volume_record(&ctx.state, volume_of(&member))?;
             complete(&mut member, &mut volume);
-            record::store(&mut turn.state, keys::snapshot(id), &member);
+            record::store(&mut ctx.state, keys::snapshot(id), &member);
             let context = &mut volume.volume.get_or_insert_default().snap_context;
             *context = id.0.max(*context);
-            self.write_volume(turn, &volume);
+            self.write_volume(ctx, &volume);
         }
         Ok(())
     }
@@ -272,54 +277,54 @@ impl Machine {
     /// Ends the leader's wait: completes a snapshot whose fence is in effect, or aborts one whose writer timed out.
     pub(crate) fn finish_snapshot(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &FinishSnapshot,
     ) -> Outcome<FinishSnapshotReply> {
         let id = SnapId(request.snapshot);
         let missing = || Refusal::not_found(format!("there is no snapshot with id {}", id.0));
-        let mut snapshot = record::snapshot(&turn.state, id)?.ok_or_else(missing)?;
+        let mut snapshot = record::snapshot(&ctx.state, id)?.ok_or_else(missing)?;
         match snap_phase(shown(&snapshot).phase()) {
-            SnapPhase::Taking | SnapPhase::Halting if !request.taken => self.give_up(turn, &snapshot)?,
+            SnapPhase::Taking | SnapPhase::Halting if !request.taken => self.give_up(ctx, &snapshot)?,
             SnapPhase::Taking if snapshot.awaited.is_empty() => {
-                let mut volume = volume_record(&turn.state, volume_of(&snapshot))?;
+                let mut volume = volume_record(&ctx.state, volume_of(&snapshot))?;
                 complete(&mut snapshot, &mut volume);
-                record::store(&mut turn.state, keys::snapshot(id), &snapshot);
-                self.write_volume(turn, &volume);
+                record::store(&mut ctx.state, keys::snapshot(id), &snapshot);
+                self.write_volume(ctx, &volume);
             }
             SnapPhase::Halting if snapshot.unfenced => {
                 snapshot.unfenced = false;
-                record::store(&mut turn.state, keys::snapshot(id), &snapshot);
-                self.settle(turn, &together(&snapshot))?;
+                record::store(&mut ctx.state, keys::snapshot(id), &snapshot);
+                self.settle(ctx, &together(&snapshot))?;
             }
             _ => {}
         }
         // The snapshot of a volume that was never attached is already gone.
-        let snapshot = record::snapshot(&turn.state, id)?.and_then(|record| record.snapshot);
+        let snapshot = record::snapshot(&ctx.state, id)?.and_then(|record| record.snapshot);
         Ok(FinishSnapshotReply { snapshot })
     }
 
     /// Writes a volume's record after its set of writers changed, and aborts its incomplete snapshots.
-    pub(crate) fn write_holders(&mut self, turn: &mut Turn<'_>, volume: &VolumeRecord) -> Outcome<()> {
+    pub(crate) fn write_attachments(&mut self, ctx: &mut ApplyCtx<'_>, volume: &VolumeRecord) -> Outcome<()> {
         self.fenced_at = self.coming_epoch();
-        self.write_volume(turn, volume);
+        self.write_volume(ctx, volume);
         for mark in &volume.snapshots {
-            let snapshot = record::snapshot(&turn.state, SnapId(mark.id))?;
+            let snapshot = record::snapshot(&ctx.state, SnapId(mark.id))?;
             let on_its_way = |snapshot: &SnapshotRecord| {
                 matches!(snap_phase(shown(snapshot).phase()), SnapPhase::Taking | SnapPhase::Halting)
             };
             if let Some(snapshot) = snapshot.filter(on_its_way) {
-                self.give_up(turn, &snapshot)?;
+                self.give_up(ctx, &snapshot)?;
             }
         }
         Ok(())
     }
 
     /// Aborts a snapshot and all that are taken together with it.
-    fn give_up(&mut self, turn: &mut Turn<'_>, snapshot: &SnapshotRecord) -> Outcome<()> {
-        group::forget(turn, snapshot)?;
+    fn give_up(&mut self, ctx: &mut ApplyCtx<'_>, snapshot: &SnapshotRecord) -> Outcome<()> {
+        group::forget(ctx, snapshot)?;
         for id in together(snapshot) {
-            let mut member = certain(&turn.state, id)?;
-            self.drop_snapshot(turn, &mut member)?;
+            let mut member = referenced_record(&ctx.state, id)?;
+            self.drop_snapshot(ctx, &mut member)?;
         }
         Ok(())
     }

@@ -120,7 +120,7 @@ fn health_notes_a_learner_an_even_number_and_a_single_member_while_they_last() {
 fn a_rehearsal_changes_nothing() {
     let cluster = begun();
     let request = ChangeMemberRequest { dry_run: true, change: Some(add(4, "h4:1", 0, 0)), mutation: None };
-    let reply = cluster.machine.rehearse_member(&cluster.state, &request).unwrap();
+    let reply = cluster.machine.dry_run_member_change(&cluster.state, &request).unwrap();
     assert_eq!((reply.members.len(), cluster.machine.members().members.len()), (4, 3));
 }
 
@@ -135,7 +135,7 @@ fn what_is_muted_is_shown_and_does_not_count_until_its_time() {
     let status = |cluster: &Cluster, now_s| {
         let mut checks = health::health(&cluster.machine).checks;
         health::mute(&cluster.machine, &mut checks, now_s);
-        let reply = health::summed_up(checks);
+        let reply = health::summarize(checks);
         (reply.status.clone(), reply.checks.iter().filter(|check| check.muted).count())
     };
     assert_eq!(status(&cluster, 1000), ("WARN".to_owned(), 0), "there is no pool");

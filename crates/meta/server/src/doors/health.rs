@@ -32,7 +32,7 @@ impl MetaDoor {
             health::mute(machine, &mut checks, clock::now_s());
             checks
         });
-        Ok(health::summed_up(checks.await?))
+        Ok(health::summarize(checks.await?))
     }
 
     /// The conditions of every member that answers in time. One of release 0.1.0 has none.

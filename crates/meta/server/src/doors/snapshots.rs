@@ -86,7 +86,7 @@ impl MetaDoor {
         let ids: Vec<SnapId> = snapshots.iter().map(|snapshot| SnapId(snapshot.id)).collect();
         let asked = ids.clone();
         let found = self.gateway.query_here(move |_, state| {
-            Ok(asked.iter().map(|id| query::snapshot_on_its_way(state, *id)).collect::<Result<Vec<_>, _>>()?)
+            Ok(asked.iter().map(|id| query::snapshot_progress(state, *id)).collect::<Result<Vec<_>, _>>()?)
         });
         let mut complete = Vec::new();
         let mut fenced = false;

@@ -70,7 +70,8 @@ impl Leader {
             Step::Change(change) => {
                 let request = ChangeMemberRequest { change: Some(change), ..request.clone() };
                 if request.dry_run {
-                    let rehearsed = self.gateway.query(move |machine, state| machine.rehearse_member(state, &request));
+                    let rehearsed =
+                        self.gateway.query(move |machine, state| machine.dry_run_member_change(state, &request));
                     return rehearsed.await.map(Some);
                 }
                 self.carry_out(request).await.map(Some)
