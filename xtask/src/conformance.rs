@@ -247,7 +247,7 @@ impl Outcome {
         }
         if let Some((reason, specs)) = self.skipped.iter().find(|(reason, _)| cause(reason).is_none()) {
             bail!(
-                "{} specs were skipped because of `{reason}`, which is not a known reason; check the capabilities that the driver advertises",
+                "{} specs were skipped because of `{reason}`, an unknown reason; check the driver's advertised capabilities",
                 specs.len()
             );
         }

@@ -166,7 +166,8 @@ mod tests {
 
     #[test]
     fn the_table_is_read_as_people_read_it() {
-        let page = "# A\n## Allowed dependencies\n| crate | may import |\n|---|---|\n| `osd` | `types`, `store` | x |\n| `types` | |\n";
+        let page = "# A\n## Allowed dependencies\n| crate | may import |\n|---|---|\n\
+                    | `osd` | `types`, `store` | x |\n| `types` | |\n";
         let allowed = allowed_arrows(page);
         assert_eq!(allowed["osd"], ["store", "types"].map(str::to_owned).into());
         assert!(allowed["types"].is_empty());

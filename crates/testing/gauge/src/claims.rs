@@ -1,4 +1,4 @@
-//! From before a claim is sent to the API server until a watch shows it Bound: one at a time, and a hundred at once.
+//! Measures the time from creating a claim until a watch shows it Bound, for single claims and for 100 at once.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The control plane on real processes and a disk: three members, three OSDs, every commit synced. Peers run in turns with it.
-//! Clients are spread over all members, as real ones are, and not only sent to the leader, which would be quicker.
+//! Benchmarks the control plane on real processes and a disk: three members, three OSDs, every commit synced. Peer runs are
+//! interleaved with Cairn's. Clients are spread over all members, as real ones are, although using only the leader is faster.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -27,7 +27,7 @@ pub(crate) struct Options {
     /// What to measure.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "volumes,kv,claims")]
     parts: Vec<Part>,
-    /// Measure volumes beside this one. etcd always runs beside `kv`.
+    /// Also measure volumes on this other system. `kv` is always compared with etcd.
     #[arg(long, value_parser = ["ceph"])]
     peer: Option<String>,
     /// Milliseconds of each run of `kv`.
@@ -53,7 +53,7 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
     let storage_only = !options.parts.contains(&Part::Claims);
     let mut cluster = Cluster::up(UpOptions { storage_only, osd_size: Some("16Gi"), ..UpOptions::default() })?;
     let file: Value = serde_json::from_slice(&std::fs::read(cluster.dir().join("cluster.json"))?)?;
-    let members = file["members"].as_array().context("the cluster names no members")?;
+    let members = file["members"].as_array().context("the cluster's file lists no members")?;
     let members: Vec<String> = members.iter().filter_map(|one| Some(one["address"].as_str()?.to_owned())).collect();
     let mut figures = Figures::default();
     for part in &options.parts {
@@ -121,7 +121,7 @@ async fn volumes(cluster: &Cluster, members: &[String], options: &Options, figur
     Ok(())
 }
 
-/// Where the peer lives, until this is dropped.
+/// The directory of a Ceph cluster, which is removed on drop.
 struct Ceph(PathBuf);
 
 impl Ceph {

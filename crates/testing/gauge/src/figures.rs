@@ -1,4 +1,4 @@
-//! Named figures, run by run: their medians with spread for people, and every run for programs.
+//! Collects named measurements over several runs. Prints medians with their spread, and writes all runs as TSV and JSON.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -12,7 +12,7 @@ pub(crate) const CAIRN: &str = "cairn";
 
 #[derive(Args)]
 pub(crate) struct Runs {
-    /// Runs of each.
+    /// Number of runs per measurement.
     #[arg(long = "runs", default_value_t = 3, value_parser = value_parser!(u32).range(1..=10))]
     pub(crate) count: u32,
     /// Write every run as TSV and JSON into this folder.
@@ -46,7 +46,7 @@ impl Figures {
         outcome
     }
 
-    /// The median time of so many rounds is one run.
+    /// Records the median time of several rounds as one run.
     pub(crate) async fn p50(
         &mut self,
         what: &str,
@@ -64,7 +64,7 @@ impl Figures {
     }
 
     pub(crate) fn report(&self, name: &str, runs: &Runs) -> Result<()> {
-        println!("\n{:<58}median (least-most)", "");
+        println!("\n{:<58}median (min-max)", "");
         for ours in self.0.iter().filter(|series| series.of == CAIRN) {
             let peer = self.0.iter().find(|peer| peer.what == ours.what && peer.of != CAIRN);
             let beside = peer.map(|peer| {

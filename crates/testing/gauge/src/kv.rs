@@ -25,7 +25,7 @@ pub(crate) enum Call {
     Range,
 }
 
-/// One run's figures, by their units.
+/// Runs the load once, and returns the measurements with their units.
 pub(crate) async fn load(
     members: &[String],
     call: Call,
@@ -57,7 +57,7 @@ async fn connect(member: &str) -> Result<KvClient<Channel>> {
     );
     let began = Instant::now();
     while let Err(error) = ask(&mut stub, Call::Put, 0, 0).await {
-        ensure!(began.elapsed() < Duration::from_secs(30), "{member} does not begin: {error}");
+        ensure!(began.elapsed() < Duration::from_secs(30), "{member} did not start: {error}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Ok(stub)
@@ -72,13 +72,13 @@ async fn ask(stub: &mut KvClient<Channel>, call: Call, client: usize, round: usi
         }
         Call::Range => {
             let found = stub.range(RangeRequest { key: key(0), ..Default::default() }).await?;
-            ensure!(found.get_ref().kvs.len() == 1, "what was put is not found");
+            ensure!(found.get_ref().kvs.len() == 1, "a key that was just written is missing");
         }
     }
     Ok(())
 }
 
-/// Three members of the machine's etcd with its defaults, until this is dropped.
+/// A three-member cluster of the installed etcd with default settings. It is stopped on drop.
 pub(crate) struct Etcd {
     pub(crate) members: Vec<String>,
     children: Vec<Child>,

@@ -1,5 +1,5 @@
-//! The program behind `cargo xtask bench control`, `scale` and `micro`: what cannot be measured without linking the product.
-//! Under `cargo test` it runs the last two, tiny.
+//! The program behind `cargo xtask bench control`, `scale` and `micro`: the benchmarks that must link the product.
+//! Under `cargo test` it runs small versions of the last two.
 
 #![forbid(unsafe_code)]
 

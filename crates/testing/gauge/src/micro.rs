@@ -1,4 +1,4 @@
-//! The hot rooms one by one, in memory and on one thread. Inputs are fixed, and every bench checks that its work was done.
+//! Microbenchmarks of the hot code paths, in memory and on one thread. Inputs are fixed, and each benchmark checks its result.
 
 use std::hint::black_box;
 
@@ -51,7 +51,7 @@ fn wire_decode(bencher: Bencher, writes: u64) {
     bencher.counter(writes).bench_local(|| decoder.decode(&mut black_box(&bytes[..])).unwrap().expect("a whole frame"));
 }
 
-/// Of so many 4 KiB writes, until durable on a simulated disk. Checkpoints show in the mean and not in the median.
+/// A transaction of `writes` 4 KiB writes, until durable on a simulated disk. Checkpoints affect the mean, not the median.
 #[divan::bench(args = [1, 32])]
 fn store_transaction(bencher: Bencher, writes: u64) {
     let (disk, pool) = (SimDisk::new(128 << 20, 1), BufferPool::new(1 << 20));

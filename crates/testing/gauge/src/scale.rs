@@ -1,5 +1,5 @@
-//! What a large cluster costs one metadata member: the real node on RocksDB, with its log, syncs and checkpoints, filled with
-//! synthetic commands. Every volume is attached, so every one is in the map. `docs/design/scale.md` reads the figures.
+//! Measures one metadata member of a large cluster: the real node on RocksDB, with its log, syncs and checkpoints, filled by
+//! synthetic commands. Every volume is attached, so every volume is in the map. `docs/design/scale.md` discusses the results.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -30,7 +30,7 @@ pub(crate) struct Options {
     /// Placement groups of all pools.
     #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1..))]
     pgs: u32,
-    /// Volumes.
+    /// Number of volumes.
     #[arg(long, default_value_t = 1_000_000, value_parser = value_parser!(u32).range(10..))]
     volumes: u32,
     /// Clients that follow the map, each on its own connection.
@@ -60,7 +60,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         let map = node.machine().map();
         ensure!(
             (map.pgs.len(), map.volumes.len()) == (options.pgs as usize, options.volumes as usize),
-            "the map is not whole"
+            "the map is incomplete"
         );
     }
     watchers::measure(dir.path(), options, &mut figures)?;
@@ -100,7 +100,7 @@ impl Member {
         self.checkpoint()
     }
 
-    /// What holds up the member's one thread without being a command.
+    /// Times the queries and other work, apart from commands, that block the member's single thread.
     fn questions(&self, figures: &mut Figures) -> Result<()> {
         let (machine, map) = (self.node.machine(), self.node.machine().map());
         figures.time("status", || query::deletions(machine, self.node.state(), 10))?;
@@ -169,7 +169,10 @@ impl Member {
 
 fn resident_mb() -> Result<f64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
-    let kib =
-        status.split_whitespace().skip_while(|word| *word != "VmRSS:").nth(1).context("the kernel names no RSS")?;
+    let kib = status
+        .split_whitespace()
+        .skip_while(|word| *word != "VmRSS:")
+        .nth(1)
+        .context("the process status has no VmRSS")?;
     Ok(kib.parse::<f64>()? * 1024.0 / 1e6)
 }

@@ -1,4 +1,4 @@
-//! The commands that make up a cluster which does not exist: ten OSDs of 4 to 16 TiB on a host, ten hosts in a rack.
+//! Commands that build a synthetic cluster: ten OSDs of 4 to 16 TiB per host, and ten hosts per rack.
 
 use bytes::Bytes;
 use cairn_proto::meta::command::Payload;
@@ -9,7 +9,7 @@ use cairn_proto::meta::{
 use cairn_types::id::mix;
 use prost::Message;
 
-/// Of one session, so that replies are kept and forgotten as for a real client. Sequences begin at 1.
+/// Encodes a command. All use one session, so replies are cached and dropped as for a real client. `seq` starts at 1.
 pub(crate) fn command(seq: u64, payload: Payload) -> Vec<u8> {
     let (session, payload) = (uuid(0), Some(payload));
     Command { version: 1, session, seq, acked_through: seq - 1, now_s: 1, payload, ..Default::default() }
@@ -37,7 +37,7 @@ pub(crate) fn osd(number: u32) -> Payload {
     })
 }
 
-/// As few pools of three copies as have so many PGs together.
+/// Creates the fewest three-copy pools that have `pgs` PGs in total.
 pub(crate) fn pools(mut pgs: u32) -> impl Iterator<Item = Payload> {
     (0..).map_while(move |number| {
         let pg_count = 1 << pgs.checked_ilog2()?.min(14);
@@ -47,7 +47,7 @@ pub(crate) fn pools(mut pgs: u32) -> impl Iterator<Item = Payload> {
     })
 }
 
-/// As long as those that Kubernetes gives, and in no order.
+/// A volume name as long as those that Kubernetes generates. The names are unordered.
 pub(crate) fn volume_name(number: u32) -> String {
     format!("pvc-{:036x}", mix(number.into()))
 }

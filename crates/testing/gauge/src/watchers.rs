@@ -1,5 +1,5 @@
-//! The member that `scale` has filled, behind its real doors: OSDs that report, and clients that follow the map over TCP.
-//! They run in this process and on the same cores, so their own work is in every figure.
+//! Measures the member that `scale` has filled through its gRPC services: OSDs send reports, and clients watch the map over
+//! TCP. They run in this process and on the same cores, so every measurement includes their work.
 
 use std::path::Path;
 use std::time::Duration;
@@ -82,7 +82,7 @@ async fn clients(address: &str, options: &Options, figures: &mut Figures) -> Res
     Ok(())
 }
 
-/// A new limit of a volume is a new epoch.
+/// Changes a volume's limit, which creates a new epoch.
 async fn change(stub: &mut Stub<Channel>, iops: &mut u64) -> Result<()> {
     *iops += 1;
     let volume = synthetic::named(&synthetic::volume_name(0));

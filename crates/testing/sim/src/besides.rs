@@ -1,6 +1,6 @@
-//! What a drawn run has besides its plan: an administrator who splits groups, moves data and orders scrubs amid the faults,
-//! a tenant, and two rare faults. Each is in a share of the runs and has a stream of its own, so that the others stay as they
-//! are without it. A run in which too little has happened goes on until it is enough.
+//! Extra activity in a random run, on top of its fault plan: PG splits, data moves and scrubs by an administrator, a tenant,
+//! and two rare faults. Each occurs in a fraction of runs and has its own random stream, so it does not perturb the others. A
+//! run with too few operations or faults is extended.
 
 use crate::bus::{Event, MS, Nanos, SECOND};
 use crate::client::ClientHost;
@@ -12,7 +12,7 @@ use crate::tenant::Tenant;
 use crate::world::{PGS, World};
 
 impl World {
-    /// All of it, between two moments.
+    /// Schedules all extra activity between `start` and `end`.
     pub(crate) fn draw_besides(&mut self, seed: u64, start: Nanos, end: Nanos) {
         self.draw_split(seed, start, end);
         self.draw_moves(seed, start, end);
@@ -36,7 +36,7 @@ impl World {
             let at = dice.between(start, end);
             self.bus.at(at, Event::Fault(Fault::Split));
             if dice.chance(500) {
-                // Somebody misses it, and has by then less, or more, than the others.
+                // One OSD misses the split, and has less or more data than the others by then.
                 let (before, lasts) = (dice.between(20 * MS, 3 * SECOND), dice.between(3 * SECOND, 9 * SECOND));
                 let osd = if dice.chance(500) { Pick::HotReplica(0) } else { Pick::HotPrimary(0) };
                 let ways = *dice.pick(&[Ways::Both, Ways::Outbound]);
@@ -46,7 +46,7 @@ impl World {
         }
     }
 
-    /// Early enough to have run its course before all is healed.
+    /// Schedules the rare faults, early enough to finish before the cluster is healed.
     fn draw_rare(&mut self, seed: u64, start: Nanos, end: Nanos) {
         let mut dice = Rng::new(seed).fork(9);
         if dice.chance(80) {
@@ -56,7 +56,7 @@ impl World {
         }
     }
 
-    /// Of one OSD only: enough others stay for every copy.
+    /// Schedules data moves. They affect one OSD only, so that enough OSDs remain for every copy.
     fn draw_moves(&mut self, seed: u64, start: Nanos, end: Nanos) {
         let mut dice = Rng::new(seed).fork(6);
         if !dice.chance(120) {
@@ -72,7 +72,7 @@ impl World {
         }
     }
 
-    /// The atlas may have held faults back, and a script may have cost no primary its place.
+    /// Adds faults if the run had too few: safety limits may have suppressed some, and a script may have caused no failover.
     pub(crate) fn make_up_faults(&mut self) {
         let enough = |world: &Self| {
             let effort = world.bus.stats.effort();
@@ -88,7 +88,7 @@ impl World {
         }
     }
 
-    /// Clients may have waited for most of the run. What the holders are about to read at the end counts.
+    /// Extends the run if clients were stalled for most of it. The reads of the final sweep count as operations.
     pub(crate) fn make_up_operations(&mut self) {
         let enough = |world: &Self| {
             let last = world.clients.iter().filter(|client| !client.views).map(ClientHost::blocks).sum::<u64>();

@@ -1,7 +1,7 @@
-//! Virtual time and the virtual network: the queue of events, who lives, what a message meets on its way.
+//! Virtual time and the virtual network: the event queue, which nodes are up, and message faults.
 //!
-//! A connection is bound to one life at each end. Where nobody listens the sender hears a refusal, where the peer died
-//! a reset, unless the way back is cut: then it hears nothing, as from any silent machine.
+//! A connection is bound to one incarnation at each end. The sender gets a refusal if the peer is not listening, and a reset
+//! if the peer died. If the return path is cut, it gets nothing.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -22,7 +22,7 @@ pub(crate) type Nanos = u64;
 pub(crate) const MS: Nanos = 1_000_000;
 pub(crate) const SECOND: Nanos = 1_000 * MS;
 
-/// Somebody on the network.
+/// A participant in the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Node {
     /// A metadata member, by index.
@@ -31,11 +31,11 @@ pub(crate) enum Node {
     Osd(usize),
     /// A client, by index.
     Client(usize),
-    /// Whoever started the daemons and sees them exit.
+    /// The supervisor, which starts the daemons and sees them exit.
     Keeper,
 }
 
-/// What goes over the network.
+/// The payload of a message.
 #[derive(Clone, Debug)]
 pub(crate) enum Body {
     Peer {
@@ -61,13 +61,13 @@ pub(crate) enum Body {
         seq: u64,
         reply: Box<CommandReply>,
     },
-    /// Not taken: ask somebody else.
+    /// The member did not accept the request; retry at another one.
     NotTaken,
     Watch {
         since: Epoch,
     },
     Map(Arc<ClusterMap>),
-    /// Does the fence hold?
+    /// Asks whether a fence is in effect.
     Fence {
         pool: PoolId,
         epoch: Epoch,
@@ -90,7 +90,7 @@ pub(crate) enum Body {
     },
 }
 
-/// What happens.
+/// An event in the queue.
 #[derive(Clone, Debug)]
 pub(crate) enum Event {
     Deliver {
@@ -100,7 +100,7 @@ pub(crate) enum Event {
         to_life: u32,
         body: Body,
     },
-    /// Nobody listened at the other end.
+    /// The connection was refused.
     Refused {
         at: Node,
         life: u32,
@@ -137,7 +137,7 @@ pub(crate) enum Event {
 }
 
 impl Event {
-    /// Who has to act on it: not while it stands still.
+    /// The node that handles this event. Events for a paused node are deferred.
     pub(crate) fn actor(&self) -> Option<Node> {
         match self {
             Self::Deliver { to, .. } => Some(*to),
@@ -149,7 +149,7 @@ impl Event {
     }
 }
 
-/// What the network does beside carrying messages, for a while.
+/// The current rates of network faults.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Weather {
     /// Per mille of messages lost.
@@ -163,10 +163,10 @@ pub(crate) struct Weather {
     pub(crate) delay_max: Nanos,
 }
 
-/// See the file's head.
+/// The event queue, the virtual clock and the network.
 pub(crate) struct Bus {
     pub(crate) now: Nanos,
-    /// When, its serial number, and where in `events`.
+    /// Each event's time, serial number and index in `events`.
     queue: BinaryHeap<Reverse<(Nanos, u64, usize)>>,
     events: Vec<Option<Event>>,
     vacant: Vec<usize>,
@@ -175,7 +175,7 @@ pub(crate) struct Bus {
     pub(crate) weather: Weather,
     /// Directed cuts; counted, because faults overlap.
     cuts: BTreeMap<(Node, Node), u32>,
-    /// Directed delays beside the usual ones.
+    /// Extra delay per direction.
     lags: BTreeMap<(Node, Node), Nanos>,
     lives: BTreeMap<Node, (u32, bool)>,
     last: BTreeMap<(Node, Node), Nanos>,
@@ -227,7 +227,7 @@ impl Bus {
         Some(event)
     }
 
-    /// Something observable happened: it becomes part of the trace.
+    /// Adds an observable event to the trace hash.
     pub(crate) fn note(&mut self, what: &[u64]) {
         for value in what {
             self.trace = cairn_types::id::mix(self.trace ^ value);
@@ -238,7 +238,7 @@ impl Bus {
         self.trace
     }
 
-    /// For whoever replays a seed with its eyes open.
+    /// Logs a message if the run is verbose.
     pub(crate) fn say(&self, what: impl FnOnce() -> String) {
         if self.verbose {
             eprintln!("{:>10.4} {}", self.now as f64 / SECOND as f64, what());
@@ -266,7 +266,7 @@ impl Bus {
         }
     }
 
-    /// Messages from one to the other take so much longer from now on; 0 is as usual.
+    /// Sets an extra delay for messages from `from` to `to`. 0 removes it.
     pub(crate) fn lag(&mut self, from: Node, to: Node, delay: Nanos) {
         if delay == 0 {
             self.lags.remove(&(from, to));
@@ -297,7 +297,7 @@ impl Bus {
         self.rng.between(50_000, 400_000)
     }
 
-    /// Sends on the connection between two nodes as they live now.
+    /// Sends a message between the current incarnations of two nodes.
     pub(crate) fn send(&mut self, from: Node, to: Node, body: Body) {
         let Some(from_life) = self.life(from) else { return };
         self.stats.messages += 1;
@@ -331,7 +331,7 @@ impl Bus {
         }
     }
 
-    /// A middlebox answers in an OSD's place that nobody listens there.
+    /// Simulates a middlebox that refuses connections on behalf of a running OSD.
     pub(crate) fn forge_refusal(&mut self, peer: Node) {
         let others = self.lives.iter().filter(|(node, (_, alive))| **node != peer && *alive);
         for (at, life) in others.map(|(node, (life, _))| (*node, *life)).collect::<Vec<_>>() {
@@ -340,7 +340,7 @@ impl Bus {
         }
     }
 
-    /// A daemon died: whoever is connected hears of it, if the way is not cut.
+    /// Resets the connections of a dead daemon at every peer whose link is not cut.
     pub(crate) fn reset_connections(&mut self, dead: Node) {
         let others = self.lives.iter().filter(|(node, (_, alive))| **node != dead && *alive);
         let others = others.map(|(node, (life, _))| (*node, *life)).collect::<BTreeSet<_>>();

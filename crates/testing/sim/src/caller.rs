@@ -1,5 +1,5 @@
-//! Calls to the metadata service as every daemon makes them: the same command under the same number until some
-//! member answers, so that it is carried out once.
+//! Calls to the metadata service, as every daemon makes them. A command is retried with the same sequence number until a
+//! member answers, so it is executed once.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use prost::Message as _;
 
 use crate::bus::{Body, Bus, MS, Nanos, Node};
 
-/// Asked again, of the next member, after this long.
+/// An unanswered call is retried at the next member after this long.
 const PATIENCE: Nanos = 400 * MS;
 
-/// A place that makes calls.
+/// One node's session with the metadata service.
 #[derive(Debug)]
 pub(crate) struct Caller<T> {
     node: Node,
@@ -21,7 +21,7 @@ pub(crate) struct Caller<T> {
     target: usize,
     next: u64,
     open: BTreeMap<u64, (Vec<u8>, Nanos, T)>,
-    /// What this place's calendar is wrong by, seconds.
+    /// Offset of this node's wall clock, in seconds.
     pub(crate) skew: i64,
 }
 
@@ -50,17 +50,17 @@ impl<T> Caller<T> {
         self.open.insert(seq, (bytes, bus.now, what));
     }
 
-    /// The member that is asked now.
+    /// The member that calls currently go to.
     pub(crate) fn member(&self) -> Node {
         Node::Meta(self.target)
     }
 
-    /// Asks the next member from now on.
+    /// Switches to the next member.
     pub(crate) fn turn_away(&mut self) {
         self.target = (self.target + 1) % self.members;
     }
 
-    /// An answer came; gives what the call was.
+    /// Completes a call and returns its tag.
     pub(crate) fn answered(&mut self, session: u128, seq: u64) -> Option<T> {
         if session != self.session {
             return None;
@@ -68,13 +68,13 @@ impl<T> Caller<T> {
         self.open.remove(&seq).map(|(_, _, what)| what)
     }
 
-    /// A call has taken too long: gives up on it without knowing what came of it.
+    /// Abandons the calls that `pick` selects. Their outcome stays unknown.
     pub(crate) fn abandon(&mut self, pick: impl Fn(&T) -> bool) -> Vec<T> {
         let gone = self.open.iter().filter(|(_, (_, _, what))| pick(what)).map(|(seq, _)| *seq).collect::<Vec<_>>();
         gone.into_iter().filter_map(|seq| self.open.remove(&seq)).map(|(_, _, what)| what).collect()
     }
 
-    /// Asks again what was not answered.
+    /// Retries unanswered calls.
     pub(crate) fn tick(&mut self, bus: &mut Bus) {
         let due = |at: Nanos| bus.now.saturating_sub(at) >= PATIENCE;
         if !self.open.values().any(|(_, at, _)| due(*at)) {

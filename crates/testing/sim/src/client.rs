@@ -1,5 +1,5 @@
-//! A client: the real client core over links that break, holding one volume at a time, making operations and noting
-//! what it saw.
+//! A simulated client: the real client core over faulty links. It attaches one volume at a time, issues operations and
+//! records their results in the history.
 
 mod snapshots;
 mod stale;
@@ -28,13 +28,13 @@ use crate::osd::Directory;
 use crate::profile::Profile;
 use crate::tenant::{Got, Tenant};
 
-/// Operations under way at once.
+/// Maximum number of operations in flight.
 const WINDOW: usize = 4;
 const PULSE: Nanos = 200 * MS;
 
-/// Blocks of each volume that are worked on.
+/// Number of blocks in use per volume.
 pub(crate) const BLOCKS: u64 = 80;
-/// In a sweep: not a block, but the states of all of them.
+/// A pseudo block number in a sweep, which requests the states of all blocks.
 pub(crate) const STATES: u64 = BLOCKS;
 
 fn parent_of(parent: &meta::Parent) -> Parent {
@@ -46,25 +46,25 @@ fn parent_of(parent: &meta::Parent) -> Parent {
     }
 }
 
-/// One operation under way: its blocks, in order, with where they are noted.
+/// An operation in flight: its blocks in order, each with its index in the history.
 #[derive(Debug)]
 struct Running {
     begun: Nanos,
     blocks: Vec<(Block, usize)>,
     is_read: bool,
-    /// It asked for states: all of them, or what changed since this snapshot.
+    /// Set for a status request: all block states, or the changes since this snapshot.
     states: Option<SnapId>,
     flattens: Option<Flattens>,
 }
 
-/// What an operation does for a clone to need its parents no more.
+/// An operation's role in flattening a clone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flattens {
     CopiesUp,
     LetsGo,
 }
 
-/// What a call to the metadata service was for.
+/// The purpose of a call to the metadata service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Asked {
     Attach,
@@ -73,14 +73,14 @@ enum Asked {
     Other,
 }
 
-/// A snapshot, with the moment at which everything acknowledged before was in it.
+/// A snapshot and its cut time: it contains every write acknowledged before then.
 pub(crate) type Taken = (VolumeId, SnapId, Nanos);
 
 #[derive(Debug)]
 enum Holding {
     Nothing,
     Asking,
-    /// Attached in Raft; the fence need not hold yet.
+    /// The attachment is committed in Raft, but its fence may not be in effect yet.
     Fencing {
         reply: Box<AttachReply>,
     },
@@ -95,13 +95,13 @@ struct Link {
     up: bool,
 }
 
-/// See the file's head.
+/// One simulated client.
 #[derive(Debug)]
 pub(crate) struct ClientHost {
     pub(crate) index: usize,
     pub(crate) profile: Profile,
     pub(crate) volume: Option<VolumeId>,
-    /// It holds the volume beside others.
+    /// The volume is attached in shared mode.
     pub(crate) shared: bool,
     holding: Holding,
     caller: Caller<Asked>,
@@ -112,47 +112,47 @@ pub(crate) struct ClientHost {
     links: BTreeMap<OsdId, Link>,
     serial: u64,
     ops: BTreeMap<OpId, Running>,
-    /// What an earlier session of this client had under way when it ended.
+    /// Operations that were in flight when an earlier session of this client ended.
     pub(crate) orphans: Vec<(Block, usize)>,
     timer_serial: u64,
     timer_at: Option<Nanos>,
-    /// Another session was told that it holds the volume, under this generation: an older one is over. One that was given
-    /// out later is not, however long the other had to wait for its fence.
+    /// The generation under which another session completed its attach. Older generations are fenced. Newer ones are not,
+    /// however long that session waited for its fence.
     superseded: u64,
-    /// This session was told that it holds the volume: the world takes note.
+    /// This session has completed its attach, and the world has yet to record that.
     pub(crate) took_over: bool,
-    /// Makes no new operations.
+    /// The client issues no new operations.
     pub(crate) resting: bool,
     /// Blocks still to be read at the end.
     pub(crate) sweep: Vec<u64>,
     ask: u64,
     pub(crate) failure: Option<String>,
-    /// What it holds is a clone that reads from parents.
+    /// The attached volume is a clone that reads from its parents.
     inherits: bool,
-    /// It makes what it inherits its own: the next block.
+    /// While flattening: the next block to copy.
     copying: Option<u64>,
-    /// It does so in use, and stays attached.
+    /// The clone is flattened online, and stays attached.
     stays: bool,
-    /// It holds no volume and reads snapshots.
+    /// The client attaches no volume and only reads snapshots.
     pub(crate) views: bool,
-    /// Those that it may read, with the parents of those that are of clones.
+    /// The snapshots that it may read, with the parent chain of each snapshot of a clone.
     pub(crate) lineage: BTreeMap<SnapId, Vec<meta::Parent>>,
     view: SnapId,
-    /// The one before that which it reads, if there is one.
+    /// The snapshot before the one being read, if any.
     since: SnapId,
-    /// Blocks that are said to be the same in two snapshots.
+    /// Blocks that were reported as equal in two snapshots.
     pub(crate) unchanged: Vec<(Block, SnapId, SnapId)>,
     /// Snapshots to be read whole at the end.
     pub(crate) to_view: Vec<(VolumeId, SnapId)>,
     /// Blocks that were read of snapshots.
     pub(crate) viewed: Vec<(Block, SnapId, u64)>,
-    /// Snapshots of the volume it holds.
+    /// Snapshots taken of the attached volume.
     pub(crate) taken: Vec<Taken>,
     taking: bool,
     snapshots: u64,
     /// From this time on, each write is followed by a copy with a stale snapshot context.
     stale_from: Option<Nanos>,
-    /// It does what this one wants and nothing else, until that has ended.
+    /// While set, the client only executes this tenant's requests.
     pub(crate) tenant: Option<Tenant>,
 }
 
@@ -203,13 +203,13 @@ impl ClientHost {
         Node::Client(self.index)
     }
 
-    /// What it is about, for a failure's text.
+    /// Describes the attachment state, for failure messages.
     pub(crate) fn holding(&self) -> String {
         match &self.holding {
-            Holding::Nothing => "it holds nothing".to_owned(),
-            Holding::Asking => format!("it asks for {:?}", self.volume),
-            Holding::Fencing { reply } => format!("it waits for the fence of {reply:?}"),
-            Holding::Working { .. } => format!("it works on {:?}", self.volume),
+            Holding::Nothing => "no volume attached".to_owned(),
+            Holding::Asking => format!("attaching {:?}", self.volume),
+            Holding::Fencing { reply } => format!("waiting for the fence of {reply:?}"),
+            Holding::Working { .. } => format!("doing I/O on {:?}", self.volume),
         }
     }
 
@@ -221,19 +221,19 @@ impl ClientHost {
         matches!(self.holding, Holding::Nothing)
     }
 
-    /// Blocks of the volume it holds.
+    /// The size of the attached volume, in blocks.
     pub(crate) fn blocks(&self) -> u64 {
         if let Holding::Working { core } = &self.holding { core.size() / u64::from(BLOCK_SIZE) } else { 0 }
     }
 
-    /// A volume has grown: whoever holds it hears so.
+    /// Tells the client that a volume has grown.
     pub(crate) fn grow(&mut self, volume: VolumeId, size: u64) {
         if let (Holding::Working { core }, true) = (&mut self.holding, self.volume == Some(volume) && !self.views) {
             core.handle_size(size);
         }
     }
 
-    /// It stood still. What it had under way is not slow for that.
+    /// Excludes a pause of this client from the latency of its in-flight operations.
     pub(crate) fn handle_pause(&mut self, now: Nanos) {
         self.ops.values_mut().for_each(|running| running.begun = now);
     }
@@ -248,7 +248,7 @@ impl ClientHost {
         bus.after(PULSE, Event::Timer { at: self.node(), life: 1, serial });
     }
 
-    /// Takes a volume, from whoever holds it; `shared`: beside whoever shares it already.
+    /// Attaches a volume, taking it over from any other client. With `shared`, joins the clients that already share it.
     pub(crate) fn take(&mut self, bus: &mut Bus, volume: VolumeId, shared: bool) {
         self.orphans.clear();
         self.volume = Some(volume);
@@ -270,8 +270,7 @@ impl ClientHost {
         self.holding = Holding::Asking;
     }
 
-    /// Lets the volume go, with what is under way. Not while it is only being taken: an attachment that is on its way would
-    /// be nobody's.
+    /// Detaches the volume and abandons in-flight operations. Does nothing during an attach, which would leak the attachment.
     pub(crate) fn release(&mut self, bus: &mut Bus) {
         if !self.is_working() {
             return;
@@ -285,7 +284,7 @@ impl ClientHost {
         self.links.clear();
     }
 
-    /// Everything it inherited is its own: it needs its parents no more, and goes on without them.
+    /// Releases the parents of a fully flattened clone, and continues without them.
     fn let_go_of_parents(&mut self, bus: &mut Bus, volume: VolumeId) {
         bus.stats.sometimes("a clone lets go of its parents");
         let completed = Completed::Flatten.into();
@@ -296,7 +295,7 @@ impl ClientHost {
         self.take(bus, volume, false);
     }
 
-    /// The same in use: nothing of this session reads the parents any more, and it goes on.
+    /// Releases the parents online, once this session has no more reads from them.
     fn release_parents(&mut self, bus: &mut Bus) {
         let Some(volume) = self.volume else { return };
         bus.stats.sometimes("a clone in use lets go of its parents");
@@ -305,7 +304,7 @@ impl ClientHost {
         self.caller.call(bus, Payload::ReleaseParents(request), Asked::Other);
     }
 
-    /// Its session ends without a word, whatever is on its way; the next takes the volume on the same node.
+    /// Ends the session abruptly, even with operations in flight. A new session attaches the volume on the same node.
     pub(crate) fn renew(&mut self, bus: &mut Bus) {
         let (Some(volume), true) = (self.volume, self.is_working()) else { return };
         bus.stats.sometimes("a session is followed by another on its node");
@@ -320,12 +319,12 @@ impl ClientHost {
         self.ops.values().flat_map(|running| running.blocks.iter().copied()).collect()
     }
 
-    /// Somebody else was told that it holds the volume under `generation`, `shared` or alone. Gives what is over with that.
+    /// Handles another client's completed attach under `generation`. Returns the operations that this fences.
     pub(crate) fn supersede(&mut self, volume: VolumeId, shared: bool, generation: u64) -> Vec<(Block, usize)> {
         if self.views || self.volume != Some(volume) || (shared && self.shared) {
             return Vec::new();
         }
-        // It may have no generation yet; what it is given is compared then.
+        // This client may have no generation yet. It is compared when it arrives.
         self.superseded = self.superseded.max(generation);
         if self.is_superseded() { self.under_way() } else { Vec::new() }
     }
@@ -438,7 +437,7 @@ impl ClientHost {
         }
     }
 
-    /// The fence holds: the session may work.
+    /// Starts I/O, now that the fence is in effect.
     fn begin(&mut self, bus: &mut Bus) {
         let Holding::Fencing { reply } = &self.holding else { return };
         let Some(volume) = reply.volume.as_ref() else { return };
@@ -459,7 +458,7 @@ impl ClientHost {
             max_requests: 64,
             timing: Timing { resend: Duration::from_secs(2), ..Timing::default() },
         };
-        bus.say(|| format!("client {} works under g{}", self.index, reply.generation));
+        bus.say(|| format!("client {} starts I/O under g{}", self.index, reply.generation));
         self.generation = reply.generation;
         (self.inherits, self.copying) = (!config.parents.is_empty(), None);
         let mut core = Box::new(Core::new(config, bus.rng.next()));
@@ -519,7 +518,7 @@ impl ClientHost {
                 Output::Drained { snapshot } => {
                     bus.stats.sometimes("a snapshot is taken between writes");
                     let Some(volume) = self.volume else { continue };
-                    bus.say(|| format!("client {} has nothing under way before {snapshot} of {volume}", self.index));
+                    bus.say(|| format!("client {} has no writes in flight before {snapshot} of {volume}", self.index));
                     self.taken.push((volume, snapshot, bus.now));
                     let (volume, generation, snapshot) = (volume.0, self.generation, snapshot.0);
                     let request = ReportDrainedRequest { mutation: None, volume, generation, snapshot };

@@ -1,8 +1,8 @@
-//! Clones, in some runs: a snapshot of the first volume becomes a volume, and one of that another. A client of their own
-//! writes over what they inherit, makes it theirs, and lets go of the parents in the end. Meanwhile the first volume grows.
+//! Clones, in some runs. A snapshot of the first volume is cloned, and then a snapshot of that clone. A dedicated client
+//! overwrites inherited blocks, flattens the clones and finally releases their parents. Meanwhile the first volume grows.
 //!
-//! Nobody wrote what a clone has at first. Whatever is read of it before anything else counts as read from the snapshot
-//! that it was made of, at the moment at which that was taken.
+//! A clone's initial content has no writes in the history. A read of it counts as a read of the source snapshot, at the time
+//! that snapshot was taken.
 
 use cairn_proto::meta::command::Payload;
 use cairn_proto::meta::command_reply::Result as Answer;
@@ -15,15 +15,15 @@ use crate::client::BLOCKS;
 use crate::plan::ALONE;
 use crate::world::{Setup, World};
 
-/// Each of the one before.
+/// Maximum length of the chain of clones.
 const MOST: usize = 2;
 
-/// See the file's head.
+/// The clones of one run.
 #[derive(Default)]
 pub(crate) struct Clones {
     asked: bool,
     made: Vec<Made>,
-    /// The last one has a holder.
+    /// The newest clone is attached.
     held: bool,
     grown: bool,
 }
@@ -73,7 +73,7 @@ impl World {
         self.keeper.call(&mut self.bus, Payload::CreateVolume(request), Setup::Clone(parent, snapshot));
     }
 
-    /// The answer. A snapshot that was deleted meanwhile has no clones.
+    /// Handles the reply to a clone request. The request fails if the snapshot was deleted meanwhile.
     pub(crate) fn cloned(&mut self, parent: VolumeId, snapshot: SnapId, answer: Option<Answer>) {
         self.clones.asked = false;
         if let Some(Answer::CreateVolume(reply)) = answer {
@@ -93,7 +93,7 @@ impl World {
         }
     }
 
-    /// What clones inherited becomes part of the histories: of their own and of their parents'. The youngest is first.
+    /// Adds inherited values to the histories of the clones and their parents, newest clone first.
     pub(crate) fn settle_inheritance(&mut self) {
         for Made { volume, parent, snapshot } in self.clones.made.iter().rev() {
             let Some(at) = self.moment_of(*parent, *snapshot) else { continue };

@@ -1,4 +1,4 @@
-//! The real store engine on a simulated disk: what it wants done takes its time, and happens when that is over.
+//! The real store engine on a simulated disk. Each I/O takes virtual time, and takes effect when it completes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -28,11 +28,11 @@ enum Asked {
     Read(u64),
     List(u64),
     Inspect(u64),
-    /// By no core.
+    /// A write by the simulation, not by the OSD core.
     Garble,
 }
 
-/// See the file's head.
+/// A store together with its simulated disk.
 pub(crate) struct Engine {
     pub(crate) disk: SimDisk,
     pool: BufferPool,
@@ -44,20 +44,20 @@ pub(crate) struct Engine {
     failed: bool,
     astray: Option<Astray>,
     fails_a_write: bool,
-    /// Picks the records that the next life finds garbled.
+    /// Picks the records to garble at the next start.
     garbles: Option<Rng>,
-    /// Data may not have what is left.
+    /// The remaining space is reserved, so data writes are refused.
     crowded: bool,
     /// A sync failed: what was not synced before may be gone, as after a power cut.
     sync_failed: bool,
 }
 
-/// What becomes of the next write of data.
+/// A fault for the next data write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Astray {
-    /// It lands on other data.
+    /// The write overwrites other data.
     Elsewhere,
-    /// It never lands.
+    /// The write is silently dropped.
     Nowhere,
 }
 
@@ -131,7 +131,7 @@ impl Engine {
 
     pub(crate) fn take_jobs(&mut self) -> Vec<(u64, bool)> {
         let mut jobs = Vec::new();
-        // As in the daemon, the upkeep comes last. It waits only for what is under way, because there is no timer here.
+        // As in the daemon, background work comes last. It waits only for I/O in flight, because there is no timer here.
         let waits = !self.jobs.is_empty();
         let next = |store: &mut Store| match store.poll_urgent_io() {
             None if !(waits && store.upkeep_may_wait()) => store.poll_io(),
@@ -163,7 +163,7 @@ impl Engine {
         self.store().handle_io(io.id, result);
     }
 
-    /// A write that says it succeeded, and did not.
+    /// Misdirects or drops a write, and reports success.
     fn lead_astray(&self, op: &IoOp, astray: Astray) -> cairn_store::IoResult {
         let IoOp::Write { offset, pieces, .. } = op else { return Ok(Bytes::new()) };
         let elsewhere = self.data_blocks().into_iter().find(|at| at.abs_diff(*offset) > 64 << 10);
@@ -173,8 +173,8 @@ impl Engine {
         Ok(Bytes::new())
     }
 
-    /// Where blocks of data lie, live or left behind: clients fill each block with one value, and nothing else on the
-    /// disk looks like that.
+    /// The offsets of data blocks, live or freed. Clients fill each block with one value, and nothing else on the disk looks
+    /// like that.
     fn data_blocks(&self) -> Vec<u64> {
         let Ok(Some(superblock)) = cairn_store::read_superblock(&self.disk) else { return Vec::new() };
         let shard = superblock.shard();
@@ -189,14 +189,14 @@ impl Engine {
         if all.is_empty() { Vec::new() } else { (0..count).map(|_| *rng.pick(&all)).collect() }
     }
 
-    /// Bits of blocks of data flip.
+    /// Flips bits in `count` data blocks.
     pub(crate) fn rot(&self, rng: &mut Rng, count: u32) {
         for at in self.some_data(rng, count) {
             self.disk.flip_bit(at + rng.below(u64::from(BLOCK_SIZE)), rng.below(8) as u8);
         }
     }
 
-    /// Blocks of data cannot be read any more.
+    /// Makes `count` data blocks unreadable.
     pub(crate) fn make_unreadable(&self, rng: &mut Rng, count: u32) {
         self.some_data(rng, count).into_iter().for_each(|at| self.disk.inject(Injection::ReadError(at)));
     }
@@ -222,7 +222,7 @@ impl Engine {
         self.crowded = crowded;
     }
 
-    /// A bit flips in the head of some record of the log, in the middle or at its end, live or long forgotten.
+    /// Flips a bit in the header of any log record, live or already trimmed.
     pub(crate) fn rot_log(&self, rng: &mut Rng) {
         let Ok(Some(superblock)) = cairn_store::read_superblock(&self.disk) else { return };
         let shard = superblock.shard();
@@ -239,8 +239,8 @@ impl Engine {
         self.garbles = Some(rng.clone());
     }
 
-    /// In most groups one record loses its last byte, in what was found and on the disk. Rot cannot do that: the store would
-    /// see it first.
+    /// In most PGs, removes the last byte of one record, both in the loaded state and on disk. Bit rot cannot cause this,
+    /// because the store would detect it first.
     fn garble(&mut self, pgs: &mut [(PgId, LoadedPg)]) {
         let Some(mut rng) = self.garbles.take() else { return };
         for (pg, found) in pgs {
@@ -261,12 +261,12 @@ impl Engine {
         self.store.as_ref().map(Store::imitator)
     }
 
-    /// As the disk is now.
+    /// Copies the disk's current state.
     pub(crate) fn image(&self) -> SimDisk {
         self.disk.fork()
     }
 
-    /// The disk is what it was then.
+    /// Restores the disk from an image.
     pub(crate) fn restore(&mut self, image: &SimDisk) {
         self.disk = image.fork().power_on(CrashPolicy::LOSE_ALL);
     }
@@ -275,7 +275,7 @@ impl Engine {
         self.store().request_checkpoint();
     }
 
-    /// What there is room for, after what there was before.
+    /// The current free-space level, given the previous one.
     pub(crate) fn room(&self, before: Room) -> Room {
         self.store.as_ref().map_or(before, |store| {
             let usage = store.usage();
@@ -320,12 +320,12 @@ impl Engine {
             (Some(Asked::Read(tag)), Some(Ok(result))) => self.done.push_back(Done::Read(tag, result)),
             (Some(Asked::List(tag)), Some(Err(objects))) => self.done.push_back(Done::Listed(tag, objects)),
             (Some(Asked::Garble), None) => {}
-            (asked, _) => panic!("an answer to what was not asked: {asked:?}"),
+            (asked, _) => panic!("a reply that does not match its request: {asked:?}"),
         }
     }
 
     pub(crate) fn crash(&mut self, power: bool, rng: &mut Rng) {
-        // What was on its way to the disk may have got there.
+        // In-flight I/O may have reached the disk.
         for io in std::mem::take(&mut self.jobs).into_values() {
             if !matches!(io.op, IoOp::Read { .. }) && rng.chance(500) {
                 let _ = io.op.perform(&self.disk, &self.pool);
@@ -365,7 +365,7 @@ impl Engine {
         Ok((Epoch(epoch), pgs))
     }
 
-    /// Works until nothing is under way, at once.
+    /// Completes all pending I/O immediately.
     fn settle(&mut self) {
         loop {
             let jobs = self.take_jobs();
@@ -394,7 +394,7 @@ impl Engine {
         objects
     }
 
-    /// Every block that is not absent, held against its bytes, as a process killed at this moment would find it.
+    /// Verifies every allocated block against its data, as a restart after a kill at this moment would find it.
     #[cfg(test)]
     pub(crate) fn survey(
         &self,
@@ -402,7 +402,7 @@ impl Engine {
         pg_count: u32,
     ) -> BTreeMap<PgId, BTreeMap<(ObjectId, u32), BlockCopy>> {
         let disk = self.disk.fork();
-        let opened = cairn_store::open(&disk, config()).expect("a disk that keeps its promises opens");
+        let opened = cairn_store::open(&disk, config()).expect("a healthy disk opens");
         let mut copy = Self { disk, store: Some(opened.store), ..Self::blank() };
         pgs.map(|pg| (pg, copy.survey_pg(pg, pg_count))).collect()
     }

@@ -1,10 +1,9 @@
-//! What can go wrong in a run, and the name each kind is counted under. When what happens is `plan`'s business, or that
-//! of a moment that the plan lies in wait for.
+//! The faults of a run, and the name under which each kind is counted. `plan` decides when they happen.
 
 use crate::bus::{Nanos, Node};
 use crate::rebalance::Move;
 
-/// The kinds that are drawn. Where many runs have none of one, the simulation has lost some of its teeth.
+/// The kinds that random plans contain. If one never occurs in many runs, the simulation has lost coverage.
 pub(crate) const KINDS: &[&str] = &[
     "bad network",
     "clock drift",
@@ -45,62 +44,62 @@ pub(crate) const KINDS: &[&str] = &[
     "write error",
 ];
 
-/// Of these, what an administrator does on purpose.
+/// The kinds that are planned actions of an administrator.
 pub(crate) const PLANNED: [&str; 3] = ["order to scrub", "planned move", "split of groups"];
 
-/// One fault. Those that last end by themselves.
+/// A fault to inject. Those with a duration end automatically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// An OSD dies and comes back. `power`: what it had not flushed is lost.
     Kill { osd: Pick, power: bool, back: Nanos, exited: Option<Nanos> },
-    /// An OSD stands still.
+    /// An OSD is paused.
     Pause { osd: Pick, lasts: Nanos },
-    /// An OSD stands still for longer than any lease, is declared dead, and goes on after all.
+    /// An OSD is paused for longer than any lease, is declared dead, and then resumes.
     GiveUp { osd: Pick },
-    /// A client stands still, with what it has under way.
+    /// A client is paused with operations in flight.
     PauseClient { client: usize, lasts: Nanos },
-    /// A metadata member stands still.
+    /// A metadata member is paused.
     PauseMember { leader: bool, member: usize, lasts: Nanos },
-    /// A metadata member dies and comes back: at once, or in the middle of what it has to do next.
+    /// A metadata member is killed at the given step, and restarts.
     KillMember { leader: bool, member: usize, at: Step, back: Nanos },
     /// Messages between an OSD and some others are lost, in one direction or both. `with`: a client shares its fate.
     Isolate { osd: Pick, with: Option<usize>, from: Whom, ways: Ways, lasts: Nanos },
     /// Messages between two metadata members are lost.
     SplitMembers { one: usize, other: usize, ways: Ways, lasts: Nanos },
-    /// Messages between an OSD and some others take so much longer, in one direction or both. Their order stays.
+    /// Messages between an OSD and some others are delayed, in one direction or both, without reordering.
     Lag { osd: Pick, from: Whom, ways: Ways, delay: Nanos, lasts: Nanos },
     /// A disk takes very long.
     SlowDisk { osd: Pick, delay: Nanos, lasts: Nanos },
-    /// The whole network is bad.
+    /// The whole network drops, duplicates, reorders and delays messages.
     Weather { drop: u64, twice: u64, reorder: bool, delay: u64, delay_max: Nanos, lasts: Nanos },
     /// Another client takes a volume over, for itself or beside others that share it.
     Steal { volume: usize, shared: bool },
-    /// A client's session ends without a word, and another takes the volume on the same node.
+    /// A client's session ends abruptly, and a new one attaches the volume on the same node.
     Renew { client: usize },
     /// A faulty client: it stops taking and deleting snapshots, and then sends a second copy of each write with a context
     /// below the newest complete snapshot. No drawn plan contains this.
     StaleContext { client: usize },
     /// An OSD dies for good with its disk; an empty one takes its place in the machine.
     Lose { osd: Pick },
-    /// Nothing goes wrong: an administrator gives the pool twice as many groups.
+    /// An administrator doubles the pool's number of PGs.
     Split,
-    /// Everything loses its power at once.
+    /// All nodes lose power at once.
     Blackout { back: Nanos },
-    /// Nothing goes wrong: an administrator moves data.
+    /// An administrator moves data.
     Move(Move),
-    /// Nothing goes wrong: an administrator has every group scrubbed.
+    /// An administrator scrubs every PG.
     Scrub { deep: bool },
-    /// A disk breaks its promises.
+    /// A disk misbehaves.
     Disk { osd: Pick, what: Ill },
     /// Two OSDs are stopped, and each starts again on the other's disk.
     Swap { one: usize, other: usize },
-    /// Something on the way tells everybody that nobody listens at this OSD, which lives.
+    /// A middlebox refuses all connections to this OSD, although it is running.
     Refuse { osd: Pick },
-    /// An OSD's clock runs at another rate from now on, within what leases allow for: millionths.
+    /// An OSD's clock changes its rate, within the drift that leases tolerate. The rate is in millionths.
     Drift { osd: Pick, rate: u64 },
-    /// An OSD's calendar clock jumps by so many seconds.
+    /// An OSD's wall clock jumps by this many seconds.
     Jump { osd: Pick, seconds: i64 },
-    /// It waits for a moment in the group in which this volume's work is concentrated, and happens then.
+    /// Injects `then` when `moment` occurs in the hot PG of this volume.
     When { moment: Moment, volume: usize, then: Box<Self> },
 }
 
@@ -109,55 +108,55 @@ pub(crate) enum Fault {
 pub(crate) enum Step {
     /// Between two events.
     Now,
-    /// After so many more of its orders were carried out: messages sent, entries applied.
+    /// After this many more of its outputs were executed: messages sent or entries applied.
     After(u32),
     /// When its disk is synced next, which fails.
     Sync,
 }
 
-/// What a fault can wait for: it happens between an OSD that leads a group and one that comes to it.
+/// An event that can trigger a fault. It involves a PG's primary and an OSD that is joining the PG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Moment {
     /// The primary has just asked for a member to be taken into the in-sync set.
     Joins,
-    /// A fill from nothing has just begun.
+    /// A backfill has just begun.
     Fills,
-    /// A recovery of what changed has just begun.
+    /// A delta recovery has just begun.
     Returns,
-    /// A member that is being brought back has the first of what is copied to it. It alone has part in this moment.
+    /// A recovering member has received its first push. Only that member is involved.
     Copied,
-    /// The primary is about to report that it has joined the layers of a snapshot that goes.
+    /// The primary is about to report that it has merged the layers of a deleted snapshot.
     Joined,
 }
 
-/// What can be wrong with a disk.
+/// A disk fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ill {
-    /// Bits of so many blocks of data flip at rest.
+    /// Bits flip in this many data blocks.
     Rot(u32),
-    /// So many blocks of data cannot be read until they are written again.
+    /// This many data blocks are unreadable until they are rewritten.
     Unreadable(u32),
     /// The next write of data lands on other data.
     Misdirected,
-    /// The next write of data never reaches the disk, though it says so.
+    /// The next data write reports success, but never reaches the disk.
     Dropped,
     /// The next write fails.
     WriteError,
     /// The next sync fails, and what it should have kept may be gone.
     SyncError,
-    /// No new room for so long. Few notice: what was written ahead lasts.
+    /// No new space can be allocated for this long. Preallocated space often hides this.
     Full(Nanos),
-    /// For so long there is less left than data may have.
+    /// For this long, free space is below the threshold for data writes.
     Crowded(Nanos),
     /// The OSD stops, and its log is damaged in the middle before it starts again.
     RottenLog,
-    /// The OSD is gone for a moment, and records of some groups make no sense then, though their checksums hold.
+    /// The OSD restarts quickly, and some PGs then have invalid records with valid checksums.
     Garbled,
-    /// The OSD stops, and starts again on an image of its disk that is so old.
+    /// The OSD stops, and restarts from a disk image of this age.
     RolledBack(Nanos),
 }
 
-/// Which OSD, decided when it happens.
+/// Selects an OSD when the fault is injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pick {
     Index(usize),
@@ -169,11 +168,11 @@ pub(crate) enum Pick {
     HotPrimary(usize),
     /// Another in-sync member of that PG.
     HotReplica(usize),
-    /// The one that leads that PG when its primary is gone.
+    /// The member that becomes primary of that PG if its primary fails.
     HotHeir(usize),
-    /// The OSD that leads at the moment that was waited for.
+    /// The primary in the triggering event.
     Source,
-    /// The OSD that comes to it then.
+    /// The joining OSD in the triggering event.
     Joiner,
 }
 
@@ -198,7 +197,7 @@ pub(crate) enum Ways {
 }
 
 impl Fault {
-    /// The moment has come: who they are is known now.
+    /// Resolves `Source` and `Joiner` once the triggering event has occurred.
     pub(crate) fn aimed(mut self, source: usize, joiner: usize) -> Self {
         if let Self::Kill { osd, .. }
         | Self::Pause { osd, .. }

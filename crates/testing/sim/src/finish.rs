@@ -1,4 +1,4 @@
-//! After healing: what must be whole again within a bound, and what is compared when all is at rest.
+//! The end of a run: the liveness conditions after healing, and the final comparisons once the cluster is idle.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::rebalance;
 use crate::world::{DOOMED, World};
 
 impl World {
-    /// Every group serves with all the members placement wants, and every client is at work.
+    /// Whether every PG serves with all the members that placement selects, and every client is making progress.
     pub(crate) fn is_whole(&self) -> bool {
         let map = self.newest_map();
         let whole = |config: &PgConfig| {
@@ -50,7 +50,7 @@ impl World {
         let map = Arc::clone(self.newest_map());
         let all = map.volumes.iter().flat_map(|(volume, fence)| fence.snapshots.iter().map(|s| (*volume, s)));
         let ready = all.filter(|(_, (_, phase))| **phase == SnapPhase::Ready).map(|(volume, (id, _))| (volume, *id));
-        // What was deleted and only lives on for its clones, nobody can ask for.
+        // A deleted volume that is only retained for its clones cannot be read directly.
         self.tell_lineage();
         let lineage = &self.clients[self.options.clients].lineage;
         let ready = ready.filter(|(_, id)| lineage.contains_key(id)).collect::<Vec<_>>();
@@ -106,13 +106,13 @@ impl World {
             lines.push(format!("{volume} has snapshots {:?}", fence.snapshots));
         }
         for client in self.clients.iter().filter(|client| !client.is_working() && !client.holds_nothing()) {
-            lines.push(format!("client {} neither works nor rests: {}", client.index, client.holding()));
+            lines.push(format!("client {} is stuck: {}", client.index, client.holding()));
         }
         lines.extend(self.clients.iter().filter_map(|client| Some(format!("{:?}", client.tenant.as_ref()?))));
         lines.join("\n  ")
     }
 
-    /// Nothing is left of a deleted volume, nor of groups that live elsewhere now.
+    /// Checks that no OSD keeps data of a deleted volume, or of a PG that has moved away.
     fn check_cleared(&mut self, map: &ClusterMap) -> Result<(), Violation> {
         let is_deleted = |object: &ObjectId| !map.volumes.contains_key(&object.volume);
         for host in self.osds.iter_mut().filter(|osd| osd.core.is_some()) {
@@ -127,7 +127,7 @@ impl World {
                 if let Some((left, _)) = content.blocks.keys().find(|(object, _)| !known(object)) {
                     return Err(Violation::new(
                         Check::Cleared,
-                        format!("{id} has {left:?} of {pg}, a layer of nothing"),
+                        format!("{id} has {left:?} of {pg}, a layer that belongs to no snapshot"),
                     ));
                 }
                 if let Some(left) = content.blocks.keys().find(|(object, _)| !member || is_deleted(object)) {

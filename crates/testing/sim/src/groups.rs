@@ -1,5 +1,5 @@
-//! Groups of snapshots in a run: what an administrator and the leader do about them (take and delete some, give up what its
-//! holders stand still for too long), and what the checkers know of them: one moment for all their snapshots.
+//! Snapshot groups in a run. An administrator creates and deletes them, and the leader aborts those that quiesce for too
+//! long. The checkers use one cut time for all snapshots of a group.
 
 use std::collections::BTreeMap;
 
@@ -17,32 +17,32 @@ use crate::meta::MetaHost;
 use crate::plan::SHARED;
 use crate::world::{Setup, World};
 
-/// What the leader waits before it gives a snapshot up whose holders stand still.
+/// How long the leader lets a snapshot quiesce before it aborts it.
 const PATIENCE: Nanos = 3 * SECOND;
-/// Groups that stay.
+/// Number of snapshot groups to keep.
 const LIVING: usize = 2;
 
-/// See the file's head.
+/// The snapshot groups of one run.
 #[derive(Default)]
 pub(crate) struct Groups {
-    /// Those whose holders stand still.
+    /// Snapshots that are quiescing.
     halting: BTreeMap<SnapId, Halting>,
-    /// One is being taken.
+    /// A snapshot group is being created.
     asked: bool,
     made: u64,
     living: Vec<u64>,
-    /// One that goes as soon as it is complete, before everybody has heard that it is.
+    /// A group to delete as soon as it is complete, before every client has learned of its completion.
     short_lived: Option<(u64, SnapId)>,
-    /// What was taken as of one moment with each.
+    /// For each snapshot, all snapshots of its group.
     together: BTreeMap<SnapId, Vec<(VolumeId, SnapId)>>,
 }
 
-/// Since when the leader knows that its holders are to stand still, and what it does about it.
+/// The leader's state for one quiescing snapshot.
 struct Halting {
     since: Nanos,
-    /// Whoever was fenced before this map cannot write any more once every OSD knows it.
+    /// Once every OSD has this epoch, clients that were fenced earlier cannot write.
     epoch: Epoch,
-    /// It has said that nobody else can write.
+    /// The leader has declared that no other client can write.
     finished: bool,
 }
 
@@ -52,7 +52,7 @@ impl Groups {
         self.together.get(&snapshot).cloned().unwrap_or_else(|| vec![(volume, snapshot)])
     }
 
-    /// A group is being taken: these go together or not at all.
+    /// Records a new snapshot group, whose snapshots are deleted together.
     pub(crate) fn taken(&mut self, group: Option<SnapshotGroup>, short_lived: bool) {
         self.asked = false;
         let Some(group) = group else { return };
@@ -66,7 +66,7 @@ impl Groups {
 }
 
 impl World {
-    /// Now and then a group is taken or deleted; what halts for too long is given up.
+    /// Occasionally creates or deletes a snapshot group, and aborts those that quiesce for too long.
     pub(crate) fn tend_groups(&mut self) {
         self.tend_halting();
         self.end_short_lived();
@@ -107,8 +107,8 @@ impl World {
         self.delete_group(group);
     }
 
-    /// Those whose holders stand still: once a fence holds against all earlier ones nobody else is waited for. As in the
-    /// daemon, the leader looks whenever something has changed.
+    /// Advances quiescing snapshots. Once earlier generations are fenced, the leader stops waiting for them. As in the
+    /// daemon, it checks after every change.
     pub(crate) fn tend_halting(&mut self) {
         let awake = |(index, _): &(usize, &MetaHost)| !self.paused.contains_key(&Node::Meta(*index));
         let mut awake = self.metas.iter().enumerate().filter(awake);
@@ -136,9 +136,9 @@ impl World {
         }
     }
 
-    /// When a snapshot was taken: with a group, when the last of its holders had stopped.
+    /// A snapshot's cut time. For a group, the time at which the last client had quiesced.
     pub(crate) fn moment_of(&self, volume: VolumeId, snapshot: SnapId) -> Option<Nanos> {
-        // Whoever is ready for a later snapshot was so for the earlier ones at that moment.
+        // A client that is ready for a later snapshot was also ready for the earlier ones at that time.
         let one = |(volume, snapshot)| self.taken.range((volume, snapshot)..=(volume, SnapId::HEAD)).next();
         let all = self.groups.with(volume, snapshot).into_iter().filter_map(one).map(|(_, at)| *at);
         one((volume, snapshot)).and_then(|_| all.max())

@@ -1,4 +1,4 @@
-//! What clients did and saw, block by block: the material of the checkers.
+//! The per-block history of client operations, which is the input of the checkers.
 
 use std::collections::BTreeMap;
 
@@ -17,14 +17,14 @@ pub(crate) struct BlockOp {
     pub(crate) begun: Nanos,
     /// `None`: it never ended, or its session was fenced; it may have happened or not.
     pub(crate) ended: Option<Nanos>,
-    /// Its session was over by then: a write that never ended has happened before that or never.
+    /// The end of its session. An unfinished write took effect before this time, or never.
     pub(crate) until: Option<Nanos>,
-    /// Begun by a session after another one had been told that it holds the volume alone.
+    /// The operation began after another session had attached the volume exclusively.
     pub(crate) fenced: bool,
 }
 
 impl BlockOp {
-    /// When it has surely had its effect, if it has one; zeros look alike, so nothing is sure of those.
+    /// The latest time at which it can have taken effect. Unknown for unfinished writes of zeros, which are all alike.
     pub(crate) fn over(&self) -> Option<Nanos> {
         self.ended.or(self.until.filter(|_| self.is_write && self.value != 0))
     }
@@ -33,7 +33,7 @@ impl BlockOp {
 /// One block of one volume.
 pub(crate) type Block = (VolumeId, u64);
 
-/// See the file's head.
+/// All client operations of a run, by block.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
     pub(crate) blocks: BTreeMap<Block, Vec<BlockOp>>,
@@ -43,7 +43,7 @@ pub(crate) struct History {
 }
 
 impl History {
-    /// A value nobody has written yet.
+    /// Returns a value that has not been written yet.
     pub(crate) fn fresh_value(&mut self) -> u64 {
         self.last_value += 1;
         self.last_value
@@ -57,32 +57,32 @@ impl History {
         }
     }
 
-    /// An operation begins; gives where it is noted.
+    /// Records the start of an operation, and returns its index.
     pub(crate) fn begin(&mut self, block: Block, value: u64, is_write: bool, now: Nanos, fenced: bool) -> usize {
         let ops = self.blocks.entry(block).or_default();
         ops.push(BlockOp { value, is_write, begun: now, ended: None, until: None, fenced });
         ops.len() - 1
     }
 
-    /// A snapshot that holds what was there at that moment has this value.
+    /// Records that a snapshot taken at `at` has this value.
     pub(crate) fn held(&mut self, block: Block, value: u64, at: Nanos) {
         let ops = self.blocks.entry(block).or_default();
         ops.push(BlockOp { value, is_write: false, begun: at, ended: Some(at), until: None, fenced: false });
     }
 
-    /// What was there before anybody wrote.
+    /// Records a block's initial value.
     pub(crate) fn had(&mut self, block: Block, value: u64) {
         let ops = self.blocks.entry(block).or_default();
         ops.push(BlockOp { value, is_write: true, begun: 0, ended: Some(0), until: None, fenced: false });
     }
 
-    /// Its session is over: another was told that it holds the volume in its place.
+    /// Records that the operation's session was superseded.
     pub(crate) fn close(&mut self, block: Block, index: usize, now: Nanos) {
         let op = &mut self.blocks.get_mut(&block).expect("it began")[index];
         op.until.get_or_insert(now);
     }
 
-    /// It ended; a read saw `value`.
+    /// Records the end of an operation, with the `value` that a read returned.
     pub(crate) fn end(&mut self, block: Block, index: usize, value: Option<u64>, now: Nanos) {
         let op = &mut self.blocks.get_mut(&block).expect("it began")[index];
         op.ended = Some(now);

@@ -1,4 +1,4 @@
-//! How a fault is done to the world, and undone.
+//! Injects faults into the world, and undoes them.
 
 use cairn_proto::meta::change_placement_request::Change;
 use cairn_proto::meta::command::Payload;
@@ -44,7 +44,7 @@ impl World {
         self.newest_map().pgs.get(&self.hot_pg(volume)?)
     }
 
-    /// The group in which a volume's work is concentrated.
+    /// The hot PG of a volume, which gets most of its I/O.
     fn hot_pg(&self, volume: usize) -> Option<PgId> {
         let block = *self.profile.hot.first()?;
         let volume = *self.volumes.get(&volume)?;
@@ -131,11 +131,11 @@ impl World {
             Fault::StaleContext { client } => self.clients[client].begin_stale_writes(self.bus.now),
             Fault::Lose { osd } => {
                 let index = self.choose(osd);
-                // Another in-sync member is enough, though no group has a copy to spare.
+                // One other in-sync member is enough, even if no PG has a spare copy.
                 if self.is_spare(index, 2) {
                     self.lose(index);
                 } else {
-                    // Later, when all is well.
+                    // Retry once the cluster is healthy.
                     self.bus.after(300 * MS, Event::Fault(Fault::Lose { osd }));
                 }
             }
@@ -167,8 +167,8 @@ impl World {
         }
     }
 
-    /// A disk is gone for good and not yet replaced in every in-sync set: another failure now could leave a group with
-    /// one copy, which only a person may call the truth.
+    /// Whether a lost disk has not yet been replaced in every in-sync set. Another failure now could leave a PG with one
+    /// copy, which only an administrator may declare authoritative.
     pub(crate) fn is_precarious(&mut self) -> bool {
         if self.bus.now < self.doubtful {
             return true;
@@ -181,11 +181,11 @@ impl World {
         counts
     }
 
-    /// Nothing depends on this disk alone: all is well, and every group it belongs to has so many copies.
+    /// Whether the disk is expendable: the cluster is healthy, and each of its PGs has `copies` copies.
     fn is_spare(&self, index: usize, copies: usize) -> bool {
         let Some(id) = self.osds[index].id() else { return false };
         let map = self.newest_map();
-        // A copy with bad blocks does not count: what they were may be on the others only.
+        // A copy with bad blocks does not count, since only the other copies may have their data.
         let ill = |osd: &OsdId| self.osds.iter().any(|host| host.id() == Some(*osd) && host.ill);
         let copies_of = |config: &PgConfig| config.isr.iter().filter(|osd| **osd == id || !ill(osd)).count();
         let rich = |config: &PgConfig| !config.isr.contains(&id) || copies_of(config) >= copies;
@@ -195,8 +195,8 @@ impl World {
         well && self.metas.iter().all(MetaHost::is_alive) && map.pgs.values().all(rich)
     }
 
-    /// A disk breaks its promises, within what the other copies can repair: blocks go bad on one disk of a run only, and
-    /// whatever may cost a whole disk waits until every group has a copy to spare.
+    /// Injects a disk fault that the other copies can repair. Only one disk per run gets bad blocks, and a fault that may
+    /// cost a whole disk waits until every PG has a spare copy.
     fn sicken(&mut self, index: usize, what: Ill) {
         let fault = Fault::Disk { osd: Pick::Index(index), what };
         let mut rng = self.bus.rng.fork(77);
@@ -207,7 +207,7 @@ impl World {
                 self.osds[index].medium.sicken(what, &mut rng);
             }
             Ill::WriteError | Ill::SyncError => {
-                // One that has not opened its store yet would take the failure for a disk that cannot be used.
+                // An OSD that has not opened its store yet would conclude that the disk is unusable.
                 if !self.osds[index].alive || self.osds[index].core.is_none() {
                     return;
                 }
@@ -246,7 +246,7 @@ impl World {
         *self.bus.stats.faults.entry(fault.kind()).or_default() += 1;
     }
 
-    /// Mostly nobody notices that it was gone: it comes back as a member of the in-sync sets, or as their primary.
+    /// Restarts an OSD with garbled records. The restart mostly goes unnoticed, so it stays in sync or even primary.
     fn garble(&mut self, index: usize, rng: &mut Rng) {
         let (osd, lasts) = (Pick::Index(index), rng.between(10 * MS, 150 * MS));
         if rng.chance(700) {
@@ -266,7 +266,7 @@ impl World {
         }
     }
 
-    /// It goes on only when the map has its death. Nobody waits for the leases of the dead, so it must not get new ones before.
+    /// Resumes the OSD once the map declares it dead. Leases of dead OSDs are not waited out, so it must get none before then.
     fn wake_when_dead(&mut self, index: usize) {
         let Some(id) = self.osds[index].id().filter(|_| self.given_up == Some(index)) else { return };
         let incarnation = self.osds[index].incarnation();
@@ -317,7 +317,7 @@ impl World {
         *self.bus.stats.faults.entry("loss of a disk").or_default() += 1;
         self.bus.say(|| format!("osd {index} ({id}) loses its disk"));
         self.kill_osd(index, true, 2 * SECOND, Some(0));
-        // What was flushed there before counted until it was lost.
+        // Data flushed to this disk counted as durable until now.
         self.lost.insert(id, self.osds[index].synced.clone());
         self.losing = Some(id);
         let mut rng = self.bus.rng.fork(99);
@@ -355,7 +355,7 @@ impl World {
         self.keeper.call(&mut self.bus, Payload::ReportDown(request), Setup::Other);
     }
 
-    /// A moment that was waited for: what waited happens.
+    /// Injects the faults that were waiting for this event.
     pub(crate) fn spring(&mut self, moment: Moment, pg: PgId, source: usize, joiner: OsdId) {
         let Some(joiner) = self.directory.index.get(&joiner).copied() else { return };
         for (awaited, volume, fault) in std::mem::take(&mut self.traps) {
@@ -436,7 +436,7 @@ impl World {
 
     fn pause(&mut self, node: Node, lasts: Nanos) {
         if self.bus.life(node).is_some() && !self.paused.contains_key(&node) {
-            self.bus.say(|| format!("{node:?} stands still"));
+            self.bus.say(|| format!("{node:?} is paused"));
             self.paused.insert(node, Vec::new());
             self.bus.after(lasts, Event::Resume(node));
         }
@@ -444,7 +444,7 @@ impl World {
 
     pub(crate) fn resume(&mut self, node: Node) {
         let Some(inbox) = self.paused.remove(&node) else { return };
-        self.bus.say(|| format!("{node:?} goes on"));
+        self.bus.say(|| format!("{node:?} resumes"));
         self.given_up.take_if(|osd| Node::Osd(*osd) == node);
         match node {
             Node::Meta(index) => self.metas[index].handle_pause(),
@@ -458,7 +458,7 @@ impl World {
         self.bus.say(|| "everything is healed".to_owned());
         self.healed = true;
         self.bus.mend_all();
-        // What was begun must end. Where new snapshots kept coming and going, some would always be on their way.
+        // Snapshot activity must stop, or some snapshots would always be in progress.
         self.clients.iter_mut().for_each(|client| client.profile.snapshots = 0);
         for index in 0..self.metas.len() {
             self.restart(Node::Meta(index));

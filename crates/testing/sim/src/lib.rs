@@ -1,8 +1,8 @@
 //! Deterministic simulation: the real metadata members, OSD cores and client cores on a virtual clock, network and
 //! disks, from one seed. The same seed gives the same run, to the last event.
 //!
-//! This crate is for development only. Nothing in it decides what the product does; it drives the cores as a daemon
-//! would, lets go wrong what can go wrong, and asks afterwards, and all the time, whether the promises were kept.
+//! This crate is for development only. It drives the cores as a daemon would, injects faults, and checks invariants during
+//! and after each run.
 
 #![forbid(unsafe_code)]
 
@@ -43,40 +43,40 @@ mod world;
 pub use check::{Check, Violation};
 pub use report::{Report, Stats, Summary};
 
-/// What a run is like, beside its seed.
+/// The configuration of a run, apart from its seed.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Storage daemons.
+    /// Number of OSDs.
     pub osds: usize,
-    /// Metadata members.
+    /// Number of metadata members.
     pub members: usize,
-    /// Clients; the first three hold a volume each, the others take over.
+    /// Number of clients. The first three attach one volume each, and the others take volumes over.
     pub clients: usize,
     /// Copies of each object.
     pub size: u32,
-    /// Copies without which nothing is served.
+    /// Minimum number of copies needed to serve I/O.
     pub min_size: u32,
-    /// Nanoseconds in which things go wrong.
+    /// Duration of the fault phase, in nanoseconds.
     pub safety: u64,
-    /// Nanoseconds after healing within which all must be well.
+    /// Time allowed for recovery after healing, in nanoseconds.
     pub liveness: u64,
     /// Disks hold the model of the store instead of the store.
     pub model: bool,
-    /// Says on stderr what happens.
+    /// Log events to stderr.
     pub verbose: bool,
-    /// OSDs that join only when the plan says so: the last ones.
+    /// Number of OSDs, counted from the last, that join only when the plan says so.
     pub late: usize,
-    /// From then on clients only read; drawn from the seed where nothing is said.
+    /// The time from which clients only read. `None`: drawn from the seed.
     pub writes_until: Option<u64>,
-    /// Log entries that an OSD keeps; likewise.
+    /// Number of log entries that an OSD keeps. `None`: drawn from the seed.
     pub log_entries: Option<usize>,
-    /// How long a configuration stands before the lead goes back to the member that placement names first; likewise.
+    /// How long a configuration must be stable before the preferred primary takes over again. `None`: drawn from the seed.
     pub lead_back_ms: Option<u64>,
-    /// Nothing goes wrong, data only moves: no group may have fewer copies at any moment.
+    /// No faults, only data moves. No PG may lose a copy at any time.
     pub steady: bool,
-    /// Snapshots are taken of several volumes, and of one that several hold: for them holders stand still.
+    /// Take group snapshots and snapshots of shared volumes, which quiesce their clients.
     pub groups: bool,
-    /// Clients may hear of a map only with a later one.
+    /// Clients may skip map epochs.
     pub missed_maps: bool,
 }
 
@@ -109,17 +109,16 @@ pub fn run(seed: u64, options: Options) -> Report {
     run_plan(seed, options, None)
 }
 
-/// What goes wrong in the run of a seed, a line each: when, and what.
+/// Describes the fault plan of a seed, with one line per fault and its time.
 #[must_use]
 pub fn describe_plan(seed: u64, options: &Options) -> Vec<String> {
     let plan = plan::of_seed(seed, options);
     plan.iter().map(|(at, fault)| format!("{:>8.3} s {fault:?}", *at as f64 / bus::SECOND as f64)).collect()
 }
 
-/// One run in which exactly these things happen, each so long after the beginning; drawn from the seed where nothing
-/// is said.
+/// Runs with the given faults, each at its offset from the start. Without a plan, draws one from the seed.
 fn run_plan(seed: u64, options: Options, plan: Option<Vec<(u64, faults::Fault)>>) -> Report {
-    // Where the times of what goes wrong are given, those of what clients notice are looked at.
+    // With a scripted plan, client latencies are checked too.
     let lead_back_ms = options.lead_back_ms.or(plan.as_ref().map(|_| profile::LATE_MS));
     let options = Options { missed_maps: options.missed_maps && plan.is_none(), lead_back_ms, ..options };
     let result = std::panic::catch_unwind(move || world::World::new(seed, options).run(seed, plan));
@@ -131,8 +130,7 @@ fn run_plan(seed: u64, options: Options, plan: Option<Vec<(u64, faults::Fault)>>
     })
 }
 
-/// Many runs, spread over this machine's processors; seed after seed from `first`. `heard` gets each as it ends, with how
-/// many have ended by then.
+/// Runs `count` seeds from `first` on all CPUs. `heard` gets each report, with the number of runs finished so far.
 #[must_use]
 pub fn run_many(first: u64, count: u64, options: &Options, heard: impl Fn(usize, &Report) + Sync) -> Summary {
     let next = std::sync::atomic::AtomicU64::new(0);

@@ -1,5 +1,4 @@
-//! The simulation from the command line. `--help` says what it takes. Ends with 1 when a seed failed, or a bug that was
-//! planted was not found.
+//! The simulation's command line. Exits with 1 if a seed failed, or if an injected bug was not found.
 
 #![forbid(unsafe_code)]
 
@@ -9,15 +8,15 @@ use std::time::Instant;
 use cairn_sim::{Options, Report, Summary, describe_plan, planted, run, run_many};
 
 const USAGE: &str = "usage: cairn-sim [--seeds N] [--seed S] [--json] [--verbose] [--model]
-       cairn-sim --plan --seed S [--seeds N]        what goes wrong in a run, without running it
-       cairn-sim --list-planted                     the bugs that can be planted
-       cairn-sim --planted NAME [--seeds N | --seed S]  plants one and looks for it
-       cairn-sim --mutants [--seeds N] [--json]     looks for every one; prints the table
-       cairn-sim --pinned                           replays the seed at which each was found
-       cairn-sim --repin [--seeds N]                looks anew for those it is not found with any more; prints the file
+       cairn-sim --plan --seed S [--seeds N]        prints a run's fault plan without running it
+       cairn-sim --list-planted                     lists the bugs that can be injected
+       cairn-sim --planted NAME [--seeds N | --seed S]  injects one bug and searches for it
+       cairn-sim --mutants [--seeds N] [--json]     searches for every bug and prints a table
+       cairn-sim --pinned                           replays each bug's pinned seed
+       cairn-sim --repin [--seeds N]                finds new seeds for outdated pins; prints the file
 --planted, --mutants, --pinned and --repin need the feature `planted`.";
 
-/// In so many runs everything that can go wrong does so at least once, or the simulation has lost some of its teeth.
+/// In this many runs, every kind of fault and counted event must occur at least once. Otherwise coverage has been lost.
 const MANY: u64 = 1000;
 
 #[derive(Default)]
@@ -38,8 +37,8 @@ struct Arguments {
 fn parse(mut given: impl Iterator<Item = String>) -> Result<Arguments, String> {
     let mut arguments = Arguments::default();
     while let Some(argument) = given.next() {
-        let mut value = || given.next().ok_or_else(|| format!("{argument} wants a value"));
-        let number = |text: String| text.parse::<u64>().map_err(|_| format!("{argument} wants a number"));
+        let mut value = || given.next().ok_or_else(|| format!("{argument} needs a value"));
+        let number = |text: String| text.parse::<u64>().map_err(|_| format!("{argument} needs a number"));
         match argument.as_str() {
             "--seeds" => arguments.seeds = Some(number(value()?)?),
             "--seed" => arguments.seed = Some(number(value()?)?),
@@ -87,7 +86,7 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     }
     if wants_bug && !arguments.verbose {
-        // A planted bug makes assertions fail by the hundred; what they say is in the report.
+        // An injected bug fails hundreds of assertions. Their messages are in the report.
         std::panic::set_hook(Box::new(|_| {}));
     }
     if arguments.mutants {
@@ -96,7 +95,7 @@ fn main() -> ExitCode {
     if arguments.pinned {
         let planted::Replayed { wrong, moved } = planted::replay_pinned(&options);
         wrong.iter().for_each(|what| println!("{what}"));
-        moved.iter().for_each(|(bug, seed)| println!("{bug} is found at seed {seed} now; --repin writes it down"));
+        moved.iter().for_each(|(bug, seed)| println!("{bug} is found at seed {seed} now; --repin records it"));
         let (pinned, all) = (planted::pinned().len(), planted::names().len());
         println!("{pinned} pinned seeds, of {all} bugs, replayed with and without the bug");
         planted::rare().iter().for_each(|bug| println!("{bug} is left to the long search"));
@@ -126,14 +125,14 @@ fn main() -> ExitCode {
     let text = if arguments.json { format!("{:#}", summary.to_json()) } else { summary.to_text() };
     println!("{text}");
     let never = if summary.seeds < MANY || arguments.model { Vec::new() } else { summary.never() };
-    never.iter().for_each(|what| eprintln!("in {} seeds there was never: {what}", summary.seeds));
+    never.iter().for_each(|what| eprintln!("never occurred in {} seeds: {what}", summary.seeds));
     if !summary.is_enough() {
         eprintln!("some seed had fewer operations, faults or failovers than each must have");
     }
     verdict(summary.failures.is_empty() && never.is_empty() && summary.is_enough())
 }
 
-/// A long run says how far it is, and of a failure at once.
+/// Prints the progress of a long run, and each failure immediately.
 fn say_progress(done: usize, report: &Report) {
     if let Some(failure) = &report.failure {
         eprintln!("seed {}: {failure}", report.seed);
@@ -149,7 +148,7 @@ fn verdict(good: bool) -> ExitCode {
 
 fn look_for(name: &str, arguments: &Arguments, options: &Options) -> ExitCode {
     let Some(bug) = planted::names().into_iter().find(|bug| *bug == name) else {
-        eprintln!("there is no bug `{name}`; --list-planted names them");
+        eprintln!("there is no bug `{name}`; --list-planted lists them");
         return ExitCode::from(2);
     };
     if let Some(seed) = arguments.seed {

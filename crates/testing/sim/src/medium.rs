@@ -1,5 +1,5 @@
-//! A disk with a store on it, which outlives the process that uses it: the real engine on a simulated disk, or the
-//! model of it in memory. Jobs take time and end when the run says so.
+//! An OSD's storage, which outlives its process: the real engine on a simulated disk, or an in-memory model of it. Jobs take
+//! virtual time, and the simulation completes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::faults::Ill;
 use crate::model::Model;
 use crate::rng::Rng;
 
-/// What is done, by the number its asker gave it.
+/// A completed job, identified by its caller's token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Done {
     Persisted(u64),
@@ -30,7 +30,7 @@ pub(crate) enum Done {
 pub(crate) struct Content {
     /// The checksum of each; 0: explicit zeros.
     pub(crate) blocks: BTreeMap<(ObjectId, u32), u32>,
-    /// Known to be bad: nobody would be given them.
+    /// Blocks known to be bad, which are never returned to a reader.
     pub(crate) bad: BTreeSet<(ObjectId, u32)>,
 }
 
@@ -44,13 +44,13 @@ impl Content {
     }
 }
 
-/// See the file's head.
+/// The real engine or its model.
 pub(crate) enum Medium {
     Model(Box<Model>),
     Engine(Box<Engine>),
 }
 
-/// What a disk was like at some time.
+/// A point-in-time copy of a disk.
 #[derive(Clone, Debug)]
 pub(crate) enum Image {
     Model(Box<Model>),
@@ -124,7 +124,7 @@ impl Medium {
         }
     }
 
-    /// What a new life finds.
+    /// Loads the state at startup.
     pub(crate) fn load(&mut self) -> Result<(Epoch, Vec<(PgId, LoadedPg)>), String> {
         match self {
             Self::Model(model) => Ok(model.load()),
@@ -132,7 +132,7 @@ impl Medium {
         }
     }
 
-    /// It breaks a promise. The model of the store keeps them all.
+    /// Injects a disk fault. The model of the store ignores it.
     pub(crate) fn sicken(&mut self, what: Ill, rng: &mut Rng) {
         let Self::Engine(engine) = self else { return };
         match what {
@@ -150,14 +150,14 @@ impl Medium {
         }
     }
 
-    /// What an OSD does now and then while it is full: only a checkpoint finds out that there is room again.
+    /// Probes for free space, as a full OSD does periodically. Only a checkpoint detects that space is available again.
     pub(crate) fn look_for_room(&mut self) {
         if let Self::Engine(engine) = self {
             engine.look_for_room();
         }
     }
 
-    /// There is room again.
+    /// Ends a disk-full fault.
     pub(crate) fn make_room(&mut self) {
         if let Self::Engine(engine) = self {
             engine.set_full(false);
@@ -165,7 +165,7 @@ impl Medium {
         }
     }
 
-    /// What there is room for, after what there was before.
+    /// The current free-space level, given the previous one.
     pub(crate) fn room(&self, before: Room) -> Room {
         match self {
             Self::Model(_) => Room::ForData,
@@ -181,7 +181,7 @@ impl Medium {
         }
     }
 
-    /// As it is now.
+    /// Copies the current state.
     pub(crate) fn image(&self) -> Image {
         match self {
             Self::Model(model) => Image::Model(model.clone()),
@@ -189,7 +189,7 @@ impl Medium {
         }
     }
 
-    /// It is what it was then.
+    /// Restores the state from an image.
     pub(crate) fn restore(&mut self, image: &Image) {
         match (self, image) {
             (Self::Model(model), Image::Model(image)) => model.restore(image),

@@ -1,4 +1,4 @@
-//! A metadata member: the real raft member without I/O, its disk, its watchers, and the leader's eye on silent OSDs.
+//! A simulated metadata member: the real sans-io Raft member, its disk, its watchers, and the leader's OSD failure detector.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::faults::Step;
 use crate::tenant;
 
 const TICK: Nanos = 100 * MS;
-/// The leader calls an OSD silent that made no report for this long.
+/// The leader considers an OSD silent if it has not reported for this long.
 const SILENCE: Nanos = 5 * SECOND;
 
 enum Waiting {
@@ -24,7 +24,7 @@ enum Waiting {
     Fence { from: Node, pool: PoolId, epoch: Epoch, ask: u64 },
 }
 
-/// See the file's head.
+/// One simulated metadata member.
 pub(crate) struct MetaHost {
     index: usize,
     pub(crate) life: u32,
@@ -36,9 +36,9 @@ pub(crate) struct MetaHost {
     map: Arc<ClusterMap>,
     heard: BTreeMap<OsdId, Nanos>,
     timer: u64,
-    /// It dies in the middle of its orders: after so many of them, and then stays away for so long.
+    /// A scheduled crash: the number of outputs until it happens, and the downtime.
     doom: Option<(u32, Nanos)>,
-    /// A sync of its disk fails: it stops, and is back after so long.
+    /// A scheduled sync failure, which stops the member, with the downtime.
     failing: Option<Nanos>,
     /// The newest cluster version of its build. It is changed only while the member is down.
     pub(crate) supported: ClusterVersion,
@@ -93,12 +93,12 @@ impl MetaHost {
         self.raft.as_mut().expect("alive").require_version(version).expect("its build supports the version")
     }
 
-    /// What the leader knows, also what makes no new epoch: how far each OSD has heard.
+    /// The leader's map, including changes that create no epoch, such as each OSD's acknowledged epoch.
     pub(crate) fn knows(&self) -> Option<&ClusterMap> {
         self.raft.as_ref().filter(|raft| raft.leads_surely()).map(|raft| raft.machine().map())
     }
 
-    /// What the snapshots of the map are read with, as it says to whoever asks: of clones, their parents.
+    /// The parent chain of each snapshot in the map, as a client would query it.
     pub(crate) fn lineage(&self) -> Option<BTreeMap<SnapId, Vec<Parent>>> {
         let raft = self.raft.as_ref().filter(|raft| raft.leads_surely())?;
         let (machine, state) = (raft.machine(), raft.state());
@@ -106,7 +106,7 @@ impl MetaHost {
         let of = |id: SnapId| {
             let by = SnapshotRef { by: Some(snapshot_ref::By::Id(id.0)) };
             let reply = query::snapshot(machine, state, &by).expect("the state can be read")?;
-            // The tenant reads its own: no history knows what is in them.
+            // The tenant verifies its own snapshots, which are not in the history.
             (!reply.snapshot?.name.starts_with(tenant::PREFIX)).then_some((id, reply.parents))
         };
         Some(ids.filter_map(of).collect())
@@ -135,7 +135,7 @@ impl MetaHost {
         self.arm(bus);
     }
 
-    /// Ends this life; unsynced writes survive up to a random one.
+    /// Kills the member. A random prefix of its unsynced writes survives.
     pub(crate) fn kill(&mut self, bus: &mut Bus) {
         let Some(raft) = self.raft.take() else { return };
         let store = raft.into_store();
@@ -144,18 +144,18 @@ impl MetaHost {
         self.waiting.clear();
         self.watchers.clear();
         self.heard.clear();
-        // A sync that is yet to fail does so in the next life: that is the disk's.
+        // A pending sync failure belongs to the disk, so it survives the restart.
         self.doom = None;
         bus.set_life(self.node(), self.life, false);
         bus.reset_connections(self.node());
     }
 
-    /// It stood still: what it did not hear meanwhile says nothing.
+    /// Resets the failure detector after a pause, during which the member could not receive reports.
     pub(crate) fn handle_pause(&mut self) {
         self.heard.clear();
     }
 
-    /// It dies at this step, and comes back.
+    /// Schedules a crash at this step, and a restart.
     pub(crate) fn doom(&mut self, bus: &mut Bus, at: Step, back: Nanos) {
         let Some(raft) = &mut self.raft else { return };
         match at {
@@ -173,7 +173,7 @@ impl MetaHost {
         bus.after(back, Event::Restart(self.node()));
     }
 
-    /// What a call of the member came to. One whose disk failed stops: what it reads may not be what it has.
+    /// Handles the result of a Raft call. After a disk failure the member stops, since its reads may not match the disk.
     fn check<T>(&mut self, bus: &mut Bus, result: Result<T, NodeError>) -> Option<T> {
         match (result, self.failing) {
             (Ok(value), _) => Some(value),
@@ -224,7 +224,7 @@ impl MetaHost {
         }
     }
 
-    /// Proposes a command whose answer nobody waits for.
+    /// Proposes a command without waiting for its result.
     pub(crate) fn propose_now(&mut self, bus: &mut Bus, payload: Payload) {
         self.propose(bus, payload);
         self.drain(bus);
@@ -337,8 +337,8 @@ impl MetaHost {
                     if let Some(Waiting::Fence { from, pool, epoch, ask }) = self.waiting.remove(&ticket) {
                         let map = raft.machine().map();
                         let pending = cairn_meta_core::fence_pending(map, pool, epoch);
-                        // What is safe is the half about in-sync members alone. Three of four fences rest on it, or nothing
-                        // would be seen of replicas that have to refuse what a late primary sends.
+                        // Only the condition on in-sync members is needed for safety. Three of four fences use it alone, so
+                        // that runs cover replicas that must reject writes from a lagging primary.
                         let holds = pending.holds() || (!epoch.0.is_multiple_of(4) && pending.pgs.is_empty());
                         bus.send(self.node(), from, Body::FenceHolds { ask, holds });
                     }

@@ -1,5 +1,5 @@
-//! A store in memory: the smallest thing that keeps the promises the core relies on, and on a power cut no more than
-//! them. It is the model that the real engine is compared with.
+//! An in-memory model of the store. It gives the guarantees that the OSD core relies on, and after a power cut no more than
+//! those. The real engine is compared with it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -24,7 +24,7 @@ enum Block {
 type Object = BTreeMap<u32, Block>;
 type Objects = BTreeMap<ObjectKey, Object>;
 
-/// One PG, but for its objects: which PG an object is of the disk does not know.
+/// A PG's state without its objects. The disk does not record which PG an object belongs to.
 #[derive(Clone, Debug, Default)]
 struct PgImage {
     commit: u64,
@@ -107,7 +107,7 @@ impl PgImage {
         self.commit = self.commit.max(commit.min(self.end()));
     }
 
-    /// What is not in effect yet, in order.
+    /// The entries that are not applied yet, in order.
     fn pending(&self) -> impl Iterator<Item = (&LogEntry, &Bytes)> {
         self.log.iter().filter_map(|entry| Some((entry, self.pending.get(&entry.version.seq)?)))
     }
@@ -172,7 +172,7 @@ impl Image {
         }
     }
 
-    /// The objects of a PG, one of so many, as they are with what is pending.
+    /// The objects of a PG whose modulus is `parts`, with pending entries applied.
     fn keys(&self, pg: PgId, parts: u32) -> BTreeSet<ObjectKey> {
         let ours = |key: &ObjectKey| {
             let object = key.object();
@@ -189,7 +189,7 @@ impl Image {
         keys
     }
 
-    /// What is pending in any PG counts: if it is not of the one that asks, the core has forgotten it.
+    /// Applies the pending entries of all PGs. One from a PG other than the reader's means that the core has forgotten it.
     fn read(&self, object: ObjectId, offset: u32, len: u32) -> ReadData {
         let mut blocks = self.objects.get(&ObjectKey::new(object)).cloned().unwrap_or_default();
         for (entry, data) in self.pgs.values().flat_map(PgImage::pending) {
@@ -217,7 +217,7 @@ impl Image {
     }
 }
 
-/// One thing the disk works on.
+/// A pending disk job.
 #[derive(Clone, Debug)]
 enum Job {
     Flush(Vec<u64>),
@@ -226,7 +226,7 @@ enum Job {
     List { tag: u64, pg: PgId, parts: u32, after: Option<ObjectKey>, limit: usize },
 }
 
-/// See the file's head.
+/// The model's durable and volatile state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Model {
     live: Image,
@@ -348,13 +348,13 @@ impl Model {
         self.done.clear();
     }
 
-    /// The disk is what was durable on that one; nothing is under way on it.
+    /// Restores the durable state of `image`, with no jobs pending.
     pub(crate) fn restore(&mut self, image: &Self) {
         let durable = image.durable.clone();
         *self = Self { live: durable.clone(), durable, next_job: self.next_job, ..Self::default() };
     }
 
-    /// What a new life finds.
+    /// Loads the state at startup.
     pub(crate) fn load(&self) -> (Epoch, Vec<(PgId, LoadedPg)>) {
         let pgs = self.live.pgs.iter().map(|(id, pg)| {
             let loaded = LoadedPg {

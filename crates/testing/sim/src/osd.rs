@@ -1,5 +1,5 @@
-//! An OSD: the real core, a disk that survives its process, a clock of its own, and its side of the metadata
-//! service. It decides nothing. It is one room because each output of the core is carried out beside the state it touches.
+//! A simulated OSD: the real core, a disk that survives restarts, a local clock, and its calls to the metadata service.
+//! It is kept in one file so that each output of the core is executed next to the state that it touches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,14 +30,14 @@ use crate::medium::{Done, Image, Medium};
 use crate::profile::Profile;
 use crate::rng::Rng;
 
-/// Between looks at the metadata service.
+/// Interval for polling the metadata service.
 const PULSE: Nanos = 200 * MS;
-/// Between reports.
+/// Interval between status reports.
 const REPORT: Nanos = SECOND;
-/// A proposal without an answer is given up as unknown after this, in some lives.
+/// In some incarnations, an unanswered proposal is abandoned after this long, with an unknown outcome.
 const GIVE_UP: Nanos = 600 * MS;
 
-/// What a call was for.
+/// The purpose of a call to the metadata service.
 #[derive(Debug)]
 enum Call {
     Register,
@@ -46,20 +46,20 @@ enum Call {
     Other,
 }
 
-/// Who is who: OSD numbers are given by the metadata service.
+/// Maps OSD ids, which the metadata service assigns, to simulated hosts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Directory {
     pub(crate) index: BTreeMap<OsdId, usize>,
 }
 
-/// What the disk remembers beside the store.
+/// The identity that is stored on the disk, outside the store.
 #[derive(Clone, Copy, Debug, Default)]
 struct Identity {
     id: Option<OsdId>,
     incarnation: u64,
 }
 
-/// A disk as it once was.
+/// A point-in-time copy of a disk and its identity.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskImage {
     image: Image,
@@ -71,7 +71,7 @@ pub(crate) struct DiskImage {
 struct Clock {
     rate: u64,
     since: Nanos,
-    /// What it showed then.
+    /// Its reading at that instant.
     then: u64,
 }
 
@@ -87,7 +87,7 @@ impl Clock {
     }
 }
 
-/// See the file's head.
+/// One simulated OSD.
 pub(crate) struct OsdHost {
     pub(crate) index: usize,
     pub(crate) uuid: u128,
@@ -99,7 +99,7 @@ pub(crate) struct OsdHost {
     pub(crate) core: Option<OsdCore>,
     caller: Option<Caller<Call>>,
     clock: Clock,
-    /// What its calendar is wrong by, seconds.
+    /// Offset of its wall clock, in seconds.
     skew: i64,
     timer_serial: u64,
     timer_at: Option<Nanos>,
@@ -120,25 +120,25 @@ pub(crate) struct OsdHost {
     pub(crate) stopped: bool,
     /// Why its store failed.
     pub(crate) failure: Option<String>,
-    /// Its disk was made to fail: that the store fails is right.
+    /// A disk failure was injected, so the store is expected to fail.
     pub(crate) expects_failure: bool,
-    /// Its disk has broken its promises: what is on it may be damaged.
+    /// A disk fault was injected, so its data may be damaged.
     pub(crate) ill: bool,
     /// Its log reports always say that no block is missing.
     pub(crate) hides_missing: bool,
-    /// Its disk cannot be used any more, or may not.
+    /// Why its disk is unusable or was refused.
     pub(crate) unusable: Option<String>,
     told_room: Room,
-    /// The PG of each write that came, by the newest map under which it was sent: a copy of an older frame that comes late
-    /// names the whole of what has split since.
+    /// The PG of each received write, according to the newest map it was sent under. A late copy of an older frame names the
+    /// parent of a PG that has split since.
     requests: BTreeMap<RequestId, (Epoch, PgId)>,
-    /// Acknowledged since the world looked last.
+    /// Writes acknowledged since the last check.
     pub(crate) acks: Vec<(RequestId, PgId, PgConfig)>,
-    /// What a fault may have waited for since the world looked last, and who comes to this OSD.
+    /// Events since the last check that may trigger a fault, each with the joining OSD.
     pub(crate) moments: Vec<(Moment, PgId, OsdId)>,
-    /// Scrubs that ended since the world looked last.
+    /// Scrubs that finished since the last check.
     pub(crate) scrubbed: Vec<ScrubOutcome>,
-    /// Blocks that were put in place by recovery or repair since the world looked last.
+    /// Blocks written by recovery or repair since the last check.
     pub(crate) landed: Vec<(ObjectId, u32)>,
 }
 
@@ -192,7 +192,7 @@ impl OsdHost {
         Node::Osd(self.index)
     }
 
-    /// An empty disk, of another identity, for the next life.
+    /// Installs an empty disk with a new identity for the next start.
     pub(crate) fn replace_disk(&mut self, rng: &mut Rng, model: bool) {
         self.uuid += 0x100;
         self.identity = Identity::default();
@@ -210,7 +210,7 @@ impl OsdHost {
         self.identity.incarnation
     }
 
-    /// Who a life of this process was, once it was registered.
+    /// The OSD id and incarnation of one run of this process, if it registered.
     pub(crate) fn identity_of(&self, life: u32) -> Option<(OsdId, u64)> {
         self.incarnations.get(&life).copied()
     }
@@ -228,7 +228,7 @@ impl OsdHost {
         self.clock = Clock { rate, since: now, then: self.clock.local(now).0 };
     }
 
-    /// Its calendar is wrong from now on.
+    /// Skews its wall clock.
     pub(crate) fn jump(&mut self, seconds: i64) {
         self.skew += seconds;
         if let Some(caller) = &mut self.caller {
@@ -236,18 +236,18 @@ impl OsdHost {
         }
     }
 
-    /// The disk as it is, with what it remembers.
+    /// Copies the disk and its identity.
     pub(crate) fn image(&self) -> DiskImage {
         DiskImage { image: self.medium.image(), identity: self.identity }
     }
 
-    /// The disk is an older image of itself.
+    /// Rolls the disk back to an older image.
     pub(crate) fn restore(&mut self, image: &DiskImage) {
         self.medium.restore(&image.image);
         self.identity = image.identity;
     }
 
-    /// Each of two dead OSDs gets the other's disk, with all it remembers.
+    /// Swaps the disks and identities of two stopped OSDs.
     pub(crate) fn swap_disks(&mut self, other: &mut Self) {
         std::mem::swap(&mut self.uuid, &mut other.uuid);
         std::mem::swap(&mut self.identity, &mut other.identity);
@@ -258,7 +258,7 @@ impl OsdHost {
         std::mem::swap(&mut self.ill, &mut other.ill);
     }
 
-    // --------------------------------------------------------------------------------------------- life and death
+    // --------------------------------------------------------------------------------------------- start and stop
 
     pub(crate) fn start(&mut self, bus: &mut Bus, members: usize) {
         self.life += 1;
@@ -338,7 +338,7 @@ impl OsdHost {
         assert!(epoch <= Epoch(reply.epoch), "an OSD has seen an epoch that no registration follows");
         let (core, damaged) = OsdCore::load(config, bus.rng.next(), self.local(bus.now), epoch, pgs);
         if !damaged.is_empty() {
-            assert!(self.ill, "a disk that keeps its promises loads: {damaged:?}");
+            assert!(self.ill, "a healthy disk must load: {damaged:?}");
             bus.stats.sometimes("a damaged group is filled anew");
         }
         let mut core = core;
@@ -371,7 +371,7 @@ impl OsdHost {
         bus.after(PULSE, Event::Timer { at: self.node(), life: self.life, serial });
     }
 
-    /// What a daemon does beside its core: calls again, reports, follows the map.
+    /// The daemon's periodic work outside the core: retrying calls, reporting and watching the map.
     fn pulse(&mut self, bus: &mut Bus) {
         let now = self.local(bus.now);
         let room = self.medium.room(self.told_room);
@@ -480,7 +480,7 @@ impl OsdHost {
     ) {
         let now = self.local(bus.now);
         match body {
-            // Who is meant was settled when the connection was made.
+            // The peer's identity was fixed when the connection was made.
             Body::Peer { to, message } if Some(to) == self.identity.id => {
                 if let (Some(core), Some((id, incarnation))) = (&mut self.core, speaker) {
                     core.handle_peer(now, id, Incarnation(incarnation), *message);
@@ -555,7 +555,7 @@ impl OsdHost {
                 self.unusable = Some(error.message.clone());
             }
             (Call::Register, _) => {
-                // The cluster has no name yet: again, as a new call.
+                // The cluster has no id yet. Retry as a new call.
                 let members = 3;
                 self.life -= 1;
                 self.start(bus, members);
@@ -569,7 +569,7 @@ impl OsdHost {
                 }
             }
             (Call::Cas(token, _), other) => {
-                // The life is over, as its map will say; or else it is as good as unknown.
+                // Either this incarnation is dead, which the map will show, or the outcome is unknown.
                 bus.say(|| format!("osd {}: a proposal was answered with {other:?}", self.index));
                 if let Some(core) = &mut self.core {
                     core.handle_cas(now, token, &CasOutcome::Unknown);
@@ -579,7 +579,7 @@ impl OsdHost {
         }
     }
 
-    // ------------------------------------------------------------------------------------------------------ orders
+    // ----------------------------------------------------------------------------------------------------- outputs
 
     fn drain(&mut self, bus: &mut Bus, directory: &Directory) {
         loop {
@@ -613,7 +613,7 @@ impl OsdHost {
     }
 
     fn carry_out(&mut self, bus: &mut Bus, directory: &Directory, output: Output) {
-        let id = self.identity.id.expect("a core has a number");
+        let id = self.identity.id.expect("an OSD with a core has an id");
         match output {
             Output::Persist { token, transaction } => {
                 bus.say(|| format!("{id} stores {}", describe(&transaction)));
@@ -729,7 +729,7 @@ impl OsdHost {
         }
     }
 
-    /// Whom these proposals take into in-sync sets, as this OSD knows them.
+    /// The OSDs that these proposals add to in-sync sets, by this OSD's map.
     fn joiners(&self, changes: &[PgChange]) -> Vec<(Moment, PgId, OsdId)> {
         let pgs = self.core.as_ref().map(|core| &core.map().pgs);
         let joins = |change: &PgChange| {
@@ -749,7 +749,7 @@ impl OsdHost {
         }
     }
 
-    /// Zeros of a client that nobody else has ordered.
+    /// Whether the transaction has a client's zeroing that this OSD ordered itself.
     fn orders_zeros(&self, transaction: &Transaction) -> bool {
         let config = self.core.as_ref().and_then(|core| core.map().pgs.get(&transaction.pg));
         let is_zero = |entry: &LogEntry| {
@@ -777,7 +777,7 @@ fn osd_of(directory: &Directory, node: Node) -> Option<OsdId> {
     directory.index.iter().rev().find(|(_, i)| **i == index).map(|(id, _)| *id)
 }
 
-/// A transaction in one line, for whoever replays a seed.
+/// Describes a transaction in one line, for verbose output.
 fn describe(transaction: &Transaction) -> String {
     use std::fmt::Write as _;
     let mut line = format!("{} commit {}", transaction.pg, transaction.commit);
@@ -800,7 +800,7 @@ fn describe(transaction: &Transaction) -> String {
     line
 }
 
-/// The moment at which this message is sent.
+/// The fault trigger that sending this message represents, if any.
 fn beginning(message: &PeerMessage) -> Option<(Moment, PgId)> {
     use cairn_types::peer::{Missing, PgMessage};
     match message {

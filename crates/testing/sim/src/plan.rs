@@ -1,42 +1,41 @@
-//! When what goes wrong: drawn from the seed before the run begins. Two thirds of the runs have a script in them, a
-//! sequence that leads to one of the situations that have cost other systems data, with chance in its times; around it,
-//! and in the other third, anything may happen at any time.
+//! The fault plan, drawn from the seed before a run begins. Two thirds of the runs contain a script: a sequence with random
+//! timing that leads to a situation in which other systems have lost data. All runs also get random faults at random times.
 
 use crate::Options;
 use crate::bus::{MS, Nanos, SECOND};
 use crate::faults::{Fault, Ill, Moment, Pick, Step, Ways, Whom};
 use crate::rng::Rng;
 
-/// What goes wrong, and how long after the beginning.
+/// Faults, each with its offset from the start.
 pub(crate) type Plan = Vec<(Nanos, Fault)>;
 
-/// How big the world is.
+/// The size of the simulated cluster.
 #[derive(Clone, Copy, Debug)]
 struct Shape {
     osds: usize,
     members: usize,
 }
 
-/// The volume that one client holds alone, and who that is.
+/// The exclusively attached volume, and its client.
 pub(crate) const ALONE: (usize, usize) = (0, 0);
-/// The volume that two clients share, and who they are.
+/// The shared volume, and its two clients.
 pub(crate) const SHARED: (usize, [usize; 2]) = (1, [1, READER]);
-/// A client that only reads while it shares a volume: where writes hang, it goes on and sees what it may not see.
+/// A client that only reads the shared volume. It keeps running while writes hang, so it can observe stale data.
 pub(crate) const READER: usize = 3;
 
-/// In no run less goes wrong.
+/// Minimum number of faults in a plan.
 const FEWEST: usize = 5;
 
-/// When clients are at work and things begin to go wrong.
+/// The time at which clients are running and faults begin.
 pub(crate) const START: Nanos = 5 * SECOND;
 
-/// What goes wrong in the run of a seed.
+/// Draws the plan of a seed.
 pub(crate) fn of_seed(seed: u64, options: &Options) -> Plan {
     let shape = Shape { osds: options.osds, members: options.members };
     draw(&mut Rng::new(seed).fork(2), shape, START, START + options.safety)
 }
 
-/// Everything that goes wrong between two moments.
+/// Draws all faults between two times.
 fn draw(rng: &mut Rng, shape: Shape, from: Nanos, to: Nanos) -> Plan {
     let mut plan = Vec::new();
     let noise = if rng.chance(650) {
@@ -44,7 +43,7 @@ fn draw(rng: &mut Rng, shape: Shape, from: Nanos, to: Nanos) -> Plan {
         plan.extend(script(rng, at));
         rng.between(0, 5)
     } else {
-        // One failover at least: some primary dies or stands still.
+        // Ensure at least one failover: a primary is killed or paused.
         let at = rng.between(from, (from + to) / 2);
         let osd = Pick::PrimaryOf(rng.below(8) as u32);
         let lasts = rng.between(2500 * MS, 8 * SECOND);
@@ -72,12 +71,12 @@ fn quick(rng: &mut Rng, osd: Pick) -> Fault {
     Fault::Kill { osd, power: rng.chance(500), back, exited: Some(rng.between(2 * MS, 20 * MS)) }
 }
 
-/// It is back before anybody is sure that it was gone, and no parent says that it was.
+/// A restart that is too quick to be detected, and that the supervisor does not report.
 fn blink(rng: &mut Rng, osd: Pick) -> Fault {
     Fault::Kill { osd, power: rng.chance(500), back: rng.between(5 * MS, 120 * MS), exited: None }
 }
 
-/// The machine loses its power and is back at once: nobody hears a refusal or a reset, only silence.
+/// A power cut with an immediate restart. Peers get no refusal or reset, only silence.
 fn outage(rng: &mut Rng, osd: Pick, at: Nanos) -> (Plan, Nanos) {
     let lasts = rng.between(10 * MS, 150 * MS);
     let silence = Fault::Isolate { osd, with: None, from: Whom::Everybody, ways: Ways::Both, lasts };
@@ -199,7 +198,7 @@ fn weather(rng: &mut Rng) -> Fault {
     }
 }
 
-/// One of the situations, beginning about then. Each has a failover in it.
+/// Picks a script that starts at about `at`. Every script includes a failover.
 fn script(rng: &mut Rng, at: Nanos) -> Plan {
     match rng.below(17) {
         16 => cut_while_away(rng, at),
@@ -226,24 +225,23 @@ fn sharer(rng: &mut Rng) -> usize {
     if rng.chance(750) { READER } else { *rng.pick(&SHARED.1) }
 }
 
-/// The old primary is cut off from everybody but one of the clients that share the volume; the other goes on at the
-/// new primary.
+/// The old primary is cut off from all nodes but one client of the shared volume. The other client continues at the new primary.
 fn island(rng: &mut Rng, at: Nanos) -> Plan {
     let (osd, with) = (Pick::HotPrimary(SHARED.0), Some(sharer(rng)));
     let cut = Fault::Isolate { osd, with, from: Whom::Everybody, ways: Ways::Both, lasts: rng.between(2, 6) * SECOND };
     let mut plan = vec![(at, cut)];
     if rng.chance(500) {
-        // Its own disk is slow meanwhile: it learns late of what it may not answer any more.
+        // Its disk is slow too, so it learns late that it may no longer serve.
         plan.push((at, Fault::SlowDisk { osd, delay: rng.between(100 * MS, 800 * MS), lasts: 3 * SECOND }));
     }
     plan
 }
 
-/// Likewise, and the volume is taken over by somebody else meanwhile.
+/// As `island`, while another client takes the volume over.
 fn taken_over_while_cut_off(rng: &mut Rng, at: Nanos) -> Plan {
     let osd = Pick::HotPrimary(ALONE.0);
     if rng.chance(350) {
-        // Or it stands still with writes under way, and says them again when somebody else has written there.
+        // Or it is paused with writes in flight, and resends them after another client has written to the same blocks.
         let lasts = rng.between(2 * SECOND, 9 * SECOND);
         let sleep = Fault::PauseClient { client: ALONE.1, lasts };
         let steal = Fault::Steal { volume: ALONE.0, shared: rng.chance(200) };
@@ -261,7 +259,7 @@ fn taken_over_while_cut_off(rng: &mut Rng, at: Nanos) -> Plan {
     vec![(at, cut), (at + rng.between(50 * MS, 2 * SECOND), steal), (at + lasts + SECOND, quick(rng, osd))]
 }
 
-/// A holder restarts while its writes are still on their way; they come after those of the next session.
+/// A client restarts with writes in flight, which arrive after those of its next session.
 fn succeeded_on_its_node(rng: &mut Rng, at: Nanos) -> Plan {
     let weather = Fault::Weather {
         drop: rng.below(50),
@@ -279,14 +277,14 @@ fn succeeded_on_its_node(rng: &mut Rng, at: Nanos) -> Plan {
     plan
 }
 
-/// The primary and a client hear nothing of the metadata service, and everything of the other OSDs.
+/// The primary and a client are cut off from the metadata service, but not from the other OSDs.
 fn deaf(rng: &mut Rng, at: Nanos) -> Plan {
     let (osd, with) = (Pick::HotPrimary(SHARED.0), Some(sharer(rng)));
     let ways = *rng.pick(&[Ways::Both, Ways::Inbound]);
     vec![(at, Fault::Isolate { osd, with, from: Whom::Members, ways, lasts: rng.between(7, 11) * SECOND })]
 }
 
-/// Grants are long on their way, and their holder is cut off with a client before they arrive.
+/// Lease grants are delayed, and the primary is cut off together with a client before they arrive.
 fn late_grants(rng: &mut Rng, at: Nanos) -> Plan {
     let (osd, with) = (Pick::HotPrimary(SHARED.0), Some(sharer(rng)));
     let (delay, lasts) = (rng.between(500 * MS, 3 * SECOND), rng.between(300 * MS, 900 * MS));
@@ -296,7 +294,7 @@ fn late_grants(rng: &mut Rng, at: Nanos) -> Plan {
     vec![(at, slow), (at + rng.between(50 * MS, lasts), cut)]
 }
 
-/// One client's answers are lost; members come back meanwhile, and lead before it has been answered.
+/// One client's replies are lost. Meanwhile members rejoin, and become primary before it gets a reply.
 fn reply_lost(rng: &mut Rng, at: Nanos) -> Plan {
     let osd = Pick::HotPrimary(SHARED.0);
     let from = Whom::OneClient(SHARED.1[0]);
@@ -315,8 +313,8 @@ fn reply_lost(rng: &mut Rng, at: Nanos) -> Plan {
     plan
 }
 
-/// One client's answers are lost while another writes on in the same group, until no log has its requests any more;
-/// then whoever leads next knows only what its disk remembers.
+/// One client's replies are lost while another keeps writing to the same PG, until its requests are trimmed from every log.
+/// The next primary then knows only what is on its disk.
 fn log_forgets_first(rng: &mut Rng, at: Nanos) -> Plan {
     let (osd, heir) = (Pick::HotPrimary(SHARED.0), Pick::HotHeir(SHARED.0));
     let from = Whom::OneClient(SHARED.1[0]);
@@ -332,8 +330,8 @@ fn log_forgets_first(rng: &mut Rng, at: Nanos) -> Plan {
     plan
 }
 
-/// A primary orders entries that nobody else gets, for a client that is fenced before it can say them again; then it
-/// dies, and comes back with a log that ends like nobody else's.
+/// A primary logs entries that reach no replica, for a client that is fenced before it can resend them. The primary then
+/// dies, and returns with a divergent log tail.
 fn lonely_end(rng: &mut Rng, at: Nanos) -> Plan {
     let osd = Pick::HotPrimary(ALONE.0);
     let ways = *rng.pick(&[Ways::Both, Ways::Outbound]);
@@ -345,7 +343,7 @@ fn lonely_end(rng: &mut Rng, at: Nanos) -> Plan {
     vec![(at, cut), (dies, death), (dies.saturating_sub(30 * MS) + rng.below(40 * MS), steal)]
 }
 
-/// Entries stand open on slow disks while their primary dies.
+/// Entries are uncommitted on slow disks when their primary dies.
 fn open_entries(rng: &mut Rng, at: Nanos) -> Plan {
     let volume = *rng.pick(&[ALONE.0, SHARED.0]);
     let lasts = rng.between(SECOND, 3 * SECOND);
@@ -360,7 +358,7 @@ fn open_entries(rng: &mut Rng, at: Nanos) -> Plan {
     plan
 }
 
-/// A member is away for long while much is written, and whoever keeps account of it restarts.
+/// A member is away while much is written, and the OSDs that track its dirty blocks restart.
 fn long_absence(rng: &mut Rng, at: Nanos) -> Plan {
     let volume = *rng.pick(&[ALONE.0, SHARED.0]);
     let back = rng.between(6 * SECOND, 10 * SECOND);
@@ -372,7 +370,7 @@ fn long_absence(rng: &mut Rng, at: Nanos) -> Plan {
     plan
 }
 
-/// A grantor restarts, unnoticed, just when the holder of its lease is cut off with a client.
+/// A lease grantor restarts unnoticed, just as the lease holder is cut off together with a client.
 fn forgetful_grantor(rng: &mut Rng, at: Nanos) -> Plan {
     let (osd, with) = (Pick::HotPrimary(SHARED.0), Some(sharer(rng)));
     let lasts = rng.between(2, 5) * SECOND;
@@ -380,7 +378,7 @@ fn forgetful_grantor(rng: &mut Rng, at: Nanos) -> Plan {
     if rng.chance(650) {
         let (mut plan, back) = outage(rng, Pick::HotHeir(SHARED.0), at);
         plan.push((at.saturating_sub(100 * MS) + rng.below(back + 100 * MS - at), cut));
-        // Something on the way says that nobody listens at the holder any more: it is replaced at once.
+        // A middlebox refuses connections to the lease holder, so it is replaced at once.
         plan.push((back + rng.between(20 * MS, 600 * MS), Fault::Refuse { osd }));
         return plan;
     }
@@ -398,8 +396,8 @@ fn joins_under_unknown_outcomes(rng: &mut Rng, at: Nanos) -> Plan {
     let (primary, replica) = (Pick::HotPrimary(volume), Pick::HotReplica(volume));
     let mut plan = vec![(at, quick(rng, replica))];
     if rng.chance(600) {
-        // What came of the proposal that takes a member in is heard of by nobody who goes on in the old configuration:
-        // the primary, a client and the other member. Whoever heard of it would refuse to go on.
+        // The primary, a client and the other member stay in the old configuration, because none learns the outcome of the
+        // proposal that adds a member. Any node that learned it would refuse to continue.
         let lasts = rng.between(SECOND, 3 * SECOND);
         let holder = if volume == ALONE.0 { ALONE.1 } else { SHARED.1[0] };
         for (osd, with) in [(Pick::Source, Some(holder)), (replica, None)] {
@@ -434,7 +432,7 @@ fn joins_under_unknown_outcomes(rng: &mut Rng, at: Nanos) -> Plan {
     plan
 }
 
-/// A disk is lost, and filled elsewhere while messages are lost and doubled, and somebody else restarts, or who is filled.
+/// A lost disk is backfilled elsewhere while messages are lost and duplicated, and the target or another OSD restarts.
 fn filled_under_load(rng: &mut Rng, at: Nanos) -> Plan {
     let volume = *rng.pick(&[ALONE.0, SHARED.0]);
     let osd = if rng.chance(500) { Pick::HotPrimary(volume) } else { Pick::HotReplica(volume) };
@@ -455,7 +453,7 @@ fn filled_under_load(rng: &mut Rng, at: Nanos) -> Plan {
     if rng.chance(500) {
         plan.push((at + rng.between(3 * SECOND, 7 * SECOND), quick(rng, Pick::HotPrimary(volume))));
     } else {
-        // For a moment, or for longer than the log remembers.
+        // Briefly, or for longer than the log covers.
         let (power, back) = if volume == ALONE.0 { (true, 300 * MS) } else { (false, 3 * SECOND) };
         let interrupted = Fault::Kill { osd: Pick::Joiner, power, back, exited: Some(5 * MS) };
         plan.push((at, when(Moment::Copied, volume, interrupted)));
@@ -463,7 +461,7 @@ fn filled_under_load(rng: &mut Rng, at: Nanos) -> Plan {
     plan
 }
 
-/// Blocks rot under a primary; then it is the source that somebody is brought back from.
+/// Blocks rot on a primary, which then becomes the source of a recovery.
 fn rot_is_read(rng: &mut Rng, at: Nanos) -> Plan {
     let volume = *rng.pick(&[ALONE.0, SHARED.0]);
     let osd = if rng.chance(700) { Pick::HotPrimary(volume) } else { Pick::HotReplica(volume) };
@@ -477,8 +475,8 @@ fn rot_is_read(rng: &mut Rng, at: Nanos) -> Plan {
     plan
 }
 
-/// A primary has joined what a snapshot left, the service hears of it late, and meanwhile the volume is taken over: what
-/// the old holder has open is cut, and the new one writes.
+/// A primary has merged a deleted snapshot, and its report is delayed. Meanwhile the volume is taken over: the old client's
+/// uncommitted entries are cut, and the new client writes.
 fn fenced_after_a_join(rng: &mut Rng, at: Nanos) -> Plan {
     let volume = ALONE.0;
     let (delay, lasts) = (rng.between(100 * MS, 1200 * MS), rng.between(SECOND, 3 * SECOND));
@@ -491,13 +489,12 @@ fn fenced_after_a_join(rng: &mut Rng, at: Nanos) -> Plan {
     plan
 }
 
-/// A member has entries of a holder that is fenced, and stays away while the others cut them off; then nobody remembers
-/// what the log said.
+/// A member has entries of a fenced client, and is away while the others cut them off and then lose that part of the log.
 fn cut_while_away(rng: &mut Rng, at: Nanos) -> Plan {
     let volume = ALONE.0;
     let osd = Pick::HotReplica(volume);
     let away = rng.between(4, 7) * SECOND;
-    // It hears the service too late to come back before the others have restarted.
+    // Its link to the metadata service is slow, so it cannot return before the others have restarted.
     let mute = Fault::Isolate { osd, with: None, from: Whom::Members, ways: Ways::Both, lasts: away };
     let still = Fault::Pause { osd, lasts: rng.between(1500 * MS, 2500 * MS) };
     let steal = Fault::Steal { volume, shared: rng.chance(300) };
@@ -510,7 +507,7 @@ fn cut_while_away(rng: &mut Rng, at: Nanos) -> Plan {
     ]
 }
 
-/// Writes of a holder are acknowledged, their primary dies, and the volume is taken over at once.
+/// A client's writes are acknowledged, their primary dies, and the volume is taken over at once.
 fn inherited_and_fenced(rng: &mut Rng, at: Nanos) -> Plan {
     let osd = Pick::HotPrimary(ALONE.0);
     let steal = Fault::Steal { volume: ALONE.0, shared: rng.chance(300) };

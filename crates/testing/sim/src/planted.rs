@@ -1,8 +1,6 @@
-//! The bugs that can be planted in the code under test, of all crates that have some, by name; and the table that
-//! shows that the simulation finds each of them.
+//! The injectable bugs of all crates under test, and the search that shows that the simulation detects each of them.
 //!
-//! Planting needs the feature `planted`, which nothing that ships turns on. One bug is planted at a time, for the whole
-//! process.
+//! Injection needs the `planted` feature, which release builds never enable. One bug is active at a time, in the whole process.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::{Options, Report, run, scripts};
 
-/// A seed for each bug with which it was found: the text of the pinned table, `name seed` a line.
+/// The pinned seeds: one line `name seed` for each bug, with a seed that detects it.
 pub const PINNED: &str = include_str!("../planted.txt");
 
 /// All bugs that can be planted.
@@ -75,10 +73,10 @@ pub fn rare() -> Vec<&'static str> {
     PINNED.lines().filter_map(|line| line.strip_suffix(" -")).collect()
 }
 
-/// A bug and what became of the search for it.
+/// The result of the search for one bug.
 #[derive(Clone, Debug)]
 pub struct Found {
-    /// Its name.
+    /// The bug's name.
     pub bug: &'static str,
     /// The first run that failed.
     pub report: Option<Report>,
@@ -89,7 +87,7 @@ pub struct Found {
 }
 
 impl Found {
-    /// One row of the table, for people.
+    /// Formats one row of the table.
     #[must_use]
     pub fn to_text(&self) -> String {
         let Self { bug, seeds, seconds, .. } = self;
@@ -99,7 +97,7 @@ impl Found {
         }
     }
 
-    /// The same, for machines.
+    /// Formats the result as JSON.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let failure = self.report.as_ref().and_then(|report| report.failure.as_ref());
@@ -150,7 +148,7 @@ pub fn search(bug: &str, first: u64, count: u64, options: &Options) -> Option<Re
     found.into_inner().expect("all workers have ended")
 }
 
-/// Looks for one bug.
+/// Injects one bug and searches for a seed that detects it.
 ///
 /// # Panics
 /// When there is none of this name, or nothing can be planted.
@@ -159,20 +157,20 @@ pub fn hunt(bug: &'static str, seeds: u64, options: &Options) -> Found {
     let start = Instant::now();
     assert!(plant(Some(bug)), "{bug} cannot be planted");
     let report = search(bug, 1, seeds, options);
-    assert!(plant(None), "nothing can always be planted");
+    assert!(plant(None), "clearing the injected bug cannot fail");
     let tried = report.as_ref().map_or(seeds, |report| report.seed);
     Found { bug, report, seeds: tried, seconds: start.elapsed().as_secs_f64() }
 }
 
-/// Seeds in which a bug is looked for that its pinned seed does not find any more.
+/// Number of seeds to search when a bug's pinned seed no longer detects it.
 const MOVED: u64 = 1000;
 
-/// What came of a replay of the pinned seeds.
+/// The result of replaying the pinned seeds.
 #[derive(Clone, Debug, Default)]
 pub struct Replayed {
-    /// What is wrong, in words.
+    /// Error messages.
     pub wrong: Vec<String>,
-    /// Bugs that another seed finds now, with that seed: every change of the code under test moves what happens in a run.
+    /// Bugs that another seed detects now, with that seed. Any change to the code under test can change a seed's run.
     pub moved: Vec<(&'static str, u64)>,
 }
 
@@ -201,7 +199,7 @@ pub fn replay_pinned(options: &Options) -> Replayed {
             }
             None => replayed.wrong.push(format!("{bug} is not found at seed {pinned} any more, nor before {MOVED}")),
         }
-        assert!(plant(None), "nothing can always be planted");
+        assert!(plant(None), "clearing the injected bug cannot fail");
     }
     for report in runs.into_iter().filter_map(|((seed, _), bug)| search(bug, seed, 1, options)) {
         let failure = report.failure.as_ref().map(ToString::to_string).unwrap_or_default();
@@ -210,8 +208,7 @@ pub fn replay_pinned(options: &Options) -> Replayed {
     replayed
 }
 
-/// Looks anew for every bug whose pinned seed does not find it any more; gives the whole table as it is to be kept, and
-/// the bugs that were not found.
+/// Searches again for every bug that its pinned seed no longer detects. Returns the new table and the bugs not found.
 #[must_use]
 pub fn repin(seeds: u64, options: &Options, mut say: impl FnMut(String)) -> (String, Vec<&'static str>) {
     let head = PINNED.lines().take_while(|line| line.starts_with('#'));
@@ -222,7 +219,7 @@ pub fn repin(seeds: u64, options: &Options, mut say: impl FnMut(String)) -> (Str
         let before = known.iter().find(|(name, _)| *name == bug).map(|(_, seed)| *seed);
         assert!(plant(Some(bug)), "{bug} cannot be planted");
         let still = before.and_then(|seed| search(bug, seed, 1, options)).map(|report| report.seed);
-        assert!(plant(None), "nothing can always be planted");
+        assert!(plant(None), "clearing the injected bug cannot fail");
         let seed = still.or_else(|| {
             let found = hunt(bug, seeds, options);
             say(found.to_text());

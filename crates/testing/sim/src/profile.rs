@@ -1,6 +1,6 @@
-//! What a run's work is like: drawn from the seed, so that runs differ in more than their faults. Where all the work
-//! is on a few blocks, one group's log is forgotten early and clients meet each other; where it is spread, many groups
-//! move at once. In some runs the writing ends early: what is wrong by then is not covered up by what is written later.
+//! The workload profile, drawn from the seed so that runs differ in more than their faults. A workload on a few blocks trims
+//! one PG's log early and makes clients collide. A spread workload keeps many PGs busy. In some runs writing stops early, so
+//! that later writes do not hide damage.
 
 use crate::bus::{MS, Nanos, SECOND};
 use crate::client::BLOCKS;
@@ -10,7 +10,7 @@ use crate::world::BLOCKS_PER_OBJECT;
 /// Later than a run ends.
 pub(crate) const LATE_MS: u64 = 3_600_000;
 
-/// See the file's head.
+/// The workload parameters of one run.
 #[derive(Clone, Debug)]
 pub(crate) struct Profile {
     /// Blocks that are worked on more than others.
@@ -25,20 +25,20 @@ pub(crate) struct Profile {
     pub(crate) log_entries: usize,
     /// Objects that an OSD lists at once.
     pub(crate) page: usize,
-    /// How long a configuration stands before the lead goes back.
+    /// How long a configuration must be stable before the preferred primary takes over again.
     pub(crate) lead_back_ms: u64,
-    /// Per mille of steps in which a holder takes a snapshot or deletes some.
+    /// Per mille of steps in which a client creates or deletes snapshots.
     pub(crate) snapshots: u64,
-    /// Also of volumes that several hold.
+    /// Shared volumes get snapshots too.
     pub(crate) shared_snapshots: bool,
-    /// Snapshots of a volume; when there are more, some go.
+    /// Number of snapshots to keep per volume.
     pub(crate) kept: usize,
-    /// Per mille of maps that clients do not get: what they said comes with a later one, if it is still so. Where some are
-    /// missed, some groups of snapshots are deleted as soon as they are complete.
+    /// Per mille of map updates that clients miss; they get the resulting state with a later one. In such runs, some snapshot
+    /// groups are deleted as soon as they are complete.
     pub(crate) missed_maps: u64,
-    /// Snapshots become volumes of their own.
+    /// Snapshots are cloned.
     pub(crate) clones: bool,
-    /// Blocks that the first volume begins with. It grows where it has not all of them.
+    /// Initial size of the first volume, in blocks. If this is less than the full size, the volume grows.
     pub(crate) blocks: u64,
     /// From then on clients only read.
     pub(crate) writes_until: Nanos,
@@ -61,7 +61,7 @@ impl Profile {
             _ => (0..BLOCKS).step_by(11).collect(),
         };
         let (snapshots, kept) = *rng.pick(&[(12, 3), (12, 3), (45, 6)]);
-        // A stream of its own: what else is drawn stays as it was.
+        // A separate random stream, so that other draws are unchanged.
         let mut later = rng.clone().fork(1);
         let clones = later.chance(250);
         Self {

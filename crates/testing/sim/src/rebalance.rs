@@ -1,6 +1,5 @@
-//! Data on the move: an administrator drains, adds, weighs and replaces OSDs while clients work. Everything ends where
-//! placement wants it, nothing acknowledged is lost, and in a run in which nothing goes wrong besides, no group ever has a
-//! copy less.
+//! Data movement: an administrator drains, adds, reweights and replaces OSDs under client load. All data must end where
+//! placement selects, and no acknowledged write may be lost. In a run without faults, no PG may ever lose a copy.
 
 use cairn_proto::meta::change_placement_request::Change;
 use cairn_proto::meta::command::Payload;
@@ -19,22 +18,22 @@ use crate::world::{Setup, World};
 pub(crate) enum Move {
     /// Takes an OSD out of placement.
     Out(Pick),
-    /// Puts it in again.
+    /// Puts an OSD back into placement.
     In(Pick),
-    /// Gives it another weight.
+    /// Changes an OSD's weight.
     Weigh(Pick, u32),
-    /// Puts one in the place of another.
+    /// Replaces one OSD with another.
     Replace(Pick, Pick),
-    /// So many copies for the pool, and so many that it needs.
+    /// Sets the pool's `size` and `min_size`.
     Copies(u32, u32),
-    /// Evens out.
+    /// Runs the balancer.
     Balance,
     /// Starts the OSDs that were late.
     Join,
 }
 
 impl Move {
-    /// As a command. `Join` is none: the OSD itself registers.
+    /// The metadata command. `Join` has none, because the OSD registers itself.
     fn payload(&self, id: impl Fn(Pick) -> u32) -> Payload {
         let place = |osd, placed, weight| Change::Place(PlaceOsd { id: id(osd), placed, weight });
         let change = match *self {
@@ -69,12 +68,12 @@ impl World {
     }
 }
 
-/// Everybody that placement wants is in sync, and nobody else has a part in it.
+/// Whether exactly the OSDs that placement selects are members, and all are in sync.
 pub(crate) fn is_settled(config: &PgConfig) -> bool {
     config.up.iter().all(|osd| config.isr.contains(osd)) && config.acting.iter().all(|osd| config.up.contains(osd))
 }
 
-/// In a steady run: a group that has lost a copy, on purpose or not.
+/// In a steady run, checks that no PG has lost a copy.
 pub(crate) fn check(map: &ClusterMap, options: &Options) -> Result<(), Violation> {
     let thin = |config: &PgConfig| !config.isr.is_empty() && config.isr.len() < options.size as usize;
     let found = map.pgs.iter().find(|(_, config)| options.steady && thin(config));

@@ -1,6 +1,6 @@
-//! What a rejoin copies is what was written meanwhile, and little more. What was written is taken from the clients' history:
-//! the primary's own account is what is being judged. No snapshots come and go, whose joins change blocks too.
-//! And who has come back gets its share of the work again.
+//! Tests that a rejoin copies little more than what was written during the absence, and that the OSD regains its share of
+//! primaries. The amount written comes from the clients' history, since the primary's own record is under test. Snapshots are
+//! off, because merges also change blocks.
 
 use cairn_types::{ObjectId, PoolId, SnapId};
 
@@ -11,7 +11,7 @@ use crate::world::{BLOCKS_PER_OBJECT, World};
 
 const AWAY: Nanos = 5 * SECOND;
 
-/// An OSD is away for a while, and comes back; gives how many of its blocks clients changed meanwhile.
+/// Takes an OSD down for a while, and returns how many of its blocks clients changed meanwhile.
 fn dirtied_in_absence(world: &mut World, index: usize) -> u64 {
     let (id, left) = (world.osds[index].id().expect("it has registered"), world.bus.now);
     world.kill_osd(index, false, AWAY, Some(5 * MS));
@@ -40,7 +40,7 @@ fn a_rejoin_copies_what_was_dirtied() {
         assert!(!world.bus.stats.sometimes.contains_key("a fill from nothing"));
         pushed += world.bus.stats.pushed_blocks;
     }
-    println!("{dirty} blocks dirtied while somebody was away, {pushed} copied: {:.2}", pushed as f64 / dirty as f64);
+    println!("{dirty} blocks dirtied while an OSD was away, {pushed} copied: {:.2}", pushed as f64 / dirty as f64);
     assert!(dirty > 100 && pushed * 10 <= dirty * 11, "{pushed} blocks copied for {dirty} that were dirtied");
 }
 

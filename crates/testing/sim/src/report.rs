@@ -1,4 +1,4 @@
-//! What a run was, and what many runs were together.
+//! The report of one run, and the summary of many.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::check::Violation;
 use crate::faults::{KINDS, PLANNED};
 use crate::scripts;
 
-/// What should happen in some run of many: where one of these never does, the faults that are drawn do not lead there.
+/// Events that must occur in some of many runs. If one never does, the random faults do not cover it. These are JSON keys.
 const SOMETIMES: &[&str] = &[
     "a clone grows",
     "a clone in use lets go of its parents",
@@ -64,7 +64,7 @@ const SOMETIMES: &[&str] = &[
     "writes acknowledged",
 ];
 
-/// Counted along the way.
+/// Counters of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Client operations that ended.
@@ -73,7 +73,7 @@ pub struct Stats {
     pub begun: u64,
     /// Messages sent.
     pub messages: u64,
-    /// Messages that met a cut.
+    /// Messages dropped by a partition.
     pub cut: u64,
     /// Messages lost.
     pub dropped: u64,
@@ -85,7 +85,7 @@ pub struct Stats {
     pub failovers: u64,
     /// Flushes that completed.
     pub flushes: u64,
-    /// Blocks that were sent to members that came back or were filled.
+    /// Blocks pushed by recovery and backfill.
     pub pushed_blocks: u64,
     /// Nanoseconds simulated.
     pub simulated: u64,
@@ -97,13 +97,13 @@ pub struct Stats {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Effort {
     pub(crate) operations: u64,
-    /// Without what an administrator did on purpose.
+    /// Faults, excluding an administrator's planned actions.
     pub(crate) faults: u64,
     pub(crate) failovers: u64,
 }
 
 impl Effort {
-    /// No drawn run has less.
+    /// The minimum for every random run.
     pub(crate) const LEAST: Self = Self { operations: 500, faults: 5, failovers: 1 };
 
     fn least(self, other: Self) -> Self {
@@ -121,11 +121,11 @@ impl Stats {
         Effort { operations: self.ops, faults, failovers: self.failovers }
     }
 
-    /// Something that should happen in some run happened in this one.
+    /// Counts an event that must occur in some runs.
     pub(crate) fn sometimes(&mut self, what: &'static str) {
         assert!(
             SOMETIMES.contains(&what) || scripts::COUNTED.contains(&what),
-            "{what} is not among what should happen"
+            "{what} is not in the list of counted events"
         );
         *self.sometimes.entry(what).or_default() += 1;
     }
@@ -150,14 +150,14 @@ impl Stats {
     }
 }
 
-/// One run.
+/// The result of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// What it was made from.
+    /// The run's seed.
     pub seed: u64,
-    /// Of everything that happened: equal for equal seeds.
+    /// A hash of all events. Equal seeds give equal hashes.
     pub trace: u64,
-    /// Counted along the way.
+    /// The run's counters.
     pub stats: Stats,
     /// What was violated, if anything was.
     pub failure: Option<Violation>,
@@ -171,23 +171,23 @@ impl Report {
     }
 }
 
-/// Many runs.
+/// The combined results of many runs.
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
-    /// How many.
+    /// Number of runs.
     pub seeds: u64,
-    /// All of them together.
+    /// The sum of their counters.
     pub stats: Stats,
-    /// In how many of them each kind of fault, and each thing that should happen sometimes, did happen.
+    /// For each kind of fault and each counted event, the number of runs in which it occurred.
     pub seen_in: BTreeMap<&'static str, u64>,
-    /// Those that failed.
+    /// The reports of the failed runs.
     pub failures: Vec<Report>,
-    /// The least of each in any run that came to its end.
+    /// The minimum of each count over all completed runs.
     least: Option<Effort>,
 }
 
 impl Summary {
-    /// Takes one run in.
+    /// Adds one run.
     pub fn add(&mut self, report: Report) {
         self.seeds += 1;
         for what in report.stats.faults.keys().chain(report.stats.sometimes.keys()) {
@@ -208,13 +208,13 @@ impl Summary {
         self.least.is_none_or(|least| least.least(Effort::LEAST) == Effort::LEAST)
     }
 
-    /// How often each thing happened that should happen sometimes: 0 says more than silence.
+    /// The count of each expected event, including those with a count of 0.
     fn sometimes(&self) -> BTreeMap<&'static str, u64> {
         let all = SOMETIMES.iter().map(|what| (*what, 0));
         all.chain(self.stats.sometimes.iter().map(|(what, count)| (*what, *count))).collect()
     }
 
-    /// The same of what goes wrong.
+    /// The count of each kind of fault, likewise.
     fn faults(&self) -> BTreeMap<&'static str, u64> {
         let all = KINDS.iter().map(|kind| (*kind, 0));
         all.chain(self.stats.faults.iter().map(|(kind, count)| (*kind, *count))).collect()
@@ -227,7 +227,7 @@ impl Summary {
         all.filter(|(_, count)| *count == 0).map(|(what, _)| what).collect()
     }
 
-    /// For machines.
+    /// Formats the summary as JSON.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let failure = |report: &Report| {
@@ -264,7 +264,7 @@ impl Summary {
         })
     }
 
-    /// For people.
+    /// Formats the summary as text.
     #[must_use]
     pub fn to_text(&self) -> String {
         let Effort { operations, faults, failovers } = self.least.unwrap_or_default();
@@ -277,12 +277,12 @@ impl Summary {
                 self.stats.simulated as f64 / 3.6e12
             ),
             format!(
-                "a seed has {:.0} operations, {:.1} faults and {:.1} failovers in the mean",
+                "a seed has {:.0} operations, {:.1} faults and {:.1} failovers on average",
                 mean(self.stats.ops),
                 mean(self.stats.effort().faults),
                 mean(self.stats.failovers)
             ),
-            format!("the least in any seed: operations {operations}, faults {faults}, failovers {failovers}"),
+            format!("minimum in any seed: operations {operations}, faults {faults}, failovers {failovers}"),
         ];
         let row = |(kind, count): (&&'static str, &u64)| {
             let seeds = self.seen_in.get(kind).copied().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The only source of chance in a run: a counter through a finaliser, so that a stream is its seed and nothing else.
+//! The only source of randomness in a run: a counter passed through a finaliser, so a stream depends only on its seed.
 
 use cairn_types::id::mix;
 
@@ -11,7 +11,7 @@ impl Rng {
         Self(mix(seed))
     }
 
-    /// A stream of its own, for one part of the run.
+    /// Derives an independent stream for one part of the run.
     pub(crate) fn fork(&mut self, name: u64) -> Self {
         Self(mix(self.next() ^ mix(name)))
     }
@@ -31,12 +31,12 @@ impl Rng {
         low + self.below(high - low + 1)
     }
 
-    /// True so many times in a thousand.
+    /// Returns true with a probability of `per_mille` in 1000.
     pub(crate) fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1000) < per_mille
     }
 
-    /// One of them.
+    /// Picks a random element.
     pub(crate) fn pick<'a, T>(&mut self, all: &'a [T]) -> &'a T {
         &all[self.below(all.len() as u64) as usize]
     }

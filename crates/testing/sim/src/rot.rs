@@ -1,5 +1,5 @@
-//! Bits that flip on disks, and writes that went astray: a deep scrub finds every one, repairs what has a good copy
-//! left, writes nowhere else, and says which blocks have none.
+//! Tests bit flips and misdirected writes. A deep scrub must find all of them, repair every block that has a good copy, write
+//! nothing else, and report the blocks that have no good copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ type Copies = BTreeMap<(OsdId, PgId), BTreeMap<Block, BlockCopy>>;
 /// The first byte behind the log.
 const AREA: u64 = (1 << 20) + crate::engine::RING;
 
-/// A cluster that has worked for a while and now rests.
+/// Builds a cluster that has done some work and is now idle.
 fn rested(seed: u64) -> World {
     let options = Options { safety: 4 * SECOND, ..Options::default() };
     let mut world = World::new(seed, options);
@@ -41,7 +41,7 @@ fn rest(world: &mut World) {
     settle(world);
 }
 
-/// Everything that is committed is in its place.
+/// Runs until every committed write has been applied in place.
 fn settle(world: &mut World) {
     let pause = world.bus.now + SECOND;
     world.until(pause, |_| false);
@@ -63,7 +63,7 @@ fn engine(world: &World, osd: OsdId) -> &Engine {
     }
 }
 
-/// Every copy of every in-sync member, held against its bytes.
+/// Verifies every copy of every in-sync member against its data.
 fn survey(world: &World) -> Copies {
     let map = world.newest_map();
     let osds = map.pgs.values().flat_map(|config| config.isr.iter().copied()).collect::<BTreeSet<_>>();
@@ -139,7 +139,7 @@ fn counted(bad: &BTreeSet<(OsdId, Block)>) -> BTreeMap<OsdId, u64> {
     counts
 }
 
-/// What was put in place since the last look, per OSD.
+/// The blocks written by repair since the last check, per OSD.
 fn landed(world: &World) -> BTreeSet<(OsdId, Block)> {
     let osds = world.osds.iter().filter_map(|host| Some((host.id()?, &host.landed)));
     osds.flat_map(|(osd, blocks)| blocks.iter().map(move |block| (osd, *block))).collect()

@@ -16,7 +16,7 @@ const REPORTS_BACKFILL: &str = "a member reports an unfinished fill";
 /// Events that these scripts must reach. Drawn runs need not.
 pub(crate) const COUNTED: [&str; 3] = [STALE_REFUSED, REPORTS_BLOCKS, REPORTS_BACKFILL];
 
-/// The holder of the first volume takes snapshots for a while, and then writes with a stale context. Nothing else fails.
+/// The first volume's client takes snapshots for a while, and then writes with a stale context. Nothing else fails.
 pub(crate) fn stale_context(seed: u64, options: Options) -> Report {
     // Groups of snapshots are deleted by another node, which would race with the stale writes.
     let options = Options { writes_until: Some(Nanos::MAX), groups: false, ..options };

@@ -1,5 +1,4 @@
-//! Scrubs of a run: ordered as the metadata service would, and at the end of every run demanded to find nothing, where
-//! nothing rotted.
+//! Orders scrubs as the metadata service would. At the end of every run, a scrub must find nothing on healthy disks.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +10,11 @@ use crate::bus::{Nanos, Node, SECOND};
 use crate::check::Check;
 use crate::world::World;
 
-/// A scrub of everything takes no longer.
+/// Timeout for scrubbing all PGs, in seconds.
 const PATIENCE: u64 = 60;
 
 impl World {
-    /// Has every group scrubbed; gives what was found, of fewer groups where it did not end.
+    /// Scrubs every PG and returns the results. PGs that did not finish are missing from them.
     pub(crate) fn scrub(&mut self, deep: bool) -> Vec<ScrubOutcome> {
         let order = self.bus.now;
         for _ in 0..PATIENCE {
@@ -36,14 +35,14 @@ impl World {
         outcomes
     }
 
-    /// Amid the faults: nobody waits for it, and it need not end.
+    /// Starts a scrub during the fault phase. It is not awaited and need not finish.
     pub(crate) fn scrub_early(&mut self, deep: bool) {
         for pg in self.newest_map().pgs.keys().copied().collect::<Vec<_>>() {
             self.order_scrub(pg, deep, self.bus.now);
         }
     }
 
-    /// Those that ended have taken no write, recovery or deletion that was under way for damage.
+    /// Checks that finished scrubs did not mistake a concurrent write, recovery or deletion for damage.
     pub(crate) fn check_early_scrubs(&mut self) {
         let outcomes = self.osds.iter_mut().flat_map(|osd| std::mem::take(&mut osd.scrubbed)).collect::<Vec<_>>();
         for outcome in outcomes {
@@ -51,12 +50,14 @@ impl World {
             let is_well = |id: &OsdId| self.osds.iter().any(|osd| osd.id() == Some(*id) && !osd.ill);
             let damaged = outcome.damaged_count > 0 && self.rotten.is_none();
             if outcome.found.keys().any(is_well) || damaged || outcome.orphan_count > 0 {
-                self.fail(Check::Replicas, |_| format!("a scrub amid faults finds what it must not: {outcome:?}"));
+                self.fail(Check::Replicas, |_| {
+                    format!("a scrub during the fault phase found unexpected damage: {outcome:?}")
+                });
             }
         }
     }
 
-    /// Whoever leads the group takes it.
+    /// Sends the scrub request to the PG's primary.
     fn order_scrub(&mut self, pg: PgId, deep: bool, order: Nanos) {
         for osd in self.osds.iter_mut().filter(|osd| !self.paused.contains_key(&Node::Osd(osd.index))) {
             osd.order_scrub(&mut self.bus, &self.directory, pg, deep, order);
@@ -71,7 +72,7 @@ impl World {
         all
     }
 
-    /// Scrubs end, find bad copies on disks only that broke their promises, repair all of them, and then find nothing.
+    /// Checks that scrubs finish, find bad copies only on faulty disks, repair all of them, and then find nothing.
     pub(crate) fn demand_clean(&mut self) {
         // Light, deep, and deep again: a repair may itself have gone astray on such a disk, once.
         for (round, deep) in [false, true, true, true].into_iter().enumerate() {
@@ -86,7 +87,7 @@ impl World {
                 found || outcome.damaged_count > 0 || outcome.orphan_count > 0
             };
             if let Some(outcome) = outcomes.iter().find(is_wrong) {
-                return self.fail(Check::Replicas, |_| format!("a scrub finds what it must not: {outcome:?}"));
+                return self.fail(Check::Replicas, |_| format!("a scrub found unexpected damage: {outcome:?}"));
             }
             let found = outcomes.iter().flat_map(|outcome| outcome.found.values()).sum::<u64>();
             if found > 0 {
@@ -98,7 +99,7 @@ impl World {
     }
 }
 
-/// The blocks that a transaction puts in place of what was there.
+/// The blocks that a transaction overwrites for recovery or repair.
 pub(crate) fn landed(transaction: &Transaction) -> Vec<(ObjectId, u32)> {
     let runs = transaction.content.iter().flat_map(|(object, runs)| runs.iter().map(move |run| (*object, run)));
     let blocks = runs.flat_map(|(object, run)| {

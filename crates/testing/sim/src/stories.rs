@@ -1,18 +1,18 @@
-//! Named scenarios: what happens when, written down in `stories/*.txt`, each run with some seeds; every check of the
-//! simulation holds in each, and clients notice no more than the story allows. And: runs are deterministic.
+//! Scripted scenarios from `stories/*.txt`, each run with several seeds. All of the simulation's checks apply, and client
+//! latency must stay within the scenario's bound. This file also tests that runs are deterministic.
 //!
-//! A line that begins with `story` names one; below it stand bounds (`slowest`, `sometimes`), what the work is like
-//! (`quiet 8s`: only reads from then on; `log 8`: entries that a log keeps; `groups none`: no snapshots for which holders
-//! stand still) and events, each with its time after the beginning. `+40ms*seed` shifts an event by a little more with
-//! every seed. `when joins 1`, `when fills 1`, `when returns 1` and `when copied 1` wait for the next such moment in the
-//! hot group of volume 1; `source` and `joiner` have part in it.
+//! A line that begins with `story` names a scenario. It is followed by bounds (`slowest`, `sometimes`), workload settings and
+//! events. The settings are `quiet 8s` (only reads from then on), `log 8` (entries that a log keeps) and `groups none` (no
+//! snapshots that quiesce clients). Each event has its offset from the start, and `+40ms*seed` shifts it further with every
+//! seed. `when joins 1`, `when fills 1`, `when returns 1` and `when copied 1` wait for the next such event in the hot PG of
+//! volume 1; `source` and `joiner` name the OSDs involved.
 
 use crate::bus::{MS, Nanos, SECOND};
 use crate::faults::{Fault, Ill, Moment, Pick, Step, Ways, Whom};
 use crate::plan::{Plan, START};
 use crate::{Options, run, run_many, run_plan};
 
-/// Each story runs with as many seeds.
+/// Number of seeds per scenario.
 const SEEDS: u64 = 3;
 
 #[derive(Debug, Default)]
@@ -51,12 +51,12 @@ fn time(text: &str, seed: u64) -> Nanos {
     let one = |text: &str| match (text.strip_suffix("ms"), text.strip_suffix('s')) {
         (Some(ms), _) => ms.parse::<u64>().expect("a number of ms") * MS,
         (None, Some(s)) => s.parse::<u64>().expect("a number of s") * SECOND,
-        (None, None) => panic!("`{text}` is no time"),
+        (None, None) => panic!("`{text}` is not a time"),
     };
     text.split('+').map(|part| part.strip_suffix("*seed").map_or_else(|| one(part), |each| one(each) * seed)).sum()
 }
 
-/// The words of one event.
+/// The parser for one event line.
 struct Words<'a> {
     line: &'a str,
     rest: std::iter::Peekable<std::str::SplitWhitespace<'a>>,
@@ -69,7 +69,7 @@ impl<'a> Words<'a> {
     }
 
     fn number<T: std::str::FromStr>(&mut self) -> T {
-        self.word().parse().unwrap_or_else(|_| panic!("`{}`: a number is wanted", self.line))
+        self.word().parse().unwrap_or_else(|_| panic!("`{}`: expected a number", self.line))
     }
 
     fn time(&mut self) -> Nanos {
@@ -100,7 +100,7 @@ impl<'a> Words<'a> {
             "source" => Pick::Source,
             "joiner" => Pick::Joiner,
             "osd" => Pick::Index(self.number()),
-            other => panic!("`{}`: `{other}` is no OSD", self.line),
+            other => panic!("`{}`: `{other}` is not an OSD", self.line),
         }
     }
 
@@ -123,7 +123,7 @@ impl<'a> Words<'a> {
             "client" => Whom::OneClient(self.number()),
             "osds-and-members" => Whom::OsdsAndMembers,
             "everybody" => Whom::Everybody,
-            other => panic!("`{}`: `{other}` is nobody", self.line),
+            other => panic!("`{}`: `{other}` is not a set of nodes", self.line),
         }
     }
 
@@ -140,7 +140,7 @@ impl<'a> Words<'a> {
             "garbled" => Ill::Garbled,
             "rotten-log" => Ill::RottenLog,
             "rolled-back" => Ill::RolledBack(self.time()),
-            other => panic!("`{}`: no disk is ill with `{other}`", self.line),
+            other => panic!("`{}`: `{other}` is not a disk fault", self.line),
         }
     }
 
@@ -191,7 +191,7 @@ impl<'a> Words<'a> {
                     "returns" => Moment::Returns,
                     "copied" => Moment::Copied,
                     "joined" => Moment::Joined,
-                    other => panic!("`{}`: `{other}` is no moment", self.line),
+                    other => panic!("`{}`: `{other}` is not a trigger", self.line),
                 };
                 let volume = self.number();
                 Fault::When { moment, volume, then: Box::new(self.fault()) }
@@ -213,7 +213,7 @@ impl<'a> Words<'a> {
             "swap" => Fault::Swap { one: self.number(), other: self.number() },
             "drift" => Fault::Drift { osd: self.osd(), rate: self.number() },
             "jump" => Fault::Jump { osd: self.osd(), seconds: self.number() },
-            other => panic!("`{}`: nothing is called `{other}`", self.line),
+            other => panic!("`{}`: unknown event `{other}`", self.line),
         }
     }
 }
@@ -223,13 +223,13 @@ fn plan(story: &Story, seed: u64) -> Plan {
         let mut words = Words { line, rest: line.split_whitespace().peekable(), seed };
         let at = words.time();
         let fault = words.fault();
-        assert_eq!(words.rest.next(), None, "`{line}` goes on too long");
+        assert_eq!(words.rest.next(), None, "`{line}` has trailing words");
         (at, fault)
     };
     story.events.iter().map(event).collect()
 }
 
-/// Every story of a file, with some seeds each.
+/// Runs every scenario of a file, each with several seeds.
 fn tell(text: &str) {
     let mut wrong = Vec::new();
     for story in parse(text) {
@@ -246,7 +246,10 @@ fn tell(text: &str) {
             if let Some(failure) = &report.failure {
                 wrong.push(format!("{name}, seed {seed}: {failure}"));
             } else if stats.ops < 300 {
-                wrong.push(format!("{name}, seed {seed}: the clients were hardly at work: {} operations", stats.ops));
+                wrong.push(format!(
+                    "{name}, seed {seed}: the clients made too little progress: {} operations",
+                    stats.ops
+                ));
             }
         }
         let slowest = reports.iter().map(|report| (report.stats.slowest, report.seed)).max().unwrap_or_default();

@@ -1,8 +1,8 @@
-//! A tenant, in some runs: it has a volume to itself and does to it, amid the faults, what can be done to a volume. Nobody else
-//! writes there, so it knows what every block must be, also across a rollback or a move, of which a history knows nothing.
+//! A tenant, in some runs: a client that applies every volume operation to its own volume during the faults. As the only
+//! writer it knows what each block must contain, also across a rollback or a move, which the history cannot model.
 //!
-//! These are long procedures of one step after the other. They are written as such, as a future that its client polls after
-//! each event; as a state machine they would be mostly states. There is no runtime, and nothing wakes anything.
+//! These procedures are long and sequential, so they are written as a future that the client polls after each event. There is
+//! no async runtime and no waker.
 
 mod chapters;
 mod owner;
@@ -26,30 +26,30 @@ use cairn_types::map::ClusterMap;
 use crate::Options;
 use crate::rng::Rng;
 
-/// The names of its volumes and snapshots begin so.
+/// Name prefix of the tenant's volumes and snapshots.
 pub(crate) const PREFIX: &str = "tenant";
 
-/// What is wrong, in words.
+/// A result whose error is a message.
 type Outcome<T = ()> = Result<T, String>;
 
-/// What it asks of its client, one at a time.
+/// A request from the tenant to its client. One is outstanding at a time.
 #[derive(Debug)]
 pub(crate) enum Want {
     /// A command to the metadata service.
     Call(Box<Payload>),
-    /// A data session; with `fence`, once that holds.
+    /// Opens a data session. With `fence`, waits until the fence is in effect.
     Open { reply: Box<AttachReply>, session: u128, view: SnapId, fence: bool },
-    /// Its end.
+    /// Closes the session.
     Close,
-    /// Operations, all at once, on a volume that has so many bytes by now.
+    /// Runs operations concurrently, on a volume whose current size is `size` bytes.
     Io { size: u64, ops: Vec<Op> },
-    /// A little time.
+    /// Waits for the next pulse.
     Pulse,
-    /// What should happen sometimes has.
+    /// Counts an expected event.
     Count(&'static str),
 }
 
-/// What came of it.
+/// The client's response to a request.
 #[derive(Debug)]
 pub(crate) enum Got {
     Nothing,
@@ -57,7 +57,7 @@ pub(crate) enum Got {
     Done(Vec<Result<Bytes, IoError>>),
 }
 
-/// What it knows without asking.
+/// The state that the tenant can read without a request.
 #[derive(Clone, Default)]
 pub(crate) struct Sight {
     pub(crate) now: Duration,
@@ -65,23 +65,23 @@ pub(crate) struct Sight {
     pub(crate) healed: bool,
 }
 
-/// Between the procedure and the client.
+/// State shared between the tenant's future and its client.
 #[derive(Default)]
 struct Desk {
     want: Option<Want>,
     got: Option<Got>,
     sight: Sight,
-    /// For a failure's text.
+    /// The steps so far, for failure messages.
     doing: String,
 }
 
-/// See the file's head.
+/// A running tenant.
 pub(crate) struct Tenant {
     life: Pin<Box<dyn Future<Output = Outcome>>>,
     desk: Rc<RefCell<Desk>>,
     /// It waits for the next pulse.
     pub(crate) sleeps: bool,
-    /// It waits for so many operations.
+    /// Number of operations that it is waiting for.
     pub(crate) awaited: usize,
     done: BTreeMap<OpId, Result<Bytes, IoError>>,
 }
@@ -93,7 +93,7 @@ impl Tenant {
         Self { life, desk, sleeps: false, awaited: 0, done: BTreeMap::new() }
     }
 
-    /// Goes on until it wants something, or has ended.
+    /// Polls the tenant until it makes a request or finishes.
     pub(crate) fn advance(&mut self, sight: Sight) -> Poll<Outcome> {
         self.desk.borrow_mut().sight = sight;
         let polled = self.life.as_mut().poll(&mut Context::from_waker(Waker::noop()));

@@ -1,8 +1,8 @@
-//! One run: the cluster, its clients, what goes wrong, and the checks, from one seed.
+//! One run: the cluster, its clients, the faults and the checks, all from one seed.
 //!
-//! First safety: anything in the plan happens while clients work. Then everything is healed, and liveness is
-//! demanded: within a bound all groups are whole again, all operations end, and everything can be read.
-//! It is one room: the order in which the parts take their turns is what makes a run repeatable.
+//! In the safety phase the planned faults are injected under client load. In the liveness phase all faults are healed, and
+//! within a bound all PGs must recover, all operations must finish and all data must be readable.
+//! The run is kept in one file because the order in which its parts execute is what makes it repeatable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,12 +41,12 @@ use crate::{Options, Report};
 /// Clients write imitations in the seeds that are multiples of this. No random number is drawn for it.
 const IMITATE_EVERY: u64 = 8;
 const PULSE: Nanos = 200 * MS;
-/// Between looks of the checkers at what an OSD says of its groups.
+/// Interval at which the checkers inspect an OSD's PG status.
 const LOOK: Nanos = 2 * MS;
 pub(crate) const OBJECT_SIZE: u32 = 64 << 10;
 pub(crate) const BLOCKS_PER_OBJECT: u64 = OBJECT_SIZE as u64 / BLOCK_SIZE as u64;
 pub(crate) const PGS: u32 = 8;
-/// The last one is deleted on the way.
+/// Number of volumes. The last one is deleted during the run.
 const VOLUMES: usize = 3;
 pub(crate) const DOOMED: usize = VOLUMES - 1;
 
@@ -80,28 +80,28 @@ pub(crate) struct World {
     pub(crate) epochs: Epochs,
     pub(crate) volumes: BTreeMap<usize, VolumeId>,
     pub(crate) lost: BTreeMap<OsdId, Synced>,
-    /// A disk was lost and still counts somewhere: nothing else goes wrong until it does not.
+    /// A lost disk that is still a member of some PG. No other fault is injected until it has been replaced.
     pub(crate) losing: Option<OsdId>,
-    /// No message of bad weather is on its way any more from then on.
+    /// The time after which no message affected by a network fault is in flight.
     pub(crate) calm_from: Nanos,
-    /// A disk may turn out to be lost until then: likewise.
+    /// Until this time a disk may turn out to be lost, so other faults are held back.
     pub(crate) doubtful: Nanos,
     /// The one disk whose blocks rot in this run.
     pub(crate) rotten: Option<usize>,
     /// Disks that may turn out to be lost.
     pub(crate) suspect: BTreeSet<usize>,
     pub(crate) images: BTreeMap<usize, DiskImage>,
-    /// Who stands still, and what came meanwhile.
+    /// Paused nodes, with the events deferred for each.
     pub(crate) paused: BTreeMap<Node, Vec<Event>>,
-    /// The OSD that stands still until it is declared dead.
+    /// The OSD that is paused until it is declared dead.
     pub(crate) given_up: Option<usize>,
-    /// What waits for its moment.
+    /// Faults that are waiting for their trigger.
     pub(crate) traps: Vec<(Moment, usize, Fault)>,
     setup_done: bool,
     /// Clients write blocks that imitate the structures of each OSD in turn.
     imitates: bool,
     primaries: BTreeMap<PgId, OsdId>,
-    /// When each snapshot was taken, as far as its holder said so.
+    /// The cut time of each snapshot, as reported by its client.
     pub(crate) taken: BTreeMap<(VolumeId, SnapId), Nanos>,
     pub(crate) groups: Groups,
     pub(crate) clones: Clones,
@@ -185,7 +185,7 @@ impl World {
             self.draw_besides(seed, start, end);
         }
         self.until(start, |_| false);
-        // How long the first operations wait for the first leases is not what is measured.
+        // Exclude the wait for the first leases from the measured latency.
         self.bus.stats.slowest = 0;
         self.until(end, |_| false);
         if drawn {
@@ -200,12 +200,12 @@ impl World {
         self.sweep();
         let limit = self.bus.now + 20 * SECOND;
         if !self.until(limit, Self::is_swept) {
-            self.fail(Check::Liveness, |w| format!("reading everything at the end did not end: {}", w.ailments()));
+            self.fail(Check::Liveness, |w| format!("the final read of all data did not finish: {}", w.ailments()));
         }
         // Let commit points and idle records settle.
         let rest = self.bus.now + 2 * SECOND;
         self.until(rest, |_| false);
-        // What was on its way when all was healed may have been taken for a failure since.
+        // Messages in flight at the time of healing may have caused further failovers.
         self.demand_whole();
         self.check_early_scrubs();
         self.demand_clean();
@@ -219,7 +219,7 @@ impl World {
         let limit = self.bus.now + self.options.liveness;
         if !self.until(limit, Self::is_whole) {
             let seconds = self.options.liveness / SECOND;
-            self.fail(Check::Liveness, |w| format!("not whole {seconds} s after healing: {}", w.ailments()));
+            self.fail(Check::Liveness, |w| format!("not recovered {seconds} s after healing: {}", w.ailments()));
         }
     }
 
@@ -230,7 +230,7 @@ impl World {
         }
     }
 
-    /// The first broken promise ends the run.
+    /// Ends the run at the first violation.
     pub(crate) fn demand(&mut self, result: Result<(), Violation>) {
         if let Err(violation) = result
             && self.failure.is_none()
@@ -254,7 +254,7 @@ impl World {
         self.bus.after(PULSE, Event::Timer { at: Node::Keeper, life: 1, serial: 0 });
     }
 
-    /// Runs until a moment, or until something holds; gives whether it does.
+    /// Runs until `end` or until `holds` is true, and returns whether it is.
     pub(crate) fn until(&mut self, end: Nanos, holds: impl Fn(&Self) -> bool) -> bool {
         self.bus.at(end, Event::Check);
         let mut next_look = self.bus.now;
@@ -319,7 +319,7 @@ impl World {
                 self.tend_halting();
             }
             Node::Osd(index) => {
-                // A connection is made by one life of one OSD.
+                // A connection belongs to one incarnation of one OSD.
                 let speaker = match from {
                     Node::Osd(sender) => self.osds[sender].identity_of(from_life),
                     _ => None,
@@ -387,7 +387,7 @@ impl World {
         }
     }
 
-    /// What the checkers want to know after an OSD did something.
+    /// Runs the checkers after an OSD has handled an event.
     fn look(&mut self, index: usize) {
         for (moment, pg, joiner) in std::mem::take(&mut self.osds[index].moments) {
             self.spring(moment, pg, index, joiner);
@@ -401,7 +401,7 @@ impl World {
             let min_size = self.options.min_size as usize;
             let (oracle, osds) = (&mut self.oracle, &self.osds);
             let result = acks.into_iter().try_for_each(|(request, pg, mut config)| {
-                // Who knows that the newest one is in force, and is not in it, keeps nothing for the one before.
+                // An OSD that knows that the newest configuration excludes it keeps nothing for the previous one.
                 if let Some(now) = newest.pgs.get(&pg).filter(|now| now.c > config.c) {
                     let follows = |osd: &OsdHost| {
                         let known = osd.core.as_ref().and_then(|core| core.map().pgs.get(&pg).map(|config| config.c));
@@ -465,7 +465,9 @@ impl World {
             self.states.see(block, view, value);
             match self.moment_of(block.0, view) {
                 Some(at) => self.history.held(block, value, at),
-                None => self.fail(Check::Client, |_| format!("{view} is complete although nobody said so")),
+                None => {
+                    self.fail(Check::Client, |_| format!("{view} is complete although no client reported it ready"))
+                }
             }
         }
         if std::mem::take(&mut self.clients[index].took_over)
@@ -483,7 +485,7 @@ impl World {
     fn follow_failovers(&mut self, member: usize) {
         let map = Arc::clone(self.metas[member].map());
         self.demand(rebalance::check(&map, &self.options));
-        // Not of a member that lags, and not where the lead was handed over by one that stays.
+        // Ignore maps of lagging members, and handovers by a primary that stays in sync.
         let map = Arc::clone(self.newest_map());
         for (pg, config) in &map.pgs {
             let Some(primary) = config.primary else { continue };
@@ -496,7 +498,7 @@ impl World {
         }
     }
 
-    /// Whoever reads snapshots asks what they are read with.
+    /// Gives the snapshot reader the parent chains of the snapshots.
     pub(crate) fn tell_lineage(&mut self) {
         if let Some(lineage) = self.metas.iter().find_map(MetaHost::lineage) {
             self.clients[self.options.clients].lineage = lineage;
@@ -570,12 +572,12 @@ impl World {
                 self.bus.after(SECOND, Event::Doom);
             }
             (Some(Setup::Delete), Some(Answer::Error(_))) => {
-                // Still held: the detachment is on its way.
+                // Still attached: the detach is in flight.
                 self.bus.after(SECOND, Event::Doom);
             }
             (Some(Setup::Group), Some(Answer::CreateSnapshotGroup(reply))) => {
                 self.bus.stats.sometimes("a group of snapshots is begun");
-                // Deleted before everybody has heard that it is complete.
+                // Delete it before every client has learned that it is complete.
                 let short_lived = self.profile.missed_maps > 0 && self.bus.rng.chance(500);
                 self.groups.taken(reply.group, short_lived);
             }
@@ -597,7 +599,7 @@ impl World {
         fence.is_some_and(|fence| !fence.purging)
     }
 
-    /// The doomed volume is let go and deleted, with its snapshots.
+    /// Detaches the last volume, and deletes it with its snapshots.
     fn doom(&mut self) {
         let Some(volume) = self.volumes.get(&DOOMED).copied() else { return };
         let fence = self.newest_map().volumes.get(&volume);

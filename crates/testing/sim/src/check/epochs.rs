@@ -1,5 +1,4 @@
-//! Time goes forward: the epoch that a disk or a watcher has seen, and the configuration of each of its groups, never
-//! decrease (I7).
+//! Checks that the map epoch seen by a disk or watcher, and the configuration of each of its PGs, never decrease (I7).
 
 use std::collections::BTreeMap;
 
@@ -8,7 +7,7 @@ use cairn_types::{ConfVersion, Epoch, PgId};
 use super::{Check, Violation};
 use crate::bus::Node;
 
-/// See the file's head.
+/// The newest epoch and PG configurations that each node has seen.
 #[derive(Debug, Default)]
 pub(crate) struct Epochs {
     seen: BTreeMap<Node, Epoch>,
@@ -16,7 +15,7 @@ pub(crate) struct Epochs {
 }
 
 impl Epochs {
-    /// Somebody works with the map of this epoch. Epoch 0 is no map yet.
+    /// Records that a node uses the map of this epoch. Epoch 0 means that it has no map yet.
     pub(crate) fn saw(&mut self, who: Node, epoch: Epoch) -> Result<(), Violation> {
         let known = self.seen.entry(who).or_default();
         if epoch != Epoch(0) && epoch < *known {
@@ -26,7 +25,7 @@ impl Epochs {
         Ok(())
     }
 
-    /// An OSD takes part in a group under this configuration.
+    /// Records that an OSD participates in a PG under this configuration.
     pub(crate) fn takes_part(&mut self, who: Node, pg: PgId, c: ConfVersion) -> Result<(), Violation> {
         let known = self.configurations.entry((who, pg)).or_default();
         if c < *known {
@@ -36,12 +35,12 @@ impl Epochs {
         Ok(())
     }
 
-    /// A new life: what the last one knew and had not persisted it had taken no part in (I1).
+    /// Handles a restart. The previous incarnation did not act on anything that it had not persisted (I1).
     pub(crate) fn restart(&mut self, who: Node) {
         self.configurations.retain(|(node, _), _| *node != who);
     }
 
-    /// Another disk: it has seen nothing.
+    /// Handles a disk replacement: the new disk has seen nothing.
     pub(crate) fn forget(&mut self, who: Node) {
         self.seen.remove(&who);
         self.restart(who);

@@ -16,7 +16,7 @@ pub(crate) enum Effect {
     Rewound(PgId, u64),
     /// The content stands for everything through here.
     Base(PgId, u64),
-    /// The first was split off the second: what was executed there was executed here.
+    /// The first PG was split off the second, and inherits its executed requests.
     Half(PgId, PgId),
 }
 
@@ -34,11 +34,11 @@ pub(crate) fn effects(transaction: &Transaction) -> Vec<Effect> {
     effects
 }
 
-/// What one disk holds for certain.
+/// The state that is known to be durable on one disk.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Synced {
     entries: BTreeMap<PgId, BTreeMap<u64, RequestId>>,
-    /// What a half has from the whole.
+    /// The requests that a child PG inherited from its parent.
     inherited: BTreeMap<PgId, BTreeMap<u64, RequestId>>,
     bases: BTreeMap<PgId, u64>,
 }
@@ -64,8 +64,8 @@ impl Synced {
         }
     }
 
-    /// What a new life finds of a PG's log is durable, whether its flush was seen to complete or not; what lies
-    /// below it was committed and durable when it was forgotten.
+    /// Records the log that an OSD loaded at startup. It is durable even if its flush was not seen to complete. Earlier
+    /// entries were committed and durable when they were trimmed.
     pub(crate) fn found(&mut self, pg: PgId, base: u64, log: impl Iterator<Item = (u64, RequestId)>) {
         self.bases.insert(pg, base);
         let entries = self.entries.entry(pg).or_default();
@@ -73,7 +73,7 @@ impl Synced {
         entries.extend(log);
     }
 
-    /// Where a request stands in a PG's log here.
+    /// The position of a request in this disk's log of a PG.
     fn position(&self, pg: PgId, request: RequestId) -> Option<u64> {
         let mut all = self.entries.get(&pg).into_iter().chain(self.inherited.get(&pg)).flat_map(|all| all.iter().rev());
         all.find(|(_, id)| **id == request).map(|(seq, _)| *seq)
@@ -91,8 +91,8 @@ pub(crate) struct Oracle {
 }
 
 impl Oracle {
-    /// An OSD acknowledges a write. `configs` are what it goes by and what is newest in the metadata service: both may
-    /// be in force. `disks` are all of them.
+    /// Checks the acknowledgement of a write. `configs` are the OSD's configuration and the newest one in the metadata
+    /// service; either may be in force. `disks` covers all OSDs.
     pub(crate) fn acked(
         &mut self,
         request: RequestId,

@@ -1,5 +1,6 @@
-//! Each block is a register: is there an order of its operations that respects real time and in which every read sees
-//! the write before it? A search with memory (Wing and Gong 1993, Lowe 2017): histories of one block are short.
+//! Checks that each block is a linearizable register: its operations have an order that respects real time and in which each
+//! read returns the preceding write. Uses a memoized search (Wing and Gong 1993, Lowe 2017), since per-block histories are
+//! short.
 
 use std::collections::BTreeSet;
 
@@ -18,13 +19,13 @@ pub(crate) fn check(history: &History) -> Result<(), Violation> {
     Ok(())
 }
 
-/// What a block had before anybody wrote there, as far as its operations tell: nobody knows what nobody read.
+/// A block's initial value, inferred from its operations. It is unknown if it was never read.
 pub(crate) fn beginning(ops: &[BlockOp]) -> Option<u64> {
     let written = ops.iter().filter(|op| op.is_write).map(|op| op.value).collect::<BTreeSet<_>>();
     let mut reads = ops.iter().filter(|op| !op.is_write && op.ended.is_some());
     let inherited = reads.find(|op| op.value != 0 && !written.contains(&op.value)).map(|op| op.value);
-    // Zeros may have been written too: they were there at first if nothing else explains what was read. No client is so fast
-    // that it begins anything at time 0.
+    // Zeros may also have been written, so they are the initial value only if nothing else explains the reads. No client
+    // operation starts at time 0.
     inherited.or_else(|| {
         let something =
             BlockOp { value: u64::MAX, is_write: true, begun: 0, ended: Some(0), until: None, fenced: false };
@@ -33,7 +34,7 @@ pub(crate) fn beginning(ops: &[BlockOp]) -> Option<u64> {
     })
 }
 
-/// A session that was told that it holds the volume alone never meets a write that another began after that.
+/// Checks that a write which began after another session attached exclusively is never acknowledged or read.
 fn no_fenced_effects(block: Block, ops: &[BlockOp]) -> Result<(), String> {
     for op in ops.iter().filter(|op| op.fenced && op.is_write) {
         if op.ended.is_some() {
@@ -58,7 +59,7 @@ fn print(ops: &[BlockOp]) -> String {
 }
 
 fn is_linearizable(ops: &[BlockOp]) -> bool {
-    // Reads that never ended say nothing, nor do writes that never ended and nobody saw.
+    // Ignore unfinished reads, and unfinished writes that no read saw.
     let seen = ops.iter().filter(|op| !op.is_write && op.ended.is_some()).map(|op| op.value).collect::<BTreeSet<_>>();
     let mut ops = ops
         .iter()

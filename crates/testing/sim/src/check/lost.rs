@@ -1,5 +1,5 @@
-//! No acknowledged write is lost: no read, begun after a write was acknowledged, sees something that was over before
-//! that write began. Linearizability says the same and more; this says it of the one thing that must never happen.
+//! Checks that no acknowledged write is lost: a read that starts after the acknowledgement never returns a value whose write
+//! finished before that write began. Linearizability implies this; the separate check identifies the worst failure.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +18,13 @@ pub(crate) fn check(history: &History) -> Result<(), Violation> {
 }
 
 fn first_lost(ops: &[BlockOp]) -> Option<(&BlockOp, &BlockOp)> {
-    // When the last write of each value was over; of what was there at the beginning, at once.
+    // The end time of the last write of each value. The initial value ends at once.
     let mut over = BTreeMap::from([(0, 0)]);
     for op in ops.iter().filter(|op| op.is_write) {
         let end = over.entry(op.value).or_default();
         *end = op.over().unwrap_or(u64::MAX).max(*end);
     }
-    // Acknowledged writes in the order of their ends; of each and those before it, the one that began last.
+    // Acknowledged writes by end time, each paired with the latest-starting write among it and its predecessors.
     let mut acked = ops.iter().filter(|op| op.is_write && op.ended.is_some()).collect::<Vec<_>>();
     acked.sort_by_key(|op| op.ended);
     let ends = acked.iter().filter_map(|op| op.ended).collect::<Vec<_>>();

@@ -1,4 +1,4 @@
-//! What must hold of every run, each question in a file of its own.
+//! The properties that every run must satisfy, with one checker per file.
 
 pub(crate) mod epochs;
 pub(crate) mod flush;
@@ -9,7 +9,7 @@ pub(crate) mod prefix;
 pub(crate) mod replicas;
 pub(crate) mod states;
 
-/// A promise that is watched.
+/// A checked property.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Check {
     /// Each block behaves as one register.
@@ -24,7 +24,7 @@ pub enum Check {
     Prefix,
     /// Nothing is acknowledged before every in-sync disk has it.
     Flush,
-    /// What is said to have no content, or not to have changed, is so.
+    /// Blocks that are reported as unallocated or unchanged really are.
     States,
     /// Epochs and configurations go forward only.
     Epochs,
@@ -36,9 +36,9 @@ pub enum Check {
     Liveness,
     /// A planned move costs no copy.
     Copies,
-    /// No operation of a client fails that must not.
+    /// No client operation fails unexpectedly.
     Client,
-    /// A store on a disk that keeps its promises works.
+    /// The store does not fail on a healthy disk.
     Store,
     /// Every member can be rolled back until a finalize begins, and none is left behind by it.
     Versions,
@@ -47,7 +47,7 @@ pub enum Check {
 }
 
 impl Check {
-    /// As it stands in tables.
+    /// The name used in tables.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -71,12 +71,12 @@ impl Check {
     }
 }
 
-/// A promise that was broken.
+/// A failed check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which.
+    /// The property that was violated.
     pub check: Check,
-    /// How.
+    /// A description of the violation.
     pub what: String,
 }
 

@@ -1,4 +1,4 @@
-//! A request is executed once (I6): among the committed entries of all logs it stands at one position only.
+//! Checks that a request is executed once (I6): it has only one position among the committed entries of all logs.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +8,14 @@ use cairn_types::{PgId, RequestId, SessionId};
 
 use super::{Check, Violation};
 
-/// One OSD's logs as its core wrote them, durable or not: which request stands where.
+/// The request at each log position of one OSD, as its core wrote them, durable or not.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Logs {
     requests: BTreeMap<PgId, BTreeMap<u64, RequestId>>,
 }
 
 impl Logs {
-    /// The core writes.
+    /// Records a transaction that the core submitted.
     pub(crate) fn follow(&mut self, transaction: &Transaction) {
         let log = self.requests.entry(transaction.pg).or_default();
         if let Some(to) = transaction.rewind {
@@ -28,20 +28,20 @@ impl Logs {
             log.insert(logged.entry.version.seq, logged.entry.request);
         }
         if let Some(through) = transaction.trim {
-            // What is looked at lies above the commit point of a moment ago.
+            // The checker reads only entries above a recent commit point.
             while let Some(oldest) = log.first_entry().filter(|oldest| oldest.key() + 512 <= through) {
                 oldest.remove();
             }
         }
     }
 
-    /// A new life found this.
+    /// Records the log that an OSD loaded at startup.
     pub(crate) fn found(&mut self, pg: PgId, log: impl Iterator<Item = (u64, RequestId)>) {
         self.requests.insert(pg, log.collect());
     }
 }
 
-/// See the file's head.
+/// The committed position of each request.
 #[derive(Debug, Default)]
 pub(crate) struct Once {
     through: BTreeMap<PgId, u64>,
@@ -49,7 +49,7 @@ pub(crate) struct Once {
 }
 
 impl Once {
-    /// Some OSD calls its log committed through this point.
+    /// Checks a log that an OSD reports as committed through `point`.
     pub(crate) fn committed(&mut self, pg: PgId, point: LogPoint, logs: &Logs) -> Result<(), Violation> {
         let through = self.through.entry(pg).or_default();
         if point.seq() <= *through {

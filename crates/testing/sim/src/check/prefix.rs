@@ -1,5 +1,5 @@
-//! Committed is committed: whatever any member calls the committed entry at a position, all others call the same (I4);
-//! and at most one primary orders entries under one configuration (I1).
+//! Checks that all members agree on the committed entry at each position (I4), and that at most one primary orders entries
+//! under one configuration (I1).
 
 use std::collections::BTreeMap;
 
@@ -8,14 +8,14 @@ use cairn_types::peer::LogPoint;
 
 use super::{Check, Violation};
 
-/// See the file's head.
+/// The committed log points seen so far.
 #[derive(Debug, Default)]
 pub(crate) struct Prefix {
     committed: BTreeMap<(PgId, u64), LogPoint>,
 }
 
 impl Prefix {
-    /// Some member says that the log is committed through this point.
+    /// Checks a commit point that a member reports.
     pub(crate) fn committed(&mut self, pg: PgId, point: LogPoint) -> Result<(), Violation> {
         let known = self.committed.entry((pg, point.seq())).or_insert(point);
         if *known == point {

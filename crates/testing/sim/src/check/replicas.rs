@@ -1,4 +1,4 @@
-//! At the end, when all is healed, scrubbed and at rest: the disks of all in-sync members of a PG hold the same bytes.
+//! Checks that all in-sync members of a PG store the same bytes at the end of a run, after healing and scrubbing.
 
 use cairn_types::map::ClusterMap;
 use cairn_types::{ObjectId, OsdId, PgId};

@@ -1,5 +1,5 @@
-//! What a status says has no content, or has not changed since a snapshot: it has none, and has not. That it has some may be
-//! said of anything.
+//! Checks block status replies: a block reported as unallocated, or as unchanged since a snapshot, really is. Any block may
+//! be reported as having data.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use cairn_types::SnapId;
 use super::{Check, Violation};
 use crate::history::Block;
 
-/// See the file's head.
+/// The values read from snapshots, and the blocks reported as unchanged between them.
 #[derive(Debug, Default)]
 pub(crate) struct States {
     seen: BTreeMap<(Block, SnapId), u64>,
@@ -16,12 +16,12 @@ pub(crate) struct States {
 }
 
 impl States {
-    /// A block of a snapshot was read.
+    /// Records a value read from a snapshot.
     pub(crate) fn see(&mut self, block: Block, view: SnapId, value: u64) {
         self.seen.insert((block, view), value);
     }
 
-    /// A block of the later snapshot is said to be as in the earlier one. Gives whether anything was said.
+    /// Records blocks reported as equal in two snapshots. Returns whether there were any.
     pub(crate) fn note(&mut self, unchanged: Vec<(Block, SnapId, SnapId)>) -> bool {
         let any = !unchanged.is_empty();
         self.unchanged.extend(unchanged);
@@ -35,7 +35,7 @@ impl States {
                 && before != after
             {
                 let what = format!(
-                    "{block:?} did not change between {earlier} and {later}, it was said, but is {after} after {before}"
+                    "{block:?} was reported unchanged between {earlier} and {later}, but changed from {before} to {after}"
                 );
                 return Err(Violation::new(Check::States, what));
             }

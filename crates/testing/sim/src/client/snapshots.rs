@@ -1,5 +1,4 @@
-//! What a client does with snapshots: takes and deletes those of the volume it holds; or, if that is all it is for, reads
-//! them.
+//! A client's snapshot operations: creating and deleting snapshots of its volume or, for the snapshot reader, reading them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +16,13 @@ use crate::bus::{Bus, Event, MS};
 use crate::rng::Rng;
 
 impl ClientHost {
-    /// A snapshot of what it holds is taken, or some that were taken before are deleted.
+    /// Creates a snapshot of the attached volume, or deletes some earlier ones.
     pub(super) fn snapshot(&mut self, bus: &mut Bus, volume: VolumeId) {
         let known = self.map.volumes.get(&volume).map(|fence| &fence.snapshots);
         let ready = known.into_iter().flatten().filter(|(_, phase)| **phase == SnapPhase::Ready).map(|(id, _)| *id);
         let ready = ready.collect::<Vec<_>>();
         if ready.len() >= self.profile.kept || (!ready.is_empty() && bus.rng.chance(300)) {
-            // Sometimes several in a row: more of them go while the layers of one are being joined.
+            // Sometimes several in a row, so that deletions overlap with a merge in progress.
             for _ in 0..if bus.rng.chance(300) { ready.len() } else { 1 } {
                 let by = Some(snapshot_ref::By::Id(bus.rng.pick(&ready).0));
                 let request = DeleteSnapshotRequest { mutation: None, snapshot: Some(SnapshotRef { by }) };
@@ -42,7 +41,7 @@ impl ClientHost {
         }
     }
 
-    /// The next snapshot to be read: at the end each of them whole, before that some of a few.
+    /// Picks the next snapshot to read. During the run a few are sampled; at the end each is read in full.
     pub(super) fn view_next(&mut self, bus: &mut Bus) {
         if self.is_working() && self.sweep.is_empty() && self.ops.is_empty() {
             self.holding = Holding::Nothing;

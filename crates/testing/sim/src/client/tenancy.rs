@@ -1,4 +1,4 @@
-//! A client that serves the tenant: it carries out what that wants, and decides nothing.
+//! The client that executes the tenant's requests.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -14,7 +14,7 @@ use crate::osd::Directory;
 use crate::tenant::{Got, Sight, Want};
 
 impl ClientHost {
-    /// Lets the tenant go on as far as it can.
+    /// Runs the tenant until it blocks.
     pub(crate) fn serve_tenant(&mut self, bus: &mut Bus, history: &mut History, directory: &Directory, healed: bool) {
         while let Some(tenant) = &mut self.tenant {
             let sight = Sight { now: Duration::from_nanos(bus.now), map: Arc::clone(&self.map), healed };
@@ -23,7 +23,7 @@ impl ClientHost {
                 return;
             }
             let Some(want) = tenant.take_want() else { return };
-            bus.say(|| format!("the tenant wants {:.400}", format!("{want:?}")));
+            bus.say(|| format!("tenant request: {:.400}", format!("{want:?}")));
             self.carry_out(bus, want);
             self.drain(bus, history, directory);
         }
@@ -40,7 +40,7 @@ impl ClientHost {
             }
             (Want::Open { reply, session, view, fence }, _) => {
                 (self.volume, self.session, self.view) = (reply.volume.as_ref().map(Volume::data_id), session, view);
-                // What is still said of an earlier fence is not of this one.
+                // Late replies about an earlier fence must not count for this one.
                 self.ask += 1;
                 self.holding = Holding::Fencing { reply };
                 if !fence {
@@ -60,7 +60,9 @@ impl ClientHost {
                     core.handle_op(Duration::from_nanos(bus.now), op, TraceId(0));
                 }
             }
-            (Want::Io { .. }, _) => self.failure = Some("the tenant was fenced by nobody".to_owned()),
+            (Want::Io { .. }, _) => {
+                self.failure = Some("the tenant was fenced although no other client attached its volume".to_owned())
+            }
         }
     }
 }

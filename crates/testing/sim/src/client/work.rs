@@ -1,4 +1,4 @@
-//! The closed loop of a client's operations: what comes next, and what came of it.
+//! A client's closed-loop workload: chooses the next operation and records its result.
 
 use std::time::Duration;
 
@@ -37,13 +37,13 @@ impl ClientHost {
         let copying = self.copying.filter(|_| self.sweep.is_empty());
         let copied = copying.is_some_and(|next| next >= blocks);
         if copied && !self.stays {
-            // Whoever ends last goes on.
+            // The last operation to finish continues the loop.
             if self.ops.is_empty() {
                 self.let_go_of_parents(bus, volume);
             }
             return;
         }
-        // One in use is read and written between its copies, and after them.
+        // A clone that is flattened online also gets reads and writes during and after the copy.
         let copying = copying.filter(|_| !copied && (!self.stays || bus.rng.chance(500)));
         let lets_go = copied && !self.ops.values().any(|running| running.flattens == Some(Flattens::CopiesUp));
         if lets_go {
@@ -58,14 +58,14 @@ impl ClientHost {
             Some(STATES) => (0, blocks),
             Some(block) => (block, 1),
             None if copying.is_some() => (copying.unwrap_or_default(), (blocks - copying.unwrap_or_default()).min(4)),
-            // Only where the group is that others write in: it goes on reading when no other group answers.
+            // Read only from the PG that others write to, so that reads continue when no other PG answers.
             None if reader => (*bus.rng.pick(self.profile.same_object()), 1),
             None => {
                 let first = if bus.rng.chance(*hot_share) { *bus.rng.pick(hot) } else { bus.rng.below(BLOCKS - 4) };
                 (first, bus.rng.between(1, 3).min(BLOCKS - first))
             }
         };
-        // Of a volume that has yet to grow.
+        // The volume has not grown to this size yet.
         let (first, count) = if first + count > blocks { (first % blocks, 1) } else { (first, count) };
         let (offset, len) = (first * u64::from(BLOCK_SIZE), count * u64::from(BLOCK_SIZE));
         let mut values = vec![0; count as usize];
@@ -116,7 +116,7 @@ impl ClientHost {
         self.drain(bus, history, directory);
     }
 
-    /// It has ended: what was seen is noted, and the next one comes.
+    /// Records a finished operation and schedules the next.
     pub(super) fn done(&mut self, bus: &mut Bus, history: &mut History, op: OpId, result: Result<Bytes, IoError>) {
         if let Some(tenant) = &mut self.tenant {
             bus.stats.ops += 1;
@@ -134,7 +134,7 @@ impl ClientHost {
                 for ((block, at), state) in running.blocks.iter().zip(&data) {
                     bus.note(&[block.1, u64::from(*state)]);
                     match *state {
-                        // Some content: which, only a read can tell.
+                        // The block has data, and only a read can tell its value.
                         DATA => {}
                         ABSENT if since != SnapId(0) => self.unchanged.push((*block, since, self.view)),
                         _ if self.views => self.viewed.push((*block, self.view, 0)),
@@ -154,9 +154,9 @@ impl ClientHost {
                     bus.note(&[block.1, value.flatten().unwrap_or(0)]);
                 }
             }
-            // One that was replaced may still ask, and its successor may have let them go.
+            // A superseded session may still read after its successor has released the parents.
             Err(IoError::NoSnapshot) if !self.views && !self.is_superseded() => {
-                self.failure = Some("a clone's holder found the parents gone".to_owned());
+                self.failure = Some("the parents of an attached clone are gone".to_owned());
                 return;
             }
             Err(IoError::Fenced | IoError::NoSnapshot) => return,

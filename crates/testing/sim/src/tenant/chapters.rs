@@ -1,5 +1,5 @@
-//! What the tenant does to its volume, in an order that is drawn, with the commands that the daemons and the command line use.
-//! Each chapter begins and ends with the volume held alone and without a snapshot; after each, all of it is read.
+//! The tenant's procedures, run in random order with the commands that the daemons and the CLI use. Each begins and ends with
+//! the volume attached exclusively and without snapshots. The whole volume is verified after each.
 
 use std::collections::BTreeMap;
 
@@ -19,10 +19,10 @@ use super::owner::{BLOCK, Owner, put};
 use super::{Got, Outcome, Want};
 use crate::world::OBJECT_SIZE;
 
-/// The pool of everybody, and one that only the tenant uses.
+/// The pool that all clients use, and one that only the tenant uses.
 const COMMON: &str = "pool";
 const OWN: &str = "own";
-/// Fewer than a chain of clones may be long.
+/// Maximum number of procedures in a run. It is below the limit on the length of a clone chain.
 const MOST: usize = 12;
 
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +38,7 @@ enum Chapter {
     Quota,
 }
 
-/// What touches data comes more often.
+/// Procedures that touch data are listed more often.
 const CHAPTERS: &[Chapter] = &[
     Chapter::Clone,
     Chapter::Clone,
@@ -56,7 +56,7 @@ const CHAPTERS: &[Chapter] = &[
 ];
 
 impl Owner {
-    /// From its first volume until nothing is left of any.
+    /// Runs the tenant, from creating its first volume to deleting its last.
     pub(super) async fn live(mut self, size: u32, min_size: u32) -> Outcome {
         let (name, failure_domain) = (OWN.into(), "osd".into());
         let pool = Some(Pool {
@@ -102,7 +102,7 @@ impl Owner {
         }
     }
 
-    /// With the last volume all go that were kept for it. That no disk has anything of them is checked at the end of the run.
+    /// Deletes the last volume, which releases all retained parents. The end of the run checks that the disks are clear.
     async fn leave(&self) -> Outcome {
         self.desk.borrow_mut().doing += " its end";
         self.delete(true).await?;
@@ -133,11 +133,11 @@ impl Owner {
         Ok(())
     }
 
-    /// Takes one and writes on; what the blocks must be is what is in it.
+    /// Takes a snapshot and keeps writing. The expected block values stay those of the snapshot.
     async fn snapshot_and_stray(&mut self) -> Outcome<SnapId> {
         let request = CreateSnapshotRequest { name: self.fresh_name(), volume: self.by_id(), ..Default::default() };
         let Answer::CreateSnapshot(reply) = self.call(Payload::CreateSnapshot(request)).await? else {
-            unreachable!("an answer is of its command")
+            unreachable!("a reply matches its command")
         };
         let (id, data) = (SnapId(reply.snapshot.unwrap_or_default().id), self.volume.data_id());
         self.until(|map| map.volumes.get(&data).and_then(|fence| fence.snapshots.get(&id)) == Some(&SnapPhase::Ready))
@@ -152,7 +152,7 @@ impl Owner {
         Ok(id)
     }
 
-    /// The parent and its snapshot are deleted, and live on for the clone.
+    /// Continues in a clone. The parent and its snapshot are deleted, but retained for the clone.
     async fn go_on_in_a_clone(&mut self) -> Outcome {
         let snapshot = self.snapshot_and_stray().await?;
         self.delete(true).await?;
@@ -172,7 +172,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Only what the OSDs say has changed is written back.
+    /// Rolls back to a snapshot, rewriting only the blocks that the OSDs report as changed.
     async fn roll_back(&mut self) -> Outcome {
         let snapshot = self.snapshot_and_stray().await?;
         self.detach(Completed::Nothing).await?;
@@ -203,7 +203,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Under the same generation, written to while it is copied.
+    /// Moves the volume to the other pool under the same generation, with writes during the copy.
     async fn change_pools(&mut self) -> Outcome {
         let (pool, old) = (if self.volume.pool_name == OWN { COMMON } else { OWN }, self.volume.data_id());
         let request = MoveVolumeRequest { volume: self.by_id(), pool: pool.into(), ..Default::default() };
@@ -238,12 +238,12 @@ impl Owner {
         Ok(())
     }
 
-    /// Its client is not told, so that it is for the OSDs to refuse.
+    /// Attaches read-only without telling the client core, so that the OSDs must reject the writes.
     async fn only_read(&mut self) -> Outcome {
         self.attach(AttachMode::ReadOnly, 0).await?;
         match self.want(Want::Io { size: self.volume.size, ops: vec![put(1, 0), put(17, u64::MAX)] }).await {
             Got::Done(results) if results.iter().all(|result| *result == Err(IoError::ReadOnly)) => {}
-            got => return Err(format!("writes of a read-only holder came to {got:?}")),
+            got => return Err(format!("writes through a read-only attachment returned {got:?}")),
         }
         self.count("a read-only holder is refused a write").await;
         self.verify().await?;
@@ -254,7 +254,7 @@ impl Owner {
         self.delete(false).await?;
         let (attach, _) = self.attachment(AttachMode::Exclusive, 0);
         self.refused(attach, ErrorCode::NotFound).await?;
-        // Time for whoever would purge it.
+        // Leave time for a wrongful purge.
         self.want(Want::Pulse).await;
         self.call(Payload::UndeleteVolume(UndeleteVolumeRequest { volume: self.by_id(), ..Default::default() }))
             .await?;
@@ -280,7 +280,7 @@ impl Owner {
         Ok(())
     }
 
-    /// The limit comes to the holder with the map, and is kept.
+    /// Checks that an I/O limit reaches the client through the map, and is enforced.
     async fn limit(&mut self) -> Outcome {
         let (iops, data) = (self.rng.between(10, 20), self.volume.data_id());
         let request = ChangeVolumeRequest { volume: self.by_id(), iops: Some(iops), ..Default::default() };
@@ -304,7 +304,7 @@ impl Owner {
         Ok(())
     }
 
-    /// Whatever has come and gone, the pool counts what lies there now, to the block.
+    /// Checks that the pool's quota accounting is exact to the block after all earlier changes.
     async fn meet_quota(&mut self) -> Outcome {
         let name = self.fresh_name();
         let taken = if self.volume.pool_name == OWN { self.volume.size } else { 0 };

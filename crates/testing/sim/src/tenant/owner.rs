@@ -1,4 +1,4 @@
-//! The tenant's single steps: commands, sessions, and operations that are held against what each block must be.
+//! The tenant's basic steps: commands, sessions, and I/O that is checked against the expected block values.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ use crate::rng::Rng;
 
 pub(super) const BLOCK: u64 = BLOCK_SIZE as u64;
 
-/// See the file's head.
+/// The tenant's volume and its expected content.
 pub(super) struct Owner {
     pub(super) desk: Rc<RefCell<Desk>>,
     pub(super) rng: Rng,
@@ -28,9 +28,9 @@ pub(super) struct Owner {
     /// As the metadata service showed it last.
     pub(super) volume: Volume,
     pub(super) generation: u64,
-    /// What each block of it must be.
+    /// The expected value of each block.
     pub(super) blocks: Vec<u64>,
-    /// Parents that were deleted, and places that it has moved from: they go with the last that reads them.
+    /// Deleted parents, and the sources of pool moves. Each is removed with the last volume that reads from it.
     pub(super) retired: Vec<VolumeId>,
 }
 
@@ -53,7 +53,7 @@ impl Owner {
         self.desk.borrow().sight.clone()
     }
 
-    /// Where that never comes, the run is not whole in time.
+    /// Waits for a condition on the map. If it never holds, the run fails its liveness check.
     pub(super) async fn until(&self, holds: impl Fn(&ClusterMap) -> bool) {
         while !holds(&self.sight().map) {
             self.want(Want::Pulse).await;
@@ -75,7 +75,7 @@ impl Owner {
         *answer
     }
 
-    /// A command that must be carried out.
+    /// Sends a command that must succeed.
     pub(super) async fn call(&self, payload: Payload) -> Outcome<Answer> {
         match self.ask(payload).await {
             Answer::Error(error) => Err(format!("refused: {}", error.message)),
@@ -83,7 +83,7 @@ impl Owner {
         }
     }
 
-    /// One that must not.
+    /// Sends a command that must be refused with `code`.
     pub(super) async fn refused(&self, payload: Payload, code: ErrorCode) -> Outcome {
         match self.ask(payload).await {
             Answer::Error(error) if error.code() == code => Ok(()),
@@ -105,17 +105,17 @@ impl Owner {
         (Payload::Attach(request), session)
     }
 
-    /// In the place of the session that it had, if it had one.
+    /// Attaches the volume, replacing the previous session if there was one.
     pub(super) async fn attach(&mut self, mode: AttachMode, restores: u64) -> Outcome {
         self.want(Want::Close).await;
         let (payload, session) = self.attachment(mode, restores);
-        let Answer::Attach(reply) = self.call(payload).await? else { unreachable!("an answer is of its command") };
+        let Answer::Attach(reply) = self.call(payload).await? else { unreachable!("a reply matches its command") };
         (self.volume, self.generation) = (reply.volume.clone().unwrap_or_default(), reply.generation);
         self.want(Want::Open { reply: Box::new(reply), session, view: SnapId::HEAD, fence: true }).await;
         Ok(())
     }
 
-    /// A session that replaces nobody.
+    /// Opens a session that supersedes no other.
     pub(super) async fn open(&mut self, generation: u64, epoch: u64, view: SnapId) {
         let reply = Box::new(AttachReply { volume: Some(self.volume.clone()), generation, epoch });
         let session = u128::from(self.rng.next());
@@ -138,7 +138,7 @@ impl Owner {
         results.into_iter().map(|result| result.map_err(|error| format!("an operation failed: {error}"))).collect()
     }
 
-    /// Some writes and discards, and this amid them.
+    /// Issues some writes and discards, with `amid` in between.
     pub(super) async fn work(&mut self, amid: Option<Op>) -> Outcome {
         let mut ops = Vec::new();
         for _ in 0..4 {
@@ -152,7 +152,7 @@ impl Owner {
         self.io(ops).await.map(drop)
     }
 
-    /// Everything is read, and is what it must be.
+    /// Reads the whole volume and compares it with the expected values.
     pub(super) async fn verify(&self) -> Outcome {
         let data = self.io(vec![Op::Read { offset: 0, len: self.blocks.len() as u64 * BLOCK }]).await?.remove(0);
         for (block, wanted) in self.blocks.iter().enumerate() {
@@ -165,7 +165,7 @@ impl Owner {
     }
 }
 
-/// Gives a block a value; zeros by a discard.
+/// The operation that sets a block to `value`: a discard for 0, otherwise a write.
 pub(super) fn put(block: usize, value: u64) -> Op {
     let offset = block as u64 * BLOCK;
     if value == 0 { Op::Zero { offset, len: BLOCK, unmap: true } } else { Op::Write { offset, data: block_of(value) } }
