@@ -318,7 +318,7 @@ mod tests {
             include_str!("rules.rs"),
             include_str!("scrub.rs"),
             include_str!("upgrade.rs"),
-            include_str!("../../server/src/doors/health.rs"),
+            include_str!("../../server/src/services/health.rs"),
         ];
         let mut raised: Vec<&str> = Vec::new();
         // Put together here, so that this test does not find its own words.

@@ -188,8 +188,8 @@ impl Machine {
     fn check_located(&self, state: &dyn StateRead) -> Outcome<()> {
         for id in self.held() {
             let volume = record::volume(state, id)?.unwrap_or_default().volume.unwrap_or_default();
-            let homeless = |holder: &&str| self.node_behind(holder).is_none_or(|node| node.addresses.is_empty());
-            if let Some(node) = volume.attachments.iter().map(|holder| holder.node.as_str()).find(homeless) {
+            let unlocated = |holder: &&str| self.node_behind(holder).is_none_or(|node| node.addresses.is_empty());
+            if let Some(node) = volume.attachments.iter().map(|holder| holder.node.as_str()).find(unlocated) {
                 let message = format!(
                     "node `{node}` holds volume `{}` and has not said its addresses, so that it may be one of those that \
                      are to be fenced; nothing was fenced",

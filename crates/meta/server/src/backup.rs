@@ -28,7 +28,7 @@ const MAGIC: &[u8; 8] = b"CAIRNMB1";
 const STATE_FORMAT: u32 = 1;
 const PIECE_BYTES: usize = 256 << 10;
 /// A frame holds at least one record, and a record is never larger than a command.
-const LARGEST_FRAME: u32 = 64 << 20;
+const MAX_FRAME_BYTES: u32 = 64 << 20;
 const HEAD: u8 = b'H';
 const PIECE: u8 = b'P';
 const TAIL: u8 = b'T';
@@ -266,7 +266,7 @@ fn next_frame(input: &mut impl Read) -> Result<(u8, Vec<u8>), String> {
     input.read_exact(&mut front).map_err(|_| "it ends early".to_owned())?;
     let word = |at: usize| u32::from_le_bytes(front[at..at + 4].try_into().expect("four bytes"));
     let (length, crc, kind) = (word(0), word(4), front[8]);
-    if length > LARGEST_FRAME {
+    if length > MAX_FRAME_BYTES {
         return Err("a frame has an invalid length".to_owned());
     }
     let mut body = vec![0; length as usize];

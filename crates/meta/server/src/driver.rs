@@ -20,11 +20,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
-use crate::figures::{Counts, count};
-use crate::gateway::{Asker, Call, CallError, Gateway, Leadership, Node, Progress, Proposal, Read};
+use crate::gateway::{Call, CallError, Gateway, Leadership, Node, Progress, Proposal, Proposer, Read};
+use crate::metrics::{Counts, count};
 use crate::own_session::{Name, OwnSessions};
 use crate::park;
-use crate::peers::{End, Peers};
+use crate::peers::{Exclusion, Peers};
 use crate::ticker::Ticker;
 use cairn_proto::meta::command_reply::Result as Answer;
 
@@ -32,7 +32,7 @@ use cairn_proto::meta::command_reply::Result as Answer;
 const CALLS: usize = 8192;
 const PEER_INPUTS: usize = 1024;
 /// The most inputs of each kind taken in one iteration.
-const TURN: usize = 512;
+const MAX_BATCH_INPUTS: usize = 512;
 /// Ticks without a leader after which waiting calls fail. Longer than an election.
 const LEADERLESS_TICKS: u32 = 30;
 /// Ticks without a leader after which this member believes another's report that there is one.
@@ -40,12 +40,12 @@ const CUT_OFF_TICKS: u32 = 10;
 /// Reports from the first of those ticks do not count: their sender may have heard the dead leader a little later.
 const STALE_REPORT_TICKS: u32 = 5;
 /// Ticks after which a proposal that has not been applied is proposed again.
-const AGAIN_TICKS: u32 = 20;
+const REPROPOSE_TICKS: u32 = 20;
 /// Ticks between releases of unused store resources.
 const TIDY_TICKS: u64 = 50;
 
 /// Ticks between saves of the peers' synced batch numbers, if they have changed.
-const REMEMBER_TICKS: u64 = 600;
+const SAVE_SYNCED_TICKS: u64 = 600;
 
 /// Input from another member.
 pub(crate) enum FromPeer {
@@ -55,11 +55,11 @@ pub(crate) enum FromPeer {
     },
     Unreachable(u64),
     /// A peer reports that this member is permanently excluded.
-    Ended(End),
+    Ended(Exclusion),
 }
 
 /// Receives the events of applied commands.
-pub(crate) trait Audience: Send {
+pub(crate) trait EventSink: Send {
     /// Called in log order on the driver's thread, so it must be quick.
     fn applied(&mut self, events: Vec<Event>);
     /// The state was replaced: earlier events are missing.
@@ -74,7 +74,7 @@ pub(crate) struct Driver<A> {
     from_peers: mpsc::Receiver<FromPeer>,
     leadership: watch::Sender<Leadership>,
     progress: watch::Sender<Progress>,
-    audience: A,
+    sink: A,
     sessions: OwnSessions,
     next_ticket: Ticket,
     proposals: BTreeMap<Ticket, Waiting>,
@@ -87,7 +87,7 @@ pub(crate) struct Driver<A> {
 }
 
 /// The sending ends of the driver's input queues.
-pub(crate) struct Inlets {
+pub(crate) struct DriverInputs {
     pub(crate) gateway: Gateway,
     pub(crate) from_peers: mpsc::Sender<FromPeer>,
 }
@@ -108,14 +108,14 @@ struct Waiting {
     times: u32,
 }
 
-impl<A: Audience> Driver<A> {
-    pub(crate) fn new(node: Node, heartbeat: Duration, peers: Arc<Peers>, audience: A) -> (Self, Inlets) {
+impl<A: EventSink> Driver<A> {
+    pub(crate) fn new(node: Node, heartbeat: Duration, peers: Arc<Peers>, sink: A) -> (Self, DriverInputs) {
         let (to_calls, calls) = mpsc::channel(CALLS);
         let (to_peers, from_peers) = mpsc::channel(PEER_INPUTS);
         let (leadership, leaderships) = watch::channel(Leadership::default());
         // Never report too low a number: peers would mistake the directory for an older copy.
         let (progress, progresses) = watch::channel(progress_of(&node));
-        let inlets = Inlets { gateway: Gateway::new(to_calls, leaderships, progresses), from_peers: to_peers };
+        let inputs = DriverInputs { gateway: Gateway::new(to_calls, leaderships, progresses), from_peers: to_peers };
         let driver = Self {
             node,
             heartbeat,
@@ -124,7 +124,7 @@ impl<A: Audience> Driver<A> {
             from_peers,
             leadership,
             progress,
-            audience,
+            sink,
             sessions: OwnSessions::new(),
             next_ticket: 1,
             proposals: BTreeMap::new(),
@@ -134,7 +134,7 @@ impl<A: Audience> Driver<A> {
             renew: false,
             counts: Arc::default(),
         };
-        (driver, inlets)
+        (driver, inputs)
     }
 
     /// The driver's counters.
@@ -144,7 +144,7 @@ impl<A: Audience> Driver<A> {
 
     /// Runs until shutdown or a fatal error. A permanent exclusion is recorded in the MEMBER file.
     pub(crate) fn run(mut self, shutdown: &CancellationToken) -> Result<(), NodeError> {
-        let ended = self.turn_after_turn(shutdown);
+        let ended = self.event_loop(shutdown);
         match &ended {
             Err(NodeError::Removed { .. }) => self.node.store_mut().update_member(|file| file.removed = true)?,
             Err(NodeError::LostMemory { .. }) => self.node.store_mut().update_member(|file| file.lost_memory = true)?,
@@ -154,12 +154,12 @@ impl<A: Audience> Driver<A> {
         ended
     }
 
-    fn turn_after_turn(&mut self, shutdown: &CancellationToken) -> Result<(), NodeError> {
+    fn event_loop(&mut self, shutdown: &CancellationToken) -> Result<(), NodeError> {
         let mut ticker =
             Ticker::new(self.node.store().member().member, self.heartbeat, Instant::now(), clock::uptime());
-        let (mut messages, mut calls) = (Vec::with_capacity(TURN), Vec::with_capacity(TURN));
+        let (mut messages, mut calls) = (Vec::with_capacity(MAX_BATCH_INPUTS), Vec::with_capacity(MAX_BATCH_INPUTS));
         self.peers.in_joint(self.node.is_joint());
-        self.audience.replaced(&self.node);
+        self.sink.replaced(&self.node);
         self.drain()?;
         loop {
             let due = ticker.after(self.node.ticks_to_spare(ticker.margin()), self.node.role().leading);
@@ -167,8 +167,8 @@ impl<A: Audience> Driver<A> {
                 tokio::select! {
                     biased;
                     () = shutdown.cancelled() => {}
-                    _ = self.from_peers.recv_many(&mut messages, TURN) => {}
-                    _ = self.calls.recv_many(&mut calls, TURN) => {}
+                    _ = self.from_peers.recv_many(&mut messages, MAX_BATCH_INPUTS) => {}
+                    _ = self.calls.recv_many(&mut calls, MAX_BATCH_INPUTS) => {}
                 }
             });
             if shutdown.is_cancelled() {
@@ -179,12 +179,12 @@ impl<A: Audience> Driver<A> {
                 self.tick()?;
             }
             // Take all other pending input, so that it shares the sync.
-            while messages.len() < TURN
+            while messages.len() < MAX_BATCH_INPUTS
                 && let Ok(message) = self.from_peers.try_recv()
             {
                 messages.push(message);
             }
-            while calls.len() < TURN
+            while calls.len() < MAX_BATCH_INPUTS
                 && let Ok(call) = self.calls.try_recv()
             {
                 calls.push(call);
@@ -205,14 +205,14 @@ impl<A: Audience> Driver<A> {
     fn tick(&mut self) -> Result<(), NodeError> {
         self.node.handle_tick()?;
         self.ticks += 1;
-        self.peers.show_life();
+        self.peers.send_keepalives();
         if self.ticks.is_multiple_of(TIDY_TICKS) {
             self.node.store_mut().tidy()?;
             if cairn_metrics::installed().is_some() {
                 self.counts.db_bytes.store(self.node.store().bytes(), Ordering::Relaxed);
             }
         }
-        if self.ticks.is_multiple_of(REMEMBER_TICKS) {
+        if self.ticks.is_multiple_of(SAVE_SYNCED_TICKS) {
             self.remember()?;
         }
         self.check_state()?;
@@ -223,7 +223,7 @@ impl<A: Audience> Driver<A> {
         }
         self.end_late_calls();
         for waiting in self.proposals.values_mut() {
-            waiting.proposed = waiting.proposed.map(|ticks| ticks + 1).filter(|ticks| *ticks < AGAIN_TICKS);
+            waiting.proposed = waiting.proposed.map(|ticks| ticks + 1).filter(|ticks| *ticks < REPROPOSE_TICKS);
         }
         self.propose_waiting();
         Ok(())
@@ -254,8 +254,8 @@ impl<A: Audience> Driver<A> {
             FromPeer::Ended(end) => {
                 let id = self.node.store().member().member;
                 return Err(match end {
-                    End::Removed => NodeError::Removed { id },
-                    End::LostMemory | End::OlderCopy { .. } => NodeError::LostMemory { id },
+                    Exclusion::Removed => NodeError::Removed { id },
+                    Exclusion::LostMemory | Exclusion::OlderCopy { .. } => NodeError::LostMemory { id },
                 });
             }
             FromPeer::Messages { from, messages } => {
@@ -301,15 +301,15 @@ impl<A: Audience> Driver<A> {
     }
 
     fn take_proposal(&mut self, proposal: Proposal) {
-        let Proposal { mut command, asker, deadline, reply } = proposal;
+        let Proposal { mut command, proposer, deadline, reply } = proposal;
         count(&self.counts.proposals);
-        let own = (asker == Asker::Sessionless).then(|| self.sessions.name());
+        let own = (proposer == Proposer::Sessionless).then(|| self.sessions.name());
         if let Some(name) = own {
             sign(&mut command, name);
         }
         let ticket = self.ticket();
         let (change, command) = (membership::conf_change(&command), command.encode_to_vec());
-        let leaders = asker == Asker::Leader;
+        let leaders = proposer == Proposer::Leader;
         let waiting = Waiting { command, change, own, leaders, deadline, reply, proposed: None, times: 0 };
         self.proposals.insert(ticket, waiting);
         match leaders && !self.node.role().leading {
@@ -446,7 +446,7 @@ impl<A: Audience> Driver<A> {
                 if !applied.events.is_empty() {
                     // Do this first: a leaving member must not be told that it was removed while Raft still needs it.
                     self.peers.in_joint(self.node.is_joint());
-                    self.audience.applied(applied.events);
+                    self.sink.applied(applied.events);
                 }
                 if let (Some(ticket), Some(answer)) = (ticket, applied.reply.result) {
                     self.answer(ticket, answer);
@@ -461,7 +461,7 @@ impl<A: Audience> Driver<A> {
             Output::StateReplaced { .. } => {
                 count(&self.counts.snapshots_installed);
                 self.peers.in_joint(self.node.is_joint());
-                self.audience.replaced(&self.node);
+                self.sink.replaced(&self.node);
             }
         }
     }

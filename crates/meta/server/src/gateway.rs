@@ -19,11 +19,11 @@ const MAX_PROPOSALS: usize = 4096;
 /// Reads of this member that may wait at once.
 const MAX_READS: usize = 4096;
 /// The most concurrent long reads. Each runs on its own thread.
-const MAX_ASIDES: usize = 8;
+const MAX_LONG_READS: usize = 8;
 /// The largest command, in bytes. Same as etcd's limit.
 pub(crate) const MAX_COMMAND_BYTES: usize = 1536 << 10;
 /// The most members at once, including learners and members that are leaving.
-pub(crate) const MOST_MEMBERS: usize = 16;
+pub(crate) const MAX_MEMBERS: usize = 16;
 /// No call waits longer.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(8);
 
@@ -119,7 +119,7 @@ pub(crate) struct Progress {
 
 /// The origin of a proposal, which determines how it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Asker {
+pub(crate) enum Proposer {
     /// A client whose command has a session, or is safe to apply more than once.
     Client,
     /// A client without a session. The member's own session makes the command apply once.
@@ -130,7 +130,7 @@ pub(crate) enum Asker {
 
 pub(crate) struct Proposal {
     pub(crate) command: Command,
-    pub(crate) asker: Asker,
+    pub(crate) proposer: Proposer,
     pub(crate) deadline: Instant,
     pub(crate) reply: oneshot::Sender<Result<Answer, CallError>>,
 }
@@ -173,7 +173,7 @@ impl Gateway {
         progress: watch::Receiver<Progress>,
     ) -> Self {
         let [proposals, reads, asides, turn] =
-            [MAX_PROPOSALS, MAX_READS, MAX_ASIDES, 1].map(|permits| Arc::new(Semaphore::new(permits)));
+            [MAX_PROPOSALS, MAX_READS, MAX_LONG_READS, 1].map(|permits| Arc::new(Semaphore::new(permits)));
         Self { calls, leadership, progress, proposals, reads, asides, turn, began: Instant::now() }
     }
 
@@ -205,20 +205,20 @@ impl Gateway {
 
     /// Proposes a command. It is applied once if it has a session, and possibly several times otherwise.
     pub(crate) async fn propose(&self, command: Command) -> Result<Answer, CallError> {
-        self.submit(command, Asker::Client).await
+        self.submit(command, Proposer::Client).await
     }
 
     /// Proposes a decision of the leader. It may be applied several times, and is abandoned if the leader changes.
     pub(crate) async fn propose_as_leader(&self, command: Command) -> Result<Answer, CallError> {
-        self.submit(command, Asker::Leader).await
+        self.submit(command, Proposer::Leader).await
     }
 
     /// Proposes a command without a session under the member's own session, so that it is applied once.
     pub(crate) async fn propose_once(&self, command: Command) -> Result<Answer, CallError> {
-        self.submit(command, Asker::Sessionless).await
+        self.submit(command, Proposer::Sessionless).await
     }
 
-    async fn submit(&self, command: Command, asker: Asker) -> Result<Answer, CallError> {
+    async fn submit(&self, command: Command, proposer: Proposer) -> Result<Answer, CallError> {
         let Ok(_permit) = self.proposals.try_acquire() else {
             return Err(CallError::Busy { waiting: MAX_PROPOSALS });
         };
@@ -230,7 +230,7 @@ impl Gateway {
             self.require_feature(feature).await?;
         }
         let (reply, answer) = oneshot::channel();
-        let proposal = Proposal { command, asker, deadline: Instant::now() + DEADLINE, reply };
+        let proposal = Proposal { command, proposer, deadline: Instant::now() + DEADLINE, reply };
         match self.ask(Call::Propose(Box::new(proposal)), answer).await?? {
             Answer::Error(error) => Err(CallError::Refused(error)),
             answer => Ok(answer),
@@ -258,9 +258,9 @@ impl Gateway {
             self.calls.send(call).await.map_err(|_| CallError::Stopping)?;
             answer.await.map_err(|_| CallError::Stopping)
         };
-        let patience = DEADLINE + Duration::from_secs(1);
-        let stalled = |_| Err(CallError::Stalled { waited_s: patience.as_secs() });
-        tokio::time::timeout(patience, asked).await.unwrap_or_else(stalled)
+        let limit = DEADLINE + Duration::from_secs(1);
+        let stalled = |_| Err(CallError::Stalled { waited_s: limit.as_secs() });
+        tokio::time::timeout(limit, asked).await.unwrap_or_else(stalled)
     }
 
     /// Reads a state that contains everything acknowledged, anywhere, before this call.
@@ -284,22 +284,22 @@ impl Gateway {
         &self,
         query: impl FnOnce(&Machine, &dyn StateRead) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, CallError> {
-        self.look(move |node| judged(&node.store().view(), query(node.machine(), node.state()))).await?
+        self.inspect(move |node| judged(&node.store().view(), query(node.machine(), node.state()))).await?
     }
 
     /// Runs a long query on a separate thread, on a snapshot of the state. With `linearizable`, the snapshot includes every
     /// acknowledged command; otherwise it is the local state.
-    pub(crate) async fn query_aside<T: Send + 'static>(
+    pub(crate) async fn query_on_thread<T: Send + 'static>(
         &self,
         linearizable: bool,
         query: impl FnOnce(&dyn StateRead) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, CallError> {
         let view = match linearizable {
             true => self.read_node(|node| node.store().view()).await?,
-            false => self.look(|node| node.store().view()).await?,
+            false => self.inspect(|node| node.store().view()).await?,
         };
         let Ok(permit) = tokio::time::timeout(DEADLINE, Arc::clone(&self.asides).acquire_owned()).await else {
-            return Err(CallError::Busy { waiting: MAX_ASIDES });
+            return Err(CallError::Busy { waiting: MAX_LONG_READS });
         };
         let work = move || {
             let _permit = permit;
@@ -333,11 +333,11 @@ impl Gateway {
         &self,
         read: impl FnOnce(&Machine, &dyn StateRead) -> T + Send + 'static,
     ) -> Result<T, CallError> {
-        self.look(move |node| sound(node, read(node.machine(), node.state()))).await?
+        self.inspect(move |node| sound(node, read(node.machine(), node.state()))).await?
     }
 
     /// A local read that may be slow. These run one at a time, so the driver handles heartbeats and commands between them.
-    pub(crate) async fn local_in_turn<T: Send + 'static>(
+    pub(crate) async fn local_serialized<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Machine, &dyn StateRead) -> T + Send + 'static,
     ) -> Result<T, CallError> {
@@ -348,13 +348,13 @@ impl Gateway {
     }
 
     /// Runs a function on the node, without a quorum check.
-    pub(crate) async fn look<T: Send + 'static>(
+    pub(crate) async fn inspect<T: Send + 'static>(
         &self,
-        look: impl FnOnce(&Node) -> T + Send + 'static,
+        read: impl FnOnce(&Node) -> T + Send + 'static,
     ) -> Result<T, CallError> {
         let (reply, answer) = oneshot::channel();
         let query = Box::new(move |node: &Node| {
-            let _ = reply.send(look(node));
+            let _ = reply.send(read(node));
         });
         self.ask(Call::Local(query), answer).await
     }
@@ -368,23 +368,23 @@ impl Gateway {
         self.ask(Call::UpdateMember(Box::new(change), done), answer).await
     }
 
-    /// Returns when this member has had no leader for `patience`, is cut off from the leader that others follow, or has a
+    /// Returns when this member has had no leader for `limit`, is cut off from the leader that others follow, or has a
     /// driver that is blocked on its disk.
-    pub(crate) async fn leader_lost(&self, patience: Duration) {
+    pub(crate) async fn leader_lost(&self, limit: Duration) {
         tokio::select! {
-            () = self.leaderless(patience) => {}
-            () = self.stalled(patience) => {}
+            () = self.leaderless(limit) => {}
+            () = self.stalled(limit) => {}
         }
     }
 
-    async fn leaderless(&self, patience: Duration) {
+    async fn leaderless(&self, limit: Duration) {
         let mut leaderships = self.leadership.clone();
         loop {
             if leaderships.wait_for(|l| l.role.leader == 0).await.is_err() {
                 return;
             }
             let found = leaderships.wait_for(|l| l.role.leader != 0 || l.cut_off_from != 0);
-            match tokio::time::timeout(patience, found).await {
+            match tokio::time::timeout(limit, found).await {
                 Ok(Ok(leadership)) if leadership.role.leader != 0 => {}
                 _ => return,
             }
@@ -393,12 +393,12 @@ impl Gateway {
 
     /// Returns when the driver does not respond. It is asked twice, because the first response is also late after a pause of
     /// the whole process.
-    async fn stalled(&self, patience: Duration) {
-        let asked = || tokio::time::timeout(patience / 2, self.look(|_| ()));
+    async fn stalled(&self, limit: Duration) {
+        let asked = || tokio::time::timeout(limit / 2, self.inspect(|_| ()));
         loop {
             // All watchers ask at the same moment, and share one wake-up.
-            let round = self.began.elapsed().div_duration_f64(patience).floor() + 1.0;
-            tokio::time::sleep_until(self.began + patience.mul_f64(round)).await;
+            let round = self.began.elapsed().div_duration_f64(limit).floor() + 1.0;
+            tokio::time::sleep_until(self.began + limit.mul_f64(round)).await;
             if asked().await.is_err() && asked().await.is_err() {
                 return;
             }
@@ -418,7 +418,7 @@ fn sound<T>(node: &Node, result: T) -> Result<T, CallError> {
 
 fn judged<T>(view: &StateView, result: Result<T, Failure>) -> Result<T, CallError> {
     if let Err(Failure::Corrupt(corrupt)) = &result {
-        view.condemn(&corrupt.to_string());
+        view.mark_corrupt(&corrupt.to_string());
     }
     if let Some(failure) = view.failure() {
         return Err(failure.into());
@@ -439,7 +439,7 @@ impl From<Refusal> for CallError {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(5);
+    const TIMEOUT: Duration = Duration::from_secs(5);
 
     /// As the driver left it that follows a leader.
     fn led() -> (Gateway, mpsc::Receiver<Call>, (watch::Sender<Leadership>, watch::Sender<Progress>)) {
@@ -453,15 +453,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn long_looks_reach_the_driver_one_at_a_time() {
         let (gateway, calls, _said) = led();
-        let all = futures::future::join_all((0..5).map(|_| gateway.local_in_turn(|_, _| ())));
-        assert!(tokio::time::timeout(PATIENCE, all).await.is_err());
+        let all = futures::future::join_all((0..5).map(|_| gateway.local_serialized(|_, _| ())));
+        assert!(tokio::time::timeout(TIMEOUT, all).await.is_err());
         assert_eq!(calls.len(), 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_driver_that_hangs_knows_no_leader() {
         let (gateway, _calls, _said) = led();
-        let lost = tokio::time::timeout(PATIENCE * 3, gateway.leader_lost(PATIENCE));
+        let lost = tokio::time::timeout(TIMEOUT * 3, gateway.leader_lost(TIMEOUT));
         lost.await.expect("whoever watches here has to ask another member");
     }
 
@@ -469,7 +469,7 @@ mod tests {
     async fn one_that_turns_does() {
         let (gateway, mut calls, _said) = led();
         tokio::spawn(async move { while calls.recv().await.is_some() {} });
-        let lost = tokio::time::timeout(PATIENCE * 20, gateway.leader_lost(PATIENCE));
+        let lost = tokio::time::timeout(TIMEOUT * 20, gateway.leader_lost(TIMEOUT));
         assert!(lost.await.is_err());
     }
 }

@@ -19,10 +19,10 @@ use uuid::Uuid;
 
 use crate::config::Config;
 use crate::disk::{self, Beginning};
-use crate::doors::errors;
+use crate::services::errors;
 
 /// How long to retry before giving up.
-const PATIENCE: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPT: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -79,7 +79,7 @@ pub(crate) async fn join(config: &Config) -> Result<(u64, Beginning), JoinError>
 }
 
 /// Whether a retry may succeed: no member answered, the member list is not recorded yet, or another member is being added.
-fn may_pass(status: &tonic::Status) -> bool {
+fn is_retryable(status: &tonic::Status) -> bool {
     match errors::refused(status) {
         Some(refusal) => matches!(refusal.code(), ErrorCode::Conflict | ErrorCode::FailedPrecondition),
         None => matches!(
@@ -92,7 +92,7 @@ fn may_pass(status: &tonic::Status) -> bool {
 async fn ask(members: &[String], add: &AddMember, supported: ClusterVersion) -> Result<ChangeMemberReply, JoinError> {
     let began = Instant::now();
     let (mut last, mut refused) = (String::new(), false);
-    while began.elapsed() < PATIENCE {
+    while began.elapsed() < JOIN_TIMEOUT {
         for address in members {
             let endpoint = match Endpoint::from_shared(format!("http://{address}")) {
                 Ok(endpoint) => endpoint.connect_timeout(Duration::from_secs(1)).timeout(ATTEMPT),
@@ -103,7 +103,7 @@ async fn ask(members: &[String], add: &AddMember, supported: ClusterVersion) -> 
             request.metadata_mut().insert(cairn_proto::VERSION_HEADER, supported.0.into());
             match MetaClient::new(endpoint.connect_lazy()).change_member(request).await {
                 Ok(reply) => return Ok(reply.into_inner()),
-                Err(status) if may_pass(&status) => {
+                Err(status) if is_retryable(&status) => {
                     (last, refused) = (status.message().to_owned(), errors::refused(&status).is_some());
                 }
                 Err(status) => return Err(JoinError::Refused(status.message().to_owned())),
@@ -114,5 +114,5 @@ async fn ask(members: &[String], add: &AddMember, supported: ClusterVersion) -> 
     if refused {
         return Err(JoinError::Refused(last));
     }
-    Err(JoinError::Unreachable { asked: members.join(", "), waited_s: PATIENCE.as_secs(), last })
+    Err(JoinError::Unreachable { asked: members.join(", "), waited_s: JOIN_TIMEOUT.as_secs(), last })
 }

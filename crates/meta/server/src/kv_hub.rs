@@ -17,7 +17,7 @@ const QUEUE_BYTES: usize = 4 << 20;
 
 /// The filter of a watch.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Interest {
+pub(crate) struct WatchFilter {
     pub(crate) key: Vec<u8>,
     /// As in etcd: empty for one key, one zero byte for all from `key` on, else the end.
     pub(crate) range_end: Vec<u8>,
@@ -26,7 +26,7 @@ pub(crate) struct Interest {
     pub(crate) prev_kv: bool,
 }
 
-impl Interest {
+impl WatchFilter {
     pub(crate) fn wants_key(&self, key: &[u8]) -> bool {
         match self.range_end.as_slice() {
             [] => key == self.key,
@@ -59,7 +59,7 @@ pub(crate) type WatchKey = u64;
 
 /// The pending changes of one watch.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct Found {
+pub(crate) struct PendingChanges {
     pub(crate) changes: Vec<Change>,
     /// Everything from this revision on is missing here and must be read from the history.
     pub(crate) lagging_from: Option<i64>,
@@ -68,7 +68,7 @@ pub(crate) struct Found {
 }
 
 struct Watch {
-    interest: Interest,
+    interest: WatchFilter,
     queue: VecDeque<Change>,
     queued: usize,
     queued_bytes: usize,
@@ -98,7 +98,7 @@ impl KvHub {
 
     /// Adds a watch from revision `start`; 0: from the next revision. Returns its key and the hub's current revision. The
     /// caller reads the revisions between `start` and that one from the history.
-    pub(crate) fn add(&self, interest: Interest, start: i64, wake: Arc<Notify>) -> (WatchKey, i64) {
+    pub(crate) fn add(&self, interest: WatchFilter, start: i64, wake: Arc<Notify>) -> (WatchKey, i64) {
         let mut state = self.lock();
         state.next_key += 1;
         let (key, level) = (state.next_key, state.revision);
@@ -116,12 +116,14 @@ impl KvHub {
     }
 
     /// Takes the changes queued for a watch.
-    pub(crate) fn take(&self, key: WatchKey) -> Found {
+    pub(crate) fn take(&self, key: WatchKey) -> PendingChanges {
         let mut state = self.lock();
         let level = state.revision;
-        let Some(watch) = state.watches.get_mut(&key) else { return Found { level, ..Found::default() } };
+        let Some(watch) = state.watches.get_mut(&key) else {
+            return PendingChanges { level, ..PendingChanges::default() };
+        };
         (watch.queued, watch.queued_bytes) = (0, 0);
-        Found { changes: watch.queue.drain(..).collect(), lagging_from: watch.lagging_from, level }
+        PendingChanges { changes: watch.queue.drain(..).collect(), lagging_from: watch.lagging_from, level }
     }
 
     /// Records that the stream has read everything before `next` from the history. `true`: the watch receives new changes
@@ -197,11 +199,11 @@ mod tests {
         Event { r#type: EventType::Put.into(), kv: Some(kv(revision)), prev_kv: Some(kv(revision - 1)) }
     }
 
-    fn prefix(key: &str, end: &str) -> Interest {
-        Interest { key: key.into(), range_end: end.into(), ..Interest::default() }
+    fn prefix(key: &str, end: &str) -> WatchFilter {
+        WatchFilter { key: key.into(), range_end: end.into(), ..WatchFilter::default() }
     }
 
-    fn revisions(found: &Found) -> Vec<i64> {
+    fn revisions(found: &PendingChanges) -> Vec<i64> {
         found.changes.iter().map(|c| c.revision).collect()
     }
 
@@ -211,19 +213,19 @@ mod tests {
         let (range, _) = hub.add(prefix("a", "b"), 0, Arc::default());
         let (one, _) = hub.add(prefix("b", ""), 0, Arc::default());
         let (from, _) = hub.add(prefix("b", "\0"), 0, Arc::default());
-        let (none, _) = hub.add(Interest { no_put: true, ..prefix("a", "\0") }, 0, Arc::default());
+        let (none, _) = hub.add(WatchFilter { no_put: true, ..prefix("a", "\0") }, 0, Arc::default());
         for (revision, key) in [(2, "a1"), (3, "b"), (4, "b1")] {
             hub.publish(revision, &[put(key, revision)]);
         }
         assert_eq!(revisions(&hub.take(range)), [2]);
         assert_eq!(revisions(&hub.take(one)), [3]);
         assert_eq!(revisions(&hub.take(from)), [3, 4]);
-        assert_eq!(hub.take(none), Found { level: 4, ..Found::default() });
+        assert_eq!(hub.take(none), PendingChanges { level: 4, ..PendingChanges::default() });
     }
 
     #[test]
     fn previous_values_come_only_when_asked_for() {
-        let with = Interest { prev_kv: true, ..prefix("a", "") };
+        let with = WatchFilter { prev_kv: true, ..prefix("a", "") };
         assert!(with.shaped(&put("a", 5)).unwrap().prev_kv.is_some());
         assert!(prefix("a", "").shaped(&put("a", 5)).unwrap().prev_kv.is_none());
     }

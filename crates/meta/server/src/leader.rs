@@ -26,27 +26,27 @@ use tonic::{Code, Status};
 use uuid::Uuid;
 
 use crate::clock;
-use crate::doors::errors;
 use crate::gateway::{CallError, DEADLINE, Gateway, Node};
 use crate::leases::Leases;
-use crate::liveness::{Facts, Liveness};
+use crate::liveness::{Liveness, OsdMapState};
+use crate::maintenance::Maintenance;
 use crate::peers::Peers;
-use crate::tend::Tended;
+use crate::services::errors;
 use members::Pace;
 
 /// Reports of several OSDs share one command: the first waits this long for others, and two commands are at least
-/// [`NEWS_PAUSE`] apart. Those that complete a fence go at once.
-const NEWS_GATHER: Duration = Duration::from_millis(3);
-const NEWS_PAUSE: Duration = Duration::from_millis(50);
+/// [`REPORT_BATCH_INTERVAL`] apart. Those that complete a fence go at once.
+const REPORT_BATCH_DELAY: Duration = Duration::from_millis(3);
+const REPORT_BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum and maximum interval between checks for silent OSDs, expired leases and other due work.
-const LOOK_SOONEST: Duration = Duration::from_millis(400);
-const LOOK_LATEST: Duration = Duration::from_millis(600);
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(400);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(600);
 /// A snapshot that is not complete after this long is aborted.
-const TAKING: Duration = Duration::from_secs(30);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The same for a snapshot whose attached nodes have paused their writes.
-const HALTING: Duration = Duration::from_secs(9);
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(9);
 /// Timeout of one call to the leader.
-const ASK: Duration = Duration::from_secs(2);
+const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The data-path protocol that every OSD of a new cluster must speak.
 const MIN_PROTOCOL: u32 = 2;
 
@@ -98,8 +98,8 @@ impl Leader {
     }
 
     /// Delivers an OSD's report to the leader.
-    pub(crate) async fn hear_osd(&self, report: ReportOsdRequest) -> Result<ReportOsdReply, CallError> {
-        let here = || self.hear_osd_here(report);
+    pub(crate) async fn handle_osd_report(&self, report: ReportOsdRequest) -> Result<ReportOsdReply, CallError> {
+        let here = || self.handle_osd_report_here(report);
         self.ask(here, |mut leader: RaftClient<Channel>| async move {
             let reply = leader.report_osd(report).await?.into_inner();
             Ok(ReportOsdReply { leader: self.peers.address(self.gateway.leadership().role.leader), ..reply })
@@ -108,27 +108,30 @@ impl Leader {
     }
 
     /// Handles an OSD's report. `None`: this member is not the leader.
-    pub(crate) async fn hear_osd_here(&self, report: ReportOsdRequest) -> Result<Option<ReportOsdReply>, CallError> {
+    pub(crate) async fn handle_osd_report_here(
+        &self,
+        report: ReportOsdRequest,
+    ) -> Result<Option<ReportOsdReply>, CallError> {
         if !self.gateway.leadership().surely {
             return Ok(None);
         }
         let (id, incarnation) = (OsdId(report.id), Incarnation(report.incarnation));
         let known = self.gateway.local(move |machine, _| {
             let map = machine.map();
-            let facts = |osd: &Osd| Facts { up: osd.up, capacity: osd.capacity };
+            let map_state = |osd: &Osd| OsdMapState { up: osd.up, capacity: osd.capacity };
             let alive = map.osds.get(&id).filter(|o| o.incarnation == incarnation && o.dead_through < incarnation);
             (
                 map.epoch,
                 machine.fenced_at(),
-                alive.map(facts),
+                alive.map(map_state),
                 cairn_meta_core::scrub::orders(machine, id, clock::now_s()),
             )
         });
-        let (epoch, fenced_at, facts, scrubs) = known.await?;
-        let Some(facts) = facts else {
+        let (epoch, fenced_at, map_state, scrubs) = known.await?;
+        let Some(map_state) = map_state else {
             return Ok(Some(ReportOsdReply { epoch: epoch.0, dead: true, ..ReportOsdReply::default() }));
         };
-        if self.liveness().hear(report, facts, Instant::now()) {
+        if self.liveness().hear(report, map_state, Instant::now()) {
             self.news.notify_one();
             if self.liveness().completes(fenced_at.0, Instant::now()) {
                 self.hurry.notify_one();
@@ -156,7 +159,7 @@ impl Leader {
                     return Ok(answer);
                 }
             } else if let Some(channel) = self.peers.channel(leader) {
-                match tokio::time::timeout(ASK, there(RaftClient::new(channel))).await {
+                match tokio::time::timeout(LEADER_CALL_TIMEOUT, there(RaftClient::new(channel))).await {
                     Ok(Ok(answer)) => return Ok(answer),
                     Ok(Err(status)) if errors::refused(&status).is_some() => {
                         return Err(CallError::Refused(errors::refused(&status).unwrap_or_default()));
@@ -191,7 +194,12 @@ impl Leader {
     /// Runs the leader's background tasks until shutdown.
     pub(crate) async fn run(self, osd_silence: Duration, shutdown: CancellationToken) {
         let work = async {
-            tokio::join!(self.follow_leadership(), self.tell_news(), self.look_around(osd_silence), self.stay_awake());
+            tokio::join!(
+                self.follow_leadership(),
+                self.replicate_reports(),
+                self.run_checks(osd_silence),
+                self.stay_awake()
+            );
         };
         tokio::select! {
             () = shutdown.cancelled() => {}
@@ -231,19 +239,19 @@ impl Leader {
                 min_protocol: MIN_PROTOCOL,
                 cluster_version: version.to_wire(),
             });
-            self.tell("initialize the cluster", payload).await;
+            self.propose_decision("initialize the cluster", payload).await;
         }
         let known = self.gateway.local(|machine, _| !machine.members().members.is_empty()).await;
         if known == Ok(false) {
             let members = self.peers.members().into_iter().filter(|m| !m.learner);
             let members = members.map(|m| Member { id: m.id, address: m.address, ..Member::default() }).collect();
             let lineage = Uuid::new_v4().as_bytes().to_vec().into();
-            self.tell("record the members", Payload::BeginMembers(BeginMembers { members, lineage })).await;
+            self.propose_decision("record the members", Payload::BeginMembers(BeginMembers { members, lineage })).await;
         }
     }
 
     /// Proposes a command as the leader, and returns whether it was applied. It is abandoned if the leader changes.
-    async fn tell(&self, what: &str, payload: Payload) -> bool {
+    async fn propose_decision(&self, what: &str, payload: Payload) -> bool {
         let told = self.gateway.propose_as_leader(command(payload, String::new())).await;
         if let Err(error) = &told {
             tracing::debug!(what, %error, "leader command failed");
@@ -251,45 +259,46 @@ impl Leader {
         told.is_ok()
     }
 
-    async fn tell_news(&self) {
+    async fn replicate_reports(&self) {
         let mut rested = Instant::now();
         loop {
             self.news.notified().await;
-            let _ = tokio::time::timeout_at(rested.max(Instant::now() + NEWS_GATHER), self.hurry.notified()).await;
-            let reports = self.liveness().take_news(Instant::now());
+            let _ =
+                tokio::time::timeout_at(rested.max(Instant::now() + REPORT_BATCH_DELAY), self.hurry.notified()).await;
+            let reports = self.liveness().take_changed(Instant::now());
             if reports.is_empty() || !self.gateway.leadership().surely {
                 continue;
             }
             let payload = Payload::OsdReports(OsdReports { reports: reports.clone() });
-            if !self.tell("record OSD reports", payload).await {
-                self.liveness().untold(&reports);
+            if !self.propose_decision("record OSD reports", payload).await {
+                self.liveness().requeue(&reports);
                 self.news.notify_one();
             }
-            rested = Instant::now() + NEWS_PAUSE;
+            rested = Instant::now() + REPORT_BATCH_INTERVAL;
         }
     }
 
     /// Reads the clock regularly, so that slow work is not mistaken for a pause of the whole process.
     async fn stay_awake(&self) {
         loop {
-            self.next_look().await;
+            self.next_check().await;
             self.notice_pause(Instant::now());
         }
     }
 
     /// Waits for the next check, which only a leader runs. It shares the wake-up of the heartbeats, unless they are late.
-    async fn next_look(&self) {
+    async fn next_check(&self) {
         if !self.gateway.leadership().surely {
             let _ = self.gateway.leaderships().wait_for(|leadership| leadership.surely).await;
             self.notice_pause(Instant::now());
         }
         let since = Instant::now();
         let beat = async {
-            while since.elapsed() < LOOK_SOONEST {
+            while since.elapsed() < MIN_CHECK_INTERVAL {
                 self.peers.next_beat().await;
             }
         };
-        let _ = tokio::time::timeout(LOOK_LATEST, beat).await;
+        let _ = tokio::time::timeout(MAX_CHECK_INTERVAL, beat).await;
     }
 
     /// Resets the timers after a pause of this process. Another member may have led meanwhile, and received the OSD reports
@@ -302,13 +311,13 @@ impl Leader {
         }
     }
 
-    async fn look_around(&self, osd_silence: Duration) {
-        let mut tended = Tended::default();
+    async fn run_checks(&self, osd_silence: Duration) {
+        let mut maintenance = Maintenance::default();
         let mut taking = BTreeMap::new();
-        let mut seen = Seen::default();
+        let mut seen = CheckState::default();
         let mut probes = JoinSet::new();
         loop {
-            self.next_look().await;
+            self.next_check().await;
             if !self.gateway.leadership().surely {
                 continue;
             }
@@ -317,21 +326,21 @@ impl Leader {
             self.notice_pause(now);
             let ids = self.leases.take_expired(now);
             if !ids.is_empty() {
-                self.tell("expire leases", Payload::LeaseExpire(LeaseExpire { ids })).await;
+                self.propose_decision("expire leases", Payload::LeaseExpire(LeaseExpire { ids })).await;
             }
             if seen.applied != self.gateway.progress().applied.index {
-                let Ok(newer) = self.gateway.look(Seen::of).await else { continue };
+                let Ok(newer) = self.gateway.inspect(CheckState::of).await else { continue };
                 seen = newer;
             }
             self.probe_unreported(&seen.up, &mut probes);
             self.report_silent(&seen.up, osd_silence, now).await;
-            if let Some(payload) = tended.due(&self.gateway).await {
-                self.tell("maintain placement and the trash", payload).await;
+            if let Some(payload) = maintenance.due(&self.gateway).await {
+                self.propose_decision("maintain placement and the trash", payload).await;
             }
             if !seen.begun {
                 self.begin_cluster().await;
             }
-            self.tend_members().await;
+            self.maintain_members().await;
             self.end_forgotten_snapshots(&seen.taking, &mut taking).await;
         }
     }
@@ -343,10 +352,10 @@ impl Leader {
         since: &mut BTreeMap<SnapId, Instant>,
     ) {
         since.retain(|id, _| taking.contains_key(id));
-        for (&id, &patience) in taking {
-            if since.entry(id).or_insert_with(Instant::now).elapsed() > patience {
+        for (&id, &snapshot_timeout) in taking {
+            if since.entry(id).or_insert_with(Instant::now).elapsed() > snapshot_timeout {
                 let payload = Payload::FinishSnapshot(FinishSnapshot { snapshot: id.0, taken: false });
-                self.tell("abort a snapshot", payload).await;
+                self.propose_decision("abort a snapshot", payload).await;
             }
         }
     }
@@ -360,14 +369,14 @@ impl Leader {
             tracing::warn!(osd, incarnation, timeout = ?limit, "no report from OSD; marking it down");
             let evidence = DownEvidence::Silent.into();
             let request = ReportDownRequest { mutation: None, reporter: None, osd, incarnation, evidence };
-            self.tell("declare an OSD down", Payload::ReportDown(request)).await;
+            self.propose_decision("declare an OSD down", Payload::ReportDown(request)).await;
         }
     }
 }
 
 /// The part of the state that the periodic check needs. Cached, so the driver is not woken while nothing is applied.
 #[derive(Default)]
-struct Seen {
+struct CheckState {
     applied: u64,
     /// The cluster is initialized and its members are recorded.
     begun: bool,
@@ -377,7 +386,7 @@ struct Seen {
     taking: BTreeMap<SnapId, Duration>,
 }
 
-impl Seen {
+impl CheckState {
     fn of(node: &Node) -> Self {
         let machine = node.machine();
         let snapshots = machine.volumes_in_transit().flat_map(|(_, fence)| &fence.snapshots);
@@ -385,16 +394,16 @@ impl Seen {
             applied: node.applied().index,
             begun: machine.cluster().is_some() && !machine.members().members.is_empty(),
             up: machine.map().osds.values().filter(|osd| osd.up).map(|osd| (osd.id.0, osd.incarnation.0)).collect(),
-            taking: snapshots.filter_map(|(id, phase)| Some((*id, patience(*phase)?))).collect(),
+            taking: snapshots.filter_map(|(id, phase)| Some((*id, snapshot_timeout(*phase)?))).collect(),
         }
     }
 }
 
 /// The timeout of a snapshot in this phase.
-fn patience(phase: SnapPhase) -> Option<Duration> {
+fn snapshot_timeout(phase: SnapPhase) -> Option<Duration> {
     match phase {
-        SnapPhase::Taking => Some(TAKING),
-        SnapPhase::Halting => Some(HALTING),
+        SnapPhase::Taking => Some(SNAPSHOT_TIMEOUT),
+        SnapPhase::Halting => Some(QUIESCE_TIMEOUT),
         SnapPhase::Ready | SnapPhase::Going => None,
     }
 }

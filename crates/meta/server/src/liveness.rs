@@ -23,12 +23,12 @@ const DISCOVERY_GRACE: Duration = Duration::from_secs(60);
 
 /// The map's state for the reporting OSD.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Facts {
+pub(crate) struct OsdMapState {
     pub(crate) up: bool,
     pub(crate) capacity: u64,
 }
 
-struct Known {
+struct LastReport {
     heard: Instant,
     incarnation: u64,
     latest: ReportOsdRequest,
@@ -43,7 +43,7 @@ pub(crate) struct Liveness {
     since: Option<Instant>,
     /// When the clock was last read.
     awake: Option<Instant>,
-    osds: BTreeMap<u32, Known>,
+    osds: BTreeMap<u32, LastReport>,
     /// When each probed OSD last accepted a connection.
     listening: BTreeMap<u32, Instant>,
 }
@@ -61,9 +61,9 @@ impl Liveness {
     }
 
     /// Records a report of a current incarnation. `true`: there is a change to replicate.
-    pub(crate) fn hear(&mut self, report: ReportOsdRequest, facts: Facts, now: Instant) -> bool {
+    pub(crate) fn hear(&mut self, report: ReportOsdRequest, map_state: OsdMapState, now: Instant) -> bool {
         let id = report.id;
-        let known = self.osds.entry(id).or_insert_with(|| Known {
+        let known = self.osds.entry(id).or_insert_with(|| LastReport {
             heard: now,
             incarnation: report.incarnation,
             latest: report,
@@ -77,7 +77,7 @@ impl Liveness {
         known.incarnation = report.incarnation;
         known.latest = report;
         known.dirty |=
-            !facts.up || known.told.as_ref().is_none_or(|told| is_news(&told.0, told.1, &report, facts, now));
+            !map_state.up || known.told.as_ref().is_none_or(|told| is_change(&told.0, told.1, &report, map_state, now));
         known.dirty
     }
 
@@ -89,7 +89,7 @@ impl Liveness {
     }
 
     /// Takes the reports that need to be replicated.
-    pub(crate) fn take_news(&mut self, now: Instant) -> Vec<ReportOsdRequest> {
+    pub(crate) fn take_changed(&mut self, now: Instant) -> Vec<ReportOsdRequest> {
         let mut news = Vec::new();
         for known in self.osds.values_mut().filter(|known| known.dirty) {
             known.dirty = false;
@@ -100,7 +100,7 @@ impl Liveness {
     }
 
     /// Queues the reports again after their command failed.
-    pub(crate) fn untold(&mut self, reports: &[ReportOsdRequest]) {
+    pub(crate) fn requeue(&mut self, reports: &[ReportOsdRequest]) {
         for report in reports {
             if let Some(known) = self.osds.get_mut(&report.id) {
                 known.told = None;
@@ -131,12 +131,18 @@ impl Liveness {
     }
 }
 
-fn is_news(told: &ReportOsdRequest, told_at: Instant, report: &ReportOsdRequest, facts: Facts, now: Instant) -> bool {
+fn is_change(
+    told: &ReportOsdRequest,
+    told_at: Instant,
+    report: &ReportOsdRequest,
+    map_state: OsdMapState,
+    now: Instant,
+) -> bool {
     let moved = told.used.abs_diff(report.used);
     told.incarnation != report.incarnation
         || report.acked_epoch > told.acked_epoch
         || (told.oldest_io_ms >= SLOW_IO_MS) != (report.oldest_io_ms >= SLOW_IO_MS)
-        || moved > facts.capacity / NOTICEABLE_PART
+        || moved > map_state.capacity / NOTICEABLE_PART
         || (moved > 0 && now.saturating_duration_since(told_at) >= DRIFT)
 }
 
@@ -144,7 +150,7 @@ fn is_news(told: &ReportOsdRequest, told_at: Instant, report: &ReportOsdRequest,
 mod tests {
     use super::*;
 
-    const UP: Facts = Facts { up: true, capacity: 1 << 30 };
+    const UP: OsdMapState = OsdMapState { up: true, capacity: 1 << 30 };
 
     fn report(acked_epoch: u64) -> ReportOsdRequest {
         ReportOsdRequest { id: 4, incarnation: 2, acked_epoch, used: 100, oldest_io_ms: 3 }
@@ -159,7 +165,7 @@ mod tests {
         assert!(liveness.completes(7, now + LATELY), "a silent one is not waited for");
         liveness.hear(ReportOsdRequest { id: 5, ..report(7) }, UP, now + LATELY);
         assert!(liveness.completes(7, now + LATELY));
-        liveness.take_news(now + LATELY);
+        liveness.take_changed(now + LATELY);
         assert!(!liveness.completes(7, now + LATELY));
     }
 
@@ -177,18 +183,18 @@ mod tests {
         let (mut liveness, start) = (Liveness::default(), Instant::now());
         liveness.begin(start);
         assert!(liveness.hear(report(7), UP, start), "the first sign of life");
-        assert_eq!(liveness.take_news(start), [report(7)]);
+        assert_eq!(liveness.take_changed(start), [report(7)]);
         let mut now = start;
         for _ in 0..100 {
             now += Duration::from_millis(500);
             assert!(!liveness.hear(ReportOsdRequest { oldest_io_ms: 9, ..report(7) }, UP, now));
         }
-        assert!(liveness.take_news(now).is_empty(), "an idle OSD costs no command");
+        assert!(liveness.take_changed(now).is_empty(), "an idle OSD costs no command");
         assert!(liveness.hear(report(8), UP, now), "a newer epoch");
-        assert_eq!(liveness.take_news(now).len(), 1);
+        assert_eq!(liveness.take_changed(now).len(), 1);
         assert!(liveness.hear(ReportOsdRequest { oldest_io_ms: 5000, ..report(8) }, UP, now), "a hanging disk");
-        liveness.take_news(now);
-        assert!(liveness.hear(report(8), Facts { up: false, ..UP }, now), "the map thinks that it is down");
+        liveness.take_changed(now);
+        assert!(liveness.hear(report(8), OsdMapState { up: false, ..UP }, now), "the map thinks that it is down");
     }
 
     #[test]
@@ -196,11 +202,11 @@ mod tests {
         let (mut liveness, start) = (Liveness::default(), Instant::now());
         liveness.begin(start);
         liveness.hear(report(7), UP, start);
-        liveness.take_news(start);
+        liveness.take_changed(start);
         let used = |used| ReportOsdRequest { used, ..report(7) };
         assert!(!liveness.hear(used(4096), UP, start));
         assert!(liveness.hear(used(16 << 20), UP, start));
-        liveness.take_news(start);
+        liveness.take_changed(start);
         assert!(liveness.hear(used(17 << 20), UP, start + DRIFT));
     }
 

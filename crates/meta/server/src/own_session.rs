@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 /// Commands after the oldest unanswered one, at which a new session is begun. Well below the state machine's bound.
-const LONGEST_TAIL: u64 = cairn_meta_core::REPLIES as u64 / 2;
+const MAX_TAIL: u64 = cairn_meta_core::REPLIES as u64 / 2;
 
 #[derive(Debug)]
 pub(crate) struct OwnSessions {
@@ -32,7 +32,7 @@ impl OwnSessions {
 
     pub(crate) fn name(&mut self) -> Name {
         let oldest = self.open.get(&self.current).and_then(BTreeSet::first).copied();
-        if oldest.is_some_and(|oldest| self.next_seq - oldest >= LONGEST_TAIL) {
+        if oldest.is_some_and(|oldest| self.next_seq - oldest >= MAX_TAIL) {
             self.begin_another();
         }
         let seq = self.next_seq;
@@ -108,7 +108,7 @@ mod tests {
         let slow = sessions.name();
         for _ in 0..cairn_meta_core::REPLIES * 3 {
             let name = sessions.name();
-            assert!(name.seq - name.acked_through <= LONGEST_TAIL + 1);
+            assert!(name.seq - name.acked_through <= MAX_TAIL + 1);
             sessions.close(name);
         }
         assert_ne!(sessions.name().session, slow.session);

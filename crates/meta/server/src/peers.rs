@@ -50,7 +50,7 @@ pub(crate) const MAX_FRAME_BYTES: usize = 16 << 20;
 /// A member counts as reachable for this many election timeouts after it was last heard.
 pub(crate) const REACHABLE_ELECTIONS: u32 = 4;
 /// The most peers that are known only from their hello.
-const MOST_UNKNOWN: usize = 8;
+const MAX_UNKNOWN_PEERS: usize = 8;
 /// How much of the name of a peer's build is kept.
 const MAX_BUILD_CHARS: usize = 256;
 
@@ -222,7 +222,7 @@ impl Peers {
     }
 
     /// Queues an empty frame on idle links. The driver calls this, so peers notice when it is blocked on its disk.
-    pub(crate) fn show_life(&self) {
+    pub(crate) fn send_keepalives(&self) {
         for link in self.state().links.values_mut().filter(|link| link.said.elapsed() >= QUIET) {
             link.said = Instant::now();
             let _ = link.queue.try_send(PeerMessage::default());
@@ -362,7 +362,7 @@ impl Peers {
     }
 
     /// Sets the cluster's id.
-    pub(crate) fn name_cluster(&self, cluster: uuid::Uuid) {
+    pub(crate) fn set_cluster_id(&self, cluster: uuid::Uuid) {
         self.state().identity.cluster = cluster;
     }
 
@@ -376,7 +376,7 @@ impl Peers {
     pub(crate) async fn admit_caller(&self, hello: &Hello, gateway: &Gateway) -> Result<(), Refused> {
         self.admit(hello, gateway).await?;
         let older = self.state().identity.older_copy(hello);
-        older.map_or(Ok(()), |(synced, words)| Err(Refused { words, end: Some(End::OlderCopy { synced }) }))
+        older.map_or(Ok(()), |(synced, words)| Err(Refused { words, end: Some(Exclusion::OlderCopy { synced }) }))
     }
 
     /// Checks a peer's hello, and saves the directory id of a new peer.
@@ -384,13 +384,13 @@ impl Peers {
         let verdict = self.current(gateway).identity.judge(hello);
         match verdict {
             Verdict::Known => {}
-            Verdict::Refused(words) => return Err(weather(words)),
-            Verdict::Removed(words) => return Err(Refused { words, end: Some(End::Removed) }),
-            Verdict::LostMemory(words) => return Err(Refused { words, end: Some(End::LostMemory) }),
+            Verdict::Refused(words) => return Err(transient(words)),
+            Verdict::Removed(words) => return Err(Refused { words, end: Some(Exclusion::Removed) }),
+            Verdict::LostMemory(words) => return Err(Refused { words, end: Some(Exclusion::LostMemory) }),
             Verdict::Met { peer, directory } => {
                 let unknown = self.state().unknown_peers();
-                if unknown.len() >= MOST_UNKNOWN && !self.state().is_member(peer) {
-                    return Err(weather("too many peers that are not known here have connected"));
+                if unknown.len() >= MAX_UNKNOWN_PEERS && !self.state().is_member(peer) {
+                    return Err(transient("too many peers that are not known here have connected"));
                 }
                 let gone = self.state().removed_peers();
                 let saved = gateway.update_member(move |file| {
@@ -398,14 +398,14 @@ impl Peers {
                     file.peers.insert(peer, directory);
                     file.synced.remove(&peer);
                 });
-                saved.await.map_err(|error| weather(error.to_string()))?;
+                saved.await.map_err(|error| transient(error.to_string()))?;
                 let identity = &mut self.state().identity;
                 identity.peers.insert(peer, directory);
                 identity.synced.remove(&peer);
             }
         }
         let mut state = self.state();
-        let (from, room) = (hello.from, state.links.len() < MOST_UNKNOWN + crate::gateway::MOST_MEMBERS);
+        let (from, room) = (hello.from, state.links.len() < MAX_UNKNOWN_PEERS + crate::gateway::MAX_MEMBERS);
         if room && !state.links.contains_key(&from) && !hello.address.is_empty() {
             self.open(&mut state, from, hello.address.clone());
         }
@@ -431,12 +431,12 @@ fn connector() -> HttpConnector {
 pub(crate) struct Refused {
     pub(crate) words: String,
     /// `None` if the rejection is not permanent.
-    pub(crate) end: Option<End>,
+    pub(crate) end: Option<Exclusion>,
 }
 
 /// Why a member is permanently excluded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum Exclusion {
     /// It was removed from the cluster.
     Removed,
     /// Its id is known with another directory.
@@ -446,7 +446,7 @@ pub(crate) enum End {
 }
 
 /// Keeps a stream to each member alive until shutdown.
-pub(crate) async fn tend(
+pub(crate) async fn run_links(
     peers: Arc<Peers>,
     gateway: Gateway,
     driver: mpsc::Sender<FromPeer>,
@@ -485,7 +485,7 @@ async fn run(peers: Arc<Peers>, mut link: NewLink, gateway: Gateway, driver: mps
     let (mut pause, mut complained) = (RETRY_FIRST, String::new());
     loop {
         let streamed = stream(&peers, to, &mut client, &mut link.queue, &gateway, &mut pause).await;
-        let refused = streamed.err().unwrap_or_else(|| weather(""));
+        let refused = streamed.err().unwrap_or_else(|| transient(""));
         if refused.words != complained {
             tracing::warn!(member = to, address = %link.address, error = %refused.words, "no stream to member");
             complained = refused.words;
@@ -501,7 +501,7 @@ async fn run(peers: Arc<Peers>, mut link: NewLink, gateway: Gateway, driver: mps
     }
 }
 
-fn weather(words: impl Into<String>) -> Refused {
+fn transient(words: impl Into<String>) -> Refused {
     Refused { words: words.into(), end: None }
 }
 
@@ -515,14 +515,14 @@ async fn stream(
     pause: &mut Duration,
 ) -> Result<(), Refused> {
     let greeting = tokio::time::timeout(CONNECT_TIMEOUT * 2, client.greet(peers.hello(to, gateway)));
-    let welcome = greeting.await.map_err(|_| weather("it does not answer"))?;
-    let welcome = welcome.map_err(|status| weather(status.message()))?.into_inner();
+    let welcome = greeting.await.map_err(|_| transient("it does not answer"))?;
+    let welcome = welcome.map_err(|status| transient(status.message()))?.into_inner();
     if !welcome.refused.is_empty() {
         let end = match (welcome.removed, welcome.lost_memory) {
-            (true, _) => Some(End::Removed),
+            (true, _) => Some(Exclusion::Removed),
             // Its directory is intact: one of its later frames overtook the hello.
             (_, true) if (1..=gateway.progress().synced).contains(&welcome.remembered) => None,
-            (_, true) => Some(End::LostMemory),
+            (_, true) => Some(Exclusion::LostMemory),
             _ => None,
         };
         return Err(Refused { words: welcome.refused, end });
@@ -530,32 +530,32 @@ async fn stream(
     // A permanent rejection of the peer applies to the peer, not to this member.
     let hello = welcome.hello.unwrap_or_default();
     let admitted = peers.admit(&hello, gateway).await;
-    admitted.map_err(|refused| weather(refused.words))?;
+    admitted.map_err(|refused| transient(refused.words))?;
     peers.heard_from(to);
     *pause = RETRY_FIRST;
     let (frames, receiver) = mpsc::channel(FRAMES);
-    let first = PeerFrame { hello: Some(peers.hello(to, gateway)), ..said_now(peers, gateway) };
-    frames.send(first).await.map_err(|_| weather("the stream ended"))?;
+    let first = PeerFrame { hello: Some(peers.hello(to, gateway)), ..status_frame(peers, gateway) };
+    frames.send(first).await.map_err(|_| transient("the stream ended"))?;
     let sending = client.send(ReceiverStream::new(receiver));
     tokio::pin!(sending);
     tracing::debug!(member = to, "stream opened");
     loop {
         tokio::select! {
             ended = &mut sending => {
-                return Err(weather(ended.err().map_or("the stream ended".to_owned(), |s| s.message().to_owned())));
+                return Err(transient(ended.err().map_or("the stream ended".to_owned(), |s| s.message().to_owned())));
             }
             frame = next_frame(peers, queue, gateway) => {
                 let Some(frame) = frame else { return Ok(()) };
                 // A finalize may have begun since the greeting.
                 if let Some(reason) = too_old(&hello, gateway.progress().required) {
-                    return Err(weather(reason));
+                    return Err(transient(reason));
                 }
                 tokio::select! {
                     ended = &mut sending => {
                         let words = ended.err().map_or("the stream ended".to_owned(), |s| s.message().to_owned());
-                        return Err(weather(words));
+                        return Err(transient(words));
                     }
-                    sent = frames.send(frame) => sent.map_err(|_| weather("the stream ended"))?,
+                    sent = frames.send(frame) => sent.map_err(|_| transient("the stream ended"))?,
                 }
             }
         }
@@ -573,11 +573,11 @@ async fn next_frame(peers: &Peers, queue: &mut mpsc::Receiver<PeerMessage>, gate
         messages.push(message);
     }
     messages.retain(|message| message.body.is_some());
-    Some(PeerFrame { messages, ..said_now(peers, gateway) })
+    Some(PeerFrame { messages, ..status_frame(peers, gateway) })
 }
 
 /// A frame with this member's current status.
-fn said_now(peers: &Peers, gateway: &Gateway) -> PeerFrame {
+fn status_frame(peers: &Peers, gateway: &Gateway) -> PeerFrame {
     let (progress, leader) = (gateway.progress(), peers.if_heard(gateway.leadership().role.leader));
     let (applied, synced) = (progress.applied.index, progress.synced);
     let required_version = progress.required.to_wire();

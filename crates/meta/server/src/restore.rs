@@ -77,7 +77,7 @@ pub fn restore(options: &Options) -> Result<cairn_proto::meta::BackupHead, Resto
     check(options)?;
     options.refuse_if_used()?;
     let unfinished = beside(&options.dir);
-    let made = clear(&unfinished).and_then(|()| fill(options, &unfinished));
+    let made = clear(&unfinished).and_then(|()| load_records(options, &unfinished));
     let named = made.and_then(|head| {
         std::fs::rename(&unfinished, &options.dir).map_err(|cause| failed_at(&options.dir)(cause))?;
         let parent = options.dir.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -90,7 +90,7 @@ pub fn restore(options: &Options) -> Result<cairn_proto::meta::BackupHead, Resto
     named
 }
 
-fn fill(options: &Options, dir: &Path) -> Result<cairn_proto::meta::BackupHead, RestoreError> {
+fn load_records(options: &Options, dir: &Path) -> Result<cairn_proto::meta::BackupHead, RestoreError> {
     let (mut osds, mut unreadable) = (Vec::new(), None);
     let (head, _) = backup::read(&options.file, &mut |record| match awaited(&record.key, &record.value) {
         Ok(osd) => osds.extend(osd.filter(|osd| !options.lost_osds.contains(osd))),
@@ -111,7 +111,7 @@ fn fill(options: &Options, dir: &Path) -> Result<cairn_proto::meta::BackupHead, 
     };
     let at = Position { term: head.term, index: head.index };
     let directory = |cause: OpenError| directory(&options.dir)(cause);
-    let mut filling = crate::disk::Filling::create(dir, options.id, &beginning).map_err(directory)?;
+    let mut loader = crate::disk::BulkLoader::create(dir, options.id, &beginning).map_err(directory)?;
     let mut lineage = Lineage::default();
     let mut needed: BTreeMap<Bytes, Bytes> = needed().into_iter().collect();
     let mut last: Vec<(Bytes, Bytes)> = Vec::new();
@@ -121,21 +121,21 @@ fn fill(options: &Options, dir: &Path) -> Result<cairn_proto::meta::BackupHead, 
         if has_lineage(&record.key) {
             last.push((record.key.clone(), record.value.clone()));
         } else if failed.is_none() {
-            failed = put(&restoration, &record.key, &record.value, &mut lineage, &mut filling, &directory).err();
+            failed = put(&restoration, &record.key, &record.value, &mut lineage, &mut loader, &directory).err();
         }
     })?;
     if let Some(error) = failed {
         return Err(error);
     }
     for (key, value) in needed {
-        put(&restoration, &key, &value, &mut lineage, &mut filling, &directory)?;
+        put(&restoration, &key, &value, &mut lineage, &mut loader, &directory)?;
     }
     lineage.members(&options.members, at);
     restoration.lineage = lineage.name();
     for (key, value) in last {
-        put(&restoration, &key, &value, &mut lineage, &mut filling, &directory)?;
+        put(&restoration, &key, &value, &mut lineage, &mut loader, &directory)?;
     }
-    filling.finish(at).map_err(|error| directory(error.into()))?;
+    loader.finish(at).map_err(|error| directory(error.into()))?;
     // Open it as the member will, so that unreadable data is reported now.
     let mut store = RocksStore::open(dir, options.id, &beginning).map_err(directory)?;
     let version = Machine::open(store.state())?.version();
@@ -149,12 +149,12 @@ fn put(
     key: &[u8],
     value: &Bytes,
     lineage: &mut Lineage,
-    filling: &mut crate::disk::Filling,
+    loader: &mut crate::disk::BulkLoader,
     directory: &impl Fn(OpenError) -> RestoreError,
 ) -> Result<(), RestoreError> {
     let value = transform(restoration, key, value)?;
     lineage.record(key, &value);
-    filling.put(key, &value).map_err(|error| directory(error.into()))
+    loader.put(key, &value).map_err(|error| directory(error.into()))
 }
 
 fn directory(dir: &Path) -> impl Fn(OpenError) -> RestoreError + '_ {

@@ -30,27 +30,27 @@ use uuid::Uuid;
 
 use crate::announcements::Announcements;
 use crate::config::{Config, ConfigError};
+use crate::discovery::discover;
 use crate::disk::{self, Beginning, DiskSpace, MemberFile, OpenError, RocksStore};
-use crate::doors::Headers;
-use crate::doors::cluster::ClusterDoor;
-use crate::doors::kv::KvDoor;
-use crate::doors::lease::LeaseDoor;
-use crate::doors::meta::MetaDoor;
-use crate::doors::raft::RaftDoor;
-use crate::doors::upgrade::UpgradeService;
-use crate::doors::watch::WatchDoor;
-use crate::driver::{Audience, Driver, FromPeer, Inlets};
-use crate::figures::MemberFigures;
+use crate::driver::{Driver, DriverInputs, EventSink, FromPeer};
 use crate::gateway::{Gateway, Node};
-use crate::gather::gather;
 use crate::identity::Identity;
 use crate::join::{JoinError, join};
 use crate::kv_hub::KvHub;
 use crate::leader::Leader;
 use crate::leases::Leases;
+use crate::metrics::MemberMetrics;
 use crate::own_session::random;
 use crate::peers::{self, MAX_FRAME_BYTES, Peers};
 use crate::raft_log;
+use crate::services::Headers;
+use crate::services::cluster::ClusterService;
+use crate::services::kv::KvService;
+use crate::services::lease::LeaseService;
+use crate::services::meta::MetaService;
+use crate::services::raft::RaftService;
+use crate::services::upgrade::UpgradeService;
+use crate::services::watch::WatchService;
 use crate::upgrade::Upgrader;
 
 /// Requests that one client connection may have under way.
@@ -58,7 +58,7 @@ const STREAMS: u32 = 1024;
 /// The largest client request: a command plus its envelope.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 /// How long open calls may take to end when the member stops.
-const STOP_PATIENCE: Duration = Duration::from_secs(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why a member did not start, or stopped.
 #[derive(Debug, thiserror::Error)]
@@ -224,7 +224,7 @@ async fn begin(config: &mut Config, listener: &TcpListener) -> Result<Beginning,
     let mut known = MemberFile::load(&dir).map_err(unusable)?;
     // With a fixed peer list, a member is wanted at this address even after the previous one was removed.
     if let Some(gone) = known.take_if(|file| file.is_over() && !config.peers.is_empty()) {
-        let aside = disk::put_aside(&dir).map_err(unusable)?;
+        let aside = disk::move_aside(&dir).map_err(unusable)?;
         tracing::warn!(member = gone.member, aside = %aside.display(), "member was removed; starting a new one in its place");
     }
     if let Some(file) = known {
@@ -234,7 +234,7 @@ async fn begin(config: &mut Config, listener: &TcpListener) -> Result<Beginning,
         return Ok(Beginning::default());
     }
     if !config.peers.is_empty() {
-        gather(config, listener).await.map_err(Error::Gather)?;
+        discover(config, listener).await.map_err(Error::Gather)?;
     }
     if !config.join.is_empty() {
         let (id, beginning) = join(config).await.map_err(|cause| Error::Join { dir, cause })?;
@@ -283,7 +283,7 @@ impl Hubs {
         self.peers.know(members);
     }
 
-    fn name_cluster(&self, name: Uuid) {
+    fn set_cluster_id(&self, name: Uuid) {
         self.cluster.send_if_modified(|known| {
             let new = known.is_nil() && !name.is_nil();
             if new {
@@ -294,12 +294,12 @@ impl Hubs {
     }
 }
 
-impl Audience for Hubs {
+impl EventSink for Hubs {
     fn applied(&mut self, events: Vec<Event>) {
         for event in events {
             match event {
                 Event::Map(update) => {
-                    self.name_cluster(Uuid::from_slice(&update.cluster).unwrap_or_default());
+                    self.set_cluster_id(Uuid::from_slice(&update.cluster).unwrap_or_default());
                     self.epoch.send_replace(update.epoch);
                 }
                 Event::Kv { revision, events } => self.kv.publish(revision, &events),
@@ -312,11 +312,11 @@ impl Audience for Hubs {
 
     fn replaced(&mut self, node: &Node) {
         let machine = node.machine();
-        self.name_cluster(machine.cluster().unwrap_or_default());
+        self.set_cluster_id(machine.cluster().unwrap_or_default());
         self.know(machine.members().clone());
         match kv::leases(node.state()) {
             Ok(all) => self.leases.replace(all.into_iter().map(|l| (l.id, l.ttl_s)), Instant::now()),
-            Err(corrupt) => node.store().view().condemn(&corrupt.to_string()),
+            Err(corrupt) => node.store().view().mark_corrupt(&corrupt.to_string()),
         }
         self.kv.jump(machine.kv_revision());
         self.epoch.send_replace(machine.map().epoch.0);
@@ -351,10 +351,11 @@ impl Member {
             peers: Arc::clone(&peers),
             addresses: address,
         };
-        let (driver, Inlets { gateway, from_peers }) = Driver::new(node, config.heartbeat, Arc::clone(&peers), hubs);
+        let (driver, DriverInputs { gateway, from_peers }) =
+            Driver::new(node, config.heartbeat, Arc::clone(&peers), hubs);
         if let Some(page) = cairn_metrics::installed() {
             let (gateway, peers, counts) = (gateway.clone(), Arc::clone(&peers), driver.counts());
-            page.ask(MemberFigures { gateway, peers, counts });
+            page.ask(MemberMetrics { gateway, peers, counts });
         }
         let leader = Leader::new(config.id, gateway.clone(), Arc::clone(&peers), leases);
         let to_driver = from_peers;
@@ -368,7 +369,8 @@ impl Member {
         let _stopped_with_me = stop.clone().drop_guard();
         let server = self.server(listener, stop.clone());
         let mut links = tokio::task::JoinSet::new();
-        let tended = peers::tend(Arc::clone(&self.peers), self.gateway.clone(), self.to_driver.clone(), stop.clone());
+        let tended =
+            peers::run_links(Arc::clone(&self.peers), self.gateway.clone(), self.to_driver.clone(), stop.clone());
         links.spawn(tended);
         links.spawn(remember_addresses(self.addresses, self.gateway.clone(), stop.clone()));
         links.spawn(self.leader.clone().run(self.config.osd_silence, stop.clone()));
@@ -389,7 +391,7 @@ impl Member {
             }
         };
         stop.cancel();
-        let _ = tokio::time::timeout(STOP_PATIENCE, server).await;
+        let _ = tokio::time::timeout(STOP_TIMEOUT, server).await;
         while links.join_next().await.is_some() {}
         flatten(id, ended)
     }
@@ -401,18 +403,22 @@ impl Member {
     ) -> impl Future<Output = Result<(), tonic::transport::Error>> + Send + use<> {
         let (gateway, leader) = (self.gateway.clone(), self.leader.clone());
         let headers = Headers { member: self.config.id, cluster: self.cluster.clone(), gateway: gateway.clone() };
-        let kv = KvDoor { gateway: gateway.clone(), headers: headers.clone() };
+        let kv = KvService { gateway: gateway.clone(), headers: headers.clone() };
         // Streams do not end by themselves, so the services close theirs when the member stops.
         let hub = Arc::clone(&self.kv);
-        let watch = WatchDoor { gateway: gateway.clone(), hub, headers: headers.clone(), stop: stop.clone() };
-        let lease = LeaseDoor {
+        let watch = WatchService { gateway: gateway.clone(), hub, headers: headers.clone(), stop: stop.clone() };
+        let lease = LeaseService {
             gateway: gateway.clone(),
             leader: leader.clone(),
             headers: headers.clone(),
             stop: stop.clone(),
         };
-        let cluster =
-            ClusterDoor { gateway: gateway.clone(), headers, peers: Arc::clone(&self.peers), leader: leader.clone() };
+        let cluster = ClusterService {
+            gateway: gateway.clone(),
+            headers,
+            peers: Arc::clone(&self.peers),
+            leader: leader.clone(),
+        };
         let upgrader = Upgrader {
             me: self.config.id,
             supported: self.config.supported_version,
@@ -424,7 +430,7 @@ impl Member {
         let upgrade =
             UpgradeService { upgrader: upgrader.clone(), addresses: self.addresses.clone(), stop: stop.clone() };
         let disk_space = DiskSpace::new(self.config.id, &self.config.dir);
-        let meta = Arc::new(MetaDoor {
+        let meta = Arc::new(MetaService {
             upgrader,
             disk_space: disk_space.clone(),
             me: self.config.id,
@@ -434,7 +440,7 @@ impl Member {
             epochs: self.epochs.clone(),
             stop: stop.clone(),
         });
-        let raft = RaftDoor {
+        let raft = RaftService {
             disk_space,
             peers: Arc::clone(&self.peers),
             gateway,
@@ -465,13 +471,13 @@ impl Member {
             let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
             let graceful = router.serve_with_incoming_shutdown(incoming, async move { stop.cancelled().await });
             // A client that does not take its answers is not waited for.
-            let patience = async move {
+            let stop_timeout = async move {
                 ended.cancelled().await;
-                tokio::time::sleep(STOP_PATIENCE / 2).await;
+                tokio::time::sleep(STOP_TIMEOUT / 2).await;
             };
             tokio::select! {
                 served = graceful => served,
-                () = patience => Ok(()),
+                () = stop_timeout => Ok(()),
             }
         }
     }
@@ -519,7 +525,7 @@ async fn remember_cluster(
     let named = async {
         let Ok(name) = cluster.wait_for(|name| !name.is_nil()).await.map(|name| *name) else { return };
         if gateway.update_member(move |file| file.cluster = name).await.is_ok() {
-            peers.name_cluster(name);
+            peers.set_cluster_id(name);
         }
     };
     tokio::select! {

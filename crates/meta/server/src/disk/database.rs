@@ -276,7 +276,7 @@ impl StateView {
     }
 
     /// Marks the state as corrupt. The member stops, as after a failed read.
-    pub fn condemn(&self, found: &str) {
+    pub fn mark_corrupt(&self, found: &str) {
         let _ = self.failure.set(found.to_owned());
     }
 
@@ -293,7 +293,7 @@ impl StateView {
                     Some(Bytes::from(stored))
                 }
                 None => {
-                    self.condemn(&not_as_written(key));
+                    self.mark_corrupt(&not_as_written(key));
                     None
                 }
             },
@@ -315,7 +315,7 @@ impl StateView {
             // Going down starts strictly below `from`.
             let passed_over = reverse && key == from;
             let Some(value) = unsealed(key, value) else {
-                self.condemn(&not_as_written(key));
+                self.mark_corrupt(&not_as_written(key));
                 break;
             };
             if !passed_over && !visit(key, value) {

@@ -189,7 +189,7 @@ impl MemberFile {
 
 /// Renames the directory of a member that will never vote again, to make way for a new one. Never overwrites an earlier
 /// renamed directory, which may be the last copy of a cluster.
-pub(crate) fn put_aside(dir: &Path) -> Result<PathBuf, StoreError> {
+pub(crate) fn move_aside(dir: &Path) -> Result<PathBuf, StoreError> {
     let numbered = |n: u64| {
         let mut name = dir.file_name().unwrap_or_default().to_owned();
         name.push(if n == 1 { ".removed".to_owned() } else { format!(".removed-{n}") });
@@ -255,7 +255,7 @@ mod tests {
         let put = [1, 2, 3].map(|member| {
             std::fs::create_dir(&dir).unwrap();
             MemberFile::new(&dir, member).save().unwrap();
-            put_aside(&dir).unwrap()
+            move_aside(&dir).unwrap()
         });
         let found = put.map(|aside| MemberFile::load(&aside).unwrap().map(|file| file.member));
         assert_eq!(found, [Some(1), Some(2), Some(3)]);

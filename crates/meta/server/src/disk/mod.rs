@@ -9,9 +9,9 @@
 //! checkpoint-INDEX-TERM/ a copy (hard links) of the state, verified in full before use
 //! ```
 
+mod bulk_load;
 mod checkpoints;
 mod database;
-mod filling;
 mod member;
 mod opening;
 mod space;
@@ -19,10 +19,10 @@ mod store;
 mod unwritten;
 mod witness;
 
+pub(crate) use bulk_load::BulkLoader;
 pub use database::StateView;
-pub(crate) use filling::Filling;
 pub use member::MemberFile;
-pub(crate) use member::{announced, put_aside};
+pub(crate) use member::{announced, move_aside};
 pub use opening::{Beginning, OpenError};
 pub(crate) use space::DiskSpace;
 pub use store::RocksStore;

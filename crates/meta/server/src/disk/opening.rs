@@ -113,8 +113,8 @@ fn refuse_lost_member_file(dir: &Path) -> Result<(), StoreError> {
         return lost(format!("none, beside state-{number}, which a member has used"));
     }
     match Witness::open(dir) {
-        Ok((_, testimony)) if testimony.batch > 0 => {
-            lost(format!("none, beside a log that was synced {} times", testimony.batch))
+        Ok((_, last_synced)) if last_synced.batch > 0 => {
+            lost(format!("none, beside a log that was synced {} times", last_synced.batch))
         }
         Ok(_) => Ok(()),
         Err(newer @ StoreError::NewerFormat { .. }) => Err(newer),

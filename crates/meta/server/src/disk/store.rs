@@ -24,7 +24,7 @@ use super::database::{
 };
 use super::member::{MemberFile, forget_announced};
 use super::opening::{Beginning, OpenError, batch_number, create, parse_entry, read_log, size_of, state_dir};
-use super::witness::{Testimony, Witness};
+use super::witness::{SyncedBatch, Witness};
 use super::{io, sync_dir};
 
 /// The latest entries are kept in memory for the members that follow closely.
@@ -87,12 +87,12 @@ impl RocksStore {
     }
 
     fn open_existing(dir: &Path, member: MemberFile) -> Result<Self, StoreError> {
-        let (witness, testimony) = Witness::open(dir)?;
+        let (witness, last_synced) = Witness::open(dir)?;
         let path = state_dir(dir, member.state);
         if !path.join("CURRENT").exists() {
             return Err(corrupt_record(&path.display().to_string(), "the member's database", "no database"));
         }
-        let db = Arc::new(database::recover(&path, testimony.batch)?);
+        let db = Arc::new(database::recover(&path, last_synced.batch)?);
         let applied = database::position(&db, APPLIED)?.unwrap_or_default();
         let truncated = database::position(&db, TRUNCATED)?.unwrap_or_default();
         let (terms, tail) = read_log(&db, truncated)?;
@@ -117,7 +117,7 @@ impl RocksStore {
             retired: Vec::new(),
         };
         store.trim_tail();
-        store.check_against(testimony)?;
+        store.check_against(last_synced)?;
         // The earlier log is truncated, so a lagging member needs a checkpoint.
         let newest = store.checkpoints.newest().map_or(0, |m| m.index);
         if newest < store.truncated().index {
@@ -128,12 +128,12 @@ impl RocksStore {
     }
 
     /// A member whose log lost synced entries must not vote: it has already acknowledged them.
-    fn check_against(&self, testimony: Testimony) -> Result<(), StoreError> {
+    fn check_against(&self, last_synced: SyncedBatch) -> Result<(), StoreError> {
         let place = format!("the log in {}", self.db.path().display());
-        if self.batch < testimony.batch {
+        if self.batch < last_synced.batch {
             let expected = format!(
                 "the batch {} (ending with entry {} of term {}), which was synced",
-                testimony.batch, testimony.last.index, testimony.last.term
+                last_synced.batch, last_synced.last.index, last_synced.last.term
             );
             let last = self.last();
             let found = format!("batch {} (ending with entry {} of term {})", self.batch, last.index, last.term);
@@ -368,7 +368,7 @@ impl Store for RocksStore {
         }
         if sync {
             self.synced = number;
-            self.witness.record(Testimony { batch: number, last: self.last() })?;
+            self.witness.record(SyncedBatch { batch: number, last: self.last() })?;
         }
         Ok(())
     }
@@ -529,7 +529,7 @@ impl Store for RocksStore {
         self.hard_state = hard_state.clone();
         self.conf_state = conf_state.clone();
         self.applied = at;
-        self.witness.record(Testimony { batch: batch_number, last: at })?;
+        self.witness.record(SyncedBatch { batch: batch_number, last: at })?;
         self.tidy()
     }
 

@@ -313,14 +313,14 @@ fn seen(store: &RocksStore) -> Result<Pairs, StoreError> {
     }
     let entries = store.entries(store.truncated().index + 1, store.last().index + 1, u64::MAX)?;
     let hard_state = store.hard_state();
-    let facts = format!(
+    let map_state = format!(
         "{:?} {:?} {:?} {hard_state:?} {:?}",
         store.applied(),
         store.truncated(),
         store.last(),
         store.conf_state()
     );
-    all.push((b"facts".to_vec(), facts.into_bytes()));
+    all.push((b"facts".to_vec(), map_state.into_bytes()));
     all.extend(entries.iter().map(|e| (e.index.to_be_bytes().to_vec(), e.write_to_bytes().unwrap())));
     Ok(all)
 }

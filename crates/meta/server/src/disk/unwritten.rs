@@ -13,7 +13,7 @@ use rocksdb::{DB, WriteBatch};
 use super::database::{APPLIED, CONF, STATE, encode_position, family, put_record, sealed};
 
 /// Bytes of keys and values at which the buffer is written.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 1 << 20;
 
 #[derive(Default)]
 pub(super) struct Unwritten {
@@ -37,7 +37,7 @@ impl Unwritten {
         }
         self.through = Some(at);
         self.conf_state = conf_state.or(self.conf_state.take());
-        self.bytes >= MOST_BYTES || self.conf_state.is_some()
+        self.bytes >= MAX_BYTES || self.conf_state.is_some()
     }
 
     /// Writes the buffer atomically, without a sync.

@@ -22,7 +22,7 @@ const RECORD_BYTES: usize = 40;
 
 /// The last synced log batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Testimony {
+pub(crate) struct SyncedBatch {
     /// Batches are numbered from 1 since the directory was created.
     pub(crate) batch: u64,
     /// The end of the log after this batch.
@@ -38,13 +38,13 @@ impl Witness {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(dir.join(NAME));
         let witness = Self { file: file.map_err(io("cannot create the log's witness"))? };
         witness.file.set_len(2 * SLOT_BYTES).map_err(io("cannot create the log's witness"))?;
-        witness.record(Testimony::default())?;
+        witness.record(SyncedBatch::default())?;
         witness.file.sync_all().map_err(io("cannot sync the log's witness"))?;
         sync_dir(dir)?;
         Ok(witness)
     }
 
-    pub(crate) fn open(dir: &Path) -> Result<(Self, Testimony), StoreError> {
+    pub(crate) fn open(dir: &Path) -> Result<(Self, SyncedBatch), StoreError> {
         let path = dir.join(NAME);
         let file = OpenOptions::new().read(true).write(true).open(&path);
         let witness = Self { file: file.map_err(|e| corrupt(&path, "the log's witness", e))? };
@@ -56,21 +56,21 @@ impl Witness {
         newest.map(|t| (witness, t)).ok_or_else(|| corrupt(&path, "one intact slot", "none"))
     }
 
-    pub(crate) fn record(&self, testimony: Testimony) -> Result<(), StoreError> {
+    pub(crate) fn record(&self, last_synced: SyncedBatch) -> Result<(), StoreError> {
         let mut record = [0u8; RECORD_BYTES];
         record[..8].copy_from_slice(MAGIC);
         record[8..12].copy_from_slice(&FORMAT.to_le_bytes());
-        record[12..20].copy_from_slice(&testimony.batch.to_le_bytes());
-        record[20..28].copy_from_slice(&testimony.last.term.to_le_bytes());
-        record[28..36].copy_from_slice(&testimony.last.index.to_le_bytes());
+        record[12..20].copy_from_slice(&last_synced.batch.to_le_bytes());
+        record[20..28].copy_from_slice(&last_synced.last.term.to_le_bytes());
+        record[28..36].copy_from_slice(&last_synced.last.index.to_le_bytes());
         let crc = crc32c::crc32c(&record[..36]);
         record[36..].copy_from_slice(&crc.to_le_bytes());
-        let slot = testimony.batch % 2;
+        let slot = last_synced.batch % 2;
         self.file.write_all_at(&record, slot * SLOT_BYTES).map_err(io("cannot write the log's witness"))
     }
 
     /// `Ok(None)`: the slot is empty or torn. `Err`: it is intact but has a newer format.
-    fn read(&self, slot: u64) -> Result<Option<Testimony>, u32> {
+    fn read(&self, slot: u64) -> Result<Option<SyncedBatch>, u32> {
         let mut record = [0u8; RECORD_BYTES];
         if self.file.read_exact_at(&mut record, slot * SLOT_BYTES).is_err() || &record[..8] != MAGIC {
             return Ok(None);
@@ -80,7 +80,7 @@ impl Witness {
         match word(8) {
             FORMAT if word(36) == crc32c::crc32c(&record[..36]) => {
                 let last = Position { term: number(20), index: number(28) };
-                Ok(Some(Testimony { batch: number(12), last }))
+                Ok(Some(SyncedBatch { batch: number(12), last }))
             }
             FORMAT => Ok(None),
             newer => Err(newer),
@@ -96,8 +96,8 @@ fn corrupt(path: &Path, expected: &str, found: impl ToString) -> StoreError {
 mod tests {
     use super::*;
 
-    fn testimony(batch: u64) -> Testimony {
-        Testimony { batch, last: Position { term: 3, index: batch * 2 } }
+    fn last_synced(batch: u64) -> SyncedBatch {
+        SyncedBatch { batch, last: Position { term: 3, index: batch * 2 } }
     }
 
     #[test]
@@ -105,11 +105,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let witness = Witness::create(dir.path()).unwrap();
         for batch in 1..=5 {
-            witness.record(testimony(batch)).unwrap();
+            witness.record(last_synced(batch)).unwrap();
         }
-        assert_eq!(Witness::open(dir.path()).unwrap().1, testimony(5));
+        assert_eq!(Witness::open(dir.path()).unwrap().1, last_synced(5));
         witness.file.write_all_at(b"torn", SLOT_BYTES + 20).unwrap();
-        assert_eq!(Witness::open(dir.path()).unwrap().1, testimony(4), "batch 5 lay in the torn slot");
+        assert_eq!(Witness::open(dir.path()).unwrap().1, last_synced(4), "batch 5 lay in the torn slot");
     }
 
     #[test]

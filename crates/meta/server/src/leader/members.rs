@@ -18,7 +18,7 @@ use crate::membership::{Step, View};
 
 /// How long a new leader needs to hear from all members, and how often it rechecks meanwhile.
 const SETTLING: Duration = Duration::from_secs(1);
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Measures how many entries are committed between two checks of the members.
 #[derive(Default)]
@@ -28,7 +28,7 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    fn look(&mut self, committed: u64) {
+    fn measure(&mut self, committed: u64) {
         // The first check has no earlier one to compare with.
         self.round = if self.last == 0 { 0 } else { committed.saturating_sub(self.last) };
         self.last = committed;
@@ -89,7 +89,7 @@ impl Leader {
             if judged.is_ok() || Instant::now() >= deadline {
                 return Ok(Some(judged));
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(RECHECK_INTERVAL).await;
         }
     }
 
@@ -119,7 +119,7 @@ impl Leader {
 
     /// The leader's view of the members. `None`: this member is not the leader.
     async fn view(&self) -> Result<Option<View>, CallError> {
-        let seen = self.gateway.look(|node| {
+        let seen = self.gateway.inspect(|node| {
             let changes = (node.is_changing(), node.changed_through());
             (node.machine().members().clone(), node.following(), node.committed(), changes)
         });
@@ -140,9 +140,9 @@ impl Leader {
     }
 
     /// Promotes learners that have caught up, and removes the members that they replace.
-    pub(super) async fn tend_members(&self) {
+    pub(super) async fn maintain_members(&self) {
         let committed = self.gateway.progress().committed;
-        self.pace().look(committed);
+        self.pace().measure(committed);
         if !View::is_unsettled(&self.peers.members()) {
             return;
         }

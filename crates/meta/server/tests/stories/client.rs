@@ -16,7 +16,7 @@ use tokio_util::io::ReaderStream;
 use tonic::Code;
 
 use crate::cluster::{osd, pool};
-use crate::support::{Cluster, PATIENCE, retry};
+use crate::support::{Cluster, TIMEOUT, retry};
 
 fn volume(name: &str) -> CreateVolumeRequest {
     CreateVolumeRequest { name: name.into(), size: 4096, ..CreateVolumeRequest::default() }
@@ -40,7 +40,7 @@ async fn calls_and_the_map_survive_the_loss_of_any_member() {
         assert!(again.existed && again.volume == made.volume);
         client.register_osd(osd(1, round + 2)).await.unwrap();
         let heard = map.wait_for(|map| map.osds.len() == usize::from(round) + 2);
-        tokio::time::timeout(PATIENCE, heard).await.expect("the map is followed").unwrap();
+        tokio::time::timeout(TIMEOUT, heard).await.expect("the map is followed").unwrap();
         cluster.restart(victim).await;
         cluster.leader().await;
     }
@@ -84,7 +84,7 @@ async fn an_osd_takes_its_reports_and_its_watch_to_the_leader() {
         client.report_osd(report).await.unwrap();
         others += 1;
         let epoch = client.register_osd(osd(2, others)).await.unwrap().epoch;
-        let heard = tokio::time::timeout(PATIENCE, map.wait_for(|map| map.epoch.0 >= epoch));
+        let heard = tokio::time::timeout(TIMEOUT, map.wait_for(|map| map.epoch.0 >= epoch));
         heard.await.expect("the map is followed").unwrap();
         (sent.load(Ordering::Relaxed) == before).then_some(())
     })
@@ -120,7 +120,7 @@ async fn what_was_kept_for_long_enough_is_purged_by_itself() {
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, purged).await.expect("what has expired goes, and nothing else");
+    tokio::time::timeout(TIMEOUT, purged).await.expect("what has expired goes, and nothing else");
     let usage = client.status(Default::default()).await.unwrap().usage.unwrap();
     assert_eq!((usage.volumes, usage.provisioned), (1, 4096), "what is in the trash is counted");
     cluster.stop_all().await;

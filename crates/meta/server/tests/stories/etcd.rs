@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
-use crate::support::{Cluster, PATIENCE, get, put, put_request, retry};
+use crate::support::{Cluster, TIMEOUT, get, put, put_request, retry};
 
 /// One watch stream from the client's side.
 struct Watcher {
@@ -36,7 +36,7 @@ impl Watcher {
     }
 
     async fn next(&mut self) -> WatchResponse {
-        let next = tokio::time::timeout(PATIENCE, self.responses.message());
+        let next = tokio::time::timeout(TIMEOUT, self.responses.message());
         next.await.expect("something comes in time").unwrap().expect("the stream goes on")
     }
 

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
-use crate::support::{Cluster, PATIENCE};
+use crate::support::{Cluster, TIMEOUT};
 
 fn command(endpoints: &str, args: &[&str]) -> Command {
     let mut command = Command::new("etcdctl");
@@ -26,7 +26,7 @@ async fn etcdctl_fed(endpoints: &str, args: &[&str], input: &str) -> String {
     let mut stdin = child.stdin.take().unwrap();
     stdin.write_all(input.as_bytes()).await.unwrap();
     drop(stdin);
-    let done = tokio::time::timeout(PATIENCE, child.wait_with_output()).await.expect("etcdctl ends in time").unwrap();
+    let done = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await.expect("etcdctl ends in time").unwrap();
     let (out, err) = (String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
     assert!(done.status.success(), "etcdctl {args:?}: {out}{err}");
     out.trim_end().to_owned()
@@ -46,7 +46,7 @@ impl Printing {
     }
 
     async fn next(&mut self) -> String {
-        tokio::time::timeout(PATIENCE, self.lines.next_line()).await.expect("a line in time").unwrap().unwrap()
+        tokio::time::timeout(TIMEOUT, self.lines.next_line()).await.expect("a line in time").unwrap().unwrap()
     }
 }
 

@@ -7,7 +7,7 @@ use cairn_proto::meta::{
 };
 
 use crate::cluster::{osd, pool};
-use crate::support::{Cluster, PATIENCE, Stub, retry};
+use crate::support::{Cluster, Stub, TIMEOUT, retry};
 
 /// A volume on one OSD, which hears of an epoch only when it is told to, and two nodes, at 10.0.0.1 and 10.0.0.2.
 struct Setting {
@@ -82,7 +82,7 @@ async fn a_network_fence_waits_for_what_is_taken_from_those_who_are_meant() {
     setting.meta.change_network_fences(lift).await.expect("nothing is taken by lifting one");
     assert!(!fencing.is_finished(), "the OSD would still let n1 write");
     setting.hear().await;
-    let fenced = tokio::time::timeout(PATIENCE, fencing).await.unwrap().unwrap().unwrap().into_inner();
+    let fenced = tokio::time::timeout(TIMEOUT, fencing).await.unwrap().unwrap().unwrap().into_inner();
     assert_eq!(fenced.fences[0].nodes, ["n1"]);
     setting.cluster.stop_all().await;
 }
@@ -124,7 +124,7 @@ async fn a_snapshot_waits_until_who_was_removed_can_write_no_more() {
     setting.meta.report_drained(drained).await.unwrap();
     assert_eq!(found(&setting).await.unwrap().phase(), SnapshotPhase::Halting, "the OSD would still let n1 write");
     setting.hear().await;
-    let taken = tokio::time::timeout(PATIENCE, taking).await.unwrap().unwrap().unwrap().into_inner();
+    let taken = tokio::time::timeout(TIMEOUT, taking).await.unwrap().unwrap().unwrap().into_inner();
     assert_eq!(taken.snapshot.unwrap().phase(), SnapshotPhase::Ready);
     setting.cluster.stop_all().await;
 }

@@ -21,7 +21,7 @@ use raft::eraftpb::{Entry, HardState};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const VOTERS: [u64; 3] = [1, 2, 3];
 
 /// The environment variable that makes `child_process` a writer or a member: its arguments, one per line.
@@ -195,7 +195,7 @@ impl Cluster {
 
     /// Waits until these vote, and one of them may be lost, as the leader says.
     async fn voters(&self, expected: &[u64]) {
-        let deadline = Instant::now() + PATIENCE * 2;
+        let deadline = Instant::now() + TIMEOUT * 2;
         loop {
             let leader = self.leader().await;
             if let Ok(status) = MetaClient::new(self.channel(leader)).status(StatusRequest::default()).await {
@@ -216,7 +216,7 @@ impl Cluster {
     }
 
     async fn leader(&self) -> usize {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             for at in 0..3 {
                 if let Ok(status) = MetaClient::new(self.channel(at)).status(StatusRequest::default()).await {
@@ -318,7 +318,7 @@ async fn write_until(stop: CancellationToken, writer: usize, addresses: Vec<Stri
                 break;
             }
             at += 1;
-            assert!(began.elapsed() < PATIENCE, "writer {writer} waits in vain");
+            assert!(began.elapsed() < TIMEOUT, "writer {writer} waits in vain");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         acked += 1;
@@ -332,7 +332,7 @@ fn key_of(writer: usize) -> String {
 }
 
 async fn read(cluster: &Cluster, at: usize, writer: usize) -> u64 {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let request = RangeRequest { key: key_of(writer).into(), ..RangeRequest::default() };
         if let Ok(found) = KvClient::new(cluster.channel(at)).range(request).await {

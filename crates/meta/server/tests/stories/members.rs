@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-use crate::support::{Cluster, PATIENCE, get, put, put_request, retry};
+use crate::support::{Cluster, TIMEOUT, get, put, put_request, retry};
 
 async fn change(cluster: &Cluster, at: usize, change: Change) -> Result<ChangeMemberReply, Status> {
     let request = ChangeMemberRequest { change: Some(change), ..ChangeMemberRequest::default() };
@@ -93,7 +93,7 @@ async fn count_up(
         };
         let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
         // As patient as the service: an answer says what became of the one before.
-        let mut kv = KvClient::new(endpoint.timeout(PATIENCE).connect_lazy());
+        let mut kv = KvClient::new(endpoint.timeout(TIMEOUT).connect_lazy());
         loop {
             if stop.is_cancelled() {
                 return;

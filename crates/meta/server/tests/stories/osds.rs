@@ -13,10 +13,10 @@ use cairn_types::map::ClusterMap;
 use tonic::{Code, Streaming};
 
 use crate::cluster::{osd, pool};
-use crate::support::{Cluster, PATIENCE, Stub, retry, ticket};
+use crate::support::{Cluster, Stub, TIMEOUT, retry, ticket};
 
 async fn next(updates: &mut Streaming<MapUpdate>) -> MapUpdate {
-    let next = tokio::time::timeout(PATIENCE, updates.message());
+    let next = tokio::time::timeout(TIMEOUT, updates.message());
     next.await.expect("an update in time").unwrap().expect("the stream goes on")
 }
 
@@ -156,7 +156,7 @@ async fn an_attach_waits_until_an_osd_of_every_group_knows_of_it() {
         ..ReportOsdRequest::default()
     };
     meta.report_osd(report).await.unwrap();
-    let attached = tokio::time::timeout(PATIENCE, attaching).await.unwrap().unwrap().unwrap().into_inner();
+    let attached = tokio::time::timeout(TIMEOUT, attaching).await.unwrap().unwrap().unwrap().into_inner();
     assert_eq!((attached.generation, attached.epoch), (1, map.epoch.0));
     // Asked again, it is the same attachment.
     assert_eq!(meta.attach(request).await.unwrap().into_inner(), attached);

@@ -20,7 +20,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 
 /// Nothing in a test takes longer, on a busy machine either.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The generated client, calling as this build does.
 pub(crate) type Stub = MetaClient<InterceptedService<Channel, NewestVersion>>;
@@ -112,7 +112,7 @@ impl Cluster {
     /// Waits until a member ended by itself; why.
     pub(crate) async fn ended(&mut self, at: usize) -> String {
         let running = self.running[at].take().expect("it runs");
-        let ended = tokio::time::timeout(PATIENCE, running.task).await.expect("it ends in time");
+        let ended = tokio::time::timeout(TIMEOUT, running.task).await.expect("it ends in time");
         ended.unwrap().expect_err("it ends with words").to_string()
     }
 
@@ -141,7 +141,7 @@ impl Cluster {
     pub(crate) async fn stop(&mut self, at: usize) {
         let running = self.running[at].take().expect("it runs");
         running.stop.cancel();
-        let ended = tokio::time::timeout(PATIENCE, running.task).await.expect("it stops in time");
+        let ended = tokio::time::timeout(TIMEOUT, running.task).await.expect("it stops in time");
         ended.unwrap().unwrap();
     }
 
@@ -155,7 +155,7 @@ impl Cluster {
 
     pub(crate) fn channel(&self, at: usize) -> Channel {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.addresses[at])).unwrap();
-        endpoint.timeout(PATIENCE).connect_lazy()
+        endpoint.timeout(TIMEOUT).connect_lazy()
     }
 
     pub(crate) fn kv(&self, at: usize) -> KvClient<Channel> {
@@ -214,7 +214,7 @@ impl Cluster {
         let running: Vec<Running> = self.running.iter_mut().filter_map(Option::take).collect();
         running.iter().for_each(|member| member.stop.cancel());
         for member in running {
-            let ended = tokio::time::timeout(PATIENCE, member.task).await.expect("it stops in time");
+            let ended = tokio::time::timeout(TIMEOUT, member.task).await.expect("it stops in time");
             ended.unwrap().unwrap();
         }
     }
@@ -222,7 +222,7 @@ impl Cluster {
 
 /// Asks until there is an answer.
 pub(crate) async fn retry<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(answer) = ask().await {
             return answer;

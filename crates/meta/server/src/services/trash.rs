@@ -3,11 +3,11 @@
 use cairn_meta_core::{query, retention};
 use cairn_proto::meta::{DeleteVolumeReply, ListVolumesReply, ListVolumesRequest};
 
-use super::meta::MetaDoor;
+use super::meta::MetaService;
 use crate::clock;
 use crate::gateway::CallError;
 
-impl MetaDoor {
+impl MetaService {
     pub(super) async fn list_with_expiry(&self, request: ListVolumesRequest) -> Result<ListVolumesReply, CallError> {
         let page = self.gateway.query(move |machine, state| {
             let (mut page, now_s) = (query::volumes(machine, state, &request)?, clock::now_s());

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::errors::etcd_status;
-use super::kv::mixed_up;
+use super::kv::unexpected_reply;
 use super::{Headers, request_id};
 use crate::gateway::Gateway;
 use crate::leader::{Leader, command};
@@ -29,14 +29,14 @@ use crate::own_session::random;
 const ANSWERS: usize = 16;
 
 #[derive(Clone)]
-pub(crate) struct LeaseDoor {
+pub(crate) struct LeaseService {
     pub(crate) gateway: Gateway,
     pub(crate) leader: Leader,
     pub(crate) headers: Headers,
     pub(crate) stop: CancellationToken,
 }
 
-impl LeaseDoor {
+impl LeaseService {
     async fn time(&self, id: i64, renew: bool) -> Result<Option<LeaseTime>, Status> {
         let question = LeaseQuestion { ids: vec![id], renew };
         let times = self.leader.lease_times(question).await.map_err(etcd_status)?;
@@ -55,7 +55,7 @@ impl LeaseDoor {
 }
 
 #[tonic::async_trait]
-impl Lease for LeaseDoor {
+impl Lease for LeaseService {
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Result<Response<LeaseGrantResponse>, Status> {
         let name = request_id(&request);
         let mut request = request.into_inner();
@@ -64,7 +64,7 @@ impl Lease for LeaseDoor {
         }
         let command = command(Payload::LeaseGrant(request), name);
         let answer = self.gateway.propose_once(command).await.map_err(etcd_status)?;
-        let Answer::LeaseGrant(mut response) = answer else { return Err(mixed_up()) };
+        let Answer::LeaseGrant(mut response) = answer else { return Err(unexpected_reply()) };
         response.header = self.headers.at(response.header.map_or(0, |h| h.revision));
         Ok(Response::new(response))
     }
@@ -76,7 +76,7 @@ impl Lease for LeaseDoor {
         let name = request_id(&request);
         let command = command(Payload::LeaseRevoke(request.into_inner()), name);
         let answer = self.gateway.propose_once(command).await.map_err(etcd_status)?;
-        let Answer::LeaseRevoke(mut response) = answer else { return Err(mixed_up()) };
+        let Answer::LeaseRevoke(mut response) = answer else { return Err(unexpected_reply()) };
         response.header = self.headers.at(response.header.map_or(0, |h| h.revision));
         Ok(Response::new(response))
     }
@@ -89,10 +89,10 @@ impl Lease for LeaseDoor {
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let mut requests = request.into_inner();
         let (answers, receiver) = mpsc::channel(ANSWERS);
-        let door = self.clone();
+        let service = self.clone();
         tokio::spawn(async move {
-            while let Some(Ok(Some(request))) = door.stop.run_until_cancelled(requests.message()).await {
-                let answer = door.keep_alive(request.id).await;
+            while let Some(Ok(Some(request))) = service.stop.run_until_cancelled(requests.message()).await {
+                let answer = service.keep_alive(request.id).await;
                 let failed = answer.is_err();
                 if answers.send(answer).await.is_err() || failed {
                     break;

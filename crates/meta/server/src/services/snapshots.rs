@@ -15,14 +15,14 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::errors::{explained, status};
-use super::kv::mixed_up;
-use super::meta::MetaDoor;
+use super::kv::unexpected_reply;
+use super::meta::MetaService;
 use crate::leader::command;
 
 /// How long a snapshot waits for the attached node to freeze its filesystem and finish its writes.
 const TAKING_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same for several nodes, whose writes are paused meanwhile.
-const HALTING_TIMEOUT: Duration = Duration::from_secs(7);
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// The result of one poll.
 enum Progress {
@@ -33,13 +33,13 @@ enum Progress {
     Lost,
 }
 
-impl MetaDoor {
+impl MetaService {
     /// Waits until a snapshot is complete.
     pub(super) async fn wait_for_snapshot(&self, reply: &CreateSnapshotReply) -> Result<Snapshot, Status> {
         let snapshot = reply.snapshot.clone().unwrap_or_default();
         let what = format!("snapshot `{}`", snapshot.name);
         let mut complete = self.wait_for(&what, &[snapshot], Epoch(reply.epoch)).await?;
-        complete.pop().ok_or_else(mixed_up)
+        complete.pop().ok_or_else(unexpected_reply)
     }
 
     /// Waits until all snapshots of a group are complete.
@@ -52,15 +52,15 @@ impl MetaDoor {
 
     async fn wait_for(&self, what: &str, snapshots: &[Snapshot], epoch: Epoch) -> Result<Vec<Snapshot>, Status> {
         let halts = snapshots.iter().any(|snapshot| snapshot.phase() == SnapshotPhase::Halting);
-        let timeout = if halts { HALTING_TIMEOUT } else { TAKING_TIMEOUT };
+        let timeout = if halts { QUIESCE_TIMEOUT } else { TAKING_TIMEOUT };
         let deadline = Instant::now() + timeout;
         let mut progresses = self.gateway.progresses();
         let mut given_up = false;
         loop {
             progresses.borrow_and_update();
-            match self.look(snapshots, epoch, deadline).await? {
+            match self.poll_snapshots(snapshots, epoch, deadline).await? {
                 Progress::Complete(all) => return Ok(all),
-                Progress::Lost if given_up => return Err(self.in_vain(what, snapshots, timeout).await),
+                Progress::Lost if given_up => return Err(self.timed_out(what, snapshots, timeout).await),
                 Progress::Lost => {
                     let message = format!(
                         "{what} was not taken: {} was attached, detached or taken over meanwhile",
@@ -68,7 +68,7 @@ impl MetaDoor {
                     );
                     return Err(explained(Code::Aborted, &message, "take it again"));
                 }
-                Progress::Waiting if given_up => return Err(self.in_vain(what, snapshots, timeout).await),
+                Progress::Waiting if given_up => return Err(self.timed_out(what, snapshots, timeout).await),
                 Progress::Waiting => {}
             }
             if tokio::time::timeout_at(deadline, progresses.changed()).await.is_err() {
@@ -82,7 +82,7 @@ impl MetaDoor {
     }
 
     /// Polls the snapshots. If only an earlier attachment could still write, waits for its fence and finishes the snapshot.
-    async fn look(&self, snapshots: &[Snapshot], epoch: Epoch, deadline: Instant) -> Result<Progress, Status> {
+    async fn poll_snapshots(&self, snapshots: &[Snapshot], epoch: Epoch, deadline: Instant) -> Result<Progress, Status> {
         let ids: Vec<SnapId> = snapshots.iter().map(|snapshot| SnapId(snapshot.id)).collect();
         let asked = ids.clone();
         let found = self.gateway.query_here(move |_, state| {
@@ -111,22 +111,22 @@ impl MetaDoor {
         match complete.len() == ids.len() {
             true => Ok(Progress::Complete(complete)),
             // Poll again now: there may be no further event to wake the waiter.
-            false if fenced => Box::pin(self.look(snapshots, epoch, deadline)).await,
+            false if fenced => Box::pin(self.poll_snapshots(snapshots, epoch, deadline)).await,
             false => Ok(Progress::Waiting),
         }
     }
 
-    async fn in_vain(&self, what: &str, snapshots: &[Snapshot], timeout: Duration) -> Status {
-        let mut holders = Vec::new();
+    async fn timed_out(&self, what: &str, snapshots: &[Snapshot], timeout: Duration) -> Status {
+        let mut attached = Vec::new();
         for snapshot in snapshots {
             let by = VolumeRef { by: Some(volume_ref::By::Id(snapshot.volume)) };
             let volume = self.gateway.query_here(move |_, state| Ok(query::volume(state, &by)?)).await;
             let volume = volume.ok().flatten().unwrap_or_default();
-            holders.extend(volume.attachments.iter().map(|a| format!("`{}` on node {}", volume.name, a.node)));
+            attached.extend(volume.attachments.iter().map(|a| format!("`{}` on node {}", volume.name, a.node)));
         }
         let message = format!(
             "{what} was not taken: not all attached nodes ({}) finished their writes within {} s",
-            holders.join(", "),
+            attached.join(", "),
             timeout.as_secs()
         );
         let remedy = "see `cairn health` for placement groups that serve no writes, and whether those nodes are up";
@@ -138,7 +138,7 @@ impl MetaDoor {
         let payload = Payload::FinishSnapshot(FinishSnapshot { snapshot: id.0, taken });
         match self.gateway.propose_once(command(payload, String::new())).await.map_err(status) {
             Ok(Answer::FinishSnapshot(reply)) => Ok(reply.snapshot),
-            Ok(_) => Err(mixed_up()),
+            Ok(_) => Err(unexpected_reply()),
             Err(error) if error.code() == Code::NotFound => Ok(None),
             Err(error) => Err(error),
         }

@@ -7,7 +7,7 @@ use cairn_proto::meta::{Condition, HealthCheck, HealthReply, MemberRecord};
 use cairn_proto::meta_raft::GetConditionsRequest;
 use cairn_proto::meta_raft::raft_client::RaftClient;
 
-use super::meta::MetaDoor;
+use super::meta::MetaService;
 use crate::clock;
 use crate::gateway::CallError;
 
@@ -16,7 +16,7 @@ const SKEW: Duration = Duration::from_secs(2);
 /// How long a health reply waits for a member's conditions.
 const CONDITIONS_TIMEOUT: Duration = Duration::from_millis(300);
 
-impl MetaDoor {
+impl MetaService {
     pub(super) async fn all_checks(&self) -> Result<HealthReply, CallError> {
         let mut ours: Vec<HealthCheck> = self.members_down().into_iter().chain(self.clocks_differ()).collect();
         let reports = self.upgrader.reports();

@@ -19,9 +19,9 @@ use crate::disk::DiskSpace;
 use crate::driver::FromPeer;
 use crate::gateway::Gateway;
 use crate::leader::Leader;
-use crate::peers::{End, Peers, Refused};
+use crate::peers::{Exclusion, Peers, Refused};
 
-pub(crate) struct RaftDoor {
+pub(crate) struct RaftService {
     pub(crate) disk_space: DiskSpace,
     pub(crate) peers: Arc<Peers>,
     pub(crate) gateway: Gateway,
@@ -32,7 +32,7 @@ pub(crate) struct RaftDoor {
     pub(crate) stop: CancellationToken,
 }
 
-impl RaftDoor {
+impl RaftService {
     async fn admit(&self, hello: &Hello) -> Result<(), Refused> {
         let admitted = self.peers.admit_caller(hello, &self.gateway).await;
         if let Err(refused) = &admitted {
@@ -43,16 +43,16 @@ impl RaftDoor {
 }
 
 #[tonic::async_trait]
-impl Raft for RaftDoor {
+impl Raft for RaftService {
     async fn greet(&self, request: Request<Hello>) -> Result<Response<Welcome>, Status> {
         let hello = request.into_inner();
         let (refused, end) = self.admit(&hello).await.err().map_or_else(Default::default, |r| (r.words, r.end));
         let own = self.peers.hello(hello.from, &self.gateway);
         let (removed, lost_memory, remembered) = match end {
             None => (false, false, 0),
-            Some(End::Removed) => (true, false, 0),
-            Some(End::LostMemory) => (false, true, 0),
-            Some(End::OlderCopy { synced }) => (false, true, synced),
+            Some(Exclusion::Removed) => (true, false, 0),
+            Some(Exclusion::LostMemory) => (false, true, 0),
+            Some(Exclusion::OlderCopy { synced }) => (false, true, synced),
         };
         Ok(Response::new(Welcome { hello: Some(own), refused, removed, lost_memory, remembered }))
     }
@@ -103,7 +103,7 @@ impl Raft for RaftDoor {
     }
 
     async fn report_osd(&self, request: Request<ReportOsdRequest>) -> Result<Response<ReportOsdReply>, Status> {
-        let reply = self.leader.hear_osd_here(request.into_inner()).await.map_err(errors::status)?;
+        let reply = self.leader.handle_osd_report_here(request.into_inner()).await.map_err(errors::status)?;
         reply.map(Response::new).ok_or_else(not_leading)
     }
 

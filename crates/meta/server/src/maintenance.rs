@@ -17,7 +17,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 
 /// The state of the leader's background work.
 #[derive(Default)]
-pub(crate) struct Tended {
+pub(crate) struct Maintenance {
     asked: Option<Instant>,
     /// An epoch at which there was nothing to balance.
     even: Option<Epoch>,
@@ -26,7 +26,7 @@ pub(crate) struct Tended {
     retention: RetentionTimer,
 }
 
-impl Tended {
+impl Maintenance {
     /// The command that is due, if any.
     pub(crate) async fn due(&mut self, gateway: &Gateway) -> Option<Payload> {
         if self.asked.is_some_and(|at| at.elapsed() < PAUSE) {

@@ -30,19 +30,19 @@ pub(crate) fn count(counter: &AtomicU64) {
 }
 
 /// The metrics of one member.
-pub(crate) struct MemberFigures {
+pub(crate) struct MemberMetrics {
     pub(crate) gateway: Gateway,
     pub(crate) peers: Arc<Peers>,
     pub(crate) counts: Arc<Counts>,
 }
 
-impl fmt::Debug for MemberFigures {
+impl fmt::Debug for MemberMetrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("MemberFigures")
     }
 }
 
-impl Collector for MemberFigures {
+impl Collector for MemberMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let (leadership, progress) = (self.gateway.leadership(), self.gateway.progress());
         let waiting = self.gateway.waiting();

@@ -18,7 +18,7 @@ pub(crate) const REASON: &str = "cairn-reason";
 pub(crate) fn status(error: CallError) -> Status {
     match error {
         CallError::Refused(refused) => refusal(&refused),
-        other => weather(&other),
+        other => transient(&other),
     }
 }
 
@@ -34,7 +34,7 @@ pub(crate) fn etcd_status(error: CallError) -> Status {
         }
         CallError::CutOff { .. } => Status::unavailable("etcdserver: no leader"),
         CallError::Unknown { .. } => Status::unavailable("etcdserver: request timed out"),
-        other => weather(&other),
+        other => transient(&other),
     }
 }
 
@@ -84,7 +84,7 @@ fn code_of(code: ErrorCode) -> Code {
     }
 }
 
-fn weather(error: &CallError) -> Status {
+fn transient(error: &CallError) -> Status {
     let message = error.to_string();
     match error {
         // Not `ResourceExhausted`: another member may accept the call, and clients retry `Unavailable` automatically.

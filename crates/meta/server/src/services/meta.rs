@@ -43,7 +43,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
 use super::errors::{explained, status};
-use super::kv::mixed_up;
+use super::kv::unexpected_reply;
 use super::preempt::BACKGROUND_NODE;
 use super::request_id;
 use super::snapshots::{named_group, named_snapshot};
@@ -57,14 +57,14 @@ use crate::upgrade::Upgrader;
 /// Map updates buffered per stream. A slow client gets one larger update instead.
 const UPDATES: usize = 4;
 /// How long an attach waits for its fence before it reports what is missing. The client retries.
-const FENCE_PATIENCE: Duration = Duration::from_secs(8);
-const SAME_AGAIN: &str = "retry with the same session and sequence";
+const FENCE_TIMEOUT: Duration = Duration::from_secs(8);
+const RETRY_REMEDY: &str = "retry with the same session and sequence";
 /// The most PGs or OSDs listed in one message.
 const NAMED: usize = 8;
 /// A watch ends after about this long at a member that has no leader or hangs, so that the client tries another member.
 const LEADERLESS: Duration = Duration::from_secs(5);
 
-pub(crate) struct MetaDoor {
+pub(crate) struct MetaService {
     pub(crate) me: u64,
     pub(crate) gateway: Gateway,
     pub(crate) leader: Leader,
@@ -79,18 +79,18 @@ type Reply<T> = Result<Response<T>, Status>;
 
 /// Takes the mutation id off a request, proposes the rest as one command, and expects the reply of the same name.
 macro_rules! mutate {
-    ($door:expr, $request:expr, $kind:ident) => {{
+    ($service:expr, $request:expr, $kind:ident) => {{
         let id = request_id(&$request);
         let mut request = $request.into_inner();
         let mutation = request.mutation.take();
-        match $door.carry_out(stringify!($kind), Payload::$kind(request), mutation, id).await? {
+        match $service.carry_out(stringify!($kind), Payload::$kind(request), mutation, id).await? {
             Answer::$kind(reply) => reply,
-            _ => return Err(mixed_up()),
+            _ => return Err(unexpected_reply()),
         }
     }};
 }
 
-impl MetaDoor {
+impl MetaService {
     pub(super) async fn carry_out(
         &self,
         name: &'static str,
@@ -171,7 +171,7 @@ fn named<T: ToString>(all: &[T]) -> String {
 }
 
 #[tonic::async_trait]
-impl Meta for MetaDoor {
+impl Meta for MetaService {
     async fn status(&self, request: Request<StatusRequest>) -> Reply<StatusReply> {
         if request.get_ref().confirmed {
             self.gateway.read(|_, _| ()).await.map_err(status)?;
@@ -189,7 +189,7 @@ impl Meta for MetaDoor {
         let (cluster_id, epoch, (cluster_version, version_steps), usage, (deleting, deletions)) =
             seen.await.map_err(status)?;
         let (role, progress) = (self.gateway.leadership().role, self.gateway.progress());
-        let following = self.gateway.look(cairn_meta_raft::Node::following).await.map_err(status)?;
+        let following = self.gateway.inspect(cairn_meta_raft::Node::following).await.map_err(status)?;
         let settled = self.leader.has_settled().await.map_err(status)?;
         let member = |m: &MemberRecord| Member {
             healthy: self.peers.is_reachable(m.id),
@@ -265,7 +265,7 @@ impl Meta for MetaDoor {
                 epochs.borrow_and_update();
                 // The first update may be the whole map, and after a power cut all clients request it at once.
                 let update = match std::mem::take(&mut first) {
-                    true => gateway.local_in_turn(move |machine, _| machine.map_since(since)).await,
+                    true => gateway.local_serialized(move |machine, _| machine.map_since(since)).await,
                     false => gateway.local(move |machine, _| machine.map_since(since)).await,
                 };
                 let update = update.map_err(status);
@@ -307,7 +307,7 @@ impl Meta for MetaDoor {
             // It registered while the upgrade was being finalized. It stops, and its next registration says why.
             return Ok(Response::new(ReportOsdReply { dead: true, ..ReportOsdReply::default() }));
         }
-        self.leader.hear_osd(request.into_inner()).await.map(Response::new).map_err(status)
+        self.leader.handle_osd_report(request.into_inner()).await.map(Response::new).map_err(status)
     }
 
     async fn report_down(&self, request: Request<ReportDownRequest>) -> Reply<ReportDownReply> {
@@ -521,7 +521,7 @@ impl Meta for MetaDoor {
         }
         let reply: AttachReply = mutate!(self, request, Attach);
         let pool = PoolId(reply.volume.as_ref().map_or(0, |volume| volume.pool));
-        self.wait_for_fence(pool, Epoch(reply.epoch), Instant::now() + FENCE_PATIENCE, SAME_AGAIN).await?;
+        self.wait_for_fence(pool, Epoch(reply.epoch), Instant::now() + FENCE_TIMEOUT, RETRY_REMEDY).await?;
         Ok(Response::new(reply))
     }
 
@@ -546,9 +546,9 @@ impl Meta for MetaDoor {
         request: Request<ChangeNetworkFencesRequest>,
     ) -> Reply<ChangeNetworkFencesReply> {
         let reply: ChangeNetworkFencesReply = mutate!(self, request, ChangeNetworkFences);
-        let deadline = Instant::now() + FENCE_PATIENCE;
+        let deadline = Instant::now() + FENCE_TIMEOUT;
         for (pool, epoch) in &reply.taken {
-            self.wait_for_fence(PoolId(*pool), Epoch(*epoch), deadline, SAME_AGAIN).await?;
+            self.wait_for_fence(PoolId(*pool), Epoch(*epoch), deadline, RETRY_REMEDY).await?;
         }
         Ok(Response::new(reply))
     }

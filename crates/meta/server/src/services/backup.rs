@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tonic::{Code, Status};
 
 use super::errors::{explained, status};
-use super::meta::MetaDoor;
+use super::meta::MetaService;
 
 /// Pieces buffered for the client, and how long to wait for it to read one.
 const BACKUP_PIECES: usize = 4;
@@ -27,7 +27,7 @@ impl From<StoreError> for Unsent {
     }
 }
 
-impl MetaDoor {
+impl MetaService {
     pub(super) async fn start_backup(&self) -> Result<mpsc::Receiver<Result<BackupPiece, Status>>, Status> {
         let busy = || {
             let remedy = "try again when one of the running backups or large reads has finished";

@@ -23,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::Headers;
 use super::errors::etcd_status;
 use crate::gateway::{CallError, Gateway};
-use crate::kv_hub::{Change, Interest, KvHub, WatchKey};
+use crate::kv_hub::{Change, WatchFilter, KvHub, WatchKey};
 
 /// Responses buffered per stream.
 const RESPONSES: usize = 8;
@@ -40,7 +40,7 @@ const MAX_WATCHES: usize = 10_000;
 
 type Responses = mpsc::Sender<Result<WatchResponse, Status>>;
 
-pub(crate) struct WatchDoor {
+pub(crate) struct WatchService {
     pub(crate) gateway: Gateway,
     pub(crate) hub: Arc<KvHub>,
     pub(crate) headers: Headers,
@@ -48,7 +48,7 @@ pub(crate) struct WatchDoor {
 }
 
 #[tonic::async_trait]
-impl Watch for WatchDoor {
+impl Watch for WatchService {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
@@ -69,9 +69,9 @@ impl Watch for WatchDoor {
 }
 
 /// One watch of a stream.
-struct Open {
+struct OpenWatch {
     key: WatchKey,
-    interest: Interest,
+    interest: WatchFilter,
     progress: bool,
     /// Something was sent in the current progress interval.
     spoke: bool,
@@ -84,7 +84,7 @@ struct Session {
     headers: Headers,
     responses: Responses,
     wake: Arc<Notify>,
-    watches: BTreeMap<i64, Open>,
+    watches: BTreeMap<i64, OpenWatch>,
     next_id: i64,
 }
 
@@ -154,7 +154,7 @@ impl Session {
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Ended> {
         let start = request.start_revision;
         let (wanted, progress) = (request.watch_id, request.progress_notify);
-        let interest = interest_of(request);
+        let interest = filter_of(request);
         let free = wanted == 0 || (wanted > 0 && !self.watches.contains_key(&wanted));
         let refused = match &interest {
             Err(words) => Some(*words),
@@ -168,7 +168,7 @@ impl Session {
         }
         let id = if wanted == 0 { self.free_id() } else { wanted };
         let (key, level) = self.hub.add(interest.clone(), start.max(0), Arc::clone(&self.wake));
-        self.watches.insert(id, Open { key, interest, progress, spoke: true });
+        self.watches.insert(id, OpenWatch { key, interest, progress, spoke: true });
         let response = self.response(id, level);
         self.send(WatchResponse { created: true, ..response }).await
     }
@@ -233,7 +233,7 @@ impl Session {
         let range = (interest.key.clone(), interest.range_end.clone());
         let read = self
             .gateway
-            .query_aside(false, move |state| kv::history_of(state, (&range.0, &range.1), from, HISTORY_STEPS));
+            .query_on_thread(false, move |state| kv::history_of(state, (&range.0, &range.1), from, HISTORY_STEPS));
         match read.await {
             Ok(past) => {
                 let shaped = |(revision, events): (i64, Vec<_>)| {
@@ -288,7 +288,7 @@ impl Drop for Session {
 }
 
 /// Handles edge cases as etcd does: an empty key is the smallest key, and an empty or reversed range is rejected.
-fn interest_of(request: WatchCreateRequest) -> Result<Interest, &'static str> {
+fn filter_of(request: WatchCreateRequest) -> Result<WatchFilter, &'static str> {
     let filters: Vec<FilterType> = request.filters().collect();
     let (key, range_end) = (request.key, request.range_end);
     let key = if key.is_empty() { vec![0] } else { key.to_vec() };
@@ -296,7 +296,7 @@ fn interest_of(request: WatchCreateRequest) -> Result<Interest, &'static str> {
     if ends && range_end <= key {
         return Err("mvcc: watcher range is empty");
     }
-    Ok(Interest {
+    Ok(WatchFilter {
         key,
         range_end: range_end.to_vec(),
         no_put: filters.contains(&FilterType::Noput),

@@ -7,12 +7,12 @@ use cairn_proto::meta::{UnpublishVolumeRequest, VolumeRef};
 use tonic::Status;
 
 use super::errors::status;
-use super::meta::MetaDoor;
+use super::meta::MetaService;
 
 /// The node name of the controller's background attachments.
 pub(super) const BACKGROUND_NODE: &str = "admin:csi-driver";
 
-impl MetaDoor {
+impl MetaService {
     pub(super) async fn preempt_background_work(&self, volume: Option<&VolumeRef>) -> Result<(), Status> {
         let Some(by) = volume.cloned() else { return Ok(()) };
         let found = self.gateway.query_here(move |_, state| Ok(query::volume(state, &by)?)).await.map_err(status)?;

@@ -27,14 +27,14 @@ use tonic::transport::{Endpoint, Server};
 
 use crate::config::Config;
 use crate::disk::MemberFile;
-use crate::doors::errors::REASON;
+use crate::services::errors::REASON;
 
 /// Pause between two rounds of queries.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Timeout of a query to one peer.
-const PATIENCE: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long open calls may take to finish after the decision.
-const STOP_PATIENCE: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The reason that a new member gives for refusing every call.
 const NEW: &str = "NEW_MEMBER";
 /// A marker file in a sibling of the member's directory. It shows that a cluster exists, wherever its members' directories
@@ -43,7 +43,7 @@ const MARK: &str = "CLUSTER";
 
 /// What a new member does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part {
+enum Startup {
     /// Bootstrap a cluster.
     Begin,
     /// Join a cluster, replacing this member; 0: replacing none.
@@ -52,7 +52,7 @@ enum Part {
 
 /// A peer's response.
 #[derive(Clone, Debug)]
-enum Said {
+enum PeerStatus {
     /// It is new too.
     New,
     /// It is a member, and a quorum confirmed its status.
@@ -65,44 +65,44 @@ enum Said {
 ///
 /// # Errors
 /// When the listener cannot be used.
-pub(crate) async fn gather(config: &mut Config, listener: &TcpListener) -> std::io::Result<()> {
+pub(crate) async fn discover(config: &mut Config, listener: &TcpListener) -> std::io::Result<()> {
     let own = if config.advertise.is_empty() { config.listen.clone() } else { config.advertise.clone() };
     let others: Vec<String> = config.peers.iter().filter(|peer| **peer != own).cloned().collect();
     let is_first = config.peers.first() == Some(&own);
     let decided = CancellationToken::new();
     let deciding = async {
-        let part = decide(&config.dir, &own, is_first, &others).await;
+        let decide_startup = decide(&config.dir, &own, is_first, &others).await;
         decided.cancel();
-        part
+        decide_startup
     };
-    let (part, answered) = tokio::join!(deciding, answer(&config.dir, listener, decided.clone()));
+    let (decide_startup, answered) = tokio::join!(deciding, answer(&config.dir, listener, decided.clone()));
     answered?;
-    match part {
-        Part::Begin => (config.id, config.members) = (1, vec![(1, own)]),
-        Part::Join { replace } => (config.join, config.replace) = (others, replace),
+    match decide_startup {
+        Startup::Begin => (config.id, config.members) = (1, vec![(1, own)]),
+        Startup::Join { replace } => (config.join, config.replace) = (others, replace),
     }
     Ok(())
 }
 
-async fn decide(dir: &Path, own: &str, is_first: bool, others: &[String]) -> Part {
+async fn decide(dir: &Path, own: &str, is_first: bool, others: &[String]) -> Startup {
     let mut complained = (Vec::new(), None);
     loop {
         let said = futures::future::join_all(others.iter().map(|other| ask(other))).await;
-        let trace = trace_beside(dir);
-        if let Some(part) = part(own, is_first && trace.is_none(), &said) {
-            return part;
+        let trace = find_cluster_evidence(dir);
+        if let Some(decide_startup) = decide_startup(own, is_first && trace.is_none(), &said) {
+            return decide_startup;
         }
-        let silent = others.iter().zip(&said).filter(|(_, said)| matches!(said, Said::Nothing));
+        let silent = others.iter().zip(&said).filter(|(_, said)| matches!(said, PeerStatus::Nothing));
         let complaint = (silent.map(|(other, _)| other).collect(), trace);
         if complaint != complained {
-            complain(&complaint.0, complaint.1.as_deref());
+            log_waiting(&complaint.0, complaint.1.as_deref());
             complained = complaint;
         }
         tokio::time::sleep(PAUSE).await;
     }
 }
 
-fn complain(silent: &[&String], trace: Option<&str>) {
+fn log_waiting(silent: &[&String], trace: Option<&str>) {
     match trace {
         Some(trace) => tracing::warn!(?silent, reason = %trace, "new member is waiting for an existing cluster"),
         None => tracing::info!(
@@ -114,14 +114,14 @@ fn complain(silent: &[&String], trace: Option<&str>) {
 
 /// Searches the siblings of `dir` for evidence of an existing cluster, and returns it with a remedy. A directory that cannot
 /// be read is ignored: it does not belong to this deployment.
-fn trace_beside(dir: &Path) -> Option<String> {
+fn find_cluster_evidence(dir: &Path) -> Option<String> {
     let folder = std::path::absolute(dir).ok()?.parent()?.to_owned();
     let mut others: Vec<_> = std::fs::read_dir(folder).ok()?.flatten().map(|entry| entry.path()).collect();
     others.sort();
-    others.iter().find_map(|other| trace_in(other))
+    others.iter().find_map(|other| cluster_evidence_in(other))
 }
 
-fn trace_in(other: &Path) -> Option<String> {
+fn cluster_evidence_in(other: &Path) -> Option<String> {
     let place = other.display();
     if other.join(MARK).exists() {
         let text = std::fs::read_to_string(other.join(MARK)).unwrap_or_default();
@@ -143,15 +143,15 @@ fn trace_in(other: &Path) -> Option<String> {
 }
 
 /// Decides from the peers' responses. `None`: ask them again.
-fn part(own: &str, may_begin: bool, said: &[Said]) -> Option<Part> {
+fn decide_startup(own: &str, may_begin: bool, said: &[PeerStatus]) -> Option<Startup> {
     let lives = said.iter().find_map(|said| match said {
-        Said::Member(status) if !status.cluster_id.is_empty() => Some(status),
+        PeerStatus::Member(status) if !status.cluster_id.is_empty() => Some(status),
         _ => None,
     });
     if let Some(status) = lives {
-        return Some(Part::Join { replace: predecessor(own, status) });
+        return Some(Startup::Join { replace: predecessor(own, status) });
     }
-    (may_begin && said.iter().all(|said| matches!(said, Said::New))).then_some(Part::Begin)
+    (may_begin && said.iter().all(|said| matches!(said, PeerStatus::New))).then_some(Startup::Begin)
 }
 
 /// The member that had this address and lost its directory. A learner at this address is this member itself, from an earlier
@@ -164,13 +164,13 @@ fn predecessor(own: &str, status: &StatusReply) -> u64 {
     }
 }
 
-async fn ask(other: &str) -> Said {
-    let Ok(endpoint) = Endpoint::from_shared(format!("http://{other}")) else { return Said::Nothing };
-    let mut client = MetaClient::new(endpoint.connect_timeout(PATIENCE).timeout(PATIENCE).connect_lazy());
+async fn ask(other: &str) -> PeerStatus {
+    let Ok(endpoint) = Endpoint::from_shared(format!("http://{other}")) else { return PeerStatus::Nothing };
+    let mut client = MetaClient::new(endpoint.connect_timeout(QUERY_TIMEOUT).timeout(QUERY_TIMEOUT).connect_lazy());
     match client.status(StatusRequest { confirmed: true }).await {
-        Ok(status) => Said::Member(Box::new(status.into_inner())),
-        Err(status) if status.metadata().get(REASON).is_some_and(|reason| reason == NEW) => Said::New,
-        Err(_) => Said::Nothing,
+        Ok(status) => PeerStatus::Member(Box::new(status.into_inner())),
+        Err(status) if status.metadata().get(REASON).is_some_and(|reason| reason == NEW) => PeerStatus::New,
+        Err(_) => PeerStatus::Nothing,
     }
 }
 
@@ -184,19 +184,19 @@ async fn answer(dir: &Path, listener: &TcpListener, decided: CancellationToken) 
     *router = std::mem::take(router).fallback(async move || refusal(&dir).into_http::<Body>());
     let over = decided.clone().cancelled_owned();
     let serving = Server::builder().add_routes(routes).serve_with_incoming_shutdown(incoming, over);
-    let patience = async {
+    let stop_timeout = async {
         decided.cancelled().await;
-        tokio::time::sleep(STOP_PATIENCE).await;
+        tokio::time::sleep(STOP_TIMEOUT).await;
     };
     tokio::select! {
         served = serving => served.map_err(std::io::Error::other),
-        () = patience => Ok(()),
+        () = stop_timeout => Ok(()),
     }
 }
 
 /// Without the reason trailer, peers do not count this member as new, and so do not bootstrap.
 fn refusal(dir: &Path) -> Status {
-    if let Some(trace) = trace_beside(dir) {
+    if let Some(trace) = find_cluster_evidence(dir) {
         return Status::unavailable(format!("this metadata member is new, and waits for a cluster: {trace}"));
     }
     let mut status = Status::unavailable("this metadata member is new, and waits for its peers; use another member");
@@ -210,7 +210,7 @@ mod tests {
 
     use super::*;
 
-    fn member(of: &str, members: &[(u64, &str, bool)]) -> Said {
+    fn member(of: &str, members: &[(u64, &str, bool)]) -> PeerStatus {
         let member = |(id, address, learner): &(u64, &str, bool)| Member {
             id: *id,
             address: (*address).to_owned(),
@@ -218,22 +218,22 @@ mod tests {
             ..Member::default()
         };
         let members = members.iter().map(member).collect();
-        Said::Member(Box::new(StatusReply { cluster_id: of.to_owned(), members, ..StatusReply::default() }))
+        PeerStatus::Member(Box::new(StatusReply { cluster_id: of.to_owned(), members, ..StatusReply::default() }))
     }
 
     #[test]
     fn a_cluster_begins_once_and_only_where_nobody_can_have_one() {
-        let begins = |is_first, said: &[Said]| part("a:1", is_first, said) == Some(Part::Begin);
-        assert!(begins(true, &[Said::New, Said::New]) && begins(true, &[]));
-        assert!(!begins(false, &[Said::New, Said::New]), "the first one does");
-        assert!(!begins(true, &[Said::New, Said::Nothing]), "who is away may have one");
-        assert!(!begins(true, &[Said::New, member("", &[])]), "somebody is about to");
+        let begins = |is_first, said: &[PeerStatus]| decide_startup("a:1", is_first, said) == Some(Startup::Begin);
+        assert!(begins(true, &[PeerStatus::New, PeerStatus::New]) && begins(true, &[]));
+        assert!(!begins(false, &[PeerStatus::New, PeerStatus::New]), "the first one does");
+        assert!(!begins(true, &[PeerStatus::New, PeerStatus::Nothing]), "who is away may have one");
+        assert!(!begins(true, &[PeerStatus::New, member("", &[])]), "somebody is about to");
     }
 
     #[test]
     fn a_new_directory_takes_the_place_of_the_lost_one() {
-        let joins = |members| match part("a:1", true, &[Said::New, Said::Nothing, member("c", members)]) {
-            Some(Part::Join { replace }) => replace,
+        let joins = |members| match decide_startup("a:1", true, &[PeerStatus::New, PeerStatus::Nothing, member("c", members)]) {
+            Some(Startup::Join { replace }) => replace,
             other => panic!("{other:?}"),
         };
         assert_eq!(joins(&[(1, "a:1", false), (2, "b:1", false)]), 1);

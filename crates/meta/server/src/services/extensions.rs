@@ -10,8 +10,8 @@ use cairn_proto::meta::{
 };
 use tonic::{Request, Response, Status};
 
-use super::kv::mixed_up;
-use super::meta::MetaDoor;
+use super::kv::unexpected_reply;
+use super::meta::MetaService;
 use super::request_id;
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -24,13 +24,13 @@ macro_rules! mutate {
         let mutation = request.mutation.take();
         match $service.carry_out(stringify!($kind), Payload::$kind(request), mutation, id).await? {
             Answer::$answer(reply) => reply,
-            _ => return Err(mixed_up()),
+            _ => return Err(unexpected_reply()),
         }
     }};
 }
 
 #[tonic::async_trait]
-impl Extensions for MetaDoor {
+impl Extensions for MetaService {
     async fn create_volume_v2(&self, request: Request<CreateVolumeV2Request>) -> Reply<CreateVolumeReply> {
         Ok(Response::new(mutate!(self, request, CreateVolumeV2, CreateVolume)))
     }

@@ -15,14 +15,14 @@ use super::opening::{Beginning, OpenError, lay_out, state_dir};
 const BATCH_BYTES: usize = 1 << 20;
 
 /// A directory being loaded.
-pub(crate) struct Filling {
+pub(crate) struct BulkLoader {
     db: DB,
     path: PathBuf,
     batch: WriteBatch,
     file: MemberFile,
 }
 
-impl Filling {
+impl BulkLoader {
     pub(crate) fn create(dir: &Path, member: u64, beginning: &Beginning) -> Result<Self, OpenError> {
         std::fs::create_dir_all(dir).map_err(super::io("cannot make the directory"))?;
         let file = lay_out(dir, member, beginning)?;

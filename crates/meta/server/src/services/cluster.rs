@@ -32,20 +32,20 @@ use crate::peers::Peers;
 const API_VERSION: &str = "3.4.0";
 
 #[derive(Clone)]
-pub(crate) struct ClusterDoor {
+pub(crate) struct ClusterService {
     pub(crate) gateway: Gateway,
     pub(crate) headers: Headers,
     pub(crate) peers: Arc<Peers>,
     pub(crate) leader: Leader,
 }
 
-impl ClusterDoor {
+impl ClusterService {
     async fn revision(&self) -> Result<i64, Status> {
         self.gateway.local(|machine, _| machine.kv_revision()).await.map_err(etcd_status)
     }
 }
 
-impl ClusterDoor {
+impl ClusterService {
     async fn change(&self, change: Change) -> Result<(Option<ResponseHeader>, ChangeMemberReply), Status> {
         let session = uuid::Uuid::new_v4().as_bytes().to_vec().into();
         let mutation = Some(Mutation { session, seq: 1, ..Mutation::default() });
@@ -57,10 +57,10 @@ impl ClusterDoor {
 }
 
 fn listed(reply: &ChangeMemberReply) -> Vec<Member> {
-    reply.members.iter().map(in_etcds_words).collect()
+    reply.members.iter().map(to_etcd_status).collect()
 }
 
-fn in_etcds_words(member: &cairn_proto::meta::Member) -> Member {
+fn to_etcd_status(member: &cairn_proto::meta::Member) -> Member {
     let url = format!("http://{}", member.address);
     Member {
         id: member.id,
@@ -79,12 +79,12 @@ fn address_of(urls: &[String]) -> Result<String, Status> {
 }
 
 #[tonic::async_trait]
-impl Cluster for ClusterDoor {
+impl Cluster for ClusterService {
     async fn member_list(&self, request: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
         if request.into_inner().linearizable {
             self.gateway.read(|_, _| ()).await.map_err(etcd_status)?;
         }
-        let members = self.peers.members().iter().map(members::shown).map(|m| in_etcds_words(&m)).collect();
+        let members = self.peers.members().iter().map(members::shown).map(|m| to_etcd_status(&m)).collect();
         Ok(Response::new(MemberListResponse { header: self.headers.at(self.revision().await?), members }))
     }
 
@@ -97,7 +97,7 @@ impl Cluster for ClusterDoor {
             ..AddMember::default()
         };
         let (header, reply) = self.change(Change::Add(add)).await?;
-        let member = reply.member.as_ref().map(in_etcds_words);
+        let member = reply.member.as_ref().map(to_etcd_status);
         Ok(Response::new(MemberAddResponse { header, member, members: listed(&reply) }))
     }
 
@@ -130,7 +130,7 @@ impl Cluster for ClusterDoor {
 }
 
 #[tonic::async_trait]
-impl Maintenance for ClusterDoor {
+impl Maintenance for ClusterService {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         match request.into_inner().action() {
             AlarmAction::Activate => Err(Status::unimplemented("raising alarms manually is not supported")),
@@ -142,8 +142,8 @@ impl Maintenance for ClusterDoor {
     }
 
     async fn status(&self, _request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let look = self.gateway.look(|node| (node.machine().kv_revision(), node.store().bytes()));
-        let (revision, bytes) = look.await.map_err(etcd_status)?;
+        let query = self.gateway.inspect(|node| (node.machine().kv_revision(), node.store().bytes()));
+        let (revision, bytes) = query.await.map_err(etcd_status)?;
         let (role, progress) = (self.gateway.leadership().role, self.gateway.progress());
         let errors = match role.leader {
             0 => vec!["etcdserver: no leader".to_owned()],
@@ -200,7 +200,7 @@ impl Maintenance for ClusterDoor {
 }
 
 #[tonic::async_trait]
-impl Auth for ClusterDoor {
+impl Auth for ClusterService {
     async fn auth_status(&self, _request: Request<AuthStatusRequest>) -> Result<Response<AuthStatusResponse>, Status> {
         let header = self.headers.at(self.revision().await?);
         Ok(Response::new(AuthStatusResponse { header, enabled: false, auth_revision: 1 }))

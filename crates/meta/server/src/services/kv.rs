@@ -16,12 +16,12 @@ use super::{Headers, request_id};
 use crate::gateway::{CallError, Gateway};
 use crate::leader::command;
 
-pub(crate) struct KvDoor {
+pub(crate) struct KvService {
     pub(crate) gateway: Gateway,
     pub(crate) headers: Headers,
 }
 
-impl KvDoor {
+impl KvService {
     async fn propose(&self, payload: Payload, request_id: String) -> Result<Answer, Status> {
         self.gateway.propose_once(command(payload, request_id)).await.map_err(etcd_status)
     }
@@ -32,7 +32,7 @@ impl KvDoor {
 }
 
 /// The error for a reply of the wrong type, which is a bug.
-pub(super) fn mixed_up() -> Status {
+pub(super) fn unexpected_reply() -> Status {
     Status::internal("the state machine returned a reply of the wrong type; this is a bug")
 }
 
@@ -41,7 +41,7 @@ fn checked(check: Result<(), cairn_meta_core::Refusal>) -> Result<(), Status> {
 }
 
 #[tonic::async_trait]
-impl Kv for KvDoor {
+impl Kv for KvService {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let request = request.into_inner();
         checked(kv::check_range(&request))?;
@@ -50,7 +50,7 @@ impl Kv for KvDoor {
             (true, true) => self.gateway.query(move |machine, state| kv::range(machine, state, &request)).await,
             (true, false) => self.gateway.query_here(move |machine, state| kv::range(machine, state, &request)).await,
             // Read many keys on another thread, so that the driver is not blocked.
-            (false, _) => self.gateway.query_aside(linearizable, move |state| kv::range_of(state, &request)).await,
+            (false, _) => self.gateway.query_on_thread(linearizable, move |state| kv::range_of(state, &request)).await,
         };
         let mut response = answer.map_err(etcd_status)?;
         response.header = self.header(response.header);
@@ -62,7 +62,7 @@ impl Kv for KvDoor {
         let request = request.into_inner();
         checked(kv::check_put(&request))?;
         let Answer::KvPut(mut response) = self.propose(Payload::KvPut(request), id).await? else {
-            return Err(mixed_up());
+            return Err(unexpected_reply());
         };
         response.header = self.header(response.header);
         Ok(Response::new(response))
@@ -76,7 +76,7 @@ impl Kv for KvDoor {
         let request = request.into_inner();
         checked(kv::check_delete_range(&request))?;
         let Answer::KvDeleteRange(mut response) = self.propose(Payload::KvDeleteRange(request), id).await? else {
-            return Err(mixed_up());
+            return Err(unexpected_reply());
         };
         response.header = self.header(response.header);
         Ok(Response::new(response))
@@ -87,7 +87,7 @@ impl Kv for KvDoor {
         let request = request.into_inner();
         checked(kv::check_txn(&request))?;
         let Answer::KvTxn(mut response) = self.propose(Payload::KvTxn(request), id).await? else {
-            return Err(mixed_up());
+            return Err(unexpected_reply());
         };
         response.header = self.header(response.header);
         Ok(Response::new(response))
@@ -96,7 +96,7 @@ impl Kv for KvDoor {
     async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
         let id = request_id(&request);
         let payload = Payload::KvCompact(request.into_inner());
-        let Answer::KvCompact(mut response) = self.propose(payload, id).await? else { return Err(mixed_up()) };
+        let Answer::KvCompact(mut response) = self.propose(payload, id).await? else { return Err(unexpected_reply()) };
         response.header = self.header(response.header);
         Ok(Response::new(response))
     }
