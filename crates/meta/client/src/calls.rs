@@ -359,7 +359,7 @@ impl MetaClient {
         for _ in 0..self.endpoints.len() {
             match self.attempt_on_channel(timeout, per_attempt, || request.clone(), &call).await {
                 Err(failed) if failed.error.code() == Code::Unimplemented => {
-                    self.endpoints.pass_over(self.endpoints.current_channel().0);
+                    self.endpoints.fail_over(self.endpoints.current_channel().0);
                 }
                 result => return Ok(result?),
             }
@@ -442,7 +442,7 @@ impl MetaClient {
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded(format!("no answer within {} ms", per_attempt.as_millis())),
             };
-            self.endpoints.pass_over(at);
+            self.endpoints.fail_over(at);
             tracing::debug!(code = ?status.code(), message = status.message(), "attempt failed");
             if start.elapsed() + pause > timeout {
                 let error = match is_explained(&status) {

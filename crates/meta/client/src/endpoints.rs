@@ -18,10 +18,10 @@ const CONNECT: Duration = Duration::from_secs(1);
 const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
 /// How long to avoid a leader after failing over from it. It may still lead but be unreachable from this client.
-const SHUN: Duration = Duration::from_secs(60);
+const LEADER_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The largest accepted response: the full map of a large cluster.
-const LARGEST_ANSWER: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 #[derive(Clone)]
 pub(crate) struct Endpoints {
@@ -69,7 +69,7 @@ impl Endpoints {
         Arc::clone(&self.members.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The member to call, with its index for [`Self::pass_over`].
+    /// The member to call, with its index for [`Self::fail_over`].
     pub(crate) fn current(&self) -> (usize, Stub<Channel>) {
         let (at, channel) = self.current_channel();
         (at, stub(channel))
@@ -88,7 +88,7 @@ impl Endpoints {
     }
 
     /// Moves on to the next member after this one failed, unless another call has already done so.
-    pub(crate) fn pass_over(&self, at: usize) {
+    pub(crate) fn fail_over(&self, at: usize) {
         let next = (at + 1) % self.members().len();
         let _ = self.current.compare_exchange(at, next, Ordering::Relaxed, Ordering::Relaxed);
     }
@@ -105,7 +105,7 @@ impl Endpoints {
         if passed_to.is_empty() {
             *leader = Leader { address: self.asked(), left: None };
         } else if let Some(at) = self.members().iter().position(|member| member.address == passed_to)
-            && (leader.address != passed_to || leader.left.get_or_insert_with(Instant::now).elapsed() >= SHUN)
+            && (leader.address != passed_to || leader.left.get_or_insert_with(Instant::now).elapsed() >= LEADER_BACKOFF)
         {
             *leader = Leader { address: passed_to.to_owned(), left: None };
             // It has not shown yet that it can be reached.
@@ -152,7 +152,7 @@ impl Endpoints {
 }
 
 pub(crate) fn stub(channel: Channel) -> Stub<Channel> {
-    Stub::new(channel).max_decoding_message_size(LARGEST_ANSWER)
+    Stub::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
 impl Member {
@@ -191,8 +191,8 @@ mod tests {
     async fn a_member_is_passed_over_once_however_many_saw_it_fail() {
         let endpoints = Endpoints::new(&["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"]).unwrap();
         let (at, _) = endpoints.current();
-        endpoints.pass_over(at);
-        endpoints.pass_over(at);
+        endpoints.fail_over(at);
+        endpoints.fail_over(at);
         assert_eq!(endpoints.current().0, (at + 1) % 3);
     }
 
@@ -214,10 +214,10 @@ mod tests {
         };
         assert_eq!(["h:1", "", "unknown:1"].map(after), ["h:1"; 3]);
         for _ in 0..2 {
-            tokio::time::sleep(SHUN).await;
-            endpoints.pass_over(0);
+            tokio::time::sleep(LEADER_BACKOFF).await;
+            endpoints.fail_over(0);
             assert_eq!(["h:1", "h:1"].map(after), ["h:2"; 2], "however long it was asked before");
-            tokio::time::sleep(SHUN).await;
+            tokio::time::sleep(LEADER_BACKOFF).await;
             assert_eq!(after("h:1"), "h:1");
         }
         assert_eq!(after("h:3"), "h:3", "a new one is tried at once");

@@ -116,8 +116,8 @@ pub(crate) fn is_explained(status: &Status) -> bool {
 pub(crate) fn is_transient(status: &Status) -> bool {
     // tonic reports its own timeouts and broken connections as `Cancelled` and `Unknown`. `DataLoss` comes from a member
     // whose disk has failed; the other members still have the data.
-    let weather = [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled, Code::Unknown, Code::DataLoss];
-    weather.contains(&status.code())
+    let transient = [Code::Unavailable, Code::DeadlineExceeded, Code::Cancelled, Code::Unknown, Code::DataLoss];
+    transient.contains(&status.code())
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::endpoints::Endpoints;
 pub type MapWatch = watch::Receiver<Arc<ClusterMap>>;
 
 /// Interval between refreshes of the member list.
-const LEARN_EVERY: Duration = Duration::from_secs(30);
+const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 const ASK: Duration = Duration::from_secs(5);
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
@@ -43,7 +43,7 @@ async fn follow(endpoints: Endpoints, sender: &watch::Sender<Arc<ClusterMap>>) {
             () = follow_reports(&endpoints, &address, sender) => continue,
             never = follow_members(stub, &endpoints) => match never {},
         };
-        endpoints.pass_over(at);
+        endpoints.fail_over(at);
         tracing::debug!(why, "map stream ended");
         if sender.borrow().epoch > before {
             pause = FIRST_PAUSE;
@@ -74,7 +74,7 @@ async fn follow_members(mut stub: Stub<Channel>, endpoints: &Endpoints) -> Infal
                 endpoints.learn(named);
             }
         }
-        tokio::time::sleep(LEARN_EVERY).await;
+        tokio::time::sleep(MEMBER_REFRESH_INTERVAL).await;
     }
 }
 

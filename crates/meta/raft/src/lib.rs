@@ -17,7 +17,7 @@ pub mod suite;
 mod terms;
 
 pub use memory::{MemoryStore, manifest_of, piece_of};
-pub use node::{Following, Node, NodeConfig, NodeError, NotTaken, Output, Role};
+pub use node::{MemberProgress, Node, NodeConfig, NodeError, NotTaken, Output, Role};
 pub use reads::Ticket;
 pub use snapshots::{SNAPSHOT_FORMAT, digest_records};
 pub use store::{Piece, Position, Store, StoreError, position_of};

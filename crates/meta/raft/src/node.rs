@@ -25,7 +25,7 @@ use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{RawNode, Ready, StateRole};
 
-pub use members::Following;
+pub use members::MemberProgress;
 
 use crate::log_view::LogView;
 use crate::reads::{Reads, Ticket};
@@ -33,7 +33,7 @@ use crate::snapshots::{Incoming, Outgoing};
 use crate::store::{Position, Store, StoreError};
 
 /// The factor by which the log may exceed its usual length while a member is being sent a snapshot.
-const PATIENCE_WITH_RECEIVERS: u64 = 8;
+const TRANSFER_LOG_FACTOR: u64 = 8;
 
 /// Configuration of one member.
 #[derive(Clone, Debug)]

@@ -12,7 +12,7 @@ pub type Ticket = u64;
 /// Rounds that may be under way at once: more would only share the same heartbeats.
 const MAX_ROUNDS: usize = 4;
 /// Ticks after which an unanswered round is asked again.
-const ASK_AGAIN_TICKS: u32 = 3;
+const RETRY_TICKS: u32 = 3;
 
 #[derive(Debug)]
 struct Round {
@@ -32,10 +32,10 @@ pub(crate) struct Reads {
 }
 
 impl Reads {
-    pub(crate) fn new(member: u64, life: u64) -> Self {
+    pub(crate) fn new(member: u64, incarnation: u64) -> Self {
         let mut prefix = [0; 16];
         prefix[..8].copy_from_slice(&member.to_be_bytes());
-        prefix[8..].copy_from_slice(&life.to_be_bytes());
+        prefix[8..].copy_from_slice(&incarnation.to_be_bytes());
         Self { prefix, next_round: 1, waiting: Vec::new(), asked: BTreeMap::new(), confirmed: VecDeque::new() }
     }
 
@@ -80,7 +80,7 @@ impl Reads {
         let mut late = Vec::new();
         self.asked.retain(|_, round| {
             round.ticks += 1;
-            let again = round.ticks >= ASK_AGAIN_TICKS;
+            let again = round.ticks >= RETRY_TICKS;
             if again {
                 late.append(&mut round.tickets);
             }
@@ -112,7 +112,7 @@ impl Reads {
 
 #[cfg(test)]
 mod tests {
-    use super::{ASK_AGAIN_TICKS, Reads};
+    use super::{RETRY_TICKS, Reads};
 
     #[test]
     fn a_round_goes_when_its_index_is_applied() {
@@ -132,7 +132,7 @@ mod tests {
         let mut reads = Reads::new(1, 9);
         reads.add(1);
         let first = reads.next_to_ask().unwrap();
-        (0..ASK_AGAIN_TICKS).for_each(|_| reads.tick());
+        (0..RETRY_TICKS).for_each(|_| reads.tick());
         let second = reads.next_to_ask().expect("it is late");
         assert_ne!(first, second);
         reads.confirm(&first, 1);

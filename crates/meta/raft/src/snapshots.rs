@@ -14,7 +14,7 @@ use crate::store::{Position, position_of};
 /// The version of manifests and chunks.
 pub const SNAPSHOT_FORMAT: u32 = 1;
 /// Ticks without a chunk after which it is asked for again.
-const ASK_AGAIN_TICKS: u32 = 10;
+const RETRY_TICKS: u32 = 10;
 /// Ticks without an answer after which the receiver gives up and lets the leader offer again.
 const GIVE_UP_TICKS: u32 = 60;
 /// Ticks without a request from a receiver after which the leader tells raft that the snapshot failed.
@@ -70,19 +70,19 @@ impl Incoming {
         }
     }
 
-    pub(crate) fn tick(&mut self) -> Quiet {
+    pub(crate) fn tick(&mut self) -> TimeoutAction {
         self.quiet_ticks += 1;
         match self.quiet_ticks {
-            GIVE_UP_TICKS.. => Quiet::GiveUp,
-            n if n % ASK_AGAIN_TICKS == 0 => Quiet::AskAgain,
-            _ => Quiet::Wait,
+            GIVE_UP_TICKS.. => TimeoutAction::GiveUp,
+            n if n % RETRY_TICKS == 0 => TimeoutAction::AskAgain,
+            _ => TimeoutAction::Wait,
         }
     }
 }
 
 /// What a receiver does while no chunk arrives.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Quiet {
+pub(crate) enum TimeoutAction {
     Wait,
     AskAgain,
     GiveUp,

@@ -10,13 +10,13 @@ use crate::reads::Ticket;
 use crate::store::Store;
 
 /// How long a removed member keeps running, so that its last messages and the new leader's id still go out.
-const FAREWELL_TICKS: u32 = 10;
+const REMOVAL_GRACE_TICKS: u32 = 10;
 /// Ticks in a joint configuration after which the leader ends it itself.
 const JOINT_TICKS: u32 = 20;
 
 /// A member's replication progress, as the leader knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Following {
+pub struct MemberProgress {
     /// The member's id.
     pub id: u64,
     /// Whether it is a voter.
@@ -44,16 +44,20 @@ impl<S: Store> Node<S> {
 
     /// The progress of all members, including this one. Empty unless this member is the leader.
     #[must_use]
-    pub fn following(&self) -> Vec<Following> {
+    pub fn following(&self) -> Vec<MemberProgress> {
         let raft = &self.raw.raft;
         if raft.state != StateRole::Leader {
             return Vec::new();
         }
         let conf = raft.prs().conf();
-        let mut all: Vec<Following> = raft
+        let mut all: Vec<MemberProgress> = raft
             .prs()
             .iter()
-            .map(|(id, progress)| Following { id: *id, voter: conf.voters().contains(*id), matched: progress.matched })
+            .map(|(id, progress)| MemberProgress {
+                id: *id,
+                voter: conf.voters().contains(*id),
+                matched: progress.matched,
+            })
             .collect();
         all.sort_unstable_by_key(|f| f.id);
         all
@@ -90,7 +94,7 @@ impl<S: Store> Node<S> {
         let conf_state = self.store().conf_state();
         let removed = self.was_member && !membership::names(&conf_state, self.config.id);
         self.ticks_removed = if removed { self.ticks_removed + 1 } else { 0 };
-        if self.ticks_removed > FAREWELL_TICKS {
+        if self.ticks_removed > REMOVAL_GRACE_TICKS {
             return Err(NodeError::Removed { id: self.config.id });
         }
         self.ticks_joint = if membership::is_joint(&conf_state) { self.ticks_joint + 1 } else { 0 };

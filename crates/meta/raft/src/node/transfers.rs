@@ -6,9 +6,9 @@ use prost::Message as _;
 use raft::eraftpb::{HardState, Message};
 use raft::{Ready, SnapshotStatus, StateRole};
 
-use super::{Node, NodeError, Output, PATIENCE_WITH_RECEIVERS};
+use super::{Node, NodeError, Output, TRANSFER_LOG_FACTOR};
 use crate::membership;
-use crate::snapshots::{Incoming, Quiet, SNAPSHOT_FORMAT, digest_of};
+use crate::snapshots::{Incoming, SNAPSHOT_FORMAT, TimeoutAction, digest_of};
 use crate::store::{Position, Store, StoreError};
 use cairn_meta_core::Machine;
 
@@ -22,11 +22,11 @@ impl<S: Store> Node<S> {
         let newest = self.store().checkpoint().map_or(0, |m| m.index);
         let (entries, bytes) = (self.applied().index - newest, self.bytes_since_checkpoint);
         // A receiver needs its snapshot and the log after it until the transfer ends, so delay a new checkpoint, within bounds.
-        let patience = if self.outgoing.is_active() { PATIENCE_WITH_RECEIVERS } else { 1 };
+        let transfer_factor = if self.outgoing.is_active() { TRANSFER_LOG_FACTOR } else { 1 };
         // Every checkpoint is read back in full. With a fixed interval, filling the state would take quadratic time.
         let size = 1 + self.store().checkpoint().map_or(0, |m| m.records) / SMALL_STATE_RECORDS;
-        let due = entries >= self.config.checkpoint_entries.saturating_mul(patience * size)
-            || bytes >= self.config.checkpoint_bytes.saturating_mul(patience)
+        let due = entries >= self.config.checkpoint_entries.saturating_mul(transfer_factor * size)
+            || bytes >= self.config.checkpoint_bytes.saturating_mul(transfer_factor)
             || self.checkpoint_lacks_members;
         if due && !self.store().checkpoint_running() {
             self.bytes_since_checkpoint = 0;
@@ -53,9 +53,9 @@ impl<S: Store> Node<S> {
 
     pub(super) fn tick_transfers(&mut self) {
         match self.incoming.as_mut().map(Incoming::tick) {
-            Some(Quiet::AskAgain) => self.fetch_next(),
-            Some(Quiet::GiveUp) => self.incoming = None,
-            Some(Quiet::Wait) | None => {}
+            Some(TimeoutAction::AskAgain) => self.fetch_next(),
+            Some(TimeoutAction::GiveUp) => self.incoming = None,
+            Some(TimeoutAction::Wait) | None => {}
         }
         let raft = &self.raw.raft;
         let receiving: Vec<u64> = match raft.state {

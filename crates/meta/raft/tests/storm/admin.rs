@@ -67,8 +67,8 @@ impl World {
         let newest = self.nodes.values().max_by_key(|node| node.applied().index);
         let Some(members) = newest.map(|node| node.machine().members().clone()) else { return };
         let removed = |id: u64| id < members.next_id && !members.members.iter().any(|m| m.id == id);
-        let everybody: Vec<u64> = self.nodes.keys().chain(self.disks.keys()).copied().collect();
-        for id in everybody.into_iter().filter(|id| removed(*id)) {
+        let all_members: Vec<u64> = self.nodes.keys().chain(self.disks.keys()).copied().collect();
+        for id in all_members.into_iter().filter(|id| removed(*id)) {
             if self.roll(10) == 0 {
                 self.lose(id);
             }

@@ -22,7 +22,7 @@ const CLIENTS: usize = 4;
 pub(crate) struct World {
     pub(crate) dice: u64,
     pub(crate) now: u64,
-    life: u64,
+    incarnation: u64,
     pub(crate) nodes: BTreeMap<u64, Node<MemoryStore>>,
     pub(crate) disks: BTreeMap<u64, MemoryStore>,
     pub(crate) network: BTreeMap<(u64, u64), (u64, u64, PeerMessage)>,
@@ -56,7 +56,7 @@ impl World {
         let mut world = Self {
             dice: mix(seed),
             now: 0,
-            life: 0,
+            incarnation: 0,
             nodes: BTreeMap::new(),
             disks: MEMBERS.iter().map(|id| (*id, MemoryStore::new(&MEMBERS))).collect(),
             network: BTreeMap::new(),
@@ -85,12 +85,12 @@ impl World {
     }
 
     pub(crate) fn start(&mut self, id: u64) {
-        self.life += 1;
+        self.incarnation += 1;
         let config = NodeConfig {
             checkpoint_entries: 25,
             keep_entries: 5,
             chunk_bytes: 200,
-            ..NodeConfig::new(id, self.life * 1000 + id)
+            ..NodeConfig::new(id, self.incarnation * 1000 + id)
         };
         let disk = self.disks.remove(&id).expect("it is down");
         let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -208,7 +208,7 @@ impl World {
     pub(crate) fn step(&mut self, storm: bool) {
         self.now += 1;
         if storm {
-            self.weather();
+            self.inject_faults();
         }
         self.deliver(storm);
         self.tick();
@@ -245,7 +245,7 @@ impl World {
         self.nodes.keys().nth(at).copied()
     }
 
-    fn weather(&mut self) {
+    fn inject_faults(&mut self) {
         match self.roll(150) {
             0 => {
                 if let Some(id) = self.any_up() {
