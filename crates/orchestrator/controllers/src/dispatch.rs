@@ -58,20 +58,20 @@ pub(crate) async fn look(context: &Context, key: &Key) -> Verdict {
         Ok(verdict) => verdict,
         Err(obstacle) if obstacle.is_gone() => Verdict::Settled,
         Err(obstacle) if obstacle.is_conflict() => {
-            tracing::debug!(?key, %obstacle, "somebody else wrote first");
+            tracing::debug!(?key, error = %obstacle, "write conflict; retrying");
             Verdict::After(Duration::from_millis(20))
         }
         Err(obstacle) => {
-            tracing::info!(?key, %obstacle, "it is tried again");
+            tracing::info!(?key, error = %obstacle, "reconcile failed; retrying");
             Verdict::Failed
         }
     }
 }
 
-/// What is counted for the metrics page, if the process has one.
+/// The reconcile metrics, if the process exports metrics.
 fn looks() -> Option<&'static Outcomes> {
     static LOOKS: OnceLock<Option<Outcomes>> = OnceLock::new();
-    LOOKS.get_or_init(|| Outcomes::on_page("controllers_looks", "Looks at an object, by kind and outcome")).as_ref()
+    LOOKS.get_or_init(|| Outcomes::on_page("controllers_looks", "Reconciles, by kind and outcome")).as_ref()
 }
 
 fn sooner(one: Verdict, other: Verdict) -> Verdict {

@@ -1,13 +1,13 @@
-//! The controllers: they watch what users ask for and bring it about.
+//! The controllers: they watch API objects and drive the cluster towards the desired state.
 //!
 //! - `base`: what all controllers share. It imports none of them.
 //! - `storage`, `workloads`, `network`, `cluster`: the controllers, by subject.
 //! - `watch`, `route`, `dispatch`, `run`: watch the API server, map each change to queue keys, and call the controller
 //!   for each key. No controller imports these.
 //!
-//! Each has a pure half that decides from a picture of the world what the next step is, and a half that takes it. All of
-//! it is level-triggered: a step is decided from what is, not from what happened, so that a restart, a lost event or a
-//! repeated one changes nothing. Storage is known only as a CSI driver behind a socket.
+//! Each controller has a pure part that picks the next step from the cached state, and a part that executes it. All are
+//! level-triggered: they act on current state, not on events, so restarts and lost or repeated events are harmless. Storage
+//! is accessed only through a CSI driver's socket.
 
 #![forbid(unsafe_code)]
 

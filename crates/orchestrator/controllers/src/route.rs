@@ -1,4 +1,4 @@
-//! Which objects must be looked at again when another one changed.
+//! Maps a changed object to the keys that must be reconciled.
 
 use k8s_openapi::api::apps::v1::{DaemonSet, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
@@ -38,7 +38,7 @@ fn all_volumes(world: &World) -> Vec<Key> {
     world.volumes.state().iter().map(|volume| Key::Volume(volume.name_any())).collect()
 }
 
-/// Also those that are gone and still have volumes.
+/// Includes deleted nodes that still have attachments.
 fn all_nodes(world: &World) -> Vec<Key> {
     let holders = world.attachments.state().into_iter().map(|attachment| attachment.spec.node_name.clone());
     world.nodes.state().iter().map(|node| node.name_any()).chain(holders).map(Key::Node).collect()
@@ -165,7 +165,7 @@ impl Routed for Pod {
         }
         keys.extend(node_of(self).map(|node| Key::Node(node.to_owned())));
         for claim in claims_of(self) {
-            // Another node may be waiting for this pod to let go.
+            // Another node may be waiting for this pod to release a volume.
             if let Some(volume) = world.volume_of(&namespace, &claim) {
                 let holders = world.attachments.state().into_iter().filter(|attachment| {
                     attachment.spec.source.persistent_volume_name.as_ref() == volume.metadata.name.as_ref()
@@ -238,7 +238,7 @@ impl Routed for CSINode {
 }
 
 impl Routed for Lease {
-    /// Each renewal is noted; silence itself is noticed by time.
+    /// Lease expiry is detected by a timer, not by watch events.
     fn concerns(&self, _: &World) -> Vec<Key> {
         vec![Key::Node(self.name_any())]
     }
@@ -304,7 +304,7 @@ fn all_contents(world: &World) -> Vec<Key> {
     world.contents.state().iter().map(|content| Key::Content(content.name_any())).collect()
 }
 
-/// A claim changed: snapshots that wait for its volume, and what it is made of or what is made of it.
+/// The keys affected by a claim: snapshots waiting for its volume, its data source, and claims cloned from it.
 fn touched_by(claim: &PersistentVolumeClaim, world: &World) -> Vec<Key> {
     let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
     let of_it = |snapshot: &VolumeSnapshot| {
@@ -328,7 +328,7 @@ impl Routed for VolumeSnapshot {
     fn concerns(&self, world: &World) -> Vec<Key> {
         let namespace = self.namespace().unwrap_or_default();
         let mut keys = vec![snapshot_key(self), Key::Content(self.content_name())];
-        // The claim may wait to be deleted until it is taken.
+        // The claim's deletion may be waiting for this snapshot to be taken.
         let source = self.spec.source.persistent_volume_claim_name.clone();
         keys.extend(source.map(|claim| Key::Claim(namespace.clone(), claim)));
         keys.extend(waiting_for(world, &namespace, &Origin::Snapshot(self.name_any())));

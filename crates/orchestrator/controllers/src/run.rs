@@ -1,4 +1,4 @@
-//! Runs the controllers: watches, the queue, and as many looks at once as do good.
+//! Starts the watches and the work queue, and runs a bounded number of concurrent reconciles.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::base::csi::Csi;
 use crate::base::queue::Queue;
 use crate::base::reconcile::Context;
 
-/// How the controllers are started.
+/// Configuration of the controllers.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Credentials for the API server.
@@ -24,24 +24,24 @@ pub struct Config {
     pub load_balancer_pool: Option<Pool>,
 }
 
-/// Why they cannot run.
+/// Why the controllers cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The credentials cannot be read.
     #[error("cannot read the credentials in {0}: {1}")]
     Kubeconfig(PathBuf, String),
-    /// No client can be made of them.
-    #[error("cannot make an API client: {0}")]
+    /// No API client can be built from the credentials.
+    #[error("cannot create an API client: {0}")]
     Client(#[from] kube::Error),
 }
 
-/// Objects looked at at the same time.
+/// Maximum number of concurrent reconciles.
 const LOOKS: usize = 32;
 
 /// Runs the controllers until `shutdown`.
 ///
 /// # Errors
-/// When they cannot start; later trouble is logged, told by events, and tried again.
+/// Only if they cannot start. Later failures are logged, reported as events and retried.
 pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
     let credentials = credentials(&config).await?;
     let authority = crate::cluster::accounts::pem(credentials.root_cert.as_deref().unwrap_or_default());
@@ -60,7 +60,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     if !context.csi.is_external() {
         watches.spawn(crate::storage::group::run(Arc::clone(&context)));
     }
-    tracing::info!("the controllers see the whole cluster");
+    tracing::info!("controller caches synced");
     let mut looks: JoinSet<()> = JoinSet::new();
     loop {
         let key = tokio::select! {
@@ -79,7 +79,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
             queue.done(&key, verdict);
         });
     }
-    // What is under way is finished or dropped at its next wait: every step can be taken again.
+    // Reconciles in progress finish or are dropped at their next await. Every step is safe to repeat.
     looks.shutdown().await;
     Ok(())
 }

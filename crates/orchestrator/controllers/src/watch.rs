@@ -113,18 +113,18 @@ fn follow<K>(
                 Ok(event) => event,
                 Err(error) => {
                     let kind = <K as Resource>::kind(&());
-                    tracing::debug!(%error, %kind, "the watch broke off; it is tried again");
+                    tracing::debug!(%error, %kind, "watch failed; retrying");
                     continue;
                 }
             };
-            // The store first: what is routed is decided from it.
+            // Update the store first: routing reads from it.
             writer.apply_watcher_event(&event);
             match &event {
                 Event::Apply(object) | Event::InitApply(object) | Event::Delete(object) => {
                     object.concerns(&world).into_iter().for_each(|key| queue.add(key));
                 }
                 Event::Init => {}
-                // After a gap: what vanished meanwhile had no event of its own.
+                // Objects deleted during a gap in the watch produce no event.
                 Event::InitDone => K::all(&world).into_iter().for_each(|key| queue.add(key)),
             }
         }

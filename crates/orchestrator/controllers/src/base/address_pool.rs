@@ -1,27 +1,27 @@
-//! The addresses that the administrator sets aside for load balancers.
+//! The address pool that the administrator reserves for LoadBalancer Services.
 
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
-/// More than this is a mistake in writing.
+/// Maximum number of addresses in a range. A larger range is probably a typo.
 const MOST: u32 = 1 << 16;
 
 /// IPv4 addresses that Services may have: `192.168.1.240-192.168.1.250,10.0.9.16/28`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pool(Vec<Range>);
 
-/// From the first to the last.
+/// An inclusive address range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Range(Ipv4Addr, Ipv4Addr);
 
 impl Pool {
-    /// Whether an address is one of them.
+    /// Whether the pool contains `address`.
     pub(crate) fn has(&self, address: Ipv4Addr) -> bool {
         self.0.iter().any(|range| (range.0..=range.1).contains(&address))
     }
 
-    /// Each of them, in order.
+    /// All addresses, in order.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = Ipv4Addr> {
         self.0.iter().flat_map(|range| (u32::from(range.0)..=u32::from(range.1)).map(Ipv4Addr::from))
     }
@@ -46,7 +46,7 @@ impl FromStr for Range {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Range, String> {
-        let wrong = || format!("`{text}` names no IPv4 addresses; write FIRST-LAST or ADDRESS/BITS");
+        let wrong = || format!("`{text}` is not an IPv4 address range; use FIRST-LAST or ADDRESS/BITS");
         let address = |text: &str| text.trim().parse::<Ipv4Addr>().map_err(|_| wrong());
         let range = if let Some((first, last)) = text.split_once('-') {
             Range(address(first)?, address(last)?)
@@ -83,9 +83,9 @@ mod tests {
         assert!(pool.has([192, 0, 2, 11].into()) && !pool.has([192, 0, 2, 12].into()));
         assert_eq!("192.0.2.1/32".parse::<Pool>().unwrap().addresses().count(), 1);
         for (text, why) in [
-            ("", "names no IPv4 addresses"),
-            ("fd00::/64", "names no IPv4 addresses"),
-            ("192.0.2.0/33", "names no IPv4 addresses"),
+            ("", "is not an IPv4 address range"),
+            ("fd00::/64", "is not an IPv4 address range"),
+            ("192.0.2.0/33", "is not an IPv4 address range"),
             ("192.0.2.9/30", "192.0.2.9 is not the first address"),
             ("192.0.2.9-192.0.2.8", "ends before it begins"),
             ("10.0.0.0/8", "more than 65536 addresses"),

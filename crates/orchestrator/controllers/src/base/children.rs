@@ -1,7 +1,7 @@
-//! What an object has made, pods most of all: how it is found, made and removed. Whose it is says `owned`.
+//! Finds, creates and deletes the objects (mostly pods) that a controller owns. The ownership rules are in `owned`.
 //!
-//! Their names follow from what is there. A decision that is taken twice, because the store lags behind what was just
-//! written, makes the same name again, and that comes to nothing.
+//! Child names are deterministic. If a stale cache causes a decision to be repeated, the second create uses the same name and
+//! has no effect.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::base::key::Key;
 use crate::base::owned;
 use crate::base::reconcile::{Context, Obstacle};
 
-/// Who must look when this object changes.
+/// The key of the owner to reconcile when this object changes.
 pub(crate) fn owner_key(meta: &ObjectMeta) -> Option<Key> {
     let owner = owned::controller(meta)?;
     let (namespace, name) = (meta.namespace.clone().unwrap_or_default(), owner.name.clone());
@@ -39,12 +39,12 @@ pub(crate) fn of<K: Resource>(owner: &ObjectMeta, all: Vec<Arc<K>>) -> Vec<Arc<K
     children
 }
 
-/// Ten digits that stand for a text.
+/// A ten-digit hash of `text`.
 pub(crate) fn digest(text: &str) -> String {
     Sha256::digest(text).iter().take(5).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A pod after a template, controlled by `owner`.
+/// Builds a pod from a template, controlled by `owner`.
 pub(crate) fn pod<O: Resource<DynamicType = ()>>(owner: &O, template: &PodTemplateSpec, name: String) -> Pod {
     let given = template.metadata.clone().unwrap_or_default();
     let metadata = ObjectMeta {
@@ -59,7 +59,7 @@ pub(crate) fn pod<O: Resource<DynamicType = ()>>(owner: &O, template: &PodTempla
     Pod { metadata, spec: template.spec.clone(), status: None }
 }
 
-/// Makes something for its owner, and says so. False if the name is taken.
+/// Creates a child of `owner` and records an event. Returns false if the name is taken.
 pub(crate) async fn make<O, K>(context: &Context, owner: &O, new: &K) -> Result<bool, Obstacle>
 where
     O: Resource<DynamicType = ()>,
@@ -84,8 +84,8 @@ where
     }
 }
 
-/// Deletes exactly this object, within its own grace if none is given; with a grace of 0 a pod's node is not asked. False if
-/// it is gone already, and perhaps another one has its name.
+/// Deletes this exact object (by UID). `grace` overrides its grace period; 0 does not wait for a pod's node. Returns false if
+/// the object is already gone, even if another one now has its name.
 pub(crate) async fn remove<K>(context: &Context, old: &K, grace: Option<u32>) -> Result<bool, Obstacle>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
@@ -101,7 +101,7 @@ where
     }
 }
 
-/// Deletes some of what `owner` made, and says so.
+/// Deletes children of `owner` and records events.
 pub(crate) async fn remove_all<O, K>(context: &Context, owner: &O, old: &[Arc<K>]) -> Result<(), Obstacle>
 where
     O: Resource<DynamicType = ()>,
@@ -116,7 +116,7 @@ where
     Ok(())
 }
 
-/// Writes an object's status; refused with a conflict if somebody wrote in between.
+/// Writes an object's status. Fails with a conflict if the object changed since it was read.
 pub(crate) async fn tell<K>(context: &Context, object: &K) -> Result<(), Obstacle>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + Serialize + DeserializeOwned,
@@ -126,7 +126,7 @@ where
     Ok(())
 }
 
-/// Whether the server still has the object as it was when a decision was made: what cannot be taken back needs that.
+/// Whether the object is unchanged on the API server. Check this before an irreversible action.
 pub(crate) async fn is_current<K>(context: &Context, object: &K) -> Result<bool, Obstacle>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,

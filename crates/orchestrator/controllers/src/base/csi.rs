@@ -1,5 +1,5 @@
-//! The controller half of the CSI driver, spoken to over its socket. Every call is idempotent, has a deadline and carries a
-//! request id, which the driver hands on.
+//! Client for the CSI driver's controller service. Every call is idempotent, has a timeout and carries a request ID, which
+//! the driver propagates.
 //!
 //! Secrets and mount flags are never printed.
 
@@ -20,13 +20,13 @@ use tokio::sync::OnceCell;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
-/// How long a call may take. It goes on in the driver; the next try finds it done.
+/// Timeout of one call. The operation continues in the driver, and a retry picks up its result.
 const DEADLINE: Duration = Duration::from_secs(30);
 /// The metadata key under which a request id travels between services.
 const REQUEST_ID: &str = "x-request-id";
 /// The response metadata in which Cairn's driver says why a snapshot is only crash-consistent.
 const CRASH_CONSISTENT: &str = "cairn-crash-consistent-bin";
-/// The name of our driver where we have none. No class or volume can name it, so that all are left to their drivers' sidecars.
+/// Driver name used when no driver is configured. No class or volume can name it, so all are left to CSI sidecars.
 pub(crate) const NO_DRIVER: &str = "";
 
 /// A CSI call that failed.
@@ -41,14 +41,14 @@ pub(crate) struct CsiError {
 impl CsiError {
     fn of(call: &'static str, status: &Status) -> Self {
         let message = match status.code() {
-            Code::Unavailable => format!("the CSI driver does not answer ({call}): {}", status.message()),
+            Code::Unavailable => format!("the CSI driver is unavailable ({call}): {}", status.message()),
             code if status.message().is_empty() => format!("{call}: {code}"),
             _ => status.message().to_owned(),
         };
         Self { call, code: status.code(), message }
     }
 
-    /// Whether the call came to an end: after any other error what was asked for may still be made.
+    /// Whether the operation has definitely ended. After any other error it may still complete in the driver.
     pub(crate) fn is_final(&self) -> bool {
         !matches!(
             self.code,
@@ -65,24 +65,24 @@ pub(crate) struct Taken<T> {
     pub(crate) freeze_error: Option<String>,
 }
 
-/// What a driver says of itself.
+/// The driver's name and capabilities.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Driver {
     pub(crate) name: String,
     pub(crate) publishes: bool,
     pub(crate) publishes_read_only: bool,
     pub(crate) expands: bool,
-    /// Tells one writer on a node from several.
+    /// Supports SINGLE_NODE_MULTI_WRITER.
     pub(crate) fine_modes: bool,
-    /// Its volumes cannot be reached from everywhere.
+    /// Its volumes have topology constraints.
     pub(crate) topology: bool,
     pub(crate) clones: bool,
     pub(crate) snapshots: bool,
-    /// Can say what has become of a snapshot.
+    /// Supports `ListSnapshots`.
     pub(crate) lists_snapshots: bool,
 }
 
-/// A driver's controller service; the connection is made when it is first needed, and again when it broke.
+/// The driver's controller service. Connects on first use and reconnects after a failure.
 #[derive(Debug)]
 pub(crate) struct Csi {
     channel: Channel,
@@ -101,17 +101,17 @@ impl Csi {
         Self { channel, driver: OnceCell::new_with(driver) }
     }
 
-    /// Whether sidecars call every driver.
+    /// Whether all CSI calls are left to external sidecars.
     pub(crate) fn is_external(&self) -> bool {
         self.known_driver().is_some_and(|driver| driver.name == NO_DRIVER)
     }
 
-    /// Who the driver is. Asked once; a driver that is not there yet is asked again by the next call.
+    /// The driver's identity, cached after the first successful query.
     pub(crate) async fn driver(&self) -> Result<&Driver, CsiError> {
         self.driver.get_or_try_init(|| self.ask()).await
     }
 
-    /// Who the driver is, if it has said so.
+    /// The driver's identity, if already cached.
     pub(crate) fn known_driver(&self) -> Option<&Driver> {
         self.driver.get()
     }
@@ -161,7 +161,7 @@ impl Csi {
         reply.volume.ok_or(CsiError {
             call: "CreateVolume",
             code: Code::Internal,
-            message: "the CSI driver made a volume and did not say which".to_owned(),
+            message: "the CSI driver's CreateVolume response contains no volume".to_owned(),
         })
     }
 
@@ -180,7 +180,7 @@ impl Csi {
         finish("ControllerPublishVolume", call).await.map(|reply| reply.publish_context)
     }
 
-    /// A volume that is gone is unpublished.
+    /// A volume that no longer exists counts as unpublished.
     pub(crate) async fn unpublish(&self, volume_id: &str, node_id: &str) -> Result<(), CsiError> {
         let wanted = csi::ControllerUnpublishVolumeRequest {
             volume_id: volume_id.to_owned(),
@@ -218,7 +218,7 @@ impl Csi {
         reply.into_inner().snapshot.map(|snapshot| Taken { snapshot, freeze_error }).ok_or(CsiError {
             call: "CreateSnapshot",
             code: Code::Internal,
-            message: "the CSI driver took a snapshot and did not say which".to_owned(),
+            message: "the CSI driver's CreateSnapshot response contains no snapshot".to_owned(),
         })
     }
 
@@ -300,7 +300,7 @@ async fn respond<M>(
         Err(_) => Err(CsiError {
             call,
             code: Code::DeadlineExceeded,
-            message: format!("the CSI driver did not finish {call} within {} s; it is asked again", DEADLINE.as_secs()),
+            message: format!("the CSI driver did not finish {call} within {} s; retrying", DEADLINE.as_secs()),
         }),
     }
 }

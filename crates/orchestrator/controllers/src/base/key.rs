@@ -2,7 +2,7 @@
 
 use crate::base::world::World;
 
-/// An object that a controller looks after.
+/// Identifies an object to reconcile.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
     /// A claim: namespace and name.
@@ -11,7 +11,7 @@ pub(crate) enum Key {
     Volume(String),
     /// A volume attachment.
     Attachment(String),
-    /// A node: its attachments and its life.
+    /// A node: its attachments and its health.
     Node(String),
     /// A pod: namespace and name.
     Pod(String, String),
@@ -66,11 +66,11 @@ impl Key {
     }
 }
 
-/// A kind whose changes concern others.
+/// Maps changes of one kind of object to work queue keys.
 pub(crate) trait Routed {
-    /// What must be looked at when this object came, changed or went.
+    /// The keys to reconcile when this object is created, changed or deleted.
     fn concerns(&self, world: &World) -> Vec<Key>;
 
-    /// Everything that may depend on objects of this kind: looked at after a gap in the watch.
+    /// Every key that may depend on this kind. These are reconciled after a gap in the watch.
     fn all(world: &World) -> Vec<Key>;
 }

@@ -1,4 +1,4 @@
-//! Whose an object is: what a controller takes in, keeps and lets go.
+//! Ownership rules: which objects a controller adopts, keeps and releases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,17 +12,17 @@ use serde_json::json;
 
 use crate::base::reconcile::{Context, Obstacle, patch};
 
-/// The reference that says whose an object is.
+/// The object's controlling owner reference.
 pub(crate) fn controller(meta: &ObjectMeta) -> Option<&OwnerReference> {
     meta.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
 }
 
-/// Whether an object is `owner`'s.
+/// Whether `owner` controls the object.
 pub(crate) fn is_of(meta: &ObjectMeta, owner: &ObjectMeta) -> bool {
     owner.uid.is_some() && controller(meta).map(|one| &one.uid) == owner.uid.as_ref()
 }
 
-/// The reference by which an object is `owner`'s.
+/// A controlling owner reference to `owner`.
 pub(crate) fn reference<K: Resource<DynamicType = ()>>(owner: &K) -> OwnerReference {
     OwnerReference {
         api_version: K::api_version(&()).into_owned(),
@@ -34,12 +34,12 @@ pub(crate) fn reference<K: Resource<DynamicType = ()>>(owner: &K) -> OwnerRefere
     }
 }
 
-/// A selector that selects something; one without conditions would select everything, and is taken for none.
+/// Parses a selector. An empty one would match everything, so it yields `None`.
 pub(crate) fn selector(given: &LabelSelector) -> Option<Selector> {
     Selector::try_from(given.clone()).ok().filter(|selector| !selector.selects_all())
 }
 
-/// Whether an object's labels are those that are selected.
+/// Whether the object's labels match the selector.
 pub(crate) fn matches(selector: &Selector, meta: &ObjectMeta) -> bool {
     match &meta.labels {
         Some(labels) => selector.matches(labels),
@@ -47,15 +47,15 @@ pub(crate) fn matches(selector: &Selector, meta: &ObjectMeta) -> bool {
     }
 }
 
-/// What an object is to a controller.
+/// How an object relates to a controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Tie {
     Ours,
-    /// Nobody's, and selected.
+    /// Has no controller and matches the selector.
     TakeIn,
-    /// Ours, and not selected any more.
+    /// Owned, but no longer matches the selector.
     LetGo,
-    /// None of our business.
+    /// Unrelated to this controller.
     None,
 }
 
@@ -70,7 +70,7 @@ fn tie(owner: &ObjectMeta, selector: &Selector, object: &ObjectMeta) -> Tie {
     }
 }
 
-/// The objects of `all` that are `owner`'s, after those were taken in and let go that have to be.
+/// Adopts and releases objects as needed, then returns those of `all` that `owner` controls.
 pub(crate) async fn claim<O, K>(
     context: &Context,
     owner: &O,
@@ -95,7 +95,7 @@ where
                 patch(&context.within::<K>(&namespace), object.as_ref(), change).await?;
             }
             Tie::TakeIn => {
-                // Whoever was deleted a moment ago takes nothing in.
+                // An owner that was just deleted must not adopt anything.
                 if is_there.is_none() {
                     let live = context.within::<O>(&namespace).get_opt(&owner.name_any()).await?;
                     let same =

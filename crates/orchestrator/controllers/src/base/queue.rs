@@ -1,7 +1,7 @@
-//! What is to be looked at: each object at most once in the queue and at most once in hand.
+//! The work queue. Each key is queued at most once and processed by at most one worker at a time.
 //!
-//! An object that changes while it is in hand is looked at again afterwards. One whose step failed comes back after a
-//! delay that doubles. The queue is bounded by the number of objects there are.
+//! A key that is added while being processed is queued again afterwards. A failed key is retried with exponential backoff.
+//! The number of objects bounds the queue's length.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard};
@@ -10,18 +10,18 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The first delay after a failure, and the longest.
+/// Initial and maximum retry delay.
 const FIRST_DELAY: Duration = Duration::from_millis(250);
 const LONGEST_DELAY: Duration = Duration::from_secs(30);
 
-/// What came of looking at an object.
+/// What the queue does with a key after a reconcile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Nothing more until something changes.
+    /// Do nothing until the object changes.
     Settled,
-    /// Look again after this time.
+    /// Requeue after this delay.
     After(Duration),
-    /// It failed: again after a delay.
+    /// Retry with backoff.
     Failed,
 }
 
@@ -35,7 +35,7 @@ struct State<K> {
     failures: BTreeMap<K, u32>,
 }
 
-/// The queue. Shared by those who add and the one who takes.
+/// The work queue, shared by the watches and the consumer.
 #[derive(Debug)]
 pub(crate) struct Queue<K> {
     state: Mutex<State<K>>,
@@ -56,16 +56,16 @@ impl<K: Clone + Ord> Queue<K> {
     }
 
     fn lock(&self) -> MutexGuard<'_, State<K>> {
-        self.state.lock().expect("nothing panics while it holds the queue")
+        self.state.lock().expect("queue lock is not poisoned")
     }
 
-    /// Something about this object changed.
+    /// Queues a key whose object changed.
     pub(crate) fn add(&self, key: K) {
         self.lock().add(key);
         self.changed.notify_one();
     }
 
-    /// The next object to look at; whoever takes it must say [`Self::done`].
+    /// The next key to reconcile. The caller must call [`Self::done`] afterwards.
     pub(crate) async fn next(&self) -> K {
         loop {
             let due = {
@@ -91,7 +91,7 @@ impl<K: Clone + Ord> Queue<K> {
         }
     }
 
-    /// An object is out of hand.
+    /// Marks a key as processed.
     pub(crate) fn done(&self, key: &K, verdict: Verdict) {
         let mut state = self.lock();
         state.in_hand.remove(key);

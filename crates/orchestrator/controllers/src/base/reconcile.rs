@@ -1,4 +1,4 @@
-//! What every controller has at hand, and how the outcome of its step is told: settled, later, or failed with an event.
+//! The context, result and error types shared by all reconcile functions, with helpers for events, patches and finalizers.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -18,37 +18,37 @@ use crate::base::csi::{Csi, CsiError};
 use crate::base::queue::Verdict;
 use crate::base::world::World;
 
-/// A cause that persists is said again no sooner than this.
+/// Minimum interval between two identical events.
 const SAY_AGAIN: Duration = Duration::from_secs(30);
 
-/// What every controller has at hand.
+/// Clients and state shared by all controllers.
 pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) world: World,
     pub(crate) csi: Csi,
     /// Addresses for load balancers.
     pub(crate) pool: Option<Pool>,
-    /// Of each node, by its name.
+    /// Lease heartbeats by node name.
     pub(crate) heartbeats: Mutex<BTreeMap<String, Heartbeat>>,
-    /// Held by the node that is choosing what is attached to it.
+    /// Serializes attach decisions across nodes.
     pub(crate) attaching: tokio::sync::Mutex<()>,
     recorder: Recorder,
     said: Mutex<BTreeMap<String, (String, Instant)>>,
 }
 
-/// Why a step could not be taken. It is taken again, later.
+/// Why a reconcile failed. It is retried later.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Obstacle {
     /// The API server refused or could not be reached.
     #[error(transparent)]
     Api(#[from] kube::Error),
-    /// The CSI driver refused or could not be reached; its user was told by an event.
+    /// The CSI driver refused or could not be reached. An event has been recorded for the user.
     #[error("{}: {}", .0.call, .0.message)]
     Csi(#[from] CsiError),
 }
 
 impl Obstacle {
-    /// Somebody else wrote first: the next look decides anew, at once.
+    /// Whether a concurrent write came first. The reconcile is then retried promptly.
     pub(crate) fn is_conflict(&self) -> bool {
         matches!(self, Self::Api(kube::Error::Api(status)) if status.code == 409)
     }
@@ -59,7 +59,7 @@ impl Obstacle {
     }
 }
 
-/// What a controller's look at an object gives.
+/// The result of reconciling one object.
 pub(crate) type Look = Result<Verdict, Obstacle>;
 
 impl Context {
@@ -77,7 +77,7 @@ impl Context {
         }
     }
 
-    /// An event about an object: at once if the cause is new, otherwise counted from time to time.
+    /// Records an event about an object. Repeats of the same event are rate limited.
     pub(crate) async fn say<K>(&self, about: &K, severity: Severity, reason: &str, message: &str)
     where
         K: Resource<DynamicType = ()>,
@@ -85,11 +85,11 @@ impl Context {
         self.say_about(&reference(about), severity, reason, message).await;
     }
 
-    /// The same for an object that has no Rust type.
+    /// Like [`Self::say`], for an object that has no Rust type.
     pub(crate) async fn say_about(&self, about: &ObjectReference, severity: Severity, reason: &str, message: &str) {
         let cause = format!("{reason}: {message}");
         {
-            let mut said = self.said.lock().expect("nothing panics while it holds what was said");
+            let mut said = self.said.lock().expect("event lock is not poisoned");
             let object = format!("{:?}/{:?}/{reason}", about.kind, about.uid);
             let now = Instant::now();
             said.retain(|_, (_, at)| now.duration_since(*at) < SAY_AGAIN);
@@ -101,7 +101,7 @@ impl Context {
         self.recorder.record(about, severity, reason, message).await;
     }
 
-    /// The kind's interface in one namespace.
+    /// The API for kind `K` in one namespace.
     pub(crate) fn within<K>(&self, namespace: &str) -> Api<K>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
@@ -109,13 +109,13 @@ impl Context {
         Api::namespaced(self.client.clone(), namespace)
     }
 
-    /// The kind's interface over the whole cluster.
+    /// The cluster-wide API for kind `K`.
     pub(crate) fn cluster<K: Resource<DynamicType = ()>>(&self) -> Api<K> {
         Api::all(self.client.clone())
     }
 }
 
-/// A merge patch on an object as it was read: refused with a conflict if somebody wrote in between.
+/// Applies a merge patch. Fails with a conflict if the object changed since it was read.
 pub(crate) async fn patch<K>(api: &Api<K>, object: &K, change: Value) -> Result<K, Obstacle>
 where
     K: Resource + Clone + DeserializeOwned + std::fmt::Debug,
@@ -124,7 +124,7 @@ where
     Ok(api.patch(&name, &PatchParams::default(), &Patch::Merge(guarded(object, change))).await?)
 }
 
-/// The same on its status.
+/// Like [`patch`], for the status subresource.
 pub(crate) async fn patch_status<K>(api: &Api<K>, object: &K, change: Value) -> Result<K, Obstacle>
 where
     K: Resource + Clone + DeserializeOwned + std::fmt::Debug,
@@ -140,7 +140,7 @@ fn guarded<K: Resource>(object: &K, mut change: Value) -> Value {
     change
 }
 
-/// The finalizers of an object with one more.
+/// The object's finalizers with `finalizer` added.
 pub(crate) fn with_finalizer<K: Resource>(object: &K, finalizer: &str) -> Vec<String> {
     let mut all = object.meta().finalizers.clone().unwrap_or_default();
     if !all.iter().any(|one| one == finalizer) {
@@ -149,7 +149,7 @@ pub(crate) fn with_finalizer<K: Resource>(object: &K, finalizer: &str) -> Vec<St
     all
 }
 
-/// The finalizers of an object without some.
+/// The object's finalizers with `gone` removed.
 pub(crate) fn without_finalizers<K: Resource>(object: &K, gone: &[&str]) -> Vec<String> {
     let all = object.meta().finalizers.iter().flatten();
     all.filter(|one| !gone.contains(&one.as_str())).cloned().collect()
@@ -160,7 +160,7 @@ pub(crate) fn has_finalizer<K: Resource>(object: &K, finalizer: &str) -> bool {
     object.meta().finalizers.iter().flatten().any(|one| one == finalizer)
 }
 
-/// What every test of a decision shares: typed objects from JSON.
+/// Test helper that builds typed objects from JSON.
 #[cfg(test)]
 pub(crate) mod given {
     use std::sync::Arc;

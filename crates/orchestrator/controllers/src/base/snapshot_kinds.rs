@@ -9,7 +9,7 @@ use serde::Deserialize;
 /// Their API group.
 pub(crate) const GROUP: &str = "snapshot.storage.k8s.io";
 
-/// A user's wish for a snapshot of a claim's volume, or for one that exists.
+/// A user's request to snapshot a claim's volume, or to use an existing snapshot.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct VolumeSnapshot {
     pub(crate) metadata: ObjectMeta,
@@ -47,7 +47,7 @@ pub(crate) struct SnapshotError {
     pub(crate) message: Option<String>,
 }
 
-/// What stands for a snapshot that a driver has, or is to take.
+/// Represents a snapshot that a driver has taken or is to take.
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct VolumeSnapshotContent {
     pub(crate) metadata: ObjectMeta,
@@ -86,7 +86,7 @@ pub(crate) struct ContentStatus {
     pub(crate) error: Option<SnapshotError>,
 }
 
-/// How a driver is to take snapshots, and what becomes of them.
+/// Driver parameters and deletion policy for snapshots.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct VolumeSnapshotClass {
@@ -126,7 +126,7 @@ kind!(VolumeSnapshotContent, "volumesnapshotcontents", ClusterResourceScope);
 kind!(VolumeSnapshotClass, "volumesnapshotclasses", ClusterResourceScope);
 
 impl VolumeSnapshot {
-    /// The content that it says it is bound to.
+    /// The name of the bound content, from the status.
     pub(crate) fn bound_to(&self) -> Option<&str> {
         self.status.as_ref()?.bound_volume_snapshot_content_name.as_deref()
     }
@@ -141,7 +141,7 @@ impl VolumeSnapshot {
         self.status.as_ref().and_then(|status| status.ready_to_use) == Some(true)
     }
 
-    /// Whether its moment has passed: what is written to the volume from now on is not in it.
+    /// Whether the snapshot has been cut: later writes to the volume are not in it.
     pub(crate) fn is_taken(&self) -> bool {
         self.status.as_ref().is_some_and(|status| status.creation_time.is_some())
     }

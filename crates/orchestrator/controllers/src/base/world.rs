@@ -1,7 +1,7 @@
-//! The world as the watches show it: one store for each kind, shared by all controllers.
+//! The watch cache: one store per kind, shared by all controllers.
 //!
-//! A store lags behind what was just written. Decisions made from it must come to nothing when they were made before;
-//! what cannot be taken back is checked with the server first.
+//! A store lags behind recent writes, so decisions based on it must be idempotent. Irreversible actions are checked against
+//! the API server first.
 
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Waits until every store was filled once: a decision from half a world could delete what it does not see.
+    /// Waits for the initial sync of every store. With a partial cache, a controller could delete objects that are in use.
     pub(crate) async fn complete(&self) {
         let stores = (
             self.claims.wait_until_ready(),
@@ -96,7 +96,7 @@ impl World {
         self.contents.get(&ObjectRef::new(name))
     }
 
-    /// Whether everything in a namespace is on its way out: nothing new is made there.
+    /// Whether a namespace is terminating. Nothing new is created in it.
     pub(crate) fn is_ending(&self, namespace: &str) -> bool {
         let found = self.namespaces.get(&ObjectRef::new(namespace));
         found.is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some())
@@ -112,7 +112,7 @@ impl World {
         self.pods.state().into_iter().filter(uses).collect()
     }
 
-    /// The volume that a claim is bound to, if both say so.
+    /// The volume that a claim is bound to, if each refers to the other.
     pub(crate) fn volume_of(&self, namespace: &str, claim: &str) -> Option<Arc<PersistentVolume>> {
         let claim = self.claim(namespace, claim)?;
         let volume = self.volume(claim.spec.as_ref()?.volume_name.as_deref()?)?;
@@ -130,7 +130,7 @@ pub(crate) fn claims_of(pod: &Pod) -> impl Iterator<Item = String> {
     })
 }
 
-/// Whether a pod has run to its end.
+/// Whether a pod has succeeded or failed.
 pub(crate) fn has_ended(pod: &Pod) -> bool {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     matches!(phase, Some("Succeeded" | "Failed"))

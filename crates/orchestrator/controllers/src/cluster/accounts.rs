@@ -1,7 +1,7 @@
-//! What every namespace has from its beginning, so that pods in it can talk to the API server: the service account `default`,
-//! and the authority that signed the server's certificate.
+//! Gives every namespace what its pods need to reach the API server: the `default` service account and a ConfigMap with the
+//! cluster's CA certificate.
 //!
-//! It looks after nothing else, and needs no other controller: its watches show the namespaces, and only these objects.
+//! Independent of the other controllers: it has its own watches on namespaces and on these two objects.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,10 +23,10 @@ use tokio::sync::Notify;
 const ACCOUNT: &str = "default";
 /// The ConfigMap whose `ca.crt` pods get beside their token.
 const AUTHORITY: &str = "kube-root-ca.crt";
-/// What could not be made is tried again after this.
+/// Retry delay after a failed write.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Keeps both in every namespace, for ever. `authority`: certificates as a PEM file has them.
+/// Maintains both objects in every namespace until dropped. `authority` holds the CA certificates as PEM.
 pub(crate) async fn run(client: Client, authority: String) {
     let (namespaces, namespaces_writer) = reflector::store();
     let (accounts, accounts_writer) = reflector::store();
@@ -41,7 +41,7 @@ pub(crate) async fn run(client: Client, authority: String) {
     );
 }
 
-/// The authorities that a client trusts, as a PEM file.
+/// Encodes CA certificates as PEM.
 pub(crate) fn pem(authorities: &[Vec<u8>]) -> String {
     let mut pem = String::new();
     for certificate in authorities {
@@ -78,7 +78,7 @@ where
                 writer.apply_watcher_event(&event);
                 changed.notify_one();
             }
-            Err(error) => tracing::debug!(%error, "the watch broke off; it is tried again"),
+            Err(error) => tracing::debug!(%error, "watch failed; retrying"),
         }
     }
 }
@@ -102,14 +102,14 @@ impl Keeper {
             match self.complete().await {
                 Ok(()) => changed.notified().await,
                 Err(error) => {
-                    tracing::debug!(%error, "a namespace lacks its service account or authority; it is tried again");
+                    tracing::debug!(%error, "cannot create a namespace's service account or CA ConfigMap; retrying");
                     tokio::time::sleep(RETRY).await;
                 }
             }
         }
     }
 
-    /// Makes what is missing, and puts right what others changed.
+    /// Creates missing objects and reverts changes to them.
     async fn complete(&self) -> Result<(), kube::Error> {
         let accounts: BTreeSet<String> =
             self.accounts.state().iter().filter_map(|one| one.metadata.namespace.clone()).collect();
@@ -151,7 +151,7 @@ impl Keeper {
     }
 }
 
-/// Nothing is made in namespaces that are on their way out.
+/// The namespaces that are not terminating.
 fn living(namespaces: &[Arc<Namespace>]) -> Vec<String> {
     let stays = |namespace: &&Arc<Namespace>| namespace.metadata.deletion_timestamp.is_none();
     namespaces.iter().filter(stays).map(|namespace| namespace.name_any()).collect()

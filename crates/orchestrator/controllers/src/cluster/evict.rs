@@ -1,9 +1,9 @@
-//! Pods that must leave their node, because it fell silent or is not ready, or because of another taint that drives them
-//! out: when the time is over that they tolerate this, they are deleted, and whoever made them makes others elsewhere.
+//! Taint-based eviction. A pod on a node that is unreachable, not ready or has another NoExecute taint is deleted when its
+//! toleration expires, so that its controller can recreate it elsewhere.
 //!
-//! A silent node neither hears that a pod shall end nor can say that it has, so the pod's grace is not waited for: the
-//! volumes it had are detached from the node, and detaching fences them there, even if it is alive behind a cut cable. What
-//! still runs there is taken down by its agent when it is back.
+//! An unreachable node cannot stop a pod or confirm that it stopped, so the grace period is skipped. The pod's volumes are
+//! detached, which fences the node even if it is still running behind a network partition. The node's agent stops leftover
+//! containers when it reconnects.
 
 use std::time::Duration;
 
@@ -19,30 +19,30 @@ use crate::base::queue::Verdict;
 use crate::base::reconcile::{Context, Look};
 use crate::base::world::has_ended;
 
-/// While no node at all is ready, it is looked again after this.
+/// Requeue delay while no node is ready.
 const NOBODY_READY: Duration = Duration::from_secs(30);
 
-/// How long after the first node the others may take to come back from an outage of all.
+/// After an outage of all nodes, how long the others may take to return once the first has.
 const STRAGGLERS: SignedDuration = SignedDuration::from_secs(30);
 
-/// What becomes of a pod where it is.
+/// The eviction decision for a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     Stays,
-    /// It is looked at again after this time.
+    /// Check again after this delay.
     Waits(Duration),
-    /// It is deleted, with its grace.
+    /// Delete it with its grace period.
     Leaves,
-    /// It was deleted, and its node will never say that it ended.
+    /// Already deleted, but its node will never confirm that it stopped.
     IsLost,
 }
 
-/// Looks at a pod whose node exists.
+/// Reconciles a pod whose node exists.
 pub(crate) async fn look(context: &Context, pod: &Pod, node: &Node) -> Look {
     let pods = context.within::<Pod>(&pod.namespace().unwrap_or_default());
     let name = pod.name_any();
     if readiness(node).0 == "Unknown" {
-        // That may be a former leader's word, from before an outage, or the node has just spoken again.
+        // The condition may be stale: set by a former leader before an outage, or the node has just renewed its lease.
         let left = crate::cluster::node::term_left(context, &node.name_any()).await?;
         if !left.is_zero() {
             return Ok(Verdict::After(left));
@@ -56,7 +56,7 @@ pub(crate) async fn look(context: &Context, pod: &Pod, node: &Node) -> Look {
         let change = json!({"metadata": {"resourceVersion": version}, "status": {"conditions": [condition]}});
         pods.patch_status(&name, &PatchParams::default(), &Patch::Strategic(change)).await?;
     }
-    // Where no node is ready, the fault is more likely between them and us, and there is nowhere to go.
+    // If no node is ready, the control plane is probably the one cut off, and the pod could not be placed anyway.
     let elsewhere = context.world.nodes.state().iter().any(|other| is_refuge(other, node, Timestamp::now()));
     let seen = fate(pod, node, elsewhere, Timestamp::now());
     let grace = match seen {
@@ -70,8 +70,8 @@ pub(crate) async fn look(context: &Context, pod: &Pod, node: &Node) -> Look {
         return Ok(Verdict::After(Duration::from_secs(1)));
     }
     let message = match seen {
-        Fate::Leaves => format!("node {} is not there for it any more: it leaves", node.name_any()),
-        _ => format!("node {} is silent and its time is over: it is removed", node.name_any()),
+        Fate::Leaves => format!("evicting pod: it no longer tolerates the taints of node {}", node.name_any()),
+        _ => format!("force-deleting pod: node {} is unreachable and cannot confirm that it stopped", node.name_any()),
     };
     tracing::info!(pod = name, "{message}");
     context.say(pod, Severity::Warning, "Evicted", &message).await;
@@ -79,12 +79,12 @@ pub(crate) async fn look(context: &Context, pod: &Pod, node: &Node) -> Look {
     Ok(Verdict::Settled)
 }
 
-/// Whether a node's pods must be looked at when it changes.
+/// Whether a change of this node requires reconciling its pods.
 pub(crate) fn drives_out(node: &Node) -> bool {
     readiness(node).0 == "Unknown" || expelling(node).next().is_some()
 }
 
-/// Whether `other` shows that the fault is with `node`. One that has only just come back from the same outage does not.
+/// Whether `other` is healthy enough to show that the fault is with `node`. A node just back from the same outage is not.
 fn is_refuge(other: &Node, node: &Node, now: Timestamp) -> bool {
     let (status, since) = readiness(other);
     let outage = expelling(node).filter(|taint| taint.key.starts_with("node.kubernetes.io/"));
@@ -94,20 +94,20 @@ fn is_refuge(other: &Node, node: &Node, now: Timestamp) -> bool {
     status == "True" && !just_back
 }
 
-/// The taints that drive out pods.
+/// The node's NoExecute taints.
 fn expelling(node: &Node) -> impl Iterator<Item = &Taint> {
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     taints.filter(|taint| taint.effect == "NoExecute")
 }
 
-/// The node's Ready condition, and since when it is so.
+/// The status of the node's Ready condition and its last transition time.
 fn readiness(node: &Node) -> (&str, Option<Timestamp>) {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let ready = conditions.into_iter().find(|one| one.type_ == "Ready");
     ready.map_or(("", None), |one| (one.status.as_str(), one.last_transition_time.as_ref().map(|time| time.0)))
 }
 
-/// Whether a pod's Ready is only what its node said before it fell silent.
+/// Whether the pod's Ready condition is left over from before its node became unreachable.
 fn says_ready_in_vain(pod: &Pod, node: &Node) -> bool {
     let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let ready = conditions.into_iter().find(|one| one.type_ == "Ready" && one.status == "True");
@@ -133,7 +133,7 @@ fn fate(pod: &Pod, node: &Node, elsewhere: bool, now: Timestamp) -> Fate {
     }
 }
 
-/// When a pod has to leave its node; `None`: never.
+/// When the pod must be evicted; `None` means never.
 fn deadline(pod: &Pod, node: &Node) -> Option<Timestamp> {
     let tolerations: Vec<&Toleration> = pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten()).collect();
     let ends = expelling(node).filter_map(|taint| {
@@ -150,7 +150,7 @@ fn deadline(pod: &Pod, node: &Node) -> Option<Timestamp> {
     ends.min()
 }
 
-/// Whether a toleration is one for this taint. Without a key it is for all of them, without an effect for every effect.
+/// Whether a toleration matches a taint. An empty key matches all keys, and an empty effect all effects.
 pub(crate) fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     let (key, effect) = (text(&toleration.key), text(&toleration.effect));

@@ -1,10 +1,10 @@
 //! Controllers for nodes, namespaces, quotas and garbage collection.
 //!
-//! - `node`, `pod`, `namespace`: nodes that fell silent, pods whose node is gone, namespaces that are to be emptied.
-//! - `accounts`: every namespace has a service account, and the authority that its pods trust.
-//! - `evict`: pods that their node's taints drive out leave it, and others take their place.
-//! - `garbage`: what names an owner goes after its last owner.
-//! - `quota`: ResourceQuotas know what their namespaces use.
+//! - `node`, `pod`, `namespace`: unreachable nodes, pods whose node no longer exists, and terminating namespaces.
+//! - `accounts`: the default service account and CA certificate of each namespace.
+//! - `evict`: taint-based eviction.
+//! - `garbage`: deletes objects whose owners are gone.
+//! - `quota`: usage in the status of ResourceQuotas.
 
 pub(crate) mod accounts;
 pub(crate) mod evict;

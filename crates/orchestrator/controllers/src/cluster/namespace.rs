@@ -1,4 +1,4 @@
-//! Namespaces that are to go: everything in them goes first, whatever its kind, and then the hold on the name.
+//! Namespace deletion: deletes every object in a terminating namespace, then removes the namespace's finalizer.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use serde_json::json;
 use crate::base::queue::Verdict;
 use crate::base::reconcile::{Context, Look, Obstacle, patch_status};
 
-/// What holds the name until the namespace is empty.
+/// The finalizer that keeps a namespace until it is empty.
 const HOLD: &str = "kubernetes";
-/// Pods need their grace, claims their pods: looked at again after this.
+/// Requeue delay while objects remain: pods have a grace period, and claims wait for their pods.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Looks at a namespace.
+/// Reconciles a namespace.
 pub(crate) async fn look(context: &Context, name: &str) -> Look {
     let Some(namespace) = context.world.namespaces.get(&ObjectRef::new(name)) else { return Ok(Verdict::Settled) };
     let held = namespace.spec.as_ref().and_then(|spec| spec.finalizers.as_ref());
@@ -34,7 +34,7 @@ pub(crate) async fn look(context: &Context, name: &str) -> Look {
     Ok(Verdict::After(PAUSE))
 }
 
-/// Deletes everything in a namespace. What is left, by kind.
+/// Deletes everything in a namespace. Returns the number of remaining objects by kind.
 async fn empty(context: &Context, namespace: &str) -> Result<Vec<(String, usize)>, Obstacle> {
     let discovery = Discovery::new(context.client.clone()).run().await?;
     let mut left = Vec::new();
@@ -53,7 +53,7 @@ async fn empty(context: &Context, namespace: &str) -> Result<Vec<(String, usize)
         }
         let rest =
             if objects.items.is_empty() { 0 } else { api.list_metadata(&ListParams::default()).await?.items.len() };
-        // Events are written about what goes, while it goes.
+        // Deleting objects produces new events.
         if rest > 0 && kind.kind != "Event" {
             left.push((kind.plural.clone(), rest));
         }
@@ -63,7 +63,7 @@ async fn empty(context: &Context, namespace: &str) -> Result<Vec<(String, usize)
 
 async fn say_what_is_left(context: &Context, namespace: &Namespace, left: &[(String, usize)]) -> Result<(), Obstacle> {
     let list: Vec<String> = left.iter().map(|(plural, count)| format!("{count} {plural}")).collect();
-    let message = format!("still there: {}", list.join(", "));
+    let message = format!("remaining resources: {}", list.join(", "));
     let conditions = namespace.status.as_ref().and_then(|status| status.conditions.as_ref());
     let said = conditions.into_iter().flatten().any(|one| one.message.as_deref() == Some(&message));
     if !said {

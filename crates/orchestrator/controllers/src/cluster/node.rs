@@ -1,6 +1,5 @@
-//! The life of nodes: one whose lease is not renewed is silent. Its taints keep new pods away until it speaks again, and
-//! drive out those that are there when their patience ends (`evict`). One that is short of memory or disk only keeps new
-//! pods away.
+//! Node lifecycle. A node that stops renewing its lease is tainted as unreachable. The taints keep new pods off it, and
+//! `evict` removes existing pods when their tolerations expire. Memory or disk pressure only keeps new pods off.
 
 use std::time::{Duration, Instant};
 
@@ -20,23 +19,23 @@ use crate::base::world::NODE_LEASES;
 
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
-/// Conditions of a node that is short of something, and their taints.
+/// Pressure conditions and their taints.
 const PRESSURES: [(&str, &str); 2] =
     [("MemoryPressure", "node.kubernetes.io/memory-pressure"), ("DiskPressure", "node.kubernetes.io/disk-pressure")];
 
 /// What is to be done about a node.
 #[derive(Debug, PartialEq)]
 struct Step {
-    /// Its Ready condition becomes Unknown.
+    /// Set its Ready condition to Unknown.
     silence: bool,
-    /// Its taints become these.
+    /// Replace its taints with these.
     taints: Option<Vec<Taint>>,
 }
 
-/// Looks at a node.
+/// Reconciles a node.
 pub(crate) async fn look(context: &Context, name: &str) -> Look {
     let Some(node) = context.world.node(name) else {
-        context.heartbeats.lock().expect("no holder panics").remove(name);
+        context.heartbeats.lock().expect("heartbeat lock is not poisoned").remove(name);
         return Ok(Verdict::Settled);
     };
     let left = term_left(context, name).await?;
@@ -54,18 +53,18 @@ pub(crate) async fn look(context: &Context, name: &str) -> Look {
     Ok(if left.is_zero() { Verdict::Settled } else { Verdict::After(left) })
 }
 
-/// What is left of a node's lease.
+/// Time until the node's lease expires.
 pub(crate) async fn term_left(context: &Context, name: &str) -> Result<Duration, kube::Error> {
     let left = |lease: Option<&Lease>| {
-        let mut heartbeats = context.heartbeats.lock().expect("no holder panics");
+        let mut heartbeats = context.heartbeats.lock().expect("heartbeat lock is not poisoned");
         heartbeats.entry(name.to_owned()).or_default().left(lease, Instant::now())
     };
     match left(context.world.leases.get(&ObjectRef::new(name).within(NODE_LEASES)).as_deref()) {
-        // It may be our watch that is silent, or the API server: then the node could not renew, and gets a new term.
+        // Our watch may be stale, or the API server down. In the latter case the node could not renew, so its timer restarts.
         Duration::ZERO => match context.within::<Lease>(NODE_LEASES).get_opt(name).await {
             Ok(lease) => Ok(left(lease.as_ref())),
             Err(error) => {
-                context.heartbeats.lock().expect("no holder panics").remove(name);
+                context.heartbeats.lock().expect("heartbeat lock is not poisoned").remove(name);
                 Err(error)
             }
         },
@@ -94,8 +93,8 @@ fn decide(node: &Node, silent: bool, now: Timestamp) -> Step {
     Step { silence: silent && ready != "Unknown", taints: taints(node, &wanted, now) }
 }
 
-/// The node's taints with those that fit its conditions, as key and effect, if they differ from what it has. What drives pods
-/// out says since when, whoever set it: from then on their patience is counted.
+/// The node's taints updated to include `wanted` (key and effect), or `None` if unchanged. Every NoExecute taint gets a
+/// `timeAdded`, from which tolerations are counted.
 fn taints(node: &Node, wanted: &[(&str, &str)], now: Timestamp) -> Option<Vec<Taint>> {
     let has = node.spec.as_ref().and_then(|spec| spec.taints.clone()).unwrap_or_default();
     let ours = |taint: &Taint| {

@@ -1,4 +1,4 @@
-//! Pods that nobody can end any more: their node does not exist.
+//! Deletes pods that are bound to a node that does not exist, since no agent can terminate them.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::base::queue::Verdict;
 use crate::base::reconcile::{Context, Look};
 use crate::base::world::node_of;
 
-/// A node that was just made may be seen later than its pods.
+/// How long to wait for the node: a new node may reach the cache later than its pods.
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// Looks at a pod: one whose node is gone is removed, so that whoever made it can make another.
+/// Deletes a pod whose node is gone, so that its controller can replace it.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
     let world = &context.world;
     let Some(pod) = world.pods.get(&ObjectRef::new(name).within(namespace)) else { return Ok(Verdict::Settled) };
@@ -30,12 +30,12 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     if context.cluster::<Node>().get_opt(node).await?.is_some() {
         return Ok(Verdict::After(PATIENCE));
     }
-    tracing::info!(pod = name, namespace, node, "the pod's node does not exist; it is removed");
+    tracing::info!(pod = name, namespace, node, "deleting pod whose node does not exist");
     children::remove(context, &*pod, Some(0)).await?;
     Ok(Verdict::Settled)
 }
 
-/// How long a pod is still given for its node to appear.
+/// The remaining time for the pod's node to appear.
 fn patience(pod: &Pod, now: Timestamp) -> Duration {
     if pod.metadata.deletion_timestamp.is_some() {
         return Duration::ZERO;

@@ -1,8 +1,8 @@
-//! ResourceQuotas: what a namespace uses is counted again when something in it came, changed or went.
+//! Recomputes the usage of ResourceQuotas when objects in their namespace change.
 //!
-//! The API server charges a quota with each object that it lets in. What was there before the quota, and what has gone or
-//! ended since, is found here. A count begins with the quota as the server has it, and is written only if the quota is
-//! still the same: whoever was let in meanwhile has changed it, and then it is counted anew.
+//! The API server charges a quota for each object it admits. This controller accounts for objects that predate the quota and
+//! for those that were deleted or have terminated. It reads the quota from the server and writes only if the quota is
+//! unchanged. An admission in between causes a conflict and a recount.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::cluster::garbage;
 
 /// Quotas counted at the same time.
 const COUNTS: usize = 4;
-/// A quota is not counted more often than this: of a hundred pods that come at once, most are in the same count.
+/// Minimum interval between recounts of one quota, so that a burst of changes is batched.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// A quota's namespace and name.
@@ -37,7 +37,7 @@ struct Counter {
     client: Client,
     /// Every kind that has namespaces.
     kinds: Vec<ApiResource>,
-    /// As the watch shows them: enough to know whom a change concerns.
+    /// Cached quotas, used only to find which ones a change affects.
     quotas: Store<ResourceQuota>,
 }
 
@@ -64,7 +64,7 @@ async fn count(client: Client, kinds: Vec<garbage::Kind>) {
         let event = match event {
             Ok(event) => event,
             Err(error) => {
-                tracing::debug!(%error, "the watch of quotas broke off; it is tried again");
+                tracing::debug!(%error, "quota watch failed; retrying");
                 continue;
             }
         };
@@ -93,7 +93,7 @@ fn kind_of(resource: &ApiResource) -> Kind<'_> {
     Kind { group: &resource.group, plural: &resource.plural }
 }
 
-/// Tells the quotas that limit a kind when its objects change.
+/// Queues the quotas that limit a kind when its objects change.
 async fn follow(counter: Arc<Counter>, queue: Arc<Queue<Key>>, kind: usize) {
     let resource = &counter.kinds[kind];
     let api: Api<PartialObjectMeta<DynamicObject>> = Api::all_with(counter.client.clone(), resource);
@@ -102,11 +102,11 @@ async fn follow(counter: Arc<Counter>, queue: Arc<Queue<Key>>, kind: usize) {
     while let Some(event) = stream.next().await {
         let namespace = match event {
             Err(error) => {
-                tracing::debug!(%error, kind = resource.kind, "the watch broke off; it is tried again");
+                tracing::debug!(%error, kind = resource.kind, "watch failed; retrying");
                 continue;
             }
             Ok(Event::Apply(object) | Event::Delete(object)) => object.metadata.namespace,
-            // What vanished in a gap had no event of its own.
+            // Objects deleted during a gap in the watch produce no event.
             Ok(Event::InitDone) => None,
             Ok(Event::Init | Event::InitApply(_)) => continue,
         };
@@ -127,7 +127,7 @@ async fn work(counter: Arc<Counter>, queue: Arc<Queue<Key>>) {
             Err(kube::Error::Api(status)) if status.code == 404 => Verdict::Settled,
             Err(kube::Error::Api(status)) if status.code == 409 => Verdict::After(Duration::from_millis(20)),
             Err(error) => {
-                tracing::info!(%error, ?key, "the quota is counted again later");
+                tracing::info!(%error, ?key, "quota recount failed; retrying");
                 Verdict::Failed
             }
         };
@@ -165,7 +165,7 @@ impl Counter {
         api.replace_status(name, &PostParams::default(), &quota).await.map(drop)
     }
 
-    /// All objects of a kind in a namespace, by the server's word; each as null where it matters only how many there are.
+    /// Lists a kind in a namespace from the API server. Objects are null if only their number matters.
     async fn objects(&self, resource: &ApiResource, namespace: &str) -> Result<Vec<Value>, kube::Error> {
         let api: Api<DynamicObject> = Api::namespaced_with(self.client.clone(), namespace, resource);
         let everything = ListParams::default();

@@ -15,7 +15,7 @@ pub(crate) fn is_shared(modes: &[String]) -> bool {
     modes.iter().any(|mode| mode == "ReadWriteMany") || modes == ["ReadOnlyMany"]
 }
 
-/// What a driver must be asked for.
+/// The inputs for a CSI volume capability.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Shape {
     pub(crate) modes: Vec<String>,
@@ -52,7 +52,7 @@ impl Shape {
     }
 }
 
-/// `fine`: the driver tells one writer on a node from several (SINGLE_NODE_MULTI_WRITER).
+/// `fine`: the driver supports SINGLE_NODE_MULTI_WRITER.
 fn csi_mode(mode: &str, fine: bool) -> Option<Mode> {
     match (mode, fine) {
         ("ReadWriteOnce", true) => Some(Mode::SingleNodeMultiWriter),
@@ -64,7 +64,7 @@ fn csi_mode(mode: &str, fine: bool) -> Option<Mode> {
     }
 }
 
-/// What the driver must be asked for to use a volume as it is.
+/// The capability inputs of an existing volume.
 pub(crate) fn shape_of(volume: &PersistentVolume) -> Shape {
     let spec = volume.spec.clone().unwrap_or_default();
     Shape {

@@ -1,4 +1,4 @@
-//! Generic ephemeral volumes: a claim that is made for one pod, and is collected with it.
+//! Generic ephemeral volumes: creates a claim for one pod, which is garbage collected with the pod.
 
 use cairn_events::Severity;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Volume};
@@ -27,7 +27,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
             Some(there) if owned::is_of(&there.metadata, &pod.metadata) => {}
             Some(_) => {
                 let message =
-                    format!("PVC {name} was not made for this pod; delete it, or give the volume another name");
+                    format!("PVC {name} was not created for this pod; delete it, or give the volume another name");
                 context.say(&*pod, Severity::Warning, "FailedBinding", &message).await;
             }
         }
@@ -35,7 +35,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     Ok(Verdict::Settled)
 }
 
-/// Whether a pod only waits for this claim's name: the claim of an earlier pod of the same name is not held by it.
+/// Whether the claim is left over from an earlier pod of the same name. The new pod must not block its deletion.
 pub(crate) fn is_in_the_way(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let mut wanted = volumes.filter_map(|volume| self::claim(pod, volume));

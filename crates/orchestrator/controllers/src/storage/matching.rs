@@ -1,4 +1,4 @@
-//! Which existing volume fits a claim: the smallest that does.
+//! Matches a claim to the smallest existing volume that fits.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub(crate) fn capacity(volume: &PersistentVolume) -> u64 {
     capacity.and_then(|capacity| capacity.get("storage")).and_then(quantity::bytes).unwrap_or(0)
 }
 
-/// Whether a volume is reserved for this claim: its reference names it, and its uid if it says one.
+/// Whether the volume's `claimRef` names this claim, including its UID if one is set.
 pub(crate) fn is_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let Some(reference) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return false };
     let named = reference.name.as_ref() == claim.metadata.name.as_ref()
@@ -40,7 +40,11 @@ pub(crate) fn misfit(claim: &PersistentVolumeClaim, volume: &PersistentVolume, n
     }
     let (asked, there) = (requested(claim), capacity(volume));
     if there < asked {
-        return Some(format!("it has {} and not {}", quantity::quantity(there).0, quantity::quantity(asked).0));
+        return Some(format!(
+            "its capacity is {}, but {} is requested",
+            quantity::quantity(there).0,
+            quantity::quantity(asked).0
+        ));
     }
     if claim_class(claim).unwrap_or_default() != volume_class(volume) {
         return Some(format!("its class is \"{}\"", volume_class(volume)));
@@ -56,7 +60,7 @@ pub(crate) fn misfit(claim: &PersistentVolumeClaim, volume: &PersistentVolume, n
     if let Some(selector) = &wants.selector
         && !selects(selector, volume.labels())
     {
-        return Some("its labels are not those that the claim selects".to_owned());
+        return Some("its labels do not match the claim's selector".to_owned());
     }
     let affinity = has.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref());
     if let (Some(required), Some(node)) = (affinity, node)
@@ -122,7 +126,7 @@ mod tests {
             (
                 json!({"selector": {"matchExpressions": [{"key": "tier", "operator": "NotIn", "values": ["gold"]}]}}),
                 json!({}),
-                Some("its labels are not those that the claim selects"),
+                Some("its labels do not match the claim's selector"),
             ),
             (json!({}), elsewhere, Some("it cannot be reached from node n1")),
         ] {

@@ -1,8 +1,8 @@
 //! Controllers for claims, volumes, attachments and snapshots.
 //!
-//! - `claim` and `volume`: PersistentVolumeClaims are bound to PersistentVolumes, made by CSI `CreateVolume` or by an admin
-//!   beforehand; grown, released, deleted.
-//! - `snapshot`: VolumeSnapshots are taken by CSI `CreateSnapshot` and deleted as they say.
+//! - `claim` and `volume`: bind PersistentVolumeClaims to provisioned or pre-provisioned PersistentVolumes, and expand,
+//!   release and delete them.
+//! - `snapshot`: creates and deletes VolumeSnapshots through CSI.
 //! - `group`: VolumeGroupSnapshots, of several claims at one moment.
 //! - `ephemeral`: a pod's ephemeral volumes get their claims.
 //! - `attach`: VolumeAttachments follow pods and nodes, CSI `ControllerPublishVolume` follows VolumeAttachments.

@@ -1,4 +1,4 @@
-//! Kubernetes quantities of storage: "10Gi", "1.5G", "1e9", read as whole bytes and written as people do.
+//! Converts between Kubernetes storage quantities ("10Gi", "1.5G", "1e9") and bytes.
 
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 

@@ -25,7 +25,7 @@ pub(crate) struct Revision {
     pub(crate) template: PodTemplateSpec,
 }
 
-/// The set's history, with what counts now.
+/// The set's revisions.
 #[derive(Debug)]
 pub(crate) struct History {
     /// What pods below the partition are made from.
@@ -51,8 +51,8 @@ fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     serde_json::from_value(template.clone()).ok()
 }
 
-/// Brings the history up to date with the set's template. `None`: a revision of that name belongs to a set of the same
-/// name that is going; it has to be gone first. `said`: the revision that its status calls the current one.
+/// Updates the history with the set's template. Returns `None` while a revision of that name still belongs to a deleted set
+/// of the same name. `said` is the current revision according to the set's status.
 pub(crate) async fn history(
     context: &Context,
     set: &impl Resource<DynamicType = ()>,
@@ -148,7 +148,7 @@ impl History {
     }
 }
 
-/// The oldest of what nobody needs, beyond `limit`. `names` has the oldest first.
+/// The oldest unused revisions beyond `limit`. `names` is ordered oldest first.
 fn surplus(names: &[String], live: impl Fn(&str) -> bool, limit: usize) -> Vec<&str> {
     let spare: Vec<&str> = names.iter().map(String::as_str).filter(|name| !live(name)).collect();
     let gone = spare.len().saturating_sub(limit);

@@ -2,7 +2,7 @@
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-/// A number, or a part of `of`; a quarter where nothing is said.
+/// An absolute number or a percentage of `of`. The default is 25%.
 pub(crate) fn resolve(given: Option<&IntOrString>, of: i32, up: bool) -> i32 {
     let percent = match given {
         Some(IntOrString::Int(number)) => return (*number).max(0),

@@ -1,4 +1,4 @@
-//! A disruption budget when everybody is sent away at once. Pods have no node here: the test says that they run.
+//! A disruption budget when all pods are evicted at once. Pods have no node here: the test sets their status.
 
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;

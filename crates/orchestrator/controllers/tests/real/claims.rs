@@ -1,4 +1,4 @@
-//! Claims from their first event to their last byte.
+//! The claim lifecycle, from the first event to the deletion of the volume.
 
 use std::time::Duration;
 
@@ -88,12 +88,12 @@ async fn what_is_wrong_is_one_event_with_cause_and_remedy() {
     let (message, _) = cluster.event("unknown", "ProvisioningFailed").await;
     assert_eq!(
         message,
-        "storageclass.storage.k8s.io \"gold\" not found; there are: \"block\". Create it, or name another class"
+        "storageclass.storage.k8s.io \"gold\" not found; available classes: \"block\". Create it, or name another class"
     );
     let (message, _) = cluster.event("large", "ProvisioningFailed").await;
     assert!(message.contains("volume asks for more than the pool has free; ask for less"), "{message}");
     let (message, _) = cluster.event("classless", "FailedBinding").await;
-    assert!(message.contains("name one (there are: \"block\") or mark one as the default"), "{message}");
+    assert!(message.contains("name one (available: \"block\") or mark one as the default"), "{message}");
     assert!(begin.elapsed() < Duration::from_secs(50), "ten times what it may take: {:?}", begin.elapsed());
 
     // What was missing comes: nothing has to be asked for again.

@@ -1,4 +1,4 @@
-//! A CSI driver that keeps its volumes in memory: idempotent, with 100 GiB of room, and everything it was told to be seen.
+//! An idempotent in-memory CSI driver with 100 GiB of capacity. Tests can inspect its state.
 
 use std::collections::BTreeMap;
 use std::path::Path;

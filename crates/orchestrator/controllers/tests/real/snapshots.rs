@@ -1,4 +1,4 @@
-//! Snapshots from the first event to the last byte, and claims made of them and of other claims.
+//! The snapshot lifecycle, restores and clones.
 
 use cairn_proto::csi::volume_content_source::{SnapshotSource, Type, VolumeSource};
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;

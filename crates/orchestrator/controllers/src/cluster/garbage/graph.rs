@@ -1,4 +1,4 @@
-//! Which object names which as its owner, as the watches show it, and what follows from that. Pure.
+//! The owner reference graph, built from the watches, and the garbage collection decisions based on it. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,10 +9,10 @@ pub(super) const FOREGROUND: &str = "foregroundDeletion";
 /// An object with this one waits until its dependents no longer name it.
 pub(super) const ORPHAN: &str = "orphan";
 
-/// What is remembered of an object.
+/// The cached metadata of an object.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Entry {
-    /// Its kind's place in the collector's list.
+    /// Index into the collector's list of kinds.
     pub(super) kind: usize,
     pub(super) namespace: Option<String>,
     pub(super) name: String,
@@ -20,20 +20,20 @@ pub(super) struct Entry {
     pub(super) deletion: Deletion,
 }
 
-/// How far the deletion of an object is.
+/// An object's deletion state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Deletion {
-    /// Not asked for.
+    /// Not being deleted.
     None,
-    /// Dependents go first.
+    /// Its dependents are deleted first.
     Foreground,
-    /// Dependents are let go first.
+    /// Its dependents are orphaned first.
     Orphan,
-    /// It waits for something that is not the collector's.
+    /// Waiting for something other than the garbage collector.
     Other,
 }
 
-/// How far the deletion of an object with this metadata is.
+/// Reads the deletion state from an object's metadata.
 pub(super) fn deletion(meta: &ObjectMeta) -> Deletion {
     let has = |finalizer: &str| meta.finalizers.iter().flatten().any(|one| one == finalizer);
     match meta.deletion_timestamp {
@@ -63,7 +63,7 @@ impl Graph {
         self.owned.get(uid).into_iter().flatten().cloned().collect()
     }
 
-    /// Whether a dependent holds up the end of its owner.
+    /// Whether a dependent blocks this owner's deletion.
     pub(super) fn is_blocked(&self, uid: &str) -> bool {
         let blocks = |dependent: &String| {
             self.objects.get(dependent).is_some_and(|entry| entry.owners.iter().any(|owner| holds_up(owner, uid)))
@@ -71,12 +71,12 @@ impl Graph {
         self.owned.get(uid).into_iter().flatten().any(blocks)
     }
 
-    /// The same, or it cannot be known yet: of so many kinds some have not been listed since the start.
+    /// Like `is_blocked`, but also true until all `kinds` kinds have been listed once.
     pub(super) fn may_be_blocked(&self, uid: &str, kinds: usize) -> bool {
         self.listed.len() < kinds || self.is_blocked(uid)
     }
 
-    /// An object came or changed. What must be looked at.
+    /// Adds or updates an object. Returns the UIDs to reconcile.
     pub(super) fn put(&mut self, kind: usize, meta: &ObjectMeta) -> Vec<String> {
         let Some(uid) = meta.uid.clone() else { return Vec::new() };
         let entry = Entry {
@@ -101,14 +101,14 @@ impl Graph {
         concerned
     }
 
-    /// An object is gone. What must be looked at.
+    /// Removes a deleted object. Returns the UIDs to reconcile.
     pub(super) fn remove(&mut self, uid: &str) -> Vec<String> {
         let mut concerned = self.forget(uid);
         concerned.extend(self.dependents(uid));
         concerned
     }
 
-    /// After a gap in the watch of a kind: what is not among `seen` went meanwhile.
+    /// After a relist, removes the objects of `kind` that are not in `seen`.
     pub(super) fn keep(&mut self, kind: usize, seen: &BTreeSet<String>) -> Vec<String> {
         self.listed.insert(kind);
         let gone = self.objects.iter().filter(|(uid, entry)| entry.kind == kind && !seen.contains(*uid));
@@ -132,27 +132,27 @@ impl Graph {
     }
 }
 
-/// Whether a reference names `uid` and holds up its end.
+/// Whether a reference names `uid` and blocks its deletion.
 pub(super) fn holds_up(owner: &OwnerReference, uid: &str) -> bool {
     owner.uid == uid && owner.block_owner_deletion == Some(true)
 }
 
-/// What is known of an owner.
+/// The state of an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
-    /// It is there, or cannot be judged here.
+    /// It exists, or its existence cannot be checked.
     There,
-    /// It waits for its dependents to go.
+    /// It is waiting for its dependents to be deleted.
     Waiting,
     /// It is gone.
     Gone,
 }
 
-/// What becomes of an object by what its owners are.
+/// What to do with an object, given the state of its owners.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Fate {
     Stays,
-    /// It stays, and only these owners with it.
+    /// Keep it, with only these owner references.
     Keeps(Vec<OwnerReference>),
     Goes,
 }

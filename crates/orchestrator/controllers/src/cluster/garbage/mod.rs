@@ -1,8 +1,8 @@
-//! The garbage collector: what names an owner goes when its last owner is gone. Whoever deletes an object may also ask
-//! that its dependents go first (foreground) or stay (orphan); the API server then holds the object for us by a finalizer.
+//! The garbage collector deletes an object when its last owner is gone. A delete request may also ask for dependents to be
+//! deleted first (foreground) or kept (orphan); the API server then adds a finalizer that the collector removes.
 //!
-//! It knows every kind by its metadata alone. The watches say where to look; before anything is deleted or let go, the
-//! server itself is asked, because a watch may lag behind.
+//! It reads only metadata, so it works for every kind. Watches may lag, so it checks with the API server before it deletes or
+//! orphans anything.
 
 mod graph;
 
@@ -25,11 +25,11 @@ use tokio::task::JoinSet;
 use crate::base::queue::{Queue, Verdict};
 use graph::{Deletion, Entry, FOREGROUND, Fate, Graph, ORPHAN, Owner, deletion, fate};
 
-/// Objects looked at at the same time.
+/// Maximum number of concurrent reconciles.
 const LOOKS: usize = 8;
-/// The server's kinds are asked for again after this, if it did not answer.
+/// Retry delay after API discovery fails.
 const RETRY: Duration = Duration::from_secs(1);
-/// Dependents that the watches have not shown yet are looked for again after this.
+/// Requeue delay while the watches have not yet shown all dependents.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// A kind that the server has.
@@ -49,8 +49,7 @@ pub(crate) async fn run(client: Client) {
     with_kinds(&client, collect).await;
 }
 
-/// Does `work` for every kind that the server has. Kinds come and go with their definitions: then it begins anew, with those
-/// that there are.
+/// Runs `work` with all kinds that the server serves. Restarts it when a CustomResourceDefinition adds or removes a kind.
 pub(crate) async fn with_kinds<Work: Future<Output = ()>>(client: &Client, work: impl Fn(Client, Vec<Kind>) -> Work) {
     loop {
         let kinds = kinds(client).await;
@@ -59,7 +58,7 @@ pub(crate) async fn with_kinds<Work: Future<Output = ()>>(client: &Client, work:
         let definitions = definitions.map(|kind| kind.resource.clone());
         tokio::select! {
             () = work(client.clone(), kinds) => {}
-            () = others(client, definitions, &known) => tracing::info!("kinds have come or gone"),
+            () = others(client, definitions, &known) => tracing::info!("set of API kinds changed"),
         }
     }
 }
@@ -68,8 +67,8 @@ fn names(kinds: &[Kind]) -> BTreeSet<String> {
     kinds.iter().map(|kind| format!("{}/{}", kind.resource.api_version, kind.resource.plural)).collect()
 }
 
-/// Waits until the server has other kinds than those known. It does not serve or forget one in the moment in which its
-/// definition changes, so each change is given a while.
+/// Waits until the served kinds differ from `known`. Discovery lags behind a change of a definition, so it is polled for a
+/// while after each change.
 async fn others(client: &Client, definitions: Option<ApiResource>, known: &BTreeSet<String>) {
     let Some(definitions) = definitions else { return std::future::pending().await };
     let api: Api<PartialObjectMeta<DynamicObject>> = Api::all_with(client.clone(), &definitions);
@@ -99,12 +98,13 @@ async fn collect(client: Client, kinds: Vec<Kind>) {
     while tasks.join_next().await.is_some() {}
 }
 
-/// Every kind that can be watched and deleted, as soon as the server says so. Events own nothing, and nothing owns them.
+/// Every kind that can be watched and deleted; retries until discovery succeeds. Events are left out: they have no owners or
+/// dependents.
 async fn kinds(client: &Client) -> Vec<Kind> {
     loop {
         match discover(client).await {
             Ok(kinds) => return kinds,
-            Err(error) => tracing::debug!(%error, "the server does not say its kinds yet"),
+            Err(error) => tracing::debug!(%error, "API discovery failed; retrying"),
         }
         tokio::time::sleep(RETRY).await;
     }
@@ -131,7 +131,7 @@ async fn follow(collector: Arc<Collector>, queue: Arc<Queue<String>>, kind: usiz
     while let Some(event) = stream.next().await {
         let concerned = match event {
             Err(error) => {
-                tracing::debug!(%error, kind = resource.kind, "the watch broke off; it is tried again");
+                tracing::debug!(%error, kind = resource.kind, "watch failed; retrying");
                 continue;
             }
             Ok(Event::Apply(object)) => collector.graph().put(kind, &object.metadata),
@@ -158,7 +158,7 @@ async fn work(collector: Arc<Collector>, queue: Arc<Queue<String>>) {
             Err(kube::Error::Api(status)) if is_gone(&status) => Verdict::Settled,
             Err(kube::Error::Api(status)) if status.code == 409 => Verdict::After(Duration::from_millis(20)),
             Err(error) => {
-                tracing::info!(%error, uid, "the garbage collector tries it again");
+                tracing::info!(%error, uid, "garbage collection failed; retrying");
                 Verdict::Failed
             }
         };
@@ -173,7 +173,7 @@ fn is_gone(status: &kube::core::Status) -> bool {
 
 impl Collector {
     fn graph(&self) -> MutexGuard<'_, Graph> {
-        self.graph.lock().expect("nothing panics while it holds the graph")
+        self.graph.lock().expect("graph lock is not poisoned")
     }
 
     /// One kind's objects, in one namespace if it is given and the kind has any.
@@ -196,7 +196,7 @@ impl Collector {
         }
     }
 
-    /// An object with owners: it goes when none of them is left.
+    /// Deletes an object if none of its owners is left.
     async fn judge(&self, uid: &str, entry: &Entry) -> Result<Verdict, kube::Error> {
         let mut known = Vec::new();
         for owner in &entry.owners {
@@ -228,7 +228,7 @@ impl Collector {
                 tracing::info!(
                     name = entry.name,
                     kind = self.kinds[entry.kind].resource.kind,
-                    "no owner is left; it goes"
+                    "deleting object with no remaining owner"
                 );
                 api.delete(&entry.name, &params.preconditions(exactly)).await?;
             }
@@ -236,7 +236,7 @@ impl Collector {
         Ok(Verdict::Settled)
     }
 
-    /// What an object's owner is: by the watches if they show it, else by the server's word.
+    /// An owner's state, from the cache if present, otherwise from the API server.
     async fn state(&self, owner: &OwnerReference, dependent: &Entry) -> Result<Owner, kube::Error> {
         if let Some(entry) = self.graph().entry(&owner.uid) {
             return Ok(if entry.deletion == Deletion::Foreground { Owner::Waiting } else { Owner::There });
@@ -259,7 +259,7 @@ impl Collector {
         })
     }
 
-    /// Foreground: the object's own end comes when nothing blocks it any more.
+    /// Foreground deletion: removes the finalizer once no dependent blocks it.
     async fn end_after_dependents(&self, uid: &str, entry: &Entry) -> Result<Verdict, kube::Error> {
         if self.graph().is_blocked(uid) {
             return Ok(Verdict::Settled);
@@ -271,7 +271,7 @@ impl Collector {
         self.release(uid, entry, FOREGROUND).await
     }
 
-    /// Orphan: the dependents forget the object, then it ends.
+    /// Orphan deletion: removes the owner reference from the dependents, then the finalizer.
     async fn let_dependents_go(&self, uid: &str, entry: &Entry) -> Result<Verdict, kube::Error> {
         for (kind, meta) in self.dependents(uid, entry).await? {
             let owners = meta.owner_references.iter().flatten().filter(|owner| owner.uid != uid);
@@ -284,7 +284,7 @@ impl Collector {
         self.release(uid, entry, ORPHAN).await
     }
 
-    /// Everything that names the object as its owner now, by the server's word.
+    /// The object's current dependents, listed from the API server.
     async fn dependents(&self, uid: &str, owner: &Entry) -> Result<Vec<(usize, ObjectMeta)>, kube::Error> {
         let mut found = Vec::new();
         for (kind, about) in self.kinds.iter().enumerate() {

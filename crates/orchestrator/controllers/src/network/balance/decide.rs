@@ -1,4 +1,4 @@
-//! Which address each Service of type LoadBalancer should have, and which node should answer for it. Pure.
+//! Chooses the address of each LoadBalancer Service and the node that announces it. No I/O.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -14,21 +14,21 @@ use crate::network::endpoints::service_of;
 /// On a Service: the node that answers for its address.
 pub(super) const ANSWERED_BY: &str = "cairn.dev/answered-by";
 
-/// What is known of the cluster.
+/// The cluster state that the decision is based on.
 pub(super) struct Scene<'a> {
     pub(super) pool: Option<&'a Pool>,
     pub(super) nodes: &'a [Arc<Node>],
     pub(super) slices: &'a [Arc<EndpointSlice>],
 }
 
-/// How a Service is reached from outside, as far as this is our affair.
+/// A Service's external address and the node that announces it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) address: Option<Ipv4Addr>,
     pub(super) node: Option<String>,
 }
 
-/// A Service that is not as it should be.
+/// A change to make to one Service.
 #[derive(Clone, Debug)]
 pub(super) struct Step {
     pub(super) service: Arc<Service>,
@@ -37,7 +37,7 @@ pub(super) struct Step {
     pub(super) lacks: Option<String>,
 }
 
-/// Where a Service is now.
+/// The Service's current assignment.
 pub(super) fn place(service: &Service) -> Place {
     let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
     let mut given = balancer.into_iter().flat_map(|balancer| balancer.ingress.iter().flatten());
@@ -52,7 +52,7 @@ pub(super) fn steps(services: &[Arc<Service>], scene: &Scene<'_>) -> Vec<Step> {
     let mut ours: Vec<&Arc<Service>> = services.iter().filter(|service| !is_of_others(service)).collect();
     ours.sort_by_cached_key(|service| (service.creation_timestamp(), service.namespace(), service.name_any()));
     let mut taken: BTreeMap<Ipv4Addr, &Service> = BTreeMap::new();
-    // Who has one keeps it; of two that have the same, the older one does.
+    // A Service keeps its address. If two have the same one, the older keeps it.
     for service in ours.iter().copied().filter(|service| is_balanced(service)) {
         if let Some(address) = place(service).address.filter(|address| keeps(service, *address, scene.pool)) {
             taken.entry(address).or_insert(service);
@@ -79,7 +79,7 @@ pub(super) fn steps(services: &[Arc<Service>], scene: &Scene<'_>) -> Vec<Step> {
     steps
 }
 
-/// Another controller gives it its address.
+/// Whether another load balancer controller is responsible for the Service.
 fn is_of_others(service: &Service) -> bool {
     spec(service).is_some_and(|spec| spec.load_balancer_class.is_some())
 }
@@ -96,7 +96,7 @@ fn same(one: &Service, other: &Service) -> bool {
     one.metadata.namespace == other.metadata.namespace && one.metadata.name == other.metadata.name
 }
 
-/// The address that a Service wants and no other.
+/// The specific address that a Service requests, if any.
 fn asked(service: &Service) -> Option<&str> {
     spec(service)?.load_balancer_ip.as_deref().filter(|address| !address.is_empty())
 }
@@ -108,13 +108,15 @@ fn keeps(service: &Service, address: Ipv4Addr, pool: Option<&Pool>) -> bool {
 
 fn choose(service: &Service, pool: Option<&Pool>, taken: &BTreeMap<Ipv4Addr, &Service>) -> Result<Ipv4Addr, String> {
     let Some(pool) = pool else {
-        return Err("this cluster has no addresses for load balancers; give it free ones of the nodes' network with \
+        return Err(
+            "this cluster has no addresses for load balancers; assign unused addresses from the node network with \
             `cairn down` and `cairn up --load-balancer-pool FIRST-LAST`, or use type NodePort"
-            .to_owned());
+                .to_owned(),
+        );
     };
     let Some(asked) = asked(service) else {
         return pool.addresses().find(|address| !taken.contains_key(address)).ok_or_else(|| {
-            format!("every address of {pool} belongs to a Service; delete one, or give more with --load-balancer-pool")
+            format!("every address of {pool} belongs to a Service; delete one, or enlarge the pool with --load-balancer-pool")
         });
     };
     match asked.parse::<Ipv4Addr>() {
@@ -122,15 +124,17 @@ fn choose(service: &Service, pool: Option<&Pool>, taken: &BTreeMap<Ipv4Addr, &Se
             None => Ok(address),
             Some(holder) => {
                 let holder = format!("{}/{}", holder.namespace().unwrap_or_default(), holder.name_any());
-                Err(format!("spec.loadBalancerIP: {asked} belongs to Service {holder}; ask for another, or for none"))
+                Err(format!(
+                    "spec.loadBalancerIP: {asked} belongs to Service {holder}; request another address or remove the field"
+                ))
             }
         },
         _ => Err(format!("spec.loadBalancerIP: {asked} is not one of this cluster's addresses, {pool}")),
     }
 }
 
-/// The node that answers for an address: the one that does, while it can; else one that the address decides, so that they
-/// are spread. Where callers are led to pods of that node only, it must have some.
+/// The node that announces an address: the current one while it is eligible, otherwise one derived from the address, to
+/// spread the load. With `externalTrafficPolicy: Local` the node must have endpoints.
 fn answering(service: &Service, address: Ipv4Addr, now: &Place, scene: &Scene<'_>) -> Option<String> {
     let mut ready: Vec<String> = scene.nodes.iter().filter(|node| is_ready(node)).map(|node| node.name_any()).collect();
     ready.sort();
@@ -148,7 +152,7 @@ fn answering(service: &Service, address: Ipv4Addr, now: &Place, scene: &Scene<'_
         }
     }
     match &now.node {
-        // While no node is ready, none is better than the one that it has.
+        // While no node is ready, keep the current one.
         Some(node) if ready.is_empty() || ready.contains(node) => Some(node.clone()),
         _ if ready.is_empty() => None,
         _ => ready.get(u32::from(address) as usize % ready.len()).cloned(),

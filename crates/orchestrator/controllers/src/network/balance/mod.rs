@@ -1,7 +1,7 @@
-//! Services of type LoadBalancer: each gets an address of the administrator's pool, and a node that answers for it.
+//! Assigns each LoadBalancer Service an address from the pool and a node that announces it.
 //!
-//! Both stand in the Service itself and nowhere else: what is deleted has given its address back. All of them are looked at
-//! together, so that no two looks choose the same address.
+//! Both are stored only in the Service, so deleting it frees the address. All Services are reconciled together, so that an
+//! address is never assigned twice.
 
 mod decide;
 
@@ -17,7 +17,7 @@ use crate::base::queue::Verdict;
 use crate::base::reconcile::{Context, Look, Obstacle, patch_status};
 use decide::{ANSWERED_BY, Scene, Step, place, steps};
 
-/// Looks at every Service.
+/// Reconciles all Services.
 pub(crate) async fn look(context: &Context) -> Look {
     let world = &context.world;
     let (nodes, slices) = (world.nodes.state(), world.slices.state());
@@ -25,7 +25,7 @@ pub(crate) async fn look(context: &Context) -> Look {
     if steps(&world.services.state(), &scene).is_empty() {
         return Ok(Verdict::Settled);
     }
-    // The watch may not show yet what the last look gave away.
+    // The cache may not yet show the addresses that the last reconcile assigned.
     let listed = context.cluster::<Service>().list(&ListParams::default()).await?;
     let services: Vec<Arc<Service>> = listed.items.into_iter().map(Arc::new).collect();
     for step in steps(&services, &scene) {

@@ -1,4 +1,4 @@
-//! From a Service and the pods of its namespace to the slices there should be. Pure.
+//! Computes a Service's desired EndpointSlices from the pods in its namespace. No I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,12 +14,12 @@ use crate::base::world::{has_ended, node_of};
 
 /// The label that names the Service of a slice.
 pub(super) const SERVICE_NAME: &str = "kubernetes.io/service-name";
-/// The label that names who keeps a slice.
+/// The label that names the controller of a slice.
 pub(super) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-/// Us.
+/// This controller's value for `MANAGED_BY`.
 pub(super) const MANAGER: &str = "endpoints.cairn.dev";
 
-/// Endpoints of one slice: no API server takes more.
+/// The API's limit on endpoints per slice.
 const LARGEST: usize = 1000;
 
 /// A port as a slice has it: name, protocol, number, application protocol.
@@ -33,13 +33,13 @@ pub(super) fn selects(service: &Service, pod: &Pod) -> bool {
     })
 }
 
-/// The slices of a Service; `None`: somebody else keeps them, or it has none.
+/// The desired slices of a Service; `None` if it has none or they are managed elsewhere.
 pub(super) fn slices(service: &Service, pods: &[Arc<Pod>]) -> Option<Vec<EndpointSlice>> {
     let spec = service.spec.as_ref()?;
     if spec.selector.as_ref().is_none_or(BTreeMap::is_empty) || spec.type_.as_deref() == Some("ExternalName") {
         return None;
     }
-    // A port that pods know by name may have a number of its own in each.
+    // A named port may resolve to a different number in each pod.
     let mut groups: BTreeMap<Vec<Port>, Vec<Endpoint>> = BTreeMap::new();
     let mut selected: Vec<&Arc<Pod>> = pods.iter().filter(|pod| selects(service, pod) && !has_ended(pod)).collect();
     selected.sort_by_key(|pod| pod.name_any());
@@ -65,7 +65,7 @@ fn endpoint(service: &Service, pod: &Pod) -> Option<Endpoint> {
     let terminating = pod.metadata.deletion_timestamp.is_some();
     let always = service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses).unwrap_or(false);
     let spec = pod.spec.as_ref()?;
-    // Such a pod has a name of its own below the Service's.
+    // Such a pod gets its own DNS name under the Service's.
     let named = spec.subdomain.as_deref() == Some(service.name_any().as_str());
     Some(Endpoint {
         addresses: vec![address],

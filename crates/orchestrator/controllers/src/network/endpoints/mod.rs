@@ -1,7 +1,7 @@
-//! EndpointSlices: where a Service's callers are led, kept as the pods that it selects come, become ready, and go.
+//! Keeps each Service's EndpointSlices in sync with the pods that it selects.
 //!
-//! A slice's name follows from its Service and its ports, so that a look that sees an old world makes nothing twice.
-//! Slices that others made are left alone; ours go when their Service has no selector any more.
+//! A slice's name is derived from its Service and ports, so a reconcile with a stale cache creates no duplicates. Slices from
+//! other controllers are left alone. Ours are deleted when the Service no longer has a selector.
 
 mod decide;
 
@@ -17,7 +17,7 @@ use crate::base::reconcile::{Context, Look, Obstacle};
 use crate::base::world::World;
 use decide::{MANAGED_BY, MANAGER, SERVICE_NAME, selects, slices};
 
-/// Looks at a Service, or at what one that is gone has left.
+/// Reconciles a Service's slices, or cleans up after a deleted Service.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
     let world = &context.world;
     let service = world.services.get(&ObjectRef::new(name).within(namespace));
@@ -35,7 +35,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
         ours && slice.metadata.namespace.as_deref() == Some(namespace) && service_of(slice) == Some(name)
     });
     let api = context.within::<EndpointSlice>(namespace);
-    // What is new comes before what is old goes: callers always find somebody.
+    // Create new slices before deleting old ones, so that clients always find an endpoint.
     for slice in &wanted {
         match present.iter().find(|old| old.metadata.name == slice.metadata.name) {
             None => drop(api.create(&PostParams::default(), slice).await?),

@@ -1,4 +1,4 @@
-//! Attachments: pods on nodes want volumes there (`plan`), VolumeAttachments say so, and the driver publishes what they say.
+//! Attach and detach. `plan` derives VolumeAttachments from the pods on a node; `publish` makes the CSI calls for them.
 
 mod plan;
 mod publish;
@@ -27,7 +27,7 @@ fn attachment_name(handle: &str, driver: &str, node: &str) -> String {
     format!("csi-{hex}")
 }
 
-/// Looks at what a node's pods want attached, and at what is.
+/// Reconciles a node's attachments with the volumes that its pods need.
 pub(crate) async fn look_at_node(context: &Context, name: &str) -> Look {
     let world = &context.world;
     let node = world.node(name);
@@ -61,7 +61,7 @@ pub(crate) async fn look_at_node(context: &Context, name: &str) -> Look {
     if seen.attach.is_empty() && seen.detach.is_empty() {
         return carry_out(context, name, node.as_deref(), seen).await;
     }
-    // The watches may not show yet what another node was just given, or that this one has begun to use a volume.
+    // The cache may not yet show a new attachment to another node, or that this node has started to use a volume.
     let _turn = context.attaching.lock().await;
     let node = context.cluster::<Node>().get_opt(name).await?;
     let listed = context.cluster::<VolumeAttachment>().list(&ListParams::default()).await?;
@@ -99,7 +99,7 @@ async fn carry_out(context: &Context, name: &str, node: Option<&Node>, plan: pla
     Ok(plan.look_again.map_or(Verdict::Settled, Verdict::After))
 }
 
-/// Tells the node what is attached to it. The field is ours alone, so that the node's own heartbeats are no conflict.
+/// Writes `status.volumesAttached`. Only this controller writes that field, so node heartbeats cause no conflict.
 async fn report(context: &Context, node: &Node, attached: &[String]) -> Result<(), Obstacle> {
     let list: Vec<_> = attached.iter().map(|name| json!({"name": name, "devicePath": ""})).collect();
     let nodes: Api<Node> = context.cluster();

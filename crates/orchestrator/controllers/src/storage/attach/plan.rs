@@ -1,8 +1,8 @@
-//! What should be attached to a node, against what is: a pure function.
+//! Compares a node's desired and actual attachments. No I/O.
 //!
-//! A volume for one node at a time goes to the next node when the attachment to the one before is gone. It goes when no pod
-//! there wants it and the node no longer says that it uses it; a node that is gone or silent is not waited for, because
-//! detaching fences it: the storage refuses whatever it may still write.
+//! A single-node volume is attached to a new node only after the old attachment is gone. A volume is detached when no pod on
+//! the node needs it and the node no longer reports it in use. A deleted or unreachable node is not waited for: detaching
+//! fences it, so the storage rejects its writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use kube::ResourceExt;
 
 use crate::storage::access::is_shared;
 
-/// A node in use says so with its next report; it is looked at again after this.
+/// Requeue delay while the node still reports a volume in use.
 const IN_USE: Duration = Duration::from_secs(5);
 
 /// A pod on the node and a volume it needs.
@@ -24,12 +24,12 @@ pub(super) struct Want {
     pub(super) volume: Arc<PersistentVolume>,
 }
 
-/// The picture from which the plan is made.
+/// The input state for the plan.
 pub(super) struct Facts<'a> {
     pub(super) name: &'a str,
     pub(super) node: Option<&'a Node>,
     pub(super) wanted: &'a [Want],
-    /// Of all nodes.
+    /// The attachments of all nodes.
     pub(super) attachments: &'a [Arc<VolumeAttachment>],
     pub(super) volumes: &'a [Arc<PersistentVolume>],
     /// Drivers whose volumes need no attaching.
@@ -61,7 +61,7 @@ fn volume_name(attachment: &VolumeAttachment) -> &str {
     attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default()
 }
 
-/// Whether a node can still act on what it is told.
+/// Whether the node is still reachable.
 fn is_responsive(node: Option<&Node>) -> bool {
     let conditions = node.and_then(|node| node.status.as_ref()?.conditions.as_ref());
     let ready = conditions.and_then(|conditions| conditions.iter().find(|one| one.type_ == "Ready"));
@@ -89,7 +89,7 @@ pub(super) fn plan(facts: &Facts<'_>) -> Plan {
                 Arc::clone(&want.pod),
                 format!(
                     "Multi-Attach error for volume \"{volume}\": it is attached to node {} and can be attached to one node at \
-                     a time; it follows when no pod uses it there",
+                     a time; it will move once no pod uses it there",
                     holder.spec.node_name
                 ),
             )),
@@ -128,7 +128,7 @@ fn unique(volume: &PersistentVolume) -> Option<String> {
     Some(unique_name(&csi.driver, &csi.volume_handle))
 }
 
-/// What is attached to the node, if its status says otherwise.
+/// The volumes attached to the node, if its status differs.
 fn report(facts: &Facts<'_>) -> Option<Vec<String>> {
     let attached = |one: &&Arc<VolumeAttachment>| {
         one.spec.node_name == facts.name && one.status.as_ref().is_some_and(|status| status.attached)

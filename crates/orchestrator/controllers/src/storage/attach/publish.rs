@@ -1,4 +1,4 @@
-//! One VolumeAttachment: published by the driver when it is made, unpublished before it goes.
+//! Reconciles one VolumeAttachment: CSI publish after it is created, CSI unpublish before it is removed.
 
 use std::sync::Arc;
 
@@ -19,14 +19,14 @@ use crate::base::reconcile::{
 use crate::base::world::node_of;
 use crate::storage::access::shape_of;
 
-/// The node's name in the driver's words, as it was when the volume was published.
+/// Annotation with the CSI node ID that the volume was published to.
 const NODE_ID: &str = "csi.alpha.kubernetes.io/node-id";
 
 fn finalizer(driver: &str) -> String {
     format!("external-attacher/{}", driver.replace('.', "-"))
 }
 
-/// Looks at an attachment.
+/// Reconciles an attachment.
 pub(crate) async fn look(context: &Context, name: &str) -> Look {
     let Some(attachment) = context.world.attachments.get(&ObjectRef::new(name)) else { return Ok(Verdict::Settled) };
     let driver = context.csi.driver().await?;
@@ -50,7 +50,7 @@ fn volume_of(context: &Context, attachment: &VolumeAttachment) -> Result<Arc<Per
     volume.ok_or_else(|| refuse(format!("persistentvolume \"{name}\" not found")))
 }
 
-/// What a driver calls a node, as its agent registered it.
+/// The node's CSI node ID, as registered by its agent.
 fn node_id(context: &Context, attachment: &VolumeAttachment, driver: &Driver) -> Option<String> {
     let node = context.world.csi_nodes.get(&ObjectRef::<CSINode>::new(&attachment.spec.node_name))?;
     node.spec.drivers.iter().find(|one| one.name == driver.name).map(|one| one.node_id.clone())
@@ -118,7 +118,7 @@ async fn unpublish(context: &Context, attachment: &VolumeAttachment, driver: &Dr
         let handle = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map_or("", |csi| &csi.volume_handle);
         let said = attachment.annotations().get(NODE_ID).cloned();
         let node = said.or_else(|| node_id(context, attachment, driver)).unwrap_or_default();
-        // An empty node would unpublish it from every node; without a name nothing was published.
+        // An empty node ID would unpublish from every node. Without an ID, nothing was published.
         if !node.is_empty()
             && let Err(error) = context.csi.unpublish(handle, &node).await
         {
@@ -131,7 +131,7 @@ async fn unpublish(context: &Context, attachment: &VolumeAttachment, driver: &Dr
     Ok(())
 }
 
-/// Writes the error where agents and people look: into the attachment, and as an event on the pods that wait.
+/// Records the error in the attachment's status and as an event on the waiting pods.
 async fn fail(context: &Context, attachment: &VolumeAttachment, field: &str, error: CsiError) -> Result<(), Obstacle> {
     let message = format!("{}: {}", error.call, error.message);
     let status = attachment.status.clone().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Takes the step that was decided for a claim.
+//! Executes the step chosen for a claim.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use crate::base::queue::Verdict;
 use crate::base::reconcile::{Context, Look, Obstacle, patch, patch_status, with_finalizer, without_finalizers};
 use crate::storage::volume::names::{BOUND_BY_CONTROLLER, PROVISIONED_BY};
 
-/// Whoever waits for something that no watch shows is looked at again after this.
+/// Requeue delay for a claim that waits for something that no watch reports.
 const SECOND_LOOK: Duration = Duration::from_secs(60);
 
-/// Takes a step. Steps that change the claim itself bring it back by its watch.
+/// Executes a step. A step that modifies the claim requeues it through the watch.
 pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, step: Step<'_>) -> Look {
     let claims = context.within::<PersistentVolumeClaim>(&claim.namespace().unwrap_or_default());
     match step {
@@ -67,7 +67,7 @@ pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, 
     Ok(Verdict::Settled)
 }
 
-/// The watch of volumes may lag behind that of claims; when it catches up, it brings the claim back.
+/// The volume cache may lag behind the claim cache. When it catches up, the claim is requeued.
 async fn has_its_volume(context: &Context, claim: &PersistentVolumeClaim) -> Result<bool, Obstacle> {
     let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
     let Some(name) = named.filter(|name| !name.is_empty()) else { return Ok(false) };
@@ -75,7 +75,7 @@ async fn has_its_volume(context: &Context, claim: &PersistentVolumeClaim) -> Res
     Ok(volume.is_some_and(|volume| crate::storage::matching::is_for(&volume, claim)))
 }
 
-/// The store may not know of a pod that was made a moment ago: the server is asked before the hold is lifted.
+/// Removes the protection finalizer. Checks with the API server first, because the cache may miss a new pod.
 async fn let_go(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), Obstacle> {
     let namespace = claim.namespace().unwrap_or_default();
     let pods = context.within::<k8s_openapi::api::core::v1::Pod>(&namespace).list(&Default::default()).await?;
@@ -93,8 +93,8 @@ async fn let_go(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), 
     Ok(())
 }
 
-/// Ties claim and volume together: volume first, so that no other claim can take it, then its phase, then the claim.
-/// Each write is left out when it was made before, so that a bind that broke off is finished by the next look.
+/// Binds claim and volume: first the volume, so that no other claim can take it, then its phase, then the claim. Writes
+/// already done are skipped, so the next reconcile completes an interrupted bind.
 pub(crate) async fn bind(
     context: &Context,
     claim: &PersistentVolumeClaim,
@@ -125,7 +125,7 @@ pub(crate) async fn bind(
     Ok(())
 }
 
-/// What the volume must still say.
+/// The patch that the volume still needs, if any.
 fn volume_side(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Value> {
     let present = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     if present.is_some_and(|present| present.uid == claim.metadata.uid) {
@@ -138,7 +138,7 @@ fn volume_side(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Opti
     Some(change)
 }
 
-/// What the claim must still say.
+/// The patch that the claim still needs, if any.
 fn claim_side(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Value> {
     let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.clone()).filter(|name| !name.is_empty());
     let completed = claim.annotations().get(BIND_COMPLETED).is_some_and(|value| value == "yes");

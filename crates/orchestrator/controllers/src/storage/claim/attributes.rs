@@ -1,4 +1,4 @@
-//! Gives a claim's volume what its VolumeAttributesClass says: by CSI, then in the volume's object, then in the claim's status.
+//! Applies a claim's VolumeAttributesClass: the CSI call, then the PersistentVolume, then the claim's status.
 
 use std::collections::HashMap;
 
@@ -18,13 +18,13 @@ fn asked(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.spec.as_ref()?.volume_attributes_class_name.as_deref().filter(|name| !name.is_empty())
 }
 
-/// Whether its volume has another class, or was left on the way to one.
+/// Whether the volume has a different class, or a modification is unfinished.
 pub(super) fn is_due(claim: &PersistentVolumeClaim) -> bool {
     let Some(status) = &claim.status else { return false };
     asked(claim) != status.current_volume_attributes_class_name.as_deref() || status.modify_volume_status.is_some()
 }
 
-/// What the claim's class tells the driver; nothing where it names none.
+/// The driver parameters of the claim's class; empty if it names none.
 pub(super) async fn parameters(
     context: &Context,
     claim: &PersistentVolumeClaim,
@@ -39,7 +39,7 @@ pub(super) async fn parameters(
     let kind = ApiResource::from_gvk(&GroupVersionKind::gvk("storage.k8s.io", "v1", "VolumeAttributesClass"));
     let class = Api::<DynamicObject>::all_with(context.client.clone(), &kind).get_opt(name).await;
     let class = class.map_err(|error| failed(Code::Unavailable, &format!("cannot be read: {error}")))?;
-    let class = class.ok_or_else(|| failed(Code::NotFound, "does not exist; make it, or name another"))?.data;
+    let class = class.ok_or_else(|| failed(Code::NotFound, "does not exist; create it, or name another"))?.data;
     let driver = &context.csi.driver().await?.name;
     if class["driverName"] != *driver {
         return Err(failed(Code::InvalidArgument, &format!("is for another driver; name one for {driver}")));

@@ -1,4 +1,4 @@
-//! The class a claim means.
+//! Resolves a claim's StorageClass.
 
 use std::sync::Arc;
 
@@ -12,10 +12,10 @@ use super::names::SELECTED_NODE;
 const DEFAULT: &str = "storageclass.kubernetes.io/is-default-class";
 const DEFAULT_BETA: &str = "storageclass.beta.kubernetes.io/is-default-class";
 
-/// What a claim's class comes to.
+/// The result of resolving a claim's class.
 #[derive(Debug)]
 pub(crate) enum Class<'a> {
-    /// It wants none (`""`): only volumes that an admin made.
+    /// The class is `""`: only pre-provisioned volumes can be bound.
     Refused,
     /// It names none, and this is the default: to be written into the claim.
     Default(String),
@@ -52,14 +52,14 @@ fn default(classes: &[Arc<StorageClass>]) -> Option<&Arc<StorageClass>> {
     classes.iter().filter(marked).max_by_key(age)
 }
 
-/// The classes there are, for a sentence.
+/// The existing class names, for use in a message.
 pub(crate) fn names(classes: &[Arc<StorageClass>]) -> String {
     let mut names: Vec<String> = classes.iter().map(|class| format!("\"{}\"", class.name_any())).collect();
     names.sort();
     if names.is_empty() { "none".to_owned() } else { names.join(", ") }
 }
 
-/// The class by which a claim's volume may be under way: it has none yet, and does not wait for a node to be chosen.
+/// The claim's class, if provisioning may be in progress: the claim has no volume and is not waiting for a node.
 pub(super) fn at_work<'a>(
     claim: &'a PersistentVolumeClaim,
     classes: &'a [Arc<StorageClass>],

@@ -1,4 +1,4 @@
-//! What the next step for a claim is: a pure function of what is known of it.
+//! Chooses the next step for a claim. No I/O.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::base::csi::NO_DRIVER;
 use crate::storage::matching::{best, capacity, is_for, misfit, requested};
 use crate::storage::quantity;
 
-/// The picture from which a step is decided.
+/// The input state for the decision.
 #[derive(Clone, Copy)]
 pub(crate) struct Facts<'a> {
     pub(crate) claim: &'a Arc<PersistentVolumeClaim>,
@@ -23,11 +23,11 @@ pub(crate) struct Facts<'a> {
     pub(crate) classes: &'a [Arc<StorageClass>],
     /// Pods that use the claim and have not ended.
     pub(crate) users: &'a [Arc<Pod>],
-    /// Snapshots and clones that are just being made of its volume; asked for only when it is being deleted.
+    /// Snapshots and clones of its volume that are in progress. Computed only while the claim is being deleted.
     pub(crate) takers: &'a [String],
     /// The node that the scheduler chose: none chosen, chosen and gone, or there.
     pub(crate) selected: Option<Option<&'a Node>>,
-    /// The CSI driver at hand, once it has said its name.
+    /// The CSI driver's name, once known.
     pub(crate) driver: Option<&'a str>,
 }
 
@@ -36,19 +36,19 @@ pub(crate) struct Facts<'a> {
 pub(crate) enum Step<'a> {
     /// Nothing is left to do.
     Rest,
-    /// Keep it from vanishing under its pods.
+    /// Add the protection finalizer.
     Protect,
-    /// No pod uses it any more.
+    /// Remove the finalizer: no pod uses the claim.
     LetGo,
     /// Write the default class into it.
     SetClass(String),
-    /// Make both sides say that they belong together.
+    /// Bind it to this volume.
     Bind(&'a Arc<PersistentVolume>),
-    /// Its volume is gone or somebody else's.
+    /// Mark it Lost: its volume is gone or bound to another claim.
     Lose(String),
     /// The node chosen for it is gone: let the scheduler choose again.
     Unselect,
-    /// Ask the driver who it is, then decide again.
+    /// Query the driver's identity, then decide again.
     MeetDriver,
     /// Leave it to the provisioner of its class, which is not ours.
     Announce(String),
@@ -56,15 +56,15 @@ pub(crate) enum Step<'a> {
     Provision(&'a Arc<StorageClass>),
     /// Make its volume larger.
     Expand(&'a Arc<PersistentVolume>, u64),
-    /// Give its volume what its VolumeAttributesClass says.
+    /// Apply its VolumeAttributesClass.
     Modify(&'a Arc<PersistentVolume>),
-    /// Something must happen first, and this is what.
+    /// The claim is blocked; report why in an event.
     Wait {
-        /// Whether somebody should look.
+        /// Event type.
         severity: Severity,
-        /// For programs.
+        /// Event reason.
         reason: &'static str,
-        /// For people: cause and remedy.
+        /// Event message, with cause and remedy.
         message: String,
     },
 }
@@ -77,7 +77,7 @@ fn note<'a>(reason: &'static str, message: String) -> Step<'a> {
     Step::Wait { severity: Severity::Normal, reason, message }
 }
 
-/// Decides.
+/// Chooses the next step.
 pub(crate) fn decide<'a>(facts: &Facts<'a>) -> Step<'a> {
     let claim = facts.claim;
     let protected = claim.finalizers().iter().any(|one| one == PROTECTION);
@@ -85,11 +85,11 @@ pub(crate) fn decide<'a>(facts: &Facts<'a>) -> Step<'a> {
         return match (protected, facts.users.first(), facts.takers.first()) {
             (true, None, None) => Step::LetGo,
             (true, Some(pod), _) => {
-                let message = format!("deleted when pod {} no longer uses it", pod.name_any());
+                let message = format!("the claim will be deleted when pod {} no longer uses it", pod.name_any());
                 note("InUse", message)
             }
             (true, None, Some(taker)) => {
-                let message = format!("deleted when {taker} has been made of it, or is deleted");
+                let message = format!("the claim will be deleted when {taker} has been created from it, or is deleted");
                 note("InUse", message)
             }
             (false, ..) => Step::Rest,
@@ -124,7 +124,7 @@ fn with_volume<'a>(facts: &Facts<'a>, name: &str) -> Step<'a> {
             (false, _) => warn(
                 "FailedBinding",
                 format!(
-                    "volume \"{name}\" that the claim names does not exist; make it, or leave spec.volumeName empty"
+                    "volume \"{name}\" that the claim names does not exist; create it, or leave spec.volumeName empty"
                 ),
             ),
         };
@@ -175,7 +175,7 @@ fn unretained<'a>(facts: &Facts<'a>, volume: &PersistentVolume) -> Option<Step<'
     Some(warn("StorageClassMismatch", message))
 }
 
-/// Both are bound; does the claim ask for more than it has?
+/// For a bound claim: expands the volume if the claim requests more than it has.
 fn grown<'a>(facts: &Facts<'a>, volume: &'a Arc<PersistentVolume>) -> Step<'a> {
     let claim = facts.claim;
     let (asked, status) = (requested(claim), claim.status.as_ref());
@@ -192,7 +192,10 @@ fn grown<'a>(facts: &Facts<'a>, volume: &'a Arc<PersistentVolume>) -> Step<'a> {
     let driver = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map(|csi| csi.driver.as_str());
     match (driver, facts.driver) {
         (None, _) => {
-            return warn("VolumeResizeFailed", "the claim's volume was made by hand and cannot be grown".to_owned());
+            return warn(
+                "VolumeResizeFailed",
+                "the claim's volume was created manually and cannot be expanded".to_owned(),
+            );
         }
         (Some(_), None) => return Step::MeetDriver,
         (Some(theirs), Some(ours)) if theirs != ours => return Step::Rest,
@@ -203,20 +206,20 @@ fn grown<'a>(facts: &Facts<'a>, volume: &'a Arc<PersistentVolume>) -> Step<'a> {
         Class::Known(class) => {
             let name = class.name_any();
             let message = format!(
-                "storage class \"{name}\" does not allow volumes to grow; set allowVolumeExpansion: true on it, \
+                "storage class \"{name}\" does not allow volume expansion; set allowVolumeExpansion: true on it, \
                  or set the claim back to {}",
                 quantity::quantity(has).0
             );
             warn("VolumeResizeFailed", message)
         }
         _ => {
-            let message = "without a storage class that allows it, a volume cannot be grown".to_owned();
+            let message = "a volume cannot be expanded without a storage class that allows expansion".to_owned();
             warn("VolumeResizeFailed", message)
         }
     }
 }
 
-/// The claim has no volume: one that exists, or one that is made.
+/// For a claim without a volume: binds an existing one or provisions a new one.
 fn without_volume<'a>(facts: &Facts<'a>) -> Step<'a> {
     let claim = facts.claim;
     let class = match class::of(claim, facts.classes) {
@@ -244,7 +247,7 @@ fn without_volume<'a>(facts: &Facts<'a>) -> Step<'a> {
     if late && facts.selected == Some(None) {
         return Step::Unselect;
     }
-    // A free volume does not hold what the claim wants to begin with.
+    // An existing free volume does not contain the data source's contents.
     let filled = !matches!(source::origin(claim), Ok(None));
     if let Some(volume) = best(claim, facts.volumes, facts.selected.flatten()).filter(|v| !filled || is_for(v, claim)) {
         return Step::Bind(volume);
@@ -254,20 +257,20 @@ fn without_volume<'a>(facts: &Facts<'a>) -> Step<'a> {
         Class::Unknown(name) => warn(
             "ProvisioningFailed",
             format!(
-                "storageclass.storage.k8s.io \"{name}\" not found; there are: {}. Create it, or name another class",
+                "storageclass.storage.k8s.io \"{name}\" not found; available classes: {}. Create it, or name another class",
                 class::names(facts.classes)
             ),
         ),
         Class::Refused => warn(
             "FailedBinding",
-            "no persistent volume fits this claim, and it wants no storage class (storageClassName: \"\"); make a volume \
+            "no persistent volume fits this claim, and it requests no storage class (storageClassName: \"\"); create a volume \
              that fits, or name a class"
                 .to_owned(),
         ),
         Class::Undecided | Class::Default(_) => warn(
             "FailedBinding",
             format!(
-                "no persistent volumes available for this claim and no storage class is set; name one (there are: {}) \
+                "no persistent volumes available for this claim and no storage class is set; name one (available: {}) \
                  or mark one as the default",
                 class::names(facts.classes)
             ),
@@ -279,11 +282,11 @@ fn is_late(class: &StorageClass) -> bool {
     class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
 }
 
-/// The class can make a volume, if its provisioner is ours.
+/// Provisions from the class, if its provisioner is our driver.
 fn make<'a>(facts: &Facts<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
     if class.provisioner == "kubernetes.io/no-provisioner" {
         let message = format!(
-            "no persistent volume fits this claim, and storage class \"{}\" makes none; make one by hand",
+            "no persistent volume fits this claim, and storage class \"{}\" does not provision volumes; create one manually",
             class.name_any()
         );
         return warn("FailedBinding", message);
@@ -295,15 +298,14 @@ fn make<'a>(facts: &Facts<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
     if ours == NO_DRIVER {
         let message = format!(
             "Waiting for a volume to be created by the external provisioner '{}'; this cluster runs with --external-csi. If \
-             none comes, see that csi-provisioner runs",
+             none is created, check that csi-provisioner is running",
             class.provisioner
         );
         return note("ExternalProvisioning", message);
     }
     if class.provisioner != ours {
         let message = format!(
-            "Waiting for a volume to be created by the external provisioner '{}'; this cluster runs '{ours}'. Start the \
-             other, or use a class whose provisioner is '{ours}'",
+            "Waiting for a volume to be created by the external provisioner '{}'; this cluster runs '{ours}'. Start that provisioner, or use a class whose provisioner is '{ours}'",
             class.provisioner
         );
         return note("ExternalProvisioning", message);
@@ -311,8 +313,8 @@ fn make<'a>(facts: &Facts<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
     match source::origin(facts.claim) {
         Ok(Some(Origin::Foreign(kind))) => {
             let message = format!(
-                "Assuming an external populator will provision the volume; here volumes are made of a PersistentVolumeClaim \
-                 or a VolumeSnapshot, and not of a {kind}"
+                "Assuming an external populator will provision the volume; this cluster populates volumes only from a PersistentVolumeClaim \
+                 or a VolumeSnapshot, not from a {kind}"
             );
             return note("Provisioning", message);
         }
@@ -321,7 +323,7 @@ fn make<'a>(facts: &Facts<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
     }
     let spec = facts.claim.spec.as_ref();
     if spec.is_some_and(|spec| spec.selector.is_some()) {
-        let message = "a selector chooses among existing volumes and none fits; make one, or remove spec.selector";
+        let message = "no existing volume fits the claim and its selector; create one, or remove spec.selector";
         return warn("ProvisioningFailed", message.to_owned());
     }
     Step::Provision(class)

@@ -1,4 +1,4 @@
-//! Each row is a picture of the world and the step that follows from it.
+//! Table tests: an input state and the expected step for a claim.
 
 use serde_json::{Value, json};
 
@@ -118,7 +118,7 @@ fn a_new_claim_is_protected_given_its_class_and_a_volume() {
     assert_eq!(
         classless().step(),
         "Warning FailedBinding: no persistent volumes available for this claim and no storage class is set; name one \
-         (there are: \"fast\") or mark one as the default"
+         (available: \"fast\") or mark one as the default"
     );
     assert_eq!(Case::new().claim("/metadata/annotations", json!({})).step(), "provision fast", "nobody else need know");
     assert_eq!(Case::new().step(), "provision fast");
@@ -133,17 +133,17 @@ fn what_cannot_be_made_says_why() {
     };
     starts(
         Case::new().claim("/spec/storageClassName", json!("gold")),
-        "Warning ProvisioningFailed: storageclass.storage.k8s.io \"gold\" not found; there are: \"fast\". Create it",
+        "Warning ProvisioningFailed: storageclass.storage.k8s.io \"gold\" not found; available classes: \"fast\". Create it",
     );
     starts(
         Case::new().claim("/spec/storageClassName", json!("")),
-        "Warning FailedBinding: no persistent volume fits this claim, and it wants no storage class",
+        "Warning FailedBinding: no persistent volume fits this claim, and it requests no storage class",
     );
     starts(
         Case::new().class("/provisioner", json!("kubernetes.io/no-provisioner")),
-        "Warning FailedBinding: no persistent volume fits this claim, and storage class \"fast\" makes none",
+        "Warning FailedBinding: no persistent volume fits this claim, and storage class \"fast\" does not provision volumes",
     );
-    assert!(Case { driver: Some(NO_DRIVER), ..Case::new() }.step().contains("see that csi-provisioner runs"));
+    assert!(Case { driver: Some(NO_DRIVER), ..Case::new() }.step().contains("check that csi-provisioner is running"));
     starts(Case::new().class("/provisioner", json!("x")), "Announce(\"x\")");
     starts(
         Case::new().class("/provisioner", json!("x")).claim("/metadata/annotations", json!({PROVISIONER: "x"})),
@@ -173,7 +173,7 @@ fn a_volume_that_an_admin_made_comes_before_a_new_one() {
     assert_eq!(named().volume("a", &[]).volume("v", &[]).step(), "bind v");
     assert_eq!(
         named().step(),
-        "Warning FailedBinding: volume \"v\" that the claim names does not exist; make it, or leave spec.volumeName empty"
+        "Warning FailedBinding: volume \"v\" that the claim names does not exist; create it, or leave spec.volumeName empty"
     );
     let others = [("/spec/claimRef", json!({"namespace": "ns", "name": "other", "uid": "x"}))];
     assert_eq!(
@@ -239,7 +239,7 @@ fn a_claim_grows_where_its_class_allows_it() {
     let larger = || Case::new().bound("1Gi").claim("/spec/resources/requests/storage", json!("3Gi"));
     assert_eq!(
         larger().step(),
-        "Warning VolumeResizeFailed: storage class \"fast\" does not allow volumes to grow; set allowVolumeExpansion: \
+        "Warning VolumeResizeFailed: storage class \"fast\" does not allow volume expansion; set allowVolumeExpansion: \
          true on it, or set the claim back to 1Gi"
     );
     let allowed = || larger().class("/allowVolumeExpansion", json!(true));
@@ -259,9 +259,12 @@ fn a_deleted_claim_waits_for_its_pods_and_copies() {
     let deleted = || Case::new().claim("/metadata/deletionTimestamp", json!("2026-01-01T00:00:00Z"));
     assert_eq!(deleted().step(), "LetGo");
     let used = Case { users: vec!["p"], ..deleted() };
-    assert_eq!(used.step(), "Normal InUse: deleted when pod p no longer uses it");
+    assert_eq!(used.step(), "Normal InUse: the claim will be deleted when pod p no longer uses it");
     let copied = Case { takers: vec!["VolumeSnapshot s".to_owned()], ..deleted() };
-    assert_eq!(copied.step(), "Normal InUse: deleted when VolumeSnapshot s has been made of it, or is deleted");
+    assert_eq!(
+        copied.step(),
+        "Normal InUse: the claim will be deleted when VolumeSnapshot s has been created from it, or is deleted"
+    );
     assert_eq!(deleted().claim("/metadata/finalizers", json!([])).step(), "Rest");
 }
 
@@ -276,7 +279,7 @@ fn the_class_annotation_takes_precedence_on_claims_and_volumes() {
     };
     assert_eq!(annotated("keep", Value::Null).step(), "provision keep");
     assert_eq!(annotated("keep", json!("fast")).volume("v", &[]).step(), "provision keep");
-    assert!(annotated("", Value::Null).step().contains("it wants no storage class"));
+    assert!(annotated("", Value::Null).step().contains("it requests no storage class"));
     assert!(annotated("gold", Value::Null).step().contains("\"gold\" not found"));
     let kept = [("/metadata/annotations", annotation("keep"))];
     assert_eq!(annotated("keep", Value::Null).volume("v", &kept).step(), "bind v");

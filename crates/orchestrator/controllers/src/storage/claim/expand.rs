@@ -1,4 +1,4 @@
-//! Makes a claim's volume larger: the volume by CSI, then its filesystem by the node, if the driver says so.
+//! Volume expansion: first the volume through CSI, then the filesystem on the node if the driver requires it.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::storage::access::shape_of;
 use crate::storage::matching::capacity;
 use crate::storage::quantity;
 
-/// Grows the volume to `to` bytes. Says on the claim what is left for its node to do.
+/// Expands the volume to `to` bytes and records in the claim whether node expansion is pending.
 pub(crate) async fn expand(
     context: &Context,
     claim: &Arc<PersistentVolumeClaim>,
@@ -22,7 +22,7 @@ pub(crate) async fn expand(
 ) -> Result<(), Obstacle> {
     let driver = context.csi.driver().await?;
     if !driver.expands {
-        let message = format!("the driver {} cannot grow volumes", driver.name);
+        let message = format!("the driver {} does not support volume expansion", driver.name);
         context.say(claim.as_ref(), Severity::Warning, "VolumeResizeFailed", &message).await;
         return Ok(());
     }
@@ -52,14 +52,14 @@ pub(crate) async fn expand(
     let change = claim_status(claim, size, grown.node_expansion_required);
     patch_status(&claims, claim.as_ref(), change).await?;
     let (reason, message) = match grown.node_expansion_required {
-        true => ("FileSystemResizeRequired", "the filesystem grows on the node that uses the volume"),
+        true => ("FileSystemResizeRequired", "the filesystem will be resized on the node that uses the volume"),
         false => ("VolumeResizeSuccessful", "Resize volume succeeded"),
     };
     context.say(claim.as_ref(), Severity::Normal, reason, message).await;
     Ok(())
 }
 
-/// What the claim says afterwards: its new size, or that its node has something left to do.
+/// The claim's status after expansion: the new size, or a pending filesystem resize.
 fn claim_status(claim: &PersistentVolumeClaim, size: u64, node_has_work: bool) -> Value {
     let conditions = claim.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
     let others = conditions.iter().filter(|one| !matches!(one.type_.as_str(), "Resizing" | "FileSystemResizePending"));
@@ -70,7 +70,7 @@ fn claim_status(claim: &PersistentVolumeClaim, size: u64, node_has_work: bool) -
     }
     conditions.push(json!({
         "type": "FileSystemResizePending", "status": "True",
-        "message": "the filesystem is grown by the node that uses the volume",
+        "message": "the filesystem will be resized on the node that uses the volume",
     }));
     json!({"status": {"allocatedResources": {"storage": quantity::quantity(size)}, "conditions": conditions}})
 }

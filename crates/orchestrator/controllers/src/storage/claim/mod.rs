@@ -1,4 +1,4 @@
-//! PersistentVolumeClaims: protected, given a class, bound to a volume that exists or is made for them, grown, let go.
+//! The PersistentVolumeClaim controller: protection finalizer, default class, binding, provisioning and expansion.
 
 mod act;
 mod attributes;
@@ -13,14 +13,14 @@ use crate::base::queue::Verdict;
 use crate::base::reconcile::{Context, Look};
 use names::SELECTED_NODE;
 
-/// Looks at a claim: takes steps until nothing is left to do now.
+/// Reconciles a claim.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
     let Some(claim) = context.world.claim(namespace, name) else { return Ok(Verdict::Settled) };
     let volumes = context.world.volumes.state();
     let classes = context.world.classes.state();
     let mut users = context.world.users(namespace, name);
     users.retain(|pod| !crate::storage::ephemeral::is_in_the_way(&claim, pod));
-    // Sidecars hold their sources by finalizers of their own, and begin nothing with one that is being deleted.
+    // Sidecars protect their sources with their own finalizers, and start nothing from a source that is being deleted.
     let takers = if context.csi.is_external() { Vec::new() } else { source::takers(&context.world, &claim) };
     let annotation = claim.metadata.annotations.as_ref().and_then(|all| all.get(SELECTED_NODE));
     let node = annotation.map(|name| context.world.node(name));

@@ -7,5 +7,5 @@ pub(super) const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 pub(super) const PROVISIONER_BETA: &str = "volume.beta.kubernetes.io/storage-provisioner";
 /// The node from which the volume must be reachable, as the scheduler chose it.
 pub(super) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// Both sides agreed once: from now on a missing volume is a lost one.
+/// Set once binding has completed. From then on, a missing volume makes the claim Lost.
 pub(super) const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";

@@ -1,7 +1,7 @@
-//! Makes a volume for a claim: CSI `CreateVolume`, then the PersistentVolume that stands for it.
+//! Provisions a volume for a claim: CSI `CreateVolume`, then the PersistentVolume.
 //!
-//! Both carry the claim's uid in their names, so that repeating either finds what the first try made. If the claim goes
-//! away in between, the volume's own controller sees a volume whose claim is gone and removes it.
+//! Both names contain the claim's UID, which makes retries idempotent. If the claim is deleted in between, the volume
+//! controller finds a volume without a claim and removes it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -65,8 +65,8 @@ pub(crate) async fn provision(
     })
 }
 
-/// A claim goes whose volume may have been made without ever getting its object. The same call says its id, and it is
-/// deleted. Where its class is gone the call cannot be repeated: that volume is left to the administrator.
+/// Cleans up for a deleted claim whose volume may exist without a PersistentVolume. Repeats `CreateVolume` to get the ID,
+/// then deletes the volume. If the class is gone the call cannot be repeated, and the volume is left to the administrator.
 pub(super) async fn abandon(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), Obstacle> {
     let classes = context.world.classes.state();
     let Some(class) = class::at_work(claim, &classes) else { return Ok(()) };
@@ -96,7 +96,7 @@ async fn request(
     Ok(wanted(claim, class, driver).and_then(fill))
 }
 
-/// A driver that does not know of sources would hand out an empty volume for a full one.
+/// Calls `CreateVolume` and checks the content source: a driver that ignores it would return an empty volume.
 async fn create(
     context: &Context,
     claim: &PersistentVolumeClaim,
@@ -121,7 +121,7 @@ async fn complain(
 ) -> Result<(), Obstacle> {
     let message = format!("failed to provision volume with StorageClass \"{}\": {}", class.name_any(), error.message);
     context.say(claim, Severity::Warning, "ProvisioningFailed", &message).await;
-    // No room where the pod would run: the scheduler may know another node.
+    // No capacity where the pod would run: let the scheduler try another node.
     if error.code == Code::ResourceExhausted && claim.annotations().contains_key(SELECTED_NODE) {
         let claims = context.within::<PersistentVolumeClaim>(&claim.namespace().unwrap_or_default());
         patch(&claims, claim, json!({"metadata": {"annotations": {SELECTED_NODE: null}}})).await?;
@@ -144,7 +144,7 @@ fn shape(claim: &PersistentVolumeClaim, class: &StorageClass) -> Shape {
     }
 }
 
-/// What the driver is asked for, or why it cannot be asked.
+/// The `CreateVolume` request, or why it cannot be built.
 fn wanted(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
@@ -154,7 +154,7 @@ fn wanted(
     if let Some(unknown) = parameters.keys().find(|name| name.starts_with(RESERVED) && *name != FS_TYPE) {
         return Err(format!("the parameter {unknown} is not supported; remove it from the class"));
     }
-    let too_large = |_| "the size does not fit 63 bits".to_owned();
+    let too_large = |_| "the size does not fit in 63 bits".to_owned();
     Ok(csi::CreateVolumeRequest {
         name: name_of(claim),
         capacity_range: Some(csi::CapacityRange {
@@ -168,9 +168,9 @@ fn wanted(
     })
 }
 
-/// From where the volume must be reachable, in the driver's own terms: the places that the class allows, or where it allows
-/// all and a node was chosen, those of the driver's nodes. The chosen node's place is preferred, as external-provisioner
-/// does it without `--strict-topology`: a driver that keeps copies in several places must know of more than one.
+/// The CSI topology requirement: the topologies that the class allows or, if it allows all and a node was selected, those of
+/// the driver's nodes. The selected node's topology is preferred. This matches external-provisioner without
+/// `--strict-topology`: a driver that replicates across topologies must be given more than one.
 fn reach(
     context: &Context,
     claim: &PersistentVolumeClaim,
@@ -189,7 +189,7 @@ fn reach(
     requirement(places, Some(&node))
 }
 
-/// All places, preferred in their order, but from the one on where the node stands.
+/// Requires all topologies, and prefers them in order, starting with the node's.
 fn requirement(places: Vec<csi::Topology>, node: Option<&Arc<Node>>) -> Option<csi::TopologyRequirement> {
     let first = node.and_then(|node| places.iter().position(|place| stands_in(node, place)));
     let mut preferred = places.clone();
@@ -201,7 +201,7 @@ fn stands_in(node: &Node, place: &csi::Topology) -> bool {
     place.segments.iter().all(|(key, value)| node.labels().get(key) == Some(value))
 }
 
-/// Where the nodes stand that have all of these labels, each place once.
+/// The distinct topologies of the nodes that have all these labels.
 fn places(nodes: &[Arc<Node>], keys: &[String]) -> Vec<csi::Topology> {
     let place = |node: &Arc<Node>| {
         let segments = keys.iter().map(|key| Some((key.clone(), node.labels().get(key)?.clone())));
@@ -212,7 +212,7 @@ fn places(nodes: &[Arc<Node>], keys: &[String]) -> Vec<csi::Topology> {
     some.map(|segments| csi::Topology { segments: segments.into_iter().collect() }).collect()
 }
 
-/// Each term of a class wants all of its keys, with one of the values of each. One without keys allows nothing.
+/// Expands the class's `allowedTopologies`. A term needs one value for each of its keys; a term without keys allows nothing.
 fn allowed(class: &StorageClass) -> Vec<csi::Topology> {
     let mut places = Vec::new();
     for term in class.allowed_topologies.iter().flatten() {
@@ -233,7 +233,7 @@ fn allowed(class: &StorageClass) -> Vec<csi::Topology> {
     some.map(|segments| csi::Topology { segments }).collect()
 }
 
-/// The PersistentVolume of a volume that was made for a claim, tied to it from the beginning.
+/// The PersistentVolume for a provisioned volume, pre-bound to the claim.
 fn described(claim: &PersistentVolumeClaim, class: &StorageClass, driver: &str, made: &csi::Volume) -> Value {
     let spec = claim.spec.clone().unwrap_or_default();
     let shape = shape(claim, class);

@@ -1,5 +1,5 @@
-//! What a claim's volume is to begin with: the bytes of another claim's volume, or of a snapshot. The rules are those of
-//! external-provisioner, and so are the sentences where it has some that say enough.
+//! A claim's data source: another claim or a snapshot. The rules follow external-provisioner, and so do the messages where
+//! those are specific enough.
 
 use std::sync::Arc;
 
@@ -21,21 +21,21 @@ use crate::storage::access::is_block;
 use crate::storage::matching::requested;
 use crate::storage::quantity;
 
-/// Allows a volume of one mode to be made of a snapshot of the other.
+/// Allows restoring a snapshot into a volume with a different volume mode.
 const MODE_MAY_CHANGE: &str = "snapshot.storage.kubernetes.io/allow-volume-mode-change";
 
-/// Where the bytes come from; always in the claim's own namespace.
+/// The data source, always in the claim's namespace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
     /// The volume of this claim.
     Claim(String),
     /// This VolumeSnapshot.
     Snapshot(String),
-    /// Something of this kind, which only a populator of its own knows.
+    /// An object of this kind, which needs an external populator.
     Foreign(String),
 }
 
-/// What the claim names as its source, in either of the two spellings; an error if nobody can make sense of it.
+/// The source named by `dataSource` or `dataSourceRef`; an error if it is invalid.
 pub(crate) fn origin(claim: &PersistentVolumeClaim) -> Result<Option<Origin>, String> {
     let Some(spec) = claim.spec.as_ref() else { return Ok(None) };
     let (group, kind, name) = match (&spec.data_source, &spec.data_source_ref) {
@@ -60,7 +60,7 @@ pub(crate) fn origin(claim: &PersistentVolumeClaim) -> Result<Option<Origin>, St
     }
 }
 
-/// Claims without a volume whose volumes are to be made of this.
+/// Claims that have this source and no volume yet.
 fn open(world: &World, namespace: &str, source: &Origin) -> Vec<Arc<PersistentVolumeClaim>> {
     let waits = |claim: &Arc<PersistentVolumeClaim>| {
         claim.metadata.namespace.as_deref() == Some(namespace)
@@ -70,14 +70,14 @@ fn open(world: &World, namespace: &str, source: &Origin) -> Vec<Arc<PersistentVo
     world.claims.state().into_iter().filter(waits).collect()
 }
 
-/// Their keys: they are looked at again when their source changed.
+/// The keys of the claims to reconcile when this source changes.
 pub(crate) fn waiting_for(world: &World, namespace: &str, source: &Origin) -> Vec<Key> {
     let claims = open(world, namespace, source);
     claims.iter().map(|claim| Key::Claim(namespace.to_owned(), claim.name_any())).collect()
 }
 
-/// Those of them whose volume may be under way since before `deleted`, when their source was: until it is there the source
-/// stays.
+/// The claims whose provisioning may have started before the source's deletion at `deleted`. They keep the source alive until
+/// they have a volume.
 pub(crate) fn made_of(world: &World, namespace: &str, source: &Origin, deleted: &Time) -> Vec<String> {
     let begun = |claim: &PersistentVolumeClaim| {
         (claim.metadata.deletion_timestamp.is_none() || has_finalizer(claim, PROTECTION))
@@ -87,12 +87,12 @@ pub(crate) fn made_of(world: &World, namespace: &str, source: &Origin, deleted: 
     open(world, namespace, source).iter().filter(|claim| begun(claim)).map(|claim| claim.name_any()).collect()
 }
 
-/// Whether a claim was there when its source was deleted. Only then is it still made: later ones would keep it for ever.
+/// Whether the claim predates its source's deletion. Later claims are not provisioned: they could keep the source forever.
 fn came_before(claim: &PersistentVolumeClaim, deleted: &Time) -> bool {
     claim.metadata.creation_timestamp.as_ref().is_none_or(|made| made.0 <= deleted.0)
 }
 
-/// Snapshots that are just being taken of a claim's volume.
+/// Snapshots of a claim's volume that are in progress.
 fn taken_of(world: &World, namespace: &str, claim: &str) -> Vec<String> {
     let begun = |snapshot: &Arc<VolumeSnapshot>| {
         snapshot.metadata.namespace.as_deref() == Some(namespace)
@@ -104,11 +104,11 @@ fn taken_of(world: &World, namespace: &str, claim: &str) -> Vec<String> {
     world.snapshots.state().iter().filter(|snapshot| begun(snapshot)).map(|snapshot| snapshot.name_any()).collect()
 }
 
-/// What is just being made of the volume of a claim that is being deleted.
+/// The snapshots and clones in progress from a claim that is being deleted.
 pub(super) fn takers(world: &World, claim: &PersistentVolumeClaim) -> Vec<String> {
     let Some(deleted) = &claim.metadata.deletion_timestamp else { return Vec::new() };
     let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
-    // Nothing is made of a claim without a volume; such claims would else hold each other, or themselves.
+    // A claim without a volume cannot be a source yet. Otherwise such claims could block each other's deletion, or their own.
     if claim.spec.as_ref().is_none_or(|spec| spec.volume_name.as_deref().unwrap_or_default().is_empty()) {
         return Vec::new();
     }
@@ -142,7 +142,7 @@ pub(super) async fn current_restore_size(
     }
 }
 
-/// A request for a volume, with what it is to be filled with. `restore_size` replaces the one that a snapshot records.
+/// Adds the content source to a `CreateVolume` request. `restore_size` overrides the size that a snapshot records.
 pub(super) fn fill(
     world: &World,
     claim: &PersistentVolumeClaim,
@@ -181,7 +181,7 @@ pub(super) fn fill(
     Ok(CreateVolumeRequest { volume_content_source: Some(VolumeContentSource { r#type: Some(source) }), ..wanted })
 }
 
-/// The id of the volume that the claim's is to be a clone of, or why it cannot be one.
+/// The ID of the volume to clone, or why it cannot be cloned.
 fn clone_of(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
@@ -208,7 +208,7 @@ fn clone_of(
     let csi = volume.and_then(|volume| volume.csi.as_ref()).filter(|csi| csi.driver == class.provisioner);
     let (Some(volume), Some(csi)) = (volume, csi) else {
         return Err(format!(
-            "claim in dataSource not bound or invalid: its volume must be one of driver {}",
+            "claim in dataSource not bound or invalid: its volume must belong to driver {}",
             class.provisioner
         ));
     };
@@ -226,7 +226,7 @@ fn clone_of(
     Ok(csi.volume_handle.clone())
 }
 
-/// The id of the snapshot that the claim's volume is to be made of, or why it cannot be.
+/// The ID of the snapshot to restore, or why it cannot be restored.
 fn restored_from(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,

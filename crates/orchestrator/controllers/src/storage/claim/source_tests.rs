@@ -1,4 +1,4 @@
-//! Which sources fill a claim, and what is said of the others.
+//! Which data sources are accepted, and the errors for the others.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,4 @@
-//! VolumeGroupSnapshotContents of our driver: taken or found, and deleted, by CSI.
+//! Reconciles our driver's VolumeGroupSnapshotContents: creates, looks up and deletes group snapshots through CSI.
 
 use cairn_proto::csi;
 use k8s_openapi::jiff::Timestamp;
@@ -14,7 +14,7 @@ use crate::storage::consistency;
 
 const FINALIZER: &str = "groupsnapshot.storage.kubernetes.io/volumegroupsnapshotcontent-bound-protection";
 
-/// Looks at a content and takes the next step.
+/// Reconciles a content.
 pub(super) async fn look(context: &Context, name: &str) -> Look {
     let contents = api(context, GROUP, CONTENT, "");
     let Some(content) = contents.get_opt(name).await? else { return Ok(Verdict::Settled) };
@@ -44,7 +44,7 @@ async fn is_wanted(context: &Context, content: &DynamicObject) -> Result<bool, O
     Ok(wish.is_some_and(|wish| is_of(content, &wish) && wish.metadata.deletion_timestamp.is_none()))
 }
 
-/// The content's status by the driver's word. The group's uid is in the name: a repeated call finds what the first took.
+/// Gets the content's status from the driver. The name contains the group's UID, which makes retries idempotent.
 async fn ask(context: &Context, content: &DynamicObject) -> Result<Value, Obstacle> {
     let spec = &content.data["spec"];
     let ids = |list: &Value| serde_json::from_value::<Vec<String>>(list.clone()).unwrap_or_default();
@@ -86,7 +86,7 @@ fn status(taken: &csi::VolumeGroupSnapshot) -> Value {
     })
 }
 
-/// Where the driver's answer was lost, the same call says the ids.
+/// Deletes the group snapshot. If the response to its creation was lost, repeats that call to get the IDs.
 async fn delete(context: &Context, content: &DynamicObject) -> Result<(), Obstacle> {
     let mut known = content.data["status"].clone();
     if known["volumeGroupSnapshotHandle"].is_null() {

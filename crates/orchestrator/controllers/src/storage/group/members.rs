@@ -1,5 +1,5 @@
-//! The members of a group: for each claim a VolumeSnapshot named `GROUP-CLAIM`, bound to a content that the group's content
-//! owns. Their policy is Retain, because a driver deletes a group only as a whole.
+//! The members of a group snapshot: one VolumeSnapshot named `GROUP-CLAIM` per claim, bound to a content that the group's
+//! content owns. Their policy is Retain, because a driver deletes a group only as a whole.
 
 use k8s_openapi::api::core::v1::PersistentVolumeSpec;
 use kube::api::{DeleteParams, DynamicObject, ListParams};
@@ -16,7 +16,7 @@ use crate::base::world::World;
 const MEMBER: &str = "VolumeSnapshot";
 const MEMBER_CONTENT: &str = "VolumeSnapshotContent";
 
-/// Makes those that are missing. A name that somebody else has, if one is in the way.
+/// Creates missing members. Returns the name of an unrelated object that conflicts with one, if any.
 pub(super) async fn complete(
     context: &Context,
     wish: &DynamicObject,
@@ -25,7 +25,7 @@ pub(super) async fn complete(
     let snapshots = api(context, snapshot_kinds::GROUP, MEMBER, &wish.namespace().unwrap_or_default());
     let contents = api(context, snapshot_kinds::GROUP, MEMBER_CONTENT, "");
     for taken in content.data["status"]["volumeSnapshotInfoList"].as_array().map_or(&[][..], Vec::as_slice) {
-        // The content remembers the name, should the claim go meanwhile.
+        // The content records the name, in case the claim is deleted meanwhile.
         let part = make(&contents, &part(&context.world, wish, content, taken)).await?;
         let name = text(&part.data["spec"]["volumeSnapshotRef"]["name"]);
         let spec = json!({"spec": {"source": {"volumeSnapshotContentName": part.name_any()}}});
@@ -57,7 +57,7 @@ fn part(world: &World, wish: &DynamicObject, content: &DynamicObject, taken: &Va
     part
 }
 
-/// Deletes them. Whether all are gone.
+/// Deletes the members. Returns whether all are gone.
 pub(super) async fn remove(context: &Context, wish: &DynamicObject) -> Result<bool, Obstacle> {
     let snapshots = api(context, snapshot_kinds::GROUP, MEMBER, &wish.namespace().unwrap_or_default());
     let mut members = snapshots.list(&ListParams::default()).await?.items;

@@ -1,8 +1,7 @@
-//! VolumeGroupSnapshots: snapshots of all claims with some labels, of one moment. At work while their definitions are
-//! installed.
+//! VolumeGroupSnapshots: point-in-time snapshots of all claims that match a selector. Active while the CRDs are installed.
 //!
-//! `wish` makes a content that names the volumes, `content` has the driver take them, `members` makes a VolumeSnapshot of
-//! each, from which claims are made as from any other. These objects are few: each look reads them from the server.
+//! `group_snapshot` creates a content that lists the volumes, `content` calls the driver, and `members` creates an ordinary
+//! VolumeSnapshot per volume. These objects are few, so each reconcile reads them from the API server.
 
 mod content;
 mod members;
@@ -53,7 +52,7 @@ async fn follow(context: &Context, queue: &Queue<Key>, kind: &str) {
                 queue.add(Key::Content(content.name_any()));
                 queue.add(Key::Wish(whose(&content, "namespace").to_owned(), whose(&content, "name").to_owned()));
             }
-            Err(error) => tracing::debug!(%error, kind, "the watch broke off; it is tried again"),
+            Err(error) => tracing::debug!(%error, kind, "watch failed; retrying"),
         }
     }
 }
@@ -66,7 +65,7 @@ async fn work(context: &Context, queue: &Queue<Key>) {
             Key::Content(name) => content::look(context, name).await,
         };
         let verdict = result.unwrap_or_else(|obstacle| {
-            tracing::info!(?key, %obstacle, "it is tried again");
+            tracing::info!(?key, error = %obstacle, "reconcile failed; retrying");
             if obstacle.is_conflict() { Verdict::After(Duration::from_millis(20)) } else { Verdict::Failed }
         });
         queue.done(&key, verdict);

@@ -14,14 +14,14 @@ pub(super) const GROUP: &str = "groupsnapshot.storage.k8s.io";
 pub(super) const WISH: &str = "VolumeGroupSnapshot";
 pub(super) const CONTENT: &str = "VolumeGroupSnapshotContent";
 pub(super) const CLASS: &str = "VolumeGroupSnapshotClass";
-/// What these watches do not show is looked for again after this.
+/// Requeue delay for changes that these watches do not report.
 pub(super) const LATER: Verdict = Verdict::After(Duration::from_secs(1));
 
 pub(super) fn resource(group: &str, kind: &str) -> ApiResource {
     ApiResource::from_gvk(&GroupVersionKind::gvk(group, "v1", kind))
 }
 
-/// A kind's interface in a namespace; without one, over the whole cluster.
+/// The API for a kind in a namespace, or cluster-wide if `namespace` is empty.
 pub(super) fn api(context: &Context, group: &str, kind: &str, namespace: &str) -> Api<DynamicObject> {
     match namespace {
         "" => Api::all_with(context.client.clone(), &resource(group, kind)),
@@ -33,7 +33,7 @@ pub(super) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// A part of a content's reference to its group.
+/// One field of a content's reference to its group snapshot.
 pub(super) fn whose<'a>(content: &'a DynamicObject, part: &str) -> &'a str {
     text(&content.data["spec"]["volumeGroupSnapshotRef"][part])
 }
@@ -42,7 +42,7 @@ pub(super) fn is_of(content: &DynamicObject, wish: &DynamicObject) -> bool {
     wish.metadata.uid.as_deref() == Some(whose(content, "uid"))
 }
 
-/// Makes an object, or gives the one that has its name.
+/// Creates an object, or returns the existing one of that name.
 pub(super) async fn make(api: &Api<DynamicObject>, new: &DynamicObject) -> Result<DynamicObject, Obstacle> {
     match api.create(&PostParams::default(), new).await {
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(api.get(&new.name_any()).await?),
@@ -55,7 +55,7 @@ pub(super) async fn hold(api: &Api<DynamicObject>, object: &DynamicObject, final
     Ok(Verdict::Settled)
 }
 
-/// Says in the status what is wrong, once for each cause.
+/// Writes an error to the status, unless it is already there.
 pub(super) async fn fail(api: &Api<DynamicObject>, object: &DynamicObject, message: &str) -> Look {
     if object.data["status"]["error"]["message"] != message {
         let error = json!({"message": message, "time": Timestamp::now()});

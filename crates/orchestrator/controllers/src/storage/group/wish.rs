@@ -1,6 +1,6 @@
-//! One VolumeGroupSnapshot: it gets a content and members, says what they say, and takes them along when it goes.
+//! Reconciles one VolumeGroupSnapshot: creates its content and members, mirrors their status, and deletes them with it.
 //!
-//! One whose content is gone stays lost: another would be of another moment.
+//! A missing content is never recreated, because it would capture a different point in time.
 
 use k8s_openapi::api::core::v1::{CSIPersistentVolumeSource, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -20,7 +20,7 @@ const FINALIZER: &str = "groupsnapshot.storage.kubernetes.io/volumegroupsnapshot
 const DEFAULT_CLASS: &str = "groupsnapshot.storage.kubernetes.io/is-default-class";
 const BOUND: &str = "boundVolumeGroupSnapshotContentName";
 
-/// Looks at a group and takes the next step.
+/// Reconciles a group snapshot.
 pub(super) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
     let (wishes, contents) = (api(context, GROUP, WISH, namespace), api(context, GROUP, CONTENT, ""));
     let Some(wish) = wishes.get_opt(name).await? else { return Ok(Verdict::Settled) };
@@ -45,7 +45,7 @@ pub(super) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     }
 }
 
-/// The claims are asked of the server: a group that lacks one which was just labelled would look whole.
+/// Lists the claims from the API server: the cache could miss one that was just labelled, leaving the group incomplete.
 async fn begin(context: &Context, wishes: &Api<DynamicObject>, wish: &DynamicObject, name: &str) -> Look {
     let all = ListParams::default();
     let classes = api(context, GROUP, CLASS, "").list(&all).await?.items;
@@ -66,12 +66,14 @@ fn volumes(
 ) -> Result<Vec<CSIPersistentVolumeSource>, String> {
     let selector = serde_json::from_value::<LabelSelector>(wish.data["spec"]["source"]["selector"].clone()).ok();
     let selector = selector.and_then(|selector| Selector::try_from(selector).ok());
-    let selector = selector.ok_or("spec.source.selector is missing or cannot be read; name labels of the claims")?;
+    let selector = selector.ok_or("spec.source.selector is missing or invalid; set it to match the claims' labels")?;
     let volume = |claim: &PersistentVolumeClaim| {
         let name = claim.name_any();
         let volume = world.volume_of(&claim.namespace().unwrap_or_default(), &name);
         let source = volume.and_then(|volume| volume.spec.as_ref()?.csi.clone());
-        source.ok_or_else(|| format!("PVC {name} is not bound to a CSI volume; wait for it, or take its label away"))
+        source.ok_or_else(|| {
+            format!("PVC {name} is not bound to a CSI volume; wait until it is bound, or remove its label")
+        })
     };
     claims.iter().filter(|claim| owned::matches(&selector, &claim.metadata)).map(volume).collect()
 }
@@ -81,9 +83,10 @@ fn content_for(
     volumes: &[CSIPersistentVolumeSource],
     classes: &[DynamicObject],
 ) -> Result<Value, String> {
-    let driver = &volumes.first().ok_or("no PVC of this namespace is selected; label some")?.driver;
+    let driver =
+        &volumes.first().ok_or("no PVC in this namespace matches the selector; label the PVCs to include")?.driver;
     if volumes.iter().any(|volume| volume.driver != *driver) {
-        return Err("the selected PVCs are of several drivers; make a group for each".to_owned());
+        return Err("the selected PVCs belong to several drivers; create one group per driver".to_owned());
     }
     let named = wish.data["spec"]["volumeGroupSnapshotClassName"].as_str();
     let is_meant = |class: &&DynamicObject| match named {
@@ -92,8 +95,8 @@ fn content_for(
     };
     let meant: Vec<_> = classes.iter().filter(|class| class.data["driver"] == *driver).filter(is_meant).collect();
     let [class] = meant[..] else {
-        let which = named.unwrap_or("that alone is the default");
-        return Err(format!("driver {driver} has no {CLASS} {which}; make it, or name another"));
+        let which = named.unwrap_or("marked as the only default");
+        return Err(format!("driver {driver} has no {CLASS} {which}; create it, or name another"));
     };
     let handles: Vec<_> = volumes.iter().map(|volume| &volume.volume_handle).collect();
     Ok(json!({"spec": {
@@ -104,7 +107,7 @@ fn content_for(
     }}))
 }
 
-/// It is ready when its content is, and its members are there.
+/// Updates the status. The group is ready when its content is ready and its members exist.
 async fn tell(context: &Context, wishes: &Api<DynamicObject>, wish: &DynamicObject, content: &DynamicObject) -> Look {
     let known = &content.data["status"];
     if let Some(why) = known["error"]["message"].as_str() {
@@ -114,7 +117,8 @@ async fn tell(context: &Context, wishes: &Api<DynamicObject>, wish: &DynamicObje
         return Ok(Verdict::Settled);
     }
     if let Some(name) = members::complete(context, wish, content).await? {
-        let why = format!("VolumeSnapshot {name} is not of this group; delete it, or give the group another name");
+        let why =
+            format!("VolumeSnapshot {name} does not belong to this group; delete it, or give the group another name");
         return fail(wishes, wish, &why).await;
     }
     let status =
@@ -122,7 +126,7 @@ async fn tell(context: &Context, wishes: &Api<DynamicObject>, wish: &DynamicObje
     patch_status(wishes, wish, json!({"status": status})).await.map(|_| Verdict::Settled)
 }
 
-/// Members first, which wait for claims that are being made of them; then the content, if it says so.
+/// Deletes the members, which wait for restores in progress, then the content if its deletion policy says so.
 async fn end(
     context: &Context,
     wishes: &Api<DynamicObject>,

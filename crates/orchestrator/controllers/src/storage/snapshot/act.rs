@@ -1,4 +1,4 @@
-//! Takes the step that was decided for a snapshot.
+//! Executes the step chosen for a snapshot.
 
 use std::time::Duration;
 
@@ -15,12 +15,12 @@ use crate::base::reconcile::{Context, Look, Obstacle, patch, patch_status, witho
 use crate::base::snapshot_kinds::{VolumeSnapshot, VolumeSnapshotContent};
 use crate::storage::consistency::{self, CRASH_CONSISTENT};
 
-/// What should come by a watch is looked for again after this.
+/// Fallback requeue delay for changes that a watch should report.
 const SECOND_LOOK: Duration = Duration::from_secs(60);
-/// What a watch is about to bring.
+/// Requeue delay while the cache catches up.
 const SOON: Duration = Duration::from_millis(50);
 
-/// Takes a step. `content`: the one from which it was decided.
+/// Executes a step. `content` is the one that the decision was based on.
 pub(super) async fn take(
     context: &Context,
     snapshot: &VolumeSnapshot,
@@ -81,7 +81,7 @@ pub(super) async fn take(
     Ok(Verdict::Settled)
 }
 
-/// The content carries the snapshot's uid in its name, so that a repeated step finds what the first one made.
+/// Creates the content. Its name contains the snapshot's UID, which makes retries idempotent.
 async fn make(context: &Context, snapshot: &VolumeSnapshot, spec: Value) -> Result<(), Obstacle> {
     let kind = ApiResource::erase::<VolumeSnapshotContent>(&());
     let mut content = DynamicObject::new(&snapshot.content_name(), &kind).data(json!({"spec": spec}));
@@ -123,7 +123,7 @@ async fn tell(
     Ok(())
 }
 
-/// The same message is written once: each write brings the snapshot back by its watch.
+/// Writes an error unless it is unchanged: each write requeues the snapshot through its watch.
 async fn fail(
     context: &Context,
     snapshots: &Api<VolumeSnapshot>,
@@ -141,7 +141,7 @@ async fn fail(
     Ok(())
 }
 
-/// The store may not know of a content that was made a moment ago: the server is asked before the hold is lifted.
+/// Removes the finalizers. Checks with the API server first, because the cache may miss a new content.
 async fn let_go(
     snapshots: &Api<VolumeSnapshot>,
     contents: &Api<VolumeSnapshotContent>,

@@ -1,4 +1,4 @@
-//! VolumeSnapshotContents of our driver: taken, checked until they are ready, and deleted, by CSI.
+//! Reconciles our driver's VolumeSnapshotContents: creates snapshots through CSI, polls until they are ready, deletes them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -19,9 +19,9 @@ use crate::base::reconcile::{
 use crate::base::snapshot_kinds::{VolumeSnapshot, VolumeSnapshotContent};
 use crate::storage::consistency::CRASH_CONSISTENT;
 
-/// A driver that is still at work on a snapshot is asked again after this.
+/// Poll interval while a snapshot is not ready.
 const NOT_READY: Duration = Duration::from_secs(1);
-/// What should come by a watch is looked for again after this.
+/// Fallback requeue delay for changes that a watch should report.
 const SECOND_LOOK: Duration = Duration::from_secs(60);
 /// Parameters with this prefix are for the controllers and not for the driver.
 const RESERVED: &str = "csi.storage.k8s.io/";
@@ -31,23 +31,23 @@ const RESERVED: &str = "csi.storage.k8s.io/";
 enum Step {
     /// Nothing is left to do, or not by us.
     Rest,
-    /// Ask the driver who it is, then decide again.
+    /// Query the driver's identity, then decide again.
     MeetDriver,
-    /// Keep it until the driver has deleted what it stands for.
+    /// Add the finalizer that keeps it until the driver has deleted the snapshot.
     Protect,
     /// Have the driver take the snapshot.
     Take,
-    /// Ask the driver for a snapshot that it is said to have.
+    /// Query the status of an existing snapshot.
     Check,
-    /// Somebody must do something first, and this is what.
+    /// Blocked, with the event's reason and message.
     Wait(&'static str, String),
-    /// Have the driver delete the snapshot, then let go.
+    /// Delete the snapshot in the driver, then remove the finalizer.
     Delete,
-    /// What it stands for is kept.
+    /// Remove the finalizer and keep the snapshot.
     LetGo,
 }
 
-/// Decides. `snapshot`: the one that the content is bound to, if it is there.
+/// Chooses the next step. `snapshot` is the bound VolumeSnapshot, if it exists.
 fn decide(content: &VolumeSnapshotContent, snapshot: Option<&VolumeSnapshot>, driver: Option<&Driver>) -> Step {
     let deleting = content.metadata.deletion_timestamp.is_some();
     let protected = has_finalizer(content, CONTENT_FINALIZER);
@@ -58,7 +58,7 @@ fn decide(content: &VolumeSnapshotContent, snapshot: Option<&VolumeSnapshot>, dr
     let theirs = &content.spec.driver;
     if *theirs != driver.name {
         let message = format!(
-            "Waiting for the external snapshotter of driver '{theirs}'; this cluster runs '{}'. Start the other, or use a \
+            "Waiting for the external snapshotter of driver '{theirs}'; this cluster runs '{}'. Start that snapshotter, or use a \
              snapshot class whose driver is '{}'",
             driver.name, driver.name
         );
@@ -68,7 +68,10 @@ fn decide(content: &VolumeSnapshotContent, snapshot: Option<&VolumeSnapshot>, dr
         return match snapshot.filter(|snapshot| snapshot.metadata.deletion_timestamp.is_none()) {
             Some(snapshot) => {
                 let (namespace, name) = (snapshot.namespace().unwrap_or_default(), snapshot.name_any());
-                Step::Wait("InUse", format!("deleted when VolumeSnapshot {namespace}/{name} is, which is bound to it"))
+                Step::Wait(
+                    "InUse",
+                    format!("the content will be deleted after its VolumeSnapshot {namespace}/{name} is deleted"),
+                )
             }
             None if content.spec.deletion_policy == "Delete" => Step::Delete,
             None => Step::LetGo,
@@ -82,7 +85,7 @@ fn decide(content: &VolumeSnapshotContent, snapshot: Option<&VolumeSnapshot>, dr
     }
 }
 
-/// Looks at a content and takes the next step.
+/// Reconciles a content.
 pub(crate) async fn look(context: &Context, name: &str) -> Look {
     let Some(content) = context.world.content(name) else { return Ok(Verdict::Settled) };
     let content = content.as_ref();
@@ -113,8 +116,7 @@ pub(crate) async fn look(context: &Context, name: &str) -> Look {
     Ok(Verdict::Settled)
 }
 
-/// What the driver is asked for, or why it cannot be asked. The snapshot's uid is in the name: a repeated call finds what the
-/// first one took.
+/// The `CreateSnapshot` request, or why it cannot be built. The name contains the snapshot's UID, which makes retries idempotent.
 fn wanted(
     content: &VolumeSnapshotContent,
     parameters: BTreeMap<String, String>,
@@ -131,7 +133,7 @@ fn wanted(
     })
 }
 
-/// The parameters of its class. One that is gone meanwhile had its say when the content was made.
+/// The parameters of its class, or none if the class has been deleted since.
 fn parameters(context: &Context, content: &VolumeSnapshotContent) -> BTreeMap<String, String> {
     let class = content.spec.volume_snapshot_class_name.as_deref();
     let class = class.and_then(|name| context.world.snapshot_classes.get(&ObjectRef::new(name)));
@@ -164,7 +166,7 @@ async fn take(context: &Context, contents: &Api<VolumeSnapshotContent>, content:
     }
 }
 
-/// A snapshot that was there before its object. A driver that cannot say how it is has it ready.
+/// Checks a pre-provisioned snapshot. It counts as ready if the driver cannot list snapshots.
 async fn check(context: &Context, contents: &Api<VolumeSnapshotContent>, content: &VolumeSnapshotContent) -> Look {
     const REASON: &str = "SnapshotContentCheckandUpdateFailed";
     let handle = content.handle().unwrap_or_default();
@@ -204,7 +206,7 @@ async fn tell(
         None => None,
     };
     let content = annotated.as_ref().unwrap_or(content);
-    // Where the driver names no moment it is the one of its first answer.
+    // If the driver reports no creation time, use the time of its first response.
     let known = content.status.as_ref().and_then(|status| status.creation_time);
     let now = || i64::try_from(Timestamp::now().as_nanosecond()).unwrap_or(i64::MAX);
     let status = status(taken, known.unwrap_or_else(now));
@@ -212,8 +214,7 @@ async fn tell(
     Ok(if taken.ready_to_use { Verdict::Settled } else { Verdict::After(NOT_READY) })
 }
 
-/// What a content says of its snapshot; `otherwise` is its moment in nanoseconds where the driver names none, and a size of
-/// 0 is an unknown one.
+/// A content's status. `otherwise` is the creation time in nanoseconds if the driver reports none. A size of 0 means unknown.
 fn status(taken: &csi::Snapshot, otherwise: i64) -> Value {
     let at = taken.creation_time.as_ref();
     let nanos = at.map(|at| at.seconds.saturating_mul(1_000_000_000).saturating_add(i64::from(at.nanos)));
@@ -229,7 +230,7 @@ fn status(taken: &csi::Snapshot, otherwise: i64) -> Value {
     status
 }
 
-/// The same message is written once: each write brings the content back by its watch.
+/// Writes an error unless it is unchanged: each write requeues the content through its watch.
 async fn fail(
     context: &Context,
     contents: &Api<VolumeSnapshotContent>,
@@ -246,7 +247,7 @@ async fn fail(
     Ok(())
 }
 
-/// What is bound at the server is not what was decided about.
+/// Whether the API server, unlike the cache, still has a snapshot bound to this content.
 async fn is_wanted(context: &Context, content: &VolumeSnapshotContent) -> Result<bool, Obstacle> {
     let reference = &content.spec.volume_snapshot_ref;
     let snapshots = context.within::<VolumeSnapshot>(reference.namespace.as_deref().unwrap_or_default());
@@ -271,7 +272,7 @@ async fn delete(context: &Context, contents: &Api<VolumeSnapshotContent>, conten
     Ok(Verdict::Settled)
 }
 
-/// The driver may have taken it, and its answer was lost: the same call says its id. Nothing stays behind unseen.
+/// The driver may have taken the snapshot although its response was lost. Repeats the call to get the ID, so that nothing leaks.
 async fn delete_unseen(context: &Context, content: &VolumeSnapshotContent) -> Result<(), crate::base::csi::CsiError> {
     let Ok(asked) = wanted(content, parameters(context, content)) else { return Ok(()) };
     match context.csi.take_snapshot(asked).await {

@@ -1,4 +1,4 @@
-//! What the next step for a snapshot is: a pure function of what is known of it.
+//! Chooses the next step for a snapshot. No I/O.
 
 use std::sync::Arc;
 
@@ -11,18 +11,18 @@ use super::names::{BEING_DELETED, DEFAULT_CLASS, FINALIZERS};
 use crate::base::snapshot_kinds::{SnapshotError, VolumeSnapshot, VolumeSnapshotClass, VolumeSnapshotContent};
 use crate::storage::quantity;
 
-/// The picture from which a step is decided.
+/// The input state for the decision.
 #[derive(Clone, Copy)]
 pub(super) struct Facts<'a> {
     pub(super) snapshot: &'a VolumeSnapshot,
-    /// The content of the name that the snapshot's has, whosever it is.
+    /// The content with the expected name, which may be bound to another snapshot.
     pub(super) content: Option<&'a VolumeSnapshotContent>,
     pub(super) classes: &'a [Arc<VolumeSnapshotClass>],
-    /// The claim whose volume it is to be taken of.
+    /// The source claim.
     pub(super) claim: Option<&'a PersistentVolumeClaim>,
-    /// The volume of that claim, if both say so.
+    /// That claim's volume, if each refers to the other.
     pub(super) volume: Option<&'a PersistentVolume>,
-    /// Claims that are just being made of it; asked for only when it is being deleted.
+    /// Claims being restored from the snapshot. Computed only while it is being deleted.
     pub(super) restores: &'a [String],
 }
 
@@ -31,32 +31,32 @@ pub(super) struct Facts<'a> {
 pub(super) enum Step {
     /// Nothing is left to do.
     Rest,
-    /// Keep it until its content has been seen to.
+    /// Add the finalizers.
     Protect,
     /// Write the default class into it.
     SetClass(String),
-    /// Make the content that tells the driver to take it.
+    /// Create the content, which makes the driver take the snapshot.
     Make(Value),
-    /// Tie the content that was made for it beforehand.
+    /// Bind the pre-provisioned content.
     Tie,
-    /// Say in its status what its content says.
+    /// Copy the content's status to the snapshot.
     Tell(Value),
-    /// Its content is gone, if the server says so too.
+    /// Report the content as missing, if the API server confirms it.
     Lose(String),
-    /// Say what is wrong, in its status and by an event.
+    /// Report an error in the status and as an event.
     Fail {
-        /// For programs.
+        /// Event reason.
         reason: &'static str,
-        /// For people.
+        /// Event message.
         message: String,
     },
     /// It is being deleted, and a claim still needs it.
     Hold(String),
-    /// Tell its content that it is being deleted.
+    /// Annotate the content to say that the snapshot is being deleted.
     Mark,
-    /// Its content goes with it.
+    /// Delete the content.
     DeleteContent,
-    /// Nothing holds it any more.
+    /// Remove the finalizers.
     LetGo,
 }
 
@@ -64,7 +64,7 @@ fn fail(reason: &'static str, message: String) -> Step {
     Step::Fail { reason, message }
 }
 
-/// Decides.
+/// Chooses the next step.
 pub(super) fn decide(facts: &Facts<'_>) -> Step {
     let snapshot = facts.snapshot;
     if snapshot.metadata.deletion_timestamp.is_some() {
@@ -87,7 +87,7 @@ fn deleting(facts: &Facts<'_>) -> Step {
         Some(_) if !facts.restores.is_empty() => {
             let claims = facts.restores.join(", ");
             Step::Hold(format!(
-                "Snapshot is being used to restore a PVC ({claims}); it goes when that has its volume, or is deleted"
+                "Snapshot is being used to restore a PVC ({claims}); it will be deleted once that PVC has its volume or is deleted"
             ))
         }
         Some(content) if !content.annotations().contains_key(BEING_DELETED) => Step::Mark,
@@ -100,7 +100,7 @@ fn deleting(facts: &Facts<'_>) -> Step {
     }
 }
 
-/// There is a content of that name: is it this snapshot's, and what does it say?
+/// A content with the expected name exists: checks that it belongs to this snapshot, and mirrors its status.
 fn with_content(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent, named: bool) -> Step {
     let name = content.name_any();
     match (named, content.spec.source.snapshot_handle.is_some()) {
@@ -129,7 +129,7 @@ fn with_content(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent, name
     told(snapshot, content).map_or(Step::Rest, Step::Tell)
 }
 
-/// What the snapshot's status does not say yet of what the content's says.
+/// The status patch that brings the snapshot up to date with its content, if needed.
 fn told(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Option<Value> {
     let says = snapshot.status.clone().unwrap_or_default();
     let knows = content.status.clone().unwrap_or_default();
@@ -160,7 +160,7 @@ fn told(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Option<Va
     change.as_object().is_some_and(|change| !change.is_empty()).then_some(change)
 }
 
-/// The snapshot is to be taken: of a volume that is there, by a class that its driver has.
+/// Starts a new snapshot. Needs a bound volume and a class for its driver.
 fn make(facts: &Facts<'_>) -> Step {
     let made = content_for(facts);
     made.unwrap_or_else(|error| {
@@ -181,19 +181,20 @@ fn content_for(facts: &Facts<'_>) -> Result<Step, String> {
     let volume = facts.volume.and_then(|volume| volume.spec.as_ref());
     let volume = volume.ok_or_else(|| format!("the PV of PVC {source} is missing, or bound to another claim"))?;
     let csi = volume.csi.as_ref();
-    let csi =
-        csi.ok_or_else(|| format!("snapshotting non-CSI volumes is not supported, and that of PVC {source} is one"))?;
+    let csi = csi.ok_or_else(|| {
+        format!("snapshotting non-CSI volumes is not supported, and PVC {source} has a non-CSI volume")
+    })?;
     let Some(name) = snapshot.spec.volume_snapshot_class_name.as_deref() else {
         return default_class(facts.classes, &csi.driver).map(Step::SetClass);
     };
     let class = facts.classes.iter().find(|class| class.metadata.name.as_deref() == Some(name));
     let class = class.ok_or_else(|| {
         let names = names(facts.classes);
-        format!("volumesnapshotclass.snapshot.storage.k8s.io \"{name}\" not found; there are: {names}")
+        format!("volumesnapshotclass.snapshot.storage.k8s.io \"{name}\" not found; available classes: {names}")
     })?;
     if class.driver != csi.driver {
         return Err(format!(
-            "the volume of PVC {source} is of driver {}, and snapshot class \"{name}\" is for {}; name another class",
+            "the volume of PVC {source} belongs to driver {}, but snapshot class \"{name}\" is for {}; name another class",
             csi.driver, class.driver
         ));
     }
@@ -219,7 +220,7 @@ fn default_class(classes: &[Arc<VolumeSnapshotClass>], driver: &str) -> Result<S
     match marked.as_slice() {
         [class] => Ok(class.name_any()),
         [] => Err(format!(
-            "cannot find default snapshot class for driver {driver}; name one (there are: {}) or mark one as the default",
+            "cannot find default snapshot class for driver {driver}; name one (available: {}) or mark one as the default",
             names(classes)
         )),
         several => Err(format!("{} default snapshot classes were found; name one", several.len())),

@@ -1,4 +1,4 @@
-//! Each row is a picture of the world and the step that follows from it.
+//! Table tests: an input state and the expected step for a snapshot.
 
 use super::*;
 use crate::base::reconcile::given::object;
@@ -80,7 +80,7 @@ fn a_new_snapshot_is_protected_given_its_class_and_a_content() {
     assert_eq!((&spec["source"]["volumeHandle"], &spec["driver"]), (&json!("7"), &json!("d")));
     assert_eq!((&spec["deletionPolicy"], &spec["volumeSnapshotRef"]["uid"]), (&json!("Delete"), &json!("u")));
     let mut classless = Case::new().snapshot("spec", "volumeSnapshotClassName", Value::Null);
-    assert!(classless.error().contains("cannot find default snapshot class for driver d; name one (there are: \"c\")"));
+    assert!(classless.error().contains("cannot find default snapshot class for driver d; name one (available: \"c\")"));
     classless.classes[0]["metadata"]["annotations"] = json!({DEFAULT_CLASS: "true"});
     assert_eq!(classless.step(), Step::SetClass("c".to_owned()));
     classless.classes.push(classless.classes[0].clone());
@@ -99,7 +99,7 @@ fn what_cannot_be_taken_says_why() {
     );
     let other = json!({"metadata": {"name": "c"}, "driver": "x", "deletionPolicy": "Delete"});
     assert!(error(Case { classes: vec![other], ..Case::new() }).contains("snapshot class \"c\" is for x"));
-    assert!(error(Case { classes: vec![], ..Case::new() }).contains("\"c\" not found; there are: none"));
+    assert!(error(Case { classes: vec![], ..Case::new() }).contains("\"c\" not found; available classes: none"));
 }
 
 #[test]

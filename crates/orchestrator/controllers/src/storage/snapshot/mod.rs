@@ -1,11 +1,11 @@
-//! VolumeSnapshots: a content is made for each, its driver takes the snapshot, and both go as the deletion policy says.
+//! The VolumeSnapshot controller: creates a content per snapshot, calls the driver, and applies the deletion policy.
 //!
-//! Elsewhere a snapshot controller and a sidecar of the driver share this work; here one process does both. Contents of
-//! other drivers are made and marked all the same, for the sidecars of those drivers.
+//! It does the work of both Kubernetes' snapshot controller and the snapshotter sidecar. Contents for other drivers are
+//! created and annotated too, for those drivers' sidecars.
 //!
-//! A snapshot whose content is gone stays lost: another one would hold what the volume holds now, and not what it held then.
-//! A content whose snapshot is gone stays too, because it may have been brought here from another cluster: what it stands for
-//! is deleted only with a snapshot, or when somebody deletes the content himself.
+//! A missing content is never recreated, because it would capture the volume's current data. A content whose snapshot is
+//! missing is kept, because it may have been imported from another cluster. The driver's snapshot is deleted only with its
+//! VolumeSnapshot, or when a user deletes the content.
 
 mod act;
 mod content;
@@ -18,7 +18,7 @@ use crate::base::queue::Verdict;
 use crate::base::reconcile::{Context, Look};
 use crate::storage::claim::source::{Origin, made_of};
 
-/// Looks at a snapshot and takes the next step.
+/// Reconciles a snapshot.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
     let world = &context.world;
     let Some(snapshot) = world.snapshot(namespace, name) else { return Ok(Verdict::Settled) };

@@ -1,4 +1,4 @@
-//! Takes the step that was decided for a volume.
+//! Executes the step chosen for a volume.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::names::{BOUND_BY_CONTROLLER, PROTECTION, PROVISIONER_FINALIZER};
 use crate::base::queue::Verdict;
 use crate::base::reconcile::{Context, Look, Obstacle, patch, patch_status, with_finalizer, without_finalizers};
 
-/// Takes a step.
+/// Executes a step.
 pub(crate) async fn take(context: &Context, volume: &Arc<PersistentVolume>, step: Step) -> Look {
     let volumes = context.cluster::<PersistentVolume>();
     let volume = volume.as_ref();
@@ -52,7 +52,7 @@ pub(crate) async fn take(context: &Context, volume: &Arc<PersistentVolume>, step
     Ok(Verdict::Settled)
 }
 
-/// The store may lag: before anything is given up the server is asked.
+/// Checks with the API server, because the cache may lag.
 async fn claim_is_gone(context: &Context, volume: &PersistentVolume) -> Result<bool, Obstacle> {
     let Some(reference) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else { return Ok(true) };
     let claims = context.within::<PersistentVolumeClaim>(reference.namespace.as_deref().unwrap_or_default());
@@ -68,7 +68,7 @@ async fn destroy(
     volumes: &Api<PersistentVolume>,
     volume: &PersistentVolume,
 ) -> Result<(), Obstacle> {
-    // What the server has may be bound, or be to be retained by now. Its change brings another look.
+    // On the server the volume may be bound or set to Retain by now. That change triggers another reconcile.
     let current = volumes.get(&volume.name_any()).await?;
     if current.resource_version() != volume.resource_version() || !claim_is_gone(context, &current).await? {
         return Ok(());

@@ -1,19 +1,19 @@
-//! What the next step for a volume is: a pure function of what is known of it.
+//! Chooses the next step for a volume. No I/O.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;
 
 use super::names::{BOUND_BY_CONTROLLER, PROTECTION, PROVISIONED_BY, PROVISIONER_FINALIZER};
 
-/// The picture from which a step is decided.
+/// The input state for the decision.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Facts<'a> {
     pub(crate) volume: &'a PersistentVolume,
-    /// The claim of the name that the volume's reference has, whatever its uid.
+    /// The claim that `claimRef` names, regardless of its UID.
     pub(crate) claim: Option<&'a PersistentVolumeClaim>,
     /// A node it is attached to.
     pub(crate) attached_to: Option<&'a str>,
-    /// The CSI driver at hand, once it has said its name.
+    /// The CSI driver's name, once known.
     pub(crate) driver: Option<&'a str>,
 }
 
@@ -22,28 +22,28 @@ pub(crate) struct Facts<'a> {
 pub(crate) enum Step {
     /// Nothing is left to do.
     Rest,
-    /// Keep it from vanishing under its claim.
+    /// Add the protection finalizer.
     Protect,
-    /// Nobody has it.
+    /// Mark it Available.
     Offer,
-    /// Its claim is gone.
+    /// Mark it Released: its claim is gone.
     Release,
-    /// Its claim took another volume: take the reference back; `whole`: the controller had set it.
+    /// Unbind it: its claim is bound to another volume.
     Untie {
         /// Remove the reference; otherwise only the uid, because an admin reserved the volume for that name.
         whole: bool,
     },
-    /// Ask the driver who it is, then decide again.
+    /// Query the driver's identity, then decide again.
     MeetDriver,
-    /// Have the driver delete what it stands for, then the object.
+    /// Delete the volume in the driver, then the object.
     Destroy,
-    /// It is being deleted and nothing holds it any more.
+    /// Remove the finalizers.
     LetGo,
-    /// Somebody must do something, and this is what.
+    /// Report a problem that an administrator must fix.
     Complain(String),
 }
 
-/// Decides.
+/// Chooses the next step.
 pub(crate) fn decide(facts: &Facts<'_>) -> Step {
     let volume = facts.volume;
     let Some(spec) = volume.spec.as_ref() else { return Step::Rest };
@@ -69,7 +69,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Step {
             "Retain" => Step::Rest,
             "Delete" if spec.csi.is_some() => destroy(facts),
             "Delete" => Step::Complain(
-                "the volume was made by hand and there is no driver to delete it; delete it yourself, and then this object"
+                "the volume was created manually and has no driver to delete it; delete its storage, then this PersistentVolume"
                     .to_owned(),
             ),
             other => Step::Complain(format!("the reclaim policy {other} is not supported; use Retain or Delete")),
@@ -77,7 +77,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Step {
     }
 }
 
-/// How a volume and the claim it refers to stand to each other.
+/// The binding state between a volume and the claim that it refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bond {
     /// It refers to none.
@@ -122,7 +122,7 @@ fn is_made_by_driver(volume: &PersistentVolume) -> bool {
     volume.annotations().contains_key(PROVISIONED_BY)
 }
 
-/// A volume whose bytes are to go: not while a node has it, and only by its own driver.
+/// A volume is deleted only when it is detached, and only by its own driver.
 fn destroy(facts: &Facts<'_>) -> Step {
     let theirs = facts.volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map(|csi| csi.driver.as_str());
     match facts.driver {

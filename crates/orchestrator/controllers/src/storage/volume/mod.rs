@@ -1,4 +1,4 @@
-//! PersistentVolumes: available, bound, released when their claim is gone, and then kept or deleted as they say.
+//! The PersistentVolume controller: maintains the phase (Available, Bound, Released) and applies the reclaim policy.
 
 mod act;
 mod decide;
@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use crate::base::queue::Verdict;
 use crate::base::reconcile::{Context, Look};
 
-/// Looks at a volume and takes the next step.
+/// Reconciles a volume.
 pub(crate) async fn look(context: &Context, name: &str) -> Look {
     let Some(volume) = context.world.volume(name) else { return Ok(Verdict::Settled) };
     let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());

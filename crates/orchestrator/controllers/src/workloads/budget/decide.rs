@@ -1,4 +1,4 @@
-//! What a budget allows now, from its pods and from how many there shall be. Pure.
+//! Computes how many disruptions a budget allows, from its pods and their expected number. No I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,27 +15,27 @@ use crate::base::owned;
 use crate::base::world::has_ended;
 use crate::workloads::percent::resolve;
 
-/// An evicted pod that is not seen to go for this long was not deleted.
+/// An evicted pod that shows no deletion within this time is assumed not to have been deleted.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Who keeps pods may not have been seen yet: it is looked again after this.
+/// Requeue delay when a pod's controller is not in the cache yet.
 const KEEPER_UNSEEN: Duration = Duration::from_secs(10);
-/// The condition that says whether anybody may go.
+/// The condition that says whether any pod may be evicted.
 const ALLOWED: &str = "DisruptionAllowed";
 
-/// The uid of somebody who keeps pods, and how many.
+/// A controller's UID and desired replica count.
 pub(super) type Size = (String, i32);
 
-/// What a look at a budget gives.
+/// The result of evaluating a budget.
 #[derive(Debug, Default)]
 pub(super) struct Outcome {
     pub(super) status: PodDisruptionBudgetStatus,
-    /// Pods that were evicted and did not go.
+    /// Pods that were evicted but not deleted.
     pub(super) stayed: Vec<String>,
-    /// When it must be looked at again, if nothing changes.
+    /// When to reconcile again if nothing changes.
     pub(super) again: Option<Duration>,
 }
 
-/// Counts the pods that a budget selects. `size` says how many pods a keeper of pods wants.
+/// Counts the pods that a budget selects. `size` returns a controller's desired replica count.
 pub(super) fn decide(
     budget: &PodDisruptionBudget,
     pods: &[Arc<Pod>],
@@ -68,7 +68,7 @@ pub(super) fn decide(
     if failure.is_some() {
         outcome.again = Some(outcome.again.map_or(KEEPER_UNSEEN, |sooner| sooner.min(KEEPER_UNSEEN)));
     }
-    // As long as it is not known how many are enough, all of them are needed.
+    // While the expected number is unknown, every pod is needed.
     let (expected, desired) = counted.unwrap_or_else(|_| (present(pods), present(pods)));
     let allowed = if expected > 0 { (healthy - desired).max(0) } else { 0 };
     outcome.status = PodDisruptionBudgetStatus {
@@ -93,7 +93,7 @@ fn present(pods: &[Arc<Pod>]) -> i32 {
     i32::try_from(pods.iter().filter(|pod| !has_ended(pod)).count()).unwrap_or(i32::MAX)
 }
 
-/// How many pods there shall be, and how many of them must serve.
+/// The expected number of pods, and how many must be healthy.
 fn count(
     budget: &PodDisruptionBudget,
     pods: &[Arc<Pod>],
@@ -110,20 +110,20 @@ fn count(
             let all = wanted(pods, size)?;
             Ok((all, resolve(Some(&part), all, true)))
         }
-        // Who asks for nothing lets nobody go.
+        // A budget with neither field allows no disruption.
         (None, None) => Ok((0, 0)),
     }
 }
 
-/// How many pods there shall be, by the word of those who keep them.
+/// The expected number of pods, according to their controllers.
 fn wanted(pods: &[Arc<Pod>], size: impl Fn(&OwnerReference) -> Option<Size>) -> Result<i32, String> {
     let unknown = |who: &str| {
-        format!("{who} does not say how many pods there shall be: give the budget a number of pods in minAvailable")
+        format!("{who} has no desired replica count: set the budget's minAvailable to an absolute number of pods")
     };
     let mut sizes = BTreeMap::new();
     for pod in pods {
         let Some(keeper) = owned::controller(&pod.metadata) else {
-            return Err(unknown(&format!("pod {}, which nobody keeps,", pod.name_any())));
+            return Err(unknown(&format!("pod {}, which has no controller,", pod.name_any())));
         };
         let (uid, replicas) = size(keeper).ok_or_else(|| unknown(&format!("{} {}", keeper.kind, keeper.name)))?;
         sizes.insert(uid, replicas);
@@ -232,7 +232,7 @@ mod tests {
         assert_eq!((numbers(&outcome).as_str(), outcome.again), ("0: 2 of 2, 2", Some(KEEPER_UNSEEN)));
         let condition = &outcome.status.conditions.as_ref().unwrap()[0];
         assert_eq!((condition.status.as_str(), condition.reason.as_str()), ("False", "SyncFailed"));
-        assert!(condition.message.starts_with("DaemonSet web does not say"), "{}", condition.message);
+        assert!(condition.message.starts_with("DaemonSet web has no desired replica count"), "{}", condition.message);
         assert_eq!(numbers(&look(&budget(json!({"minAvailable": 1}), json!({})), &pods)), "1: 2 of 2, 1");
     }
 

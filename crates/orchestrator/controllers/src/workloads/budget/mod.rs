@@ -1,7 +1,7 @@
-//! PodDisruptionBudgets: their status says how many pods may be evicted now.
+//! Maintains the status of PodDisruptionBudgets: how many pods may be evicted now.
 //!
-//! The API server charges it with each eviction, and notes which pod it was for. That pod counts as gone from then on, until
-//! it is seen to go, or did not go in time.
+//! The API server charges the budget for each eviction and records the pod. That pod counts as disrupted until its deletion
+//! is observed or times out.
 
 mod decide;
 
@@ -20,13 +20,13 @@ use crate::base::world::World;
 use crate::base::{children, owned};
 use decide::{Size, decide};
 
-/// Looks at a budget, and says what it allows.
+/// Reconciles a budget's status.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
     let world = &context.world;
     let Some(budget) = world.budgets.get(&ObjectRef::new(name).within(namespace)) else {
         return Ok(Verdict::Settled);
     };
-    // An empty selector is for every pod of the namespace, none for no pod.
+    // An empty selector matches every pod in the namespace; a missing one matches none.
     let selector = budget.spec.as_ref().and_then(|spec| Selector::try_from(spec.selector.clone()?).ok());
     let mut pods = world.pods.state();
     pods.retain(|pod| {
@@ -35,7 +35,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     });
     let outcome = decide(&budget, &pods, |keeper| size(world, namespace, keeper), Timestamp::now());
     if !outcome.stayed.is_empty() {
-        let message = format!("evicted, and still there after two minutes: {}", outcome.stayed.join(", "));
+        let message = format!("pods evicted but not deleted within two minutes: {}", outcome.stayed.join(", "));
         context.say(budget.as_ref(), Severity::Warning, "NotDeleted", &message).await;
     }
     if budget.status.as_ref() != Some(&outcome.status) {
@@ -45,7 +45,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     Ok(outcome.again.map_or(Verdict::Settled, Verdict::After))
 }
 
-/// How many pods somebody keeps who keeps a number of them. A ReplicaSet's pods are its Deployment's.
+/// A controller's desired replica count. For a ReplicaSet of a Deployment, the Deployment's count.
 fn size(world: &World, namespace: &str, keeper: &OwnerReference) -> Option<Size> {
     let replicas = match keeper.kind.as_str() {
         "ReplicaSet" => {

@@ -1,4 +1,4 @@
-//! What the next step for a cron job is: a pure function of it, its jobs and the time.
+//! Chooses the next step for a CronJob from its spec, its jobs and the time. No I/O.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::workloads::job::end_of;
 /// The time of the schedule that a job was started for.
 pub(super) const STARTED_FOR: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
-/// What is to be done now, and when time alone will change that.
+/// The next step, and when to reconcile again.
 #[derive(Debug, PartialEq)]
 pub(super) struct Plan {
     pub(super) step: Step,
@@ -29,17 +29,17 @@ pub(super) struct Plan {
 pub(super) enum Step {
     /// Nothing until the schedule says so.
     Rest,
-    /// The status becomes this.
+    /// Write this status.
     Tell(CronJobStatus),
-    /// Old jobs go, or one that the next is to replace.
+    /// Delete old jobs, or a job that the next one replaces.
     Remove(Vec<Arc<Job>>),
-    /// The job for this time.
+    /// Start the job for this scheduled time.
     Start(Timestamp),
-    /// Nothing can be started, and this is why: reason and message.
+    /// No job can start; record an event with this reason and message.
     Say(&'static str, String),
 }
 
-/// Decides.
+/// Chooses the next step.
 pub(super) fn decide(cron_job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     let plan = |step| Plan { step, again: None };
     let spec = cron_job.spec.as_ref().filter(|_| cron_job.metadata.deletion_timestamp.is_none());
@@ -64,10 +64,10 @@ pub(super) fn decide(cron_job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> P
     Plan { step: due.map_or(Step::Rest, |due| start(spec, jobs, due)), again: next }
 }
 
-/// The store may hold what an earlier version accepted, and hosts lose time zones.
+/// Parses schedule and time zone. Either can fail: an earlier version may have accepted it, or the host lacks the zone.
 fn read(spec: &CronJobSpec) -> Result<(Schedule, TimeZone), (&'static str, String)> {
     let schedule = Schedule::parse(&spec.schedule)
-        .map_err(|why| ("UnparseableSchedule", format!("the schedule {:?} cannot be read: {why}", spec.schedule)))?;
+        .map_err(|why| ("UnparseableSchedule", format!("the schedule {:?} is invalid: {why}", spec.schedule)))?;
     let zone = match &spec.time_zone {
         None => TimeZone::UTC,
         Some(name) => TimeZone::get(name)
@@ -84,7 +84,7 @@ fn since(cron_job: &CronJob, spec: &CronJobSpec, status: &CronJobStatus, now: Ti
     deadline.and_then(|deadline| now.checked_sub(deadline).ok()).map_or(last, |earliest| earliest.max(last))
 }
 
-/// What a due time means while earlier jobs still run.
+/// Applies the concurrency policy to a due time.
 fn start(spec: &CronJobSpec, jobs: &[Arc<Job>], due: Timestamp) -> Step {
     let running: Vec<Arc<Job>> = jobs.iter().filter(|job| is_running(job)).cloned().collect();
     match spec.concurrency_policy.as_deref() {
@@ -108,7 +108,7 @@ fn started_for(job: &Job) -> Option<Timestamp> {
     job.annotations().get(STARTED_FOR)?.parse().ok()
 }
 
-/// The status as the jobs give it; what they said before they went is kept.
+/// The status derived from the jobs. Values from jobs that have been deleted are kept.
 fn status(cron_job: &CronJob, jobs: &[Arc<Job>]) -> CronJobStatus {
     let before = cron_job.status.clone().unwrap_or_default();
     let active: Vec<ObjectReference> = jobs.iter().filter(|job| is_running(job)).map(|job| reference(job)).collect();
@@ -125,7 +125,7 @@ fn reference(job: &Job) -> ObjectReference {
     ObjectReference { resource_version: None, ..cairn_events::reference(job) }
 }
 
-/// Finished jobs beyond the numbers that are kept, of each kind the oldest.
+/// The oldest finished jobs beyond the history limits.
 fn outlived(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
     let has_succeeded = |job: &Job| job.status.as_ref().is_some_and(|status| status.completion_time.is_some());
     let mut old = Vec::new();

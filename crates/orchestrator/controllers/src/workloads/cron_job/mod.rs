@@ -1,4 +1,4 @@
-//! Cron jobs: a job each time that the schedule says so.
+//! The CronJob controller: creates a Job at each scheduled time.
 
 mod decide;
 
@@ -16,7 +16,7 @@ use crate::base::reconcile::{Context, Look};
 use crate::base::{children, owned};
 use decide::{STARTED_FOR, Step, decide};
 
-/// Looks at a cron job and takes the next step.
+/// Reconciles a CronJob.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
     let world = &context.world;
     let Some(cron_job) = world.cron_jobs.get(&ObjectRef::new(name).within(namespace)) else {

@@ -6,8 +6,7 @@ use kube::ResourceExt;
 use crate::base::selector::reaches;
 use crate::cluster::evict::tolerates;
 
-/// What a daemon set's pods put up with by themselves: they serve the node, and stay for as long as it has trouble
-/// (Kubernetes: taints and tolerations for DaemonSets).
+/// Taints that every DaemonSet pod tolerates, as in Kubernetes: such pods serve the node and stay while it is unhealthy.
 const TROUBLE: [(&str, &str); 6] = [
     ("node.kubernetes.io/not-ready", "NoExecute"),
     ("node.kubernetes.io/unreachable", "NoExecute"),
@@ -19,7 +18,7 @@ const TROUBLE: [(&str, &str); 6] = [
 /// Only for pods that use the host's own network.
 const NO_NETWORK: (&str, &str) = ("node.kubernetes.io/network-unavailable", "NoSchedule");
 
-/// How a node and the pods of a set stand to each other.
+/// Whether a DaemonSet's pod belongs on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     /// One pod belongs here.
@@ -30,8 +29,8 @@ pub(super) enum Place {
     Leave,
 }
 
-/// The specification with what a daemon set's pods put up with. It comes first, because the first toleration for a taint
-/// counts: the template's own may have a time limit.
+/// Adds the default tolerations. They come first, because the first matching toleration counts and the template's own may
+/// have a time limit.
 pub(super) fn tolerant(mut spec: PodSpec) -> PodSpec {
     let network = Some(NO_NETWORK).filter(|_| spec.host_network == Some(true));
     let toleration = |(key, effect): (&str, &str)| Toleration {
@@ -50,7 +49,7 @@ pub(super) fn tolerant(mut spec: PodSpec) -> PodSpec {
     spec
 }
 
-/// Decides by selector, affinity and taints; whether there is room is the scheduler's to say.
+/// Decides by selector, affinity and taints. The scheduler checks resources.
 pub(super) fn place(spec: &PodSpec, node: &Node) -> Place {
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     let tolerations = spec.tolerations.as_deref().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Daemon sets: one pod on each node that fits.
+//! The DaemonSet controller: runs one pod on each eligible node.
 
 mod fit;
 mod plan;
@@ -18,7 +18,7 @@ use crate::base::{children, owned};
 use crate::workloads::history::history;
 use plan::{REVISION, plan, revision, surges};
 
-/// Looks at a daemon set, and does what its plan says.
+/// Reconciles a DaemonSet.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
     let world = &context.world;
     let Some(set) = world.daemon_sets.get(&ObjectRef::new(name).within(namespace)) else {
@@ -45,7 +45,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     Ok(plan.again.map_or(Verdict::Settled, Verdict::After))
 }
 
-/// A pod's name follows from set and node, so that there is only one. A pod that was let go keeps the one it had.
+/// A pod's name is derived from set and node, which prevents duplicates. A released pod keeps its name.
 /// With `maxSurge`, the name of a pod that is being replaced is skipped too.
 fn name_for(world: &World, set: &DaemonSet, node: &str) -> String {
     let mut own = format!("{}/{node}", set.uid().unwrap_or_default());
@@ -73,8 +73,8 @@ fn pod(set: &DaemonSet, node: &str, name: String) -> Pod {
     pod
 }
 
-/// The scheduler places it, so that the node's room is respected; it has one node to choose from. What the template
-/// required of nodes has been looked at.
+/// Pins the pod to one node by affinity, so that the scheduler still checks resources. The template's own node affinity has
+/// already been evaluated.
 fn only_on(node: &str, mut spec: PodSpec) -> PodSpec {
     let name = NodeSelectorRequirement {
         key: "metadata.name".to_owned(),

@@ -1,4 +1,4 @@
-//! What a daemon set lacks and has too much of: a pure function of the set, the nodes and its pods.
+//! Plans which pods of a DaemonSet to create and delete, from the set, the nodes and its pods. No I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::fit::{Place, place, tolerant};
 use crate::base::children::digest;
 use crate::base::world::{has_ended, node_of};
 
-/// The label that says which template a pod was made after.
+/// The label with the hash of a pod's template.
 pub(super) const REVISION: &str = "controller-revision-hash";
 /// A pod that failed is replaced no sooner than this after it was made.
 const RETRY: Duration = Duration::from_secs(10);
@@ -26,7 +26,7 @@ pub(super) struct Plan {
     pub(super) remove: Vec<Arc<Pod>>,
     /// Nodes that get a new pod.
     pub(super) make: Vec<String>,
-    /// When time alone will change this.
+    /// When to reconcile again if nothing changes.
     pub(super) again: Option<Duration>,
 }
 
@@ -105,7 +105,7 @@ struct Counting<'a> {
     revision: String,
     now: Timestamp,
     plan: Plan,
-    /// Pods after an older template that do their work.
+    /// Available pods of an older template.
     old: Vec<Arc<Pod>>,
     /// Nodes that should have a working pod and have none.
     down: usize,
@@ -164,7 +164,7 @@ impl Counting<'_> {
             (true, false) => {}
             (false, old) => {
                 self.down += 1;
-                // It serves nobody: replacing it costs nothing.
+                // The pod is not available, so replacing it costs nothing.
                 if old && self.rolls() {
                     self.remove(&[pod]);
                 }
@@ -199,7 +199,7 @@ impl Counting<'_> {
         wait.is_zero()
     }
 
-    /// Whether pods after an older template are replaced by themselves.
+    /// Whether outdated pods are replaced automatically.
     fn rolls(&self) -> bool {
         self.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete")
     }

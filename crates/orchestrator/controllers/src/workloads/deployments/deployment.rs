@@ -1,7 +1,7 @@
-//! Carries out what a Deployment asks for, one step at a time: a ReplicaSet for its template, then the sizes of all its sets.
+//! Reconciles a Deployment one step at a time: creates a ReplicaSet for its template, then scales all its sets.
 //!
-//! Every write names the version that it was decided from, and a set is named by its template: a step that was taken before
-//! comes to nothing.
+//! Every write carries the resource version that it was based on, and a set is named after its template, so repeating a step
+//! has no effect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,10 +22,10 @@ use crate::base::queue::Verdict;
 use crate::base::reconcile::{Context, Look, Obstacle, patch, patch_status};
 use crate::base::world::has_ended;
 
-/// What was just written is seen after this.
+/// Requeue delay while the cache catches up with a write.
 const SOON: Duration = Duration::from_millis(20);
 
-/// Looks at a Deployment.
+/// Reconciles a Deployment.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
     let world = &context.world;
     let Some(deployment) = world.deployments.get(&ObjectRef::new(name).within(namespace)) else {
@@ -126,7 +126,7 @@ async fn resize(
     Ok(())
 }
 
-/// Makes the set of the template of now.
+/// Creates the ReplicaSet for the current template.
 async fn create(context: &Context, deployment: &Deployment) -> Result<(), Obstacle> {
     let set = revision::new_set(deployment);
     let sets = context.within::<ReplicaSet>(&deployment.namespace().unwrap_or_default());
@@ -144,14 +144,14 @@ async fn create(context: &Context, deployment: &Deployment) -> Result<(), Obstac
     if ours && revision::current(deployment, &[Arc::new(there)]).is_some() {
         return Ok(());
     }
-    // Another template, or another owner, has the name: the count makes another one.
+    // The name belongs to another template or owner. Raising the collision count yields a new name.
     let collisions = deployment.status.as_ref().and_then(|status| status.collision_count).unwrap_or(0) + 1;
     let deployments = context.within::<Deployment>(&deployment.namespace().unwrap_or_default());
     patch_status(&deployments, deployment, json!({"status": {"collisionCount": collisions}})).await?;
     Ok(())
 }
 
-/// Gives the set of now its number and what it takes over from the Deployment, and tells the Deployment the number.
+/// Sets the revision and inherited annotations on the current set, and the revision on the Deployment.
 async fn number(
     context: &Context,
     deployment: &Arc<Deployment>,
@@ -179,7 +179,7 @@ async fn number(
     Ok(Arc::new(patch(&context.within::<Deployment>(&namespace), &**deployment, change).await?))
 }
 
-/// Writes the status, if it says something else. When time alone changes it.
+/// Writes the status if it changed. Returns when it will next change through time alone.
 async fn report(
     context: &Context,
     deployment: &Deployment,

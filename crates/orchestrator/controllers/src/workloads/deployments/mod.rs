@@ -1,11 +1,11 @@
-//! Deployments keep ReplicaSets, ReplicaSets keep pods.
+//! The Deployment and ReplicaSet controllers.
 //!
-//! - `replica_set` keeps the number of pods, which `replicas` counts and chooses from.
-//! - `deployment` keeps a ReplicaSet for each template there was; `rollout` says how many pods each may have, `progress`
-//!   tells how far it is, `revision` numbers them.
+//! - `replica_set` maintains the number of pods; `replicas` counts them and picks which to delete.
+//! - `deployment` maintains one ReplicaSet per template; `rollout` sizes the sets, `progress` computes the status, and
+//!   `revision` numbers them.
 //!
-//! Whose an object is stands in its controlling owner reference. One without an owner that the selector matches is taken
-//! in, and one that no longer matches is let go: `owned` has the rules for both kinds.
+//! Ownership follows the controlling owner reference. An object without one is adopted if it matches the selector, and an
+//! owned object that no longer matches is released. `owned` has the rules for both kinds.
 
 mod deployment;
 mod progress;
@@ -36,7 +36,7 @@ fn deployment_key(deployment: &Deployment) -> Key {
     Key::Deployment(deployment.namespace().unwrap_or_default(), deployment.name_any())
 }
 
-/// What a pod concerns: its ReplicaSet, or those that may take it in.
+/// The keys affected by a pod: its ReplicaSet, or those that may adopt it.
 pub(crate) fn sets_of(pod: &Pod, world: &World) -> Vec<Key> {
     match owned::controller(&pod.metadata) {
         Some(owner) if owner.kind == "ReplicaSet" => {

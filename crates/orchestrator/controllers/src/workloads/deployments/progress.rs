@@ -1,4 +1,4 @@
-//! How far a Deployment is, as its status says it: numbers, and the conditions that `kubectl rollout status` reads. Pure.
+//! Computes a Deployment's status: replica counts and the conditions that `kubectl rollout status` reads. No I/O.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ const PAUSED: &str = "DeploymentPaused";
 /// A condition's status, reason and message.
 type Said = (&'static str, String, String);
 
-/// The status that follows from the sets, and when it changes by time alone. `new` is the set of the template of now.
+/// The status derived from the sets, and when it will change through time alone. `new` is the current template's set.
 pub(super) fn status(
     deployment: &Deployment,
     sets: &[Arc<ReplicaSet>],
@@ -84,7 +84,7 @@ fn known<'a>(before: &'a DeploymentStatus, kind: &str) -> Option<&'a DeploymentC
     before.conditions.iter().flatten().find(|one| one.type_ == kind)
 }
 
-/// A condition: the one that is there if it says the same, else one of now.
+/// Builds a condition, reusing the existing one if it is unchanged.
 fn condition(
     before: &DeploymentStatus,
     kind: &str,
@@ -114,7 +114,7 @@ fn ends(progressing: &DeploymentCondition, deadline: SignedDuration) -> Timestam
     from.checked_add(deadline).unwrap_or(Timestamp::MAX)
 }
 
-/// Whether the rollout moves. A condition names its set, so that another template begins anew.
+/// The Progressing condition. It names its ReplicaSet, so a new template restarts the deadline.
 fn progress(
     deployment: &Deployment,
     before: &DeploymentStatus,
@@ -129,7 +129,7 @@ fn progress(
     };
     let spec = deployment.spec.as_ref();
     let paused = spec.and_then(|spec| spec.paused) == Some(true);
-    // Only a paused one goes without a set of its own.
+    // Only a paused Deployment can lack a set for its template.
     let (Some(set), false) = (new.map(ResourceExt::name_any), paused) else {
         return say("Unknown", PAUSED, "Deployment is paused".to_owned());
     };
@@ -142,7 +142,7 @@ fn progress(
     let Some(there) = ours else {
         return say("True", "NewReplicaSetCreated", format!("Created new replica set \"{set}\""));
     };
-    // A pod that fails after the rollout is no rollout.
+    // A pod that fails after the rollout has completed does not restart it.
     if reason == COMPLETE && status.replicas == status.updated_replicas {
         return there.clone();
     }

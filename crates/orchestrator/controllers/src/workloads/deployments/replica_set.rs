@@ -1,7 +1,6 @@
-//! Keeps as many pods as a ReplicaSet asks for.
+//! Maintains the number of pods that a ReplicaSet requests.
 //!
-//! The watches say when there may be something to do. Before a pod is made or deleted the server itself is asked what there
-//! is, so that a watch that lags behind makes no pod too many.
+//! Before creating or deleting a pod it lists the pods from the API server, so that a stale cache never causes an extra pod.
 
 use std::sync::Arc;
 
@@ -23,12 +22,12 @@ use crate::base::{children, owned};
 
 /// The condition of a set whose pods cannot be made.
 pub(super) const FAILURE: &str = "ReplicaFailure";
-/// Pods made or deleted in one look; the events that this gives bring the next one.
+/// Maximum pods created or deleted per reconcile. The resulting watch events trigger the next one.
 const AT_ONCE: usize = 500;
-/// Names tried where other pods have them.
+/// How many names to try when a name is taken.
 const NAMES: u32 = 8;
 
-/// Looks at a ReplicaSet.
+/// Reconciles a ReplicaSet.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
     let Some(set) = context.world.replica_sets.get(&ObjectRef::new(name).within(namespace)) else {
         return Ok(Verdict::Settled);
@@ -42,7 +41,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
         let counts = replicas::count(&set, pods.iter().map(Arc::as_ref), Timestamp::now());
         return report(context, &set, counts, None).await;
     }
-    // The pods before the set, which is then at least as new as what asked for them.
+    // Read the pods first, so that the set is at least as new as the version that created them.
     let mut pods = newest(context, &set, &selector).await?;
     let live = context.within::<ReplicaSet>(namespace).get(name).await?;
     if live.metadata.uid != set.metadata.uid || live.metadata.deletion_timestamp.is_some() {
@@ -54,15 +53,15 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     outcome.map(|()| verdict)
 }
 
-/// The pods of a set by the server's word.
+/// Lists a set's pods from the API server.
 async fn newest(context: &Context, set: &ReplicaSet, selector: &Selector) -> Result<Vec<Pod>, Obstacle> {
     let pods = context.within::<Pod>(&set.namespace().unwrap_or_default());
     let selected = pods.list(&ListParams::default().labels_from(selector)).await?;
     Ok(selected.items.into_iter().filter(|pod| owned::is_of(&pod.metadata, &set.metadata)).collect())
 }
 
-/// Makes what is missing, deletes what is too much. One after the other: what a controller that dies here has asked for last
-/// is what its successor asks for first.
+/// Creates missing pods and deletes surplus ones, one at a time. After a crash, the successor's first request then repeats
+/// this controller's last one.
 async fn keep(context: &Context, set: &ReplicaSet, pods: &mut Vec<Pod>) -> Result<(), Obstacle> {
     let api = context.within::<Pod>(&set.namespace().unwrap_or_default());
     let wanted = replicas::wanted(set);
@@ -97,7 +96,7 @@ async fn make(context: &Context, api: &Api<Pod>, set: &ReplicaSet, pods: &[Pod])
                 return Ok(pod);
             }
             Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" && attempt < NAMES => {
-                // Asked for before, and only seen now.
+                // Created by an earlier request and not seen until now.
                 let there = api.get_opt(&name).await?;
                 if let Some(pod) = there.filter(|pod| owned::is_of(&pod.metadata, &set.metadata)) {
                     return Ok(pod);
@@ -113,7 +112,7 @@ async fn make(context: &Context, api: &Api<Pod>, set: &ReplicaSet, pods: &[Pod])
     }
 }
 
-/// Writes the status, if it says something else.
+/// Writes the status if it changed.
 async fn report(context: &Context, set: &ReplicaSet, counts: Counts, failure: Option<String>) -> Look {
     let before = set.status.clone().unwrap_or_default();
     let status = ReplicaSetStatus {

@@ -1,4 +1,4 @@
-//! The pods of a ReplicaSet: which count, which go first, what the next one is called. Pure.
+//! Counts a ReplicaSet's pods, picks which to delete, and names the next one. No I/O.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -12,15 +12,15 @@ use super::suffix::letters;
 use crate::base::children;
 use crate::base::world::{has_ended, node_of};
 
-/// By this annotation a user says which pods he would rather keep.
+/// The annotation with which a user ranks pods for deletion.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
-/// Whether a pod counts: one that ended or is on its way out needs a successor.
+/// Whether a pod counts as a replica. A finished or terminating pod needs a replacement.
 pub(super) fn is_active(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_none() && !has_ended(pod)
 }
 
-/// How many pods there shall be.
+/// The desired number of pods.
 pub(super) fn wanted(set: &ReplicaSet) -> usize {
     let replicas = set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
     usize::try_from(replicas).unwrap_or(0)
@@ -49,7 +49,7 @@ pub(super) struct Counts {
     pub(super) ready: i32,
     /// Those that have been ready for long enough.
     pub(super) available: i32,
-    /// When the next one will have been.
+    /// Time until the next pod becomes available.
     pub(super) next: Option<Duration>,
 }
 
@@ -76,7 +76,7 @@ pub(super) fn count<'a>(set: &ReplicaSet, pods: impl IntoIterator<Item = &'a Pod
     counts
 }
 
-/// The pods that go when there are `surplus` too many: those that serve least, and of these the youngest.
+/// Picks `surplus` pods to delete: the least ready first, then the youngest.
 pub(super) fn victims(pods: &[Pod], surplus: usize) -> Vec<&Pod> {
     let mut active: Vec<&Pod> = pods.iter().filter(|pod| is_active(pod)).collect();
     let crowd = |pod: &Pod| pods.iter().filter(|one| is_active(one) && node_of(one) == node_of(pod)).count();
@@ -98,9 +98,9 @@ pub(super) fn victims(pods: &[Pod], surplus: usize) -> Vec<&Pod> {
     active
 }
 
-/// The next pod of a set. Its name is made of the pods that there are, those on their way out too: whoever decides a second
-/// time from the same picture (a controller that was restarted half way) asks for the same pod again, not for another one.
-/// `attempt` is for a name that somebody else has.
+/// The next pod of a set. Its name is derived from the existing pods, including terminating ones. A controller that restarts
+/// and decides from the same state therefore requests the same pod, not a second one. `attempt` varies the name if it is
+/// taken.
 pub(super) fn next(set: &ReplicaSet, pods: &[Pod], attempt: u32) -> Pod {
     let mut picture: Vec<String> = pods.iter().filter_map(ResourceExt::uid).collect();
     picture.sort();

@@ -1,4 +1,4 @@
-//! The templates that a Deployment had: each is kept in a ReplicaSet, numbered in the order in which they came into use. Pure.
+//! A Deployment's revisions: one ReplicaSet per template, numbered in order of use. No I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use kube::ResourceExt;
 use super::suffix::letters;
 use crate::base::owned;
 
-/// By this label the pods of one template are told from those of the others.
+/// The label that distinguishes the pods of different templates.
 const HASH: &str = "pod-template-hash";
 /// The number by which `kubectl rollout` knows a template.
 pub(super) const REVISION: &str = "deployment.kubernetes.io/revision";
 /// How many pods the Deployment asked for when a set got its size.
 pub(super) const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
-/// What a Deployment's sets do not take over from it.
+/// Annotations that a Deployment's sets do not inherit.
 const OWN: [&str; 3] = ["kubectl.kubernetes.io/last-applied-configuration", REVISION, DESIRED];
 
 /// A set's number; 0 if it has none yet.
@@ -82,8 +82,8 @@ pub(super) fn new_set(deployment: &Deployment) -> ReplicaSet {
     }
 }
 
-/// The annotations that the current set lacks: its number, which is higher than that of all others, and what the
-/// Deployment says, such as why it was changed.
+/// The annotations that the current set lacks: the highest revision number, and those inherited from the Deployment, such as
+/// the change cause.
 pub(super) fn annotations(
     deployment: &Deployment,
     sets: &[Arc<ReplicaSet>],

@@ -1,15 +1,15 @@
-//! How many pods each ReplicaSet of a Deployment may have, so that the new ones replace the old ones within the limits. Pure.
+//! Sizes a Deployment's ReplicaSets so that new pods replace old ones within the rollout limits. No I/O.
 
 use k8s_openapi::api::apps::v1::DeploymentSpec;
 
 use crate::workloads::percent::resolve;
 
-/// A ReplicaSet in numbers.
+/// The replica counts of a ReplicaSet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Set {
-    /// The pods it shall have.
+    /// Desired pods.
     pub(super) size: i32,
-    /// Of these, the pods that serve.
+    /// Available pods.
     pub(super) available: i32,
 }
 
@@ -35,14 +35,13 @@ impl Limits {
         let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
         let surge = resolve(rolling.and_then(|rolling| rolling.max_surge.as_ref()), replicas, true);
         let unavailable = resolve(rolling.and_then(|rolling| rolling.max_unavailable.as_ref()), replicas, false);
-        // A part of few pods may be none: with neither, nothing could ever be replaced.
+        // Both percentages may round to zero, and then nothing could ever be replaced.
         let unavailable = if surge == 0 { unavailable.max(1) } else { unavailable };
         Self { replicas, surge, unavailable: unavailable.min(replicas), recreate: false }
     }
 }
 
-/// The next sizes of all sets, in the order of `sets`, which is that of their age. `new` is the place of the set that all pods
-/// shall be of.
+/// The next size of each set. `sets` is ordered by age; `new` is the index of the current template's set.
 pub(super) fn roll(limits: Limits, sets: &[Set], new: usize) -> Vec<i32> {
     let mut sizes: Vec<i32> = sets.iter().map(|set| set.size).collect();
     let total: i32 = sizes.iter().sum();
@@ -58,7 +57,7 @@ pub(super) fn roll(limits: Limits, sets: &[Set], new: usize) -> Vec<i32> {
     let least = limits.replicas - limits.unavailable;
     let serving = |set: &Set| set.available.min(set.size);
     let mut may_go = total - least - (sets[new].size - serving(&sets[new]));
-    // First those that do not serve anyway, so that a broken version does not stand in the way of its correction.
+    // Remove unavailable pods first, so that a broken version does not block its fix.
     let old = || (0..sets.len()).filter(move |at| *at != new);
     for at in old() {
         let gone = (sets[at].size - serving(&sets[at])).min(may_go).max(0);
@@ -82,8 +81,8 @@ pub(super) fn recreate(limits: Limits, sets: &[Set], new: usize, runs: bool) -> 
     (0..sets.len()).map(|at| if at == new { size } else { 0 }).collect()
 }
 
-/// The sizes after the Deployment was given another number of pods in the middle of a rollout, or while it is paused: the
-/// versions keep their shares. Where none has pods, all go to the set of the template of now, or else to the youngest.
+/// Proportional scaling, for a Deployment that is scaled during a rollout or while paused. If no set has pods, all go to the
+/// current template's set, or else to the youngest.
 pub(super) fn share(limits: Limits, sets: &[Set], new: Option<usize>) -> Vec<i32> {
     let before: i32 = sets.iter().map(|set| set.size).sum();
     let several = sets.iter().filter(|set| set.size > 0).count() > 1;
@@ -156,7 +155,7 @@ mod tests {
         assert_eq!(roll(limits(3, 1, 0), &[set(3, 3), set(1, 0)], 1), [3, 1]);
         // Its correction comes: the broken pods go first, and the old ones stay until the new ones serve.
         assert_eq!(roll(limits(3, 1, 0), &[set(3, 3), set(1, 0), set(0, 0)], 2), [3, 0, 0]);
-        // A status that lags behind lets nobody go twice.
+        // A stale status must not cause a second scale-down.
         assert_eq!(roll(limits(3, 1, 0), &[set(2, 3), set(2, 1)], 1), [2, 2]);
     }
 

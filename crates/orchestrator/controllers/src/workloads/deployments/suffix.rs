@@ -2,7 +2,7 @@
 
 use sha2::{Digest, Sha256};
 
-/// Some letters that stand for a text: for names that are made of what they name. Without vowels, so that no words come out.
+/// Hashes `text` to `count` characters for a name suffix. There are no vowels, so no words appear.
 pub(super) fn letters(text: &str, count: usize) -> String {
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let digest = Sha256::digest(text);

@@ -1,4 +1,4 @@
-//! What the next step for a job is: a pure function of the job, its pods and the time.
+//! Chooses the next step for a Job from its spec, its pods and the time. No I/O.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(600);
 /// Pods made in one step; the next step makes more.
 const AT_ONCE: usize = 100;
 
-/// What is to be done now, and when time alone will change that.
+/// The next step, and when to reconcile again.
 #[derive(Debug, PartialEq)]
 pub(super) struct Plan {
     pub(super) step: Step,
@@ -33,13 +33,13 @@ pub(super) struct Plan {
 pub(super) enum Step {
     /// Nothing is left to do.
     Rest,
-    /// The status becomes this.
+    /// Write this status.
     Tell(Box<JobStatus>),
-    /// These pods are in the status: mark them.
+    /// Mark these pods as counted; the status already lists them.
     Mark(Vec<Arc<Pod>>),
-    /// Pods are to go and others to come.
+    /// Delete and create pods.
     Work { remove: Vec<Arc<Pod>>, make: Vec<New> },
-    /// The job ended long enough ago.
+    /// Delete the job: its TTL has expired.
     Expire,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct New {
     pub(super) index: Option<i32>,
 }
 
-/// Decides.
+/// Chooses the next step.
 pub(super) fn decide(job: &Job, pods: &[Arc<Pod>], now: Timestamp) -> Plan {
     let rest = Plan { step: Step::Rest, again: None };
     let Some(spec) = job.spec.as_ref().filter(|_| job.metadata.deletion_timestamp.is_none()) else { return rest };
@@ -93,7 +93,7 @@ pub(crate) fn end_of(job: &Job) -> Option<Timestamp> {
     end.map(|end| end.last_transition_time.as_ref().map_or(Timestamp::UNIX_EPOCH, |time| time.0))
 }
 
-/// A job that has ended: what still runs is stopped, and in its time the job itself goes.
+/// For a finished job: stops remaining pods, and deletes the job after its TTL.
 fn afterwards(spec: &JobSpec, end: Timestamp, pods: &[Arc<Pod>], now: Timestamp) -> Plan {
     let left: Vec<Arc<Pod>> = pods.iter().filter(|pod| !has_ended(pod) && !is_leaving(pod)).cloned().collect();
     if !left.is_empty() {
@@ -112,7 +112,7 @@ fn left_of(seconds: i64, start: Timestamp, now: Timestamp) -> Duration {
     Duration::from_secs(seconds.try_into().unwrap_or(0)).saturating_sub(passed)
 }
 
-/// The clock of a job runs while it is not suspended, and begins anew when it is resumed.
+/// Maintains the start time and the Suspended condition. Resuming a job resets its start time.
 fn start(status: &mut JobStatus, suspended: bool, now: Timestamp) {
     let conditions = status.conditions.as_deref().unwrap_or_default();
     let was = conditions.iter().any(|one| one.type_ == "Suspended" && one.status == "True");
@@ -163,7 +163,7 @@ fn verdict(spec: &JobSpec, tally: &Tally, deadline: Option<Duration>) -> Option<
     (enough && tally.active.is_empty()).then_some(complete)
 }
 
-/// Pods that restart in their place fail without an end: their restarts count instead.
+/// Pods with `restartPolicy: OnFailure` never reach Failed, so their restarts count instead.
 fn has_restarted_too_often(spec: &JobSpec, limit: i32, active: &[Arc<Pod>]) -> bool {
     let policy = spec.template.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref());
     let statuses = active.iter().filter_map(|pod| pod.status.as_ref());
@@ -195,13 +195,13 @@ fn balance(spec: &JobSpec, tally: &mut Tally) -> (Vec<Arc<Pod>>, usize) {
     let active = tally.active.len();
     let wanted = match spec.completions {
         Some(completions) => parallelism.min(completions - tally.succeeded),
-        // Of a queue's workers one success says that the queue is empty: the others end by themselves.
+        // In a work queue job, one success means that the queue is empty. The other pods exit by themselves.
         None if tally.succeeded > 0 => return (Vec::new(), 0),
         None => parallelism,
     };
     let wanted = usize::try_from(wanted).unwrap_or(0);
     if active > wanted {
-        // Those first whose work is done by another, then those that have done least.
+        // Delete duplicates first, then the pods with the least progress.
         let done = |pod: &Pod| index_of(pod).is_some_and(|index| tally.completed.contains(&index));
         tally.active.sort_by_key(|pod| (!done(pod), is_ready(pod), Reverse(pod.creation_timestamp())));
         return (tally.active.drain(..active - wanted).collect(), 0);

@@ -1,8 +1,8 @@
-//! The completed indexes of a job as its status spells them: `0-2,5` (Kubernetes: `JobStatus.completedIndexes`).
+//! Parses and formats `JobStatus.completedIndexes`, for example `0-2,5`.
 
 use std::collections::BTreeSet;
 
-/// What the text names; what cannot be read in it names nothing.
+/// Parses the list, ignoring invalid parts.
 pub(super) fn parse(text: &str) -> BTreeSet<i32> {
     let mut indexes = BTreeSet::new();
     for part in text.split(',') {

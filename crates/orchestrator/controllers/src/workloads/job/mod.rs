@@ -1,4 +1,4 @@
-//! Jobs: pods that run until enough of them have succeeded.
+//! The Job controller: runs pods until enough of them have succeeded.
 
 mod decide;
 mod indexes;
@@ -27,7 +27,7 @@ pub(crate) use decide::end_of;
 /// The store catches up with the server within this.
 const LAG: Duration = Duration::from_millis(20);
 
-/// Looks at a job and takes the next step.
+/// Reconciles a Job.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
     let world = &context.world;
     let Some(job) = world.jobs.get(&ObjectRef::new(name).within(namespace)) else { return Ok(Verdict::Settled) };
@@ -43,7 +43,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
         }
         Step::Work { remove, make } => {
             children::remove_all(context, job.as_ref(), &remove).await?;
-            // A pod too many would do the work twice: what was counted meanwhile must be seen first.
+            // An extra pod would repeat work, so wait until the cache shows the latest counts.
             if !make.is_empty() && !children::is_current(context, job.as_ref()).await? {
                 return Ok(Verdict::After(LAG));
             }
@@ -52,7 +52,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
             }
         }
         Step::Expire => {
-            tracing::info!(job = name, namespace, "the job ended long enough ago; it is removed");
+            tracing::info!(job = name, namespace, "deleting finished job after its TTL");
             children::remove(context, job.as_ref(), None).await?;
         }
     }

@@ -1,9 +1,9 @@
-//! What has become of a job's pods.
+//! Counts a Job's active, succeeded and failed pods.
 //!
-//! A pod that has ended counts once, whatever becomes of it afterwards. Its uid first goes into the status
-//! (`uncountedTerminatedPods`), then the pod gets a mark, and then the uid becomes one more in the number: at each of these
-//! steps the status alone, or the status and the mark, say whether the pod has been counted. No finalizer holds the pod: one
-//! that vanishes before its end was seen is replaced, and a job's pods never hang in Terminating.
+//! A finished pod is counted exactly once, in three steps: its UID is added to `uncountedTerminatedPods`, the pod is marked,
+//! and the UID is replaced by an increment of the counter. After each step, the status and the mark show whether the pod has
+//! been counted. There is no pod finalizer: a pod that disappears before its end is observed is replaced, and a job's pods
+//! never hang in Terminating.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -132,7 +132,7 @@ impl List {
         self.uids.iter().any(|uid| Some(uid) == pod.metadata.uid.as_ref())
     }
 
-    /// What is listed and not open any more, because it is marked or gone, goes into the number.
+    /// Moves listed UIDs into the counter once their pods are marked or gone.
     fn settle(&mut self, open: &[Arc<Pod>]) {
         let before = self.uids.len();
         self.uids.retain(|uid| open.iter().any(|pod| Some(uid) == pod.metadata.uid.as_ref()));

@@ -1,8 +1,8 @@
-//! StatefulSets: pods with names and claims of their own, made, updated and removed in their order.
+//! The StatefulSet controller: pods with stable names and their own claims, created, updated and deleted in order.
 //!
-//! `plan` says which pods come and go, `template` what they look like, `history` keeps the templates that were. A claim
-//! outlives its pod; whether it outlives the set, or a smaller number of replicas, its owners say: the garbage collection
-//! removes it with the last of them.
+//! `plan` picks the pods to create and delete, `template` builds them, and `history` stores past templates. A claim outlives
+//! its pod. Its owner references decide whether it also outlives the set or a scale-down: the garbage collector deletes it
+//! with its last owner.
 
 mod plan;
 mod template;
@@ -27,10 +27,10 @@ use crate::base::{children, owned};
 use crate::workloads::history::{History, history};
 pub(crate) use template::split;
 
-/// Something of the same name is going and has to be gone first.
+/// Requeue delay while an object of the same name is still terminating.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Looks at a set.
+/// Reconciles a StatefulSet.
 pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
     let world = &context.world;
     let Some(set) = world.stateful_sets.get(&ObjectRef::new(name).within(namespace)) else {
@@ -43,7 +43,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     if set.metadata.deletion_timestamp.is_some() || world.is_ending(namespace) {
         return Ok(Verdict::Settled);
     }
-    // A pod of this set has such a name, whoever made it: a set before this one, perhaps, that was deleted without its pods.
+    // Match pods by name, whatever created them: possibly an earlier set that was deleted without its pods.
     let mut pods = world.pods.state();
     pods.retain(|pod| split(&pod.name_any()).is_some_and(|(of, _)| of == name));
     let pods = owned::claim(context, &*set, &selector, pods).await?;
@@ -80,7 +80,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     Ok(again.map_or(Verdict::Settled, Verdict::After))
 }
 
-/// Makes the pod of an ordinal, and before it its claims. False when something of their names is in the way for now.
+/// Creates an ordinal's claims, then its pod. Returns false while one of the names is taken.
 async fn create(
     context: &Context,
     set: &StatefulSet,
@@ -96,7 +96,7 @@ async fn create(
     if children::make(context, set, &pod).await? {
         return Ok(true);
     }
-    // Our own, which the watch has not shown yet; or somebody else's.
+    // Either our own pod, not yet in the cache, or an unrelated one.
     let name = pod.name_any();
     let there = context.within::<Pod>(&set.namespace().unwrap_or_default()).get_opt(&name).await?;
     let is_foreign =
@@ -110,7 +110,7 @@ async fn create(
     Ok(false)
 }
 
-/// Makes the claims of an ordinal that are missing. False when one is going, or is about to go with a pod that is gone.
+/// Creates an ordinal's missing claims. Returns false if one is terminating or about to be garbage collected.
 async fn make_claims(context: &Context, set: &StatefulSet, ordinal: i32) -> Result<bool, Obstacle> {
     let namespace = set.namespace().unwrap_or_default();
     let mut ready = true;
@@ -125,7 +125,7 @@ async fn make_claims(context: &Context, set: &StatefulSet, ordinal: i32) -> Resu
     Ok(ready)
 }
 
-/// Whether a claim was left to a pod that is gone: it is collected, and another is made.
+/// Whether a claim is owned by a pod that is gone. It will be garbage collected and then recreated.
 fn is_abandoned(context: &Context, claim: &PersistentVolumeClaim) -> bool {
     let namespace = claim.namespace().unwrap_or_default();
     claim.owner_references().iter().filter(|owner| owner.kind == "Pod").any(|owner| {
@@ -134,8 +134,8 @@ fn is_abandoned(context: &Context, claim: &PersistentVolumeClaim) -> bool {
     })
 }
 
-/// Sees to the claims of a pod that is there: one that was deleted while the pod waits for it is made again, and each has
-/// the owners that the set's retention policy asks for.
+/// Maintains an existing pod's claims: recreates one that was deleted while the pod waits for it, and sets the owners that
+/// the retention policy requires.
 async fn keep_claims(context: &Context, set: &StatefulSet, pod: &Pod, ordinal: i32) -> Result<(), Obstacle> {
     let waits = pod.status.as_ref().is_none_or(|status| status.phase.as_deref() == Some("Pending"));
     if waits && pod.metadata.deletion_timestamp.is_none() {
@@ -152,7 +152,7 @@ async fn keep_claims(context: &Context, set: &StatefulSet, pod: &Pod, ordinal: i
     Ok(())
 }
 
-/// With whom a claim goes, if that differs from what it says: with the set, with a pod that is too many, or with nobody.
+/// The claim's desired owners, if they differ from `has`: the set, a surplus pod, or none.
 fn owners(set: &StatefulSet, pod: &Pod, ordinal: i32, has: &[OwnerReference]) -> Option<Vec<OwnerReference>> {
     let spec = set.spec.clone().unwrap_or_default();
     let policy = spec.persistent_volume_claim_retention_policy.unwrap_or_default();

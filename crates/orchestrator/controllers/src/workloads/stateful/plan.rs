@@ -1,8 +1,8 @@
-//! Which pods of a set are to be made and which are to go now: a pure function.
+//! Plans which pods of a StatefulSet to create and delete. No I/O.
 //!
-//! Ordered sets take one step at a time: the next pod is made when all before it are available, and the last goes
-//! first. Parallel ones make and remove all at once. Updates replace one pod after the other in both, the last first,
-//! and none below the partition.
+//! An ordered set takes one step at a time: a pod is created when all before it are available, and the highest ordinal is
+//! deleted first. A parallel set creates and deletes all at once. In both, updates replace one pod at a time, from the
+//! highest ordinal down to the partition.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,10 +17,10 @@ use kube::ResourceExt;
 use super::template::{REVISION, split};
 use crate::base::world::has_ended;
 
-/// The picture from which the plan is made.
+/// The input state for the plan.
 pub(super) struct Facts<'a> {
     pub(super) set: &'a StatefulSet,
-    /// The set's own.
+    /// The pods that the set owns.
     pub(super) pods: &'a [Arc<Pod>],
     /// The revision that pods below the partition have.
     pub(super) current: &'a str,
@@ -40,7 +40,7 @@ pub(super) struct Plan {
     pub(super) look_again: Option<Duration>,
 }
 
-/// What of a set's specification the plan follows.
+/// The parts of a set's spec that the plan uses.
 struct Shape {
     ordinals: Range<i32>,
     ordered: bool,
@@ -114,7 +114,7 @@ pub(super) fn plan(facts: &Facts<'_>) -> Plan {
     plan
 }
 
-/// Sees to one ordinal; true when its pod is available.
+/// Plans one ordinal. Returns true if its pod is available.
 fn fill(facts: &Facts<'_>, shape: &Shape, pods: &BTreeMap<i32, &Arc<Pod>>, ordinal: i32, plan: &mut Plan) -> bool {
     let Some(pod) = pods.get(&ordinal) else {
         plan.create.push((ordinal, !shape.rolling || ordinal >= shape.partition));
@@ -133,8 +133,8 @@ fn fill(facts: &Facts<'_>, shape: &Shape, pods: &BTreeMap<i32, &Arc<Pod>>, ordin
     false
 }
 
-/// Whether a pod of an old template keeps an ordered set waiting for good: all others are well, it is not, and the
-/// update that may mend it would wait for it. (Kubernetes leaves it to a person to delete such a pod.)
+/// Whether an outdated pod blocks an ordered set forever: it is the only unavailable pod, and the update that could fix it
+/// would wait for it. (In Kubernetes, a user must delete such a pod.)
 fn is_stuck(facts: &Facts<'_>, shape: &Shape, pods: &BTreeMap<i32, &Arc<Pod>>, ordinal: i32) -> bool {
     let outdated = shape.rolling && ordinal >= shape.partition && revision(pods[&ordinal]) != facts.update;
     let well = |pod: &Pod| available_in(pod, shape.min_ready, facts.now) == Some(Duration::ZERO);

@@ -1,4 +1,4 @@
-//! Stories of sets: a line of pods, and what is done next.
+//! StatefulSet scenarios: a list of pods and the expected next step.
 
 use serde_json::{Value, json};
 
@@ -88,7 +88,7 @@ fn updates_go_from_the_last_to_the_partition() {
     assert_eq!(next(&by_hand, "0 old ready,1 old ready"), "+2");
 }
 
-/// A template that cannot run is mended by the next one, without anybody deleting the pod that it left.
+/// The next template replaces a broken one without a user having to delete its pod.
 #[test]
 fn a_bad_update_does_not_block_the_next() {
     let all = json!({});

@@ -1,6 +1,6 @@
-//! The pods and claims of a set: what is the same for all comes from the templates, the rest from the ordinal.
+//! Builds a StatefulSet's pods and claims from its templates and an ordinal.
 //!
-//! A name is for life: whatever node the next `web-0` is on, it has the host name `web-0` and the claim `data-web-0`.
+//! Identity is stable: on any node, `web-0` has the host name `web-0` and the claim `data-web-0`.
 
 use std::collections::BTreeMap;
 

@@ -73,7 +73,7 @@ pub(super) async fn namespace(s: Stage) {
     }
 }
 
-/// A node that other stories keep away from, and a pod for it that leaves as soon as it is not ready.
+/// A node that other scenarios avoid, and a pod on it that is evicted as soon as the node is not ready.
 async fn own_node(s: &Stage) -> Value {
     s.node(&s.namespace, json!([{"key": "own", "effect": "NoSchedule"}])).await;
     let hasty = json!({"key": "node.kubernetes.io/not-ready", "operator": "Exists", "effect": "NoExecute",

@@ -1,5 +1,5 @@
-//! A story for each controller and for the scheduler: made, changed, deleted with what depends on it. All are told twice:
-//! while every write meets a conflict, and while the controllers die after every write.
+//! One scenario per controller and for the scheduler: create, change, and delete with dependents. Each runs twice: with a
+//! conflict on every write, and with a controller restart after every write.
 
 mod cluster;
 mod stage;
@@ -22,7 +22,7 @@ use crate::stand::Stand;
 use stage::Stage;
 use weather::{Between, Weather};
 
-/// For so long other stories may come to a write of theirs, so that one death serves many.
+/// How long other scenarios get to reach a write of their own, so that one restart serves many.
 const DYING: Duration = Duration::from_millis(150);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,14 +70,14 @@ async fn tell_all(weather: Weather) {
     storage::nothing_is_left(&stage).await;
     let troubled = [controllers, scheduler].map(|between| between.troubled.load(Ordering::Relaxed));
     println!("{weather:?}: {troubled:?} writes of controllers and scheduler");
-    assert!(troubled[0] > 200 && troubled[1] > 20, "the weather was there");
+    assert!(troubled[0] > 200 && troubled[1] > 20, "faults were injected");
     assert!(tasks.try_join_next().is_none(), "nobody has ended");
     tasks.shutdown().await;
     serving.abort();
     stand.stop().await;
 }
 
-/// Credentials that lead through the weather.
+/// A kubeconfig that routes through the fault-injecting proxy.
 async fn door(stand: &Stand, weather: Weather, tasks: &mut JoinSet<()>) -> (PathBuf, Arc<Between>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

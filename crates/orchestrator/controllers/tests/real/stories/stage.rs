@@ -1,4 +1,4 @@
-//! The words in which stories are told, and nodes whose pods run as soon as they are placed.
+//! Helpers for writing scenarios, and fake nodes whose pods run as soon as they are scheduled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -18,18 +18,19 @@ use tokio::task::JoinSet;
 use crate::driver::{Driver, NAME};
 use crate::stand::Stand;
 
-/// For so long no story may get on. One alone may wait longer: a controller that starts slowly dies of the others' writes.
+/// Fails the test if no scenario progresses for this long. A single one may wait longer, because the others' writes keep
+/// restarting a controller that starts slowly.
 const PATIENCE: Duration = Duration::from_secs(120);
 const DEFINITIONS: &str = include_str!("../../../../../../tests/tests/group_kinds.yaml");
 
-/// The cluster as one story sees it. Objects are `KIND/NAME`; `KIND` alone is all of them, `KIND?LABELS` some.
+/// The cluster as one scenario sees it. Objects are `KIND/NAME`; `KIND` alone is all of them, `KIND?LABELS` some.
 #[derive(Clone)]
 pub(super) struct Stage {
     client: Client,
     kinds: Arc<Vec<(ApiResource, ApiCapabilities)>>,
     /// The uids of all pods that there have been, by namespace.
     lives: Arc<Mutex<BTreeMap<String, BTreeSet<String>>>>,
-    /// When a story last saw what it waited for.
+    /// When any scenario last made progress.
     moved: Arc<Mutex<Instant>>,
     pub(super) namespace: String,
     pub(super) driver: Arc<Driver>,
@@ -145,7 +146,7 @@ impl Stage {
         self.sees(what, "metadata.name", "").await;
     }
 
-    /// How many pods the story has had: none is made twice.
+    /// How many distinct pods the scenario has had. Used to check that none is created twice.
     pub(super) fn lives(&self) -> usize {
         self.lives.lock().unwrap().get(&self.namespace).map_or(0, BTreeSet::len)
     }

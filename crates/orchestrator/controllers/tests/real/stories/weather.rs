@@ -1,4 +1,4 @@
-//! What stands between the controllers and the API server, and does to every write the worst that can happen to it.
+//! A proxy between the controllers and the API server that injects a fault into every write.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -21,7 +21,7 @@ pub(super) const NEVER_WRITTEN: &str = "never-written";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Weather {
-    /// Somebody is faster: he changes the object, or makes or deletes the same. The watches of volumes lag.
+    /// A competing writer changes, creates or deletes the same object first. The watches of volumes lag.
     Conflicts,
     /// The write happens, and who asked for it dies before the answer.
     Restarts,
@@ -32,7 +32,7 @@ type Answer = Result<Response<Body>, Box<dyn std::error::Error + Send + Sync>>;
 pub(super) struct Between {
     client: kube::Client,
     weather: Weather,
-    /// Writes that have met the weather, and pass next time.
+    /// Writes that have had a fault injected, and pass next time.
     met: Mutex<BTreeSet<String>>,
     /// How many did.
     pub(super) troubled: AtomicU32,

@@ -1,4 +1,4 @@
-//! Those who keep pods, and the garbage collector behind them: in the foreground, in the background, and not at all.
+//! The workload controllers, with foreground, background and orphan deletion.
 
 use kube::api::DeleteParams;
 use serde_json::{Value, json};
