@@ -1,7 +1,6 @@
-//! A disk that fails as it is told, in front of a real one: for fault tests with real processes, never for data that
-//! anybody wants back.
+//! A wrapper that injects faults into a real disk. For tests with real processes only: it can destroy data.
 //!
-//! What it does stands in lines of text, one fault each, and can change while it runs:
+//! Faults are given as text, one per line, and can change at run time:
 //!
 //! ```text
 //! # kind         options
@@ -11,9 +10,10 @@
 //! full
 //! ```
 //!
-//! Kinds: `read-error`, `write-error`, `sync-error`, `read-flip`, `write-flip` (one bit of the call's bytes), `read-latency`,
-//! `write-latency`, `sync-latency` (`us` microseconds), `full` (first writes to holes of a file find no room). `rate` is
-//! in calls of a million, all when not given; `from` and `to` choose calls that touch these bytes; `count` ends it.
+//! Kinds: `read-error`, `write-error`, `sync-error`, `read-flip`, `write-flip` (flips one bit of the data), `read-latency`,
+//! `write-latency`, `sync-latency` (adds `us` microseconds), `full` (writes to holes of a file fail for lack of space).
+//! `rate` is in calls per million (default: every call); `from` and `to` select calls that touch this byte range; `count`
+//! limits how often the fault occurs.
 
 use std::ops::Range;
 use std::str::FromStr;
@@ -25,10 +25,10 @@ use rustix::io::Errno;
 
 use crate::{Access, Disk, Error, Probe};
 
-/// Rates are in calls of so many.
+/// The denominator of a rate.
 const MILLION: u64 = 1_000_000;
 
-/// What goes wrong.
+/// The kind of an injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultKind {
     /// Reads fail.
@@ -37,9 +37,9 @@ pub enum FaultKind {
     WriteError,
     /// Syncs fail.
     SyncError,
-    /// Reads give a flipped bit.
+    /// Reads return data with one bit flipped.
     ReadFlip,
-    /// Writes leave a flipped bit.
+    /// Writes store data with one bit flipped.
     WriteFlip,
     /// Reads take longer.
     ReadLatency,
@@ -47,7 +47,7 @@ pub enum FaultKind {
     WriteLatency,
     /// Syncs take longer.
     SyncLatency,
-    /// Holes of a file cannot be filled.
+    /// Writes to holes of a file fail for lack of space.
     Full,
 }
 
@@ -63,26 +63,26 @@ const KINDS: [(&str, FaultKind); 9] = [
     ("full", FaultKind::Full),
 ];
 
-/// One line.
+/// One fault: one line of the fault file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// What.
+    /// The kind of fault.
     pub kind: FaultKind,
-    /// In how many calls of a million.
+    /// Affected calls per million.
     pub rate: u64,
-    /// Calls that touch bytes from here
+    /// Start of the affected byte range.
     pub from: u64,
-    /// to here, which is not included.
+    /// End of the affected byte range, exclusive.
     pub to: u64,
-    /// It happens so often at most.
+    /// Maximum number of occurrences.
     pub count: u64,
-    /// Microseconds, of a latency.
+    /// Added latency in microseconds, for the latency kinds.
     pub us: u64,
 }
 
-/// A line that says nothing known.
+/// A line that is not a valid fault.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no fault; faults are a kind (read-error, full, ...) and options like rate=100")]
+#[error("invalid fault {0:?}; expected a kind (read-error, full, ...) and options like rate=100")]
 pub struct UnknownFault(String);
 
 impl FromStr for Fault {
@@ -110,16 +110,16 @@ impl FromStr for Fault {
     }
 }
 
-/// The faults of a text; empty lines and lines that begin with `#` are none.
+/// Parses a fault file. Empty lines and lines that start with `#` are ignored.
 ///
 /// # Errors
-/// At the first line that says nothing known.
+/// At the first invalid line.
 pub fn parse_faults(text: &str) -> Result<Vec<Fault>, UnknownFault> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     lines.map(str::parse).collect()
 }
 
-/// A disk that fails as it is told.
+/// A disk that injects the configured faults.
 pub struct FaultyDisk {
     inner: Arc<dyn Disk>,
     state: Mutex<State>,
@@ -141,18 +141,18 @@ impl State {
 }
 
 impl FaultyDisk {
-    /// In front of `inner`, without a fault so far. Everything random comes from the seed and the order of the calls.
+    /// Wraps `inner`, initially without faults. The seed and the order of calls determine all random choices.
     #[must_use]
     pub fn new(inner: Arc<dyn Disk>, seed: u64) -> Self {
         Self { inner, state: Mutex::new(State { random: seed, faults: Vec::new(), happened: 0 }) }
     }
 
-    /// From now on these.
+    /// Replaces the active faults.
     pub fn set_faults(&self, faults: Vec<Fault>) {
         self.state().faults = faults;
     }
 
-    /// How many faults happened so far.
+    /// Number of faults injected so far.
     #[must_use]
     pub fn happened(&self) -> u64 {
         self.state().happened
@@ -166,7 +166,7 @@ impl FaultyDisk {
         self.state().faults.iter().any(|fault| fault.kind == kind)
     }
 
-    /// Whether a fault of this kind happens to a call, with its microseconds and something random.
+    /// Decides whether a fault of this kind hits a call. Returns its latency in microseconds and a random number.
     fn strikes(&self, kind: FaultKind, offset: u64, len: u64) -> Option<(u64, u64)> {
         let mut state = self.state();
         for i in 0..state.faults.len() {
@@ -193,7 +193,7 @@ fn failed(op: &'static str, offset: u64, len: u64) -> Error {
     Error::Io { op, offset, len, errno: Errno::IO }
 }
 
-/// The bit of so many bytes that a random number means: (byte, mask).
+/// Maps a random number to one bit of `len` bytes: (byte, mask).
 fn bit_of(random: u64, len: usize) -> (usize, u8) {
     let bit = (random % (len as u64 * 8)) as usize;
     (bit / 8, 1 << (bit % 8))
@@ -240,7 +240,7 @@ impl Disk for FaultyDisk {
         if self.strikes(FaultKind::WriteError, offset, len as u64).is_some() {
             return Err(failed("write", offset, len as u64));
         }
-        // Looking for a hole takes long on some filesystems: only where it matters.
+        // Finding holes is slow on some filesystems, so check only when the fault is active.
         let full = self.has(FaultKind::Full) && self.inner.has_hole(offset, len as u64);
         if full && self.strikes(FaultKind::Full, offset, len as u64).is_some() {
             return Err(Error::NoSpace { offset, len: len as u64 });

@@ -1,4 +1,4 @@
-//! The real medium: a raw block device, or a file that plays one, past the page cache.
+//! The real disk: a raw block device or a file, accessed with direct I/O.
 //!
 //! Opening takes an exclusive lock on the file (and `O_EXCL` on a block device), so that two OSDs never share one;
 //! the lock ends with the process. A filesystem that refuses O_DIRECT is used through its page cache, where
@@ -27,9 +27,9 @@ pub(crate) const MAX_PIECES: usize = 1024;
 pub struct OpenOptions {
     /// The device or file.
     pub path: PathBuf,
-    /// Make the file, sparse, with this many bytes if it does not exist. Never changes an existing one.
+    /// Create a sparse file of this many bytes if it does not exist. An existing file is never changed.
     pub create_len: Option<u64>,
-    /// Never write: for checks of a device that is offline.
+    /// Open read-only, for offline checks.
     pub read_only: bool,
 }
 
@@ -42,12 +42,12 @@ pub struct FileDisk {
     /// A block device that supports discard.
     discards: bool,
     direct: bool,
-    /// The kernel tells of what it could not write once: one sync at a time, and none after one that failed.
+    /// The kernel reports a writeback error only once. So syncs run one at a time, and none runs after a failed one.
     sync_failed: Mutex<bool>,
 }
 
 impl FileDisk {
-    /// Opens, and makes if asked.
+    /// Opens the disk, and creates the file if the options say so.
     ///
     /// # Errors
     /// When it is missing, in use, neither file nor block device, or smaller than one block.
@@ -190,11 +190,11 @@ impl Disk for FileDisk {
     }
 
     fn access(&self) -> Access {
-        // A block device's name lies on a tmpfs too.
+        // A block device's node is on a tmpfs too.
         if !self.block_device && rustix::fs::fstatfs(&self.fd).is_ok_and(|below| below.f_type == libc::TMPFS_MAGIC) {
             return Access::Inline;
         }
-        // Container runtimes forbid io_uring unless they are told otherwise.
+        // Container runtimes forbid io_uring by default.
         let ring = self.direct.then(|| Ring::new(self.fd.try_clone()?, self.len())).and_then(Result::ok);
         ring.map_or(Access::Threads, |ring| Access::Ring(Box::new(ring)))
     }
@@ -203,7 +203,7 @@ impl Disk for FileDisk {
         !self.block_device
     }
 
-    /// Reads and writes name their places, so that the file's own position is free to be moved.
+    /// All reads and writes are positional, so moving the file offset here is harmless.
     fn has_hole(&self, offset: u64, len: u64) -> bool {
         let next = || rustix::fs::seek(&self.fd, SeekFrom::Hole(offset));
         !self.block_device && next().is_ok_and(|hole| hole < offset.saturating_add(len))
@@ -216,7 +216,7 @@ impl Disk for FileDisk {
         let len = self.len();
         let seek = |to| match rustix::fs::seek(&self.fd, to) {
             Ok(at) => Ok(at.min(len)),
-            // Nothing of that kind follows, or the filesystem cannot tell.
+            // No hole follows, or the filesystem cannot tell.
             Err(Errno::NXIO | Errno::INVAL | Errno::OPNOTSUPP) => Ok(len),
             Err(errno) => Err(io_error("seek", 0, len, errno)),
         };
@@ -261,8 +261,8 @@ fn lock(fd: &OwnedFd, path: &Path) -> Result<(), Error> {
     }
 }
 
-/// After a write that failed in an earlier life the page cache holds bytes that the disk does not have, and calls them
-/// written. What is read from here on is what is there.
+/// Drops the file's cached pages. After a failed write by an earlier process, the page cache can hold clean pages that never
+/// reached the disk. Later reads must see what the disk has.
 fn forget_pages(fd: &OwnedFd) -> Result<(), Errno> {
     rustix::fs::fdatasync(fd)?;
     rustix::fs::fadvise(fd, 0, None, Advice::DontNeed)

@@ -1,8 +1,9 @@
-//! Huge pages under the heap: direct I/O pins fewer of them, and the index is found with fewer walks of page tables.
+//! Huge pages for the heap: direct I/O pins fewer pages, and index lookups need fewer page table walks.
 
 use rustix::mm::{Advice, madvise};
 
-/// Asks for them under the mapping from which this thread allocates; whether the kernel took the advice. It costs some MiB.
+/// Requests huge pages for the mapping from which this thread allocates, at a cost of some MiB. Returns whether the kernel
+/// accepted the advice.
 pub fn prefer_huge_pages() -> bool {
     let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
     let range = |line: &str| {

@@ -1,11 +1,11 @@
-//! Block devices and files behind one trait: what the store believes a medium is, and nothing more.
+//! Block devices and files behind one trait, which defines all that the store assumes about a disk.
 //!
-//! A disk is a run of bytes addressed in 4 KiB blocks. A write is volatile until a later [`Disk::sync`] that was
-//! issued after the write completed returns. Until then a power cut may keep it, lose it, keep parts of it in any
-//! order, or leave rubbish where it was being written; it touches nothing else. [`FileDisk`] is the real thing;
-//! [`SimDisk`] is the same contract with the cruelty on demand; [`FaultyDisk`] stands in front of a real one in tests.
+//! A disk is a byte range addressed in 4 KiB blocks. A write is volatile until a [`Disk::sync`] that was issued after the
+//! write completed has returned. Until then a power cut may keep the write, lose it, keep parts of it in any order, or leave
+//! garbage in its range; it affects nothing else. [`FileDisk`] is the real implementation. [`SimDisk`] simulates the same
+//! contract, including its worst cases. [`FaultyDisk`] injects faults into a real disk in tests.
 //!
-//! This is the only crate that opens block files. It never retries, never caches, and never decides what an error means.
+//! This is the only crate that opens block files. It never retries, caches or interprets an error.
 
 mod extents;
 mod faulty;
@@ -28,57 +28,59 @@ pub use sim::{CrashPolicy, Injection, SimDisk};
 /// Offsets and lengths of every call are multiples of this.
 pub const BLOCK: u64 = 4096;
 
-/// What went wrong, with what the medium said.
+/// A disk error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The system call failed.
     #[error("{op} of {len} bytes at {offset} failed: {errno}")]
     Io {
-        /// Which call.
+        /// The operation.
         op: &'static str,
-        /// Where, in bytes.
+        /// Offset in bytes.
         offset: u64,
-        /// How much, in bytes.
+        /// Length in bytes.
         len: u64,
-        /// What the kernel said.
+        /// The kernel's error code.
         errno: rustix::io::Errno,
     },
-    /// The device or its filesystem has no room for the write.
+    /// The device or its filesystem has no space for the write.
     #[error("no space left to write {len} bytes at {offset}")]
     NoSpace {
-        /// Where, in bytes.
+        /// Offset in bytes.
         offset: u64,
-        /// How much, in bytes.
+        /// Length in bytes.
         len: u64,
     },
     /// Offset or length is not a multiple of [`BLOCK`], or the range ends beyond the device. A bug of the caller.
-    #[error("{op} of {len} bytes at {offset} does not fit a device of {device} bytes in blocks of 4096")]
+    #[error(
+        "{op} of {len} bytes at {offset} is not aligned to 4096 bytes or exceeds the device size of {device} bytes"
+    )]
     BadRange {
-        /// Which call.
+        /// The operation.
         op: &'static str,
-        /// Where, in bytes.
+        /// Offset in bytes.
         offset: u64,
-        /// How much, in bytes.
+        /// Length in bytes.
         len: u64,
         /// Size of the device.
         device: u64,
     },
     /// Another process holds the device, or the kernel does: a filesystem, a volume group, an array.
-    #[error("{path} is in use by another process, or mounted; an OSD owns its device alone")]
+    #[error("{path} is in use by another process, or mounted; an OSD needs exclusive access to its device")]
     Busy {
         /// The device or file.
         path: String,
     },
-    /// The device could not be opened or made.
+    /// The device could not be opened or created.
     #[error("cannot open {path}: {errno}")]
     Open {
         /// The device or file.
         path: String,
-        /// What the kernel said.
+        /// The kernel's error code.
         errno: rustix::io::Errno,
     },
-    /// The simulated power is off, or this handle belongs to a life before the last power cut.
-    #[error("the disk has no power")]
+    /// The simulated power is off, or this handle predates the last power cut.
+    #[error("the disk is powered off")]
     PoweredOff,
 }
 
@@ -90,13 +92,13 @@ impl Error {
     }
 }
 
-/// How a thread that may not wait for a disk reads and writes it.
+/// How a thread that must not block reads and writes the disk.
 pub enum Access {
-    /// It leaves that to other threads.
+    /// It hands the I/O to other threads.
     Threads,
-    /// By the calls of [`Disk`]: the medium is memory, and they take less time than waking another thread.
+    /// It calls [`Disk`] directly: the medium is memory, so a call is cheaper than waking another thread.
     Inline,
-    /// Through the kernel's queues.
+    /// It uses io_uring.
     Ring(Box<Ring>),
 }
 
@@ -122,17 +124,16 @@ pub struct HostSpace {
     pub unallocated: u64,
 }
 
-/// A device, or a file that plays one. All calls may come from several threads at once; calls that overlap in time
-/// have no order.
+/// A block device or a file. Calls may come from several threads at once; concurrent calls are unordered.
 #[allow(clippy::len_without_is_empty)] // a device without bytes cannot be opened
 pub trait Disk: Send + Sync + 'static {
-    /// Bytes, a multiple of [`BLOCK`]. It never falls; only [`Disk::probe`] raises it.
+    /// Size in bytes, a multiple of [`BLOCK`]. It never decreases; only [`Disk::probe`] increases it.
     fn len(&self) -> u64;
 
     /// Reads the current state without any data I/O. If the medium has grown, [`Disk::len`] follows it.
     ///
     /// # Errors
-    /// When the kernel does not give it.
+    /// If the kernel query fails.
     fn probe(&self) -> Result<Probe, Error> {
         Ok(Probe { len: self.len(), thin: false, host: None })
     }
@@ -140,20 +141,20 @@ pub trait Disk: Send + Sync + 'static {
     /// Fills `buf` from `offset`.
     ///
     /// # Errors
-    /// When the medium cannot give the bytes; the contents of `buf` are then unspecified.
+    /// If the read fails. The contents of `buf` are then unspecified.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> Result<(), Error>;
 
     /// Writes the pieces one after another from `offset`. Each piece is whole blocks. The bytes may not change
     /// before the call returns (I13), which `Bytes` guarantees.
     ///
     /// # Errors
-    /// When any byte was not taken; the range is then unspecified.
+    /// If any byte was not written. The range is then unspecified.
     fn write_at(&self, offset: u64, pieces: &[Bytes]) -> Result<(), Error>;
 
     /// Makes every write that completed before this call durable.
     ///
     /// # Errors
-    /// After an error nothing is known about any unsynced write; the caller must never sync again and believe it.
+    /// After an error the state of all unsynced writes is unknown, and the caller must not trust any later sync.
     fn sync(&self) -> Result<(), Error>;
 
     /// Writes with forced unit access: these bytes are durable when it returns, and others need not be.
@@ -165,8 +166,7 @@ pub trait Disk: Send + Sync + 'static {
         self.sync()
     }
 
-    /// Takes room for the range from the filesystem below, without writing it where that can be done. What it reads as afterwards
-    /// is unspecified.
+    /// Allocates filesystem space for the range, without writing it if possible. Its contents are then unspecified.
     ///
     /// # Errors
     /// As [`Disk::write_at`].
@@ -180,12 +180,12 @@ pub trait Disk: Send + Sync + 'static {
     /// When the medium refuses; the range is then unspecified.
     fn discard(&self, offset: u64, len: u64) -> Result<(), Error>;
 
-    /// The cheapest way that this medium and this kernel allow.
+    /// The cheapest access method that this disk and kernel support.
     fn access(&self) -> Access {
         Access::Threads
     }
 
-    /// Whether every call has to come through this trait for now, and may take long, whatever [`Disk::access`] said.
+    /// Whether all I/O must currently go through this trait, and may block, regardless of [`Disk::access`].
     fn intercepts(&self) -> bool {
         false
     }
@@ -195,7 +195,7 @@ pub trait Disk: Send + Sync + 'static {
         false
     }
 
-    /// Whether writing this range may need room that the filesystem below has not given yet.
+    /// Whether writing this range may need space that the filesystem has not allocated yet.
     fn has_hole(&self, offset: u64, len: u64) -> bool {
         let _ = (offset, len);
         false

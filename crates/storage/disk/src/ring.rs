@@ -1,10 +1,10 @@
-//! Reads and writes through io_uring: many by one system call, and no other thread between a loop and its device.
+//! Reads and writes through io_uring: many per system call, with no thread between the event loop and the device.
 //!
-//! Syncs do not come here: the kernel would hand each to a thread of its own. That of [`crate::FileDisk`] covers the writes whose
-//! results were taken from here before, because it is the same open file. For the same reason the kernel reports a failure to
-//! only one of the syncs and FUA writes that are under way: the caller has one at a time, and none after one that failed.
+//! Syncs do not use the ring, because the kernel would hand each to a worker thread. A sync of [`crate::FileDisk`] covers the
+//! ring's completed writes, because both use the same open file. For the same reason the kernel reports a failure to only one
+//! of the syncs and FUA writes in flight, so the caller issues one at a time and none after a failure.
 //!
-//! Invariant: memory that the kernel was told of stays in `flights` until its completion was read.
+//! Invariant: memory passed to the kernel stays in `flights` until its completion has been read.
 
 use std::collections::BTreeMap;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -17,20 +17,20 @@ use rustix::io::Errno;
 use crate::file::{MAX_PIECES, io_error};
 use crate::{AlignedBuf, BLOCK, BufferPool, Error, check_range};
 
-/// Operations under way at most.
+/// Maximum number of operations in flight.
 const DEPTH: u32 = 256;
 
-/// The queues to one disk. Its descriptor is readable while results wait.
+/// The io_uring of one disk. Its descriptor is readable while completions are pending.
 pub struct Ring {
     queues: IoUring,
     file: OwnedFd,
     len: u64,
     flights: BTreeMap<u64, Flight>,
-    /// Of flights that have ended, for the next ones.
+    /// Allocations of completed operations, for reuse.
     spare: Vec<Lists>,
 }
 
-/// What is left to do of one operation.
+/// The remaining part of an operation in flight.
 struct Flight {
     offset: u64,
     left: usize,
@@ -43,7 +43,7 @@ enum Kind {
     Write { fua: bool },
 }
 
-/// What is left of a write's bytes, and where the kernel finds those of either kind.
+/// The remaining bytes of a write, and the iovecs of a read or write.
 #[derive(Default)]
 struct Lists {
     pieces: Vec<Bytes>,
@@ -64,12 +64,12 @@ impl Ring {
         self.len = len;
     }
 
-    /// Queues a read under an `id` that nothing under way has. `false`: not taken, ask [`crate::Disk::read_at`].
+    /// Queues a read under an `id` that is not in flight. Returns `false` if not queued: use [`crate::Disk::read_at`] then.
     pub fn read(&mut self, id: u64, offset: u64, len: usize, pool: &BufferPool) -> bool {
         self.take(id, offset, len, &[], || Kind::Read(pool.take(len)))
     }
 
-    /// The same for a write, as [`crate::Disk::write_at`] or [`crate::Disk::write_fua`] has it.
+    /// Like [`Ring::read`], for a write with the semantics of [`crate::Disk::write_at`] or [`crate::Disk::write_fua`].
     pub fn write(&mut self, id: u64, offset: u64, pieces: &[Bytes], fua: bool) -> bool {
         let fits = |piece: &Bytes| is_aligned(piece) && piece.len().is_multiple_of(BLOCK as usize);
         let len = pieces.iter().map(Bytes::len).sum();
@@ -78,10 +78,10 @@ impl Ring {
             && self.take(id, offset, len, pieces, || Kind::Write { fua })
     }
 
-    /// Hands to the kernel what is queued. `false`: it has no room for all of it now, ask again.
+    /// Submits the queued operations. Returns `false` if the kernel could not take all of them: call it again.
     ///
     /// # Errors
-    /// When the ring is of no use any more.
+    /// If the ring has failed permanently.
     pub fn submit(&mut self) -> std::io::Result<bool> {
         if !self.queues.submission().is_empty()
             && let Err(error) = self.queues.submit()
@@ -92,7 +92,7 @@ impl Ring {
         Ok(self.queues.submission().is_empty())
     }
 
-    /// The next result: the bytes of a read, none of a write. It may queue the rest of an operation that came back short.
+    /// The next result: the data of a read, or empty for a write. It may requeue the rest of a short read or write.
     pub fn poll_done(&mut self) -> Option<(u64, Result<Bytes, Error>)> {
         loop {
             let completion = self.queues.completion().next()?;
@@ -142,13 +142,13 @@ impl Ring {
                     .build()
             }
         };
-        // SAFETY: the vectors and the memory that they name are on the heap, so they stay in place when the flight moves, and
-        // nobody touches or frees them before the completion was read; see `drop`. The file lives as long as the ring.
+        // SAFETY: the vectors and their buffers are on the heap, so they stay in place when the flight moves, and they are
+        // not touched or freed before the completion is read; see `drop`. The file lives as long as the ring.
         unsafe { self.queues.submission().push(&entry.user_data(id)) }.expect("the queue has a place for each flight");
     }
 }
 
-/// Pieces that lie side by side in memory as one: the kernel pins and maps each vector by itself.
+/// Merges pieces that are adjacent in memory, because the kernel pins and maps each vector separately.
 fn joined(pieces: &[Bytes]) -> impl Iterator<Item = libc::iovec> {
     let runs = pieces.chunk_by(|piece, next| piece.as_ptr_range().end == next.as_ptr());
     runs.map(|run| libc::iovec {
@@ -158,7 +158,7 @@ fn joined(pieces: &[Bytes]) -> impl Iterator<Item = libc::iovec> {
 }
 
 impl Flight {
-    /// Takes what the kernel returned: bytes, or an error's number below zero.
+    /// Applies a completion result: a byte count, or a negative errno.
     fn advance(&mut self, result: i32) -> Result<(), Error> {
         let op = if matches!(self.kind, Kind::Read(_)) { "read" } else { "write" };
         let mut moved = match result {
@@ -185,7 +185,7 @@ impl AsRawFd for Ring {
 }
 
 impl Drop for Ring {
-    /// Waits for what is under way. Where that cannot be done, its memory is left to the kernel.
+    /// Waits for the operations in flight. If that fails, their memory is leaked, because the kernel may still use it.
     fn drop(&mut self) {
         while !self.flights.is_empty() {
             match self.queues.submit_and_wait(1) {

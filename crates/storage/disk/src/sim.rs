@@ -1,10 +1,9 @@
-//! A disk in memory that keeps exactly what the contract promises and, on a power cut, as little more as it likes.
+//! An in-memory disk that guarantees only what the [`Disk`] contract promises, and simulates power cuts.
 //!
-//! Everything random comes from the seed. Writes since the last completed sync are remembered one by one; a power
-//! cut keeps each of them whole, in part (per 512-byte sector), not at all, or with a flipped bit, applied in a
-//! shuffled order. Each call that changes the medium counts as one I/O, so that a test can cut the power at every
-//! index. A handle outlives its power: after a cut only a handle from [`SimDisk::power_on`] works, so that what an
-//! old life drops late cannot touch the medium.
+//! All randomness comes from the seed. Each write since the last completed sync is recorded. A power cut applies these writes
+//! in shuffled order: whole, in part (per 512-byte sector), not at all, or with a flipped bit. Each call that changes the
+//! medium counts as one I/O, so that a test can cut the power at every index. After a cut only a handle from
+//! [`SimDisk::power_on`] works, so that late I/O through an old handle cannot change the medium.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -23,7 +22,7 @@ type Page = Arc<[u8; BLOCK as usize]>;
 pub struct CrashPolicy {
     /// Parts per thousand: the write is lost whole.
     pub lose: u32,
-    /// Parts per thousand: each of its sectors is kept or lost by the toss of a coin.
+    /// Parts per thousand: each sector of the write is kept or lost at random.
     pub tear: u32,
     /// Parts per thousand: it is kept, with one bit flipped.
     pub flip: u32,
@@ -32,7 +31,7 @@ pub struct CrashPolicy {
 }
 
 impl CrashPolicy {
-    /// A bit of everything.
+    /// A mix of lost, torn, corrupted and reordered writes.
     pub const HARSH: Self = Self { lose: 300, tear: 300, flip: 50, reorder: true };
     /// Everything unsynced is gone: what a volatile cache does.
     pub const LOSE_ALL: Self = Self { lose: 1000, tear: 0, flip: 0, reorder: false };
@@ -40,7 +39,7 @@ impl CrashPolicy {
     pub const KEEP_ALL: Self = Self { lose: 0, tear: 0, flip: 0, reorder: false };
 }
 
-/// A fault to come.
+/// A fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Injection {
     /// The power goes when the I/O with this index (from 0, see [`SimDisk::io_index`]) is attempted. A write in
@@ -48,13 +47,13 @@ pub enum Injection {
     PowerOffAt(u64),
     /// The next sync fails; what was unsynced stays so.
     SyncError,
-    /// The sync after so many more fails.
+    /// A sync fails after this many more have succeeded.
     SyncErrorAt(u64),
     /// The next write that touches this byte fails.
     WriteError(u64),
     /// Reads that touch this byte fail, until it is written again.
     ReadError(u64),
-    /// Writes to blocks that were never written, or were punched, fail for want of space (true), or no longer (false).
+    /// While true, writes to blocks that were never written, or were punched, fail for lack of space.
     Full(bool),
 }
 
@@ -115,7 +114,7 @@ impl SimDisk {
         Self { medium: Arc::new(Mutex::new(medium)), len: len / BLOCK * BLOCK, power_cycle: 1 }
     }
 
-    /// The same, which says that it [wants to be written ahead](Disk::wants_prewrite).
+    /// A blank disk that [asks for prewriting](Disk::wants_prewrite).
     #[must_use]
     pub fn sparse(len: u64, seed: u64) -> Self {
         let disk = Self::new(len, seed);
@@ -142,15 +141,15 @@ impl SimDisk {
         self.medium.lock().expect("no panic happens under this lock")
     }
 
-    /// The power goes now: unsynced writes meet their fate and all handles die.
+    /// Cuts the power: applies `policy` to unsynced writes and invalidates all handles.
     pub fn power_off(&self, policy: CrashPolicy) {
         let mut medium = self.medium();
         medium.powered = false;
         medium.settle(policy);
     }
 
-    /// Power again (after whatever `policy` does to writes that were still unsynced), and the one handle that
-    /// works. Injections that were to come are forgotten.
+    /// Applies `policy` to writes that are still unsynced, restores the power, and returns the only valid handle. Pending
+    /// injections are dropped.
     #[must_use]
     pub fn power_on(&self, policy: CrashPolicy) -> Self {
         let mut medium = self.medium();
@@ -170,7 +169,7 @@ impl SimDisk {
         Self { medium: Arc::new(Mutex::new(copy)), len: self.len, power_cycle: self.power_cycle }
     }
 
-    /// Plans a fault.
+    /// Schedules a fault.
     pub fn inject(&self, fault: Injection) {
         let mut medium = self.medium();
         match fault {
@@ -183,7 +182,7 @@ impl SimDisk {
         }
     }
 
-    /// Rot: flips one bit at rest, synced or not.
+    /// Simulates bit rot: flips one stored bit, synced or not.
     pub fn flip_bit(&self, offset: u64, bit: u8) {
         let mut medium = self.medium();
         let (page, at) = (offset / BLOCK, (offset % BLOCK) as usize);
@@ -244,7 +243,7 @@ impl SimDisk {
         Ok(())
     }
 
-    /// Counts one I/O; true when the power goes with it.
+    /// Counts one I/O. Returns true if the power is cut at it.
     fn count(medium: &mut Medium) -> bool {
         let index = medium.io_index;
         medium.io_index += 1;

@@ -1,5 +1,5 @@
-//! Between the loop and the metadata service: the loop asks through a bounded channel, the answers come back as facts
-//! through the inbox and the waker. The loop never waits for the metadata service.
+//! The bridge between the event loop and the metadata service. The loop sends requests through a bounded channel; results
+//! come back as events through the inbox and the waker. The loop never waits for the metadata service.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,29 +16,28 @@ use tokio::task::JoinSet;
 
 use crate::shard;
 
-/// How often an OSD reports; and after a report that had no news either way. With an attempt that is lost at a silent member,
-/// that is still less than the silence which the metadata service allows.
+/// Interval between reports, and the longer interval after a report with no change in either direction. Even if one attempt
+/// is lost at an unresponsive member, the gap stays below the metadata service's timeout.
 const REPORT_MS: u64 = 1000;
 pub(crate) const IDLE_REPORT_MS: u64 = 2000;
 
-/// Questions that may wait; the core asks few, and each at most once at a time.
+/// Capacity of the request channel. The core sends few requests, and has each outstanding at most once.
 pub(crate) const MAX_CONTROL_REQUESTS: usize = 4096;
 
-/// What the loop asks.
+/// A request from the event loop to the metadata service.
 #[derive(Debug)]
 pub(crate) enum ControlRequest {
-    /// These compare-and-swaps, as one command.
+    /// Propose these compare-and-swaps as one command.
     Propose(CasToken, Vec<PgChange>),
-    /// Say that this OSD is down.
+    /// Report this OSD as down.
     Down(OsdId, Incarnation, DownEvidence),
-    /// Say that this PG holds nothing of a deleted volume any more, or no layer above these snapshots of it, as long as
-    /// this interval lasts.
+    /// Report that this PG has no data of a deleted volume, or no layer above these snapshots. Valid for this interval.
     Purged(VolumeId, PgId, Vec<SnapId>, ConfVersion),
     /// This epoch is durable here.
     Acknowledge(Epoch),
-    /// Say what a scrub found.
+    /// Report the outcome of a scrub.
     Scrubbed(Box<ScrubOutcome>),
-    /// The disk, for the next report.
+    /// Disk statistics for the next report.
     Disk {
         /// Bytes stored.
         used: u64,
@@ -47,28 +46,28 @@ pub(crate) enum ControlRequest {
     },
 }
 
-/// What the loop learns.
+/// An event for the event loop from the control task or the disk monitor.
 #[derive(Debug)]
 pub(crate) enum ControlEvent {
     /// A newer map.
     Map(Arc<ClusterMap>),
-    /// What came of a proposal.
+    /// The outcome of a proposal.
     Decided(CasToken, CasOutcome),
-    /// These groups are to be scrubbed.
+    /// Scrub these PGs.
     Scrub(Vec<meta::ScrubOrder>),
-    /// The outcome of this order has arrived.
+    /// The metadata service has received the outcome of this scrub order.
     ScrubReported(PgId, u64),
-    /// The disk has this many bytes now, and the store has another length.
+    /// The disk now has this many bytes, which differs from the store's length.
     DiskResized(u64),
     /// From the disk monitor: retry what found no space, and begin a trim round if `trim`.
     DiskTick { trim: bool },
-    /// This life was declared dead.
+    /// This incarnation was declared dead.
     Dead,
-    /// Stop in order.
+    /// Shut down gracefully.
     Shutdown,
 }
 
-/// Facts for the loop, and the waker that tells it so.
+/// The event loop's queue of control events, and its waker.
 pub(crate) struct Inbox {
     events: Mutex<Vec<ControlEvent>>,
     waker: Arc<Waker>,
@@ -80,20 +79,20 @@ impl Inbox {
     }
 
     pub(crate) fn put(&self, event: ControlEvent) {
-        let mut events = self.events.lock().expect("no holder panics");
-        // Only the newest map counts: a slow loop does not collect old ones.
+        let mut events = self.events.lock().expect("the lock is not poisoned");
+        // Keep only the newest map, so that old ones do not pile up behind a slow loop.
         if matches!(event, ControlEvent::Map(_)) {
             events.retain(|event| !matches!(event, ControlEvent::Map(_)));
         }
         events.push(event);
         drop(events);
         if let Err(error) = self.waker.wake() {
-            tracing::error!(%error, "cannot wake the loop");
+            tracing::error!(%error, "cannot wake the event loop");
         }
     }
 
     pub(crate) fn take(&self) -> Vec<ControlEvent> {
-        std::mem::take(&mut *self.events.lock().expect("no holder panics"))
+        std::mem::take(&mut *self.events.lock().expect("the lock is not poisoned"))
     }
 }
 
@@ -105,7 +104,7 @@ pub(crate) struct Control {
     pub(crate) inbox: Arc<Inbox>,
 }
 
-/// What the next report says.
+/// The contents of the next report.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Report {
     acked: Epoch,
@@ -114,7 +113,7 @@ struct Report {
 }
 
 impl Control {
-    /// Serves the loop's questions and feeds it maps, until the channel closes.
+    /// Serves the loop's requests and forwards maps to it, until the channel closes.
     pub(crate) async fn run(self, mut requests: mpsc::Receiver<ControlRequest>, mut maps: MapWatch) {
         let this = Arc::new(self);
         let mut tasks = JoinSet::new();
@@ -127,7 +126,7 @@ impl Control {
                         report.send_if_modified(|report| std::mem::replace(&mut report.acked, epoch) != epoch);
                     }
                     Some(ControlRequest::Disk { used, oldest_io_ms }) => {
-                        // Goes along with the next report; not a reason for one.
+                        // Sent with the next report, but does not trigger one.
                         report.send_if_modified(|report| {
                             (report.used, report.oldest_io_ms) = (used, oldest_io_ms);
                             false
@@ -179,7 +178,7 @@ impl Control {
             ControlRequest::Acknowledge(_) | ControlRequest::Disk { .. } => return,
         };
         if let Err(error) = outcome {
-            tracing::warn!(%error, "a report to the metadata service failed; the core repeats it if it still holds");
+            tracing::warn!(%error, "report to the metadata service failed; it will be retried if it still applies");
         }
     }
 
@@ -214,7 +213,7 @@ impl Control {
         }
     }
 
-    /// A refusal decides nothing was changed; no answer decides nothing at all.
+    /// A refusal means that nothing changed. Without a reply the outcome is unknown.
     async fn propose(&self, changes: Vec<PgChange>) -> CasOutcome {
         let request = meta::ChangePgsRequest {
             mutation: None,
@@ -231,7 +230,7 @@ impl Control {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "the outcome of a proposal is unknown");
+                tracing::warn!(%error, "outcome of PG change proposal is unknown");
                 CasOutcome::Unknown
             }
         }
@@ -254,7 +253,7 @@ impl Control {
                 Ok(reply) if !reply.scrubs.is_empty() => self.inbox.put(ControlEvent::Scrub(reply.scrubs)),
                 Ok(_) if same => pause = IDLE_REPORT_MS,
                 Ok(_) => {}
-                Err(error) => tracing::debug!(%error, "the report did not reach the metadata service"),
+                Err(error) => tracing::debug!(%error, "cannot send OSD report to the metadata service"),
             }
             let now = shard::now();
             tokio::select! {
@@ -280,7 +279,7 @@ fn change_to(change: &PgChange) -> meta::PgChange {
 
 fn decision_from(outcome: meta::PgOutcome) -> Option<PgDecision> {
     if !outcome.refused.is_empty() {
-        tracing::info!(pg = ?outcome.pg, refused = outcome.refused, "a change of a PG was refused");
+        tracing::info!(pg = ?outcome.pg, refused = outcome.refused, "PG change refused by the metadata service");
     }
     let (pg, now) = <(PgId, PgConfig)>::try_from(outcome.now?).ok()?;
     Some(PgDecision { pg, applied: outcome.applied, now })

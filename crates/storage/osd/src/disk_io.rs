@@ -1,9 +1,9 @@
-//! Performs what the store wants without letting the loop wait for a disk. Reads and writes go the cheapest way that the disk
-//! has. Syncs, bulk work in the background, and all else where it has none, go to a few threads, which hand the results back
-//! through a queue and the loop's waker. The store keeps every order that matters by itself.
+//! Performs the store's I/O without blocking the event loop. Reads and writes use the cheapest method that the disk supports.
+//! Syncs, bulk background work, and all I/O on a disk without such a method go to a few threads, which return results through
+//! a queue and the loop's waker. The store enforces all necessary ordering itself.
 //!
-//! A write that finds no space is kept and repeated, and the store sees only that it takes long. Even an overwrite can
-//! need space: on a copy-on-write filesystem, in a sparse copy of the file, or on a thin-provisioned device.
+//! A write that fails for lack of space is kept and retried; the store only sees a slow write. Even an overwrite can need
+//! space: on a copy-on-write filesystem, in a sparse copy of the file, or on a thin-provisioned device.
 
 use std::collections::VecDeque;
 use std::os::fd::AsRawFd as _;
@@ -19,28 +19,28 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use crate::spin::Spin;
 
-/// Threads: one may be in a flush while others read and write.
+/// Number of disk threads. One may be in a flush while others read and write.
 const THREADS: usize = 4;
 
-/// Threads that may be busy with what nobody waits for.
+/// Maximum number of threads busy with background work.
 const BACKGROUND: usize = 2;
 
-/// Background writes of more bytes are bulk work.
+/// Background writes larger than this many bytes count as bulk work.
 const BULK: usize = 64 << 10;
 
-/// The ways to the disk, and what is under way.
+/// The disk's I/O engines and the operations in flight.
 pub(crate) struct DiskIo {
     access: Access,
-    /// To be performed by the loop itself, when it has sent what others can work on meanwhile.
+    /// I/O that the loop performs itself, after it has sent the messages that peers can work on in the meantime.
     inline: Vec<Io>,
     done: Vec<(IoId, IoResult)>,
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
     started: FxHashMap<IoId, Instant>,
     spin: Spin,
-    /// Unfinished writes that are repeated if they find no space.
+    /// Unfinished writes, kept for a retry in case they fail for lack of space.
     writes: FxHashMap<IoId, Io>,
-    /// Those that have found none, and those of them that wait for the next attempt.
+    /// Writes that failed for lack of space. `retries` has those that wait for the next attempt.
     stalled: FxHashSet<IoId>,
     retries: Vec<Io>,
     last_error: Option<(Instant, Error)>,
@@ -140,7 +140,7 @@ impl DiskIo {
         })
     }
 
-    /// Takes these, to perform them in any order.
+    /// Submits a batch. Its operations may run in any order.
     pub(crate) fn submit(&mut self, batch: &mut Vec<Io>) {
         if batch.is_empty() {
             return;
@@ -150,7 +150,7 @@ impl DiskIo {
             [io] if self.started.is_empty() && is_quick_read(io) => self.spin.begin(io.id, now),
             _ => self.spin.cancel(),
         }
-        // A scrub's reads wait behind everything else for as long as it takes: their age says nothing about the disk.
+        // Scrub reads can wait behind all other I/O indefinitely, so their age says nothing about the disk.
         let counts = |io: &&Io| !(io.background && matches!(io.op, IoOp::Read { .. }));
         self.started.extend(batch.iter().filter(counts).map(|io| (io.id, now)));
         let repeatable = |io: &&Io| !io.may_lack_space && matches!(io.op, IoOp::Write { .. });
@@ -176,7 +176,7 @@ impl DiskIo {
         matches!(self.access, Access::Inline)
     }
 
-    /// Ends a turn of the loop. Whether the next has to follow without waiting.
+    /// Ends a loop iteration. Returns whether the next one must follow without waiting.
     pub(crate) fn end_iteration(&mut self) -> std::io::Result<bool> {
         if let Access::Ring(ring) = &mut self.access {
             return Ok(!ring.submit()? || self.spin.should_spin(Instant::now));
@@ -188,7 +188,7 @@ impl DiskIo {
 
     fn hand_over(&self, batch: &mut Vec<Io>) {
         let many = batch.len() > 1;
-        let mut wanted = self.shared.wanted.lock().expect("no holder panics");
+        let mut wanted = self.shared.wanted.lock().expect("the lock is not poisoned");
         for io in batch.drain(..) {
             if io.background { wanted.background.push_back(io) } else { wanted.urgent.push_back(io) }
         }
@@ -196,10 +196,10 @@ impl DiskIo {
         if many { self.shared.some.notify_all() } else { self.shared.some.notify_one() }
     }
 
-    /// What is done since the last call.
+    /// The operations completed since the last call.
     pub(crate) fn take_done(&mut self) -> impl Iterator<Item = (IoId, IoResult)> {
         let done = &mut self.done;
-        done.append(&mut self.shared.done.lock().expect("no holder panics"));
+        done.append(&mut self.shared.done.lock().expect("the lock is not poisoned"));
         if let Access::Ring(ring) = &mut self.access {
             done.extend(std::iter::from_fn(|| ring.poll_done()).map(|(id, result)| (IoId(id), result)));
         }
@@ -225,12 +225,12 @@ impl DiskIo {
         done.drain(..)
     }
 
-    /// Whether a write has found no space and has not succeeded since.
+    /// Whether a write has failed for lack of space and has not succeeded since.
     pub(crate) fn is_stalled(&self) -> bool {
         !self.stalled.is_empty()
     }
 
-    /// Repeats the writes that found no space.
+    /// Retries the writes that failed for lack of space.
     pub(crate) fn retry_stalled(&mut self) {
         let mut retries = std::mem::take(&mut self.retries);
         if !retries.is_empty() {
@@ -250,37 +250,37 @@ impl DiskIo {
         }
     }
 
-    /// Operations that are not done.
+    /// Number of unfinished operations.
     pub(crate) fn waiting(&self) -> usize {
         self.started.len()
     }
 
-    /// Age of the oldest operation that is not done, in milliseconds; 0 when there is none.
+    /// Age of the oldest unfinished operation in milliseconds; 0 if there is none.
     pub(crate) fn oldest_ms(&self) -> u32 {
         let oldest = self.started.values().min();
         oldest.map_or(0, |at| u32::try_from(at.elapsed().as_millis()).unwrap_or(u32::MAX))
     }
 }
 
-/// Whether it would be in the way of what somebody waits for.
+/// Whether this is background work large enough to delay foreground I/O.
 fn is_bulk(io: &Io) -> bool {
     let small =
         matches!(&io.op, IoOp::Write { pieces, .. } if pieces.iter().map(|piece| piece.len()).sum::<usize>() <= BULK);
     io.background && !small
 }
 
-/// Whether somebody waits for it, and a fast disk has it in microseconds.
+/// Whether this is a foreground read that a fast disk completes in microseconds.
 fn is_quick_read(io: &Io) -> bool {
     !io.background && matches!(io.op, IoOp::Read { len, .. } if len <= BULK)
 }
 
 impl Drop for DiskIo {
     fn drop(&mut self) {
-        self.shared.wanted.lock().expect("no holder panics").stop = true;
+        self.shared.wanted.lock().expect("the lock is not poisoned").stop = true;
         self.shared.some.notify_all();
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
-                tracing::error!("a disk thread panicked");
+                tracing::error!("disk thread panicked");
             }
         }
     }
@@ -291,22 +291,22 @@ impl Shared {
         while let Some(io) = self.next() {
             let result = io.op.perform(self.disk.as_ref(), &self.pool);
             if io.background {
-                self.wanted.lock().expect("no holder panics").busy -= 1;
+                self.wanted.lock().expect("the lock is not poisoned").busy -= 1;
             }
             let first = {
-                let mut done = self.done.lock().expect("no holder panics");
+                let mut done = self.done.lock().expect("the lock is not poisoned");
                 done.push((io.id, result));
                 done.len() == 1
             };
-            // One wake-up for all that is done before the loop comes to look.
+            // One wake-up covers everything that completes before the loop collects the results.
             if first && let Err(error) = self.waker.wake() {
-                tracing::error!(%error, "cannot wake the loop");
+                tracing::error!(%error, "cannot wake the event loop");
             }
         }
     }
 
     fn next(&self) -> Option<Io> {
-        let mut wanted = self.wanted.lock().expect("no holder panics");
+        let mut wanted = self.wanted.lock().expect("the lock is not poisoned");
         loop {
             if let Some(io) = wanted.take() {
                 return Some(io);
@@ -314,7 +314,7 @@ impl Shared {
             if wanted.stop {
                 return None;
             }
-            wanted = self.some.wait(wanted).expect("no holder panics");
+            wanted = self.some.wait(wanted).expect("the lock is not poisoned");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Faults on purpose: for tests with real processes, a file says what the disk does wrong, and may change at any time.
+//! Disk fault injection for tests with real processes. A file lists the faults and may change at any time.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -7,14 +7,14 @@ use std::time::Duration;
 use cairn_disk::{Disk, FaultyDisk, parse_faults};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// How soon a changed file counts.
+/// How often the fault file is read.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Puts the faults of the file in front of the disk. They are looked at anew until the guard is dropped.
+/// Wraps the disk so that it fails as the file specifies. The file is polled until the guard is dropped.
 pub(crate) fn inject(disk: Arc<dyn Disk>, file: PathBuf) -> (Arc<dyn Disk>, DropGuard) {
     tracing::warn!(
         file = %file.display(),
-        "THIS OSD'S DISK FAILS ON PURPOSE, as this file says: it is for tests, and data on it may be lost"
+        "DISK FAULT INJECTION IS ENABLED: for tests only; data on this OSD may be lost"
     );
     let faulty = Arc::new(FaultyDisk::new(disk, u64::from(std::process::id())));
     let mut known = String::new();
@@ -38,34 +38,36 @@ pub(crate) fn inject(disk: Arc<dyn Disk>, file: PathBuf) -> (Arc<dyn Disk>, Drop
     (faulty, stop.drop_guard())
 }
 
-/// Takes over what the file says, if it changed. A missing file says nothing; nonsense changes nothing.
+/// Applies the file if it has changed. A missing file means no faults; an invalid file changes nothing.
 fn reload(file: &Path, disk: &FaultyDisk, known: &mut String) {
     let text = match std::fs::read_to_string(file) {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-        Err(error) => return tracing::warn!(file = %file.display(), %error, "cannot read the faults"),
+        Err(error) => return tracing::warn!(file = %file.display(), %error, "cannot read disk fault file"),
     };
     if text == *known {
         return;
     }
     match parse_faults(&text) {
         Ok(faults) => {
-            tracing::warn!(?faults, happened = disk.happened(), "the disk fails on purpose like this from now on");
+            tracing::warn!(?faults, happened = disk.happened(), "injected disk faults changed");
             disk.set_faults(faults);
         }
-        Err(error) => tracing::warn!(file = %file.display(), %error, "the faults stay as they were"),
+        Err(error) => {
+            tracing::warn!(file = %file.display(), %error, "invalid disk fault file; keeping the previous faults")
+        }
     }
     *known = text;
 }
 
-/// Leaves the number of faults that happened, for whoever must know that they did.
+/// Writes the number of injected faults to a file, so that a test can check that they happened.
 fn write_tally(tally: &Path, happened: u64, written: &mut u64) {
     if happened == *written {
         return;
     }
     match std::fs::write(tally, happened.to_string()) {
         Ok(()) => *written = happened,
-        Err(error) => tracing::warn!(file = %tally.display(), %error, "cannot leave the number of faults"),
+        Err(error) => tracing::warn!(file = %tally.display(), %error, "cannot write the count of injected faults"),
     }
 }
 

@@ -1,9 +1,9 @@
-//! The object storage daemon: joins the replication core, the store and the network.
+//! The object storage daemon: connects the replication core, the store and the network.
 //!
-//! One thread, the shard's loop, owns the core, the store and every connection; everything that arrived in one turn
-//! is handled, then submitted and sent together. Disk I/O is performed by helper threads, the metadata service is
-//! spoken to from a tokio task; both hand their results to the loop through queues and its waker. The loop decides
-//! nothing: it carries the core's orders to the store and the network, and their facts back.
+//! One thread, the shard's event loop, owns the core, the store and all connections. Each iteration handles everything that
+//! has arrived, then submits and sends the results in one batch. Helper threads perform disk I/O, and a tokio task talks to
+//! the metadata service; both return results through queues and the loop's waker. The loop makes no protocol decisions: it
+//! passes the core's outputs to the store and the network, and their results back.
 
 #![forbid(unsafe_code)]
 

@@ -1,5 +1,5 @@
-//! What this OSD counts for its metrics page, where it has one: a few atomic additions for each request, and the rest when
-//! the disk's use is told anyway.
+//! The OSD's Prometheus metrics, if the process serves any. Each request costs a few atomic additions; the other metrics are
+//! updated together with the disk usage report.
 
 use cairn_store::{Io, IoOp, Usage};
 use cairn_types::OsdId;
@@ -31,14 +31,14 @@ struct State {
     state: &'static str,
 }
 
-/// Seconds of one kind of request.
+/// Latency histograms by request type, in seconds.
 type Latency = Family<Op, Histogram, fn() -> Histogram>;
 
 fn latency() -> Histogram {
     Histogram::new(BUCKETS)
 }
 
-/// What kind of request it is, and over how many bytes.
+/// The type and size of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Work {
     pub(crate) op: &'static str,
@@ -57,7 +57,7 @@ impl Work {
     }
 }
 
-/// The figures of one OSD.
+/// The metrics of one OSD.
 pub(crate) struct Metrics {
     requests: Family<Op, Counter>,
     refused: Family<Op, Counter>,
@@ -74,7 +74,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    /// On this process' page, if it has one.
+    /// Registers the metrics on this process's metrics page. `None` if it has none.
     pub(crate) fn register_on_page() -> Option<Self> {
         let page = cairn_metrics::installed()?;
         let metrics = Self {
@@ -91,18 +91,18 @@ impl Metrics {
             epoch: Gauge::default(),
             recovered: Counter::default(),
         };
-        page.add("osd_requests", "Requests of clients that were answered", metrics.requests.clone());
-        page.add("osd_requests_refused", "Requests that were refused", metrics.refused.clone());
-        page.add("osd_request_bytes", "Bytes of answered requests", metrics.bytes.clone());
-        page.add("osd_request_seconds", "From arrival to reply", metrics.seconds.clone());
-        page.add("osd_requests_in_flight", "Requests under way", metrics.in_flight.clone());
-        page.add("osd_disk_operations", "Operations on the disk; a flush is one of its own", metrics.disk.clone());
-        page.add("osd_disk_queue", "Operations on the disk that are not done", metrics.disk_queue.clone());
-        page.add("osd_disk_oldest_ms", "Age of the oldest of them", metrics.oldest_io_ms.clone());
-        page.add("osd_space_bytes", "The device's space", metrics.space.clone());
-        page.add("osd_pgs", "Placement groups of this OSD", metrics.pgs.clone());
-        page.add("osd_map_epoch", "The map it knows", metrics.epoch.clone());
-        page.add("osd_recovery_bytes", "Data that came to bring it up to date", metrics.recovered.clone());
+        page.add("osd_requests", "Client requests completed", metrics.requests.clone());
+        page.add("osd_requests_refused", "Client requests refused", metrics.refused.clone());
+        page.add("osd_request_bytes", "Bytes of completed client requests", metrics.bytes.clone());
+        page.add("osd_request_seconds", "Client request latency, from arrival to reply", metrics.seconds.clone());
+        page.add("osd_requests_in_flight", "Client requests in flight", metrics.in_flight.clone());
+        page.add("osd_disk_operations", "Disk operations; a flush counts separately", metrics.disk.clone());
+        page.add("osd_disk_queue", "Disk operations in flight", metrics.disk_queue.clone());
+        page.add("osd_disk_oldest_ms", "Age of the oldest disk operation in flight", metrics.oldest_io_ms.clone());
+        page.add("osd_space_bytes", "Device space, by state", metrics.space.clone());
+        page.add("osd_pgs", "Placement groups on this OSD, by state", metrics.pgs.clone());
+        page.add("osd_map_epoch", "Epoch of this OSD's cluster map", metrics.epoch.clone());
+        page.add("osd_recovery_bytes", "Bytes received by recovery and backfill", metrics.recovered.clone());
         Some(metrics)
     }
 
@@ -129,7 +129,7 @@ impl Metrics {
         count("flush", of(|op| matches!(op, IoOp::Write { fua: true, .. } | IoOp::Sync)));
     }
 
-    /// Of another OSD. What comes twice counts twice.
+    /// Counts recovery data in a message from another OSD. Data that is sent twice counts twice.
     pub(crate) fn peer_message(&self, message: &PeerMessage) {
         if let PeerMessage::Pg { body: PgMessage::Push(push), .. } = message {
             let data = push.runs.iter().filter(|run| matches!(run.content, RunContent::Data { .. }));
@@ -137,7 +137,7 @@ impl Metrics {
         }
     }
 
-    /// What changes slowly.
+    /// Updates the gauges for space and queues.
     pub(crate) fn set_usage(&self, usage: &Usage, in_flight: usize, disk_queue: usize, oldest_io_ms: u32) {
         let bytes = |state, bytes: u64| self.space.get_or_create(&State { state }).set(bytes as i64);
         bytes("capacity", usage.capacity);
@@ -149,7 +149,7 @@ impl Metrics {
         self.oldest_io_ms.set(i64::from(oldest_io_ms));
     }
 
-    /// A newer map.
+    /// Updates the PG counts and the epoch from a newer map.
     pub(crate) fn set_map(&self, map: &ClusterMap, own: OsdId) {
         let (mut led, mut followed, mut joining, mut degraded) = (0, 0, 0, 0);
         for (id, pg) in map.pgs.iter().filter(|(_, pg)| pg.acting.contains(&own) || pg.backfill.contains(&own)) {

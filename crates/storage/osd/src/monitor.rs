@@ -47,7 +47,7 @@ impl DiskState {
     }
 }
 
-/// The detail of each condition that holds.
+/// The detail text of each active condition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Findings {
     nearfull: Option<String>,
@@ -96,7 +96,7 @@ impl Observation<'_> {
         Findings { nearfull, full, error: error.map(|error| error_detail(self.device, error)), unused }
     }
 
-    /// What the loop has to do.
+    /// The events to send to the event loop.
     fn control_events(&self) -> impl Iterator<Item = ControlEvent> + use<> {
         let (state, probe) = (self.state, self.probe.as_ref().ok());
         let grown = |len: u64| self.may_grow == Some(true) && len.min(MAX_GROWN_LEN) > state.device_len;
@@ -114,7 +114,7 @@ fn is_nearfull(host: HostSpace, raised: bool) -> bool {
     host.available < host.unallocated.min(if raised { limit + limit / 4 } else { limit })
 }
 
-/// Without the offset, which changes with every error.
+/// Describes the error without its offset, which changes with every error.
 fn error_detail(device: &Path, error: &Error) -> String {
     match error {
         Error::Io { op, errno, .. } => format!("{op} failed with {errno} on {}", device.display()),

@@ -1,8 +1,8 @@
-//! The loop's connections: those that clients and other OSDs dialled to us, and one that we dial to each OSD we speak
-//! to. An OSD pair has two, one for each direction, so that nobody has to agree on who dials.
+//! The event loop's connections: inbound ones from clients and other OSDs, and one outbound connection to each peer OSD. A
+//! pair of OSDs has one connection per direction, so they need not agree on which side dials.
 //!
-//! This knows nothing of PGs. It turns readiness into messages and messages into bytes, and says when an OSD refused
-//! or broke off. What is queued for an OSD is dropped with its connection: the core's protocol sends anew.
+//! This module knows nothing about PGs. It turns readiness events into messages and messages into bytes, and reports refused
+//! and broken peer connections. Messages queued for an OSD are dropped with the connection; the core resends them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -17,35 +17,35 @@ use mio::{Interest, Registry, Token};
 
 use crate::socket::{Listener, Readable, Socket};
 
-/// The first token of connections; below are the waker and the listeners.
+/// The first poll token for connections. Lower ones belong to the waker and the listeners.
 const FIRST_CONNECTION_TOKEN: usize = 1024;
 
-/// Clients beyond this are refused: each may hold buffers. OSDs are not counted.
+/// Maximum number of client connections, since each may hold buffers. OSDs do not count.
 const MAX_CLIENTS: usize = 4096;
 
-/// Whoever dials has a place beyond those of the clients until it has said who it is: it may be an OSD.
+/// Extra slots for connections that have not finished the handshake, since they may come from OSDs.
 const MAX_HANDSHAKES: usize = 256;
 
-/// Where the system gives us no connection, those who wait for one are looked at again after this.
+/// Delay before `accept` is retried after it failed.
 const ACCEPT_RETRY_MS: u64 = 500;
 
-/// An OSD whose connection failed is dialled again after this, doubled up to the longest pause.
+/// Delay before redialling an OSD. It doubles with each failure, up to the maximum.
 const MIN_BACKOFF_MS: u64 = 20;
 const MAX_BACKOFF_MS: u64 = 1000;
 
-/// Whoever dialled and has not said who it is by then is hung up on: its place is wanted by others.
+/// An inbound connection that has not identified itself within this time is closed to free its slot.
 const HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
 
-/// A dial that is not decided in this time has failed.
+/// Timeout for an outbound connection attempt.
 const DIAL_TIMEOUT_MS: u64 = 1000;
 
-/// Messages that wait for a connection to an OSD to open.
+/// Maximum number of messages queued for an OSD while its connection opens.
 const MAX_WAITING: usize = 4096;
 
 /// An incompatible peer keeps dialling, so it is logged at most this often.
 const MISMATCH_LOG_MS: u64 = 10_000;
 
-/// What came in.
+/// A network event for the core.
 #[derive(Debug)]
 pub(crate) enum Arrival {
     /// A client's request.
@@ -68,17 +68,17 @@ pub(crate) struct Network {
     next: usize,
     connections: BTreeMap<usize, Open>,
     peers: BTreeMap<OsdId, Peer>,
-    /// Connections whose turn ended before they were drained.
+    /// Connections that used up their read budget before they were drained.
     unfinished: VecDeque<usize>,
-    /// Connections whose queue was empty before something was put in it.
+    /// Connections with newly queued output to flush.
     unsent: Vec<usize>,
-    /// Empty between reads; its memory is kept.
+    /// Empty between reads; kept to reuse its allocation.
     events: Vec<Event>,
-    /// Who dialled, and until when it may say who it is: the first is due first.
+    /// Accepted connections and their handshake deadlines, earliest first.
     handshakes: VecDeque<(Time, usize)>,
-    /// Connections of strangers and of clients.
+    /// Number of connections that belong to clients or have not identified themselves.
     client_slots: usize,
-    /// Somebody waits to be let in, and no event will say so again.
+    /// When to retry a failed `accept`. No readiness event will announce the pending connections again.
     accept_retry_at: Option<Time>,
     next_mismatch_log: Time,
 }
@@ -93,7 +93,7 @@ struct Open {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Side {
-    /// Accepted, not introduced yet.
+    /// Accepted, but no hello received yet.
     Unknown,
     Client,
     PeerIn(OsdId, Incarnation),
@@ -143,7 +143,7 @@ impl Network {
         })
     }
 
-    /// The map's view of the other OSDs: where they listen now, in which life. A new life is dialled anew.
+    /// Updates the peers' addresses and incarnations from the map. A new incarnation gets a new connection.
     pub(crate) fn handle_peers(
         &mut self,
         epoch: Epoch,
@@ -169,7 +169,7 @@ impl Network {
         }
     }
 
-    /// Queues a message for an OSD, dialling it if need be.
+    /// Queues a message for an OSD, and dials it if necessary.
     pub(crate) fn send(&mut self, now: Time, to: OsdId, message: PeerMessage, arrivals: &mut Vec<Arrival>) {
         let Some(peer) = self.peers.get_mut(&to) else { return };
         match peer.state {
@@ -177,7 +177,7 @@ impl Network {
                 let open = self.connections.get_mut(&token).expect("an open peer has its connection");
                 self.unsent.extend((!open.connection.wants_write()).then_some(token));
                 if open.connection.queue(&Message::from(message)).is_err() {
-                    // Its queue is full: it does not read. What is lost is sent anew on the next connection.
+                    // The queue is full because the peer does not read. Lost messages are resent on the next connection.
                     self.fail_peer(now, to, arrivals);
                 }
             }
@@ -197,13 +197,13 @@ impl Network {
         let Some(open) = self.connections.get_mut(&token) else { return };
         self.unsent.extend((!open.connection.wants_write()).then_some(token));
         if open.connection.queue(&Message::from(reply)).is_err() {
-            tracing::warn!(conn = conn.0, "a client does not read its replies; hanging up");
+            tracing::warn!(conn = conn.0, "closing connection: client does not read its replies");
             self.close(token);
             arrivals.push(Arrival::ClientGone(conn));
         }
     }
 
-    /// Writes everything that was queued in this turn. What does not fit goes when its socket says that there is room.
+    /// Writes everything queued in this iteration. What does not fit is sent when the socket becomes writable.
     pub(crate) fn flush(&mut self, now: Time, arrivals: &mut Vec<Arrival>) {
         while let Some(token) = self.unsent.pop() {
             self.write(now, token, arrivals);
@@ -226,7 +226,7 @@ impl Network {
         }
     }
 
-    /// Gives connections that used up their share another turn. Whether any is left unfinished.
+    /// Continues reading from connections that used up their budget. Returns whether any is still not drained.
     pub(crate) fn handle_unfinished(&mut self, now: Time, arrivals: &mut Vec<Arrival>) -> bool {
         for _ in 0..self.unfinished.len() {
             let Some(token) = self.unfinished.pop_front() else { break };
@@ -235,14 +235,14 @@ impl Network {
         !self.unfinished.is_empty()
     }
 
-    /// Dials that took too long fail; peers with waiting messages are dialled again; strangers are hung up on, and let in.
+    /// Expires dials and handshakes, redials peers that have queued messages, and retries `accept`.
     pub(crate) fn handle_timeout(&mut self, now: Time, arrivals: &mut Vec<Arrival>) {
         if self.accept_retry_at.take_if(|at| *at <= now).is_some() {
             (0..self.listeners.len()).for_each(|listener| self.accept(now, listener));
         }
         while let Some((_, token)) = self.handshakes.pop_front_if(|(until, _)| *until <= now) {
             if self.connections.get(&token).is_some_and(|open| open.side == Side::Unknown) {
-                tracing::info!("somebody connected and did not say who it is; hanging up");
+                tracing::info!("closing connection: handshake timed out");
                 self.close(token);
             }
         }
@@ -268,7 +268,7 @@ impl Network {
             let socket = match self.listeners[listener].accept() {
                 Ok(socket) => socket,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                // Who has given up says nothing of those behind it.
+                // An aborted connection does not affect those queued behind it.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept connections");
@@ -277,13 +277,16 @@ impl Network {
                 }
             };
             if self.client_slots >= MAX_CLIENTS + MAX_HANDSHAKES {
-                tracing::warn!("{} clients and strangers are connected; one more was refused", self.client_slots);
+                tracing::warn!(
+                    connections = self.client_slots,
+                    "rejecting connection: too many clients and pending handshakes"
+                );
                 continue;
             }
             let connection = Connection::accept(self.local, Limits::default());
             match self.open(socket, connection, Side::Unknown) {
                 Ok(token) => self.handshakes.push_back((now.plus_ms(HANDSHAKE_TIMEOUT_MS), token)),
-                Err(error) => tracing::warn!(%error, "cannot watch a connection"),
+                Err(error) => tracing::warn!(%error, "cannot register connection for polling"),
             }
         }
     }
@@ -309,7 +312,7 @@ impl Network {
             to: osd,
             shard: 0,
         };
-        // Each attempt takes the next address: the first that works is the best one for both sides.
+        // Each failure moves on to the next address, so the first one that works is the best for both sides.
         let address = self.peers.get(&osd).and_then(|peer| {
             let index = peer.failures as usize % peer.addresses.len().max(1);
             peer.addresses.get(index).cloned()
@@ -326,7 +329,7 @@ impl Network {
                 if is_refusal(&error) {
                     arrivals.push(Arrival::PeerRefused(osd));
                 } else if cairn_rpc::is_out_of_files(&error) {
-                    tracing::warn!(%osd, %error, "cannot dial; raise this daemon's limit of open files");
+                    tracing::warn!(%osd, %error, "cannot connect to OSD; raise this daemon's open file limit");
                 }
                 self.pause(now, osd);
             }
@@ -384,13 +387,13 @@ impl Network {
             (Event::Hello(Hello { identity: Identity::Osd { id, incarnation }, .. }), Side::Unknown)
                 if self.peers.get(&id).is_some_and(|peer| incarnation < peer.incarnation) =>
             {
-                tracing::info!(osd = %id, %incarnation, "an earlier life dialled; hanging up");
+                tracing::info!(osd = %id, %incarnation, "rejecting connection from stale OSD incarnation");
                 self.close_with_reason(token, CloseReason::DeadIncarnation);
             }
             (Event::Hello(Hello { identity: Identity::Client { .. }, .. }), Side::Unknown)
                 if self.client_slots > MAX_CLIENTS =>
             {
-                tracing::warn!("{MAX_CLIENTS} clients are connected; one more was refused");
+                tracing::warn!(limit = MAX_CLIENTS, "rejecting connection: too many clients");
                 self.close_with_reason(token, CloseReason::TooManyConnections);
             }
             (Event::Hello(hello), Side::Unknown) => {
@@ -399,7 +402,7 @@ impl Network {
                     Identity::Client { .. } => Side::Client,
                     Identity::Osd { id, incarnation } => {
                         self.client_slots -= 1;
-                        // The core does, and has it sent anew where it is damaged.
+                        // The core verifies the payload, and has damaged data resent.
                         open.connection.set_payload_check(PayloadCheck::ByReceiver);
                         Side::PeerIn(id, incarnation)
                     }
@@ -415,7 +418,7 @@ impl Network {
                 arrivals.push(Arrival::Peer(osd, incarnation, message));
             }
             (event, side) => {
-                tracing::warn!(?side, "a message out of place; hanging up: {event:?}");
+                tracing::warn!(?side, ?event, "closing connection: unexpected message");
                 self.close(token);
                 if side == Side::Client {
                     arrivals.push(Arrival::ClientGone(ConnId(token as u64)));
@@ -424,7 +427,7 @@ impl Network {
         }
     }
 
-    /// The life that answers must be the one the map names: messages are for one life only.
+    /// Checks that the peer has the incarnation that the map names. Messages are valid for one incarnation only.
     fn peer_opened(
         &mut self,
         now: Time,
@@ -438,7 +441,7 @@ impl Network {
             return;
         };
         if peer.incarnation != incarnation {
-            tracing::debug!(%osd, %incarnation, "another life answers than the map names; waiting for the map");
+            tracing::debug!(%osd, %incarnation, "peer incarnation differs from the map; waiting for a newer map");
             self.fail_peer(now, osd, arrivals);
             return;
         }
@@ -453,18 +456,18 @@ impl Network {
     fn over(&mut self, now: Time, token: usize, error: &ConnectionError, arrivals: &mut Vec<Arrival>) {
         let Some(open) = self.connections.get_mut(&token) else { return };
         let side = open.side;
-        tracing::debug!(?side, %error, "a connection is over");
+        tracing::debug!(?side, %error, "connection closed");
         if matches!(error, ConnectionError::Incompatible(_)) && now >= self.next_mismatch_log {
             self.next_mismatch_log = now.plus_ms(MISMATCH_LOG_MS);
             tracing::error!(?side, %error, "closing connection with an incompatible build");
         }
-        // The reason for hanging up, as far as it can still be written.
+        // Try to send the close reason.
         let _ = open.connection.on_writable(&mut open.socket);
         match side {
             Side::PeerOut(osd) => self.fail_peer(now, osd, arrivals),
             Side::PeerIn(osd, incarnation) => {
                 self.close(token);
-                // The end of an earlier life's connection may be noticed late, and says nothing of the one after it.
+                // The close of an older incarnation's connection may be noticed late. It says nothing about the newer one.
                 if self.peers.get(&osd).is_none_or(|peer| peer.incarnation <= incarnation) {
                     arrivals.push(Arrival::PeerLost(osd));
                 }
@@ -477,7 +480,7 @@ impl Network {
         }
     }
 
-    /// The connection to an OSD failed: what waited is dropped, and it is dialled again after a pause.
+    /// Handles a failed connection to an OSD: drops the queued messages and redials after a backoff.
     fn fail_peer(&mut self, now: Time, osd: OsdId, arrivals: &mut Vec<Arrival>) {
         let Some(peer) = self.peers.get(&osd) else { return };
         if let Dial::Open { .. } = peer.state {
@@ -503,7 +506,7 @@ impl Network {
         }
     }
 
-    /// It learns the reason if it still listens.
+    /// Closes a connection, and tries to tell the other side why.
     fn close_with_reason(&mut self, token: usize, reason: CloseReason) {
         let Some(open) = self.connections.get_mut(&token) else { return };
         open.connection.close(reason);
@@ -529,7 +532,7 @@ impl Peer {
     }
 }
 
-/// The oldest are the first to have lost their meaning.
+/// Queues a message. A full queue drops its oldest message, which is the most likely to be obsolete.
 fn wait(waiting: &mut VecDeque<PeerMessage>, message: PeerMessage) {
     if waiting.len() >= MAX_WAITING {
         waiting.clear();
@@ -537,7 +540,7 @@ fn wait(waiting: &mut VecDeque<PeerMessage>, message: PeerMessage) {
     waiting.push_back(message);
 }
 
-/// Nobody listens there: a process that lives would.
+/// Whether the error shows that no process listens at the address.
 fn is_refusal(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound)
 }

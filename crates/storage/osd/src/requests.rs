@@ -1,4 +1,4 @@
-//! The requests under way, for the log only: which trace is whose, and what took long.
+//! Tracks client requests in flight for logging and metrics: their trace ids and durations.
 
 use cairn_osd_core::{ConnId, Time};
 use cairn_types::io::{ClientReply, ClientRequest};
@@ -7,10 +7,10 @@ use rustc_hash::FxHashMap;
 
 use crate::metrics::{Metrics, Work};
 
-/// A request that took this long is worth a line.
+/// Requests that take at least this long are logged.
 const SLOW_MS: u64 = 1000;
 
-/// Requests that are followed; the core refuses before there are as many.
+/// Maximum number of tracked requests. The core refuses requests before this is reached.
 const MAX_TRACKED: usize = 1 << 16;
 
 #[derive(Debug)]
@@ -21,7 +21,7 @@ struct Request {
     work: Work,
 }
 
-/// By connection and sequence; a client uses one session per connection.
+/// Requests in flight, by connection and sequence number. A client uses one session per connection.
 #[derive(Default)]
 pub(crate) struct Requests {
     under_way: FxHashMap<(ConnId, u64), Request>,
@@ -60,13 +60,13 @@ impl Requests {
         if let Err(refusal) = &reply.result {
             tracing::debug!(%trace, %pg, ms, %refusal, "refused");
         } else if ms >= SLOW_MS {
-            tracing::warn!(%trace, %pg, ms, "a slow request");
+            tracing::warn!(%trace, %pg, ms, "slow request");
         } else {
             tracing::debug!(%trace, %pg, ms, "done");
         }
     }
 
-    /// The connection is gone, and the replies with it.
+    /// Forgets the requests of a closed connection.
     pub(crate) fn forget(&mut self, conn: ConnId) {
         self.under_way.retain(|(of, _), _| *of != conn);
     }

@@ -1,6 +1,6 @@
-//! The loop: waits for readiness, takes in everything that arrived, lets core and store work until neither has an
-//! order left, then submits and sends it all at once. It sleeps until the next event or deadline, but for a short
-//! [`spin`](crate::spin) on a lone read.
+//! The event loop. It waits for readiness, handles everything that arrived, runs the core and the store until neither has
+//! output left, then submits and sends in one batch. It sleeps until the next event or deadline, except for a short
+//! [`spin`](crate::spin) while a single read is in flight.
 
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
@@ -26,36 +26,36 @@ use crate::monitor::DiskState;
 use crate::net::{Arrival, Network};
 use crate::requests::Requests;
 
-/// Readiness events taken in one turn.
+/// Maximum number of readiness events per iteration.
 const EVENTS: usize = 256;
 
-/// Turns in a row that go on with work at hand, without a look at the sockets: a write is answered, a copy is done.
+/// Consecutive iterations that may finish pending work, such as a reply or a copy, without polling the sockets.
 const MAX_UNPOLLED_ITERATIONS: u32 = 2;
 
-/// How long the store's upkeep waits for the next write, behind which it would hide.
+/// How long the store's background work waits for the next write, so that it can overlap with that write's disk time.
 const BACKGROUND_DELAY_MS: u64 = 5;
 
-/// Below this many free bytes, or this part of the device, writes are refused; what is left is for deletes, trims
-/// and the index.
+/// Writes are refused below this many free bytes or this fraction of the device, whichever is larger. The remainder is for
+/// deletes, trims and the index.
 const RESERVE: u64 = 64 << 20;
 const RESERVE_PART: u64 = 32;
 
-/// How often the disk's use is told, while there is anything to do at all.
+/// Interval between disk usage updates while the loop is active.
 const USAGE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a stop waits for what is under way.
+/// How long a shutdown waits for the store to become idle.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How the loop ended.
 #[derive(Debug)]
 pub(crate) enum Ended {
-    /// As asked.
+    /// Shut down on request.
     Shutdown,
-    /// This life is over; why.
+    /// This incarnation must end, for this reason.
     Failed(String),
 }
 
-/// What a token of the store stands for in the core.
+/// The core's token that corresponds to a store token.
 enum Purpose {
     Persist(PersistToken),
     Read(ReadToken),
@@ -73,33 +73,33 @@ pub(crate) struct Shard {
     disk_io: DiskIo,
     inbox: Arc<Inbox>,
     ask: mpsc::Sender<ControlRequest>,
-    /// The newest epoch that is durable here, until that is said.
+    /// The newest durable epoch, until its acknowledgement is queued for the metadata service.
     unacked_epoch: Option<Epoch>,
     purposes: FxHashMap<Token, Purpose>,
-    /// Empty between turns; their memory is kept.
+    /// Empty between iterations; kept to reuse the allocations.
     arrivals: Vec<Arrival>,
     batch: Vec<Io>,
     requests: Requests,
     reported_at: Option<Instant>,
-    /// Bytes used and the age of the oldest operation, as the next report has them.
+    /// Bytes used and age of the oldest operation, as last passed on for the report.
     reported_disk: (u64, u32),
     core_room: Room,
-    /// What the log says. A file that is written ahead of its use looks full at first, which is nobody's concern.
+    /// The space level last logged. A sparse file looks full until it is prewritten, which is not worth logging.
     logged_room: Room,
-    /// While the upkeep waits: until when.
+    /// The deadline for postponed background work.
     background_due: Option<Time>,
     stopping: Option<Instant>,
     disk_state: watch::Sender<DiskState>,
 }
 
-/// CLOCK_BOOTTIME: leases must not stand still while the machine sleeps.
+/// The current time on CLOCK_BOOTTIME, so that leases expire while the machine is suspended.
 pub(crate) fn now() -> Time {
     let time = clock_gettime(ClockId::Boottime);
     Time(time.tv_sec.cast_unsigned() * 1_000_000_000 + time.tv_nsec.cast_unsigned())
 }
 
 impl Shard {
-    #[allow(clippy::too_many_arguments)] // it owns them all, and nobody else makes one
+    #[allow(clippy::too_many_arguments)] // the shard owns all of them
     pub(crate) fn new(
         own: OsdId,
         poll: Poll,
@@ -111,7 +111,7 @@ impl Shard {
         ask: mpsc::Sender<ControlRequest>,
     ) -> Self {
         store.set_secret(uuid::Uuid::new_v4().as_u128());
-        // Nothing is let in before there is known to be room for it.
+        // Accept no writes until free space is known to exist.
         let core_room = room(&store.usage(), Room::ForData);
         core.handle_space(now(), core_room);
         let disk_state = watch::Sender::new(DiskState::of(&store, &disk_io, core_room));
@@ -139,12 +139,12 @@ impl Shard {
         }
     }
 
-    /// For the disk monitor.
+    /// Subscribes the disk monitor to the disk's state.
     pub(crate) fn disk_state(&self) -> watch::Receiver<DiskState> {
         self.disk_state.subscribe()
     }
 
-    /// Runs until it is told to stop, or must.
+    /// Runs until shutdown or a fatal error.
     pub(crate) fn run(mut self) -> Ended {
         let mut events = Events::with_capacity(EVENTS);
         let (mut more, mut unpolled) = (false, 0);
@@ -160,7 +160,7 @@ impl Shard {
                 if let Err(error) = self.poll.poll(&mut events, wait)
                     && error.kind() != std::io::ErrorKind::Interrupted
                 {
-                    return Ended::Failed(format!("the loop cannot wait for events: {error}"));
+                    return Ended::Failed(format!("the event loop cannot wait for events: {error}"));
                 }
             }
             match self.iterate(&events, due) {
@@ -170,17 +170,17 @@ impl Shard {
         }
     }
 
-    /// Until the next deadline of anybody.
+    /// How long to wait: until the earliest deadline of the core, the network or background work.
     fn wait(&self, core: Option<Time>) -> Option<Duration> {
         let deadlines = [core, self.network.poll_timeout(), self.background_due];
         let next = deadlines.into_iter().flatten().min();
         let until = next.map(|at| Duration::from_nanos(at.0.saturating_sub(now().0)));
-        // A stop is waited for in small steps, and so is room for what must be said; both are rare.
+        // Poll in short steps during shutdown or while the control channel is full. Both are rare.
         let stepwise = self.stopping.is_some() || self.unacked_epoch.is_some();
         if stepwise { Some(Duration::from_millis(10)) } else { until }
     }
 
-    /// One turn; whether there is more to do at once. `due` is the core's deadline from before it.
+    /// Runs one iteration and returns whether more work is ready. `due` is the core's deadline from before it.
     fn iterate(&mut self, events: &Events, due: Option<Time>) -> Result<bool, Ended> {
         let began = now();
         let mut arrivals = std::mem::take(&mut self.arrivals);
@@ -195,8 +195,8 @@ impl Shard {
         for (id, result) in self.disk_io.take_done() {
             self.store.handle_io(id, result);
         }
-        // After everything that came: this thread may have stood still until it came, and a lease that ended meanwhile must
-        // not be held, nor one be granted from before.
+        // Read the clock after collecting the input. This thread may have been stalled until then, and must neither use a
+        // lease that expired meanwhile nor grant one with an old timestamp.
         let now = now();
         for control_event in control_events {
             self.handle_control_event(now, control_event)?;
@@ -217,7 +217,7 @@ impl Shard {
         Ok(self.start_io()? || unfinished)
     }
 
-    /// The store's upkeep, if possible while the disk works on a record.
+    /// Runs the store's background work, if possible while the disk is writing a record.
     fn run_background(&mut self, now: Time) -> Result<(), Ended> {
         if self.store.upkeep_may_wait() && now < *self.background_due.get_or_insert(now.plus_ms(BACKGROUND_DELAY_MS)) {
             return Ok(());
@@ -228,10 +228,10 @@ impl Shard {
     }
 
     fn start_io(&mut self) -> Result<bool, Ended> {
-        self.disk_io.end_iteration().map_err(|error| Ended::Failed(format!("the disk takes no more I/O: {error}")))
+        self.disk_io.end_iteration().map_err(|error| Ended::Failed(format!("cannot submit disk I/O: {error}")))
     }
 
-    /// Core and store work until neither has an order left, and everything is submitted and sent.
+    /// Runs the core and the store until neither has output left and everything is submitted and sent.
     fn settle(
         &mut self,
         now: Time,
@@ -250,7 +250,7 @@ impl Shard {
             while let Some(output) = self.core.poll_output() {
                 self.handle_output(now, output, arrivals)?;
             }
-            // Others can work on it while the store does.
+            // Send first, so that peers work in parallel with the store.
             self.network.flush(now, arrivals);
             self.batch.extend(std::iter::from_fn(|| poll_io(&mut self.store)));
             if let Some(metrics) = self.requests.metrics().filter(|_| !self.batch.is_empty()) {
@@ -318,7 +318,7 @@ impl Shard {
                 }
             }
             ControlEvent::Dead => {
-                return Err(Ended::Failed("this life was declared dead; a restart registers a new one".into()));
+                return Err(Ended::Failed("this incarnation was declared dead; restart to register a new one".into()));
             }
             ControlEvent::Shutdown => {
                 self.stopping.get_or_insert_with(Instant::now);
@@ -360,7 +360,7 @@ impl Shard {
             }
             Output::ProposePgs { token, changes } => self.send_control(ControlRequest::Propose(token, changes)),
             Output::ReportDown { osd, incarnation, evidence } => {
-                tracing::warn!(%osd, %incarnation, ?evidence, "does not answer");
+                tracing::warn!(%osd, %incarnation, ?evidence, "peer OSD is unreachable; reporting it as down");
                 self.send_control(ControlRequest::Down(osd, incarnation, evidence));
             }
             Output::ReportPurged { volume, pg, snapshots, interval } => {
@@ -371,7 +371,7 @@ impl Shard {
                 self.send_control(ControlRequest::Scrubbed(outcome));
             }
             Output::AckEpoch { epoch } => self.unacked_epoch = Some(epoch),
-            // The watch delivers every map as it comes; there is nothing faster to ask.
+            // The watch already delivers each map as soon as it exists.
             Output::NeedMap { epoch } => tracing::debug!(%epoch, "waiting for a newer map"),
             Output::Stop { reason } => return Err(Ended::Failed(reason.to_string())),
         }
@@ -402,30 +402,30 @@ impl Shard {
                 }
             }
             Stored::Rejected { reason: reason @ Rejection::NoSpace { .. }, .. } => {
-                let why = format!("{reason}, although writes are refused before that; add capacity or delete volumes");
+                let why = format!(
+                    "{reason}, although the OSD refuses writes before it is full; add capacity or delete volumes"
+                );
                 return Err(Ended::Failed(why));
             }
             Stored::Rejected { reason, .. } => panic!("the core and the store disagree: {reason}"),
             Stored::Failed { error } => {
-                return Err(Ended::Failed(format!(
-                    "the store failed and believes only the disk from here on: {error}"
-                )));
+                return Err(Ended::Failed(format!("the store failed; a restart reloads it from the disk: {error}")));
             }
         }
         Ok(())
     }
 
-    /// A question that finds no room is dropped: the channel is long, and the core asks again. Of a proposal it does so once the
-    /// outcome is known to be unknown.
+    /// Queues a request, or drops it if the channel is full: the core retries. It retries a proposal only after an unknown
+    /// outcome, so that outcome is reported here.
     fn send_control(&self, request: ControlRequest) {
         let Err(error) = self.ask.try_send(request) else { return };
-        tracing::warn!(%error, "the metadata service is too far behind; a question was dropped");
+        tracing::warn!(%error, "cannot queue request for the metadata service; request dropped");
         if let TrySendError::Full(ControlRequest::Propose(token, _)) = error {
             self.inbox.put(ControlEvent::Decided(token, CasOutcome::Unknown));
         }
     }
 
-    /// The core says once that an epoch is durable, and fences wait for it: it is said as soon as there is room.
+    /// Queues the epoch acknowledgement as soon as the channel has space. The core emits it only once, and fences wait for it.
     fn acknowledge(&mut self) {
         if let Some(epoch) = self.unacked_epoch
             && !matches!(self.ask.try_send(ControlRequest::Acknowledge(epoch)), Err(TrySendError::Full(_)))
@@ -434,7 +434,7 @@ impl Shard {
         }
     }
 
-    /// Tells the core whether there is room, and the metadata service how much is used.
+    /// Reports the space level to the core, and disk usage to the metadata service.
     fn report_usage(&mut self, now: Time) {
         let usage = self.store.usage();
         let room = room(&usage, self.core_room);
@@ -456,7 +456,7 @@ impl Shard {
         if self.reported_at.is_none_or(|at| at.elapsed() >= USAGE_INTERVAL) {
             self.reported_at = Some(Instant::now());
             if room < Room::ForData {
-                // While nobody may write, nothing else would find out that there is room again.
+                // While writes are refused, nothing else would discover that space is free again.
                 self.store.request_checkpoint();
             }
             let used = usage.used.saturating_sub(usage.reclaiming);
@@ -471,7 +471,7 @@ impl Shard {
         }
     }
 
-    /// A stop waits for what is under way: nothing is lost without it, but the next start has less to replay.
+    /// Ends a shutdown once the store is idle. Not waiting would lose nothing, but the next start would have more to replay.
     fn stopped(&mut self) -> Result<(), Ended> {
         let Some(since) = self.stopping else { return Ok(()) };
         if self.store.is_idle() || since.elapsed() >= STOP_TIMEOUT {
@@ -481,7 +481,7 @@ impl Shard {
     }
 }
 
-/// An OSD that never moves data stays small.
+/// Asks for huge pages on first use only, so that an OSD that never moves data uses little memory.
 fn prepare_for_data() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -490,22 +490,25 @@ fn prepare_for_data() {
     });
 }
 
-/// What may be let in, after what might be before.
+/// Which writes the free space allows. `before` is the previous level, for hysteresis.
 fn room(usage: &Usage, before: Room) -> Room {
     usage.room(RESERVE.max(usage.capacity / RESERVE_PART).min(usage.capacity / 4), before)
 }
 
 fn log_space_level(room: Room, available: u64) {
     match room {
-        Room::ForData => tracing::info!(available, "there is room for writes"),
+        Room::ForData => tracing::info!(available, "OSD has free space again: accepting writes"),
         Room::ForZeros => {
-            tracing::warn!(available, "no room: writes and fills are refused, reads, deletes and discards go on");
+            tracing::warn!(available, "OSD full: writes and backfill refused; reads, deletes and discards still work");
         }
         Room::ForJoins => {
-            tracing::warn!(available, "hardly any room: discards above snapshots and in clones are refused, too");
+            tracing::warn!(available, "OSD full: discards on clones and on volumes with snapshots are now refused too");
         }
         Room::None => {
-            tracing::error!(available, "no room at all: deleted snapshots give none back, other deletes do");
+            tracing::error!(
+                available,
+                "OSD full: snapshot merging paused; volume deletion and discard still free space"
+            );
         }
     }
 }
@@ -514,18 +517,18 @@ fn log_scrub(outcome: &ScrubOutcome) {
     let ScrubOutcome { pg, deep, objects, blocks, repaired, damaged_count, .. } = outcome;
     let found = outcome.found.values().sum::<u64>();
     if *damaged_count > 0 {
-        tracing::error!(%pg, deep, objects, blocks, found, repaired, damaged = damaged_count, "scrubbed: data is lost");
+        tracing::error!(%pg, deep, objects, blocks, found, repaired, damaged = damaged_count, "scrub found lost data");
         for block in &outcome.damaged {
-            tracing::error!(%pg, object = %block.object, offset = block.offset, damage = ?block.damage, "no good copy");
+            tracing::error!(%pg, object = %block.object, offset = block.offset, damage = ?block.damage, "block has no good copy");
         }
     } else if found > 0 {
-        tracing::warn!(%pg, deep, objects, blocks, found, repaired, "scrubbed: bad copies");
+        tracing::warn!(%pg, deep, objects, blocks, found, repaired, "scrub found bad copies");
     } else {
-        tracing::info!(%pg, deep, objects, blocks, "scrubbed");
+        tracing::info!(%pg, deep, objects, blocks, "scrub finished");
     }
 }
 
-/// Every other OSD that may be spoken to.
+/// All other OSDs that are not declared dead.
 fn peers(map: &ClusterMap, own: OsdId) -> impl Iterator<Item = (OsdId, Incarnation, Vec<Address>)> + '_ {
     map.osds.values().filter(move |osd| osd.id != own && !map.is_dead(osd.id, osd.incarnation)).map(|osd| {
         let addresses = osd.addresses.iter().filter_map(|text| text.parse().ok()).collect();
@@ -546,7 +549,7 @@ mod tests {
 
     use super::*;
 
-    /// A loop of its own, whose questions find room for one.
+    /// A shard whose control channel has a capacity of one.
     fn shard() -> (Shard, mpsc::Receiver<ControlRequest>) {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(16 << 20, 1));
         let format = FormatOptions { osd_uuid: Uuid::from_u128(7), ring_len: Some(2 << 20), force: false };
@@ -584,7 +587,7 @@ mod tests {
         assert!(matches!(shard.inbox.take()[..], [ControlEvent::Decided(CasToken(2), CasOutcome::Unknown)]));
         shard.unacked_epoch = Some(Epoch(3));
         shard.acknowledge();
-        assert_eq!(shard.unacked_epoch, Some(Epoch(3)), "there is no room to say it");
+        assert_eq!(shard.unacked_epoch, Some(Epoch(3)), "the channel is full");
         assert!(matches!(control_requests.try_recv(), Ok(ControlRequest::Propose(CasToken(1), _))));
         shard.acknowledge();
         assert_eq!(shard.unacked_epoch, None);

@@ -1,4 +1,4 @@
-//! Non-blocking sockets of both families behind one type, for the loop.
+//! Non-blocking TCP and Unix sockets behind one type, for the event loop.
 
 use std::io::{self, Read, Write};
 use std::net::ToSocketAddrs;
@@ -17,7 +17,7 @@ pub(crate) enum Socket {
 }
 
 impl Socket {
-    /// Begins to connect; the socket becomes writable when that is decided.
+    /// Starts connecting. The socket becomes writable when the attempt succeeds or fails.
     pub(crate) fn connect(address: &Address) -> io::Result<Self> {
         match address {
             Address::Unix(path) => Self::unix(UnixStream::connect(path)?),
@@ -62,10 +62,10 @@ impl Read for Socket {
     }
 }
 
-/// A socket for one event, whose short read shows that it is empty without another system call.
+/// Reads a socket for one readiness event. A short read shows that it is drained, which saves a system call.
 pub(crate) struct Readable<'a> {
     socket: &'a mut Socket,
-    /// The end of the stream may wait behind the data, and no second event would tell of it.
+    /// End of stream may follow the data, and no second event would announce it.
     may_have_ended: bool,
     empty: bool,
 }
@@ -121,14 +121,14 @@ impl Source for Socket {
     }
 }
 
-/// A listening socket. A unix socket's file goes when it is dropped.
+/// A listening socket. Dropping a Unix listener removes its file.
 pub(crate) enum Listener {
     Tcp(TcpListener),
     Unix(UnixListener, PathBuf),
 }
 
 impl Listener {
-    /// Binds. A unix socket's file that nobody listens on any more is replaced; its mode is 0600.
+    /// Binds to the address. A stale Unix socket file is replaced; the new one has mode 0600.
     pub(crate) fn bind(address: &Address) -> io::Result<Self> {
         match address {
             Address::Unix(path) => {
@@ -145,7 +145,7 @@ impl Listener {
         }
     }
 
-    /// The next connection that waits.
+    /// Accepts the next pending connection.
     pub(crate) fn accept(&self) -> io::Result<Socket> {
         match self {
             Self::Tcp(listener) => {
@@ -173,10 +173,10 @@ impl Drop for Listener {
     }
 }
 
-/// A file left by a daemon that was killed answers nobody; one that answers belongs to a living daemon.
+/// Removes a socket file left by a killed daemon. Fails if a running daemon still listens on it.
 fn remove_stale(path: &Path) -> io::Result<()> {
     match std::os::unix::net::UnixStream::connect(path) {
-        Ok(_) => Err(io::Error::new(io::ErrorKind::AddrInUse, "another daemon answers on this socket")),
+        Ok(_) => Err(io::Error::new(io::ErrorKind::AddrInUse, "another daemon is listening on this socket")),
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => std::fs::remove_file(path),
         Err(_) => Ok(()),
     }

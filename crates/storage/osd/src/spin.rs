@@ -1,5 +1,5 @@
-//! Whether the loop stays awake for a read. Being woken costs a good part of what a fast disk needs for one block, so the
-//! loop spins for a read that has the disk to itself, and gives that up on a disk that is slower (decision 0122).
+//! Decides whether the event loop busy-waits for a read. A wake-up costs a large part of a fast disk's time for one block, so
+//! the loop spins while a single read is in flight, and backs off on a slower disk (decision 0122).
 
 use std::time::{Duration, Instant};
 
@@ -8,20 +8,20 @@ use cairn_store::IoId;
 /// The longest spin.
 const MAX_SPIN: Duration = Duration::from_micros(150);
 
-/// After spins in vain, up to so many reads are slept through before the next trial.
+/// After failed spins, the loop sleeps through up to this many reads before it tries again.
 const MAX_SKIPPED: u32 = 1023;
 
-/// The read that is waited for, and how the last ones went.
+/// The awaited read and the backoff state.
 #[derive(Debug, Default)]
 pub(crate) struct Spin {
     awaited: Option<(IoId, Instant)>,
-    /// Reads still to sleep through, and how many there were after the last spin in vain.
+    /// Reads left to sleep through. `skipped` is the count that was set after the last failed spin.
     skip: u32,
     skipped: u32,
 }
 
 impl Spin {
-    /// A small read has begun, and nothing else is under way.
+    /// A small read has started, and no other I/O is in flight.
     pub(crate) fn begin(&mut self, id: IoId, now: Instant) {
         match self.skip.checked_sub(1) {
             Some(rest) => self.skip = rest,
@@ -29,19 +29,19 @@ impl Spin {
         }
     }
 
-    /// More I/O has come: the processor is of better use to others.
+    /// Stops spinning because more I/O was submitted; the CPU is better left to other threads.
     pub(crate) fn cancel(&mut self) {
         self.awaited = None;
     }
 
-    /// Any operation is done.
+    /// Notes that an operation has completed.
     pub(crate) fn done(&mut self, id: IoId) {
         if self.awaited.take_if(|(awaited, _)| *awaited == id).is_some() {
             self.skipped = 0;
         }
     }
 
-    /// Whether to look again instead of sleeping.
+    /// Whether to poll again instead of sleeping.
     pub(crate) fn should_spin(&mut self, now: impl FnOnce() -> Instant) -> bool {
         if self.awaited.take_if(|(_, until)| now() >= *until).is_some() {
             self.skipped = (2 * self.skipped + 1).min(MAX_SKIPPED);

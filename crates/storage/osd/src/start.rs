@@ -1,5 +1,5 @@
-//! From a device to a serving OSD: open or format it, register with the metadata service, write down the new life
-//! before anything is done under it, then run the loop until it ends.
+//! OSD startup: open or format the device, register with the metadata service, persist the new incarnation before using it,
+//! then run the event loop until it ends.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -30,53 +30,54 @@ use crate::net::Network;
 use crate::shard::{Ended, Shard, now};
 use crate::socket::Listener;
 
-/// How an OSD is started.
+/// Settings for starting an OSD.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// A block device, or a file.
     pub device: PathBuf,
-    /// Bytes of the file, when it has to be made.
+    /// Size in bytes, if the file has to be created.
     pub size: Option<u64>,
-    /// It was formatted before: a blank one is another than was meant, and stays blank.
+    /// The device is known to have been formatted. If it is blank, it is the wrong device and is left untouched.
     pub formatted: bool,
     /// The metadata members, host:port.
     pub meta: Vec<String>,
-    /// Where it listens: unix:/path or tcp:address:port, the best first.
+    /// Listen addresses, unix:/path or tcp:address:port, in order of preference.
     pub listen: Vec<String>,
-    /// Where it stands.
+    /// The OSD's position in the failure domain hierarchy.
     pub location: Location,
     /// ssd, hdd, nvme, ...
     pub device_class: String,
     /// Allow an address that is not loopback.
     pub insecure_listen: bool,
-    /// Tests only: a file that says what the disk does wrong (see [`cairn_disk::FaultyDisk`]).
+    /// Tests only: a file of disk faults to inject (see [`cairn_disk::FaultyDisk`]).
     pub disk_faults: Option<PathBuf>,
 }
 
-/// Why an OSD does not start, or ended.
+/// Why an OSD failed to start, or stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An address that is none.
+    /// A listen address is invalid.
     #[error(transparent)]
     Address(#[from] AddressError),
-    /// An address that others can reach, without the flag that allows it.
+    /// A listen address is reachable from other machines, and `--insecure-listen` was not given.
     #[error(
-        "{0} can be reached from other machines, and links are not encrypted yet; use a loopback address or a unix socket, or allow it with --insecure-listen"
+        "{0} can be reached from other machines, and links are not encrypted yet; use a loopback address or a unix \
+         socket, or allow it with --insecure-listen"
     )]
     Exposed(Address),
-    /// No address at all.
-    #[error("an OSD must listen somewhere; give --listen unix:/path or tcp:address:port")]
+    /// No listen address was given.
+    #[error("the OSD has no listen address; pass --listen unix:/path or tcp:address:port")]
     NoAddress,
-    /// It cannot listen there.
+    /// Binding a listen address failed.
     #[error("cannot listen on {0}: {1}")]
     Listen(Address, std::io::Error),
     /// The device cannot be opened.
     #[error("cannot open the device: {0}")]
     Disk(#[from] cairn_disk::Error),
-    /// It should have been an OSD.
+    /// A device that was formatted as an OSD is now blank.
     #[error(
-        "{0} was made an OSD and is blank now: another disk, or a directory whose filesystem is not mounted; nothing was \
-         written to it"
+        "{0} was formatted as an OSD but is blank now; check that it is the right disk and that its filesystem is \
+         mounted; nothing was written to it"
     )]
     Blank(PathBuf),
     /// The device cannot be used.
@@ -88,21 +89,21 @@ pub enum Error {
     /// The metadata service refused.
     #[error("cannot register with the metadata service: {0}")]
     Meta(#[from] MetaError),
-    /// The metadata service answered nonsense.
+    /// The metadata service's reply is malformed.
     #[error("the metadata service sent an unreadable answer: {0}")]
     Unreadable(String),
-    /// Threads, polls and wakers.
-    #[error("cannot start the loop: {0}")]
+    /// Creating a thread, poll or waker failed.
+    #[error("cannot start the event loop: {0}")]
     Loop(std::io::Error),
-    /// The life ended by itself.
+    /// The running OSD stopped on an error.
     #[error("{0}")]
     Ended(String),
 }
 
-/// Serves until `shutdown`, or until this life must end.
+/// Serves until `shutdown` or a fatal error.
 ///
 /// # Errors
-/// See [`Error`]. After one, starting again is safe: only the disk is believed.
+/// See [`Error`]. Restarting after an error is safe, because all state is reloaded from the disk.
 pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Error> {
     become_io_flusher();
     loop {
@@ -144,7 +145,7 @@ async fn registered_id(config: &Config) -> Option<OsdId> {
 
 async fn run_once(mut config: Config, shutdown: CancellationToken) -> Result<(), Error> {
     let addresses = addresses(&config)?;
-    // The map shows one way of writing each.
+    // Normalize the addresses for the map.
     config.listen = addresses.iter().map(Address::to_string).collect();
     let (disk, opened) = open(&config).await?;
     for (id, pg) in &opened.pgs {
@@ -158,7 +159,7 @@ async fn run_once(mut config: Config, shutdown: CancellationToken) -> Result<(),
         }
         None => (disk, None),
     };
-    // Before anybody hears of this life: whoever dials it at once would be told that nobody is there.
+    // Listen before registering. Peers dial a new incarnation at once, and would otherwise be refused.
     let listeners = listen(addresses)?;
     let client = MetaClient::new(&config.meta)?;
     let registered = tokio::select! {
@@ -169,7 +170,7 @@ async fn run_once(mut config: Config, shutdown: CancellationToken) -> Result<(),
     serve(registered, config.device, disk, listeners, client, maps, shutdown).await
 }
 
-/// An OSD that the metadata service knows.
+/// An OSD that is registered with the metadata service.
 struct Registered {
     opened: Opened,
     osd: OsdId,
@@ -187,7 +188,7 @@ fn addresses(config: &Config) -> Result<Vec<Address>, Error> {
         if !config.insecure_listen {
             return Err(Error::Exposed(exposed.clone()));
         }
-        tracing::warn!(address = %exposed, "whoever reaches this address can read and write every volume");
+        tracing::warn!(address = %exposed, "insecure listener: any host that reaches this address can read and write every volume");
     }
     Ok(addresses)
 }
@@ -217,7 +218,7 @@ async fn open(config: &Config) -> Result<(Arc<dyn Disk>, Opened), Error> {
     tokio::task::spawn_blocking(work).await.map_err(|error| Error::Ended(error.to_string()))?
 }
 
-/// The kernel holds the disk for a life that was killed until the last of its I/O is done.
+/// Opens the disk, retrying while it is busy: the kernel holds it for a killed process until that process's I/O completes.
 fn open_when_free(options: &OpenOptions) -> Result<FileDisk, cairn_disk::Error> {
     for _ in 0..40 {
         match FileDisk::open(options) {
@@ -228,7 +229,7 @@ fn open_when_free(options: &OpenOptions) -> Result<FileDisk, cairn_disk::Error> 
     FileDisk::open(options)
 }
 
-/// Registers this life and writes it on the disk before anything is done under it (I16).
+/// Registers a new incarnation and writes it to the disk before it is used (I16).
 async fn register(
     config: &Config,
     client: &MetaClient,
@@ -255,7 +256,7 @@ async fn register(
     };
     let reply = loop {
         match register_with_layers(client, request.clone(), layers.clone()).await {
-            // A registration that was applied without its reply only uses up an incarnation.
+            // If a registration was applied but its reply lost, only an incarnation number is wasted.
             Err(error) if is_temporary(&error) => tracing::warn!(%error, "waiting for the metadata service"),
             reply => break reply?,
         }
@@ -275,7 +276,8 @@ fn is_temporary(error: &MetaError) -> bool {
     [Code::Unavailable, Code::DeadlineExceeded, Code::Aborted].contains(&error.code())
 }
 
-/// Registers. Metadata that may not know all layers that the disk holds ask for them first, and register with the last.
+/// Registers. If the metadata service may not know all snapshot layers on the disk, it asks for them first, and the
+/// registration completes with the last batch.
 async fn register_with_layers(
     client: &MetaClient,
     request: meta::RegisterOsdRequest,
@@ -286,7 +288,7 @@ async fn register_with_layers(
         return Ok(reply);
     }
     let parts = layers.len();
-    tracing::info!(parts, "the metadata may not know all layers of snapshots on the disk: naming them");
+    tracing::info!(parts, "reporting snapshot layers on the disk that the metadata service may not know");
     for (layers, named) in layers.into_iter().zip(1..) {
         let more_layers = named < parts;
         reply = client.register_osd(meta::RegisterOsdRequest { layers, more_layers, ..request.clone() }).await?;
@@ -294,7 +296,7 @@ async fn register_with_layers(
     Ok(reply)
 }
 
-/// Layers as they are named: no more at once than one command of the metadata service can take in.
+/// Splits the layers into batches that each fit in one metadata command.
 fn in_parts(layers: &BTreeSet<(VolumeId, SnapId)>) -> Vec<Vec<meta::HeldLayers>> {
     let all: Vec<(VolumeId, SnapId)> = layers.iter().copied().collect();
     let of_volume = |held: &[(VolumeId, SnapId)]| meta::HeldLayers {
@@ -336,14 +338,14 @@ async fn serve(
 
     let core_config = cairn_osd_core::Config::new(osd, incarnation, epoch);
     let seen = stored_epoch(&opened.store);
-    // The seed only spreads heartbeats: what identifies this life is as good as random.
+    // The seed only staggers heartbeats, so the OSD id and incarnation are random enough.
     let seed = u64::from(osd.0) << 32 | incarnation.0;
     let (core, damaged) = OsdCore::load(core_config, seed, now(), seen, core_pgs(opened.pgs));
     for (pg, error) in damaged {
-        tracing::error!(%pg, %error, "this group's records make no sense; it will be filled anew");
+        tracing::error!(%pg, %error, "invalid PG records on disk; the PG will be backfilled");
     }
     for (object, offset) in opened.lost {
-        tracing::error!(%object, offset, "a block rotted in the log; it will be repaired from a peer");
+        tracing::error!(%object, offset, "corrupt block in the log; it will be repaired from a peer");
     }
     let (ask, control_requests) = mpsc::channel(MAX_CONTROL_REQUESTS);
     let control = Control { client: client.clone(), osd, incarnation, inbox: Arc::clone(&inbox) };
@@ -360,7 +362,7 @@ async fn serve(
     let monitor = tokio::spawn(monitor.run());
     let (done, ended) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new().name("shard-0".into()).spawn(move || {
-        // Nobody waits for the answer when the whole process is ending.
+        // The receiver is gone if the whole process is exiting.
         let _ = done.send(shard.run());
     });
     let thread = thread.map_err(Error::Loop)?;
@@ -371,12 +373,12 @@ async fn serve(
     // The monitor holds the disk, and with it the lock.
     let _ = monitor.await;
     if thread.join().is_err() {
-        return Err(Error::Ended("the loop panicked; see the log".into()));
+        return Err(Error::Ended("the event loop panicked; see the log".into()));
     }
     match ended {
         Ok(Ended::Shutdown) => Ok(()),
         Ok(Ended::Failed(why)) => Err(Error::Ended(why)),
-        Err(_) => Err(Error::Ended("the loop panicked; see the log".into())),
+        Err(_) => Err(Error::Ended("the event loop panicked; see the log".into())),
     }
 }
 
@@ -387,7 +389,7 @@ const NO_SPACE_RETRY: Duration = Duration::from_secs(2);
 /// How long an OSD whose disk fails at start stays alive to report that.
 const DISK_ERROR_DELAY: Duration = Duration::from_secs(10);
 
-/// The most layers that are named in one request.
+/// Maximum number of snapshot layers in one registration request.
 const MAX_LAYERS_PER_REQUEST: usize = 4096;
 
 #[cfg(test)]

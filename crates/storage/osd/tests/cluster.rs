@@ -1,5 +1,5 @@
-//! A metadata member, three OSDs on files, and a client, in this process, over real sockets: what is written is read
-//! back through stops and returns of OSDs.
+//! Runs a metadata member, three file-backed OSDs and a client in one process, over real sockets. Written data must be
+//! readable across OSD stops and restarts.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -233,8 +233,8 @@ async fn what_is_written_survives_stops_and_returns() {
     assert!(!dir.exists());
 }
 
-/// Whoever hears of an OSD dials it at once, and takes a refusal for its end: such an OSD was put out of its groups when
-/// it had just come.
+/// Peers dial a new OSD as soon as it is in the map, and treat a refused connection as a failure. An OSD that did not listen
+/// yet would be removed from its PGs right after starting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_osd_listens_before_anybody_knows_of_it() {
     let nobody = TcpListener::bind("127.0.0.1:0").await.unwrap();

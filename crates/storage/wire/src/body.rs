@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use crate::WireError;
 
-/// Takes fields from the front of a byte string; running out is an error that names what was being read.
+/// Reads fields from the front of a byte string. Running out of bytes is an error that names what was being read.
 pub(crate) struct Fields<'a> {
     rest: &'a [u8],
     what: &'static str,
@@ -52,7 +52,7 @@ impl<'a> Fields<'a> {
         Ok(u128::from_le_bytes(self.array()?))
     }
 
-    /// A flag: 0 or 1 and nothing else.
+    /// Reads a flag, which must be 0 or 1.
     pub(crate) fn bool(&mut self) -> Result<bool, WireError> {
         match self.u8()? {
             0 => Ok(false),
@@ -83,8 +83,7 @@ impl<'a> Fields<'a> {
         })
     }
 
-    /// A list's length; each element takes at least `min_element` bytes, so that what is allocated for it is
-    /// bounded by what has been received.
+    /// Reads a list length. Each element takes at least `min_element` bytes, which bounds the allocation by the bytes received.
     pub(crate) fn count(&mut self, min_element: usize) -> Result<usize, WireError> {
         let count = self.u32()? as usize;
         if count > self.rest.len() / min_element.max(1) {
@@ -98,7 +97,7 @@ impl<'a> Fields<'a> {
         Ok(bytes.chunks_exact(4).map(|c| u32::from_le_bytes([c[0], c[1], c[2], c[3]])).collect())
     }
 
-    /// Nothing may be left over.
+    /// Fails if any bytes are left.
     pub(crate) fn end(self) -> Result<(), WireError> {
         if self.rest.is_empty() { Ok(()) } else { Err(self.malformed()) }
     }

@@ -1,4 +1,4 @@
-//! The operations between a client and the primary of a PG, as fields and payload.
+//! Encoding and decoding of the operations between a client and the primary of a PG.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use cairn_types::io::{BlockState, ClientOp, ClientReply, ClientRequest, ReadData, Refusal, ReplyBody};
@@ -153,7 +153,7 @@ fn put_states(blocks: &[BlockState], out: &mut BytesMut) {
     }
 }
 
-/// Not of more blocks than a frame can carry the data of.
+/// Reads block states. Their count is limited to the blocks whose data fits in a frame.
 fn take_states(fields: &mut Fields<'_>) -> Result<Vec<BlockState>, WireError> {
     let count = fields.count(1)?;
     let (len, limit) = (count * BLOCK_SIZE as usize, crate::MAX_FRAME_PAYLOAD);

@@ -1,4 +1,4 @@
-//! Bytes into frames, in whatever pieces they arrive.
+//! Incremental frame decoder. Input may arrive in pieces of any size.
 
 use bytes::{Buf, Bytes};
 use cairn_buffer::{AlignedBuf, BufferPool};
@@ -9,47 +9,47 @@ use crate::{
     MAX_HANDSHAKE_FRAME, MAX_OPERATIONS, Message, Welcome, WireError, client, peer, peer_take,
 };
 
-/// Fields are allocated ahead of their arrival up to this much.
+/// Maximum bytes allocated for a frame's fields before they arrive.
 const FIELDS_AHEAD: usize = 64 << 10;
 
-/// One frame that arrived whole and unharmed.
+/// A complete, verified frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    /// The dialler says who it is.
+    /// The dialling side identifies itself.
     Hello(Hello),
-    /// The dialled side agrees.
+    /// The accepting side completes the handshake.
     Welcome(Welcome),
-    /// The other side hangs up.
+    /// The other side closes the connection.
     Close(CloseReason),
     /// Operations, in the order in which they were added.
     Operations {
-        /// The shard they are for.
+        /// The destination shard.
         shard: u16,
-        /// At least one.
+        /// The operations; never empty.
         messages: Vec<Message>,
     },
 }
 
-/// Who compares payload with the checksums that stand in the fields.
+/// Where the payload is verified against the checksums in the fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PayloadCheck {
-    /// The decoder: what it hands out is whole.
+    /// In the decoder, which returns only verified data.
     AtDecode,
-    /// Whoever receives the messages, because it must anyway.
+    /// In the receiver of the messages, which has to verify the data anyway.
     ByReceiver,
 }
 
-/// Turns a stream of bytes into frames. After an error it stays in error: the stream has lost its place.
+/// Decodes a byte stream into frames. An error is permanent, because the frame boundary is lost.
 ///
-/// Until [`Decoder::establish`] it takes only frames of the handshake, of at most 4 KiB.
+/// Until [`Decoder::establish`] is called, it accepts only handshake frames, of at most 4 KiB.
 #[derive(Debug)]
 pub struct Decoder {
     version: Option<u16>,
     check: PayloadCheck,
     stage: Stage,
-    /// Of the frame that is arriving.
+    /// The fields of the frame being received.
     fields: Vec<u8>,
-    /// Empty: for its operations.
+    /// An empty vector to reuse for its operations.
     spare: Vec<Message>,
 }
 
@@ -65,7 +65,7 @@ impl Stage {
     const START: Self = Self::Header { bytes: [0; HEADER_LEN], have: 0 };
 }
 
-/// A header whose checksum and bounds hold.
+/// A header whose checksum and limits were verified.
 #[derive(Clone, Copy, Debug)]
 struct Header {
     kind: u8,
@@ -83,21 +83,20 @@ impl Decoder {
         Self { version: None, check, stage: Stage::START, fields: Vec::new(), spare: Vec::new() }
     }
 
-    /// The handshake is done: frames of this version may come.
+    /// Ends the handshake and accepts frames of this version from now on.
     pub fn establish(&mut self, version: u16) {
         self.version = Some(version);
     }
 
-    /// Who compares the payload of the frames to come.
+    /// Sets where the payload of later frames is verified.
     pub fn set_payload_check(&mut self, check: PayloadCheck) {
         self.check = check;
     }
 
-    /// Takes bytes from the front of `input` until one frame is complete. `None`: all were taken, and more are
-    /// needed.
+    /// Consumes bytes from the front of `input` until a frame is complete. Returns `None` if it consumed all and needs more.
     ///
     /// # Errors
-    /// When the bytes are no valid frame; from then on always the same.
+    /// If the bytes are not a valid frame. All later calls return the same error.
     pub fn decode(&mut self, input: &mut &[u8]) -> Result<Option<Frame>, WireError> {
         loop {
             match self.step(input) {
@@ -112,14 +111,14 @@ impl Decoder {
         }
     }
 
-    /// Takes back the list of a frame's operations, so that the next frame needs no new one.
+    /// Returns a frame's message vector for reuse by the next frame.
     pub fn recycle(&mut self, mut messages: Vec<Message>) {
         messages.clear();
         messages.shrink_to(KEPT_BYTES / size_of::<Message>());
         self.spare = messages;
     }
 
-    /// How much of a payload is still missing: worth receiving straight into [`Decoder::payload_space`].
+    /// Payload bytes still to be received. They can be read directly into [`Decoder::payload_space`].
     #[must_use]
     pub fn payload_missing(&self) -> usize {
         match &self.stage {
@@ -128,11 +127,11 @@ impl Decoder {
         }
     }
 
-    /// Lets `receive` put up to `limit` bytes of the missing payload where they will stay; it returns how many
-    /// it put there. Call [`Decoder::decode`] afterwards, with no input if there is none.
+    /// Lets `receive` write up to `limit` missing payload bytes into their final buffer; it returns how many it wrote. Call
+    /// [`Decoder::decode`] afterwards, even with empty input.
     ///
     /// # Errors
-    /// What `receive` returns.
+    /// The error of `receive`.
     pub fn payload_space<E>(
         &mut self,
         limit: usize,

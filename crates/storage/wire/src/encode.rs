@@ -1,4 +1,4 @@
-//! Messages into frames. A builder collects operations until it is full or sent; the payload is never copied.
+//! Frame encoder. A builder collects operations until the frame is full or sent. The payload is never copied.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -16,19 +16,19 @@ pub(crate) const FRAME_OPERATIONS: u8 = 4;
 /// Bytes of an operation's fixed fields.
 pub(crate) const OPERATION_HEAD: usize = 40;
 
-/// Bytes that a frame of a few small operations has before its payload.
+/// Typical size of the header and fields of a frame with a few small operations.
 const SMALL_HEAD: usize = 512;
 
-/// What every operation says in the same place.
+/// The fixed fields that start every operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
-    /// Which operation.
+    /// The operation code.
     pub(crate) kind: u16,
-    /// The PG configuration it was made for; 0 where there is none.
+    /// The PG configuration version; 0 if not applicable.
     pub(crate) c: u64,
-    /// The attachment generation; 0 where there is none.
+    /// The attachment generation; 0 if not applicable.
     pub(crate) g: u64,
-    /// A request's sequence in its session; between OSDs the primary's activation.
+    /// A request's sequence number in its session, or, between OSDs, the primary's activation.
     pub(crate) v: u64,
 }
 
@@ -55,12 +55,12 @@ impl EncodedFrame {
     }
 }
 
-/// The message does not fit into this frame any more: finish it and begin another.
+/// The message does not fit in this frame. Finish the frame and start another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the frame is full")]
 pub struct FrameFull;
 
-/// A frame of operations in the making. Its memory serves one frame after another.
+/// Builds frames of operations, reusing its memory for each.
 #[derive(Debug)]
 pub struct FrameBuilder {
     version: u16,
@@ -78,13 +78,13 @@ impl FrameBuilder {
         Self { version, shard, count: 0, head: BytesMut::new(), payload: Vec::new(), payload_len: 0 }
     }
 
-    /// Nothing has been added.
+    /// Whether no operation has been added.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Bytes it will have on the wire; none before the first operation.
+    /// The frame's size on the wire so far; 0 before the first operation.
     #[must_use]
     pub fn len(&self) -> usize {
         self.head.len() + self.payload_len
@@ -93,11 +93,10 @@ impl FrameBuilder {
     /// Adds an operation.
     ///
     /// # Errors
-    /// When it does not fit beside those already there; the frame is as it was before.
+    /// If the message does not fit with the operations already added. The frame is unchanged.
     ///
     /// # Panics
-    /// When the message alone is larger than a frame, or its checksums do not fit its data: nobody may make such
-    /// a message.
+    /// If the message alone is larger than a frame, or its checksum count does not match its data. Both are bugs in the caller.
     pub fn push(&mut self, message: &Message) -> Result<(), FrameFull> {
         if self.head.is_empty() {
             self.head.reserve(SMALL_HEAD);
@@ -139,7 +138,7 @@ impl FrameBuilder {
         EncodedFrame { head: pieces.next().expect("a frame has a head"), payload: pieces.collect() }
     }
 
-    /// The same as pieces: the head, then the payload. The builder is empty again.
+    /// Returns the finished frame as pieces, head first, and resets the builder.
     pub fn take(&mut self) -> impl Iterator<Item = Bytes> {
         let (count, payload_len) = (std::mem::take(&mut self.count), std::mem::take(&mut self.payload_len));
         let mut head =
@@ -159,7 +158,7 @@ fn put(message: &Message, out: &mut BytesMut, payload: &mut Vec<Bytes>) -> Head 
     }
 }
 
-/// The fixed header of a frame, but for what its fields say.
+/// The frame header, without the values that are computed from the fields.
 #[derive(Clone, Copy, Debug)]
 struct Header {
     version: u16,
@@ -170,7 +169,7 @@ struct Header {
 }
 
 impl Header {
-    /// Writes the header into the first bytes of `head`, whose rest are the fields.
+    /// Writes the header into the first bytes of `head`. The rest of `head` holds the fields.
     fn write(self, head: &mut BytesMut) {
         let (mut header, fields) = head.split_at_mut(HEADER_LEN);
         let fields_len = fields.len() as u32;
@@ -198,19 +197,19 @@ fn handshake(kind: u8, put: impl FnOnce(&mut BytesMut)) -> EncodedFrame {
     EncodedFrame { head: head.freeze(), payload: Vec::new() }
 }
 
-/// The first frame of a dialler.
+/// Encodes the first frame of the dialling side.
 #[must_use]
 pub fn encode_hello(hello: &Hello) -> EncodedFrame {
     handshake(FRAME_HELLO, |out| hello.put(out))
 }
 
-/// The answer to a hello.
+/// Encodes the reply to a hello.
 #[must_use]
 pub fn encode_welcome(welcome: &Welcome) -> EncodedFrame {
     handshake(FRAME_WELCOME, |out| welcome.put(out))
 }
 
-/// The last frame of a connection.
+/// Encodes the last frame of a connection.
 #[must_use]
 pub fn encode_close(reason: CloseReason) -> EncodedFrame {
     handshake(FRAME_CLOSE, |out| reason.put(out))

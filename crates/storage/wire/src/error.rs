@@ -1,64 +1,64 @@
-//! What can be wrong with bytes that came from a wire.
+//! Errors in bytes received from the network.
 
-/// Bytes that are not a frame of this protocol. The connection they came on is of no further use.
+/// The received bytes are not a valid frame. The connection must be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
     /// A checksum does not match.
-    #[error("corrupt {what}: checksum {found:#010x} where {expected:#010x} was sent")]
+    #[error("corrupt {what}: checksum is {found:#010x}, expected {expected:#010x}")]
     Corrupt {
         /// Header, fields or payload.
         what: &'static str,
-        /// As the sender computed it.
+        /// The checksum that the sender computed.
         expected: u32,
-        /// Of the bytes received.
+        /// The checksum of the received bytes.
         found: u32,
     },
-    /// The first bytes are not those of a frame.
-    #[error("not a frame of this protocol: it begins with {found:#010x}")]
+    /// The frame does not start with the magic number.
+    #[error("not a Cairn data frame: bad magic number {found:#010x}")]
     NotAFrame {
         /// The first four bytes.
         found: u32,
     },
     /// A frame of a version other than the one the handshake chose.
-    #[error("frame version {found} is unknown here; version {expected} was agreed on")]
+    #[error("unexpected frame version {found}; version {expected} was negotiated")]
     UnknownVersion {
-        /// In the frame.
+        /// The version in the frame.
         found: u16,
-        /// Agreed on, or 0 during the handshake.
+        /// The negotiated version, or 0 during the handshake.
         expected: u16,
     },
     /// A frame of an unknown kind.
-    #[error("frame kind {kind} is unknown here")]
+    #[error("unknown frame kind {kind}")]
     UnknownFrame {
-        /// Its number.
+        /// The frame kind.
         kind: u8,
     },
     /// An operation of an unknown kind.
-    #[error("operation {kind} is unknown here")]
+    #[error("unknown operation {kind}")]
     UnknownOperation {
-        /// Its number.
+        /// The operation code.
         kind: u16,
     },
-    /// A declared length is above its bound.
-    #[error("{what} of {len} is above the limit of {limit}")]
+    /// A declared length exceeds its limit.
+    #[error("{what}: length {len} exceeds the limit of {limit}")]
     TooLong {
-        /// Which length.
+        /// The name of the length field.
         what: &'static str,
-        /// As declared.
+        /// The declared length.
         len: usize,
-        /// The bound.
+        /// The maximum.
         limit: usize,
     },
-    /// A frame that may not come at this point of the conversation.
-    #[error("{what} may not come now")]
+    /// A frame that is not allowed in the connection's current state.
+    #[error("unexpected frame: {what}")]
     OutOfPlace {
-        /// Which.
+        /// Describes the frame.
         what: &'static str,
     },
     /// Fields that contradict each other.
     #[error("malformed {what}")]
     Malformed {
-        /// Which.
+        /// The structure that is malformed.
         what: &'static str,
     },
 }

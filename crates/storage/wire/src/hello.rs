@@ -1,6 +1,6 @@
-//! The handshake: who dials, which versions and features both sides have, and why a side hangs up.
+//! The handshake: identities, version and feature negotiation, and close reasons.
 //!
-//! These three bodies are format 0 and only ever grow at their end; a reader skips what it does not know there.
+//! These three bodies have format version 0. New fields are only appended, and a reader skips trailing bytes it does not know.
 
 use bytes::{BufMut, BytesMut};
 use cairn_types::{Epoch, Generation, Incarnation, OsdId, SessionId, VolumeId};
@@ -12,14 +12,14 @@ use crate::body::{Fields, PutFields};
 /// An inclusive range of protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VersionRange {
-    /// The oldest spoken.
+    /// The oldest supported version.
     pub min: u16,
-    /// The newest spoken.
+    /// The newest supported version.
     pub max: u16,
 }
 
 impl VersionRange {
-    /// The newest version that both sides speak.
+    /// The newest version that both sides support.
     #[must_use]
     pub fn newest_common(self, other: Self) -> Option<u16> {
         let max = self.max.min(other.max);
@@ -27,23 +27,23 @@ impl VersionRange {
     }
 }
 
-/// Who is at the dialling end.
+/// The identity of the dialling side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Identity {
-    /// The holder of a volume.
+    /// A client that has a volume attached.
     Client {
         /// Its data session.
         session: SessionId,
-        /// What it holds.
+        /// The attached volume.
         volume: VolumeId,
-        /// Under which generation.
+        /// The attachment generation.
         generation: Generation,
     },
     /// Another OSD.
     Osd {
-        /// Which.
+        /// The OSD's id.
         id: OsdId,
-        /// In which life.
+        /// The OSD's incarnation.
         incarnation: Incarnation,
     },
 }
@@ -51,34 +51,34 @@ pub enum Identity {
 /// The first frame, from the side that dials.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// What the dialler speaks.
+    /// The protocol versions that the dialling side supports.
     pub versions: VersionRange,
     /// Optional features it has, one bit each.
     pub features: u64,
-    /// Features without which it cannot go on.
+    /// Features that it requires of the other side.
     pub required: u64,
     /// Its cluster.
     pub cluster: Uuid,
-    /// Who it is.
+    /// Its identity.
     pub identity: Identity,
-    /// Which OSD it believes to be dialling; a different one hangs up.
+    /// The OSD it wants to reach. Any other OSD closes the connection.
     pub to: OsdId,
     /// The shard of that OSD it wants.
     pub shard: u16,
 }
 
-/// The answer of the side that was dialled.
+/// The accepting side's reply to a [`Hello`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Welcome {
-    /// The version that both will speak.
+    /// The negotiated protocol version.
     pub version: u16,
     /// The features that both have.
     pub features: u64,
     /// Its cluster.
     pub cluster: Uuid,
-    /// Who it is.
+    /// Its OSD id.
     pub osd: OsdId,
-    /// In which life.
+    /// Its incarnation.
     pub incarnation: Incarnation,
     /// How many shards it has.
     pub shards: u16,
@@ -86,61 +86,61 @@ pub struct Welcome {
     pub epoch: Epoch,
 }
 
-/// Why a side ends the connection; the last frame it sends.
+/// Why a side closes the connection. Sent as its last frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CloseReason {
-    /// It speaks only these versions.
-    #[error("no common protocol version: the other side speaks {min} to {max}")]
+    /// The closing side supports only these versions.
+    #[error("no common protocol version: the other side supports {min} to {max}")]
     NoCommonVersion {
-        /// The oldest.
+        /// The oldest supported version.
         min: u16,
-        /// The newest.
+        /// The newest supported version.
         max: u16,
     },
-    /// Required features that it does not have.
+    /// The closing side lacks required features.
     #[error("the other side lacks required features {missing:#x}")]
     MissingFeatures {
-        /// Their bits.
+        /// The missing feature bits.
         missing: u64,
     },
     /// It belongs to another cluster.
     #[error("the other side belongs to another cluster")]
     WrongCluster,
     /// It is not the OSD that was dialled.
-    #[error("{found} answers at this address, not the OSD that was dialled")]
+    #[error("wrong OSD: {found} is listening at this address")]
     WrongOsd {
-        /// Who it is.
+        /// The OSD that answered.
         found: OsdId,
     },
     /// The dialler's incarnation is proven dead.
-    #[error("this incarnation is proven dead")]
+    #[error("this OSD incarnation is known to be dead")]
     DeadIncarnation,
-    /// It has as many connections as it takes.
+    /// The closing side has reached its connection limit.
     #[error("the other side has too many connections")]
     TooManyConnections,
-    /// A frame of a version that was not agreed on.
+    /// A frame had a version other than the negotiated one.
     #[error("the other side does not know frame version {found}")]
     UnknownVersion {
         /// The frame's version.
         found: u16,
     },
-    /// An operation it does not know.
+    /// An operation code was unknown.
     #[error("the other side does not know operation {kind}")]
     UnknownOperation {
         /// The operation's number.
         kind: u16,
     },
-    /// Bytes that are no frame, or whose checksum does not match.
-    #[error("the other side received bytes that are not a valid frame")]
+    /// A frame was malformed or failed its checksum.
+    #[error("the other side received an invalid frame")]
     BadFrame,
-    /// A newer connection of the same peer took its place.
-    #[error("a newer connection took the place of this one")]
+    /// A newer connection from the same peer replaced this one.
+    #[error("a newer connection replaced this one")]
     Replaced,
-    /// It stops.
+    /// The closing side is shutting down.
     #[error("the other side is shutting down")]
     ShuttingDown,
-    /// A reason of a newer version.
-    #[error("the other side hung up for reason {code}, unknown here")]
+    /// A reason that this build does not know.
+    #[error("the other side closed the connection with unknown reason code {code}")]
     Unknown {
         /// The reason's number.
         code: u16,

@@ -1,8 +1,8 @@
-//! Data-path frames to bytes and back.
+//! Encoding and decoding of data path frames.
 //!
-//! A connection opens with a handshake ([`Hello`], answered by [`Welcome`] or [`CloseReason`]) and then carries
-//! frames of many operations each. A frame is a fixed header, the operations' fields, and apart from both the
-//! payload, so that data is received into an aligned buffer and only sliced after that:
+//! A connection opens with a handshake ([`Hello`], answered by [`Welcome`] or [`CloseReason`]) and then carries frames of
+//! many operations each. A frame has a fixed header, the operations' fields, and a separate payload. Data is therefore
+//! received into an aligned buffer and afterwards only sliced:
 //!
 //! ```text
 //! header, 32 bytes little-endian
@@ -16,12 +16,11 @@
 //! payload: the operations' data, one after the other
 //! ```
 //!
-//! The two crcs cover everything but the payload; the payload is covered by the checksum of each of its 4 KiB
-//! blocks, which stand in the fields. Frames of the handshake are at most 4 KiB and carry version 0, which never
-//! changes; every other frame carries the version that the handshake chose.
+//! The two CRCs cover everything but the payload. Each 4 KiB payload block has its own checksum in the fields. Handshake
+//! frames are at most 4 KiB and always carry version 0; all other frames carry the negotiated version.
 //!
-//! This room does no I/O and keeps no clock. What is wrong with received bytes is a typed [`WireError`]; no length
-//! that was declared is believed, let alone allocated, before its checksum and its bound hold.
+//! This crate does no I/O and has no clock. Invalid input gives a typed [`WireError`]. A declared length is not used or
+//! allocated before its checksum and limit are verified.
 
 #![forbid(unsafe_code)]
 
@@ -47,32 +46,32 @@ use cairn_types::peer::PeerMessage;
 
 /// First bytes of every frame: "CRNF".
 pub const MAGIC: u32 = u32::from_le_bytes(*b"CRNF");
-/// The protocol versions this build speaks.
+/// The protocol versions this build supports.
 pub const PROTOCOL: VersionRange = VersionRange { min: 2, max: 2 };
-/// What frames of the handshake carry as their version, for ever.
+/// The version in handshake frames. It never changes.
 pub const HANDSHAKE_VERSION: u16 = 0;
 /// Bytes of the fixed header.
 pub const HEADER_LEN: usize = 32;
 
-/// No list of more bytes serves the next frame of a connection.
+/// Buffers larger than this are not kept for a connection's next frame.
 const KEPT_BYTES: usize = 16 << 10;
 /// The longest frame before the handshake is done.
 pub const MAX_HANDSHAKE_FRAME: usize = 4096;
-/// The most bytes of operations' fields in a frame: the beginning of a recovery carries whole dirty maps.
+/// Maximum bytes of operation fields in a frame. Large, because the message that starts a recovery carries whole dirty maps.
 pub const MAX_FIELDS: usize = 16 << 20;
-/// The most data in a frame.
+/// Maximum payload bytes in a frame.
 pub const MAX_FRAME_PAYLOAD: usize = (4 << 20) + (64 << 10);
-/// The most operations in a frame.
+/// Maximum number of operations in a frame.
 pub const MAX_OPERATIONS: usize = 1024;
 
 /// One operation of the data path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// A client asks the primary of a PG.
+    /// A client's request to the primary of a PG.
     Request(ClientRequest),
-    /// The primary answers.
+    /// The primary's reply.
     Reply(ClientReply),
-    /// OSDs among themselves.
+    /// A message between OSDs.
     Peer(PeerMessage),
 }
 

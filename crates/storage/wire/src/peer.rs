@@ -1,5 +1,5 @@
-//! The operations between OSDs into fields and payload. The data of a log entry or of a run of blocks is payload;
-//! its checksums stand in the fields. `peer_take` is the way back.
+//! Encoding of the operations between OSDs. The data of a log entry or a run of blocks is payload; its checksums are in the
+//! fields. `peer_take` decodes them.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use cairn_types::peer::{

@@ -1,4 +1,4 @@
-//! The operations between OSDs out of fields and payload: the way back of `peer`.
+//! Decoding of the operations between OSDs, which `peer` encodes.
 
 use bytes::{Buf, Bytes};
 use cairn_types::peer::{
@@ -43,7 +43,7 @@ pub(crate) fn take_peer(
     Ok(message)
 }
 
-/// What is left to take of one message.
+/// The undecoded rest of one message.
 struct Take<'a> {
     fields: Fields<'a>,
     payload: Bytes,

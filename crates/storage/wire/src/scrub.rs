@@ -1,4 +1,4 @@
-//! The operations of a scrub into fields and back. Blocks in the same state travel as one run.
+//! Encoding and decoding of scrub operations. Consecutive blocks in the same state are encoded as one run.
 
 use bytes::{BufMut, BytesMut};
 use cairn_types::io::BlockState;

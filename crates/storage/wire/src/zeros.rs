@@ -1,4 +1,4 @@
-//! What absent blocks read as, without memory of their own.
+//! A shared zero buffer, so that reading absent blocks allocates nothing.
 
 use std::sync::LazyLock;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::MAX_FRAME_PAYLOAD;
 
-/// `len` zero bytes out of one allocation that everybody shares.
+/// Returns `len` zero bytes from one shared allocation.
 ///
 /// # Panics
 /// When `len` is above [`MAX_FRAME_PAYLOAD`].

@@ -1,4 +1,4 @@
-//! Every message survives the trip in any pieces; nothing that was cut or flipped on the way passes.
+//! Every message round-trips however the stream is split, and truncated or corrupted frames are rejected.
 
 #[path = "frames/fuzz.rs"]
 mod fuzz;
@@ -520,13 +520,13 @@ fn declared_lengths_are_checked_before_they_are_believed() {
 #[test]
 fn what_is_unknown_is_refused_by_name() {
     let version = established().decode(&mut &forged(1, 4, 1, &[0; 40], 0)[..]).unwrap_err();
-    assert_eq!(version.to_string(), "frame version 1 is unknown here; version 2 was agreed on");
+    assert_eq!(version.to_string(), "unexpected frame version 1; version 2 was negotiated");
     let kind = established().decode(&mut &forged(PROTOCOL.max, 9, 1, &[0; 40], 0)[..]).unwrap_err();
     assert_eq!(kind, WireError::UnknownFrame { kind: 9 });
     let mut fields = [0; 40];
     fields[..2].copy_from_slice(&4242u16.to_le_bytes());
     let operation = established().decode(&mut &forged(PROTOCOL.max, 4, 1, &fields, 0)[..]).unwrap_err();
-    assert_eq!(operation.to_string(), "operation 4242 is unknown here");
+    assert_eq!(operation.to_string(), "unknown operation 4242");
     assert_eq!(CloseReason::from(operation), CloseReason::UnknownOperation { kind: 4242 });
     let http = established().decode(&mut &b"GET / HTTP/1.1\r\nHost: example\r\n\r\n"[..]).unwrap_err();
     assert!(matches!(http, WireError::NotAFrame { .. }));
