@@ -1,14 +1,14 @@
-//! Reservations as the map shows them: how many groups are being filled from nothing, at each OSD and by this one.
+//! Backfill reservations according to the map: how many PGs are being backfilled to each OSD, and by this OSD as primary.
 //!
-//! A group that names an OSD as `backfill` holds a place at that OSD and one at its primary. The metadata service refuses
-//! a proposal that would take one too many; counting here, before asking, only saves the question.
+//! A PG that lists an OSD in `backfill` takes one slot on that OSD and one on its primary. The metadata service refuses a
+//! proposal that exceeds the limit; counting here only avoids proposals that would be refused.
 
 use std::collections::BTreeMap;
 
 use cairn_types::OsdId;
 use cairn_types::map::ClusterMap;
 
-/// See the file's head.
+/// Backfill slots in use, and their limits.
 #[derive(Debug, Default)]
 pub(crate) struct BackfillSlots {
     at: BTreeMap<OsdId, u32>,
@@ -19,7 +19,7 @@ pub(crate) struct BackfillSlots {
 }
 
 impl BackfillSlots {
-    /// As the map shows them, for groups that `me` leads.
+    /// Counts the slots in use in `map`. `me` is this OSD.
     pub(crate) fn of(map: &ClusterMap, me: OsdId) -> Self {
         let settings = &map.settings;
         let mut backfills = Self {
@@ -28,7 +28,7 @@ impl BackfillSlots {
             norebalance: settings.norebalance,
             ..Self::default()
         };
-        // A group that nobody leads fills nobody.
+        // A PG without a primary is not backfilling.
         for config in map.pgs.values().filter(|config| config.primary.is_some() && !config.backfill.is_empty()) {
             backfills.led_pgs += u32::from(config.primary == Some(me));
             for osd in &config.backfill {
@@ -38,13 +38,13 @@ impl BackfillSlots {
         backfills
     }
 
-    /// Whether a group may ask to have this OSD filled. `urgent`: it lacks a copy.
+    /// Whether a PG may propose a backfill to this OSD. `urgent` means that the PG is missing a copy.
     pub(crate) fn allow(&self, osd: OsdId, urgent: bool) -> bool {
         let max = if urgent { self.urgent } else { self.moving };
         (urgent || !self.norebalance) && self.led_pgs < max && self.at.get(&osd).copied().unwrap_or(0) < max
     }
 
-    /// A group asks: until the next map, it counts as if it had been granted.
+    /// Records a proposed backfill. It counts as granted until the next map.
     pub(crate) fn ask<'a>(&mut self, osds: impl Iterator<Item = &'a OsdId>) {
         let mut any = false;
         for osd in osds {

@@ -1,26 +1,26 @@
-//! What the map asks of every primary of a pool besides serving: which volumes are to be emptied, and of which volumes
-//! snapshots are going. Sorted out once for each map, because every primary looks at it in each of its steps.
+//! Background deletion work per pool: volumes to purge and snapshots being deleted. It is extracted once per map, because
+//! every primary checks it at each step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cairn_types::map::{ClusterMap, SnapPhase};
 use cairn_types::{PoolId, SnapId, VolumeId};
 
-/// What there is to be done for the volumes of one pool.
+/// The deletion work of one pool.
 #[derive(Debug, Default)]
 pub(crate) struct PoolCleanup {
-    /// Volumes that are deleted.
+    /// Deleted volumes whose objects must be removed.
     pub(crate) purging: BTreeSet<VolumeId>,
-    /// Snapshots that are going, of volumes that stay.
+    /// Snapshots being deleted, of volumes that remain.
     pub(crate) deleting: BTreeMap<VolumeId, BTreeSet<SnapId>>,
 }
 
-/// See the file's head.
+/// The deletion work of all pools that have any.
 #[derive(Debug, Default)]
 pub(crate) struct Cleanup(BTreeMap<PoolId, PoolCleanup>);
 
 impl Cleanup {
-    /// As the map shows it.
+    /// Extracts the work from a map.
     pub(crate) fn of(map: &ClusterMap) -> Self {
         let mut cleanup = BTreeMap::<PoolId, PoolCleanup>::new();
         for (volume, fence) in &map.volumes {
@@ -35,7 +35,7 @@ impl Cleanup {
         Self(cleanup)
     }
 
-    /// Of one pool; `None` when there is nothing to be done.
+    /// The work of one pool; `None` if it has none.
     pub(crate) fn for_pool(&self, pool: PoolId) -> Option<&PoolCleanup> {
         self.0.get(&pool)
     }

@@ -1,7 +1,7 @@
-//! The owner of one OSD's placement groups: routes facts to them, holds what they share, keeps time.
+//! [`OsdCore`] owns one OSD's placement groups. It routes events to them and holds their shared state and timers.
 //!
-//! Every event marks the groups it touches; `poll_output` lets those carry on once all events of the driver's turn
-//! are in, so that what arrived together leaves together.
+//! Each event marks the PGs it affects. `poll_output` advances them after all events of the driver's iteration are in, so
+//! that requests that arrived together are batched together.
 
 mod tick;
 
@@ -25,12 +25,12 @@ use crate::output::{
 use crate::peers::{HEARTBEAT_MS, Peers};
 use crate::pg::{Ctx, LoadError, Pg, check_record_versions, is_ahead};
 
-/// Client requests that wait for a newer map.
+/// Maximum number of client requests that wait for a newer map.
 const MAX_WAITING: usize = 1024;
-/// Peer messages about groups that the map does not show yet.
+/// Maximum number of buffered peer messages for PGs that are not in the map yet.
 const MAX_EARLY: usize = 256;
 
-/// One OSD's replication. See the crate's head for what the driver owes it.
+/// The replication state machine of one OSD. The crate documentation lists what the driver must guarantee.
 #[derive(Debug)]
 pub struct OsdCore {
     config: Config,
@@ -42,27 +42,27 @@ pub struct OsdCore {
     out: Outbox,
     attempts: u64,
     now: Time,
-    /// In any order, and some more than once.
+    /// PGs to advance. Unordered, and may contain duplicates.
     touched: Vec<PgId>,
-    /// Groups that had a deadline after their last event: a turn costs nothing for the others.
+    /// PGs that had a deadline after their last event. The others cost nothing per iteration.
     timed: BTreeSet<PgId>,
-    /// Some group wants its configuration changed.
+    /// Some PG wants to propose a configuration change.
     proposal_wanted: bool,
     next_tick: Option<Time>,
     tick_state: tick::TickState,
-    /// Spreads the first tick, so that OSDs that start together do not beat together.
+    /// Offset of the first tick, so that OSDs that start together do not send heartbeats together.
     phase_ms: u64,
     waiting: VecDeque<(ConnId, ClientRequest)>,
     early: VecDeque<(OsdId, Incarnation, PeerMessage)>,
     needed: Epoch,
     room: Room,
     stopped: bool,
-    /// Some groups have heard of a split and are on their way through it.
+    /// Some PGs are in the middle of a split.
     splitting: bool,
 }
 
 impl OsdCore {
-    /// An OSD without content, at its start.
+    /// Creates the core of an empty OSD.
     #[must_use]
     pub fn new(config: Config, seed: u64, now: Time) -> Self {
         let peers = Peers::new(config.osd, config.incarnation, now);
@@ -91,8 +91,8 @@ impl OsdCore {
         }
     }
 
-    /// An OSD at its start with what its store found. Groups whose records make no sense are kept as members
-    /// without usable content, to be filled anew; they are returned for the log.
+    /// Creates the core from the state that the store loaded. PGs with invalid records stay members without usable content
+    /// and will be backfilled; they are returned so that the driver can log them.
     ///
     /// # Panics
     /// On a record of another version, which is not damage: the driver calls [`check_record_versions`] first.
@@ -127,9 +127,9 @@ impl OsdCore {
         (core, damaged)
     }
 
-    // ------------------------------------------------------------------------------------------------- facts
+    // ------------------------------------------------------------------------------------------------ inputs
 
-    /// A map. Older ones, and ones older than this life's registration, are ignored (I7).
+    /// Handles a cluster map. Maps older than the current one or than this incarnation's registration are ignored (I7).
     pub fn handle_map(&mut self, now: Time, map: Arc<ClusterMap>) {
         self.now = self.now.max(now);
         if self.stopped || map.epoch <= self.map.epoch || map.epoch < self.config.registered {
@@ -155,7 +155,7 @@ impl OsdCore {
         self.replay_deferred();
     }
 
-    /// What came before the map, or the half of a group, that it is about.
+    /// Replays messages that arrived before the map, or the child PG of a split, that they refer to.
     fn replay_deferred(&mut self) {
         for (from, incarnation, message) in std::mem::take(&mut self.early) {
             self.handle_peer(self.now, from, incarnation, message);
@@ -165,7 +165,7 @@ impl OsdCore {
         }
     }
 
-    /// A client's request. Every one is answered in the end, unless its connection goes first.
+    /// Handles a client request. Every request is eventually answered, unless its connection closes first.
     pub fn handle_client(&mut self, now: Time, conn: ConnId, request: ClientRequest) {
         self.now = self.now.max(now);
         if self.stopped {
@@ -189,7 +189,7 @@ impl OsdCore {
         }
     }
 
-    /// What another OSD says. `incarnation` is the life that the connection is bound to.
+    /// Handles a message from another OSD. `incarnation` is the one that the connection is bound to.
     pub fn handle_peer(&mut self, now: Time, from: OsdId, incarnation: Incarnation, message: PeerMessage) {
         self.now = self.now.max(now);
         if self.stopped {
@@ -217,7 +217,7 @@ impl OsdCore {
             }
             PeerMessage::Pg { .. } => self.keep_early(from, incarnation, message),
         }
-        // Most heartbeats change nothing, and a walk over all groups would hold up the request that comes next.
+        // Most heartbeats change nothing, and visiting all PGs would delay the next request.
         if self.peers.peer_state(self.now, from) != peer_state {
             self.touch_shared(from);
         }
@@ -240,7 +240,7 @@ impl OsdCore {
         }
     }
 
-    /// A read's result: data of exactly the range asked for, with the state of each block.
+    /// Handles a read result: the data of exactly the requested range, with the state of each block.
     pub fn handle_read(&mut self, now: Time, token: ReadToken, result: Result<ReadData, ReadFailure>) {
         self.now = self.now.max(now);
         if let Some((id, what)) = self.out.read_done(self.now, token).filter(|_| !self.stopped) {
@@ -248,7 +248,7 @@ impl OsdCore {
         }
     }
 
-    /// A listing's result: fewer objects than asked for means that there are no more.
+    /// Handles a listing result. Fewer objects than requested means that there are no more.
     pub fn handle_list(&mut self, now: Time, token: ListToken, objects: Vec<ObjectId>) {
         self.now = self.now.max(now);
         if let Some((id, what)) = self.out.list_done(token).filter(|_| !self.stopped) {
@@ -256,7 +256,7 @@ impl OsdCore {
         }
     }
 
-    /// An inspection's result: one per block of the range asked for, as far as an object can reach.
+    /// Handles an inspection result: one entry per block of the requested range, up to the maximum object size.
     pub fn handle_inspected(&mut self, now: Time, token: InspectToken, copies: &[BlockCopy]) {
         self.now = self.now.max(now);
         if let Some((id, what)) = self.out.inspected(token).filter(|_| !self.stopped) {
@@ -264,14 +264,14 @@ impl OsdCore {
         }
     }
 
-    /// A scrub is due. Ignored where this OSD is not the PG's active primary, and where this order was taken before:
-    /// whoever orders repeats until the outcome of this order is reported.
+    /// Handles a scrub order. Ignored if this OSD is not the PG's active primary or has already accepted the order. The
+    /// metadata service repeats an order until its outcome is reported.
     pub fn handle_scrub(&mut self, now: Time, pg: PgId, deep: bool, order: u64) {
         self.now = self.now.max(now);
         self.with(pg, |pg, _| pg.order_scrub(deep, order));
     }
 
-    /// The metadata service has taken the outcome of this order in.
+    /// The metadata service has received the outcome of this scrub order.
     pub fn handle_scrub_reported(&mut self, pg: PgId, order: u64) {
         self.with(pg, |pg, _| pg.scrub_reported(order));
     }
@@ -281,11 +281,11 @@ impl OsdCore {
         self.now = self.now.max(now);
         self.peers.handle_lost(self.now, osd);
         self.note_activity();
-        // Whoever lives answers at once, on a new connection.
+        // A live peer answers at once, on a new connection.
         self.beat(osd);
     }
 
-    /// Nobody listens at an OSD's address.
+    /// A connection to an OSD was refused.
     pub fn handle_connection_refused(&mut self, now: Time, osd: OsdId) {
         self.now = self.now.max(now);
         self.peers.handle_refused(osd);
@@ -293,7 +293,7 @@ impl OsdCore {
         self.touch_shared(osd);
     }
 
-    /// What came of a proposal.
+    /// Handles the outcome of a proposal.
     pub fn handle_cas(&mut self, now: Time, token: CasToken, outcome: &CasOutcome) {
         self.now = self.now.max(now);
         let Some(pgs) = self.out.proposal_done(token) else { return };
@@ -301,7 +301,7 @@ impl OsdCore {
             match outcome {
                 CasOutcome::Unknown => self.with(id, |pg, ctx| pg.handle_cas(ctx, token, Epoch(0), None)),
                 CasOutcome::Decided { epoch, decisions } => {
-                    // A change that nothing is said about is as unknown as one that was lost.
+                    // A change without a decision is treated as having an unknown outcome.
                     let decision = decisions.iter().find(|decision| decision.pg == id);
                     self.with(id, |pg, ctx| pg.handle_cas(ctx, token, *epoch, decision));
                 }
@@ -309,18 +309,18 @@ impl OsdCore {
         }
     }
 
-    /// What the store has room for.
+    /// Sets which writes the store has space for.
     pub fn handle_space(&mut self, now: Time, room: Room) {
         self.now = self.now.max(now);
         if std::mem::replace(&mut self.room, room) != room && !self.stopped {
-            // Whoever sends data here learns it at once, not with the next heartbeat.
+            // Tell peers at once instead of with the next regular heartbeat.
             for osd in self.peers.watched().collect::<Vec<_>>() {
                 self.send_heartbeat(osd);
             }
         }
     }
 
-    /// When `handle_timeout` is due; `None` while this OSD has nothing of any group.
+    /// When `handle_timeout` is due; `None` while this OSD has no PGs.
     #[must_use]
     pub fn poll_timeout(&mut self) -> Option<Time> {
         if self.stopped {
@@ -334,9 +334,9 @@ impl OsdCore {
         self.next_tick.into_iter().chain(due).chain(self.out.throttle.due(self.now)).min()
     }
 
-    // ------------------------------------------------------------------------------------------------ orders
+    // ----------------------------------------------------------------------------------------------- outputs
 
-    /// The next order, if there is one.
+    /// The next output for the driver, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
         loop {
             if let Some(output) = self.out.pop() {
@@ -375,13 +375,13 @@ impl OsdCore {
         self.out.oldest_io_ms(now)
     }
 
-    /// Every group this OSD has content of or a part in.
+    /// The status of each PG that this OSD is a member of or has data of.
     #[must_use]
     pub fn status(&self) -> Vec<PgStatus> {
         self.pgs.values().map(Pg::status).collect()
     }
 
-    /// OSDs that share a group with this one and cannot be counted on, as far as this one knows.
+    /// OSDs that share a PG with this one and that it considers down.
     #[must_use]
     pub fn unreachable(&self) -> Vec<OsdId> {
         self.peers.watched().filter(|osd| self.peers.is_down(self.now, *osd)).collect()
@@ -392,17 +392,16 @@ impl OsdCore {
         self.pgs.values().for_each(Pg::invariants);
     }
 
-    // ---------------------------------------------------------------------------------------------- the rest
+    // ----------------------------------------------------------------------------------------------- helpers
 
-    /// Groups that have split since the last map: what this OSD has of one is in two from now on, step by step. Gives those
-    /// that are not yet ready for the map.
+    /// Advances the local split of each PG that has split in the map. Returns the PGs that cannot apply the map yet.
     fn split_groups(&mut self) -> BTreeSet<PgId> {
         let map = Arc::clone(&self.map);
         let mut unready = BTreeSet::new();
-        // In ascending order, so that a half is there before it is split itself.
+        // In ascending order, so that a child PG exists before it is split itself.
         for (id, born) in map.pgs.iter().filter_map(|(id, config)| Some((*id, config.born.as_ref()?))) {
             let whole = PgId { pool: id.pool, index: born.from };
-            // What is two splits behind comes to the second after the first.
+            // A PG that is two splits behind performs them one after the other.
             if unready.contains(&whole) {
                 unready.insert(id);
                 continue;
@@ -428,7 +427,7 @@ impl OsdCore {
         unready
     }
 
-    /// Every group follows the map, as soon as it has split.
+    /// Applies the map to each PG that has no split pending.
     fn follow_map(&mut self) {
         let led_pgs = self.led_pgs();
         let unready = self.split_groups();
@@ -445,7 +444,7 @@ impl OsdCore {
         self.splitting = !unready.is_empty();
     }
 
-    /// Lends a group what it works with, and remembers whether it must carry on.
+    /// Runs `event` on a PG with its context, and records whether the PG must be advanced.
     fn with<R: Default>(&mut self, id: PgId, event: impl FnOnce(&mut Pg, &mut Ctx<'_>) -> R) -> R {
         let Some(pg) = self.pgs.get_mut(&id) else { return R::default() };
         let mut ctx = Ctx {
@@ -498,13 +497,14 @@ impl OsdCore {
         }
     }
 
-    /// The groups that this OSD orders.
+    /// The PGs of which this OSD is the primary.
     fn led_pgs(&self) -> BTreeSet<PgId> {
         self.pgs.iter().filter(|(_, pg)| pg.is_primary()).map(|(id, _)| *id).collect()
     }
 
-    /// A lead that changes hands on purpose must not wait for a heartbeat: whoever lost it says at once that it knows,
-    /// whoever got it asks at once for leases, and asks those that may still hold a lease of its own.
+    /// Sends heartbeats at once when a PG's primary changes, so that a planned handover does not wait for the next tick. The
+    /// old primary shows that it has the new map. The new primary requests leases, and contacts the OSDs that may still hold
+    /// a lease from it.
     fn announce_primary_changes(&mut self, led_pgs: &BTreeSet<PgId>) {
         let now = self.led_pgs();
         let lost = led_pgs.difference(&now).filter_map(|id| self.map.pgs.get(id)?.primary);
@@ -535,7 +535,7 @@ impl OsdCore {
         }
     }
 
-    /// All changes that groups wish for, as one command.
+    /// Proposes all pending PG configuration changes as one command.
     fn propose(&mut self) {
         let changes = self.pgs.values().filter_map(Pg::wanted_change).collect::<Vec<_>>();
         if changes.is_empty() {
@@ -577,7 +577,7 @@ impl OsdCore {
     }
 }
 
-/// Everybody who shares a group with an OSD, or may get a part in one that it leads.
+/// The OSDs that share a PG with `me`, or may join a PG of which it is the primary.
 fn watched(map: &ClusterMap, me: OsdId) -> BTreeSet<OsdId> {
     let mut all = BTreeSet::new();
     for config in map.pgs.values() {

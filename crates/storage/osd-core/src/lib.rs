@@ -1,13 +1,16 @@
-//! One OSD's replication as a state machine without I/O: facts come in through `handle_*`, orders go out through
-//! `poll_output`, the next wake-up is `poll_timeout`.
+//! The replication protocol of one OSD, as a sans-io state machine. Events come in through `handle_*`, outputs leave through
+//! `poll_output`, and `poll_timeout` gives the next deadline. `docs/design/replication.md` describes the protocol and the
+//! invariants I1 to I16.
 //!
-//! Never here: a clock, a socket, a thread, randomness that is not the seed's, a decision left to the driver. The
-//! metadata service decides who is a member; the store makes bytes durable; this crate decides when a write is
-//! committed, when a read may be answered, and what a member that was away still lacks.
+//! This crate has no clocks, sockets or threads, takes randomness only from its seed, and leaves no decision to the driver.
+//! The metadata service decides membership and the store makes data durable. This crate decides when a write is committed,
+//! when a read may be answered, and what a returning member is missing.
 //!
-//! The driver's duties: it carries out outputs in the order in which it takes them; transactions of one PG become
-//! durable in that order (a later one never without an earlier one); messages of one connection arrive in order,
-//! whole or not at all, and are dropped when they come from or go to a life of an OSD that has ended.
+//! The driver must guarantee:
+//! - Outputs are executed in the order in which they are polled.
+//! - The transactions of one PG become durable in that order: never a later one without an earlier one.
+//! - The messages of one connection arrive in order, and whole or not at all.
+//! - Messages from or to an ended OSD incarnation are dropped.
 
 #![forbid(unsafe_code)]
 

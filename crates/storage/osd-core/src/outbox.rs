@@ -1,4 +1,4 @@
-//! Orders on their way to the driver, and what each token was for. All PGs of one OSD share it.
+//! The queue of outputs for the driver, the purpose of each outstanding token, and OSD-wide limits. Shared by all PGs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,17 +13,17 @@ use crate::output::{
 use crate::pg::{Durable, InspectFor, ListFor, ReadFor};
 use crate::throttle::Throttle;
 
-/// Inspections at the store at once, over all PGs; more wait here.
+/// Maximum number of inspections at the store, over all PGs. Others wait here.
 const INSPECTIONS: usize = 2;
 
-/// What a durable token means to its owner.
+/// What a persist token was issued for.
 #[derive(Debug)]
 pub(crate) enum PersistFor {
     Pg(PgId, Durable),
     Epoch(Epoch),
 }
 
-/// See the file's head.
+/// Pending outputs, outstanding tokens and reservations.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     queue: VecDeque<Output>,
@@ -38,15 +38,15 @@ pub(crate) struct Outbox {
     pub(crate) bytes_in_flight: usize,
     /// Members that are being recovered, over all PGs.
     reservations: BTreeSet<(PgId, OsdId)>,
-    /// How fast recovery copies beside clients.
+    /// Limits the recovery rate while clients are active.
     pub(crate) throttle: Throttle,
     /// PGs that are being scrubbed by this OSD as their primary.
     scrubs: BTreeSet<PgId>,
     /// PGs whose clients wait because of a split.
     splits: BTreeSet<PgId>,
-    /// When a client asked something last.
+    /// Time of the last client request.
     pub(crate) client_at: Time,
-    /// When any PG's log grew last.
+    /// Time of the last append to any PG's log.
     pub(crate) appended_at: Time,
 }
 
@@ -104,7 +104,7 @@ impl Outbox {
         self.lists.remove(&token)
     }
 
-    /// Only so many are at the store at once. They are background work: their age is not the disk's.
+    /// Queues an inspection. Inspections are limited in number and are background work, so they do not count as slow disk I/O.
     pub(crate) fn inspect(&mut self, pg: PgId, object: ObjectId, range: (u32, u32), deep: bool, what: InspectFor) {
         let token = InspectToken(self.token());
         self.inspections.insert(token, (pg, what));
@@ -124,27 +124,27 @@ impl Outbox {
         Some(done)
     }
 
-    /// A place among the PGs that may be scrubbed at once.
+    /// Reserves one of `max` scrub slots. Returns whether the PG has one.
     pub(crate) fn reserve_scrub(&mut self, pg: PgId, max: usize) -> bool {
         self.scrubs.contains(&pg) || (self.scrubs.len() < max && self.scrubs.insert(pg))
     }
 
-    /// Gives that place back.
+    /// Releases the PG's scrub slot.
     pub(crate) fn release_scrub(&mut self, pg: PgId) {
         self.scrubs.remove(&pg);
     }
 
-    /// A place among the PGs that may split at once.
+    /// Reserves one of `max` split slots. Returns whether the PG has one.
     pub(crate) fn reserve_split(&mut self, pg: PgId, max: usize) -> bool {
         self.splits.contains(&pg) || (self.splits.len() < max && self.splits.insert(pg))
     }
 
-    /// Gives that place back.
+    /// Releases the PG's split slot.
     pub(crate) fn release_split(&mut self, pg: PgId) {
         self.splits.remove(&pg);
     }
 
-    /// Gives back the places of those that lead no more.
+    /// Releases the split slots that are no longer in use.
     pub(crate) fn keep_splits(&mut self, used: impl Fn(PgId) -> bool) {
         self.splits.retain(|pg| used(*pg));
     }
@@ -168,13 +168,13 @@ impl Outbox {
         self.push(Output::Reply { conn, reply: ClientReply { id, result } });
     }
 
-    /// A place among the members that may be recovered at once; kept until `keep_reservations` finds it unused.
+    /// Reserves one of `max` recovery slots. It is held until `keep_reservations` finds it unused.
     pub(crate) fn reserve(&mut self, pg: PgId, osd: OsdId, max: usize) -> bool {
         let have = self.reservations.contains(&(pg, osd));
         have || (self.reservations.len() < max && self.reservations.insert((pg, osd)))
     }
 
-    /// Gives back the places that are not used any more.
+    /// Releases the recovery slots that are no longer in use.
     pub(crate) fn keep_reservations(&mut self, used: impl Fn(PgId, OsdId) -> bool) {
         self.reservations.retain(|(pg, osd)| used(*pg, *osd));
     }

@@ -1,4 +1,4 @@
-//! The orders a core gives and the answers it takes back: a closed set, so that a driver is one `match`.
+//! The core's configuration, its outputs, and the results that the driver returns. A driver is one `match` on [`Output`].
 
 use bytes::Bytes;
 use cairn_types::io::ClientReply;
@@ -7,14 +7,14 @@ use cairn_types::peer::{LogEntry, LogPoint, Logged, ObjectKey, PeerMessage, Run}
 use cairn_types::scrub::ScrubOutcome;
 use cairn_types::{ConfVersion, Epoch, Incarnation, ObjectId, OsdId, PgId, SnapId, VolumeId};
 
-/// Who this OSD is, and its bounds.
+/// The OSD's identity and limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Its number in the map.
+    /// The OSD's id.
     pub osd: OsdId,
-    /// This life, as the metadata service registered it.
+    /// The incarnation that the metadata service registered.
     pub incarnation: Incarnation,
-    /// The epoch at which this life was registered: nothing is served from an older map.
+    /// The epoch of that registration. Nothing is served from an older map.
     pub registered: Epoch,
     /// Client requests that may wait or be in flight per PG; more are refused as busy.
     pub requests_per_pg: usize,
@@ -22,23 +22,23 @@ pub struct Config {
     pub bytes_in_flight: usize,
     /// Log entries kept per PG after they are committed.
     pub log_entries: usize,
-    /// Stores hold an entry's data until they hear of its commit. They hear of this many bytes without waiting
-    /// for the PG's next entry.
+    /// A store holds an entry's data until it learns of the commit. Once this many committed bytes are unreported, the commit
+    /// point is stored without waiting for the PG's next entry.
     pub untold_bytes: usize,
     /// Members that are recovered at once, over all PGs this OSD is primary of.
     pub recoveries: usize,
     /// Pushes in flight per recovering member.
     pub recovery_window: usize,
-    /// Objects listed at once by what walks a PG: fills, purges, joins of layers, emptying. Not 0.
+    /// Objects per listing when a PG is scanned for backfill, purge, layer join or removal. Must not be 0.
     pub page: usize,
     /// PGs that this OSD scrubs at once as their primary.
     pub scrubs: usize,
-    /// A PG's configuration stands for so long before the lead goes back to the member that placement names first.
+    /// How long a PG's configuration must be stable before the primary role returns to the first OSD in its placement.
     pub lead_back_ms: u64,
 }
 
 impl Config {
-    /// The defaults for one life of one OSD.
+    /// The default configuration for one OSD incarnation.
     #[must_use]
     pub fn new(osd: OsdId, incarnation: Incarnation, registered: Epoch) -> Self {
         Self {
@@ -58,7 +58,7 @@ impl Config {
     }
 }
 
-/// A client's connection, as the driver numbers it.
+/// Identifies a client connection. Assigned by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId(pub u64);
 
@@ -70,152 +70,150 @@ macro_rules! token {
     };
 }
 token!(
-    /// Names one transaction until it is durable.
+    /// Identifies a transaction until it is durable.
     PersistToken
 );
 token!(
-    /// Names one read until its result is there.
+    /// Identifies a read until it completes.
     ReadToken
 );
 token!(
-    /// Names one inspection until its result is there.
+    /// Identifies an inspection until it completes.
     InspectToken
 );
 token!(
-    /// Names one listing until its result is there.
+    /// Identifies a listing until it completes.
     ListToken
 );
 token!(
-    /// Names one proposal until its outcome is known.
+    /// Identifies a proposal until its outcome is known.
     CasToken
 );
 
-/// One order to the driver.
+/// An action for the driver to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
-    /// Make this durable, then `handle_persisted(token)`. Transactions of one PG become durable in order.
+    /// Make the transaction durable, then call `handle_persisted`. Transactions of one PG must become durable in order.
     Persist {
-        /// Comes back.
+        /// To be passed to `handle_persisted`.
         token: PersistToken,
-        /// One record.
+        /// The transaction to persist.
         transaction: Transaction,
     },
-    /// Make "this OSD has seen this epoch" durable, after every transaction ordered before; then
-    /// `handle_persisted(token)`.
+    /// Durably record that this OSD has seen the epoch, after all earlier transactions. Then call `handle_persisted`.
     PersistEpoch {
-        /// Comes back.
+        /// To be passed to `handle_persisted`.
         token: PersistToken,
-        /// Never falls.
+        /// The epoch. It never decreases.
         epoch: Epoch,
     },
-    /// Read whole blocks, verify their checksums, then `handle_read`. What was appended counts, committed or not.
+    /// Read whole blocks and verify their checksums, then call `handle_read`. The read sees uncommitted entries too.
     Read {
-        /// Comes back.
+        /// To be passed to `handle_read`.
         token: ReadToken,
-        /// The PG.
+        /// The object's PG.
         pg: PgId,
-        /// Which object.
+        /// The object to read.
         object: ObjectId,
-        /// Bytes from its start.
+        /// Byte offset in the object.
         offset: u32,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
     },
-    /// Describe whole blocks for a scrub, then `handle_inspected`. What was appended counts, committed or not. Reading
-    /// for it goes behind everything else, and a block that cannot be read is part of the answer.
+    /// Describe whole blocks for a scrub, then call `handle_inspected`. Uncommitted entries are included. Its reads have the
+    /// lowest priority, and an unreadable block is part of the result, not an error.
     Inspect {
-        /// Comes back.
+        /// To be passed to `handle_inspected`.
         token: InspectToken,
-        /// The PG.
+        /// The object's PG.
         pg: PgId,
-        /// Which object.
+        /// The object to inspect.
         object: ObjectId,
-        /// Bytes from its start.
+        /// Byte offset in the object.
         offset: u32,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
-        /// Read the data and hold it against the index.
+        /// Also read the data and verify it against the index.
         deep: bool,
     },
     /// List the PG's objects in key order, then `handle_list`.
     List {
-        /// Comes back.
+        /// To be passed to `handle_list`.
         token: ListToken,
-        /// The PG.
+        /// The PG to list.
         pg: PgId,
         /// Only objects after this one.
         after: Option<ObjectKey>,
-        /// At most this many.
+        /// Maximum number of objects.
         limit: usize,
     },
-    /// Send to another OSD, in order with what was sent to it before.
+    /// Send a message to another OSD, in order with earlier messages to it.
     SendPeer {
-        /// To whom.
+        /// The destination.
         to: OsdId,
-        /// What.
+        /// The message to send.
         message: PeerMessage,
     },
     /// Answer a client. Dropped when the connection is gone: the client resends.
     Reply {
-        /// Its connection.
+        /// The client's connection.
         conn: ConnId,
-        /// The answer.
+        /// The reply to send.
         reply: ClientReply,
     },
     /// Propose these compare-and-swaps as one command, then `handle_cas`.
     ProposePgs {
-        /// Comes back.
+        /// To be passed to `handle_cas`.
         token: CasToken,
         /// At least one; at most one per PG.
         changes: Vec<PgChange>,
     },
     /// Tell the metadata service that an OSD does not answer.
     ReportDown {
-        /// Who.
+        /// The unreachable OSD.
         osd: OsdId,
-        /// Which life of it.
+        /// Its incarnation.
         incarnation: Incarnation,
-        /// How this is known.
+        /// How the failure was detected.
         evidence: DownEvidence,
     },
-    /// Tell the metadata service that this PG holds nothing of a deleted volume any more, or nothing that lies above
-    /// snapshots that go.
+    /// Tell the metadata service that this PG has no more data of a deleted volume, or no more layers above deleted snapshots.
     ReportPurged {
-        /// The volume.
+        /// The volume that was cleaned up.
         volume: VolumeId,
-        /// The PG.
+        /// The reporting PG.
         pg: PgId,
-        /// The snapshots; none: the whole volume.
+        /// The deleted snapshots; empty for the whole volume.
         snapshots: Vec<SnapId>,
-        /// It holds as long as this interval of the PG.
+        /// The report is valid only during this interval of the PG.
         interval: ConfVersion,
     },
     /// Tell the metadata service what a scrub found, then `handle_scrub_reported`. Repeated until then.
     ReportScrub {
-        /// All of it.
+        /// The scrub's results.
         outcome: Box<ScrubOutcome>,
     },
     /// This epoch is durable here, with the configurations it brought (I1): the next report may say so.
     AckEpoch {
-        /// Rising.
+        /// The epoch. It only increases.
         epoch: Epoch,
     },
-    /// Somebody has a newer map: fetch it without waiting for the watch.
+    /// A peer or client has a newer map: fetch it without waiting for the watch.
     NeedMap {
         /// At least this epoch.
         epoch: Epoch,
     },
-    /// Stop this life: nothing more comes out.
+    /// Stop this incarnation. No further output follows.
     Stop {
-        /// Why.
+        /// Why it must stop.
         reason: StopReason,
     },
 }
 
-/// Why a life of an OSD must end.
+/// Why an OSD incarnation must stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StopReason {
-    /// The map says that this life is proven dead, or that a later one is registered.
+    /// The map marks this incarnation as dead, or has a later one.
     #[error("this incarnation was declared dead; restart to register a new one")]
     DeclaredDead,
     /// The map no longer has this OSD.
@@ -223,44 +221,44 @@ pub enum StopReason {
     Removed,
 }
 
-/// How an OSD's failure is known; the weaker forms end no lease.
+/// How an OSD's failure was detected. This evidence is too weak to end a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum DownEvidence {
-    /// No heartbeat for the limit.
+    /// No heartbeat within the timeout.
     Silent,
     /// Connection refused or reset.
     Refused,
 }
 
-/// One record of one PG. The store carries its steps out in the order of the fields, all or nothing.
+/// An atomic change to one PG. The store applies the steps in field order.
 ///
-/// An appended entry is pending until `commit` covers it; only then its data replaces what was there. Reads see
-/// pending entries. Nothing in `attributes` means anything to the store.
+/// An appended entry is pending until `commit` covers it; only then does its data replace the old data. Reads see pending
+/// entries. `attributes` are opaque to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// The PG.
+    /// The PG to change.
     pub pg: PgId,
     /// Forget the pending entries above this position.
     pub rewind: Option<u64>,
-    /// Everything up to here is committed: apply the pending entries up to here. Never falls.
+    /// The commit point: apply the pending entries up to this position. It never decreases.
     pub commit: u64,
-    /// The log goes on after this point, which lies at or above its end and is committed: the position of the next
-    /// append is one higher. The entries kept so far are forgotten.
+    /// Restart the log after this committed point, which is at or above the log's end. All retained entries are dropped, and
+    /// the next append has the following position.
     pub restart: Option<LogPoint>,
     /// New entries, in order, directly after the log's end.
     pub append: Vec<Logged>,
-    /// Content that recovery or repair brings: replaces what was there at once, below every pending entry.
+    /// Data from recovery or repair. It replaces the old data immediately, underneath all pending entries.
     pub content: Vec<(ObjectId, Vec<Run>)>,
-    /// Objects that go at once: the member is emptied before it is filled anew.
+    /// Objects to remove immediately, when the member is emptied before a backfill.
     pub remove: Vec<ObjectId>,
     /// Forget the kept entries at or below this position, which is committed.
     pub trim: Option<u64>,
-    /// Small keyed values of the PG, in order, the last one of a key counts: put, or deleted where there is none.
+    /// Small key-value pairs of the PG, applied in order. `None` deletes the key.
     pub attributes: Vec<(Vec<u8>, Option<Bytes>)>,
 }
 
 impl Transaction {
-    /// One that changes nothing.
+    /// An empty transaction.
     #[must_use]
     pub fn new(pg: PgId, commit: u64) -> Self {
         Self {
@@ -277,7 +275,7 @@ impl Transaction {
     }
 }
 
-/// What the store found of one PG when this life began.
+/// The state of one PG as the store loaded it at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoadedPg {
     /// The highest commit point in any record.
@@ -290,10 +288,10 @@ pub struct LoadedPg {
     pub attributes: Vec<(Vec<u8>, Bytes)>,
 }
 
-/// Why a read has no data.
+/// Why a read failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadFailure {
-    /// These blocks do not match their checksums, or their medium does not answer: they count as missing here.
+    /// These blocks are unreadable or fail their checksums. They count as missing on this OSD.
     #[error("{} blocks are unreadable or do not match their checksums", offsets.len())]
     Corrupt {
         /// Byte offsets of the bad blocks.
@@ -304,24 +302,24 @@ pub enum ReadFailure {
 /// One compare-and-swap of one PG's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PgChange {
-    /// The PG.
+    /// The PG to change.
     pub pg: PgId,
     /// The version it replaces.
     pub expect_c: ConfVersion,
-    /// The primary from then on.
+    /// The new primary.
     pub primary: Option<OsdId>,
-    /// The in-sync set from then on.
+    /// The new in-sync set.
     pub isr: Vec<OsdId>,
     /// In-sync and catching-up members.
     pub acting: Vec<OsdId>,
-    /// Members being filled from nothing.
+    /// Members being backfilled.
     pub backfill: Vec<OsdId>,
-    /// The PG is to split in two here, where its log ends: everything through it is committed and on every in-sync
-    /// member, and nothing is ordered until the outcome is known. Nothing else changes with it.
+    /// Split the PG at this point, the end of its log. Everything up to it is committed and on all in-sync members, and no
+    /// entry is appended until the outcome is known. A split changes nothing else in the configuration.
     pub split_at: Option<LogPoint>,
 }
 
-/// What came of a proposal.
+/// The outcome of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CasOutcome {
     /// The command was applied; each change was accepted or refused.
@@ -335,10 +333,10 @@ pub enum CasOutcome {
     Unknown,
 }
 
-/// What came of one change.
+/// The outcome of one change in a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PgDecision {
-    /// The PG.
+    /// The PG that the change was for.
     pub pg: PgId,
     /// Whether the change was made.
     pub applied: bool,

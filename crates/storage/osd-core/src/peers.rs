@@ -1,9 +1,8 @@
-//! The other OSDs as this one knows them: heartbeats, failure detection, and the read leases, which are held and
-//! granted per pair of OSDs.
+//! This OSD's view of its peers: heartbeats, failure detection and read leases. Leases are held and granted per pair of OSDs.
 //!
-//! A holder counts 1.8 s from sending its request, a grantor 2.0 s from sending its grant; clocks may differ in
-//! rate by 5 %. A grant carries the grantor's epoch, and the holder applies that map before it uses the grant, so
-//! a grantor that knows of a newer primary never prolongs the older one's lease.
+//! The lease holder counts 1.8 s from sending its request, and the grantor 2.0 s from sending its grant; clock rates may
+//! differ by 5 %. A grant carries the grantor's epoch, and the holder applies that map before it uses the grant. So a grantor
+//! that knows of a newer primary never extends the old primary's lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,21 +14,21 @@ use crate::Time;
 use crate::output::DownEvidence;
 use crate::planted::{Bug, planted};
 
-/// Between heartbeats.
+/// Heartbeat interval.
 pub(crate) const HEARTBEAT_MS: u64 = 250;
-/// What a holder counts on, from sending its request.
+/// Lease duration for the holder, counted from sending its request.
 const HOLD_MS: u64 = 1800;
-/// What a grantor honours, from sending its grant.
+/// Lease duration for the grantor, counted from sending its grant.
 const GRANT_MS: u64 = 2000;
-/// Silence that counts as failure, while this OSD itself runs on time.
+/// Heartbeat timeout while this OSD's own timers run on time.
 const SILENCE_MS: u64 = 1000;
-/// The longest that starvation of this OSD's own processor stretches that.
+/// Maximum heartbeat timeout when this OSD is starved of CPU.
 const SILENCE_MAX_MS: u64 = 3000;
-/// A lost connection counts as failure when nothing was heard again after this.
+/// A lost connection counts as a failure if the peer stays silent for this long afterwards.
 const LOST_MS: u64 = 200;
-/// A disk operation that takes longer than this makes its OSD unfit to lead or to be waited for.
+/// An OSD with a disk operation older than this is unfit to be primary or to be waited for.
 pub(crate) const SLOW_DISK_MS: u64 = 1000;
-/// Between reports of the same failure.
+/// Interval between reports of the same failure.
 const REPORT_MS: u64 = 1000;
 
 /// One other OSD.
@@ -37,14 +36,14 @@ const REPORT_MS: u64 = 1000;
 struct Peer {
     incarnation: Incarnation,
     up: bool,
-    /// Its life has ended, says the map.
+    /// The map marks its incarnation as dead.
     dead: bool,
-    /// The newest epoch it spoke of.
+    /// The newest epoch seen in its messages.
     epoch: Epoch,
     heard: Time,
-    /// When the newest heartbeat was sent that it has answered.
+    /// Send time of the newest heartbeat that it has answered.
     answered: Time,
-    /// Silence before this does not count: it was not asked.
+    /// Silence before this time does not count, because no heartbeat was sent.
     excused: Time,
     lost: Option<Time>,
     refused: bool,
@@ -55,11 +54,11 @@ struct Peer {
     held_until: Time,
     /// A grant that counts once this OSD has the map of that epoch.
     early: Option<(Epoch, Time)>,
-    /// We granted ours: to which life, until when.
+    /// The lease we granted to it: its incarnation and the expiry.
     granted: Option<(Incarnation, Time)>,
 }
 
-/// All that a heartbeat can change of what groups wait for.
+/// The part of a peer's state that a heartbeat can change and that PGs wait on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerState {
     failed: bool,
@@ -69,7 +68,7 @@ pub(crate) struct PeerState {
     room: Room,
 }
 
-/// A grant of ours that a new primary must wait out, unless its holder is proven not to use it.
+/// A lease granted by this OSD. A new primary must wait until it expires, unless its holder provably cannot use it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OutstandingGrant {
     pub(crate) holder: OsdId,
@@ -77,16 +76,16 @@ pub(crate) struct OutstandingGrant {
     pub(crate) until: Time,
 }
 
-/// See the file's head.
+/// Liveness and lease state of all other OSDs.
 #[derive(Debug)]
 pub(crate) struct Peers {
     me: OsdId,
     incarnation: Incarnation,
     started: Time,
     peers: BTreeMap<OsdId, Peer>,
-    /// Whom we exchange heartbeats with.
+    /// The OSDs that this one exchanges heartbeats with.
     watched: BTreeSet<OsdId>,
-    /// How late this OSD's own timer has been of late, milliseconds.
+    /// Recent lateness of this OSD's own timer, in milliseconds.
     lag_ms: u64,
 }
 
@@ -95,7 +94,7 @@ impl Peers {
         Self { me, incarnation, started, peers: BTreeMap::new(), watched: BTreeSet::new(), lag_ms: 0 }
     }
 
-    /// A newer map: new OSDs, new lives, new marks; and the OSDs that share a PG with this one.
+    /// Applies a newer map: new OSDs, incarnations and states. `watched` are the OSDs that share a PG with this one.
     pub(crate) fn handle_map(&mut self, now: Time, map: &ClusterMap, watched: BTreeSet<OsdId>) {
         for (id, osd) in map.osds.iter().filter(|(id, _)| **id != self.me) {
             let started = self.started;
@@ -114,7 +113,7 @@ impl Peers {
                 room: Room::default(),
                 held_until: Time(0),
                 early: None,
-                // An OSD that starts behaves as if it had granted at that instant.
+                // After a start, assume that a lease was granted at that instant.
                 granted: Some((osd.incarnation, started.plus_ms(GRANT_MS))).filter(|_| !planted(Bug::ForgetGrants)),
             });
             if osd.incarnation > peer.incarnation {
@@ -139,7 +138,7 @@ impl Peers {
         self.watched.remove(&self.me);
     }
 
-    /// Takes note of a message. False: it comes from a life that has ended, or from nobody we know.
+    /// Records a message from a peer. Returns false if it comes from an ended incarnation or an unknown OSD.
     pub(crate) fn handle_heard(&mut self, now: Time, from: OsdId, incarnation: Incarnation) -> bool {
         let Some(peer) = self.peers.get_mut(&from) else { return false };
         if incarnation < peer.incarnation {
@@ -154,7 +153,7 @@ impl Peers {
         true
     }
 
-    /// Answers a heartbeat; with a grant, when one is asked for.
+    /// Answers a heartbeat, and grants a lease if one is requested.
     pub(crate) fn handle_heartbeat(
         &mut self,
         now: Time,
@@ -165,14 +164,14 @@ impl Peers {
         let peer = self.peers.get_mut(&from).expect("only a known peer's heartbeat is handled");
         peer.learn(beat.epoch, beat.oldest_io_ms, beat.room);
         if beat.want_lease {
-            // A grant to an earlier life of the holder is void: the life that speaks now is a later one.
+            // A grant to an earlier incarnation is void, because a later one has replaced it.
             let honoured_ms = if planted(Bug::GrantShort) { GRANT_MS / 2 } else { GRANT_MS };
             peer.granted = Some((peer.incarnation, now.plus_ms(honoured_ms)));
         }
         HeartbeatReply { echo: beat.sent_at, echo_incarnation: peer.incarnation, lease: beat.want_lease, ..own }
     }
 
-    /// Takes a grant, when it was made to this life.
+    /// Handles a heartbeat reply. Its grant counts only if it was made to this incarnation.
     pub(crate) fn handle_heartbeat_reply(&mut self, from: OsdId, reply: &HeartbeatReply, known: Epoch) {
         let peer = self.peers.get_mut(&from).expect("only a known peer's reply is handled");
         peer.learn(reply.epoch, reply.oldest_io_ms, reply.room);
@@ -192,21 +191,21 @@ impl Peers {
         }
     }
 
-    /// A connection broke: probably dead, perhaps only the connection.
+    /// Records a broken connection. The peer has probably failed, but it may be only the connection.
     pub(crate) fn handle_lost(&mut self, now: Time, osd: OsdId) {
         if let Some(peer) = self.peers.get_mut(&osd) {
             peer.lost.get_or_insert(now);
         }
     }
 
-    /// Nobody listens there.
+    /// Records a refused connection.
     pub(crate) fn handle_refused(&mut self, osd: OsdId) {
         if let Some(peer) = self.peers.get_mut(&osd) {
             peer.refused = true;
         }
     }
 
-    /// Takes note of how late a timer was: what starves this OSD must not be blamed on others.
+    /// Records how late a timer fired, so that local CPU starvation is not mistaken for a peer failure.
     pub(crate) fn handle_lag(&mut self, now: Time, late_ms: u64) {
         self.lag_ms = (self.lag_ms * 7 / 8).max(late_ms.min(SILENCE_MAX_MS));
         if late_ms >= HEARTBEAT_MS {
@@ -216,24 +215,24 @@ impl Peers {
         }
     }
 
-    /// Whether all who are watched have answered the heartbeat of that instant, or a later one.
+    /// Whether all watched peers have answered the heartbeat sent at `sent`, or a later one.
     pub(crate) fn all_answered(&self, sent: Time) -> bool {
         self.watched.iter().all(|osd| self.peers.get(osd).is_some_and(|peer| peer.answered >= sent))
     }
 
-    /// All have answered, and are not asked again before then. They get as long for that answer as for any other.
+    /// Postpones the next heartbeat to `at` after all peers have answered. Their timeout for it is the usual one.
     pub(crate) fn ask_next_at(&mut self, at: Time) {
         for (_, peer) in self.peers.iter_mut().filter(|(id, _)| self.watched.contains(id)) {
             peer.excused = Time(at.0.saturating_sub(HEARTBEAT_MS * 1_000_000));
         }
     }
 
-    /// Whom to send heartbeats to.
+    /// The OSDs to send heartbeats to.
     pub(crate) fn watched(&self) -> impl Iterator<Item = OsdId> + '_ {
         self.watched.iter().copied()
     }
 
-    /// Failures that are not reported yet, or not lately, although the map still calls the OSD up.
+    /// Failures of OSDs that the map still shows as up, and that were not reported recently.
     pub(crate) fn reports_due(&mut self, now: Time) -> Vec<(OsdId, Incarnation, DownEvidence)> {
         let silence = self.silence_ms();
         let mut reports = Vec::new();
@@ -251,7 +250,7 @@ impl Peers {
         reports
     }
 
-    /// Whether this OSD cannot be counted on now.
+    /// Whether this peer counts as down now.
     pub(crate) fn is_down(&self, now: Time, osd: OsdId) -> bool {
         if osd == self.me {
             return false;
@@ -259,24 +258,24 @@ impl Peers {
         self.peers.get(&osd).is_none_or(|peer| !peer.up || peer.failed(now, self.silence_ms()).is_some())
     }
 
-    /// Whether this OSD can speak with it now, whatever the map says of it: who is marked down may still be heard by some,
-    /// and where an in-sync member cannot be spared, its word is needed as before.
+    /// Whether the peer is reachable now, regardless of the map. An OSD that is marked down may still be reachable from some
+    /// peers, and if it cannot be dropped from the in-sync set, its acknowledgements are still needed.
     pub(crate) fn is_reachable(&self, now: Time, osd: OsdId) -> bool {
         let silence = self.silence_ms();
         self.peers.get(&osd).is_some_and(|peer| !peer.dead && peer.failed(now, silence).is_none())
     }
 
-    /// How long its oldest disk operation has taken so far, as it said last.
+    /// Age of the peer's oldest disk operation, as last reported.
     pub(crate) fn oldest_io_ms(&self, osd: OsdId) -> u32 {
         self.peers.get(&osd).map_or(0, |peer| peer.oldest_io_ms)
     }
 
-    /// It said that it has no room for data.
+    /// Whether the peer reported that it has no space for data.
     pub(crate) fn is_full(&self, osd: OsdId) -> bool {
         self.room(osd) < Room::ForData
     }
 
-    /// What it said that it has room for.
+    /// The space level that the peer last reported.
     pub(crate) fn room(&self, osd: OsdId) -> Room {
         self.peers.get(&osd).map_or(Room::default(), |peer| peer.room)
     }
@@ -291,7 +290,7 @@ impl Peers {
         })
     }
 
-    /// The life of it that is known.
+    /// The peer's newest known incarnation.
     pub(crate) fn incarnation(&self, osd: OsdId) -> Incarnation {
         self.peers.get(&osd).map_or(Incarnation(0), |peer| peer.incarnation)
     }
@@ -301,7 +300,7 @@ impl Peers {
         self.peers.get(&osd).is_some_and(|peer| now < peer.held_until)
     }
 
-    /// The silence that counts as failure now.
+    /// The current heartbeat timeout.
     pub(crate) fn silence_ms(&self) -> u64 {
         (SILENCE_MS + 4 * self.lag_ms).min(SILENCE_MAX_MS)
     }
@@ -437,7 +436,7 @@ mod tests {
         assert!(peers.is_spent(ms(30), &grants[0], Epoch(6), &first), "it has applied the newer map");
     }
 
-    /// Something on the way may have refused, and the holder may go on reading.
+    /// The refusal may come from something on the network path, while the lease holder keeps serving reads.
     #[test]
     fn a_refused_connection_ends_no_lease() {
         let map = map(5, &[(1, 1, 0), (2, 1, 0)]);

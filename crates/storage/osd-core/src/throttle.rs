@@ -1,71 +1,82 @@
-//! How fast this OSD copies for recovery and movement, and deletes, so that clients do not pay for it.
+//! Throttles recovery, rebalancing and deletion to protect client latency.
 //!
-//! While clients work, copying has a rate, and the rate follows what clients feel. It is judged every tenth of a second, by
-//! the slowest of their requests: above the bound it is halved; above half the bound it stays; below that it grows,
-//! quickly as long as nothing is known of what is too much, and slowly from three quarters of what last was. So it
-//! comes near the bound seldom instead of all the time: a bound that one request in a hundred breaks is broken. It begins
-//! low for the same reason, nothing grows without a request to show for it, and a pause does not fill a purse that is
-//! then spent at once.
+//! While clients are active, copying is rate-limited. Every 100 ms the rate is adjusted by the slowest client request:
+//! - Above the latency target, the rate is halved.
+//! - Above half the target, it stays.
+//! - Otherwise it grows: quickly at first, and slowly from three quarters of the last rate that exceeded the target.
 //!
-//! It never falls below a floor, or an OSD that is always busy would never be emptied. While no client asks for anything
-//! there is no rate.
+//! The rate therefore approaches the target rarely instead of constantly, because even one slow request in a hundred violates
+//! it. For the same reason the rate starts low, grows only when a request has completed, and saves up little budget in a
+//! pause.
+//!
+//! The rate has a minimum; otherwise an OSD that is always busy could never be drained. Without client requests there is no
+//! limit.
 
 use crate::Time;
 
-/// Bytes per second with which copying begins while clients work.
+/// Initial rate in bytes per second while clients are active.
 const INITIAL_RATE: u64 = 8 << 20;
-/// It never falls below this, and never counts above that.
+/// Minimum and maximum rate in bytes per second.
 const MIN_RATE: u64 = 4 << 20;
 const MAX_RATE: u64 = 4 << 30;
-/// How long one look at the clients takes.
+/// Interval between rate adjustments.
 const WINDOW_MS: u64 = 100;
-/// What was not copied for so long may be made up for at once, and no more.
+/// Unused budget accumulates for at most this long.
 const BURST_MS: u64 = 20;
-/// Without a request for so long there are no clients.
+/// Clients count as inactive after this long without a request.
 const IDLE_MS: u64 = 500;
 
-/// See the file's head.
+/// A token bucket whose rate adapts to client latency.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     rate: u64,
-    /// From here on it grows slowly.
+    /// Above this rate, growth is slow.
     slow_growth_from: u64,
-    /// Bytes that may be copied at once; negative after a piece larger than that.
+    /// Bytes that may be copied now. Negative after a piece larger than the budget.
     budget: i64,
     filled_at: Time,
     window: Time,
-    /// The slowest request of this window, if one was done in it.
+    /// Latency of the slowest request in this window, if any completed.
     slowest_ms: Option<u64>,
     heard: Option<Time>,
-    /// Something waits for room, until then.
+    /// The earliest time at which a throttled caller may retry.
     waits: Option<Time>,
 }
 
 impl Default for Throttle {
     fn default() -> Self {
         let (filled_at, window) = (Time(0), Time(0));
-        Self { rate: INITIAL_RATE, slow_growth_from: MAX_RATE, budget: 0, filled_at, window, slowest_ms: None, heard: None, waits: None }
+        Self {
+            rate: INITIAL_RATE,
+            slow_growth_from: MAX_RATE,
+            budget: 0,
+            filled_at,
+            window,
+            slowest_ms: None,
+            heard: None,
+            waits: None,
+        }
     }
 }
 
 impl Throttle {
-    /// A client's request that began then is done.
+    /// Records a completed client request that started at `began`.
     pub(crate) fn client(&mut self, now: Time, began: Time) {
         self.slowest_ms = self.slowest_ms.max(Some(now.ms_since(began)));
         self.heard = Some(now);
     }
 
-    /// A piece goes on that was begun with room: whoever comes next waits the longer.
+    /// Charges more bytes for work that was already admitted. The next caller waits longer.
     pub(crate) fn charge(&mut self, bytes: u32) {
         self.budget -= i64::from(bytes);
     }
 
-    /// Takes room for a piece. Otherwise: when to ask again.
+    /// Takes budget for a piece, or returns when to retry.
     pub(crate) fn take(&mut self, now: Time, bytes: u32, bound_ms: u32) -> Result<(), Time> {
         self.take_above(now, bytes, bound_ms, 0)
     }
 
-    /// The same of room that nobody else has wanted for a while: a large deletion must not keep a group short of a copy.
+    /// Like `take`, but uses only budget that has been unused for a while, so that a large deletion does not starve recovery.
     pub(crate) fn take_spare(&mut self, now: Time, bytes: u32, bound_ms: u32) -> Result<(), Time> {
         self.take_above(now, bytes, bound_ms, BURST_MS / 2)
     }
@@ -73,7 +84,7 @@ impl Throttle {
     fn take_above(&mut self, now: Time, bytes: u32, bound_ms: u32, saved_ms: u64) -> Result<(), Time> {
         self.refill(now, u64::from(bound_ms));
         if self.heard.is_none_or(|at| now.ms_since(at) >= IDLE_MS) {
-            // What nobody felt is not paid off when clients are back.
+            // Debt from a period without clients is not carried over.
             self.budget = self.budget.max(0);
             return Ok(());
         }
@@ -88,7 +99,7 @@ impl Throttle {
         Err(until)
     }
 
-    /// When something that was refused may be asked for again.
+    /// When a throttled caller may retry.
     pub(crate) fn due(&self, now: Time) -> Option<Time> {
         self.waits.filter(|at| *at > now)
     }
@@ -107,7 +118,7 @@ impl Throttle {
         if age < WINDOW_MS {
             return;
         }
-        // Nothing was copied meanwhile: what clients felt then says nothing about copying.
+        // Nothing was copied in this window, so its latencies say nothing about the rate.
         if age >= IDLE_MS {
             (self.window, self.slowest_ms) = (now, None);
             return;

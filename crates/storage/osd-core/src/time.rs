@@ -1,5 +1,5 @@
-//! Time as the driver gives it: nanoseconds of a clock that never goes back and does not stop in suspend
-//! (CLOCK_BOOTTIME). Its zero is the same for all on one host.
+//! Time as the driver supplies it: nanoseconds of a monotonic clock that keeps running during suspend (CLOCK_BOOTTIME). All
+//! processes on one host share its origin.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ impl Time {
         Self(self.0.saturating_add(ms.saturating_mul(1_000_000)))
     }
 
-    /// The next multiple of this many milliseconds. Those of one host who wait for it wake together, and find warm caches.
+    /// The next multiple of `ms` milliseconds. Processes on one host that wait for it wake together, with warm caches.
     #[must_use]
     pub fn next_whole_ms(self, ms: u64) -> Self {
         Self((self.0 + 1).next_multiple_of(ms * 1_000_000))

@@ -1,7 +1,7 @@
-//! The tick. An OSD that has had nothing to do for a while ticks once a second instead of four times, on the second.
+//! The periodic tick. An idle OSD ticks once a second, on the full second, instead of four times a second.
 //!
-//! Each rest is earned anew: the tick is put off only when everybody has answered the last one. Anything but a heartbeat ends
-//! it. Leases outlast a rest, so the first read after one waits for nobody (`docs/decisions/0114-resting.md`).
+//! A tick is postponed only if all peers have answered the previous heartbeat. Any event other than a heartbeat ends the idle
+//! state. Leases outlast the idle interval, so the first read afterwards does not wait (`docs/decisions/0114-resting.md`).
 
 use std::collections::BTreeSet;
 
@@ -14,15 +14,15 @@ use crate::output::Output;
 use crate::peers::HEARTBEAT_MS;
 use crate::pg::Pg;
 
-/// Between ticks at rest.
+/// Tick interval while the OSD is idle.
 const IDLE_TICK_MS: u64 = 1000;
-/// Nothing has happened for so long before.
+/// The OSD counts as idle after this long without activity.
 const IDLE_AFTER_MS: u64 = 3000;
 
-/// In a calm, groups get a tick only so often. What waits in them by then waits for many seconds.
+/// PG tick interval while the OSD is idle. Any timer still pending in a PG by then is many seconds long.
 const IDLE_PG_TICK_MS: u64 = 4000;
 
-/// See the file's head.
+/// Timestamps that decide when the next tick is due.
 #[derive(Debug, Default)]
 pub(super) struct TickState {
     last_tick: Time,
@@ -31,7 +31,7 @@ pub(super) struct TickState {
 }
 
 impl OsdCore {
-    /// Time has come.
+    /// Handles the deadline from `poll_timeout`.
     pub fn handle_timeout(&mut self, now: Time) {
         self.now = self.now.max(now);
         if self.stopped {
@@ -43,7 +43,7 @@ impl OsdCore {
             if !tick_pgs {
                 return self.peers.watched().collect::<Vec<_>>().into_iter().for_each(|osd| self.send_heartbeat(osd));
             }
-            // What was asked for and refused since the last map holds no place.
+            // Release the slots of backfills that were requested and refused since the last map.
             self.backfills = BackfillSlots::of(&self.map, self.config.osd);
             let awaited = self.pgs.values().flat_map(Pg::awaited);
             for osd in self.peers.watched().chain(awaited).collect::<BTreeSet<_>>() {
@@ -60,7 +60,7 @@ impl OsdCore {
         self.touched.extend(self.pgs.iter().filter(|(_, pg)| pg.is_primary()).map(|(id, _)| *id));
     }
 
-    /// Something happens: ticks come at their usual pace.
+    /// Records activity and returns to the normal tick interval.
     pub(super) fn note_activity(&mut self) {
         self.tick_state.last_activity = self.now;
         let usual = self.tick_state.last_tick.plus_ms(HEARTBEAT_MS).max(self.now);
@@ -69,7 +69,7 @@ impl OsdCore {
         }
     }
 
-    /// An order goes out.
+    /// Counts any output other than a heartbeat as activity.
     pub(super) fn note_output(&mut self, output: &Output) {
         use PeerMessage::{Heartbeat, HeartbeatReply};
         if !matches!(output, Output::SendPeer { message: Heartbeat(_) | HeartbeatReply(_), .. }) {
@@ -77,7 +77,7 @@ impl OsdCore {
         }
     }
 
-    /// A tick begins. Whether it is one for the groups too.
+    /// Starts a tick. Returns whether the PGs get this tick too.
     fn note_tick(&mut self) -> bool {
         if !self.peers.all_answered(self.tick_state.last_tick) || self.out.oldest_io_ms(self.now) > 0 {
             self.tick_state.last_activity = self.now;
@@ -91,7 +91,7 @@ impl OsdCore {
         tick_pgs
     }
 
-    /// A heartbeat came, or the answer to one.
+    /// After a heartbeat or its reply, postpones the next tick if the OSD is idle and all peers have answered.
     pub(super) fn note_heartbeat(&mut self) {
         if self.is_idle() && self.next_tick > Some(self.now) && self.peers.all_answered(self.tick_state.last_tick) {
             let last_tick = self.tick_state.last_tick;

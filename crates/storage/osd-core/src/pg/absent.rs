@@ -1,6 +1,6 @@
-//! What members that left the in-sync set lack: for each an anchor (the log it had for certain) and a dirty map,
-//! kept by every member of the in-sync set, so that any of them can bring the absent one back by copying only what
-//! changed. Losing a map costs a fill from nothing and never correctness (I12).
+//! Tracks what members that left the in-sync set are missing. Each has an anchor (the log it is known to have) and a dirty
+//! map. Every in-sync member keeps them, so that any of them can recover the absent member by copying only what changed.
+//! Losing a map costs a backfill, never correctness (I12).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,19 +10,19 @@ use cairn_types::{ObjectId, OsdId};
 use super::record::{self, Attribute};
 use crate::planted::{Bug, planted};
 
-/// Absent members that are remembered per PG; the lowest number goes when there are more.
+/// Maximum number of absent members tracked per PG. Beyond it, the lowest OSD id is dropped.
 const MAX_ABSENT: usize = 8;
 
 /// What one absent member lacks.
 #[derive(Debug, Default)]
 pub(crate) struct Absent {
-    /// From the commit point to the log's end at its departure.
+    /// The log points from the commit point to the log's end when the member left.
     pub(crate) anchor: Vec<LogPoint>,
-    /// Blocks changed after the anchor's first point. May name more than that, never less.
+    /// Blocks changed after the anchor's first point. May be a superset, never a subset.
     pub(crate) dirty: BTreeMap<ObjectId, BlockSet>,
 }
 
-/// See the file's head.
+/// The absent members of one PG.
 #[derive(Debug, Default)]
 pub(crate) struct Absents {
     members: BTreeMap<OsdId, Absent>,
@@ -30,12 +30,12 @@ pub(crate) struct Absents {
 }
 
 impl Absents {
-    /// What is known of one.
+    /// The record of one absent member.
     pub(crate) fn of(&self, osd: OsdId) -> Option<&Absent> {
         self.members.get(&osd).filter(|absent| !absent.anchor.is_empty())
     }
 
-    /// A member left with everything up to the first of these points. What is `open` above it, it may lack.
+    /// Records that a member left with everything up to the first anchor point. It may be missing the `open` entries above it.
     pub(crate) fn depart<'a>(
         &mut self,
         osd: OsdId,
@@ -59,7 +59,7 @@ impl Absents {
         }
     }
 
-    /// A member is in sync again, or of no use any more.
+    /// Drops the record of a member that is in sync again or whose copy is useless.
     pub(crate) fn forget(&mut self, osd: OsdId) {
         if let Some(absent) = self.members.remove(&osd) {
             self.changes.push(record::anchor(osd, None));
@@ -67,14 +67,14 @@ impl Absents {
         }
     }
 
-    /// Forgets all: this OSD is not in sync itself.
+    /// Drops all records, because this OSD is not in sync itself.
     pub(crate) fn clear(&mut self) {
         for osd in self.members.keys().copied().collect::<Vec<_>>() {
             self.forget(osd);
         }
     }
 
-    /// An entry was appended: everybody absent lacks it.
+    /// Marks the blocks of an appended entry as dirty for all absent members.
     pub(crate) fn fold(&mut self, entry: &LogEntry, object_size: u32) {
         if planted(Bug::ForgetZeros) && matches!(entry.op, EntryOp::Zero { .. }) {
             return;
@@ -92,7 +92,7 @@ impl Absents {
         }
     }
 
-    /// The log forgets these entries: the rows they changed must be kept.
+    /// Persists the rows of these objects, because the entries that changed them are being trimmed from the log.
     pub(crate) fn keep(&mut self, objects: &BTreeSet<ObjectId>) {
         for (osd, absent) in &self.members {
             for object in objects {
@@ -103,12 +103,12 @@ impl Absents {
         }
     }
 
-    /// What must go with the next transaction.
+    /// The attribute changes for the next transaction.
     pub(crate) fn take_changes(&mut self) -> Vec<Attribute> {
         std::mem::take(&mut self.changes)
     }
 
-    /// For a member that joins: everybody else's.
+    /// The records of all other absent members, to send to a joining member.
     pub(crate) fn snapshot(&self, but: OsdId) -> Vec<AbsentMember> {
         let others = self.members.iter().filter(|(osd, _)| **osd != but);
         others
@@ -120,7 +120,7 @@ impl Absents {
             .collect()
     }
 
-    /// Takes over what the primary sent.
+    /// Replaces all records with those that the primary sent.
     pub(crate) fn replace(&mut self, all: Vec<AbsentMember>) {
         self.clear();
         for one in all {
@@ -130,12 +130,12 @@ impl Absents {
         }
     }
 
-    /// From disk.
+    /// Restores an anchor loaded from disk.
     pub(crate) fn restore_anchor(&mut self, osd: OsdId, anchor: Vec<LogPoint>) {
         self.members.entry(osd).or_default().anchor = anchor;
     }
 
-    /// From disk.
+    /// Restores a dirty map row loaded from disk.
     pub(crate) fn restore_dirty(&mut self, osd: OsdId, object: ObjectId, blocks: BlockSet) {
         self.members.entry(osd).or_default().dirty.insert(object, blocks);
     }

@@ -1,9 +1,9 @@
-//! The activation of a primary: collect the log ends of all in-sync members, adopt the longest by (c, seq), bring
-//! every member to it, and wait until no earlier primary can hold a lease (I5). Until then: no write is
-//! acknowledged, no read answered, nobody added.
+//! Activation of a primary: collect the log ends of all in-sync members, adopt the longest log by (c, seq), align every
+//! member with it, and wait until no earlier primary can hold a lease (I5). Until then no write is acknowledged, no read is
+//! answered and no member is added.
 //!
-//! One thing is cut instead of rolled forward: entries of a generation that is fenced by now, where it is certain
-//! that they were not acknowledged, because some in-sync member never persisted them. See
+//! Entries are rolled forward, with one exception. Entries of a generation that is now fenced are truncated if some in-sync
+//! member never persisted them, which proves that they were not acknowledged. See
 //! `docs/decisions/0010-fenced-entries-are-cut.md`.
 
 use cairn_types::OsdId;
@@ -15,7 +15,7 @@ use super::{Ctx, Pg};
 use crate::Time;
 use crate::planted::{Bug, planted};
 
-/// How far a primary is.
+/// The activation phase of a primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// Waits for the reports of all in-sync members.
@@ -30,19 +30,19 @@ pub(super) enum Phase {
     },
     /// Waits until all in-sync members have the log, and earlier leases have run out.
     Aligning { end: u64 },
-    /// Serves.
+    /// Serves requests.
     Active,
 }
 
 impl Phase {
-    /// The log is decided, and acknowledgements of it count.
+    /// Whether the log has been chosen, so that acknowledgements count.
     pub(super) fn is_aligned(self) -> bool {
         matches!(self, Self::Aligning { .. } | Self::Active)
     }
 }
 
 impl Pg {
-    /// The map makes, or keeps, this OSD the primary.
+    /// Becomes or remains the primary, according to the map.
     pub(super) fn lead(&mut self, ctx: &mut Ctx<'_>) {
         let interval = self.config.interval;
         match &mut self.primary {
@@ -52,7 +52,7 @@ impl Pg {
             Some(primary) if primary.interval == interval => {
                 let mut fresh = Primary::new(ctx.next_attempt(), interval, primary.since, primary.grants.clone());
                 fresh.knows_commit = primary.knows_commit;
-                // Whoever waits goes on waiting: the interval, and with it the log, is the same.
+                // Waiting requests keep waiting: the interval, and therefore the log, is the same.
                 fresh.queue = std::mem::take(&mut primary.queue);
                 fresh.waiting = std::mem::take(&mut primary.waiting);
                 fresh.join = primary.join.carry_over();
@@ -71,7 +71,7 @@ impl Pg {
         self.sync_members(ctx);
     }
 
-    /// Collects anew under the same configuration: nothing was ordered under it yet.
+    /// Restarts the activation under the same configuration. No entry has been appended under it yet.
     pub(super) fn activate_again(&mut self, ctx: &mut Ctx<'_>) {
         let Some(primary) = &mut self.primary else { return };
         assert!(!primary.is_active(), "an active primary has ordered entries under this configuration");
@@ -84,7 +84,7 @@ impl Pg {
         self.activate(ctx, fresh);
     }
 
-    /// The same interval goes on under a newer configuration.
+    /// Continues the same interval under a newer configuration.
     fn continue_interval(&mut self, ctx: &mut Ctx<'_>) {
         self.sync_members(ctx);
         let c = self.config.c;
@@ -102,7 +102,7 @@ impl Pg {
         }
     }
 
-    /// Everybody with a part in the configuration, and nobody else.
+    /// Makes the member table match the configuration.
     fn sync_members(&mut self, ctx: &Ctx<'_>) {
         let me = self.me;
         let config = &self.config;
@@ -115,7 +115,7 @@ impl Pg {
         }
     }
 
-    /// Moves an activation on, or aligns a member that came back to an active primary.
+    /// Advances the activation or, if the primary is active, aligns returning members.
     pub(super) fn advance_activation(&mut self, ctx: &mut Ctx<'_>) {
         let Some(primary) = &self.primary else { return };
         match primary.phase {
@@ -125,7 +125,7 @@ impl Pg {
         }
     }
 
-    /// The in-sync members but this one.
+    /// The in-sync members other than this OSD.
     fn in_sync_others(&self) -> Vec<OsdId> {
         self.config.isr.iter().copied().filter(|osd| *osd != self.me).collect()
     }
@@ -141,11 +141,11 @@ impl Pg {
         if let Some(member) = self.primary.as_mut().and_then(|primary| primary.members.get_mut(&osd)) {
             member.corrupt = true;
         }
-        // What it had is worth nothing as a base: it is filled anew.
+        // Its copy is useless as a base, so it will be backfilled.
         self.absents.forget(osd);
     }
 
-    /// All in-sync members have reported: whose log is the longest, and who lost what it once acknowledged?
+    /// Once all in-sync members have reported, finds the longest log and any member that lost acknowledged entries.
     fn evaluate(&mut self, ctx: &mut Ctx<'_>) {
         if planted(Bug::ActivateAlone) {
             let primary = self.primary.as_mut().expect("activating");
@@ -160,7 +160,7 @@ impl Pg {
         if !short.is_empty() {
             short.into_iter().for_each(|osd| self.mark_corrupt(osd));
         } else if self.log.end().seq() < known {
-            // This OSD lost what it had acknowledged: it must not lead.
+            // This OSD lost entries that it had acknowledged, so it must not be primary.
             self.usable = false;
         } else {
             let longest = reports.iter().max_by_key(|(osd, report)| (report.end().version, std::cmp::Reverse(*osd)));
@@ -172,7 +172,7 @@ impl Pg {
         }
     }
 
-    /// The reports of all in-sync members, once they are all there and none of them is condemned.
+    /// The reports of all in-sync members, if all have arrived and no member is marked corrupt.
     fn reports(&self) -> Option<Vec<(OsdId, LogReport)>> {
         let primary = self.primary.as_ref()?;
         let reports = self.in_sync_others().into_iter().map(|osd| match primary.members.get(&osd)? {
@@ -182,7 +182,7 @@ impl Pg {
         reports.collect()
     }
 
-    /// The highest point of a reported log that lies on this one.
+    /// The highest point that a reported log shares with this one.
     pub(super) fn agreed(&self, report: &LogReport) -> Option<LogPoint> {
         let points = report.tail.iter().rev().chain([&report.commit]);
         points.copied().find(|point| self.log.holds(*point))
@@ -211,7 +211,7 @@ impl Pg {
         ctx.out.send(*from, id, c, member.attempt, body);
     }
 
-    /// Asks again for log entries that did not come.
+    /// Requests log entries again that did not arrive.
     pub(super) fn resend_fetch(&mut self, ctx: &mut Ctx<'_>) {
         let Some(Phase::Fetching { from, through, asked_at, .. }) = self.primary.as_ref().map(|primary| primary.phase)
         else {
@@ -219,14 +219,14 @@ impl Pg {
         };
         let stands = self.report_of(from).is_some_and(|report| report.end() == through);
         if !stands {
-            // It restarted or was lost meanwhile, perhaps without what had not reached its disk: collect anew.
+            // The source restarted or failed, and may have lost entries that were not on its disk. Collect the reports again.
             self.primary.as_mut().expect("seen above").phase = Phase::Collecting;
         } else if ctx.now.ms_since(asked_at) >= RESEND_MS {
             self.ask_for_more(ctx);
         }
     }
 
-    /// Entries of the longer log.
+    /// Handles entries fetched from the longer log.
     pub(super) fn handle_fetched(&mut self, ctx: &mut Ctx<'_>, from: OsdId, attempt: u64, entries: Vec<Logged>) {
         let Some(primary) = &self.primary else { return };
         let Phase::Fetching { from: source, through, own, .. } = primary.phase else { return };
@@ -249,7 +249,7 @@ impl Pg {
         }
     }
 
-    /// The log is chosen: cut what is fenced, bring everybody to it. `own` is how much of it this OSD had itself.
+    /// Truncates fenced entries from the chosen log and aligns all members with it. `own` is how much of it this OSD already had.
     fn align_all(&mut self, ctx: &mut Ctx<'_>, own: u64) {
         let Some(reports) = self.reports() else { return };
         let commit = self.log.commit();
@@ -273,7 +273,7 @@ impl Pg {
         self.primary.as_mut().expect("activating").phase = Phase::Aligning { end: end.seq() };
     }
 
-    /// An in-sync member whose life began anew, or that lost the thread, while this primary goes on.
+    /// Aligns in-sync members that restarted or lost their position while this primary stayed active.
     fn align_returned(&mut self, ctx: &mut Ctx<'_>) {
         let mut members = self.primary.iter().flat_map(|primary| primary.members.values());
         if !members.any(|member| matches!(member.step, Step::Reported(_))) {
@@ -290,7 +290,7 @@ impl Pg {
         }
     }
 
-    /// Everybody has the log, and nobody else can hold a lease: serve.
+    /// Starts serving once all in-sync members have the log and no earlier primary can hold a lease.
     pub(super) fn finish_activation(&mut self, ctx: &mut Ctx<'_>) {
         let Some(primary) = &mut self.primary else { return };
         let Phase::Aligning { end } = primary.phase else { return };
@@ -309,7 +309,7 @@ impl Pg {
         }
     }
 
-    /// Earlier primaries whose leases this one waits for: they are asked whether they know the newer map.
+    /// Earlier primaries whose leases this one waits for. They get heartbeats, to learn whether they have the newer map.
     pub(crate) fn awaited(&self) -> impl Iterator<Item = OsdId> + '_ {
         let waiting = self.primary.iter().filter(|primary| !primary.is_active());
         waiting.flat_map(|primary| primary.grants.iter().map(|grant| grant.holder))

@@ -1,9 +1,9 @@
-//! What was changed by entries that the log does not hold any more: with it a fill from nothing that was interrupted goes
-//! on where it was, though the log has moved on since.
+//! Tracks the blocks changed by entries that were trimmed from the log. An interrupted backfill can then resume at its cursor
+//! even though the log has moved on.
 //!
-//! Other than what is kept of absent members (`absent`) it is not about anybody: from some committed point on it names
-//! every block that changed, and whoever knows what it lacked at a later point is told the rest. Kept in memory only, by
-//! every member, while somebody is being filled or may be. Losing it costs a fill from nothing and never correctness (I12).
+//! Unlike `absent`, this is not per member. It names every block changed since some committed point, so a member that knows
+//! what it was missing at a later point can be told the rest. Every member keeps it, in memory only, while a backfill is
+//! running or possible. Losing it costs a full backfill, never correctness (I12).
 
 use std::collections::BTreeMap;
 
@@ -13,29 +13,29 @@ use cairn_types::{ConfVersion, ObjectId};
 /// Blocks by object.
 pub(super) type Blocks = BTreeMap<ObjectId, BlockSet>;
 
-/// Adds what an entry changes.
+/// Adds the blocks that an entry changes.
 pub(super) fn mark(blocks: &mut Blocks, entry: &LogEntry, object_size: u32) {
     let (offset, len) = entry.op.span(object_size);
     blocks.entry(entry.op.object()).or_default().insert(offset, len);
 }
 
-/// See the file's head.
+/// The blocks changed in a trimmed range of the log.
 #[derive(Debug, Default)]
 pub(super) struct Changed {
-    /// From here
+    /// Start of the range, exclusive.
     after: LogPoint,
-    /// through here. Where that is not the log's base, the log has begun anew since, and this is of another one.
+    /// End of the range, inclusive. If it is not the log's base, the log was restarted and this record is obsolete.
     through: LogPoint,
-    /// The first and the last position that each configuration ordered. Its one primary commits one entry at a position
-    /// (I1), so that a committed one is known without its hash.
+    /// The first and last position that each configuration appended. Its single primary commits one entry per position (I1),
+    /// so a committed entry is identified without its hash.
     ordered: BTreeMap<ConfVersion, (u64, u64)>,
     blocks: Blocks,
-    /// Where each object was changed last: what was not changed since is not copied again.
+    /// The position of each object's last change, so that objects unchanged since a point are not copied again.
     last: BTreeMap<ObjectId, u64>,
 }
 
 impl Changed {
-    /// The log forgets these entries, which lie between two committed points.
+    /// Adds entries that are being trimmed from the log. They lie between two committed points.
     pub(super) fn fold<'a>(
         &mut self,
         after: LogPoint,
@@ -54,13 +54,13 @@ impl Changed {
         }
         self.through = through;
         if self.blocks.len() > MAX_DIRTY_OBJECTS {
-            // Whoever takes entries now can still go on from here on.
+            // Members that are receiving entries now can still resume from this point on.
             *self = Self { after: through, through, ..Self::default() };
         }
     }
 
-    /// What was changed between a committed point and the log's base: all those objects, and of each perhaps more blocks.
-    /// `None`: nobody knows.
+    /// The objects changed between a committed point and the log's base, with a superset of their changed blocks. `None` if
+    /// that is unknown.
     pub(super) fn since(
         &self,
         point: LogPoint,

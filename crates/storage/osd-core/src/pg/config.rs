@@ -1,7 +1,7 @@
-//! A newer map: what the PG's new configuration makes of this OSD, and what it means for who left and who came.
+//! Applies a newer map to a PG: this OSD's role in the new configuration, and the members that left or joined.
 //!
-//! Configurations are taken from whole maps only, never from a proposal's outcome: with the configuration come the
-//! generations that were valid when it was made (I8).
+//! Configurations are taken only from whole maps, never from a proposal's outcome, because the map also has the generations
+//! that were valid when the configuration was made (I8).
 
 use cairn_types::io::Refusal;
 use cairn_types::map::PgConfig;
@@ -13,7 +13,7 @@ use crate::output::Transaction;
 use crate::planted::{Bug, planted};
 
 impl Pg {
-    /// Follows the map this OSD has now.
+    /// Applies the OSD's current map.
     pub(crate) fn handle_map(&mut self, ctx: &mut Ctx<'_>) {
         self.follow_pool(ctx);
         self.touched = true;
@@ -25,13 +25,13 @@ impl Pg {
                     (self.config.up, self.steady_since) = (config.up, ctx.now);
                 }
             }
-            // No such PG any more, or a map that has lost changes: this OSD serves nothing of it.
+            // The PG no longer exists, or the map has lost changes. Serve nothing of it.
             _ => self.step_down(ctx),
         }
         self.follow_fences(ctx);
     }
 
-    /// After a start the number of the configuration is known, but not what it says.
+    /// After a start, the configuration's version is known but its contents are not.
     fn is_newly_loaded(&self, config: &PgConfig) -> bool {
         config.c == self.config.c && self.config.acting.is_empty() && !config.acting.is_empty()
     }
@@ -66,12 +66,12 @@ impl Pg {
         }
     }
 
-    /// All who were in sync are lost, and what this member has is the PG from now on: also what nobody had committed, and
-    /// what is old where it was being brought up to date. Its log goes on at a point that no other copy has. So whoever is
-    /// brought back is filled from nothing, whatever it may have of what is lost.
+    /// Makes this member's copy authoritative after all in-sync members were lost. That includes uncommitted entries, and
+    /// stale data if it was recovering. Its log restarts at a point that no other copy has, so every returning member is
+    /// backfilled, whatever lost data it may still have.
     fn adopt_local_copy(&mut self, old: &PgConfig) -> Option<Transaction> {
-        // Whoever joined the in-sync set since has taken part in that configuration, or in a later one. Where the records made no
-        // sense nobody knows what is here.
+        // A member that joined the in-sync set since then has seen that configuration or a later one. If the records were
+        // invalid, the local content is unknown.
         let readable = self.unread.is_none() && (self.usable || old.c > ConfVersion(0));
         let chosen = |at: &LogPoint| readable && old.c < at.version.c && self.config.isr.contains(&self.me);
         let mut at = self.config.anew.filter(chosen)?;
@@ -90,7 +90,7 @@ impl Pg {
         Some(transaction)
     }
 
-    /// Whoever left the in-sync set lacks everything from here on; whoever is in it lacks nothing.
+    /// Starts tracking members that left the in-sync set, and stops tracking those that are in it.
     fn note_departures(&mut self, old: &PgConfig) {
         if !self.config.isr.contains(&self.me) {
             self.absents.clear();
@@ -98,7 +98,7 @@ impl Pg {
         }
         let mut anchor: Vec<LogPoint> = vec![self.log.commit_point()];
         anchor.extend(self.log.points_after(self.log.commit()));
-        // Whoever's place was taken empties itself: nothing it has is worth remembering.
+        // A member that was replaced deletes its copy, so there is nothing to track.
         let config = &self.config;
         let whole = !config.up.is_empty() && config.up.iter().all(|osd| config.isr.contains(osd));
         let of_use = |osd: &&OsdId| !whole || config.up.contains(osd);
@@ -113,7 +113,7 @@ impl Pg {
         }
     }
 
-    /// Not the primary any more, or never: whoever waits is sent on.
+    /// Gives up the primary role, if this OSD has it, and redirects waiting clients.
     pub(super) fn step_down(&mut self, ctx: &mut Ctx<'_>) {
         let refusal = Refusal::NotPrimary { epoch: ctx.map.epoch };
         for read in self.repair.forget() {

@@ -1,6 +1,6 @@
-//! The table that makes a request execute once (I6): per session the executed requests above its acked-through
-//! mark, and the log position of each. It is a function of the log, so every member has it; what the log forgot is
-//! kept as attributes.
+//! The duplicate request table, which makes each request execute once (I6). Per session it holds the executed requests above
+//! the acked-through mark, with their log positions. It is derived from the log, so every member has it. Rows for trimmed
+//! entries are persisted as attributes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,11 +11,11 @@ use cairn_types::{Generation, RequestId, SessionId, VolumeId};
 /// What the table knows of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Seen {
-    /// Nothing: execute it.
+    /// Not seen before: execute it.
     New,
-    /// It is the entry at this log position.
+    /// Already executed, as the entry at this log position.
     Executed(u64),
-    /// Its client had the answer: refuse it.
+    /// The client has already acknowledged the reply: refuse it.
     Forgotten,
 }
 
@@ -27,14 +27,14 @@ struct Session {
     executed: BTreeMap<u64, u64>,
 }
 
-/// See the file's head.
+/// The duplicate request table of one PG.
 #[derive(Debug, Default)]
 pub(crate) struct Dups {
     sessions: BTreeMap<SessionId, Session>,
 }
 
 impl Dups {
-    /// What is known of a request.
+    /// Looks up a request.
     pub(crate) fn seen(&self, id: RequestId) -> Seen {
         let Some(session) = self.sessions.get(&id.session) else { return Seen::New };
         if let Some(at) = session.executed.get(&id.seq) {
@@ -43,12 +43,12 @@ impl Dups {
         if id.seq <= session.acked_through { Seen::Forgotten } else { Seen::New }
     }
 
-    /// Replies kept for one session.
+    /// Number of replies kept for one session.
     pub(crate) fn kept(&self, session: SessionId) -> usize {
         self.sessions.get(&session).map_or(0, |session| session.executed.len())
     }
 
-    /// Takes note of an entry of the log.
+    /// Records a log entry.
     pub(crate) fn record(&mut self, entry: &LogEntry) {
         if entry.request.session == SessionId::default() {
             return;
@@ -66,7 +66,7 @@ impl Dups {
         }
     }
 
-    /// Forgets an entry that was cut off the log.
+    /// Removes an entry that was truncated from the log.
     pub(crate) fn forget(&mut self, entry: &LogEntry) {
         if let Some(session) = self.sessions.get_mut(&entry.request.session)
             && session.executed.get(&entry.request.seq) == Some(&entry.version.seq)
@@ -75,7 +75,7 @@ impl Dups {
         }
     }
 
-    /// Drops the sessions whose generation left the valid set at this map; gives them.
+    /// Drops and returns the sessions whose generation is no longer valid in this map.
     pub(crate) fn drop_fenced(&mut self, map: &ClusterMap) -> Vec<SessionId> {
         let valid = |session: &Session| {
             map.volumes.get(&session.volume).is_some_and(|fence| fence.generations.contains(&session.generation))
@@ -87,12 +87,12 @@ impl Dups {
         gone
     }
 
-    /// Everything, with executed requests at or below a committed position only.
+    /// All sessions, with only the requests at or below `commit`.
     pub(crate) fn snapshot(&self, commit: u64) -> Vec<SessionDups> {
         self.sessions.keys().filter_map(|id| self.session(*id, commit)).collect()
     }
 
-    /// One session, likewise.
+    /// One session, with only the requests at or below `commit`.
     pub(crate) fn session(&self, id: SessionId, commit: u64) -> Option<SessionDups> {
         let session = self.sessions.get(&id)?;
         Some(SessionDups {
@@ -104,7 +104,7 @@ impl Dups {
         })
     }
 
-    /// Replaces the table; gives the sessions that were known before.
+    /// Replaces the table and returns the sessions that it had before.
     pub(crate) fn replace(&mut self, dups: Vec<SessionDups>) -> BTreeSet<SessionId> {
         let before = self.sessions.keys().copied().collect();
         self.sessions.clear();
@@ -114,7 +114,7 @@ impl Dups {
         before
     }
 
-    /// Adds one session as it was kept.
+    /// Restores one persisted session.
     pub(crate) fn restore(&mut self, dups: SessionDups) {
         let session = Session {
             volume: dups.volume,

@@ -1,9 +1,8 @@
-//! Whom a PG lets in: a request or an entry passes only when its generation is in the volume's valid set at this
-//! OSD's epoch (I8). One that is not known yet waits for the map; one that left the set is refused, by the primary
-//! and by every replica.
+//! Fencing. A request or entry is accepted only if its generation is in the volume's valid set at this OSD's epoch (I8). An
+//! unknown generation waits for the map. One that left the set is refused by the primary and by every replica.
 //!
-//! A replica's refusal leaves the primary with an entry that can never be committed. Once the primary's own map
-//! fences it, the primary stops below it, asks for a new configuration, and cuts its log there.
+//! A replica's refusal leaves the primary with an entry that can never be committed. Once the primary's own map fences that
+//! entry, the primary stops committing below it, proposes a new configuration, and truncates its log there.
 
 use cairn_types::io::{ClientOp, ClientRequest, Refusal};
 use cairn_types::map::{ClusterMap, SnapPhase};
@@ -25,7 +24,7 @@ pub(super) fn admit(map: &ClusterMap, request: &ClientRequest) -> Result<(), Ref
     if fence.purging || fence.pool != request.pg.pool {
         return Err(Refusal::Fenced);
     }
-    // A snapshot never changes: whoever reads it holds nothing.
+    // A snapshot never changes, so reading it needs no attachment.
     let view = request.op.object().snapshot;
     let is_known = |snapshot| fence.snapshots.get(&snapshot) == Some(&SnapPhase::Ready);
     if let ClientOp::Status { since, .. } = request.op
@@ -34,7 +33,7 @@ pub(super) fn admit(map: &ClusterMap, request: &ClientRequest) -> Result<(), Ref
     {
         return Err(Refusal::NoSnapshot);
     }
-    // What has content is nobody's secret: whoever asks need not hold the volume.
+    // A block status query returns no data, so it needs no attachment.
     if matches!(request.op, ClientOp::Status { .. }) && view == SnapId::HEAD {
         return Ok(());
     }
@@ -50,14 +49,14 @@ pub(super) fn admit(map: &ClusterMap, request: &ClientRequest) -> Result<(), Ref
     if fence.read_only.contains(&request.generation) {
         return Err(Refusal::ReadOnly);
     }
-    // Whoever writes with an older context has not heard of a snapshot that is complete: it would change it (I15).
+    // A writer with an older context does not know of a completed snapshot, and would modify it (I15).
     if request.snap_context < fence.oldest_context() && !planted(Bug::AcceptStaleContext) {
         return Err(Refusal::StaleSnapContext);
     }
     Ok(())
 }
 
-/// Whether an entry's generation left the valid set at this map. What a primary does of its own accord has none.
+/// Whether an entry's generation is no longer valid in this map. The primary's internal entries have no generation.
 pub(super) fn is_fenced(map: &ClusterMap, entry: &LogEntry) -> bool {
     entry.generation.0 != 0
         && !planted(Bug::NoFence)
@@ -65,7 +64,7 @@ pub(super) fn is_fenced(map: &ClusterMap, entry: &LogEntry) -> bool {
 }
 
 impl Pg {
-    /// A newer map may have changed the valid sets.
+    /// Reacts to changes of the valid generations in a newer map.
     pub(super) fn follow_fences(&mut self, ctx: &mut Ctx<'_>) {
         for session in self.dups.drop_fenced(ctx.map) {
             self.dropped.push(record::session(session, None));
@@ -81,7 +80,7 @@ impl Pg {
         }
     }
 
-    /// A member refuses an entry for good.
+    /// Handles a member's permanent refusal of a fenced entry.
     pub(super) fn handle_fenced(&mut self, ctx: &mut Ctx<'_>, from: OsdId, attempt: u64, seq: u64, epoch: Epoch) {
         let known = self.primary.as_ref().and_then(|primary| primary.members.get(&from));
         if known.is_none_or(|member| member.attempt != attempt || !member.is_streaming()) || seq <= self.log.commit() {
@@ -90,13 +89,13 @@ impl Pg {
         if epoch > ctx.map.epoch {
             ctx.out.push(Output::NeedMap { epoch });
         } else if !self.primary.as_ref().is_some_and(|primary| primary.is_active()) {
-            // Inherited entries that this map fences: choose the log again, without them.
+            // This map fences inherited entries: choose the log again, without them.
             self.activate_again(ctx);
         }
     }
 
-    /// Cuts the log above `floor` before its first fenced entry. Whoever waits for a cut entry of a valid
-    /// generation goes back into the queue.
+    /// Truncates the log before the first fenced entry above `floor`. Requests of valid generations whose entries are
+    /// truncated are queued again.
     pub(super) fn cut_fenced(&mut self, ctx: &mut Ctx<'_>, floor: u64) {
         let fenced = self.log.after(floor).find(|kept| is_fenced(ctx.map, &kept.entry));
         if let Some(seq) = fenced.map(|kept| kept.entry.version.seq) {
@@ -104,7 +103,7 @@ impl Pg {
         }
     }
 
-    /// Cuts this primary's own log, with whoever waits for what is cut.
+    /// Truncates the primary's own log and handles the clients that wait for the removed entries.
     pub(super) fn cut_back(&mut self, ctx: &mut Ctx<'_>, to: u64) {
         let cut = self.rewind(ctx, to);
         let Some(primary) = &mut self.primary else { return };
@@ -129,7 +128,7 @@ fn as_request(kept: &Kept, pg: cairn_types::PgId, c: cairn_types::ConfVersion, e
     let Logged { entry, data } = kept.logged()?;
     let volume = entry.volume();
     let op = match entry.op {
-        // What the primary did of its own accord nobody asked for.
+        // The primary's internal entries have no request.
         _ if entry.generation.0 == 0 => return None,
         EntryOp::Write { object, offset, checksums } => {
             ClientOp::Write { object: object.at(SnapId::HEAD), offset, data, checksums }

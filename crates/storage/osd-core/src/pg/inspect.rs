@@ -1,5 +1,5 @@
-//! What a member does in a scrub: it describes its copies of the next objects, piece by piece, and asks a peer for what it
-//! finds rotten by itself, without being told. Whoever asked compares; see `scrub`.
+//! A member's part in a scrub. It describes its copies of the next objects piece by piece, and on its own fetches from a peer
+//! any block that it finds corrupt. The primary compares the descriptions; see `scrub`.
 
 use std::collections::VecDeque;
 
@@ -11,21 +11,21 @@ use cairn_types::{BLOCK_SIZE, ConfVersion, ObjectId, OsdId};
 use super::read::ClientRead;
 use super::{Ctx, ListFor, Pg};
 
-/// Bytes described at once: a bound for what is read without a pause.
+/// Maximum bytes inspected in one read.
 const PIECE: u32 = 512 << 10;
 
-/// Whom an inspection is for.
+/// The purpose of an inspection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum InspectFor {
-    /// A client who asks for states.
+    /// A client's block status request.
     Client { serial: u64, read: Box<ClientRead> },
-    /// The scrub, in this inspection.
+    /// The scrub inspection with this serial number.
     Scrub { serial: u64 },
-    /// The repair of this range: what ought to be there.
+    /// The repair of this range, which needs the expected block states.
     Repair { c: ConfVersion, object: ObjectId, offset: u32 },
 }
 
-/// One question under way.
+/// A scrub request in progress.
 #[derive(Debug)]
 pub(super) struct Inspection {
     serial: u64,
@@ -34,21 +34,21 @@ pub(super) struct Inspection {
     ask: ScrubAsk,
     at: u64,
     todo: VecDeque<ObjectId>,
-    /// What is known of the object at hand.
+    /// The blocks of the current object inspected so far.
     blocks: Vec<BlockCopy>,
     done: Vec<(ObjectId, Vec<BlockCopy>)>,
     end: bool,
 }
 
 impl Pg {
-    /// The primary asks. The same question again is no reason to begin anew.
+    /// Handles the primary's scrub request. A duplicate does not restart the inspection.
     pub(super) fn handle_scrub_ask(&mut self, ctx: &mut Ctx<'_>, from: OsdId, attempt: u64, ask: ScrubAsk) {
         if self.replica.follows(attempt) {
             self.inspect(ctx, from, attempt, ask);
         }
     }
 
-    /// Begins to describe what is here.
+    /// Starts inspecting the local copies.
     pub(super) fn inspect(&mut self, ctx: &mut Ctx<'_>, from: OsdId, attempt: u64, ask: ScrubAsk) {
         let same = |known: &Inspection| (known.from, known.attempt, known.ask) == (from, attempt, ask);
         let able = self.usable && self.config.isr.contains(&self.me);
@@ -62,7 +62,7 @@ impl Pg {
             from,
             attempt,
             ask,
-            // What is described later contains at least this much.
+            // The result will include the log at least up to this position.
             at: self.log.end().seq(),
             todo: VecDeque::new(),
             blocks: Vec::new(),
@@ -73,12 +73,12 @@ impl Pg {
         ctx.out.list(self.id, ask.after, limit, ListFor::Inspect { serial });
     }
 
-    /// Gives up what was asked under another configuration.
+    /// Drops an inspection that was requested under another configuration.
     pub(super) fn forget_inspection(&mut self) {
         self.inspection = None;
     }
 
-    /// The objects to describe.
+    /// Handles the list of objects to inspect.
     pub(super) fn inspect_listed(&mut self, ctx: &mut Ctx<'_>, serial: u64, objects: Vec<ObjectId>) {
         let Some(inspection) = self.inspection.as_mut().filter(|one| one.serial == serial) else { return };
         inspection.end = objects.len() < (inspection.ask.limit as usize).min(MAX_SCRUB_OBJECTS);
@@ -86,7 +86,7 @@ impl Pg {
         self.inspect_on(ctx);
     }
 
-    /// The next piece, or the answer.
+    /// Inspects the next piece, or sends the result.
     fn inspect_on(&mut self, ctx: &mut Ctx<'_>) {
         let Some(inspection) = &mut self.inspection else { return };
         let offset = inspection.blocks.len() as u32 * BLOCK_SIZE;
@@ -111,22 +111,22 @@ impl Pg {
         }
     }
 
-    /// One piece is described.
+    /// Handles the result for one piece.
     pub(super) fn piece_inspected(&mut self, ctx: &mut Ctx<'_>, serial: u64, copies: &[BlockCopy]) {
         let Some(inspection) = self.inspection.as_mut().filter(|one| one.serial == serial) else { return };
         let Some(object) = inspection.todo.front().copied() else { return };
         let (first, deep, since) = (inspection.blocks.len() as u32 * BLOCK_SIZE, inspection.ask.deep, inspection.at);
         inspection.blocks.extend(copies);
         if copies.is_empty() {
-            // Beyond what the store can hold: nothing is there.
+            // Blocks beyond the store's maximum object size are absent.
             inspection.blocks.resize((self.object_size / BLOCK_SIZE) as usize, BlockCopy::Absent);
         }
         self.note_copies(object, first, copies, (deep, since));
         self.inspect_on(ctx);
     }
 
-    /// Rotten copies are missing from now on, unless a write has come over them since; a copy that was missing because it
-    /// could not be read, and reads well now, is missing no more.
+    /// Marks corrupt blocks as missing, unless they were overwritten since. A block that was missing only because it was
+    /// unreadable, and now reads correctly, is no longer missing.
     fn note_copies(&mut self, object: ObjectId, first: u32, copies: &[BlockCopy], (deep, since): (bool, u64)) {
         if !self.config.isr.contains(&self.me) {
             return;
@@ -147,14 +147,14 @@ impl Pg {
             let at = offset(i);
             let logged = self.logged_state(object, at);
             let certain = logged == copy.state() || (logged.is_none() && self.repair.is_suspect(object, at));
-            // What an open entry brings may still be cut, and then what lies below it counts.
+            // An uncommitted entry may still be truncated, which would expose the block below it.
             if certain && self.open_entry(object, at).is_none() {
                 self.missing.found_good(object, at, BLOCK_SIZE);
             }
         }
     }
 
-    /// Blocks of this member of the in-sync set that cannot be read: fetched from others.
+    /// Marks unreadable blocks of an in-sync member for repair from peers.
     pub(super) fn note_rotten(&mut self, object: ObjectId, offsets: &[u32]) {
         self.miss_unreadable(object, offsets);
         let mut set = BlockSet::default();
@@ -162,7 +162,7 @@ impl Pg {
         self.repair.wait_for(object, &set, None);
     }
 
-    /// Blocks that cannot be read are missing from now on.
+    /// Marks unreadable blocks as missing.
     pub(super) fn miss_unreadable(&mut self, object: ObjectId, offsets: &[u32]) {
         let fresh = offsets.iter().copied().filter(|at| !self.missing.lacks(object, *at, BLOCK_SIZE));
         let fresh = fresh.collect::<Vec<_>>();
@@ -172,7 +172,7 @@ impl Pg {
         }
     }
 
-    /// The primary found that this index is not what the log says. The own log decides.
+    /// Handles the primary's report that this member's index contradicts the log. The member checks that against its own log.
     pub(super) fn handle_mend(&mut self, attempt: u64, mend: &Mend) {
         if self.replica.follows(attempt) {
             self.mend(mend);
@@ -195,12 +195,12 @@ impl Pg {
         }
     }
 
-    /// What the newest committed entry that is still kept made of a block; `None` when none touches it.
+    /// A block's state according to the newest retained committed entry; `None` if none touches it.
     pub(super) fn logged_state(&self, object: ObjectId, at: u32) -> Option<BlockState> {
         self.state_through(object, at, self.log.commit())
     }
 
-    /// The same of all entries up to a position.
+    /// A block's state according to the retained entries up to `through`.
     pub(super) fn state_through(&self, object: ObjectId, at: u32, through: u64) -> Option<BlockState> {
         let kept = self.log.through(through).rev().map(|kept| &kept.entry);
         let entry = kept.into_iter().find(|entry| entry.op.touches(object, at, BLOCK_SIZE))?;

@@ -1,14 +1,13 @@
-//! Snapshots that are going: the primary walks the PG and joins, object by object, the layer above each of them with the
-//! layer below, as ordinary log entries, and reports the PG once all of it is committed.
+//! Snapshot deletion. The primary scans the PG and, object by object, joins (merges) the layer above each deleted snapshot
+//! into the layer below. Joins are ordinary log entries. The PG is reported once all of them are committed.
 //!
-//! A layer above a going snapshot lies between two snapshots that stay, or above the newest that stays. Its content goes down
-//! over the next layer that stays, lowest first, so that no view of a snapshot that stays ever changes: whoever sees the
-//! lower layer sees the upper one too. Until an object is joined, writes that carry the going snapshot's context go to its
-//! layer; from then on to the lower one. That is why the walk must not miss a layer: what lies above hides what
-//! lies below.
+//! A layer above a deleted snapshot lies between two remaining snapshots, or above the newest remaining one. Its content is
+//! copied down over the next remaining layer, lowest layer first. No remaining snapshot's view changes, because any view that
+//! includes the lower layer includes the upper one too. Until an object is joined, writes with the deleted snapshot's context
+//! go to its layer; afterwards they go to the lower one. So the scan must not miss a layer: it would hide the data below it.
 //!
-//! A join takes room below before it gives as much back above. It goes on while writes are refused, or a full cluster could
-//! not be emptied of its snapshots, but in smaller parts.
+//! A join uses space in the lower layer before it frees as much in the upper one. It continues, in smaller slices, while
+//! writes are refused for lack of space; otherwise a full cluster could not delete its snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -26,68 +25,68 @@ use crate::cleanup::Cleanup;
 use crate::output::{Output, ReadFailure};
 use crate::planted::{Bug, planted};
 
-/// An object is read and moved in so many parts.
+/// An object is read and moved in this many slices.
 const SLICES: u32 = 16;
-/// Where there is no room for data, in so many times more: every group may have a part on its way at once.
+/// Factor for the slice count when there is no space for data, since every PG may have a slice in flight.
 const FINER: u32 = 8;
-/// A walk that left objects behind is followed by another: soon, because good copies are fetched meanwhile, and later and
-/// later while walks move nothing. It ends where it has left so many.
+/// A scan that skipped objects is repeated: soon at first, because good copies are fetched meanwhile, and with backoff while
+/// scans move nothing. A scan ends early after `MAX_SKIPPED` skipped objects.
 const SOON_MS: u64 = 250;
 const AGAIN_MS: u64 = 5000;
 const MAX_SKIPPED: usize = 1024;
-/// A report is made again when the map does not show it after this long.
+/// The report is repeated if the map does not reflect it within this time.
 const REPORT_MS: u64 = 15_000;
 
 #[derive(Debug)]
 enum Stage {
-    /// Waits for the listing of this number. A page holds all layers of an object: `limit` grows until it
-    /// does. Layers that are written meanwhile may not be in it.
+    /// Waiting for the listing with this number. `limit` grows until a page holds all layers of an object. Layers written in
+    /// the meantime may be missing from it.
     Listing { number: u64, limit: usize, written: BTreeSet<ObjectId> },
-    /// Through the last key of the page, but for these, every object is joined.
+    /// Every object up to the page's last key is joined, except those in `todo`.
     Page { todo: BTreeMap<ObjectKey, BTreeSet<SnapId>>, through: Option<ObjectKey>, at_end: bool },
-    /// Everything is in the log, up to this position.
+    /// All joins are in the log, up to this position.
     End { committed: u64 },
 }
 
-/// One object on its way.
+/// The object being joined.
 #[derive(Debug)]
 struct Moving {
-    /// Its key as the lowest layer.
+    /// The key of its lowest layer.
     key: ObjectKey,
-    /// The layer that goes, and how far it was moved.
+    /// The layer being removed, and how much of it was moved.
     layer: SnapId,
     offset: u32,
-    /// A slice is being read, by this number.
+    /// The number of the slice read in flight, if any.
     reading: Option<u64>,
 }
 
 #[derive(Debug)]
 struct Walk {
     volume: VolumeId,
-    /// The snapshots that were going when it began.
+    /// The snapshots that were being deleted when the scan started.
     deleting: BTreeSet<SnapId>,
     from: Option<ObjectKey>,
     stage: Stage,
     moving: Option<Moving>,
-    /// Goes on when this position is committed: no more than a slice is on its way at once.
+    /// The scan continues when this position is committed, so that only one slice is in flight.
     after: u64,
-    /// Objects that were passed over because a block of theirs cannot be read now: another walk will come to them.
+    /// Objects skipped because they have an unreadable block. A later scan retries them.
     left: BTreeSet<ObjectKey>,
 }
 
-/// See the file's head.
+/// A primary's progress in joining layers.
 #[derive(Debug, Default)]
 pub(super) struct Join {
     walk: Option<Walk>,
-    /// Snapshots whose layers are gone from the PG, by a walk of this primary.
+    /// Snapshots whose layers a scan of this primary has removed from the PG.
     joined: BTreeMap<VolumeId, BTreeSet<SnapId>>,
     reported: BTreeMap<VolumeId, Time>,
     reads: u64,
-    /// No walk begins before this instant: the last one left something behind.
+    /// Earliest start of the next scan, after one that skipped objects.
     not_before: Time,
-    /// How long that was, ms.
+    /// The length of that backoff, in milliseconds.
     pause_ms: u64,
-    /// Whose turn it was: no volume keeps the others waiting.
+    /// The volume scanned last, for round-robin among volumes.
     last: VolumeId,
 }
 
@@ -96,20 +95,20 @@ fn lowest(object: ObjectId) -> ObjectKey {
     ObjectKey::new(object.at(SnapId(0)))
 }
 
-/// Snapshots that are going, of the volumes of one pool.
+/// The snapshots being deleted in one pool, by volume.
 fn deleting_snapshots(cleanup: &Cleanup, pool: PoolId) -> &BTreeMap<VolumeId, BTreeSet<SnapId>> {
     static NONE: BTreeMap<VolumeId, BTreeSet<SnapId>> = BTreeMap::new();
     cleanup.for_pool(pool).map_or(&NONE, |work| &work.deleting)
 }
 
 impl Join {
-    /// For the same interval after entries may have been cut: a walk under way is not known to have joined anything. What a
-    /// finished one has joined is committed; and it may have been reported, which holds for the interval.
+    /// The state to keep within the same interval after a possible log truncation. An unfinished scan is dropped, because its
+    /// joins may be lost. A finished scan is committed and may have been reported, which is valid for the whole interval.
     pub(super) fn carry_over(&mut self) -> Self {
         Self { walk: None, ..std::mem::take(self) }
     }
 
-    /// Whether an object has no layer of this going snapshot any more, and gets none.
+    /// Whether an object has no layer for this deleted snapshot any more, and will not get one.
     fn is_joined(&self, object: ObjectId, layer: SnapId) -> bool {
         if self.joined.get(&object.volume).is_some_and(|joined| joined.contains(&layer)) {
             return true;
@@ -140,7 +139,7 @@ impl Join {
         layer.map_or(SnapId(0), |(id, _)| *id)
     }
 
-    /// A write went to this layer.
+    /// Records a write to this layer.
     pub(super) fn note_written(&mut self, layer: ObjectId) {
         let Some(walk) = self.walk.as_mut().filter(|walk| walk.volume == layer.volume) else { return };
         match &mut walk.stage {
@@ -156,7 +155,7 @@ impl Join {
         }
     }
 
-    /// Its layers are being joined: a write waits until they are.
+    /// Whether writes to the object must wait because its layers are being joined.
     pub(super) fn holds(&self, object: ObjectId) -> bool {
         let moving = self.walk.as_ref().and_then(|walk| walk.moving.as_ref());
         moving.is_some_and(|moving| moving.key == lowest(object))
@@ -169,7 +168,7 @@ impl Pg {
         self.primary.as_deref().is_some_and(may) && !self.is_held()
     }
 
-    /// Joins a little more of what is to be joined.
+    /// Advances the joining of layers.
     pub(super) fn advance_join(&mut self, ctx: &mut Ctx<'_>) {
         let at_rest = |join: &Join| join.walk.is_none() && join.joined.is_empty();
         if ctx.cleanup.for_pool(self.id.pool).is_none() && self.primary.as_ref().is_some_and(|p| at_rest(&p.join)) {
@@ -179,7 +178,7 @@ impl Pg {
         let Some(primary) = &mut self.primary else { return };
         let join = &mut primary.join;
         if !may {
-            // The group may be another one when it goes on: half of it gone, or some entries.
+            // By the time the PG resumes, it may have split or lost entries.
             join.walk = None;
             return;
         }
@@ -210,7 +209,7 @@ impl Pg {
         self.move_on(ctx);
     }
 
-    /// Says what is joined, again and again until the map shows it.
+    /// Reports the joined snapshots, repeatedly until the map reflects it.
     fn report_joined(&mut self, ctx: &mut Ctx<'_>) {
         let (pg, interval) = (self.id, self.config.interval);
         let Some(primary) = &mut self.primary else { return };
@@ -225,13 +224,13 @@ impl Pg {
         }
     }
 
-    /// Some of the PG's objects, in key order.
+    /// Handles one page of the PG's objects, in key order.
     pub(super) fn join_listed(&mut self, ctx: &mut Ctx<'_>, number: u64, objects: Vec<ObjectId>) {
         let may = self.may_join();
         let Some(primary) = &mut self.primary else { return };
         let Some(walk) = &mut primary.join.walk else { return };
         let Stage::Listing { number: awaited, limit, written } = &mut walk.stage else { return };
-        // One that an earlier walk asked for begins elsewhere.
+        // A listing requested by an earlier scan starts at a different key.
         if *awaited != number {
             return;
         }
@@ -267,7 +266,7 @@ impl Pg {
         self.touched = true;
     }
 
-    /// The next slice, object or page.
+    /// Moves to the next slice, object or page.
     fn move_on(&mut self, ctx: &mut Ctx<'_>) {
         let (commit, slice) = (self.log.commit(), self.slice(ctx));
         let Some(primary) = &mut self.primary else { return };
@@ -341,7 +340,7 @@ impl Pg {
         let len = slice.min(object_size - moving.offset);
         let lacking = self.missing.lacking(object, moving.offset, len);
         if !lacking.is_empty() {
-            // A good copy is fetched first, if there is one. Until then nobody waits for it.
+            // Fetch a good copy first, if there is one. Writes need not wait meanwhile.
             let key = moving.key;
             let Some(walk) = &mut join.walk else { return };
             walk.moving = None;
@@ -366,7 +365,7 @@ impl Pg {
         ctx.out.read(ctx.now, self.id, object, (moving.offset, len), what);
     }
 
-    /// A slice's content: it goes down, and out of its layer.
+    /// Writes the slice that was read to the lower layer and removes it from its own layer.
     pub(super) fn join_read_done(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -399,7 +398,7 @@ impl Pg {
             primary.join.walk = None;
             return;
         };
-        // A lower one may have begun to go meanwhile: it goes first.
+        // A lower snapshot may have been deleted meanwhile. Its layer is joined first.
         let goes = |layer: &SnapId| fence.snapshots.get(layer) == Some(&SnapPhase::Going);
         if layers.iter().copied().find(goes) != Some(moving.layer) {
             walk.moving = None;
@@ -424,7 +423,7 @@ impl Pg {
         }
         if !ops.is_empty() {
             ops.push((EntryOp::Zero { object, offset, len, unmap: true }, bytes::Bytes::new()));
-            // The layer below may not have been there when the page was listed. Should it go too, it goes first.
+            // The lower layer may not have existed when the page was listed. If it is to be removed too, it is joined first.
             if !planted(Bug::JoinUnlisted) {
                 layers.insert(target.snapshot);
             }
@@ -437,7 +436,7 @@ impl Pg {
             ops.push((EntryOp::Remove { object }, bytes::Bytes::new()));
             layers.remove(&moving.layer);
             let key = moving.key;
-            // With this entry the object is joined: whoever was held writes below from now on.
+            // This entry completes the join. Held writes go to the lower layer from now on.
             if !layers.iter().any(goes) {
                 todo.remove(&key);
             }

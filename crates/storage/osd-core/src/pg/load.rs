@@ -1,4 +1,4 @@
-//! A PG from what its store found: believe only the disk, and say so when it makes no sense.
+//! Rebuilds a PG from the state that the store loaded, and reports invalid records.
 
 use bytes::Bytes;
 use cairn_types::map::{Born, PgConfig};
@@ -9,29 +9,29 @@ use super::record::{self, BadRecord, Record};
 use super::{Ctx, Pg};
 use crate::output::LoadedPg;
 
-/// Why a PG cannot be used as it was found.
+/// Why a loaded PG cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
-    /// A value kept beside the log.
+    /// An attribute is invalid.
     #[error(transparent)]
     Record(#[from] BadRecord),
-    /// The log.
+    /// The log is not a continuous chain.
     #[error(transparent)]
     Log(#[from] BrokenLog),
 }
 
-/// What a PG's attributes know of its configuration.
+/// The configuration recorded in a PG's attributes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Remembered {
-    /// The newest one.
+    /// The newest configuration version.
     pub c: ConfVersion,
     /// Its in-sync set.
     pub isr: Vec<OsdId>,
-    /// Which PG it was split off, and where.
+    /// The PG that it was split from, and the split point.
     pub born: Option<Born>,
 }
 
-/// See [`Remembered`]; `None`: they know none.
+/// The configuration recorded in these attributes, if any.
 #[must_use]
 pub fn remembered(attributes: &[(Vec<u8>, Bytes)]) -> Option<Remembered> {
     let mut found = None;
@@ -47,7 +47,7 @@ pub fn remembered(attributes: &[(Vec<u8>, Bytes)]) -> Option<Remembered> {
 }
 
 impl Pg {
-    /// From disk; with the newest epoch it took part in.
+    /// Rebuilds the PG. Also returns the newest epoch that it took part in.
     pub(crate) fn load(id: PgId, me: OsdId, loaded: LoadedPg) -> Result<(Self, Epoch), LoadError> {
         let mut pg = Self::new(id, me);
         let mut base = cairn_types::peer::LogPoint::default();
@@ -75,26 +75,26 @@ impl Pg {
         pg.stored_commit = pg.log.commit();
         for kept in pg.log.after(0) {
             pg.dups.record(&kept.entry);
-            // Rows of entries that are still in the log are rebuilt from it; a row too many costs a copy.
+            // Rows for entries still in the log are rebuilt from it. An extra row only costs a copy.
             pg.absents.fold(&kept.entry, pg.object_size);
         }
         Ok((pg, epoch))
     }
 
-    /// A PG whose records make no sense: it is a member without content, to be filled anew.
+    /// A PG with invalid records: a member without content, which will be backfilled.
     pub(crate) fn unusable(id: PgId, me: OsdId, keys: Vec<Vec<u8>>) -> Self {
         Self { usable: false, unread: Some(keys), ..Self::new(id, me) }
     }
 
-    /// Those records go with the next transaction, which must begin a fill: any earlier, and the next life would take what is
-    /// left for a PG that can be read.
+    /// Deletes the invalid records with the next transaction, which must start a backfill. If they were deleted earlier, the
+    /// next incarnation would mistake the remainder for a valid PG.
     pub(super) fn drop_unread(&mut self) {
         let Some(keys) = self.unread.take() else { return };
         self.dropped.extend(keys.into_iter().map(|key| (key, None)));
         self.dropped.extend(self.born.as_ref().map(record::born));
     }
 
-    /// The sizes that the pool prescribes.
+    /// Applies the pool's size settings.
     pub(super) fn follow_pool(&mut self, ctx: &Ctx<'_>) {
         if let Some(pool) = ctx.map.pools.get(&self.id.pool) {
             self.object_size = pool.object_size;

@@ -1,8 +1,8 @@
-//! The log of one PG: entries in order, each chained to the one before; the commit point; what is durable here.
+//! The log of one PG: hash-chained entries, the commit point, and the locally durable position.
 //!
-//! Entries above the commit point carry their data, so that they can be sent again and rolled forward by whoever
-//! becomes primary. Invariants, asserted: positions rise by one, the chain holds, the commit point never moves
-//! back and is never rewound over (I4).
+//! Entries above the commit point keep their data, so that any new primary can resend them and roll them forward. Asserted
+//! invariants: positions rise by one, the hash chain holds, and the commit point never moves back and is never truncated
+//! (I4).
 
 use std::collections::VecDeque;
 
@@ -10,14 +10,14 @@ use bytes::Bytes;
 use cairn_types::ObjectId;
 use cairn_types::peer::{EntryOp, LogEntry, LogPoint, Logged};
 
-/// One entry that is still kept.
+/// A retained log entry.
 #[derive(Debug)]
 pub(crate) struct Kept {
-    /// The entry.
+    /// The entry without its data.
     pub(crate) entry: LogEntry,
-    /// The chain after it.
+    /// The chain hash including this entry.
     hash: u64,
-    /// What it writes, while it may have to be sent.
+    /// The entry's data, while it may still have to be sent.
     data: Option<Bytes>,
 }
 
@@ -32,7 +32,7 @@ impl Kept {
     }
 }
 
-/// See the file's head.
+/// The retained part of a PG's log.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     /// The point before the first kept entry.
@@ -40,25 +40,25 @@ pub(crate) struct Log {
     kept: VecDeque<Kept>,
     commit: u64,
     persisted: u64,
-    /// Changes whenever positions may be used anew, so that a late "durable" is not taken for the wrong entry.
+    /// Changes whenever positions may be reused, so that a late persist completion is not applied to the wrong entry.
     lineage: u64,
-    /// The newest lineage of which something is durable.
+    /// The newest lineage with a durable transaction.
     settled: u64,
     /// Entries at or below have no data any more.
     data_from: u64,
     data_bytes: usize,
 }
 
-/// Why loaded entries are no log.
+/// The loaded entries do not form a continuous log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the log on disk breaks after position {after}: expected the entry that continues it")]
+#[error("the PG log on disk is broken after position {after}: the next entry is missing or does not match")]
 pub struct BrokenLog {
-    /// The last position that holds.
+    /// The last valid position.
     pub after: u64,
 }
 
 impl Log {
-    /// From what the store found. Everything found is durable.
+    /// Builds the log from loaded entries, all of which are durable.
     pub(crate) fn load(
         base: LogPoint,
         commit: u64,
@@ -96,12 +96,12 @@ impl Log {
         self.base
     }
 
-    /// The last point.
+    /// The point of the last entry.
     pub(crate) fn end(&self) -> LogPoint {
         self.kept.back().map_or(self.base, Kept::point)
     }
 
-    /// Committed through here.
+    /// The commit point's position.
     pub(crate) fn commit(&self) -> u64 {
         self.commit
     }
@@ -111,12 +111,12 @@ impl Log {
         self.point_at(self.commit).expect("the commit point is at or above the base and at or below the end")
     }
 
-    /// Durable here through here.
+    /// The highest position that is durable on this OSD.
     pub(crate) fn persisted(&self) -> u64 {
         self.persisted
     }
 
-    /// Nothing that was cut off can come back with a power cut.
+    /// Whether all truncations are durable, so that a power cut cannot bring entries back.
     pub(crate) fn is_settled(&self) -> bool {
         self.settled == self.lineage
     }
@@ -126,7 +126,7 @@ impl Log {
         self.lineage
     }
 
-    /// Kept entries that are committed.
+    /// Number of retained committed entries.
     pub(crate) fn committed_kept(&self) -> usize {
         (self.commit - self.base.seq()) as usize
     }
@@ -136,7 +136,7 @@ impl Log {
         self.data_bytes
     }
 
-    /// Bytes that the kept entries after a position wrote, if no entry is open; else 0.
+    /// Bytes written by the retained entries after a position; 0 if any entry is uncommitted.
     pub(crate) fn bytes_at_rest(&self, after: u64) -> usize {
         if self.commit < self.end().seq() {
             return 0;
@@ -182,14 +182,14 @@ impl Log {
         open.map(|kept| &kept.entry).find(|entry| entry.op.touches(object, offset, len)).map(|entry| entry.version.seq)
     }
 
-    /// The same in all layers of the object.
+    /// Like `touched_by`, over all layers of the object.
     pub(crate) fn touched_beside(&self, object: ObjectId, offset: u32, len: u32) -> Option<u64> {
         let start = (self.commit - self.base.seq()) as usize;
         let open = self.kept.iter().skip(start).rev().map(|kept| &kept.entry);
         open.into_iter().find(|entry| entry.op.touches_beside(object, offset, len)).map(|entry| entry.version.seq)
     }
 
-    /// Makes room for so many entries in all, once the log shows that it is in use: growing step by step would copy it often.
+    /// Reserves capacity for this many entries in total once the log is in use. Gradual growth would copy it repeatedly.
     pub(crate) fn reserve(&mut self, entries: usize) {
         if self.kept.len() > entries / 32 {
             self.kept.reserve_exact(entries.saturating_sub(self.kept.len()));
@@ -204,7 +204,7 @@ impl Log {
         assert_eq!(logged.entry.prev, end.hash, "the chain holds");
         self.data_bytes += logged.data.len();
         if self.kept.len() == self.kept.capacity() {
-            // It goes round in all the room it has, so doubling would be memory in use.
+            // A ring buffer touches all its capacity, so doubling would double the resident memory.
             self.kept.reserve_exact(self.kept.len() / 4 + 8);
         }
         self.kept.push_back(Kept { hash: logged.entry.hash(), entry: logged.entry, data: Some(logged.data) });
@@ -219,7 +219,7 @@ impl Log {
         }
     }
 
-    /// Cuts the log back; gives what was cut, in order.
+    /// Truncates the log and returns the removed entries in order.
     pub(crate) fn rewind(&mut self, to: u64) -> Vec<Kept> {
         assert!(to >= self.commit, "a log is never rewound below a known commit point (I5)");
         let keep = (to - self.base.seq()) as usize;
@@ -232,7 +232,7 @@ impl Log {
         cut
     }
 
-    /// Forgets all entries and goes on after a committed point.
+    /// Drops all entries and restarts the log after a committed point.
     pub(crate) fn restart(&mut self, base: LogPoint) {
         assert!(base.seq() >= self.commit, "the commit point never moves back (I4)");
         self.kept.clear();
@@ -244,7 +244,7 @@ impl Log {
         self.lineage += 1;
     }
 
-    /// Moves the commit point; gives how far it came.
+    /// Advances the commit point.
     pub(crate) fn commit_through(&mut self, seq: u64) {
         assert!(seq >= self.commit, "the commit point never moves back (I4)");
         assert!(seq <= self.end().seq(), "only what is in the log is committed");
@@ -264,7 +264,7 @@ impl Log {
         self.data_from = self.data_from.max(through);
     }
 
-    /// Forgets committed entries at or below a position; gives them.
+    /// Removes and returns the committed entries at or below a position.
     pub(crate) fn trim(&mut self, through: u64) -> Vec<Kept> {
         assert!(through <= self.commit, "only committed entries are forgotten");
         self.drop_data(through);

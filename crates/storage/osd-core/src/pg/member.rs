@@ -1,4 +1,4 @@
-//! The other members as the primary sees them: where each one's log stands, and what is still to be sent to it.
+//! The primary's view of the other members: each one's log position, and what must still be sent to it.
 
 use cairn_types::peer::{LogPoint, LogReport, PgMessage};
 use cairn_types::{Incarnation, OsdId};
@@ -7,55 +7,55 @@ use super::recover::Recovery;
 use super::{Ctx, Pg};
 use crate::Time;
 
-/// Sent again when nothing came back for this long.
+/// A message is resent after this long without a reply.
 pub(super) const RESEND_MS: u64 = 300;
-/// Between going back for a gap twice.
+/// Minimum interval between resends that a gap triggers.
 const GAP_MS: u64 = 20;
-/// A member whose oldest unacknowledged entry is older than this holds everybody up: it leaves the in-sync set.
+/// A member whose oldest unacknowledged entry is older than this stalls the PG and is removed from the in-sync set.
 const STALLED_MS: u64 = 1500;
-/// A message takes no further entry at this many payload bytes: with the largest entry (4 MiB) as its last it still
-/// fits into a frame, and many messages share one.
+/// No more entries are added to a message with this many payload bytes. Even with the largest entry (4 MiB) last it fits in a
+/// frame, and many small messages can share a frame.
 const MESSAGE_BYTES: usize = 64 << 10;
-/// Data of committed entries that is kept for members outside the in-sync set that lag.
+/// Maximum committed data retained for lagging members outside the in-sync set.
 const LAG_BYTES: usize = 16 << 20;
-/// A member that fell behind, or was removed as too slow, is left alone for this long.
+/// Backoff before contacting a member that fell behind or was removed as too slow.
 pub(super) const BACKOFF_MS: u64 = 1000;
 
-/// How far the conversation with a member has come.
+/// The replication state of one member.
 #[derive(Debug)]
 pub(super) enum Step {
-    /// Nothing was said in this attempt.
+    /// Not contacted in this attempt.
     Fresh,
-    /// Asked where its log ends.
+    /// Queried for its log end.
     Asked,
-    /// It has answered, and its log stands still until it is aligned.
+    /// It has reported, and its log does not change until it is aligned.
     Reported(LogReport),
-    /// Told to go on from this point.
+    /// Told to continue from this point.
     Starting { at: LogPoint, message: Box<PgMessage> },
-    /// It takes entries as they come.
+    /// It receives entries as they are appended.
     Streaming,
 }
 
-/// See the file's head.
+/// The primary's state for one other member.
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) incarnation: Incarnation,
     pub(super) attempt: u64,
     pub(super) step: Step,
-    /// Persisted there through here, by its own word, in this attempt or an earlier one.
+    /// The highest position that it has acknowledged as persisted, in this attempt or an earlier one.
     pub(super) acked: u64,
-    /// Sent through here.
+    /// The highest position sent.
     sent: u64,
     said_at: Time,
-    /// Since then it owes an answer, or was the last to come nearer to it.
+    /// When it began to owe a reply, or last made progress.
     owes_since: Option<Time>,
     went_back_at: Time,
-    /// The commit point it was told last.
+    /// The commit point last sent to it.
     told_commit: u64,
     /// Its log or its content contradicts what it acknowledged: it must leave the in-sync set.
     pub(super) corrupt: bool,
     pub(super) recovery: Option<Recovery>,
-    /// Not spoken to before this instant.
+    /// It is not contacted before this time.
     backoff_until: Time,
 }
 
@@ -81,7 +81,7 @@ impl Member {
         matches!(self.step, Step::Streaming)
     }
 
-    /// Begins the conversation anew, after a rest where it was the member's fault.
+    /// Starts over with this member, after a backoff if the member was at fault.
     pub(super) fn reset(&mut self, now: Time, backoff_ms: u64) {
         self.step = Step::Fresh;
         self.recovery = None;
@@ -89,17 +89,17 @@ impl Member {
         self.owes_since = None;
     }
 
-    /// Something was sent to it and nothing came back for too long.
+    /// Whether it has owed a reply for too long.
     pub(super) fn is_stalled(&self, now: Time) -> bool {
         self.owes_since.is_some_and(|since| now.ms_since(since) >= STALLED_MS)
     }
 
-    /// It was not heard of for a moment: what a careless primary might take for dead.
+    /// Whether it is not streaming or has unacknowledged entries. Used only by an injected bug.
     pub(super) fn is_behind(&self) -> bool {
         !self.is_streaming() || self.acked < self.sent
     }
 
-    /// Where it goes on from, if it takes entries or is about to.
+    /// The position after which it needs entries, if it is streaming or about to.
     fn needs_after(&self) -> Option<u64> {
         match &self.step {
             Step::Streaming => Some(self.acked),
@@ -108,14 +108,14 @@ impl Member {
         }
     }
 
-    /// What is already sent counts as not sent.
+    /// Marks unacknowledged entries as unsent.
     pub(super) fn send_again(&mut self) {
         self.sent = self.acked;
     }
 }
 
 impl Pg {
-    /// Asks members that nothing was said to yet; forgets what earlier lives of them said.
+    /// Queries members that were not contacted yet, and discards the state of their earlier incarnations.
     pub(super) fn query_members(&mut self, ctx: &mut Ctx<'_>) {
         let (id, c) = (self.id, self.config.c);
         let unfit: Vec<_> = self.others().filter(|osd| self.is_unfit(ctx, *osd)).collect();
@@ -143,7 +143,7 @@ impl Pg {
         }
     }
 
-    /// Tells a member to go on from a point.
+    /// Tells a member to continue from a point.
     pub(super) fn start_member(&mut self, ctx: &mut Ctx<'_>, osd: OsdId, at: LogPoint, message: PgMessage) {
         let (id, c) = (self.id, self.config.c);
         let Some(member) = self.primary.as_mut().and_then(|primary| primary.members.get_mut(&osd)) else { return };
@@ -153,7 +153,7 @@ impl Pg {
         member.owes_since = Some(ctx.now);
     }
 
-    /// A member answers where its log ends.
+    /// Handles a member's report of its log end.
     pub(super) fn handle_report(&mut self, _ctx: &mut Ctx<'_>, from: OsdId, attempt: u64, report: LogReport) {
         let Some(member) = self.primary.as_mut().and_then(|primary| primary.members.get_mut(&from)) else { return };
         if member.attempt == attempt && matches!(member.step, Step::Asked) {
@@ -162,7 +162,7 @@ impl Pg {
         }
     }
 
-    /// A member says what is durable there.
+    /// Handles a member's acknowledgement of its durable position.
     pub(super) fn handle_ack(&mut self, ctx: &mut Ctx<'_>, from: OsdId, attempt: u64, point: LogPoint, gap: bool) {
         let Some(member) = self.primary.as_mut().and_then(|primary| primary.members.get_mut(&from)) else { return };
         if member.attempt != attempt {
@@ -177,7 +177,7 @@ impl Pg {
             }
             Step::Streaming if point.seq() > self.log.end().seq() => member.reset(ctx.now, 0),
             Step::Streaming if point.seq() > self.log.base().seq() && !self.log.holds(point) => {
-                // It persisted something else at this position: its log is not ours.
+                // It persisted a different entry at this position: its log has diverged.
                 member.reset(ctx.now, 0);
             }
             Step::Streaming => {
@@ -217,7 +217,7 @@ impl Pg {
                     }
                 }
                 if entries.is_empty() || member.sent < self.log.base().seq() {
-                    // What it needs is not kept any more: its dirty map knows.
+                    // The entries it needs are no longer retained. Recover it from its dirty map.
                     member.reset(ctx.now, BACKOFF_MS);
                     break;
                 }
@@ -233,13 +233,13 @@ impl Pg {
         self.release_data(ctx.now);
     }
 
-    /// Entries after this position are still needed by some member that takes entries, or is about to.
+    /// Entries after this position are still needed by a member that is streaming or about to.
     pub(super) fn needed_after(&self) -> u64 {
         let members = self.primary.iter().flat_map(|primary| primary.members.values());
         members.filter_map(Member::needs_after).min().unwrap_or(u64::MAX)
     }
 
-    /// Data of committed entries is kept while some member may need it, within a bound.
+    /// Drops the data of committed entries once no member needs it, or when it exceeds the limit.
     fn release_data(&mut self, now: Time) {
         let commit = self.log.commit();
         let Some(primary) = &mut self.primary else { return };
@@ -255,7 +255,7 @@ impl Pg {
         self.log.drop_data(floor);
     }
 
-    /// Says again what was not answered.
+    /// Resends unanswered messages.
     pub(super) fn resend(&mut self, ctx: &mut Ctx<'_>) {
         let (id, c) = (self.id, self.config.c);
         let Some(primary) = &mut self.primary else { return };
@@ -277,7 +277,7 @@ impl Pg {
         self.resend_fetch(ctx);
     }
 
-    /// The commit point, for a member that was not told the present one: rides on a heartbeat.
+    /// The commit point to piggyback on a heartbeat, if the member has not been sent the current one.
     pub(crate) fn commit_update(&mut self, to: OsdId) -> Option<cairn_types::peer::PgCommit> {
         let (pg, c, commit) = (self.id, self.config.c, self.log.commit());
         let member = self.primary.as_mut()?.members.get_mut(&to)?;

@@ -1,6 +1,6 @@
-//! What this OSD itself lacks of a PG: blocks named by a delta recovery or found rotten, or everything past the
-//! cursor of a fill from nothing. A write clears what it covers once it is committed; a push lands only on what is
-//! still missing (I11). A mark goes only with verified content in the same transaction (I12).
+//! The blocks of a PG that this OSD is missing: those named by a delta recovery or found corrupt, and everything after a
+//! backfill's cursor. A committed write clears the blocks it covers, and a push applies only to blocks that are still missing
+//! (I11). A mark is cleared only together with verified content, in the same transaction (I12).
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::changed::mark;
 use super::record::{self, Attribute, Backfill};
 use crate::planted::{Bug, planted};
 
-/// See the file's head.
+/// The missing blocks of one PG on this OSD.
 #[derive(Debug, Default)]
 pub(crate) struct Missing {
     blocks: BTreeMap<ObjectId, BlockSet>,
@@ -22,22 +22,22 @@ pub(crate) struct Missing {
 #[derive(Debug, Default)]
 struct BackfillState {
     through: Option<ObjectKey>,
-    /// Blocks past the cursor that committed writes have put here already.
+    /// Blocks after the cursor that committed writes have already supplied.
     fresh: BTreeMap<ObjectId, BlockSet>,
 }
 
 impl Missing {
-    /// Nothing is missing.
+    /// Whether nothing is missing.
     pub(crate) fn is_empty(&self) -> bool {
         self.blocks.is_empty() && self.fill.is_none()
     }
 
-    /// A fill from nothing is under way.
+    /// Whether a backfill is in progress.
     pub(crate) fn is_backfilling(&self) -> bool {
         self.fill.is_some()
     }
 
-    /// Blocks known by name to be missing.
+    /// Number of blocks that are explicitly marked missing.
     pub(crate) fn count(&self) -> u64 {
         self.blocks.values().map(|blocks| u64::from(blocks.count())).sum()
     }
@@ -66,22 +66,22 @@ impl Missing {
         set
     }
 
-    /// Begins a delta recovery, in place of what was known before.
+    /// Starts a delta recovery, replacing the previous state.
     pub(crate) fn begin_blocks(&mut self, blocks: Vec<(ObjectId, BlockSet)>) {
         self.forget();
         self.blocks = blocks.into_iter().filter(|(_, set)| !set.is_empty()).collect();
         self.changes.extend(self.blocks.iter().map(|(object, set)| record::missing(*object, Some(set))));
     }
 
-    /// Begins a fill from nothing, in place of what was known before.
+    /// Starts a backfill, replacing the previous state.
     pub(crate) fn begin_backfill(&mut self) {
         self.forget();
         self.fill = Some(BackfillState::default());
         self.changes.push(record::fill(Some(Backfill { through: None })));
     }
 
-    /// How far a fill has come that was interrupted; `None` where there is none to go on with. What an entry covers that is
-    /// still `open` was passed over by the cursor, and is missing if that entry is cut.
+    /// The progress of an interrupted backfill; `None` if there is none to resume. Blocks covered by an `open` (uncommitted)
+    /// entry were skipped by the cursor, and are missing if that entry is truncated.
     pub(crate) fn backfill_progress<'a>(
         &self,
         open: impl Iterator<Item = &'a LogEntry>,
@@ -93,9 +93,9 @@ impl Missing {
         (missing.len() <= MAX_DIRTY_OBJECTS).then(|| Filled { through, missing: missing.into_iter().collect() })
     }
 
-    /// Goes on with a fill that was interrupted. These blocks are missing now, in place of what was known before, whatever
-    /// was written there ahead of the cursor. They are known by name after the cursor too: if the fill is interrupted again,
-    /// nobody else remembers that this member has something there that is gone. Found by the simulation.
+    /// Resumes an interrupted backfill. These blocks replace the previous missing set, even if they were written ahead of the
+    /// cursor. Blocks after the cursor are marked explicitly too: if the backfill is interrupted again, no other OSD
+    /// remembers that this member has deleted data there.
     pub(crate) fn resume_backfill(&mut self, blocks: Vec<(ObjectId, BlockSet)>) {
         let Some(mut fill) = self.fill.take() else { return };
         for (object, changed) in &blocks {
@@ -110,7 +110,7 @@ impl Missing {
         self.fill = Some(fill);
     }
 
-    /// Adds blocks that were found rotten.
+    /// Marks corrupt blocks as missing.
     pub(crate) fn add(&mut self, object: ObjectId, offsets: &[u32]) {
         let set = self.blocks.entry(object).or_default();
         for offset in offsets {
@@ -119,23 +119,23 @@ impl Missing {
         self.changes.push(record::missing(object, Some(set)));
     }
 
-    /// These blocks were found to be well after all.
+    /// Clears the marks of blocks that turned out to be intact.
     pub(crate) fn found_good(&mut self, object: ObjectId, offset: u32, len: u32) {
         self.clear(object, offset, len);
     }
 
-    /// Some objects with blocks known by name to be missing.
+    /// Up to `most` objects with explicitly missing blocks.
     pub(crate) fn some(&self, most: usize) -> Vec<(ObjectId, BlockSet)> {
         self.blocks.iter().take(most).map(|(object, blocks)| (*object, blocks.clone())).collect()
     }
 
-    /// What is known by name to be missing of some objects.
+    /// The explicitly missing blocks of the selected objects.
     pub(crate) fn of(&self, wanted: impl Fn(ObjectId) -> bool) -> Vec<(ObjectId, BlockSet)> {
         let wanted = self.blocks.iter().filter(|(object, _)| wanted(**object));
         wanted.map(|(object, blocks)| (*object, blocks.clone())).collect()
     }
 
-    /// Other objects are not this group's any more.
+    /// Drops the objects that no longer belong to this PG.
     pub(crate) fn keep_only(&mut self, ours: impl Fn(ObjectId) -> bool) {
         let gone = self.blocks.keys().copied().filter(|object| !ours(*object)).collect::<Vec<_>>();
         for object in gone {
@@ -153,7 +153,7 @@ impl Missing {
         }
     }
 
-    /// A committed entry covers these blocks: they are here.
+    /// Clears the blocks that a committed entry covers.
     pub(crate) fn written(&mut self, op: &EntryOp, object_size: u32) {
         let (object, (offset, len)) = (op.object(), op.span(object_size));
         self.clear(object, offset, len);
@@ -178,7 +178,7 @@ impl Missing {
         }
     }
 
-    /// The part of pushed content that may land: where the block is missing and no open entry covers it.
+    /// The part of pushed content to apply: blocks that are missing and not covered by an uncommitted entry.
     pub(crate) fn landing(&self, object: ObjectId, runs: &[Run], covered: impl Fn(u32) -> bool) -> Vec<Run> {
         let mut landing = Vec::new();
         for run in runs {
@@ -194,7 +194,7 @@ impl Missing {
         landing
     }
 
-    /// Pushed content landed here, in the same transaction.
+    /// Clears the blocks of pushed content that is written in the same transaction.
     pub(crate) fn landed(&mut self, object: ObjectId, runs: &[Run]) {
         for run in runs {
             self.clear(object, run.offset, run.len);
@@ -203,14 +203,14 @@ impl Missing {
             && fill.through.is_none_or(|cursor| ObjectKey::new(object) > cursor)
             && !runs.is_empty()
         {
-            // What landed must not be overwritten by the same push arriving twice around a later write.
+            // A duplicate of this push must not overwrite a write that comes in between.
             let fresh = fill.fresh.entry(object).or_default();
             runs.iter().for_each(|run| fresh.insert(run.offset, run.len));
             self.changes.push(record::fresh(object, Some(fresh)));
         }
     }
 
-    /// Everything through this object is here; `None` is the end.
+    /// Advances the backfill cursor through this object; `None` completes the backfill.
     pub(crate) fn filled(&mut self, through: Option<ObjectKey>) {
         let Some(fill) = &mut self.fill else { return };
         let Some(cursor) = through else {
@@ -231,28 +231,28 @@ impl Missing {
         self.changes.push(record::fill(Some(Backfill { through })));
     }
 
-    /// What must go with the next transaction.
+    /// The attribute changes for the next transaction.
     pub(crate) fn take_changes(&mut self) -> Vec<Attribute> {
         std::mem::take(&mut self.changes)
     }
 
-    /// From disk.
+    /// Restores missing blocks loaded from disk.
     pub(crate) fn restore_blocks(&mut self, object: ObjectId, blocks: BlockSet) {
         self.blocks.insert(object, blocks);
     }
 
-    /// From disk.
+    /// Restores the backfill cursor loaded from disk.
     pub(crate) fn restore_backfill(&mut self, fill: Backfill) {
         self.fill.get_or_insert_default().through = fill.through;
     }
 
-    /// From disk.
+    /// Restores blocks written ahead of the cursor, loaded from disk.
     pub(crate) fn restore_fresh(&mut self, object: ObjectId, blocks: BlockSet) {
         self.fill.get_or_insert_default().fresh.insert(object, blocks);
     }
 }
 
-/// A part of a run.
+/// A subrange of a run.
 pub(crate) fn cut(run: &Run, offset: u32, len: u32) -> Run {
     assert!(offset >= run.offset && offset + len <= run.offset + run.len);
     let content = match &run.content {

@@ -1,6 +1,6 @@
-//! One placement group on one OSD: what every role shares, and who handles which fact. The roles are rooms of
-//! their own: `order` and `activate` for a primary's life, `replica` for a member's, `read`, `recover`, `propose`,
-//! `purge`, `join` for what a primary does besides, `fence` for whom it lets in.
+//! One placement group on one OSD: the state that all roles share, and event dispatch. `order` and `activate` implement the
+//! primary, and `replica` the other members. `read`, `recover`, `propose`, `purge` and `join` are the primary's other tasks,
+//! and `fence` checks generations.
 
 mod absent;
 mod activate;
@@ -47,10 +47,10 @@ pub use load::{LoadError, Remembered, remembered};
 pub use log::BrokenLog;
 pub use record::{BadRecord, check_record_versions};
 
-/// Peer messages of a newer configuration that wait for the map, per PG.
+/// Maximum number of peer messages per PG that wait for the map with their configuration.
 const MAX_PARKED: usize = 128;
 
-/// What a PG works with, lent for one event.
+/// The OSD-wide state that a PG borrows for one event.
 pub(crate) struct Ctx<'a> {
     pub(crate) now: Time,
     pub(crate) own: &'a Config,
@@ -59,32 +59,32 @@ pub(crate) struct Ctx<'a> {
     pub(crate) backfills: &'a mut BackfillSlots,
     pub(crate) cleanup: &'a Cleanup,
     pub(crate) out: &'a mut Outbox,
-    /// What this OSD's store has room for,
+    /// Which writes this OSD's store has space for.
     pub(crate) room: Room,
-    /// which is not data.
+    /// The store has no space for data.
     pub(crate) full: bool,
-    /// Numbers the activations and queries of this life.
+    /// Counter for the activations and queries of this incarnation.
     pub(crate) attempts: &'a mut u64,
 }
 
 impl Ctx<'_> {
-    /// A number no query of any life of this OSD had before.
+    /// An attempt number that is unique across all incarnations of this OSD.
     fn next_attempt(&mut self) -> u64 {
         *self.attempts += 1;
         (self.own.incarnation.0 << 32) | *self.attempts
     }
 }
 
-/// What it means to a PG that a transaction is durable.
+/// What becomes durable for a PG with a transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Durable {
-    /// This member has taken part in this configuration from then on.
+    /// This member's participation in this configuration.
     c: Option<ConfVersion>,
-    /// The log is durable: in which lineage, through which position.
+    /// The log: lineage and position.
     log: Option<(u64, u64)>,
-    /// A push is durable: of which attempt, which number.
+    /// A push: attempt and push id.
     push: Option<(u64, u64)>,
-    /// A slice of the old content is gone, in which attempt.
+    /// The removal of a batch of old objects, in this attempt.
     emptied: Option<u64>,
     /// A step of a split.
     split: bool,
@@ -96,7 +96,7 @@ impl Durable {
     }
 }
 
-/// Whom a read is for.
+/// The purpose of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ReadFor {
     /// A client.
@@ -109,22 +109,22 @@ pub(crate) enum ReadFor {
     Pull { to: OsdId, attempt: u64, id: u64, object: ObjectId, offset: u32, len: u32 },
 }
 
-/// Whom a listing is for.
+/// The purpose of a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ListFor {
-    /// A member that is filled from nothing, in which attempt.
+    /// The backfill of a member, in this attempt.
     Backfill { to: OsdId, attempt: u64 },
-    /// This member empties itself, in which attempt.
+    /// The removal of this member's own copy, in this attempt.
     Empty { attempt: u64 },
-    /// The removal of deleted volumes; numbered, because one that was given up may be followed by another.
+    /// The purge of deleted volumes. Numbered, because an abandoned listing may be followed by another.
     Purge { number: u64 },
-    /// The joining of layers above going snapshots, likewise.
+    /// The joining of layers above deleted snapshots. Numbered for the same reason.
     Join { number: u64 },
     /// This member's part in a scrub.
     Inspect { serial: u64 },
 }
 
-/// See the file's head.
+/// The state of one PG on this OSD.
 #[derive(Debug)]
 pub(crate) struct Pg {
     id: PgId,
@@ -132,15 +132,15 @@ pub(crate) struct Pg {
     object_size: u32,
     size: usize,
     min_size: usize,
-    /// In how many parts the pool lies, of which this is one.
+    /// The number of hash ranges of the pool, of which this PG is one.
     parts: u32,
-    /// How far a split is that this member has heard of.
+    /// The progress of a split on this member.
     split: split::Split,
-    /// The split that what this member has came of; on its disk for a metadata service that has forgotten it.
+    /// The split that created this copy. Persisted in case the metadata service loses it.
     born: Option<Born>,
-    /// In force here; the newest that a map brought.
+    /// The configuration in force here: the newest one from a map.
     config: PgConfig,
-    /// Since then neither it nor the placement has changed, and no proposal was refused.
+    /// Time of the last configuration change, placement change or refused proposal.
     steady_since: Time,
     /// `config.c` is on this disk (I1).
     durable_c: ConfVersion,
@@ -149,33 +149,33 @@ pub(crate) struct Pg {
     absents: absent::Absents,
     changed: changed::Changed,
     missing: missing::Missing,
-    /// The content up to the commit point is whole but for what `missing` names.
+    /// The content up to the commit point is complete, except for what `missing` names.
     usable: bool,
-    /// Its records made no sense at the start: their keys. The store has them, and a log, until a fill begins.
+    /// The keys of its records, if those were invalid at startup. The store keeps them, and a log, until a backfill starts.
     unread: Option<Vec<Vec<u8>>>,
-    /// This life has seen that nothing is left of it, since it had a part in it last.
+    /// This incarnation has verified that no data of the PG remains since it was last a member.
     cleared: bool,
-    /// The commit point that the store was told last.
+    /// The commit point last sent to the store.
     stored_commit: u64,
-    /// When that was.
+    /// When it was sent.
     stored_at: Time,
     primary: Option<Box<order::Primary>>,
     replica: replica::Replica,
     /// Repairs of this OSD's own bad blocks.
     repair: repair::Repair,
-    /// This member's part in a scrub, and how many there were.
+    /// This member's current scrub inspection, and the number of inspections so far.
     inspection: Option<inspect::Inspection>,
     inspections: u64,
     scrub: scrub::Scrub,
     parked: VecDeque<(OsdId, Incarnation, PeerMessage)>,
-    /// Records, mostly rows of the dup table, whose end goes with the next transaction.
+    /// Records to delete with the next transaction, mostly rows of the dup table.
     dropped: Vec<record::Attribute>,
     /// Something happened since the last `advance`.
     touched: bool,
 }
 
 impl Pg {
-    /// A PG this OSD has never had.
+    /// A PG that is new to this OSD.
     pub(crate) fn new(id: PgId, me: OsdId) -> Self {
         Self {
             id,
@@ -211,24 +211,24 @@ impl Pg {
         }
     }
 
-    /// Something happened: `advance` is due.
+    /// Whether `advance` is due.
     pub(crate) fn is_touched(&self) -> bool {
         self.touched
     }
 
-    /// Everybody with a part in this PG, or who may get one.
+    /// The other OSDs that are members of this PG or may become members.
     pub(crate) fn others(&self) -> impl Iterator<Item = OsdId> + '_ {
         let all = self.config.acting.iter().chain(&self.config.isr).chain(&self.config.backfill);
         let wanted = self.config.up.iter().filter(|_| self.is_primary());
         all.chain(wanted).copied().filter(|osd| *osd != self.me)
     }
 
-    /// Whether this OSD has a part in it.
+    /// Whether this OSD is a member.
     pub(crate) fn is_member(&self) -> bool {
         is_member(&self.config, self.me)
     }
 
-    /// Whether this OSD orders its writes.
+    /// Whether this OSD is the primary.
     pub(crate) fn is_primary(&self) -> bool {
         self.primary.is_some()
     }
@@ -238,13 +238,13 @@ impl Pg {
         self.is_primary() && self.config.acting.iter().chain(&self.config.backfill).any(|id| *id == osd)
     }
 
-    /// A client's request that carries no newer configuration or epoch than this OSD knows.
+    /// Handles a client request whose configuration and epoch are not newer than this OSD's.
     pub(crate) fn handle_client(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, request: ClientRequest) {
         self.touched = true;
         self.take_request(ctx, conn, request, ctx.now);
     }
 
-    /// What another OSD says about this PG.
+    /// Handles another OSD's message about this PG.
     pub(crate) fn handle_peer(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -297,7 +297,7 @@ impl Pg {
             PgMessage::ScrubAsk(ask) if from_primary => self.handle_scrub_ask(ctx, from, attempt, ask),
             PgMessage::ScrubFound(found) => self.handle_scrub_found(ctx, from, attempt, found),
             PgMessage::Mend(mend) if from_primary => self.handle_mend(attempt, &mend),
-            // Only the primary of the present configuration is listened to (I1).
+            // Accept these only from the primary of the current configuration (I1).
             PgMessage::QueryLog
             | PgMessage::FetchLog { .. }
             | PgMessage::Align { .. }
@@ -332,7 +332,7 @@ impl Pg {
         }
     }
 
-    /// A read's result.
+    /// Dispatches a read result.
     pub(crate) fn handle_read(&mut self, ctx: &mut Ctx<'_>, what: ReadFor, result: Result<ReadData, ReadFailure>) {
         self.touched = true;
         match what {
@@ -345,7 +345,7 @@ impl Pg {
         }
     }
 
-    /// A listing's result.
+    /// Dispatches a listing result.
     pub(crate) fn handle_list(&mut self, ctx: &mut Ctx<'_>, what: ListFor, objects: Vec<ObjectId>) {
         self.touched = true;
         match what {
@@ -357,7 +357,7 @@ impl Pg {
         }
     }
 
-    /// An inspection's result.
+    /// Dispatches an inspection result.
     pub(crate) fn handle_inspected(&mut self, ctx: &mut Ctx<'_>, what: InspectFor, copies: &[BlockCopy]) {
         self.touched = true;
         match what {
@@ -367,7 +367,7 @@ impl Pg {
         }
     }
 
-    /// A tick: resends, deadlines, what is due.
+    /// Handles the periodic tick: resends and timeouts.
     pub(crate) fn handle_tick(&mut self, ctx: &mut Ctx<'_>) {
         self.touched = true;
         self.resend(ctx);
@@ -375,7 +375,7 @@ impl Pg {
         self.clear_stray(ctx);
     }
 
-    /// Carries on with whatever the events since the last call made possible.
+    /// Performs the work that the events since the last call have made possible.
     pub(crate) fn advance(&mut self, ctx: &mut Ctx<'_>) {
         self.touched = false;
         if self.primary.is_some() {
@@ -388,12 +388,12 @@ impl Pg {
         self.advance_scrub(ctx);
     }
 
-    /// When something is due that no event will bring.
+    /// The PG's next timer, if any.
     pub(crate) fn deadline(&self, ctx: &Ctx<'_>) -> Option<Time> {
         self.primary_deadline(ctx).into_iter().chain(self.scrub_deadline(ctx)).min()
     }
 
-    /// As this OSD sees it.
+    /// The PG's status as this OSD sees it.
     pub(crate) fn status(&self) -> PgStatus {
         PgStatus {
             pg: self.id,
@@ -419,7 +419,7 @@ impl Pg {
         }
     }
 
-    /// Fewer members are in sync than the pool demands, or may be.
+    /// Whether fewer members are, or may be, in sync than the pool requires.
     fn is_held(&self) -> bool {
         self.in_force().any(|isr| isr.len() < self.min_size)
     }
@@ -436,12 +436,12 @@ impl Pg {
     }
 }
 
-/// Whether an OSD has a part in a configuration.
+/// Whether an OSD is a member in a configuration.
 fn is_member(config: &PgConfig, osd: OsdId) -> bool {
     config.acting.contains(&osd) || config.isr.contains(&osd) || config.backfill.contains(&osd)
 }
 
-/// The newest epoch a message or request speaks of decides whether it must wait for the map.
+/// Whether a request names a newer epoch or configuration, and must wait for the map.
 pub(crate) fn is_ahead(request: &ClientRequest, epoch: Epoch, config: Option<&PgConfig>) -> bool {
     request.epoch > epoch || config.is_some_and(|config| request.c > config.c)
 }

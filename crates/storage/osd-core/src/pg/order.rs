@@ -1,5 +1,5 @@
-//! The primary's order: requests become log entries, entries are sent to every member and stored here at once, and
-//! whoever asked is answered when all in-sync members have persisted them, in order (Write 1-4, I2).
+//! The primary's write path. Requests become log entries, which are sent to all members and stored locally in parallel.
+//! Clients are answered in log order, once all in-sync members have persisted the entry (I2).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,38 +26,38 @@ use crate::output::ConnId;
 use crate::peers::OutstandingGrant;
 use crate::planted::{Bug, planted};
 
-/// Replies kept for one session that never says what it received.
+/// Maximum number of replies kept for a session that never acknowledges them.
 const MAX_KEPT_REPLIES: usize = 4096;
 
-/// What only a primary has.
+/// The state that only a primary has.
 #[derive(Debug)]
 pub(super) struct Primary {
-    /// Unique among the activations of this life.
+    /// Unique among the activations of this incarnation.
     pub(super) serial: u64,
     /// The `c` at which this primary's interval began.
     pub(super) interval: ConfVersion,
     pub(super) phase: Phase,
-    /// Grants of ours to earlier primaries, and the epoch at which those ceased to be.
+    /// Leases that this OSD granted to earlier primaries, and the epoch at which those were replaced.
     pub(super) grants: Vec<OutstandingGrant>,
     pub(super) since: Epoch,
     pub(super) members: BTreeMap<OsdId, Member>,
     pub(super) proposal: Option<Proposal>,
     /// No proposal before this instant: the last one was refused.
     pub(super) propose_after: Time,
-    /// Uncommitted entries of fenced generations stand above this position: nothing above it is committed, and the
-    /// log is cut there under the next configuration (I8).
+    /// Uncommitted entries of fenced generations lie above this position. Nothing above it is committed, and the log is
+    /// truncated there under the next configuration (I8).
     pub(super) cut_above: Option<u64>,
     /// This OSD was the active primary until this activation began: it knows the commit point for certain.
     pub(super) knows_commit: bool,
-    /// Requests whose turn has not come, and when each came.
+    /// Requests that cannot be executed yet, with their arrival times.
     pub(super) queue: VecDeque<(ConnId, ClientRequest, Time)>,
-    /// Who is answered when a position is committed.
+    /// The clients to answer when each position is committed.
     pub(super) waiting: BTreeMap<u64, SmallVec<[(ConnId, RequestId); 1]>>,
-    /// Payload bytes per uncommitted position, and when its request came.
+    /// Payload bytes and request arrival time for each uncommitted position.
     bytes: BTreeMap<u64, (usize, Time)>,
-    /// Reads at the store.
+    /// Number of reads in flight at the store.
     pub(super) reading: usize,
-    /// Reads that have their data.
+    /// Reads that have their data and wait to be answered.
     pub(super) ready: Vec<ReadyRead>,
     pub(super) purge: Purge,
     pub(super) join: Join,
@@ -88,7 +88,7 @@ impl Primary {
         }
     }
 
-    /// Nothing is ordered now, because the PG is about to split, or may have.
+    /// Whether writes are paused because the PG is about to split, or may have split.
     pub(super) fn is_quiesced(&self) -> bool {
         let quiesced = self.quiesce.is_on() || self.proposal.as_ref().is_some_and(Proposal::splits);
         quiesced && !planted(Bug::SplitWhileOrdering)
@@ -102,7 +102,7 @@ impl Primary {
         self.queue.len() + self.waiting.values().map(SmallVec::len).sum::<usize>() + self.reading + self.ready.len()
     }
 
-    /// Gives up everything; gives who waits for an answer.
+    /// Releases the primary's resources and returns the requests that wait for a reply.
     pub(super) fn abandon(mut self: Box<Self>, out: &mut Outbox) -> Vec<(ConnId, RequestId)> {
         self.release_bytes(out, u64::MAX);
         let queued = self.queue.into_iter().map(|(conn, request, _)| (conn, request.id));
@@ -110,19 +110,19 @@ impl Primary {
         queued.chain(self.waiting.into_values().flatten()).chain(ready).collect()
     }
 
-    /// Uncommitted bytes at or below a position count no longer.
+    /// Stops counting the bytes at or below a position as in flight.
     pub(super) fn release_bytes(&mut self, out: &mut Outbox, through: u64) {
         while let Some(entry) = self.bytes.first_entry().filter(|entry| *entry.key() <= through) {
             out.bytes_in_flight -= entry.remove().0;
         }
     }
 
-    /// Uncommitted bytes above a position count no longer: those entries were cut off.
+    /// Stops counting the bytes above a position as in flight, because those entries were truncated.
     pub(super) fn release_bytes_above(&mut self, out: &mut Outbox, after: u64) {
         out.bytes_in_flight -= self.bytes.split_off(&(after + 1)).values().map(|(bytes, _)| bytes).sum::<usize>();
     }
 
-    /// A request that waits already is answered on its newest connection only.
+    /// If the request is already waiting, moves it to the new connection. It is answered only there.
     fn moves_waiter(&mut self, conn: ConnId, id: RequestId) -> bool {
         let queued = self.queue.iter_mut().find(|(_, request, _)| request.id == id).map(|(conn, ..)| conn);
         let waiting = self.waiting.values_mut().flatten().find(|(_, other)| *other == id).map(|(conn, _)| conn);
@@ -146,7 +146,7 @@ impl Primary {
 }
 
 impl Pg {
-    /// Executes a request, or lets it wait, or refuses it. Its client has waited since it `came`.
+    /// Executes, queues or refuses a request. `came` is its arrival time.
     pub(super) fn take_request(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, request: ClientRequest, came: Time) {
         let id = request.id;
         if let Err(refusal) = self.try_request(ctx, conn, request, came) {
@@ -166,7 +166,7 @@ impl Pg {
         }
         let (held, ours) = (self.is_held(), self.is_ours(request.op.object()));
         let Some(primary) = &mut self.primary else { return Err(Refusal::NotPrimary { epoch: ctx.map.epoch }) };
-        // Of an object that is in the other half now, its sender does not know yet either.
+        // The object may now belong to the child PG of a split that the client does not know of yet.
         if request.c < self.config.interval || !ours {
             return Err(Refusal::StaleMap { epoch: ctx.map.epoch });
         }
@@ -204,7 +204,7 @@ impl Pg {
         }
     }
 
-    /// Orders a write.
+    /// Appends a write to the log.
     fn execute(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, request: ClientRequest, came: Time) -> Result<(), Refusal> {
         let join = &self.primary.as_ref().expect("only a primary executes").join;
         let layer = request.op.object().at(join.layer_of(ctx.map, request.op.object(), request.snap_context));
@@ -219,10 +219,10 @@ impl Pg {
                 (EntryOp::Write { object: layer, offset, checksums }, data)
             }
             ClientOp::Zero { offset, len, unmap, .. } => {
-                // A lower layer must not be seen through what was discarded above it.
+                // A discard must not expose the data of a lower layer.
                 let unmap = unmap && (layer.snapshot == SnapId(0) || planted(Bug::DiscardUncovers));
-                // Zeros are content and stay in the index for good, but as one row for 256 KiB: a full disk takes them,
-                // because a discard above another layer or in a clone is nothing else, and gives back what it covers.
+                // Zeros stay in the index permanently, but take only one row per 256 KiB. A full disk accepts them, because a
+                // discard above another layer or in a clone is stored as zeros and frees the blocks it covers.
                 if !unmap && self.room(ctx) < Room::ForZeros {
                     return Err(Refusal::NoSpace);
                 }
@@ -251,7 +251,7 @@ impl Pg {
         Ok(())
     }
 
-    /// The next position, for what the primary does of its own accord.
+    /// Builds an internal entry, with no client request, for the next position.
     pub(super) fn next_entry(&self, ctx: &Ctx<'_>, op: EntryOp) -> LogEntry {
         let end = self.log.end();
         LogEntry {
@@ -266,7 +266,7 @@ impl Pg {
         }
     }
 
-    /// Aligned, within the object, of this PG, and no longer than a frame.
+    /// Whether the request is aligned, within its object, for this PG, and no longer than a frame.
     fn is_well_formed(&self, request: &ClientRequest) -> bool {
         let (offset, len) = request.op.range();
         let object = request.op.object();
@@ -283,12 +283,12 @@ impl Pg {
             && request.pg == self.id
     }
 
-    /// What every member has room for. Removals and discards always go through.
+    /// The lowest space level of all in-sync members. Removals and discards are always allowed.
     pub(super) fn room(&self, ctx: &Ctx<'_>) -> Room {
         self.config.isr.iter().map(|osd| ctx.peers.room(*osd)).fold(ctx.room, Room::min)
     }
 
-    /// Everything a primary can do now, in the order in which one thing makes the next possible.
+    /// Runs all steps of the primary, in dependency order.
     pub(super) fn advance_primary(&mut self, ctx: &mut Ctx<'_>) {
         self.query_members(ctx);
         self.advance_activation(ctx);
@@ -304,18 +304,18 @@ impl Pg {
         self.advance_proposal(ctx);
     }
 
-    /// Commits the longest prefix that every member of every configuration that may be in force has persisted (I2). Where
-    /// fewer are in sync than the pool demands that is what was inherited: nothing is ordered there.
+    /// Commits the longest prefix that every member of every configuration that may be in force has persisted (I2). With
+    /// fewer in-sync members than the pool requires, only inherited entries are committed, since none are appended.
     fn advance_commit(&mut self, ctx: &mut Ctx<'_>) {
         let Some(through) = self.committable(ctx) else { return };
         if through <= self.log.commit() {
             return;
         }
         self.commit_through(through);
-        // On too few disks nothing is acknowledged. Whoever asks again is told when there are enough.
+        // Acknowledge nothing with too few copies. A client that retries is answered once there are enough.
         let few = self.is_held() && !planted(Bug::AckOnTooFew);
         let primary = self.primary.as_mut().expect("only a primary commits");
-        // One that waited behind a join is ordered after others that came later.
+        // A request that waited for a join is appended after requests that arrived later.
         if let Some(came) = primary.bytes.range(..=through).map(|(_, (_, came))| *came).min() {
             ctx.out.throttle.client(ctx.now, came);
         }
@@ -325,7 +325,7 @@ impl Pg {
         }
     }
 
-    /// `None`: nothing may be committed now.
+    /// The position that may be committed; `None` if nothing may be committed now.
     fn committable(&self, ctx: &Ctx<'_>) -> Option<u64> {
         let primary = self.primary.as_ref()?;
         if !primary.phase.is_aligned() || self.durable_c < self.config.c || !self.usable {
@@ -350,7 +350,7 @@ impl Pg {
         Some(primary.cut_above.map_or(through, |limit| through.min(limit)))
     }
 
-    /// What waited for the activation.
+    /// Retries the queued requests.
     pub(super) fn drain_queue(&mut self, ctx: &mut Ctx<'_>) {
         let may = |p: &Primary| p.is_active() && p.cut_above.is_none() && !p.is_quiesced();
         if self.is_held() || !self.primary.as_deref().is_some_and(may) {

@@ -1,9 +1,10 @@
-//! What the primary asks of the metadata service: to drop members that hold everybody up, to take in those that
-//! came back, to give the lead away when its own disk is sick, or back to who had it. One proposal per PG at a time.
+//! The configuration changes that a primary proposes to the metadata service: drop members that stall the PG, add returning
+//! members, hand over the primary role when its own disk is slow, or return the role to the preferred primary. Each PG has
+//! one proposal in flight at most.
 //!
-//! From the sending of a proposal until its outcome is known for certain, both configurations may be in force, and
-//! whatever is committed or answered counts with both in-sync sets (I3). An outcome that is unknown stays unknown
-//! until the configuration has moved on: then no copy of the proposal can be applied any more.
+//! From when a proposal is sent until its outcome is certain, both configurations may be in force, so commits and reads must
+//! satisfy both in-sync sets (I3). An unknown outcome stays unknown until the configuration has changed, because only then
+//! can no copy of the proposal be applied any more.
 
 use cairn_types::map::PgConfig;
 use cairn_types::{ConfVersion, Epoch, OsdId};
@@ -15,11 +16,11 @@ use crate::output::{CasToken, Output, PgChange, PgDecision};
 use crate::peers::SLOW_DISK_MS;
 use crate::planted::{Bug, planted};
 
-/// After a refusal.
+/// Retry delay after a refusal.
 const REFUSED_MS: u64 = 500;
-/// After a refusal to go on without who is lost: that takes a person.
+/// Retry delay after a refusal to continue without lost members, which needs an administrator.
 const REFUSED_SHORT_MS: u64 = 10_000;
-/// After an unknown outcome.
+/// Retry delay after an unknown outcome.
 const UNKNOWN_MS: u64 = 100;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,12 +34,12 @@ enum Stage {
     Again(Time),
 }
 
-/// One compare-and-swap under way.
+/// A compare-and-swap in flight.
 #[derive(Debug)]
 pub(super) struct Proposal {
     change: PgChange,
     stage: Stage,
-    /// Of the map by which it was wished for.
+    /// The epoch of the map that it was derived from.
     epoch: Epoch,
     /// Some copy of this or an earlier proposal for the same `c` may still be applied.
     doubtful: bool,
@@ -53,7 +54,7 @@ impl Proposal {
         self.change.expect_c
     }
 
-    /// The PG may have split: nothing may be ordered.
+    /// Whether the PG may have split, so that no entry may be appended.
     pub(super) fn splits(&self) -> bool {
         self.splits
     }
@@ -68,13 +69,13 @@ impl Pg {
         std::iter::once(self.config.isr.as_slice()).chain(proposed)
     }
 
-    /// The other members of their union.
+    /// The members of all those sets, except this OSD.
     pub(super) fn must_persist(&self) -> Vec<OsdId> {
         let all = self.in_force().flatten().copied().filter(|osd| *osd != self.me);
         all.collect::<std::collections::BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Decides what to ask for.
+    /// Decides what to propose.
     pub(super) fn advance_proposal(&mut self, ctx: &mut Ctx<'_>) {
         let Some(primary) = &self.primary else { return };
         match &primary.proposal {
@@ -115,7 +116,7 @@ impl Pg {
         changed.map(|config| self.as_change(config)).or_else(|| self.split_change())
     }
 
-    /// Every copy is well and where placement wants it: nothing is to be wished for, as after nearly every request.
+    /// Fast path: all copies are healthy and match the placement, so there is nothing to propose.
     fn is_as_placed(&self, ctx: &Ctx<'_>, primary: &Primary) -> bool {
         let PgConfig { up, isr, .. } = &self.config;
         let placed = up.first() == Some(&self.me) && up.len() == isr.len() && up.iter().all(|osd| isr.contains(osd));
@@ -124,7 +125,7 @@ impl Pg {
         placed && well && !primary.quiesce.is_on() && self.is_whole(ctx, primary)
     }
 
-    /// In-sync members that are down, contradict themselves, or hold everybody up.
+    /// In-sync members that are down, corrupt or stalled.
     fn failed(&self, ctx: &Ctx<'_>) -> Vec<OsdId> {
         let Some(primary) = &self.primary else { return Vec::new() };
         let failed = |osd: &OsdId| {
@@ -134,23 +135,23 @@ impl Pg {
         self.config.isr.iter().copied().filter(|osd| *osd != self.me && failed(osd)).collect()
     }
 
-    /// Failed members are dropped, if enough remain.
+    /// The configuration without its failed members, if enough remain.
     fn without_failed(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
         let failed = self.failed(ctx);
         let enough = !failed.is_empty() && self.config.isr.len() - failed.len() >= self.min_size;
         enough.then(|| without(&self.config, &failed))
     }
 
-    /// In-sync members whose disks count as gone: the map calls them down and out, and nothing is heard of them.
+    /// In-sync members whose disks count as lost: down and out in the map, and silent.
     fn lost(&self, ctx: &Ctx<'_>) -> Vec<OsdId> {
         let lost = |osd: &&OsdId| **osd != self.me && ctx.map.is_gone(**osd) && !ctx.peers.is_reachable(ctx.now, **osd);
         self.config.isr.iter().filter(lost).copied().collect()
     }
 
-    /// A primary whose members are gone goes on without them, though fewer remain than the pool demands: it has all that
-    /// was acknowledged, as every in-sync member has. It orders and answers nothing until others have joined; so it asks
-    /// only where there are enough, and only where they cannot join before: it is not active yet, or has entries open that
-    /// nobody can be brought back over.
+    /// Drops lost members even though fewer remain than the pool requires. That is safe because the primary, like every
+    /// in-sync member, has all acknowledged writes. It appends and answers nothing until others have joined. So it proposes
+    /// this only if enough replacements exist and they cannot join otherwise: because it is not active yet, or has
+    /// uncommitted entries that block recovery.
     fn without_lost(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
         let primary = self.primary.as_ref()?;
         let stuck = !primary.is_active() || self.log.commit() < self.log.end().seq();
@@ -166,14 +167,14 @@ impl Pg {
         enough.then_some(rest)
     }
 
-    /// Can be brought back, or filled.
+    /// Whether an OSD can be recovered or backfilled.
     fn is_fit(&self, ctx: &Ctx<'_>, osd: OsdId) -> bool {
         !ctx.peers.is_down(ctx.now, osd)
             && !ctx.peers.is_full(osd)
             && u64::from(ctx.peers.oldest_io_ms(osd)) < SLOW_DISK_MS
     }
 
-    /// This OSD's disk is sick, or its copy is: another in-sync member leads.
+    /// Hands the primary role to another in-sync member if this OSD's disk is slow or its copy is bad.
     fn with_other_primary(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
         if self.usable && ctx.out.oldest_io_ms(ctx.now) < SLOW_DISK_MS {
             return None;
@@ -191,15 +192,15 @@ impl Pg {
         Some(PgConfig { primary: Some(leader), ..rest })
     }
 
-    /// Members that have everything, receive everything, and have granted their lease join the in-sync set (I3). A
-    /// failed member that could not be dropped, because too few would have remained, is replaced in the same step.
+    /// Adds members to the in-sync set that have all data, are streaming, and have granted their lease (I3). A failed member
+    /// that could not be dropped, because too few would have remained, is replaced in the same step.
     fn with_joined(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
         let primary = self.primary.as_ref()?;
         let failed = self.failed(ctx);
         let (commit, end) = (self.log.commit(), self.log.end().seq());
         let whole = |osd: &OsdId| {
             primary.members.get(osd).is_some_and(|member| {
-                // While a failed member holds the commit point back, having the whole log must do.
+                // While a failed member holds back the commit point, having the whole log is enough.
                 let settled = if failed.is_empty() || member.acked < end { commit } else { end };
                 member.is_streaming()
                     && !member.corrupt
@@ -218,7 +219,7 @@ impl Pg {
             return None;
         }
         let mut config = self.config.clone();
-        // A member that was filled from nothing is first one that has caught up, then in sync.
+        // A backfilled member first becomes a caught-up acting member, then an in-sync one.
         config.backfill.retain(|osd| !filled.contains(osd));
         config.acting.extend(filled);
         config.isr.extend(caught_up);
@@ -226,8 +227,8 @@ impl Pg {
         Some(self.swapped(ctx, if enough { without(&config, &failed) } else { config }))
     }
 
-    /// The same configuration without those whose place was taken, if with it everybody is in sync that placement wants:
-    /// {A, B} becomes {A, C} in one step. This OSD hands over on its own, in `without_surplus`.
+    /// Also drops replaced members if all OSDs of the placement are then in sync: {A, B} becomes {A, C} in one step. This OSD
+    /// removes itself separately, in `without_surplus`.
     fn swapped(&self, ctx: &Ctx<'_>, config: PgConfig) -> PgConfig {
         let in_sync = |osd: &OsdId| config.isr.contains(osd) && !ctx.peers.is_down(ctx.now, *osd);
         if config.up.len() < self.size || !config.up.iter().all(in_sync) {
@@ -238,14 +239,13 @@ impl Pg {
         without(&config, &surplus)
     }
 
-    /// OSDs that placement wants and that are reachable become members: catching up where their dirty map is
-    /// known, filled from nothing otherwise.
+    /// Adds the reachable OSDs of the placement as members: for delta recovery if their dirty map is known, else for backfill.
     fn with_returned(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
         let wanted =
             |osd: &&OsdId| **osd != self.me && !super::is_member(&self.config, **osd) && self.is_fit(ctx, **osd);
         let (known, mut new): (Vec<_>, Vec<_>) =
             self.config.up.iter().filter(wanted).copied().partition(|osd| self.absents.of(*osd).is_some());
-        // Filling from nothing is reserved at both ends; groups that lack a copy come before those that only move.
+        // A backfill needs a slot at both ends. PGs that are missing a copy have priority over those that only move.
         let living = self.config.isr.iter().filter(|osd| !ctx.peers.is_down(ctx.now, **osd));
         let urgent = living.count() < self.size;
         new.retain(|osd| ctx.backfills.allow(*osd, urgent));
@@ -258,8 +258,8 @@ impl Pg {
         Some(config)
     }
 
-    /// Once everybody that placement wants is in sync, and they are as many as the pool asks for, the others go;
-    /// this OSD too, if it is one of them.
+    /// Drops the members outside the placement, possibly this OSD, once all OSDs of the placement are in sync and are as many
+    /// as the pool requires.
     fn without_surplus(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
         let up = &self.config.up;
         let in_sync = |osd: &OsdId| self.config.isr.contains(osd) && !ctx.peers.is_down(ctx.now, *osd);
@@ -272,9 +272,9 @@ impl Pg {
         (!surplus.is_empty()).then(|| PgConfig { primary: leader, ..without(&self.config, &surplus) })
     }
 
-    /// The lead goes back to the member that placement names first: the primary answers all reads, and an OSD that was away
-    /// would never get its share of them again. Not at once, because who has just come back may go again; and not under a scrub
-    /// or a split, which would begin anew.
+    /// Returns the primary role to the first OSD of the placement. The primary serves all reads, so an OSD that was away
+    /// would otherwise never get its share again. This is delayed, because an OSD that just returned may fail again, and it
+    /// waits for a scrub or split, which would have to restart.
     fn with_preferred_primary(&self, ctx: &Ctx<'_>) -> Option<PgConfig> {
         let first = *self.config.up.first().filter(|first| **first != self.me && self.config.isr.contains(first))?;
         let stood = ctx.now.ms_since(self.steady_since) >= ctx.own.lead_back_ms;
@@ -284,7 +284,7 @@ impl Pg {
         ready.then(|| PgConfig { primary: Some(first), ..self.config.clone() })
     }
 
-    /// A member that has no room cannot be brought back, and takes no entries meanwhile.
+    /// Whether a member cannot be recovered now. One without free space is unfit, and receives no entries meanwhile.
     pub(super) fn is_unfit(&self, ctx: &Ctx<'_>, osd: OsdId) -> bool {
         ctx.peers.is_full(osd) && !self.config.isr.contains(&osd)
     }
@@ -295,14 +295,14 @@ impl Pg {
         (proposal.stage == Stage::Wanted).then(|| proposal.change.clone())
     }
 
-    /// It was sent.
+    /// Records that the proposal was sent.
     pub(crate) fn note_proposed(&mut self, token: CasToken) {
         if let Some(proposal) = self.primary.as_mut().and_then(|primary| primary.proposal.as_mut()) {
             proposal.stage = Stage::Sent(token);
         }
     }
 
-    /// What came of it. `None` is unknown.
+    /// Handles the proposal's outcome. `None` means unknown.
     pub(crate) fn handle_cas(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -328,14 +328,14 @@ impl Pg {
                 ctx.out.push(Output::NeedMap { epoch });
             }
             Some(_) if proposal.doubtful => {
-                // An earlier copy may still be applied: any change at all, even none, outdates it.
+                // An earlier copy may still be applied. Any new configuration, even an identical one, invalidates it.
                 let PgConfig { primary: leader, isr, acting, backfill, .. } = config;
                 proposal.sets.push(isr.clone());
                 let (pg, expect_c) = (self.id, self.config.c);
                 proposal.change = PgChange { pg, expect_c, primary: leader, isr, acting, backfill, split_at: None };
                 proposal.stage = Stage::Again(now.plus_ms(REFUSED_MS));
             }
-            // Others were quicker for the places. The newer map shows that, and a later one when there is room.
+            // Other PGs took the backfill slots first. The newer map shows that, and a later one will show a free slot.
             Some(_) if epoch > proposal.epoch && proposal.change.backfill.len() > config.backfill.len() => {
                 primary.proposal = None;
             }

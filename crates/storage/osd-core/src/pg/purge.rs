@@ -1,6 +1,6 @@
-//! Deleted volumes: the primary walks the PG in key order and removes their objects as log entries, in order with
-//! everything else, and reports the PG purged once all removals are committed. While clients work each page waits for
-//! the pace, and what it removes delays the next.
+//! Volume deletion. The primary scans the PG in key order and removes the deleted volume's objects as ordinary log entries.
+//! It reports the PG as purged once all removals are committed. While clients are active, each page waits for the throttle,
+//! and its removals delay the next page.
 
 use std::collections::BTreeMap;
 
@@ -12,22 +12,22 @@ use super::{Ctx, ListFor, Pg};
 use crate::Time;
 use crate::output::Output;
 
-/// A report is made again when the map does not show it after this long.
+/// The report is repeated if the map does not reflect it within this time.
 const REPORT_MS: u64 = 5000;
-/// A removal moves no data, only rows of the index: so many of them count as much as the copy of one object.
+/// A removal changes only index rows. For the throttle, this many count as much as copying one object.
 const REMOVALS_PER_COPY: u32 = 64;
 
 #[derive(Debug)]
 enum Walk {
     /// Waits for the listing of this number.
     Listing { number: u64 },
-    /// Goes on after this object once everything through this position is committed.
+    /// Continues after this object once this position is committed.
     After { key: Option<ObjectKey>, committed: u64 },
-    /// All removals stand in the log, up to this position.
+    /// All removals are in the log, up to this position.
     End { committed: u64 },
 }
 
-/// See the file's head.
+/// A primary's progress in purging deleted volumes.
 #[derive(Debug, Default)]
 pub(super) struct Purge {
     walk: Option<(VolumeId, Walk)>,
@@ -35,7 +35,7 @@ pub(super) struct Purge {
 }
 
 impl Pg {
-    /// Removes a little more of what is deleted.
+    /// Advances the purge.
     pub(super) fn advance_purge(&mut self, ctx: &mut Ctx<'_>) {
         let at_rest = |purge: &Purge| purge.walk.is_none() && purge.reported.is_empty();
         if ctx.cleanup.for_pool(self.id.pool).is_none() && self.primary.as_ref().is_some_and(|p| at_rest(&p.purge)) {
@@ -75,12 +75,12 @@ impl Pg {
         }
     }
 
-    /// What a removal, or the listing of a page, counts for the pace.
+    /// The throttle cost of one removal, or of listing one page.
     fn removal_bytes(&self) -> u32 {
         (self.object_size / REMOVALS_PER_COPY).max(BLOCK_SIZE)
     }
 
-    /// Some of the PG's objects, in key order.
+    /// Handles one page of the PG's objects, in key order.
     pub(super) fn purge_listed(&mut self, ctx: &mut Ctx<'_>, number: u64, objects: Vec<ObjectId>) {
         let may = |primary: &Primary| primary.is_active() && primary.cut_above.is_none() && !primary.is_quiesced();
         let active = self.primary.as_deref().is_some_and(may) && !self.is_held();

@@ -1,12 +1,12 @@
-//! Reads at the primary: the data is read first and the lease checked after it, just before the answer; a read
-//! that overlaps an entry above the commit point waits until that entry is committed.
+//! Reads at the primary. The data is read first, and the lease is checked just before the reply. A read that overlaps an
+//! uncommitted entry waits until that entry is committed.
 //!
-//! What a client reads is a view: the newest layer below it that knows a block says what is there. Layers are read one after
-//! the other, newest first, as far as blocks are still unknown. Content only ever moves to a lower layer, and is there
-//! before it leaves the upper one, so that no order of reading misses it.
+//! A client reads a view: for each block, the newest layer of the view that has the block supplies it. Layers are read one at
+//! a time, newest first, until all blocks are resolved. Content only moves to lower layers, and arrives there before it
+//! leaves the upper one, so a read cannot miss it.
 //!
-//! Who asks for the states of blocks only is answered in the same way, from the index alone. Of layers above a snapshot
-//! it learns what has changed since.
+//! A block status request works the same way, from the index alone. Restricted to the layers above a snapshot, it shows what
+//! has changed since that snapshot.
 
 use cairn_types::io::{BlockState, ClientOp, ClientRequest, ReadData, Refusal, ReplyBody};
 use cairn_types::peer::{Run, RunContent};
@@ -24,17 +24,17 @@ pub(crate) struct ClientRead {
     pub(super) request: ReadRequest,
 }
 
-/// What it asks for, with what it needs to be let in again.
+/// The range to read, and what is needed to check the fence again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReadRequest {
     pub(super) id: RequestId,
-    /// The layer that is read now.
+    /// The layer being read.
     pub(super) object: ObjectId,
     pub(super) offset: u32,
     pub(super) len: u32,
     /// Layers that may be read after it, lowest first.
     below: Vec<SnapId>,
-    /// What the layers above it said of the whole range.
+    /// The merged result of the layers above it, for the whole range.
     above: Option<ReadData>,
     /// The request without its body, for the fence.
     pub(super) envelope: Box<ClientRequest>,
@@ -45,19 +45,19 @@ pub(super) struct ReadRequest {
 pub(super) struct ReadyRead {
     pub(super) conn: ConnId,
     pub(super) id: RequestId,
-    /// The answer counts once this position is committed.
+    /// The reply may be sent once this position is committed.
     after: u64,
     data: ReadData,
     envelope: Box<ClientRequest>,
 }
 
 impl Pg {
-    /// Asks the store, or first a peer where this copy lacks the blocks.
+    /// Starts a read from the store, or first fetches the blocks from a peer if they are missing here.
     pub(super) fn start_read(&mut self, ctx: &mut Ctx<'_>, conn: ConnId, request: &ClientRequest) {
         let (offset, len) = request.op.range();
         let view = request.op.object();
         let fence = ctx.map.volumes.get(&request.volume);
-        // Most volumes have no snapshots: one layer, and nothing to remember of others.
+        // Most volumes have no snapshots and only one layer.
         let fence = fence.filter(|fence| !fence.snapshots.is_empty());
         let mut below: Vec<SnapId> = fence.map_or_else(Vec::new, |fence| fence.layers_below(view.snapshot).collect());
         if let ClientOp::Status { since, .. } = request.op {
@@ -91,7 +91,7 @@ impl Pg {
         ctx.out.read(ctx.now, self.id, object, (offset, len), what);
     }
 
-    /// The store's answer.
+    /// Handles the store's result for a client read.
     pub(super) fn client_read_done(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -122,7 +122,7 @@ impl Pg {
         }
     }
 
-    /// The index's answer to who wants states only. What is missing here is being repaired: it is there.
+    /// Handles the index's result for a block status request. A missing block is being repaired, so it counts as present.
     pub(super) fn client_inspected(&mut self, ctx: &mut Ctx<'_>, serial: u64, read: ClientRead, copies: &[BlockCopy]) {
         let (object, offset, len) = (read.request.object, read.request.offset, read.request.len);
         let lacking = self.missing.lacking(object, offset, len);
@@ -134,7 +134,7 @@ impl Pg {
         self.client_read_done(ctx, serial, read, Ok(ReadData { data: bytes::Bytes::new(), blocks }));
     }
 
-    /// One layer is read: the next one, or the answer.
+    /// After one layer, reads the next or prepares the reply.
     fn layer_read(&mut self, ctx: &mut Ctx<'_>, mut read: ClientRead, data: ReadData) {
         let request = &mut read.request;
         let (offset, len) = request.envelope.op.range();
@@ -178,7 +178,7 @@ impl Pg {
         }
     }
 
-    /// Every member of every configuration that may be in force has granted its lease.
+    /// Whether every member of every configuration that may be in force has granted its lease.
     fn holds_leases(&self, ctx: &Ctx<'_>) -> bool {
         if planted(Bug::ReadWithoutLease) {
             return true;
@@ -187,7 +187,7 @@ impl Pg {
     }
 }
 
-/// What was read, as runs of blocks in the same state. `offset` is where it begins in the object.
+/// Converts read data to runs of blocks in the same state. `offset` is the data's position in the object.
 pub(super) fn as_runs(read: &ReadData, offset: u32) -> Vec<Run> {
     let mut runs: Vec<Run> = Vec::new();
     for (index, state) in read.blocks.iter().enumerate() {

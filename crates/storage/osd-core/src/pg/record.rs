@@ -1,10 +1,10 @@
-//! The PG's own state as the store keeps it: small keyed values that mean nothing to the store. This file is the
-//! only one that knows their bytes. Each value begins with a format version, and an OSD that finds an unknown one does
-//! not start. A new kind of key needs a new version too: with the present one it counts as damage.
+//! The encoding of a PG's own state as store attributes, which are opaque to the store. Only this file knows their format.
+//! Each value starts with a format version, and an OSD that finds an unknown one does not start. A new kind of key needs a
+//! new version too, because under the current version it counts as damage.
 //!
-//! Keys: `c` membership, `l` the point before the first kept log entry, `s`+session one row of the dup table,
-//! `a`+osd the anchor of an absent member, `d`+osd+object one row of its dirty map, `m`+object blocks missing
-//! here, `b` a fill from nothing, `f`+object blocks written ahead of that fill, `h` which PG this one was split off.
+//! Keys: `c` membership, `l` the point before the first retained log entry, `s`+session one row of the dup table, `a`+osd the
+//! anchor of an absent member, `d`+osd+object one row of its dirty map, `m`+object blocks missing here, `b` the backfill
+//! cursor, `f`+object blocks written ahead of that cursor, `h` the PG that this one was split from.
 
 use bytes::Bytes;
 use cairn_types::map::Born;
@@ -16,10 +16,10 @@ use cairn_types::{
 
 const VERSION: u8 = 1;
 
-/// One attribute: a key, and its value or its end.
+/// A key and its value; `None` deletes the key.
 pub(crate) type Attribute = (Vec<u8>, Option<Bytes>);
 
-/// One attribute that was read back.
+/// A decoded attribute.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Record {
     Member(Membership),
@@ -33,25 +33,25 @@ pub(crate) enum Record {
     Born(Born),
 }
 
-/// What this member is in the PG.
+/// This OSD's persisted membership in the PG.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Membership {
-    /// The configuration it took part in last (I1).
+    /// The last configuration that it took part in (I1).
     pub(crate) c: ConfVersion,
-    /// The epoch that brought it.
+    /// The epoch of the map with that configuration.
     pub(crate) epoch: Epoch,
-    /// The content is whole but for what is named as missing.
+    /// The content is complete except for the blocks marked missing.
     pub(crate) usable: bool,
     /// The pool's object size.
     pub(crate) object_size: u32,
-    /// The in-sync set of `c`: who leaves it while this OSD is away is noted when it comes back.
+    /// The in-sync set of `c`. Used after a restart to detect members that left in the meantime.
     pub(crate) isr: Vec<OsdId>,
 }
 
-/// How far a fill from nothing has come.
+/// The progress of a backfill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Backfill {
-    /// Everything through this object is there.
+    /// All objects up to and including this one are present.
     pub(crate) through: Option<ObjectKey>,
 }
 
@@ -59,12 +59,12 @@ pub(crate) struct Backfill {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadRecord {
     /// Written by a later version of this program.
-    #[error("a placement group record has format {found}, this program knows {VERSION}")]
+    #[error("a placement group record has format version {found}, and this build supports {VERSION}")]
     Version {
         /// The version byte.
         found: u8,
     },
-    /// Not a record at all.
+    /// The record cannot be parsed.
     #[error("a placement group record is damaged: key {key:02x?}")]
     Damaged {
         /// Its key.
@@ -179,7 +179,7 @@ pub fn check_record_versions(pg: PgId, attributes: &[(Vec<u8>, Bytes)]) -> Resul
     })
 }
 
-/// Reads one attribute back.
+/// Decodes one attribute.
 pub(crate) fn read(key: &[u8], value: &[u8]) -> Result<Record, BadRecord> {
     let damaged = || BadRecord::Damaged { key: key.to_vec() };
     let mut k = Reader(key);

@@ -1,8 +1,9 @@
-//! The primary brings members back: a delta of dirty blocks where their log and dirty map are known, a fill in key
-//! order where not. Meanwhile they take every new entry, so a push lands only where it is still wanted.
+//! Recovery of returning members by the primary. A member whose log and dirty map are known gets a delta of dirty blocks; any
+//! other gets a backfill in key order. Meanwhile it receives every new entry, so a push applies only to blocks that are still
+//! missing.
 //!
-//! A fill that was interrupted goes on after its cursor, by whoever leads then, where it is known what has changed
-//! since: `docs/decisions/0101-backfills-go-on.md`.
+//! An interrupted backfill resumes at its cursor, under any primary that knows what has changed since:
+//! `docs/decisions/0101-fills-go-on.md`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -21,15 +22,15 @@ use crate::Time;
 use crate::output::ReadFailure;
 use crate::planted::{Bug, planted};
 
-/// The most that is pushed at once: bytes, and ranges, each of which is a read of its own.
+/// Maximum bytes and ranges in one push. Each range is a separate read.
 const PIECE: u32 = 512 << 10;
 const RANGES: usize = 16;
-/// Sent again when not acknowledged after this long.
+/// A push is resent if it is not acknowledged within this time.
 const RESEND_MS: u64 = 1000;
-/// A range that could not be read here is tried again after this long.
+/// Retry delay for a range that could not be read locally.
 const REREAD_MS: u64 = 500;
 
-/// What is pushed together, and becomes one transaction there.
+/// The content of one push, which becomes one transaction on the member.
 #[derive(Debug)]
 struct Piece {
     object: ObjectId,
@@ -48,7 +49,7 @@ impl Piece {
 enum Stage {
     /// To be read, not before this instant.
     Waiting(Time),
-    /// Counts once no read is `left`, and position `after` is committed. No `runs`: a read failed.
+    /// Ready once no read is `left` and position `after` is committed. No `runs` means that a read failed.
     Reading {
         left: usize,
         after: u64,
@@ -64,22 +65,22 @@ enum Backfill {
     Listing,
 }
 
-/// One member's way back.
+/// The recovery of one member.
 #[derive(Debug)]
 pub(super) struct Recovery {
     todo: VecDeque<Piece>,
     fill: Option<Backfill>,
-    /// Objects after the cursor that have changed since the fill was interrupted. What the member has of one must go even
-    /// where nothing is left here, and no listing names it.
+    /// Objects after the cursor that changed since the backfill was interrupted. The member must drop its copy even if the
+    /// object no longer exists here and appears in no listing.
     changed: BTreeSet<ObjectKey>,
     next_id: u64,
     under_way: BTreeMap<u64, (Piece, Stage)>,
-    /// All pushes are durable; what was open then must be committed before the member is whole.
+    /// Set when all pushes are durable. The member is complete once the entries that were uncommitted then are committed.
     barrier: Option<u64>,
 }
 
 impl Recovery {
-    /// `cursor`: how far the member says that it has been filled.
+    /// `cursor` is the backfill progress that the member reported.
     fn new(missing: &Missing, cursor: Option<ObjectKey>) -> Self {
         let mut todo = VecDeque::new();
         let mut changed = BTreeSet::new();
@@ -99,13 +100,13 @@ impl Recovery {
         Self { todo, fill, changed, next_id: 0, under_way: BTreeMap::new(), barrier: None }
     }
 
-    /// Nothing is owed any more.
+    /// Whether the member has all data.
     pub(super) fn is_whole(&self, commit: u64) -> bool {
         self.barrier.is_some_and(|barrier| barrier <= commit)
     }
 }
 
-/// Cuts a range into pieces; the last one carries the cursor. Small ones of one object go together.
+/// Splits a range into pieces; the last one carries the cursor. Small ranges of one object share a piece.
 fn cut(todo: &mut VecDeque<Piece>, object: ObjectId, offset: u32, len: u32, cursor: Option<BackfillCursor>) {
     let mut at = offset;
     while at < offset + len {
@@ -122,7 +123,7 @@ fn cut(todo: &mut VecDeque<Piece>, object: ObjectId, offset: u32, len: u32, curs
 }
 
 impl Pg {
-    /// Begins what can begin, carries on with what is under way.
+    /// Starts recoveries that can start, and advances the running ones.
     pub(super) fn advance_recovery(&mut self, ctx: &mut Ctx<'_>) {
         if !self.primary.as_ref().is_some_and(|primary| primary.is_active()) {
             return;
@@ -145,8 +146,8 @@ impl Pg {
         let (rewind_to, missing) = self.missing_for(osd, report, base);
         let recovery = Recovery::new(&missing, report.filled.as_ref().map(|filled| filled.through));
         if !matches!(missing, Missing::Blocks(_)) {
-            // What it once had is worth nothing as a base. While that is remembered, it does not count as one that is filled, and
-            // nobody would know what has changed when its fill is interrupted.
+            // Its old copy is useless as a base. While it is tracked as absent it does not count as backfilling, and changes
+            // would not be recorded for resuming an interrupted backfill.
             self.absents.forget(osd);
         }
         let dups = self.dups.snapshot(base.seq());
@@ -158,8 +159,8 @@ impl Pg {
         }
     }
 
-    /// A delta needs a point that both logs have, at or above all the member knows to be committed, and a dirty map
-    /// that goes back at least that far.
+    /// Chooses between delta and backfill. A delta needs a point that both logs have, at or above the member's commit point,
+    /// and a dirty map that goes back at least that far.
     fn missing_for(&self, osd: OsdId, report: &LogReport, base: LogPoint) -> (LogPoint, Missing) {
         if let Some(blocks) = self.backfill_remainder(report, base) {
             return (report.commit, Missing::Rest(blocks));
@@ -179,8 +180,8 @@ impl Pg {
         }
     }
 
-    /// What a member lacks beside everything after its cursor: what it says itself, and what has changed since the last
-    /// entry that it knows to be committed. `None`: no fill was interrupted, or nobody knows what has changed since.
+    /// What a member is missing besides everything after its cursor: the blocks it reports, and those changed since its
+    /// commit point. `None` if no backfill was interrupted or the changes are unknown.
     fn backfill_remainder(&self, report: &LogReport, base: LogPoint) -> Option<Vec<(ObjectId, BlockSet)>> {
         let filled = report.filled.as_ref().filter(|_| report.commit.seq() <= base.seq())?;
         let mut lacking: Blocks = filled.missing.iter().cloned().collect();
@@ -238,7 +239,7 @@ impl Pg {
                 Stage::Reading { left: piece.ranges.len(), after: 0, runs: Some(Vec::new()) }
             };
         }
-        // Pushes leave in order: the member takes them in order.
+        // Send pushes in order, because the member accepts them only in order.
         for (push, (piece, stage)) in &mut recovery.under_way {
             match stage {
                 Stage::Reading { left: 0, after, runs: Some(runs) } if *after <= commit => {
@@ -266,7 +267,7 @@ impl Pg {
         if member.attempt == attempt { member.recovery.as_mut() } else { None }
     }
 
-    /// A range of what is to be pushed was read.
+    /// Handles the read of one range of a push.
     pub(super) fn push_read_done(
         &mut self,
         to: OsdId,
@@ -295,7 +296,7 @@ impl Pg {
         }
     }
 
-    /// Objects of the PG, in key order, for a fill.
+    /// Handles one page of objects for a backfill, in key order.
     pub(super) fn backfill_listed(&mut self, ctx: &Ctx<'_>, to: OsdId, attempt: u64, objects: Vec<ObjectId>) {
         let size = self.object_size;
         let Some(recovery) = self.recovery_of(to, attempt) else { return };
@@ -325,7 +326,7 @@ impl Pg {
         }
     }
 
-    /// Everything through this push is durable there.
+    /// Handles the member's acknowledgement that all pushes up to this one are durable.
     pub(super) fn handle_push_ack(&mut self, _ctx: &mut Ctx<'_>, from: OsdId, attempt: u64, id: u64) {
         if let Some(recovery) = self.recovery_of(from, attempt) {
             recovery.under_way = recovery.under_way.split_off(&(id + 1));
@@ -350,14 +351,14 @@ impl Pg {
         }
     }
 
-    /// Members that are on their way back.
+    /// The members being recovered.
     pub(crate) fn recovering(&self) -> Vec<OsdId> {
         let members = self.primary.iter().flat_map(|primary| &primary.members);
         let under_way = members.filter(|(_, m)| m.recovery.as_ref().is_some_and(|r| r.barrier.is_none()));
         under_way.map(|(osd, _)| *osd).collect()
     }
 
-    /// When a primary has something to do that no event brings.
+    /// The primary's next timer, if any.
     pub(super) fn primary_deadline(&self, ctx: &Ctx<'_>) -> Option<Time> {
         let quiesce = self.primary.as_ref().and_then(|primary| primary.quiesce.deadline());
         let due = self.activation_deadline().into_iter().chain(self.proposal_deadline()).chain(quiesce);

@@ -1,6 +1,6 @@
-//! Blocks that this in-sync member's own copy lacks, because they rotted: fetched from another member, whose content
-//! must match its checksums and be what the log, or else this member's own index, says is there. Nothing is answered
-//! from a missing block, least of all zeros (I9); a block that every in-sync member refuses has no good copy.
+//! Repair of corrupt blocks on an in-sync member. They are fetched from another member. The content must match its checksums
+//! and what the log, or else this member's index, expects. A missing block is never served, in particular not as zeros (I9).
+//! A block that every in-sync member refuses has no good copy.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,33 +15,33 @@ use super::{Ctx, Durable, Pg, ReadFor, missing};
 use crate::Time;
 use crate::output::ReadFailure;
 
-/// Fetches under way per PG.
+/// Maximum number of fetches in flight per PG.
 const WINDOW: usize = 4;
 /// The longest range fetched at once.
 const PIECE: u32 = 256 << 10;
-/// Asked again, or another member asked, after this long.
+/// After this long without a reply, the fetch is repeated or sent to another member.
 const PULL_TIMEOUT_MS: u64 = 1000;
-/// A block that no member could give is tried again after this long.
+/// Retry delay for a block that no member could supply.
 const RETRY_MS: u64 = 5000;
-/// A block that an open entry covers is looked at again after this long.
+/// Retry delay for a block that an uncommitted entry covers.
 const OPEN_MS: u64 = 100;
-/// Objects with missing blocks whose repair begins by itself, at once.
+/// Maximum number of objects whose repair starts at once without a client waiting for it.
 const SELF_STARTED: usize = 64;
-/// Answers that wait for the commit point; more are not given, and asked for again.
+/// Maximum number of replies that wait for the commit point. Further requests go unanswered and are repeated.
 const MAX_SERVING: usize = 64;
 
-/// What ought to be in each block of a job; `None` where neither log nor index knows.
+/// The expected state of each block of a job; `None` if neither the log nor the index knows it.
 type Expected = Vec<Option<BlockState>>;
 
 #[derive(Debug, Default)]
 struct Job {
     len: u32,
     expected: Option<Expected>,
-    /// The index is being asked for that.
+    /// The expected states are being read from the index.
     inspecting: bool,
-    /// Asked in this round.
+    /// Members asked in this round.
     tried: BTreeSet<OsdId>,
-    /// Said that they do not have it.
+    /// Members that replied that they do not have it.
     refused: BTreeSet<OsdId>,
     asked: Option<(OsdId, u64)>,
     wake: Time,
@@ -49,7 +49,7 @@ struct Job {
     unrepairable: bool,
 }
 
-/// An answer to another member that counts once everything in it is committed.
+/// A reply to another member, held until all its data is committed.
 #[derive(Debug)]
 struct Serving {
     to: OsdId,
@@ -59,22 +59,22 @@ struct Serving {
     runs: Vec<Run>,
 }
 
-/// See the file's head.
+/// The block repairs of one PG, and the replies to other members' fetches.
 #[derive(Debug, Default)]
 pub(super) struct Repair {
     jobs: BTreeMap<(ObjectId, u32), Job>,
     waiting: VecDeque<ClientRead>,
     serving: VecDeque<Serving>,
-    /// Blocks that are missing only because their bytes could not be read, in this life: if they can be read again, they
-    /// are what they were. Of no other missing block do good bytes say anything: they may be of an older write.
+    /// Blocks that are missing only because this incarnation could not read them. If they become readable again, they are
+    /// valid. For any other missing block, a good checksum proves nothing: the data may be from an older write.
     suspects: BTreeSet<(ObjectId, u32)>,
     next_id: u64,
-    /// What is expected was looked up under this configuration.
+    /// The configuration under which the expected states were looked up.
     c: ConfVersion,
 }
 
 impl Repair {
-    /// Missing blocks are wanted, perhaps by a client.
+    /// Requests the repair of missing blocks, optionally for a waiting client read.
     pub(super) fn wait_for(&mut self, object: ObjectId, lacking: &BlockSet, read: Option<ClientRead>) {
         self.waiting.extend(read);
         for (offset, len) in lacking.ranges() {
@@ -89,42 +89,42 @@ impl Repair {
         }
     }
 
-    /// Some job covers the whole range.
+    /// Whether some job covers the whole range.
     fn is_under_way(&self, object: ObjectId, offset: u32, len: u32) -> bool {
         let before = self.jobs.range((object, 0)..=(object, offset)).next_back();
         before.is_some_and(|((_, at), job)| offset + len <= at + job.len)
     }
 
-    /// Not the primary any more, or under another configuration: who waits for an answer. Answers under way are void.
+    /// On a role or configuration change, drops the pending replies and returns the waiting client reads.
     pub(super) fn forget(&mut self) -> VecDeque<ClientRead> {
         self.jobs.clear();
         self.serving.clear();
         std::mem::take(&mut self.waiting)
     }
 
-    /// These are missing from now on because they cannot be read.
+    /// Records blocks that are missing because they cannot be read.
     pub(super) fn suspects(&mut self, object: ObjectId, offsets: &[u32]) {
         self.suspects.extend(offsets.iter().map(|at| (object, *at)));
     }
 
-    /// The log says that this block is something else than the index does: its own bytes are not wanted back.
+    /// The log contradicts the index for this block, so the local data must not be accepted again.
     pub(super) fn dispute(&mut self, object: ObjectId, at: u32) {
         self.suspects.remove(&(object, at));
     }
 
-    /// Missing only because it could not be read.
+    /// Whether a block is missing only because it could not be read.
     pub(super) fn is_suspect(&self, object: ObjectId, at: u32) -> bool {
         self.suspects.contains(&(object, at))
     }
 
-    /// Client reads that wait for missing blocks.
+    /// Number of client reads that wait for missing blocks.
     pub(super) fn waiting(&self) -> usize {
         self.waiting.len()
     }
 }
 
 impl Pg {
-    /// Asks for what is wanted; lets go on what has come.
+    /// Sends due fetches, and resumes reads whose blocks have arrived.
     pub(super) fn advance_repair(&mut self, ctx: &mut Ctx<'_>) {
         self.serve_committed(ctx);
         let idle = self.missing.is_empty() && self.repair.jobs.is_empty() && self.repair.waiting.is_empty();
@@ -132,7 +132,7 @@ impl Pg {
             return;
         }
         if self.repair.c != self.config.c {
-            // Entries may have been cut since: what is expected is looked up anew.
+            // Entries may have been truncated since, so look up the expected states again.
             self.repair.c = self.config.c;
             self.repair.jobs.values_mut().for_each(|job| *job = Job { len: job.len, ..Job::default() });
         }
@@ -148,7 +148,7 @@ impl Pg {
         self.answer_waiting(ctx);
     }
 
-    /// Only an in-sync member knows that what it misses is rot, and knows what was there.
+    /// Only an in-sync member knows that its missing blocks are corrupt, and what they should contain.
     fn may_repair(&self) -> bool {
         let aligned = match &self.primary {
             Some(primary) => primary.is_active(),
@@ -159,10 +159,10 @@ impl Pg {
 
     fn ask_peers(&mut self, ctx: &mut Ctx<'_>) {
         let in_sync = self.config.isr.iter().copied().filter(|osd| *osd != self.me).collect::<Vec<_>>();
-        // Members that are being brought back may have it too; what they give is held against what is expected.
+        // Recovering members may have the block too. Their data is checked against the expected state.
         let others = self.config.acting.iter().chain(&self.config.backfill).copied();
         let others = others.filter(|osd| *osd != self.me && !in_sync.contains(osd)).collect::<Vec<_>>();
-        // While members are missing, one of them may have what nobody else has.
+        // While members are away, one of them may have the only good copy.
         let held = self.is_held();
         let is_busy = |job: &&Job| job.inspecting || (job.asked.is_some() && job.wake > ctx.now);
         let mut under_way = self.repair.jobs.values().filter(is_busy).count();
@@ -193,14 +193,14 @@ impl Pg {
                 let (len, wake) = (job.len, ctx.now.plus_ms(RETRY_MS));
                 *job = Job { len, wake, unrepairable: true, ..Job::default() };
             } else {
-                // Somebody who may have it does not answer: until it does, or leaves the in-sync set.
+                // A member that may have the block does not reply. Wait until it does or leaves the in-sync set.
                 job.tried.clone_from(&job.refused);
                 job.wake = ctx.now.plus_ms(PULL_TIMEOUT_MS);
             }
         }
     }
 
-    /// What the index says of a range that is to be repaired; the log knows better where it reaches back so far.
+    /// Handles the index's states for a range to repair. The log takes precedence where it reaches back far enough.
     pub(super) fn repair_inspected(&mut self, c: ConfVersion, (object, offset): (ObjectId, u32), copies: &[BlockCopy]) {
         if c != self.config.c {
             return;
@@ -209,7 +209,7 @@ impl Pg {
             self.logged_state(object, offset + i as u32 * BLOCK_SIZE).or_else(|| copy.state())
         };
         let expected = copies.iter().enumerate().map(state).collect::<Expected>();
-        // A job of another length in the same place has asked for itself.
+        // A job with another length at the same offset has made its own request.
         let fits = |job: &&mut Job| job.inspecting && expected.len() == (job.len / BLOCK_SIZE) as usize;
         if let Some(job) = self.repair.jobs.get_mut(&(object, offset)).filter(fits) {
             job.inspecting = false;
@@ -235,7 +235,7 @@ impl Pg {
         }
     }
 
-    /// Another member of the configuration asks for content.
+    /// Handles another member's request for content.
     pub(super) fn handle_pull(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -255,7 +255,7 @@ impl Pg {
         ctx.out.read(ctx.now, self.id, object, (offset, len), what);
     }
 
-    /// The store's answer to that.
+    /// Handles the store's result for such a request.
     pub(super) fn pull_read_done(
         &mut self,
         ctx: &mut Ctx<'_>,
@@ -265,7 +265,7 @@ impl Pg {
     ) {
         match result {
             Ok(data) => {
-                // Entries that are not committed may still be cut: nobody may take their bytes for content.
+                // Uncommitted entries may still be truncated, so their data must not be used for a repair.
                 let after = self.log.touched_by(object, offset, len).unwrap_or(0);
                 let runs = as_runs(&data, offset);
                 if self.repair.serving.len() < MAX_SERVING {
@@ -293,11 +293,11 @@ impl Pg {
         }
     }
 
-    /// Content for missing blocks: it lands where they are still missing, no open entry covers them, and it is what is
-    /// expected there.
+    /// Handles fetched content. It is applied to blocks that are still missing, are not covered by an uncommitted entry, and
+    /// match the expected state.
     pub(super) fn handle_pull_reply(&mut self, ctx: &mut Ctx<'_>, from: OsdId, id: u64, runs: Option<Vec<Run>>) {
         let runs = runs.unwrap_or_default();
-        // Damage on the way says nothing of that copy: it is asked for again, like one that was lost.
+        // Corruption in transit says nothing about the peer's copy. Treat the reply as lost and ask again.
         if !runs.iter().all(|run| self.is_valid_run(run)) {
             return;
         }
@@ -321,7 +321,7 @@ impl Pg {
         self.requeue(ctx.now, (object, offset), job, from);
     }
 
-    /// Blocks of an answer that are not what they must be.
+    /// The blocks of a reply that differ from the expected state.
     fn unexpected(&self, object: ObjectId, offset: u32, expected: &Expected, runs: &[Run]) -> BTreeSet<u32> {
         let blocks = runs
             .iter()
@@ -331,14 +331,14 @@ impl Pg {
             let index = index.filter(|index| *index < expected.len());
             let logged = self.logged_state(object, *at);
             let must_be = index.map(|index| logged.or(expected[index]));
-            // Outside of what was asked for nothing is taken.
+            // Reject anything outside the requested range.
             must_be.is_none_or(|must_be| must_be.is_some_and(|state| state != state_of(run, *at)))
         });
         wrong.map(|(_, at)| at).collect()
     }
 
-    /// What is still missing of a range is tried again: of others, and block by block, so that one bad block of a peer
-    /// does not hide its good ones.
+    /// Retries the blocks of a range that are still missing, from other members and one block at a time, so that one bad
+    /// block on a peer does not hide its good ones.
     fn requeue(&mut self, now: Time, (object, offset): (ObjectId, u32), mut job: Job, from: OsdId) {
         let lacking = self.missing.lacking(object, offset, job.len);
         if lacking.is_empty() {
@@ -346,7 +346,7 @@ impl Pg {
         }
         if job.len == BLOCK_SIZE {
             if self.open_entry(object, offset).is_some() {
-                // Its commit brings the block; if it is cut, the block is asked for again.
+                // Committing that entry supplies the block. If it is truncated, the block is requested again.
                 job.refused.remove(&from);
                 job.tried.remove(&from);
                 job.wake = now.plus_ms(OPEN_MS);
@@ -362,7 +362,7 @@ impl Pg {
     }
 }
 
-/// What one block of a run is.
+/// The state of one block of a run.
 fn state_of(run: &Run, at: u32) -> BlockState {
     match missing::cut(run, at, BLOCK_SIZE).content {
         RunContent::Absent => BlockState::Absent,

@@ -1,5 +1,5 @@
-//! A member that is not the primary: it persists what the primary of its own configuration orders, in order, and
-//! says so; it tells a new primary where its log ends; it is brought back when it was away.
+//! The replica role. A replica persists, in order, the entries from the primary of its current configuration and acknowledges
+//! them. It reports its log end to a new primary, and is recovered after an absence.
 
 use cairn_types::peer::{
     BackfillCursor, LogPoint, LogReport, Logged, Missing, PgCommit, PgMessage, Push, RunContent, StartRecovery,
@@ -10,58 +10,58 @@ use super::{Ctx, Durable, ListFor, Pg, fence, record};
 use crate::output::Output;
 use crate::planted::{Bug, planted};
 
-/// A message takes no further entry at this many payload bytes: with the largest entry (4 MiB) as its last it still
-/// fits into a frame, and many messages share one.
+/// No more entries are added to a message with this many payload bytes. Even with the largest entry (4 MiB) last it fits in a
+/// frame, and many small messages can share a frame.
 const MESSAGE_BYTES: usize = 64 << 10;
 
-/// See the file's head.
+/// The state of a member that is not the primary.
 #[derive(Debug, Default)]
 pub(super) struct Replica {
-    /// The primary's last query.
+    /// The attempt number of the primary's last query.
     attempt: u64,
-    /// The log goes on from where that attempt aligned it.
+    /// The log was aligned in that attempt.
     aligned: bool,
     ack_due: bool,
     gap: bool,
     /// Entries that wait for a newer map.
     early: Option<(u64, Vec<Logged>)>,
-    /// The old content goes; then this begins.
+    /// Set while the old content is being removed, to the step that follows.
     emptying: Option<AfterEmptying>,
     next_push: u64,
-    /// Pushes left blocks to open entries, the last of them at this position.
+    /// Pushes skipped blocks covered by uncommitted entries. This is the position of the last such entry.
     left_to: u64,
 }
 
-/// What follows when the old content is gone.
+/// The step that follows the removal of the old content.
 #[derive(Debug)]
 enum AfterEmptying {
-    /// A fill from nothing.
+    /// Start a backfill.
     Backfill(Box<StartRecovery>),
-    /// Nothing: the group lives elsewhere.
+    /// Nothing: the PG has moved to other OSDs.
     Nothing,
 }
 
 impl Replica {
-    /// The log goes on from where the primary of this attempt aligned it.
+    /// Whether the primary of this attempt has aligned the log.
     pub(super) fn follows(&self, attempt: u64) -> bool {
         self.aligned && self.attempt == attempt
     }
 
-    /// The log goes on from where some primary of the present interval aligned it.
+    /// Whether a primary of the current interval has aligned the log.
     pub(super) fn is_aligned(&self) -> bool {
         self.aligned
     }
 
-    /// Another primary, or another interval: nothing it said counts any more.
+    /// Discards the state of the previous primary or interval.
     pub(super) fn forget_primary(&mut self) {
         *self = Self::default();
     }
 }
 
 impl Pg {
-    /// The primary asks where the log ends. From here on it stands still until it is aligned.
+    /// Handles the primary's query for the log end. The log then stays unchanged until it is aligned.
     pub(super) fn handle_query(&mut self, ctx: &mut Ctx<'_>, from: OsdId, attempt: u64) {
-        // Right after its start nobody has heard that it has no room yet: what was pushed would be dropped here.
+        // Right after a start, the primary does not know yet that this OSD has no space. Its pushes would be dropped.
         if attempt < self.replica.attempt || self.takes_nothing(ctx) {
             return;
         }
@@ -81,7 +81,7 @@ impl Pg {
         ctx.out.send(from, self.id, self.config.c, attempt, PgMessage::LogReport(report));
     }
 
-    /// The primary fetches the end of this log.
+    /// Handles the primary's request for the end of this log.
     pub(super) fn handle_fetch(&mut self, ctx: &mut Ctx<'_>, from: OsdId, attempt: u64, after: u64, through: u64) {
         if attempt != self.replica.attempt {
             return;
@@ -99,7 +99,7 @@ impl Pg {
         ctx.out.send(from, self.id, self.config.c, attempt, PgMessage::LogEntries { entries });
     }
 
-    /// The primary has chosen the log: both agree up to here.
+    /// Aligns this log with the one that the primary has chosen. Both agree up to `at`.
     pub(super) fn handle_align(&mut self, ctx: &mut Ctx<'_>, attempt: u64, at: LogPoint) {
         if attempt != self.replica.attempt || self.replica.emptying.is_some() {
             return;
@@ -114,12 +114,12 @@ impl Pg {
         self.replica.ack_due = true;
     }
 
-    /// The primary orders.
+    /// Handles new entries from the primary.
     pub(super) fn handle_replicate(&mut self, ctx: &mut Ctx<'_>, attempt: u64, commit: u64, mut entries: Vec<Logged>) {
         if attempt != self.replica.attempt || !self.replica.aligned {
             return;
         }
-        // Who is being brought back and has no room takes nothing: the primary has not heard of it yet.
+        // A recovering member without space accepts nothing. The primary does not know of that yet.
         if ctx.full && !self.config.isr.contains(&self.me) {
             return;
         }
@@ -143,7 +143,7 @@ impl Pg {
             end = logged.entry.point();
             taken += 1;
         }
-        // What is taken is answered when it is durable; before that there is no news.
+        // Accepted entries are acknowledged only once they are durable.
         self.replica.ack_due |= taken == 0 || self.replica.gap;
         if taken > 0 {
             entries.truncate(taken);
@@ -152,8 +152,8 @@ impl Pg {
         self.follow_commit(commit);
     }
 
-    /// No room, and nobody's acknowledgement depends on this member: it waits for room before it comes nearer. A member
-    /// of the in-sync set takes what was ordered before the primary knew; there is room kept for that.
+    /// Whether this member is out of space and no commit depends on it; it then waits for space before it catches up. An
+    /// in-sync member still accepts entries appended before the primary knew, using reserved space.
     fn takes_nothing(&self, ctx: &Ctx<'_>) -> bool {
         ctx.full && !self.config.isr.contains(&self.me)
     }
@@ -162,7 +162,7 @@ impl Pg {
         logged.entry.version >= end.version && logged.entry.version.c <= self.config.c && self.is_valid_entry(logged)
     }
 
-    /// An entry whose generation is not valid here: wait for the map, or refuse it for good.
+    /// Handles an entry whose generation is not valid here: waits for the map, or refuses it permanently.
     fn refuse(&mut self, ctx: &mut Ctx<'_>, attempt: u64, commit: u64, logged: Logged) {
         if logged.entry.epoch > ctx.map.epoch {
             ctx.out.push(Output::NeedMap { epoch: logged.entry.epoch });
@@ -173,7 +173,7 @@ impl Pg {
         }
     }
 
-    /// The commit point as the primary says it.
+    /// Handles a commit point from the primary.
     pub(crate) fn handle_commit(&mut self, from: OsdId, news: &PgCommit) {
         let fits = news.c == self.config.c && news.attempt == self.replica.attempt && self.replica.aligned;
         if fits && self.config.primary == Some(from) {
@@ -188,7 +188,7 @@ impl Pg {
         }
     }
 
-    /// What a replica says on its own: what is durable.
+    /// Acknowledges the durable position to the primary.
     pub(super) fn advance_replica(&mut self, ctx: &mut Ctx<'_>) {
         if let Some((commit, entries)) = self
             .replica
@@ -199,7 +199,7 @@ impl Pg {
         }
         let Some(primary) = self.config.primary else { return };
         let Replica { ack_due, aligned, .. } = self.replica;
-        // A cut, or the beginning of a recovery, that a power cut could undo is not acknowledged.
+        // Do not acknowledge a truncation or a recovery start that a power cut could undo.
         if !ack_due || !aligned || !self.log.is_settled() || self.durable_c < self.config.c {
             return;
         }
@@ -212,12 +212,12 @@ impl Pg {
         ctx.out.send(primary, self.id, self.config.c, self.replica.attempt, body);
     }
 
-    /// More of the log is durable: the primary wants to know.
+    /// Schedules an acknowledgement because more of the log is durable.
     pub(super) fn note_durable(&mut self) {
         self.replica.ack_due |= self.replica.aligned;
     }
 
-    /// The primary brings this member back.
+    /// Handles the primary's start of a recovery.
     pub(super) fn handle_start_recovery(&mut self, ctx: &mut Ctx<'_>, attempt: u64, start: StartRecovery) {
         if attempt != self.replica.attempt || self.replica.emptying.is_some() {
             return;
@@ -244,14 +244,14 @@ impl Pg {
         }
     }
 
-    /// A group that this OSD has no part in any more, and that is whole elsewhere, gives its space back.
+    /// Deletes the local copy of a PG that this OSD has left and that is complete elsewhere.
     pub(super) fn clear_stray(&mut self, ctx: &mut Ctx<'_>) {
         let config = &self.config;
         let whole = !config.up.is_empty()
             && config.up.len() >= self.size
             && config.up.iter().all(|osd| config.isr.contains(osd))
             && ctx.map.pgs.get(&self.id).is_some_and(|now| now.c == config.c);
-        // A life that ended while it emptied the group left the rest for this one.
+        // An earlier incarnation may have stopped halfway through the removal.
         let done = self.cleared || self.replica.emptying.is_some();
         if whole && !self.is_member() && !done && !config.up.contains(&self.me) {
             self.empty(ctx, AfterEmptying::Nothing);
@@ -270,7 +270,7 @@ impl Pg {
         ctx.out.list(self.id, None, ctx.own.page, ListFor::Empty { attempt: self.replica.attempt });
     }
 
-    /// Some of the old content, in key order.
+    /// Removes one page of the old objects, in key order.
     pub(super) fn empty_listed(&mut self, ctx: &mut Ctx<'_>, attempt: u64, objects: Vec<ObjectId>) {
         if attempt != self.replica.attempt || self.replica.emptying.is_none() {
             return;
@@ -288,14 +288,14 @@ impl Pg {
         self.store(ctx, transaction, Durable { emptied: Some(attempt), ..Durable::default() });
     }
 
-    /// That part is gone: the next.
+    /// Lists the next page after a removal is durable.
     pub(super) fn empty_more(&mut self, ctx: &mut Ctx<'_>, attempt: u64) {
         if attempt == self.replica.attempt && self.replica.emptying.is_some() {
             ctx.out.list(self.id, None, ctx.own.page, ListFor::Empty { attempt });
         }
     }
 
-    /// One record: the log goes on after the base, with what is missing there and the tables of the primary.
+    /// In one transaction, restarts the log at the base and stores the missing set and the primary's tables.
     fn begin_recovery(&mut self, ctx: &mut Ctx<'_>, start: StartRecovery) {
         let rewind = self.log.end().seq() > start.rewind_to.seq();
         let mut attributes = Vec::new();
@@ -323,21 +323,21 @@ impl Pg {
         self.replica.next_push = 0;
     }
 
-    /// Content that this member misses. Pushes are taken in order, each lands where it is still missing.
+    /// Handles pushed content. Pushes are accepted in order, and apply only to blocks that are still missing.
     pub(super) fn handle_push(&mut self, ctx: &mut Ctx<'_>, attempt: u64, push: Push) {
         let early = push.id > self.replica.next_push && !planted(Bug::PushGap);
         if attempt != self.replica.attempt || !self.replica.aligned || early {
             return;
         }
-        // Not taken, not acknowledged: the primary hears that there is no room, and begins again when there is.
+        // Drop the push without an acknowledgement. The primary learns that this OSD is full, and restarts when it has space.
         if self.takes_nothing(ctx) && push.runs.iter().any(|run| !matches!(run.content, RunContent::Absent)) {
             return;
         }
         if !push.runs.iter().all(|run| self.is_valid_run(run)) {
             return;
         }
-        // Who is not being filled any more does not know that a block is missing because such an entry was cut. The primary
-        // says it again.
+        // Once the backfill has ended, this member would not notice that truncating such an entry leaves a block missing. The
+        // primary resends the push.
         if push.cursor == Some(BackfillCursor::End) && self.replica.left_to > self.log.commit() {
             return;
         }

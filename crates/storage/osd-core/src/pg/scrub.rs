@@ -1,11 +1,10 @@
-//! A scrub at the primary: it asks every in-sync member what it has of the next objects, in bounded steps, and compares.
+//! The primary's part in a scrub. In bounded steps it asks every in-sync member to describe the next objects, and compares them.
 //!
-//! Nothing stands still for it. Each answer says up to which position of the log it surely contains everything; a block
-//! that a later entry touches is passed over, because members may differ in it for a good reason. What is
-//! left must be equal, and equal to what the log says where it reaches back so far. Rotten copies are fetched anew
-//! by the member that finds them; a member whose index is wrong by the log is told so. A step with bad copies is
-//! repeated until they are good, or until nothing gets better: then there is no good copy, and that is reported.
-//! Never counts what the majority says.
+//! Writes continue meanwhile. Each reply names the log position up to which it is complete. A block touched by a later entry
+//! is skipped, because members may legitimately differ in it. All other blocks must be equal, and must match the log where it
+//! reaches back far enough. A member that finds a corrupt copy fetches it again; a member whose index contradicts the log is
+//! told so. A step with bad copies is repeated until they are repaired or no progress is made, in which case the scrub
+//! reports that there is no good copy. A majority vote is never used.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,17 +24,17 @@ use crate::output::Output;
 const LIGHT_OBJECTS: u32 = 16;
 /// Bytes of objects read in one step of a deep scrub, by each member.
 const DEEP_BYTES: u32 = 4 << 20;
-/// Asked again when a member has not answered for this long.
+/// A request is repeated if a member has not replied within this time.
 const RESEND_MS: u64 = 2000;
-/// Between looks at a step that cannot go on.
+/// Polling interval for a step that is blocked.
 const POLL_MS: u64 = 200;
-/// Clients that asked something this recently come first ...
+/// A step is delayed while the last client request is more recent than this.
 const QUIET_MS: u64 = 20;
-/// ... but a step begins this long after the one before, however busy they are.
+/// Maximum delay between steps, however busy clients are.
 const PAUSE_MS: u64 = 100;
-/// A step is given up when nothing got better in this many rounds, and there is no good copy of what is bad ...
+/// A step is abandoned after this many rounds without progress if the bad blocks have no good copy.
 const ROUNDS: u32 = 5;
-/// ... or nothing got better for this long.
+/// A step is also abandoned after this long without progress.
 const NO_PROGRESS_TIMEOUT_MS: u64 = 8000;
 /// An outcome is reported again after this long without an answer.
 const REPORT_MS: u64 = 10_000;
@@ -51,16 +50,16 @@ struct Run {
     step: Option<Step>,
     wake: Time,
     began: Time,
-    /// Bad copies of the present step, in any of its rounds.
+    /// Bad copies found in any round of the current step.
     bad: BTreeSet<Copy>,
-    /// Those of the last round.
+    /// Bad copies found in the last round.
     still_bad: BTreeSet<Copy>,
     rounds: u32,
     better_at: Time,
     outcome: ScrubOutcome,
 }
 
-/// One question to all members.
+/// One request to all members.
 #[derive(Debug)]
 struct Step {
     ask: ScrubAsk,
@@ -70,7 +69,7 @@ struct Step {
     found: BTreeMap<OsdId, ScrubFound>,
 }
 
-/// See the file's head.
+/// The scrub state of one PG on its primary.
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
     ordered: Option<(bool, u64)>,
@@ -81,23 +80,23 @@ pub(super) struct Scrub {
 }
 
 impl Scrub {
-    /// Whether one is under way, and whether it reads data.
+    /// `Some(deep)` while a scrub is running.
     pub(super) fn under_way(&self) -> Option<bool> {
         self.run.as_ref().map(|run| run.outcome.deep)
     }
 
-    /// One is under way, or its outcome has not arrived.
+    /// Whether a scrub is running or its outcome is not acknowledged yet.
     pub(super) fn is_unfinished(&self) -> bool {
         self.run.is_some() || self.unreported.is_some()
     }
 
-    /// Blocks without a good copy that the last one found.
+    /// Number of blocks without a good copy in the last scrub.
     pub(super) fn damaged(&self) -> u64 {
         self.damaged
     }
 }
 
-/// What a round found.
+/// The findings of one round.
 #[derive(Default)]
 struct Verdict {
     objects: u64,
@@ -109,7 +108,7 @@ struct Verdict {
 }
 
 impl Pg {
-    /// Somebody wants a scrub.
+    /// Handles a scrub order.
     pub(crate) fn order_scrub(&mut self, deep: bool, order: u64) {
         let known = self.scrub.run.as_ref().is_some_and(|run| run.outcome.order == order)
             || self.scrub.unreported.as_ref().is_some_and(|(outcome, _)| outcome.order == order);
@@ -119,12 +118,12 @@ impl Pg {
         }
     }
 
-    /// The outcome has arrived.
+    /// The metadata service has received the outcome.
     pub(crate) fn scrub_reported(&mut self, order: u64) {
         self.scrub.unreported.take_if(|(outcome, _)| outcome.order == order);
     }
 
-    /// Not the primary any more: the next one is ordered anew.
+    /// Drops the scrub when this OSD stops being primary. The next primary gets the order again.
     pub(super) fn drop_scrub(&mut self, ctx: &mut Ctx<'_>) {
         ctx.out.release_scrub(self.id);
         self.scrub = Scrub { next_id: self.scrub.next_id, ..Scrub::default() };
@@ -136,7 +135,7 @@ impl Pg {
         Some(run.wake).filter(|at| *at > ctx.now)
     }
 
-    /// Begins what is ordered, goes on with what is under way.
+    /// Starts an ordered scrub, or advances the running one.
     pub(super) fn advance_scrub(&mut self, ctx: &mut Ctx<'_>) {
         self.report_scrub(ctx);
         let able = self.primary.as_ref().is_some_and(|primary| primary.is_active() && primary.cut_above.is_none());
@@ -178,7 +177,7 @@ impl Pg {
         self.config.isr.iter().copied().collect()
     }
 
-    /// A step whose members changed begins anew; one that waits for an answer asks again.
+    /// Restarts a step whose members changed, and repeats unanswered requests.
     fn check_step(&mut self, ctx: &mut Ctx<'_>) {
         let (id, c, wake) = (self.id, self.config.c, ctx.now.plus_ms(POLL_MS));
         let Some(run) = &mut self.scrub.run else { return };
@@ -203,7 +202,7 @@ impl Pg {
         }
     }
 
-    /// Asks everybody, when clients leave room for it.
+    /// Sends the next request to all members, unless clients have priority.
     fn begin_step(&mut self, ctx: &mut Ctx<'_>) {
         let (id, c, me, in_sync) = (self.id, self.config.c, self.me, &self.config.isr);
         let Some(run) = self.scrub.run.as_mut().filter(|run| run.step.is_none()) else { return };
@@ -239,7 +238,7 @@ impl Pg {
         self.inspect(ctx, me, 0, ask);
     }
 
-    /// A member has answered.
+    /// Handles another member's reply.
     pub(super) fn handle_scrub_found(&mut self, ctx: &mut Ctx<'_>, from: OsdId, attempt: u64, found: ScrubFound) {
         let step = self.scrub.run.as_ref().and_then(|run| run.step.as_ref());
         if step.is_some_and(|step| step.asked.get(&from) == Some(&attempt)) {
@@ -247,10 +246,10 @@ impl Pg {
         }
     }
 
-    /// An answer, the own one too.
+    /// Records a reply, including this OSD's own.
     pub(super) fn take_found(&mut self, ctx: &mut Ctx<'_>, from: OsdId, found: ScrubFound) {
         let Some(step) = self.scrub.run.as_mut().and_then(|run| run.step.as_mut()) else { return };
-        // A list that ends before the end names something; what it describes is not ahead of this log.
+        // A partial list must not be empty, and the reply must not be ahead of this log.
         let most = (self.object_size / BLOCK_SIZE) as usize;
         let makes_sense = (found.end || !found.objects.is_empty())
             && found.at <= self.log.end().seq()
@@ -267,7 +266,7 @@ impl Pg {
         let found = found.unwrap_or_default();
         let floor = found.values().map(|found| found.at).min().unwrap_or(0);
         if floor < self.log.base().seq() {
-            // Nobody knows any more what was written since: compare again.
+            // The log no longer shows what was written since. Compare again.
             return;
         }
         let unfinished = found.values().filter(|one| !one.end);
@@ -297,7 +296,7 @@ impl Pg {
         for (key, copies) in objects {
             verdict.objects += 1;
             let blocks = copies.values().map(|blocks| blocks.len()).max().unwrap_or(0);
-            // Without a block it holds nothing, and not every member may have it.
+            // An object without blocks holds no data, and need not exist on every member.
             if blocks > 0 && self.is_orphan(ctx, key.object(), floor) {
                 *verdict.orphans.entry(key.object().volume).or_default() += 1;
             }
@@ -316,14 +315,14 @@ impl Pg {
         verdict
     }
 
-    /// Whether no volume has this object. A deleted one stays in the map until all its objects are removed: what was removed
-    /// since the members described it is none.
+    /// Whether the object belongs to no volume. A deleted volume stays in the map until all its objects are removed, so an
+    /// object removed since the members described it is not an orphan.
     fn is_orphan(&self, ctx: &Ctx<'_>, object: ObjectId, floor: u64) -> bool {
         !ctx.map.volumes.contains_key(&object.volume)
             && !self.log.after(floor).any(|kept| kept.entry.op.object() == object)
     }
 
-    /// A block in which not all copies are equal and good.
+    /// Classifies a block whose copies are not all equal and intact.
     fn judge_block(&self, verdict: &mut Verdict, object: ObjectId, at: u32, row: &[(OsdId, BlockCopy)], floor: u64) {
         if self.log.after(floor).any(|kept| kept.entry.op.touches(object, at, BLOCK_SIZE)) {
             return;
@@ -349,7 +348,7 @@ impl Pg {
         }
     }
 
-    /// What a round means: on to the next step, or the same again, or the end.
+    /// After a round, moves to the next step, repeats the step, or finishes.
     fn conclude(&mut self, ctx: &mut Ctx<'_>, verdict: Verdict, through: Option<ObjectKey>) {
         let Some(run) = &mut self.scrub.run else { return };
         if run.rounds == 0 || verdict.bad.len() < run.still_bad.len() {
@@ -402,13 +401,13 @@ impl Pg {
         }
     }
 
-    /// The last object is compared. Members that came in the meantime want it all once more.
+    /// Finishes after the last object. If members joined in the meantime, the scrub runs again.
     fn finish_scrub(&mut self, ctx: &mut Ctx<'_>) {
         let in_sync = self.in_sync();
         let Some(run) = self.scrub.run.take() else { return };
         if in_sync.is_subset(&run.members) {
             ctx.out.release_scrub(self.id);
-            // A light one has not looked at what a deep one found.
+            // A light scrub does not re-check what a deep one found.
             let before = if run.outcome.deep { 0 } else { self.scrub.damaged };
             self.scrub.damaged = run.outcome.damaged_count.max(before);
             self.scrub.unreported = Some((run.outcome, ctx.now));

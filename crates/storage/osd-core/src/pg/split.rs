@@ -1,12 +1,12 @@
-//! A PG splits in two: the objects whose hash has one more bit set go on as a PG of their own. No content moves: both
-//! are ranges of the same store. What is cut is the log.
+//! PG splits. The objects whose next hash bit is set become a child PG. No data moves, because parent and child are key
+//! ranges of the same store. Only the log is cut.
 //!
-//! The primary lets what it ordered be committed, orders nothing more, and proposes the split at the end of its log. So
-//! every in-sync member has everything through that point, and nothing after it: whoever comes to know of the split,
-//! however late, commits its log through there and forgets it, and both halves go on after that point. What is known of
-//! requests goes along to both, so that one that was executed before is not executed again by the other half (I6).
+//! The primary quiesces: it appends nothing more, waits until its log is committed, and proposes the split at the log's end.
+//! So every in-sync member has everything up to that point and nothing after it. Each member, however late it learns of the
+//! split, commits its log up to that point and drops it; parent and child both continue from there. Both get the dup table,
+//! so that the child does not execute a request again (I6).
 //!
-//! A member whose log does not end there was not in sync. Its copy is of no use to either half, and is emptied.
+//! A member whose log does not end at that point was not in sync. Its copy is useless to both PGs and is deleted.
 
 use cairn_types::map::{Born, PgConfig};
 use cairn_types::peer::LogPoint;
@@ -18,21 +18,21 @@ use crate::Time;
 use crate::output::PgChange;
 use crate::planted::{Bug, planted};
 
-/// How long nothing is ordered while what was ordered is waited for.
+/// How long writes may be paused while waiting for the log to commit.
 const QUIESCE_TIMEOUT_MS: u64 = 250;
-/// After that, or after a split that was refused; longer each time.
+/// Initial backoff after a quiesce timeout or a refused split.
 const BACKOFF_MS: u64 = 2000;
-/// So many times that is doubled.
+/// How many times the backoff is doubled at most.
 const MAX_BACKOFF_DOUBLINGS: u32 = 5;
-/// PGs that one OSD lets split at once: their clients wait meanwhile.
+/// Maximum number of PGs that one OSD splits at once, because their clients wait meanwhile.
 const MAX_CONCURRENT_SPLITS: usize = 4;
 
-/// Nothing is ordered for a moment, so that the log has an end.
+/// A short pause of writes, so that the log has a fixed end for the split.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Quiesce {
     since: Option<Time>,
     not_before: Time,
-    /// How often it was in vain.
+    /// Number of failed attempts.
     failed: u32,
 }
 
@@ -46,23 +46,23 @@ impl Quiesce {
         *self = Self { since: None, not_before: now.plus_ms(rest), failed: self.failed + 1 };
     }
 
-    /// When it is given up, at the latest.
+    /// When the pause times out.
     pub(super) fn deadline(self) -> Option<Time> {
         self.since.map(|since| since.plus_ms(QUIESCE_TIMEOUT_MS))
     }
 }
 
-/// How far a member is with a split that the map has brought. Each step waits until the one before is durable: the store
-/// keeps the order of one PG's transactions, and not that of two.
+/// A member's progress through a split that the map shows. Each step waits until the previous one is durable, because the
+/// store orders transactions only within one PG.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Split {
     #[default]
     Idle,
-    /// The whole is being committed through the split.
+    /// The parent is being committed up to the split point.
     Clearing { at: LogPoint, has_all: bool },
-    /// It is. `has_all`: what this member has is of use to the half.
+    /// That commit is durable. `has_all`: this member's copy is usable for the child.
     Cleared { at: LogPoint, has_all: bool },
-    /// This is a half, and not durable yet.
+    /// This is a child PG that is not durable yet.
     Born,
 }
 
@@ -77,13 +77,13 @@ impl Split {
 }
 
 impl Pg {
-    /// Prepares a split where one is wanted, and gives it up where it takes too long.
+    /// Quiesces the PG if it should split, and gives up after a timeout.
     pub(super) fn advance_split(&mut self, ctx: &mut Ctx<'_>) {
         let wanted = self.is_to_split(ctx);
         let Some(primary) = &mut self.primary else { return };
         let quiesce = &mut primary.quiesce;
         match quiesce.since {
-            // The proposal itself keeps everybody quiet.
+            // The proposal in flight already pauses writes.
             Some(_) if primary.proposal.as_ref().is_some_and(super::propose::Proposal::splits) => quiesce.end(ctx.now),
             Some(since) if !wanted || ctx.now.ms_since(since) >= QUIESCE_TIMEOUT_MS => {
                 quiesce.end(ctx.now);
@@ -102,13 +102,13 @@ impl Pg {
         }
     }
 
-    /// Its clients wait because of a split.
+    /// Whether clients are waiting because of a split.
     pub(crate) fn is_about_to_split(&self) -> bool {
         let splits = |primary: &Primary| primary.proposal.as_ref().is_some_and(super::propose::Proposal::splits);
         self.primary.as_deref().is_some_and(|primary| primary.quiesce.is_on() || splits(primary))
     }
 
-    /// The pool is to have more PGs, this one has not split, and every copy is whole.
+    /// Whether the pool needs more PGs, this one has not split yet, and all its copies are complete.
     fn is_to_split(&self, ctx: &Ctx<'_>) -> bool {
         let Some(pool) = ctx.map.pools.get(&self.id.pool).filter(|pool| pool.is_splitting()) else { return false };
         let half = PgId { index: self.id.index + pool.pg_count, ..self.id };
@@ -116,7 +116,7 @@ impl Pg {
         undivided && self.primary.as_deref().is_some_and(|primary| self.is_whole(ctx, primary))
     }
 
-    /// It serves, and has all its copies, each in sync and heard from.
+    /// Whether the PG is active and has all its copies, each in sync and responsive.
     pub(super) fn is_whole(&self, ctx: &Ctx<'_>, primary: &Primary) -> bool {
         let PgConfig { isr, acting, backfill, .. } = &self.config;
         let in_sync = |osd: &cairn_types::OsdId| {
@@ -130,7 +130,7 @@ impl Pg {
         active && all && isr.iter().all(in_sync) && self.missing.is_empty()
     }
 
-    /// The split, once everything that was ordered is committed and on every member.
+    /// The split to propose, once the whole log is committed and on every member.
     pub(super) fn split_change(&self) -> Option<PgChange> {
         let primary = self.primary.as_ref().filter(|primary| primary.quiesce.is_on())?;
         let end = self.log.end();
@@ -145,7 +145,7 @@ impl Pg {
         object.hash() & u64::from(self.parts - 1) == u64::from(self.id.index)
     }
 
-    /// The map's configuration after the split is taken: what the half has now, the whole has not.
+    /// Completes the split when the new configuration is applied: the parent forgets the child's objects.
     pub(super) fn end_split(&mut self) {
         if std::mem::take(&mut self.split) != Split::Idle {
             let (parts, index) = (u64::from(self.parts), u64::from(self.id.index));
@@ -153,13 +153,12 @@ impl Pg {
         }
     }
 
-    /// Whether what this OSD has came of this very split. After the loss of the metadata service's memory it may be of
-    /// another one that was forgotten.
+    /// Whether this OSD's copy came from exactly this split. After a loss of metadata it may come from another, forgotten one.
     pub(crate) fn is_born_as(&self, born: &Born) -> bool {
         self.born == Some(*born)
     }
 
-    /// Which split it came of, from the map. What came of another one is of no use.
+    /// Takes the PG's origin from the map. A copy that came from another split is useless.
     pub(super) fn follow_birth(&mut self, ctx: &mut Ctx<'_>) -> Option<record::Attribute> {
         let born = self.config.born.filter(|born| self.born != Some(*born))?;
         if self.born.replace(born).is_some() {
@@ -168,22 +167,22 @@ impl Pg {
         Some(record::born(&born))
     }
 
-    /// What this member has is not the PG's: it is filled anew, or emptied.
+    /// Marks this member's copy as unusable. It will be backfilled or deleted.
     fn disown(&mut self, ctx: &mut Ctx<'_>) {
         self.step_down(ctx);
         self.replica.forget_primary();
         self.usable = false;
         self.absents.clear();
-        // What is pending must not take effect any more, least of all on what a half writes.
+        // Pending entries must never be applied now, especially not over a child's writes.
         self.rewind(ctx, self.log.commit());
     }
 
-    /// This OSD has heard of a split, and is not through it: nothing that was said before counts.
+    /// Whether this OSD is in the middle of a split. Earlier messages are obsolete then.
     pub(super) fn is_splitting(&self) -> bool {
         self.split != Split::Idle
     }
 
-    /// Whether this map's split is still ahead of this member.
+    /// Whether this member has yet to perform the split that the map shows.
     pub(crate) fn is_ahead_of(&self, born: &Born) -> bool {
         self.config.c < born.c
     }
@@ -193,19 +192,18 @@ impl Pg {
         !matches!(self.split, Split::Clearing { .. } | Split::Born)
     }
 
-    /// The first step: serves nothing any more, commits what it has through the split, and forgets the log. The half
-    /// begins when that is durable: what is pending here may be of the half's objects, and must not land on what the half
-    /// writes. True: it is.
+    /// Step one: stops serving, commits the log up to the split point, and drops it. Returns true once that is durable. Only
+    /// then may the child start, because pending entries may touch its objects and must not be applied over its writes.
     pub(crate) fn clear_for_split(&mut self, ctx: &mut Ctx<'_>, born: &Born) -> bool {
         match self.split {
             Split::Cleared { at, .. } if at == born.at => return true,
             Split::Clearing { .. } => return false,
             Split::Idle | Split::Cleared { .. } | Split::Born => {}
         }
-        // Whoever leads by the new map trusts that this OSD, which says that it has it, serves nothing by the old one.
+        // Once this OSD says that it has the new map, the new primary relies on it serving nothing under the old one.
         self.step_down(ctx);
         self.replica.forget_primary();
-        // Who left the in-sync set since, and what it has, was not followed through the split: nobody is known to be absent.
+        // Departures from the in-sync set are not tracked across a split, so drop all absent records.
         self.config.isr = ctx.map.pgs.get(&self.id).map(|now| now.isr.clone()).unwrap_or_default();
         self.absents.clear();
         let has_all = self.usable && !self.missing.is_backfilling() && self.log.end() == born.at;
@@ -219,7 +217,7 @@ impl Pg {
             self.disown(ctx);
         }
         let mut transaction = self.transaction();
-        // A log that was not read may have pending entries too. The store cuts no further than its own commit point.
+        // An unread log may have pending entries too. The store never truncates below its own commit point.
         transaction.rewind = self.unread.is_some().then_some(0);
         if !gone.is_empty() {
             transaction.trim = Some(self.log.base().seq());
@@ -233,8 +231,8 @@ impl Pg {
         false
     }
 
-    /// The second step: the half, from what this OSD has of the whole. The whole follows the new configuration when the
-    /// half is durable.
+    /// Step two: creates the child from this OSD's copy of the parent. The parent applies the new configuration once the
+    /// child is durable.
     pub(crate) fn split_off(&mut self, ctx: &mut Ctx<'_>, id: PgId, born: &Born) -> Option<Self> {
         let Split::Cleared { has_all, .. } = self.split else { return None };
         let mut half = Self::new(id, self.me);
@@ -248,8 +246,8 @@ impl Pg {
         let mut attributes = vec![record::born(born)];
         if has_all {
             half.log.restart(self.log.base());
-            // Rotten blocks that wait for a good copy wait there. The half may have split since, says the map; its own halves
-            // find theirs here.
+            // The child takes over its corrupt blocks that await repair. If the map shows that it has split again, its own
+            // children find theirs there.
             let parts = 2 * u64::from(id.index - born.from);
             half.missing.begin_blocks(self.missing.of(|object| object.hash() % parts == u64::from(id.index)));
             attributes.push(record::base(half.log.base()));

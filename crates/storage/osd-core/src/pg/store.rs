@@ -1,5 +1,5 @@
-//! How a PG changes its log and tells the store: every change of what this member holds is one transaction with
-//! the log entry, its data, the commit point and the state that goes with it.
+//! How a PG changes its log and persists it. Every change is one transaction with the log entry, its data, the commit point
+//! and the related state.
 
 use std::collections::BTreeSet;
 
@@ -13,15 +13,15 @@ use super::{Ctx, Durable, Pg};
 use crate::output::Transaction;
 use crate::planted::{Bug, planted};
 
-/// After this long without a record of its own, the commit point is stored by itself.
+/// After this long without a transaction, the commit point is stored on its own.
 const IDLE_COMMIT_MS: u64 = 200;
-/// The same while other PGs are written to: one of their writes would wait for that record's flush.
+/// The same delay while other PGs are being written, because their writes would wait for that extra flush.
 const BUSY_COMMIT_MS: u64 = 2000;
-/// Entries that are forgotten together: the write that does it waits for that.
+/// Number of entries trimmed at once. The write that carries the trim waits for it.
 const TRIM_STEP: usize = 32;
 
 impl Pg {
-    /// A transaction that carries the commit point and what changed beside the log.
+    /// A transaction with the commit point and the pending attribute changes.
     pub(super) fn transaction(&mut self) -> Transaction {
         let mut transaction = Transaction::new(self.id, self.log.commit());
         transaction.attributes = std::mem::take(&mut self.dropped);
@@ -30,14 +30,14 @@ impl Pg {
         transaction
     }
 
-    /// Hands a transaction over.
+    /// Queues a transaction for the store.
     pub(super) fn store(&mut self, ctx: &mut Ctx<'_>, transaction: Transaction, durable: Durable) {
         self.stored_commit = transaction.commit;
         self.stored_at = ctx.now;
         ctx.out.persist(ctx.now, transaction, durable);
     }
 
-    /// What is durable when everything appended so far is.
+    /// The marker that everything appended so far is durable.
     pub(super) fn log_durable(&self) -> Durable {
         Durable { log: Some((self.log.lineage(), self.log.end().seq())), ..Durable::default() }
     }
@@ -58,15 +58,15 @@ impl Pg {
         self.store(ctx, transaction, durable);
     }
 
-    /// Cuts the log back, here and in the store; gives what was cut.
+    /// Truncates the log, here and in the store, and returns the removed entries.
     pub(super) fn rewind(&mut self, ctx: &mut Ctx<'_>, to: u64) -> Vec<Kept> {
         let cut = self.log.rewind(to);
         if !cut.is_empty() {
             for kept in &cut {
                 self.dups.forget(&kept.entry);
             }
-            // Whoever is absent may still have these entries, and the log will not say so after a restart. Found by the
-            // simulation: a member came back with a fenced entry that everybody else had cut.
+            // Absent members may still have these entries, and after a restart the log no longer shows them. Without the
+            // dirty marks, a member could return with a fenced entry that all others had truncated.
             if !planted(Bug::ForgetCutEntries) {
                 self.absents.keep(&cut.iter().map(|kept| kept.entry.op.object()).collect());
             }
@@ -92,7 +92,7 @@ impl Pg {
         }
     }
 
-    /// An idle PG tells the store its commit point too, so that nothing stays pending for ever.
+    /// Stores the commit point of an idle PG, so that no entry stays pending forever.
     pub(super) fn store_idle_commit(&mut self, ctx: &mut Ctx<'_>) {
         let busy = ctx.now.ms_since(ctx.out.appended_at) < IDLE_COMMIT_MS;
         let limit = if busy { BUSY_COMMIT_MS } else { IDLE_COMMIT_MS };
@@ -102,7 +102,7 @@ impl Pg {
         }
     }
 
-    /// After large writes it does so at once: a sequential writer goes on to the next PG, and would leave its data in each.
+    /// Stores the commit point at once after large writes. A sequential writer would otherwise leave pending data in each PG.
     pub(super) fn store_large_commit(&mut self, ctx: &mut Ctx<'_>) {
         if self.log.bytes_at_rest(self.stored_commit) >= ctx.own.untold_bytes {
             let transaction = self.transaction();
@@ -110,13 +110,13 @@ impl Pg {
         }
     }
 
-    /// Forgets old entries when there are many; what they alone told is kept as attributes.
+    /// Trims old entries when there are many. State that only they recorded is persisted as attributes.
     fn trim_into(&mut self, ctx: &Ctx<'_>, transaction: &mut Transaction) {
         let keep = ctx.own.log_entries;
         if self.log.committed_kept() <= keep + TRIM_STEP.min(keep / 4) {
             return;
         }
-        // A member that takes entries is not left behind for a while, but not waited for without end.
+        // Retain entries for a lagging member, but only up to a limit.
         let limit = self.log.commit().saturating_sub(8 * keep as u64);
         let through = (self.log.commit() - keep as u64).min(self.needed_after().max(limit));
         if through <= self.log.base().seq() {
@@ -144,7 +144,7 @@ impl Pg {
         transaction.trim = Some(through);
     }
 
-    /// Somebody is filled from nothing, or is to be: wanted, not in sync, and not remembered as absent.
+    /// Whether an OSD is or will be backfilled: it is in the placement, not in sync, and not tracked as absent.
     fn may_backfill(&self) -> bool {
         let config = &self.config;
         let mut all = config.acting.iter().chain(&config.backfill).chain(&config.up);
@@ -162,8 +162,8 @@ impl Pg {
         })
     }
 
-    /// Whether an entry from another OSD can be this object store's at all: aligned, inside the object, with data
-    /// that matches its checksums. What does not is damage on the way, never asserted.
+    /// Validates an entry from another OSD: aligned, inside the object, and with data that matches its checksums. A failure
+    /// means corruption in transit, so it is never asserted.
     pub(super) fn is_valid_entry(&self, logged: &Logged) -> bool {
         let (offset, len) = logged.entry.op.range();
         let inside = match &logged.entry.op {
@@ -182,7 +182,7 @@ impl Pg {
         inside && data && logged.entry.op.object().pool == self.id.pool
     }
 
-    /// The same of content.
+    /// Validates a run of content in the same way.
     pub(super) fn is_valid_run(&self, run: &Run) -> bool {
         let inside = run.len > 0
             && run.offset.is_multiple_of(BLOCK_SIZE)
@@ -207,7 +207,7 @@ impl Pg {
     }
 }
 
-/// Whether each block of the data has its checksum.
+/// Whether each block of the data matches its checksum.
 pub(super) fn checksums_match(data: &[u8], checksums: &[u32]) -> bool {
     data.len() == checksums.len() * BLOCK_SIZE as usize
         && data.chunks(BLOCK_SIZE as usize).zip(checksums).all(|(block, checksum)| block_checksum(block) == *checksum)

@@ -1,5 +1,5 @@
-//! A fill from nothing that is interrupted, between two OSDs with disks of their own: the second life of the one that is
-//! filled gets the rest, and what has changed meanwhile. And the same two when both are in sync.
+//! Interrupted backfills between two OSDs with their own disks: after a restart, the backfilled OSD gets the remainder and
+//! what changed meanwhile. Also covers the same two OSDs when both are in sync.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const VOLUME: VolumeId = VolumeId(1);
 const OBJECTS: u64 = 40;
 const OBJECT_BLOCKS: u32 = 16;
 
-/// The second is filled from nothing, in its so many-th life; before the first there is only one.
+/// A map in which the second OSD is backfilled in the given incarnation. With incarnation 0 there is only one OSD.
 fn map(epoch: u64, life: u64) -> Arc<ClusterMap> {
     let pool = maps::pool(2, 1, 1);
     let joiner = Some(JOINER).filter(|_| life > 0);
@@ -83,7 +83,7 @@ fn apply(content: &mut Content, op: &EntryOp, byte: u8) {
     content.retain(|_, object| !object.is_empty());
 }
 
-/// What outlives a life.
+/// The state that survives a restart.
 #[derive(Clone, Default)]
 struct Disk {
     content: Content,
@@ -184,7 +184,7 @@ struct World {
 }
 
 impl World {
-    /// The primary has all objects, and the joiner's first life is there.
+    /// The primary has all objects, and the joiner's first incarnation is running.
     fn new() -> Self {
         let mut world = Self::alone();
         world.start(JOINER, 1, &map(2, 1));
@@ -237,7 +237,7 @@ impl World {
         self.until(|world| world.now >= end);
     }
 
-    /// A life begins with what is on the disk.
+    /// Starts an incarnation from what is on its disk.
     fn start(&mut self, osd: OsdId, life: u64, map: &Arc<ClusterMap>) {
         let life = Incarnation(life);
         let config = Config { log_entries: 8, page: 6, ..Config::new(osd, life, Epoch(1)) };

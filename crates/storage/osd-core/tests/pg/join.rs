@@ -1,6 +1,6 @@
-//! A primary that joins the layers of a snapshot that goes, by hand: what it takes for the answer it asked for, and what it
-//! remembers of a walk, and what it does when more goes meanwhile. These windows are too short for chance to meet them often.
-//! And which writes it lets in above a snapshot, and at what pace it deletes.
+//! Scripted tests of a primary that joins the layers of a deleted snapshot: which results it accepts, what it keeps of a
+//! scan, and what happens when more snapshots are deleted meanwhile. These windows are too short for random tests to hit
+//! often. Also covers which writes it admits above a snapshot, and how deletion is throttled.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const LIFE: Incarnation = Incarnation(1);
 /// Its only snapshot goes.
 const VOLUME: VolumeId = VolumeId(1);
 const GOING: SnapId = SnapId(5);
-/// Another volume, whose holder is fenced at this epoch.
+/// Another volume, whose attachment is fenced at this epoch.
 const FENCED: VolumeId = VolumeId(2);
 const FENCED_AT: Epoch = Epoch(2);
 
@@ -77,7 +77,7 @@ struct Primary {
     /// The other member's log, and whether it acknowledges what comes.
     log: Vec<LogPoint>,
     acknowledges: bool,
-    /// What it says that it has room for.
+    /// The space level that the other OSD reports.
     other_room: Room,
     requests: u64,
     replies: Vec<Result<ReplyBody, Refusal>>,
@@ -126,7 +126,7 @@ impl Primary {
         }
     }
 
-    /// Until it next looks at its clock.
+    /// Advances to the next tick.
     fn tick(&mut self) {
         let next = self.core.poll_timeout().expect("a group has a clock");
         self.now = self.now.max(next);
@@ -305,7 +305,7 @@ impl Primary {
 #[test]
 fn the_answer_to_an_earlier_walk_is_not_taken_for_this_ones() {
     let mut primary = Primary::new(&[ME]);
-    // A full disk ends the walk; with room there is another.
+    // A full disk ends the scan; a new one starts when there is space.
     primary.has_room(Room::None);
     primary.has_room(Room::ForData);
     assert_eq!((primary.lists.len(), primary.reports), (2, 0));
@@ -325,7 +325,7 @@ fn what_was_reported_as_joined_stays_so_for_the_interval() {
     assert_eq!(primary.reports, 1);
     primary.write(VOLUME);
     assert_eq!(primary.written.pop().map(|layer| layer.snapshot), Some(SnapId(0)));
-    // The other one has not acknowledged an entry, and will not: its holder is fenced.
+    // The other OSD has not acknowledged an entry, and never will: its generation is fenced.
     primary.acknowledges = false;
     primary.write(FENCED);
     assert!(primary.written.pop().is_some());
@@ -376,8 +376,8 @@ fn layers_are_joined_though_there_is_no_room_for_data() {
     }
 }
 
-/// Above another layer a discard is zeros, and a clone sends nothing else: they are taken where data is not. What the
-/// member with the least room has no room for is refused.
+/// Above another layer a discard is zeros, and a clone sends nothing else: they are accepted when data is not. The
+/// member with the least free space decides what is refused.
 #[test]
 fn a_full_disk_takes_discards_above_snapshots_and_in_clones() {
     let no = Err(Refusal::NoSpace);
@@ -405,7 +405,7 @@ fn a_full_disk_takes_discards_above_snapshots_and_in_clones() {
     }
 }
 
-/// Whoever has not heard of a complete snapshot would change it. While it is being taken some have not heard of it yet.
+/// A writer that does not know of a completed snapshot would modify it. While it is being taken, writers may not know yet.
 #[test]
 fn a_write_that_knows_nothing_of_a_complete_snapshot_is_refused() {
     let cases = [(SnapPhase::Taking, Ok(ReplyBody::Done)), (SnapPhase::Ready, Err(Refusal::StaleSnapContext))];

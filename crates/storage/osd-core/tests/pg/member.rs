@@ -1,5 +1,5 @@
-//! One OSD as a member, by hand: what it may acknowledge, what it may keep of a group that splits, and what it does as the
-//! last one.
+//! Scripted tests of one OSD as a member: what it may acknowledge, what it may keep when a PG splits, and what it does as the
+//! last survivor.
 
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ fn config(c: u64, born: Option<Born>) -> PgConfig {
     }
 }
 
-/// Everybody in sync.
+/// A configuration with all members in sync.
 fn whole(c: u64) -> PgConfig {
     PgConfig { isr: vec![PRIMARY, ME], ..config(c, None) }
 }
@@ -65,7 +65,7 @@ struct Member {
     /// Of what it said last as a primary.
     attempt: u64,
     proposed: Vec<PgChange>,
-    /// Nothing is durable before somebody says so.
+    /// If set, transactions become durable only when the test says so.
     slow: Option<Vec<PersistToken>>,
 }
 
@@ -136,7 +136,7 @@ impl Member {
         self.settle();
     }
 
-    /// The other one answers as its so many-th life.
+    /// Delivers a message from the given incarnation of the other OSD.
     fn hear_life(&mut self, now: Time, life: u64, body: PgMessage) {
         let message = PeerMessage::Pg { pg: WHOLE, c: ConfVersion(2), attempt: self.attempt, body };
         self.core.handle_peer(now, PRIMARY, Incarnation(life), message);
@@ -303,7 +303,7 @@ fn messages_from_before_the_split_are_not_taken() {
     assert_eq!(member.report(WHOLE, 2).end(), LogPoint::default());
 }
 
-/// A power cut would bring the entry back, and whoever read without it would see it come to be after all.
+/// A power cut would restore the entry, and a client that had read without it would see it take effect after all.
 #[test]
 fn a_cut_is_acknowledged_when_it_is_durable() {
     let mut member = Member::new();
@@ -322,7 +322,7 @@ fn a_cut_is_acknowledged_when_it_is_durable() {
     assert_eq!(member.acked(), [0]);
 }
 
-/// The fill left a block to an entry that may still be cut, and afterwards only the cursor would tell that it is missing.
+/// The backfill skipped a block for an entry that may still be truncated. Only the cursor would then show that it is missing.
 #[test]
 fn a_fill_does_not_end_before_what_it_left_to_entries_is_committed() {
     let mut member = Member::new();
@@ -372,7 +372,7 @@ fn the_last_one_goes_on_when_the_other_is_gone_for_good_and_not_before() {
     }
 }
 
-/// It said where its log ends before that was on its disk, and died. Its next life may have less, and will never have more.
+/// A member reported its log end before it was durable, then died. Its next incarnation may have less, and never has more.
 #[test]
 fn who_returns_with_less_than_it_had_said_is_not_asked_for_the_rest() {
     let mut member = Member::new();
@@ -384,7 +384,7 @@ fn who_returns_with_less_than_it_had_said_is_not_asked_for_the_rest() {
     assert!(member.said(|body| matches!(body, PgMessage::QueryLog)), "{:?}", member.said);
     member.hear_life(Time(0), 1, report(&[point(1, 1)]));
     assert!(member.said(|body| matches!(body, PgMessage::FetchLog { after: 0, through: 1 })), "{:?}", member.said);
-    // Before anything else is done its next life is here, and has said where its log ends.
+    // Its next incarnation reports its log end before anything else happens.
     member.said.clear();
     member.hear_life(Time(0), 2, PgMessage::LogEntries { entries: Vec::new() });
     assert!(member.said(|body| matches!(body, PgMessage::QueryLog)), "{:?}", member.said);
@@ -397,7 +397,7 @@ fn who_returns_with_less_than_it_had_said_is_not_asked_for_the_rest() {
     assert!(member.said(|body| matches!(body, PgMessage::Align { .. })), "{:?}", member.said);
 }
 
-/// Neither what came ahead of the map that it is about, nor what comes after the next life has spoken.
+/// Neither a message that arrived before its map, nor one that arrives after a newer incarnation has been heard.
 #[test]
 fn what_an_earlier_life_said_is_not_taken() {
     let answered = |member: &Member| member.said(|body| matches!(body, PgMessage::LogReport(_)));
@@ -413,7 +413,7 @@ fn what_an_earlier_life_said_is_not_taken() {
     assert!(answered(&member));
 }
 
-/// Its disk has a newer life, or somebody saw this one end: what it would say now, nobody counts on.
+/// A newer incarnation is registered, or this one was declared dead, so its messages can no longer be trusted.
 #[test]
 fn a_life_that_is_over_says_nothing_more() {
     for (newest, dead_through, speaks) in [(1, 0, true), (2, 0, false), (1, 1, false)] {
@@ -429,7 +429,7 @@ fn a_life_that_is_over_says_nothing_more() {
     }
 }
 
-/// Its disk takes ever longer and fails at nothing: nobody else would notice, and all would wait for it.
+/// The primary's disk hangs without errors. No other OSD would notice, and all clients would wait for it.
 #[test]
 fn a_primary_whose_disk_hangs_gives_the_lead_away() {
     for (hangs, ms, gives) in [(false, 1100, false), (true, 900, false), (true, 1100, true)] {

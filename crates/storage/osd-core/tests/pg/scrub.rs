@@ -1,4 +1,4 @@
-//! Stories of one group on three OSDs whose disks lie: the real cores, a store of a few lines, no clock but the story's.
+//! Scrub scenarios for one PG on three OSDs with faulty disks: real cores, a minimal store and a simulated clock.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -520,7 +520,7 @@ fn answers_beyond_every_bound_are_no_answers() {
     assert_eq!(cluster.landed(), [(1, 0, 0)].into());
 }
 
-/// Reads of a block that nobody has now are as many as any requests, and no more.
+/// Reads that wait for an unavailable block count against the normal request limit.
 #[test]
 fn reads_that_wait_for_a_missing_block_are_bounded() {
     let mut cluster = Cluster::new();
@@ -551,7 +551,7 @@ fn objects_of_volumes_that_the_map_lacks_are_orphans() {
     let outcome = cluster.scrub(false);
     assert_eq!((counts(&outcome), outcome.objects), ((0, 0, 0), 4));
     assert_eq!((outcome.orphans, outcome.orphan_count), ([(VolumeId(7), 3)].into(), 3));
-    // Of more volumes than have room they are only counted.
+    // Orphans of volumes beyond the report's limit are only counted.
     for store in cluster.stores.values_mut() {
         (100..200).for_each(|volume| store.put(of_volume(volume, 0), 0, block(2)));
     }
@@ -580,7 +580,7 @@ fn what_was_removed_during_a_scrub_is_no_orphan() {
     assert_eq!((outcome.objects, outcome.orphan_count), (1, 0));
 }
 
-/// The next primary would begin the scrub anew. And the metadata service is not asked twice a second for what it refuses.
+/// A new primary would restart the scrub. Also, a refused handover is not proposed again twice a second.
 #[test]
 fn the_lead_goes_back_only_when_the_outcome_is_known_and_a_refusal_puts_it_off() {
     let mut cluster = Cluster::new();

@@ -1,9 +1,9 @@
-//! What the maps of these tests are made of.
+//! Building blocks for the cluster maps of these tests.
 
 use cairn_types::map::{FailureDomain, Location, Osd, Pool};
 use cairn_types::{Epoch, Incarnation, OsdId, PoolId};
 
-/// An OSD in its first life, on a host of its own, up and placed.
+/// An OSD in its first incarnation, on its own host, up and placed.
 pub(crate) fn osd(id: OsdId) -> Osd {
     Osd {
         id,
