@@ -1,6 +1,6 @@
-//! The cgroup directories that pods leave behind: empty once their processes are gone, in every hierarchy of version
-//! 1 and in the one of version 2. Only empty directories can be removed, so nothing that runs is touched.
-//! And what a limit on the cgroup of all pods leaves them.
+//! Removes the cgroup directories that pods leave behind (v1 and v2), and reads the memory left under a cgroup's limit.
+//!
+//! Only empty directories can be removed, so running processes are never affected.
 
 use std::path::Path;
 

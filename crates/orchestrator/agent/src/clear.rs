@@ -1,5 +1,5 @@
-//! Clears a node without an API server: stops the agent's pods, takes their volumes back through the drivers, removes
-//! what is left beneath the agent's root. For taking a cluster off a machine.
+//! Cleans up a node without an API server, to remove a cluster from a machine: stops the agent's pods, unmounts their volumes
+//! through the drivers, and deletes what remains under the agent's root.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub struct Clear {
 }
 
 impl Clear {
-    /// Does it; what could not be undone in order is undone by force and said. The agent must not be running.
+    /// Clears the node, by force where necessary, and returns the problems encountered. The agent must not be running.
     pub async fn run(&self) -> Vec<String> {
         let mut left = Vec::new();
         if let Err(error) = self.stop_pods().await {
@@ -77,7 +77,7 @@ impl Clear {
         Ok(())
     }
 
-    /// Asks every plugin what it is, without registering it anywhere.
+    /// Queries every plugin's identity without registering it.
     async fn find_drivers(&self, drivers: &Drivers) {
         for socket in plugins::sockets(&self.plugin_registry).into_keys() {
             let mut plugin = plugins::client(&socket);

@@ -1,4 +1,4 @@
-//! What the agent is told when it starts, and why it may refuse to.
+//! The agent's configuration and startup errors.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
@@ -34,7 +34,7 @@ pub struct Config {
     pub tls_key: PathBuf,
     /// PEM: the CA of the clients.
     pub client_ca: PathBuf,
-    /// The address that the Node and host-network pods show; None: the one that routes outwards.
+    /// The address reported for the Node and host-network pods. `None` uses the address of the default route.
     pub node_address: Option<IpAddr>,
     /// Shown as the Node's `spec.podCIDR`.
     pub pod_cidr: Option<String>,
@@ -42,34 +42,34 @@ pub struct Config {
     pub labels: BTreeMap<String, String>,
     /// Pods run beneath this cgroup.
     pub cgroup_parent: String,
-    /// Servers of the cluster's name service; without any, pods use the node's.
+    /// Cluster DNS servers. If empty, pods use the node's resolvers.
     pub cluster_dns: Vec<IpAddr>,
     /// The cluster's domain, usually `cluster.local`.
     pub cluster_domain: String,
-    /// Where this node leads callers of Services, and answers for names; None: it does neither.
+    /// Settings for Service routing and cluster DNS on this node. `None` disables both.
     pub services: Option<ServiceNetwork>,
 }
 
 /// Why the agent does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An address that others can reach, without leave.
+    /// A non-loopback listen address without `--insecure-listen`.
     #[error("refusing to listen on {0}: it is not loopback; --insecure-listen allows it")]
     NotLoopback(SocketAddr),
     /// The port is taken.
     #[error("cannot listen on {address}: {source}")]
     Listen {
-        /// Where.
+        /// The listen address.
         address: SocketAddr,
-        /// Why not.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// The root directory or the records in it cannot be used.
     #[error("cannot use {path}: {source}")]
     Root {
-        /// Which.
+        /// The path that failed.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// The certificates cannot be used.
@@ -78,9 +78,9 @@ pub enum Error {
     /// The kubeconfig cannot be used.
     #[error("cannot use the kubeconfig {path}: {reason}")]
     Kubeconfig {
-        /// Which.
+        /// The kubeconfig's path.
         path: PathBuf,
-        /// Why not.
+        /// What is wrong with it.
         reason: String,
     },
 }
@@ -90,21 +90,21 @@ impl Config {
         match (self.listen.ip().is_loopback(), self.insecure_listen) {
             (true, _) => Ok(()),
             (false, true) => {
-                tracing::warn!(listen = %self.listen, "listening where others can reach it");
+                tracing::warn!(listen = %self.listen, "listening on a non-loopback address");
                 Ok(())
             }
             (false, false) => Err(Error::NotLoopback(self.listen)),
         }
     }
 
-    /// Makes the root directory; its real path, as the mount table will show it.
+    /// Creates the root directory and returns its canonical path, as the mount table shows it.
     pub(crate) fn prepare_root(&self) -> Result<PathBuf, Error> {
         let failed = |source| Error::Root { path: self.root.clone(), source };
         std::fs::DirBuilder::new().recursive(true).mode(0o750).create(&self.root).map_err(failed)?;
         std::fs::canonicalize(&self.root).map_err(failed)
     }
 
-    /// A client of the API server, and where it finds it.
+    /// An API client, and the API server's address.
     pub(crate) async fn client(&self) -> Result<(Client, Option<SocketAddrV4>), Error> {
         let failed = |reason: String| Error::Kubeconfig { path: self.kubeconfig.clone(), reason };
         let file = Kubeconfig::read_from(&self.kubeconfig).map_err(|error| failed(error.to_string()))?;

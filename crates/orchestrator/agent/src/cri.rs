@@ -1,7 +1,6 @@
-//! The container runtime, spoken to over CRI: one typed method for each call the agent makes, each with a deadline.
+//! The CRI client: one typed method per call that the agent makes, each with a timeout.
 //!
-//! Nothing is decided here and nothing is remembered but the connection, which is made when it is first needed and
-//! again whenever the runtime was restarted.
+//! Its only state is the connection, which is opened on first use and again after the runtime restarts.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -17,13 +16,13 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::names::label;
 
-/// Questions about what is.
+/// Timeout for queries.
 const ASK: Duration = Duration::from_secs(10);
-/// Work on one sandbox or container.
+/// Timeout for an operation on one sandbox or container.
 const WORK: Duration = Duration::from_secs(120);
-/// An image of some gigabytes over a slow line.
+/// Timeout for a pull: enough for several gigabytes over a slow link.
 const PULL: Duration = Duration::from_secs(1800);
-/// A node with a thousand containers answers in one message.
+/// Large enough to list a thousand containers in one message.
 const MESSAGE_MAX: usize = 32 << 20;
 
 /// A call that the runtime refused or did not answer.
@@ -36,31 +35,31 @@ pub enum CriError {
         call: &'static str,
         /// The gRPC code.
         code: tonic::Code,
-        /// The runtime's own words.
+        /// The runtime's error message.
         message: String,
     },
     /// Nothing serves the socket.
     #[error("the container runtime does not answer on {socket} ({message}); is containerd running?")]
     Unreachable {
-        /// Where it should be.
+        /// The socket's path.
         socket: PathBuf,
-        /// What dialling said.
+        /// The connection error.
         message: String,
     },
     /// The deadline passed.
-    #[error("{call} was not answered within {limit:?}")]
+    #[error("{call} timed out after {limit:?}")]
     Late {
         /// The CRI method.
         call: &'static str,
-        /// How long was waited.
+        /// The timeout that expired.
         limit: Duration,
     },
-    /// An answer without its essential part.
-    #[error("{call} was answered without {missing}")]
+    /// The response lacks a required field.
+    #[error("the response to {call} lacks {missing}")]
     Hollow {
         /// The CRI method.
         call: &'static str,
-        /// What it lacks.
+        /// The missing field.
         missing: &'static str,
     },
 }
@@ -141,7 +140,7 @@ impl Runtime {
         reply.status.ok_or(CriError::Hollow { call: "PodSandboxStatus", missing: "a status" })
     }
 
-    /// Makes and starts a sandbox; its id.
+    /// Creates and starts a sandbox. Returns its ID.
     pub async fn run_sandbox(&self, config: cri::PodSandboxConfig) -> Result<String, CriError> {
         let request = cri::RunPodSandboxRequest { config: Some(config), runtime_handler: String::new() };
         Ok(self.call("RunPodSandbox", WORK, self.runtime.clone().run_pod_sandbox(request)).await?.pod_sandbox_id)
@@ -173,7 +172,7 @@ impl Runtime {
         reply.status.ok_or(CriError::Hollow { call: "ContainerStatus", missing: "a status" })
     }
 
-    /// Makes a container without starting it; its id.
+    /// Creates a container without starting it. Returns its ID.
     pub async fn create_container(
         &self,
         sandbox: &str,
@@ -229,7 +228,7 @@ impl Runtime {
         Ok(self.call("ListContainerStats", ASK, self.runtime.clone().list_container_stats(request)).await?.stats)
     }
 
-    /// Runs a command to its end and collects what it said.
+    /// Runs a command to completion and collects its output.
     pub async fn exec_sync(
         &self,
         id: &str,
@@ -278,7 +277,7 @@ impl Runtime {
     }
 }
 
-/// The labels by which an agent finds what is its own.
+/// The labels that identify this agent's sandboxes and containers.
 pub(crate) fn own(node: &str) -> [(&'static str, &str); 1] {
     [(label::NODE, node)]
 }

@@ -1,5 +1,4 @@
-//! The node half of a CSI driver, spoken to over its socket: what it is, stage, publish and back. Each call has a
-//! deadline and carries a request id, which the driver hands on.
+//! Client for a CSI driver's node service. Each call has a timeout and carries a request ID, which the driver propagates.
 //!
 //! Nothing is decided here. Secrets and mount flags are never printed.
 
@@ -14,7 +13,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// Making a filesystem on a large volume, or checking one after a crash, takes its time.
+/// Timeout for volume operations. Creating or checking the filesystem of a large volume is slow.
 const WORK: Duration = Duration::from_secs(120);
 const ASK: Duration = Duration::from_secs(10);
 /// The metadata key under which a request id travels between services.
@@ -29,7 +28,7 @@ pub(crate) struct CsiError {
     pub(crate) message: String,
 }
 
-/// What a driver says of itself on this node.
+/// The driver's identity and capabilities on this node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct DriverInfo {
     pub(crate) node_id: String,
@@ -47,7 +46,7 @@ pub(crate) struct CsiNode {
     client: NodeClient<Channel>,
 }
 
-/// One volume in the words of CSI.
+/// The CSI request fields that describe a volume.
 #[derive(Clone, Default)]
 pub(crate) struct VolumeArgs {
     pub(crate) volume_id: String,
@@ -190,13 +189,13 @@ async fn finish<T>(
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(CsiError { call, code: status.code(), message: status.message().to_owned() }),
         Err(_) => {
-            let message = format!("not answered within {limit:?}");
+            let message = format!("timed out after {limit:?}");
             Err(CsiError { call, code: tonic::Code::DeadlineExceeded, message })
         }
     }
 }
 
-/// What the driver does not know is already unpublished or unstaged.
+/// A volume that the driver does not know counts as unpublished or unstaged.
 fn absent_is_fine(answer: Result<(), CsiError>) -> Result<(), CsiError> {
     match answer {
         Err(error) if error.code == tonic::Code::NotFound => Ok(()),

@@ -1,4 +1,4 @@
-//! The pods that the API server has bound to this node, and its static ones, as last seen. Read by everybody.
+//! A shared cache of the pods bound to this node, including its static pods.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::pod::PodKey;
 
 type Pods = BTreeMap<(String, String), Arc<Pod>>;
 
-/// A pod that a client asks for may be a moment ahead of the watch, above all when the agent has just started.
+/// How long a lookup waits: a client may know of a pod before the watch does, especially just after startup.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Shared by clones.
@@ -24,7 +24,7 @@ impl Directory {
         self.0.send_modify(|pods| drop(pods.insert(name, pod)));
     }
 
-    /// A newer picture of this life of the pod, unless it was removed.
+    /// Updates the pod with this UID, unless it was removed.
     pub(crate) fn renew(&self, key: &PodKey, pod: Arc<Pod>) {
         let name = (key.namespace.clone(), key.name.clone());
         self.0.send_modify(|pods| {
@@ -38,7 +38,7 @@ impl Directory {
         self.0.send_modify(Pods::clear);
     }
 
-    /// Removes this life of the pod; a successor under the same name stays.
+    /// Removes the pod with this UID. A newer pod of the same name stays.
     pub(crate) fn remove(&self, key: &PodKey) {
         let name = (key.namespace.clone(), key.name.clone());
         self.0.send_if_modified(|pods| {
@@ -55,7 +55,7 @@ impl Directory {
         found.ok()?.ok()?.get(&key).cloned()
     }
 
-    /// Tells of every change from now on.
+    /// Subscribes to changes.
     pub(crate) fn changes(&self) -> watch::Receiver<Pods> {
         self.0.subscribe()
     }

@@ -29,7 +29,7 @@ impl Drivers {
         self.0.write().unwrap_or_else(PoisonError::into_inner).remove(name);
     }
 
-    /// Names and what the drivers said, in order.
+    /// Each driver's name and information, sorted by name.
     pub(crate) fn all(&self) -> Vec<(String, DriverInfo)> {
         let drivers = self.0.read().unwrap_or_else(PoisonError::into_inner);
         drivers.iter().map(|(name, driver)| (name.clone(), driver.info.clone())).collect()

@@ -1,9 +1,8 @@
-//! The node agent: registers this machine as a Node, runs the pods that are bound to it through CRI, and their volumes
-//! through CSI; serves logs, exec and attach to the API server; leads callers of Services to pods, and answers for names.
+//! The node agent. It registers this machine as a Node, runs its pods through CRI and mounts their volumes through CSI. It
+//! serves logs, exec and attach to the API server, and provides Service routing and cluster DNS.
 //!
-//! It keeps no truth of its own: what is wanted is in the API, what is runs in the container runtime (found by labels)
-//! and stands on disk (volume records), so an agent may be killed and started again at any moment without disturbing
-//! a pod. It knows storage only through CSI, and containers only through CRI.
+//! The agent holds no authoritative state in memory. Desired state is in the API; actual state is in the container runtime
+//! (found by labels) and in volume records on disk. It can be killed and restarted at any time without disturbing a pod.
 
 #![forbid(unsafe_code)]
 
@@ -50,7 +49,7 @@ use node::object::Identity;
 use pod::{ClusterDns, Context, Images, NodeFacts};
 use volumes::{Kept, Volumes};
 
-/// How often a container runtime that is not there yet is asked for.
+/// Poll interval while waiting for the container runtime.
 const RUNTIME_RETRY: Duration = Duration::from_millis(200);
 
 /// Runs the agent until `shutdown`. Pods keep running when it ends.
@@ -64,7 +63,11 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let (client, api_server) = config.client().await?;
     let runtime = Runtime::new(&config.cri_socket);
     let Some(version) = first_version(&runtime, &shutdown).await else { return Ok(()) };
-    tracing::info!(runtime = version.runtime_name, version = version.runtime_version, "the container runtime answers");
+    tracing::info!(
+        runtime = version.runtime_name,
+        version = version.runtime_version,
+        "connected to the container runtime"
+    );
 
     let machine = Machine::look(&root);
     let drivers = Drivers::default();
@@ -109,7 +112,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         volumes: volumes.clone(),
     });
     let (uid, node_uid) = watch::channel(None);
-    let (network_ready, mut network) = watch::channel(Err("the rules are not written yet".to_owned()));
+    let (network_ready, mut network) = watch::channel(Err("the nftables rules are not loaded yet".to_owned()));
     let registrar = node::Registrar {
         client: client.clone(),
         runtime: runtime.clone(),
@@ -153,7 +156,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         shutdown.run_until_cancelled(mirrors.keep()),
         kept.tidy(shutdown.clone()),
         async {
-            // Without the rules a pod would have no way out, and an open one to the storage.
+            // Without the rules, a pod would have no outbound connectivity and unrestricted access to the storage ports.
             shutdown.run_until_cancelled(network.wait_for(Result::is_ok)).await;
             pods.run(node_uid, shutdown.clone()).await;
         },
@@ -163,7 +166,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     Ok(())
 }
 
-/// Waits for the runtime; None when told to stop before it came.
+/// Waits for the runtime. Returns `None` on shutdown.
 async fn first_version(runtime: &Runtime, shutdown: &CancellationToken) -> Option<cairn_proto::cri::VersionResponse> {
     let mut complained = false;
     loop {

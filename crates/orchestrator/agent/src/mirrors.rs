@@ -1,5 +1,5 @@
-//! A Pod in the API for each static pod, so that people see it and the scheduler counts it. Nothing that is done to a
-//! mirror reaches the pod: one that is deleted is made again.
+//! Maintains a mirror Pod in the API for each static pod, so that users see it and the scheduler counts it. Changes to a
+//! mirror do not affect the pod, and a deleted mirror is recreated.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use crate::directory::Directory;
 use crate::pod::{Shared, merge_patch};
 use crate::statics::{is_static, original};
 
-/// Between two comparisons, which ask nobody while all is alike.
+/// Sync interval. A sync makes no API request if nothing differs.
 const PERIOD: Duration = Duration::from_secs(1);
 const AFTER_FAILURE: Duration = Duration::from_secs(5);
 
-/// See the module's words.
+/// Keeps mirror pods in sync with static pods.
 pub(crate) struct Mirrors {
     pub(crate) context: Shared,
     /// The mirrors that the watch of this node's pods has brought.
@@ -27,7 +27,7 @@ pub(crate) struct Mirrors {
 }
 
 impl Mirrors {
-    /// For as long as it is polled.
+    /// Runs until dropped.
     pub(crate) async fn keep(self) {
         let (mut pods, mut seen) = (self.context.pods.changes(), self.seen.changes());
         loop {
@@ -40,7 +40,7 @@ impl Mirrors {
             let Some(node_uid) = self.node_uid.borrow().clone() else { continue };
             let raced = |error: &kube::Error| matches!(error, kube::Error::Api(status) if status.code == 409);
             if let Some(error) = self.compare(&node_uid).await.into_iter().find(|error| !raced(error)) {
-                tracing::warn!(%error, "a static pod is not shown in the API as it is");
+                tracing::warn!(%error, "cannot sync the mirror pod of a static pod");
                 tokio::time::sleep(AFTER_FAILURE).await;
             }
         }

@@ -1,4 +1,4 @@
-//! What is mounted where, and taking it away again. The only room that calls mount(2) and umount(2).
+//! Mount table queries, mounting and unmounting. The only module that calls mount(2) and umount(2).
 
 use std::path::{Path, PathBuf};
 
@@ -41,10 +41,10 @@ pub(crate) fn detach(path: &Path) -> std::io::Result<()> {
     }
 }
 
-/// Removes a directory tree in which nothing may be mounted: what is mounted is somebody's data.
+/// Removes a directory tree. Fails if anything is mounted in it, to protect the mounted data.
 pub(crate) fn remove_tree(path: &Path) -> std::io::Result<()> {
     if let Some(point) = beneath(path)?.first() {
-        let message = format!("{} is still mounted, so {} was left alone", point.display(), path.display());
+        let message = format!("{} is still mounted, so {} was not removed", point.display(), path.display());
         return Err(std::io::Error::new(std::io::ErrorKind::ResourceBusy, message));
     }
     match std::fs::remove_dir_all(path) {

@@ -1,4 +1,4 @@
-//! The names that tie runtime objects, API objects and paths together, and nothing else.
+//! The labels and annotations that link runtime objects to API objects.
 
 /// Sandbox and container labels, the same that every kubelet writes, so that `crictl` and log collectors work.
 pub(crate) mod label {
@@ -10,15 +10,15 @@ pub(crate) mod label {
     pub(crate) const NODE: &str = "cairn.dev/node";
 }
 
-/// Annotations. On containers: what an agent that comes back must know and only its predecessor knew.
+/// Annotations. Those on containers carry state across a restart of the agent.
 pub(crate) mod annotation {
     pub(crate) const RESTART_COUNT: &str = "io.kubernetes.container.restartCount";
     pub(crate) const TERMINATION_LOG: &str = "io.kubernetes.container.terminationMessagePath";
     /// The image as the pod named it; the runtime has other names for it.
     pub(crate) const IMAGE: &str = "cairn.dev/image";
-    /// Seconds between the stop signal and the end.
+    /// Seconds between the stop signal and SIGKILL.
     pub(crate) const GRACE: &str = "io.kubernetes.pod.terminationGracePeriod";
-    /// On a Pod: it only shows the static pod of this uid.
+    /// On a Pod: it is the mirror of the static pod with this UID.
     pub(crate) const MIRROR: &str = "kubernetes.io/config.mirror";
     /// On a Node: attachments are made by the attach/detach controller, not by this agent.
     pub(crate) const CONTROLLER_ATTACH: &str = "volumes.kubernetes.io/controller-managed-attach-detach";

@@ -1,8 +1,8 @@
-//! Plugin registration, as a kubelet does it: a plugin puts a socket into the registry directory, is asked what it is,
-//! and is told how that went. A CSI driver thereby enters the node's CSINode, and its topology the Node's labels.
+//! The kubelet plugin registration protocol: a plugin creates a socket in the registry directory, and the agent queries it
+//! and reports the result. A CSI driver is added to the CSINode, and its topology to the Node's labels.
 //!
-//! The directory is watched by inotify, and looked through now and then in case a message was missed. A socket that
-//! disappears takes its driver along; one that cannot be registered yet is tried again.
+//! The directory is watched with inotify and rescanned periodically in case an event was missed. A driver is deregistered
+//! when its socket disappears. Failed registrations are retried.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileTypeExt as _;
@@ -33,22 +33,22 @@ const RESCAN: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(1);
 const CALL_LIMIT: Duration = Duration::from_secs(5);
 
-/// Why a plugin was not registered.
+/// Why plugin registration failed.
 #[derive(Debug, thiserror::Error)]
 enum PluginError {
     #[error("{socket} does not answer: {message}")]
     Mute { socket: PathBuf, message: String },
-    #[error("it is a {0}, and only CSIPlugin is known here")]
+    #[error("unsupported plugin type {0}; only CSIPlugin is supported")]
     Kind(String),
-    #[error("it supports the versions {0}, and only 1.x is spoken here")]
+    #[error("the plugin supports CSI versions {0}, but 1.x is required")]
     Version(String),
     #[error("the driver's node service failed: {0}")]
     Driver(#[from] CsiError),
-    #[error("the API server did not take the driver: {0}")]
+    #[error("cannot register the driver with the API server: {0}")]
     Api(#[from] kube::Error),
 }
 
-/// See the module's words.
+/// Watches the registry directory and registers plugins.
 pub(crate) struct Registry {
     pub(crate) client: Client,
     pub(crate) node: String,
@@ -58,7 +58,7 @@ pub(crate) struct Registry {
     pub(crate) node_uid: watch::Receiver<Option<String>>,
 }
 
-/// A socket that was registered: which file it was, and the driver behind it.
+/// A registered socket: its file identity and its driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Known {
     inode: (u64, i64),
@@ -79,7 +79,7 @@ impl Registry {
             return;
         }
         if let Err(error) = std::fs::create_dir_all(&self.directory) {
-            tracing::error!(%error, directory = %self.directory.display(), "the plugin registry cannot be made");
+            tracing::error!(%error, directory = %self.directory.display(), "cannot create the plugin registry directory");
         }
         let messages = subscribe(&self.directory);
         self.node_uid.mark_unchanged();
@@ -90,7 +90,7 @@ impl Registry {
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = news(messages.as_ref()) => {}
-                // Another Node under our name: its labels and its CSINode are written again.
+                // The Node was recreated: write its labels and CSINode again.
                 changed = self.node_uid.changed() => match changed {
                     Ok(()) => known.values_mut().for_each(|entry| entry.inode = (0, 0)),
                     Err(_) => return,
@@ -106,7 +106,7 @@ impl Registry {
         let gone: Vec<PathBuf> = known.keys().filter(|path| !present.contains_key(*path)).cloned().collect();
         for path in gone {
             if let Some(Known { driver, .. }) = known.remove(&path) {
-                tracing::info!(driver, "its registration socket is gone");
+                tracing::info!(driver, "deregistering CSI driver whose registration socket is gone");
                 self.drivers.remove(&driver);
             }
         }
@@ -117,12 +117,12 @@ impl Registry {
             match self.register(&path).await {
                 Ok(driver) => drop(known.insert(path, Known { inode, driver })),
                 Err(error) => {
-                    tracing::warn!(socket = %path.display(), %error, "a plugin was not registered");
+                    tracing::warn!(socket = %path.display(), %error, "plugin registration failed");
                     settled = false;
                 }
             }
         }
-        // The CSINode is there from the start, also without drivers, and comes back when somebody removes it.
+        // The CSINode always exists, even without drivers, and is recreated if deleted.
         settled & self.write_csi_node().await.is_ok()
     }
 
@@ -131,7 +131,7 @@ impl Registry {
         let mute = |message: String| PluginError::Mute { socket: socket.to_owned(), message };
         let info = tokio::time::timeout(CALL_LIMIT, plugin.get_info(InfoRequest {}))
             .await
-            .map_err(|_| mute(format!("nothing within {CALL_LIMIT:?}")))?
+            .map_err(|_| mute(format!("timed out after {CALL_LIMIT:?}")))?
             .map_err(|status| mute(status.message().to_owned()))?
             .into_inner();
         let outcome = self.admit(socket, &info).await;
@@ -139,12 +139,12 @@ impl Registry {
         let status = RegistrationStatus { plugin_registered: outcome.is_ok(), error };
         let told = tokio::time::timeout(CALL_LIMIT, plugin.notify_registration_status(status)).await;
         if !matches!(told, Ok(Ok(_))) {
-            tracing::debug!(socket = %socket.display(), "the plugin did not take its registration status");
+            tracing::debug!(socket = %socket.display(), "cannot send the registration status to the plugin");
         }
         outcome.map(|()| info.name)
     }
 
-    /// Takes a driver in: asks its node service, then writes CSINode and labels.
+    /// Registers a driver: queries its node service, then writes the CSINode and labels.
     async fn admit(&self, socket: &Path, info: &PluginInfo) -> Result<(), PluginError> {
         if info.r#type != "CSIPlugin" {
             return Err(PluginError::Kind(info.r#type.clone()));
@@ -178,7 +178,7 @@ impl Registry {
         let Some(old) = api.get_opt(&self.node).await? else {
             return api.create(&PostParams::default(), &csi_node(&self.node, uid, drivers)).await.map(drop);
         };
-        // One that a Node before this one owned would go with it.
+        // A CSINode owned by a previous Node would be garbage collected with it.
         let ours = old.metadata.owner_references.iter().flatten().any(|owner| owner.uid == uid);
         if old.spec.drivers == drivers && ours {
             return Ok(());
@@ -237,7 +237,7 @@ pub(crate) fn client(socket: &Path) -> RegistrationClient<Channel> {
     RegistrationClient::new(channel)
 }
 
-/// The sockets in the directory, each with what tells it from a successor under the same name.
+/// The sockets in the directory, each with an identity that distinguishes it from a later one of the same name.
 pub(crate) fn sockets(directory: &Path) -> BTreeMap<PathBuf, (u64, i64)> {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let found = entries.filter_map(|entry| {
@@ -256,13 +256,13 @@ fn subscribe(directory: &Path) -> Option<Receiver> {
     Receiver::from_owned_fd_unchecked(fd).ok()
 }
 
-/// Returns when something happened in the directory; never, when it cannot be watched.
+/// Returns when the directory changes. Never returns if it cannot be watched.
 async fn news(messages: Option<&Receiver>) {
     let Some(messages) = messages else { return std::future::pending().await };
     if messages.readable().await.is_err() {
         return std::future::pending().await;
     }
-    // What happened is found by looking; the messages are only taken away.
+    // Only drain the events. The rescan finds out what changed.
     let mut buffer = [0u8; 4096];
     while messages.try_read(&mut buffer).is_ok_and(|length| length > 0) {}
 }

@@ -1,7 +1,7 @@
-//! The pods of this node: one worker for each, steered by the watch of the API server and by what the runtime shows.
+//! Runs one worker per pod on this node, driven by the pod watch and by relisting the runtime.
 //!
-//! What the runtime or the disk holds of a pod that the API server does not know is taken down, but only after the
-//! first complete list: an agent that cannot reach the API server touches nothing.
+//! Containers and volumes of pods that the API server does not know are cleaned up, but only after the first complete list.
+//! An agent that cannot reach the API server removes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::statics::{Manifests, is_static, original};
 
 /// How often the runtime is asked what runs. One list of each kind for the whole node.
 const RELIST: Duration = Duration::from_secs(1);
-/// Every so many lists the sizes of the logs are looked at. A node without pods makes only these.
+/// Log sizes are checked on every nth relist. A node without pods skips the other relists.
 const LOGS_EVERY: u32 = 10;
 /// An API server that is away is asked again after this (at the next list of the runtime).
 const WATCH_RETRY: Duration = Duration::from_millis(500);
@@ -39,11 +39,11 @@ struct Handle {
     task: JoinHandle<()>,
 }
 
-/// See the module's words.
+/// The pod manager.
 pub(crate) struct Pods {
     context: Shared,
     manifests: Manifests,
-    /// Pods of the API that only show static ones, and get no worker.
+    /// Mirror pods, which get no worker.
     mirrors: Directory,
     workers: BTreeMap<String, Handle>,
     /// Ids and states by pod, as last listed.
@@ -215,12 +215,12 @@ impl Pods {
         self.workers.insert(key.uid.clone(), Handle { key, desired: sender, nudge, stop, task });
     }
 
-    /// Something is left of a pod that the API server does not have.
+    /// Cleans up after a pod that the API server does not have.
     fn orphan(&mut self, uid: &str, namespace: &str, name: &str) {
         if self.workers.contains_key(uid) {
             return;
         }
-        tracing::info!(uid, namespace, name, "a pod that is no more is taken down");
+        tracing::info!(uid, namespace, name, "cleaning up orphaned pod");
         let metadata = ObjectMeta {
             name: Some(name.to_owned()),
             namespace: Some(namespace.to_owned()),
@@ -285,7 +285,7 @@ impl Pods {
             let Some(handle) = self.workers.remove(&uid) else { continue };
             let desired = handle.desired.borrow().clone();
             if matches!(desired, Desired::Present(_)) {
-                tracing::error!(pod = %handle.key, "its worker ended unexpectedly and is replaced");
+                tracing::error!(pod = %handle.key, "pod worker exited unexpectedly; restarting it");
                 self.hire(handle.key, desired);
             }
         }

@@ -1,10 +1,10 @@
-//! Events about pods, handed to a task of their own: whoever works on a pod never waits for an event.
+//! Writes pod events from a background task, so that workers never wait for the API server.
 
 use cairn_events::{Recorder, Severity};
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use tokio::sync::mpsc;
 
-/// Events that wait to be written; when the API server is away longer than this lasts, the newest are dropped.
+/// Queue capacity. When the queue is full, new events are dropped.
 const QUEUE: usize = 256;
 
 struct Entry {

@@ -1,5 +1,5 @@
-//! Keeps container logs from filling the disk: a log beyond its limit is moved aside, the runtime starts a new one, and
-//! only one old file is kept for each life of a container.
+//! Container log rotation. A log over the size limit is renamed and the runtime opens a new one. One old file is kept per
+//! container attempt.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use crate::names::{annotation, label};
 
 const LOG_MAX: u64 = 10 << 20;
 
-/// Looks at the logs of all running containers.
+/// Rotates the oversized logs of running containers.
 pub(crate) async fn rotate_large(runtime: &Runtime, log_root: &Path, containers: &[cri::Container]) {
     for container in containers.iter().filter(|container| container.state() == cri::ContainerState::ContainerRunning) {
         let Some(path) = log_file(log_root, container) else { continue };
@@ -22,7 +22,7 @@ pub(crate) async fn rotate_large(runtime: &Runtime, log_root: &Path, containers:
                 Err(error) => Err(error),
             };
             if let Err(error) = reopened {
-                tracing::warn!(path = %path.display(), error, "a log was not rotated");
+                tracing::warn!(path = %path.display(), error, "log rotation failed");
                 // The runtime still writes to the file: it keeps its name, if the new one was not made.
                 if !path.exists() {
                     let _ = std::fs::rename(&old, &path);
@@ -32,7 +32,7 @@ pub(crate) async fn rotate_large(runtime: &Runtime, log_root: &Path, containers:
     }
 }
 
-/// Removes a log with what was moved aside of it.
+/// Removes a log and its rotated file.
 pub(crate) fn remove(path: &Path) {
     let _ = std::fs::remove_file(path.with_extension("log.old"));
     let _ = std::fs::remove_file(path);

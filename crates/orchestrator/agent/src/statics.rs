@@ -1,7 +1,7 @@
 //! Static pods: manifests in a directory of this node, which run with or without an API server.
 //!
-//! A pod's uid is the hash of its manifest, so an agent that comes back finds its containers, and a changed file is another
-//! pod. The API only gets a picture of it (`mirrors`).
+//! A pod's UID is the hash of its manifest, so a restarted agent finds its containers, and a changed file is a new pod. The
+//! API holds only a mirror pod (`mirrors`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,14 +24,14 @@ pub(crate) fn original(pod: &Pod) -> Option<&String> {
     pod.annotations().get(annotation::MIRROR)
 }
 
-/// Why a file is no static pod.
+/// Why a file is not a valid static pod.
 #[derive(Debug, thiserror::Error)]
 enum Unfit {
-    #[error("it is not one Pod in YAML or JSON: {0}")]
+    #[error("the file is not a single Pod in YAML or JSON: {0}")]
     Syntax(#[from] serde_yaml_ng::Error),
-    #[error("it needs containers, and names of lower-case letters, digits and '-'")]
+    #[error("the pod needs containers, and names that consist of lower-case letters, digits and '-'")]
     Incomplete,
-    #[error("volume {0:?} needs the API server; a static pod has emptyDir, hostPath and downwardAPI volumes")]
+    #[error("volume {0:?} needs the API server; a static pod supports only emptyDir, hostPath and downwardAPI volumes")]
     Volume(String),
 }
 
@@ -39,14 +39,14 @@ enum Unfit {
 pub(crate) struct Manifests {
     directory: PathBuf,
     node: String,
-    /// The text of each file, and the last pod that it described: a slip in an editor takes no pod down.
+    /// Each file's text and the last valid pod that it described, so that an editing mistake does not stop a pod.
     files: BTreeMap<PathBuf, (String, Option<Arc<Pod>>)>,
 }
 
 impl Manifests {
     pub(crate) fn new(directory: PathBuf, node: String) -> Manifests {
         if let Err(error) = std::fs::create_dir_all(&directory) {
-            tracing::warn!(directory = %directory.display(), %error, "no place for static pods");
+            tracing::warn!(directory = %directory.display(), %error, "cannot create the static pod directory");
         }
         Manifests { directory, node, files: BTreeMap::new() }
     }
@@ -61,7 +61,9 @@ impl Manifests {
             if *known != text {
                 match parse(&text, &self.node) {
                     Ok(new) => *pod = Some(Arc::new(new)),
-                    Err(error) => tracing::warn!(file = %path.display(), %error, "no static pod"),
+                    Err(error) => {
+                        tracing::warn!(file = %path.display(), %error, "ignoring invalid static pod manifest")
+                    }
                 }
                 *known = text;
             }

@@ -1,4 +1,4 @@
-//! Writes ustar archives into memory: what an image layer and an image layout are shipped in.
+//! Writes ustar archives in memory, for image layers and image layouts.
 //!
 //! Only what images need: directories, files, symbolic links. Owner is root and every time is zero, so that equal
 //! contents give equal digests.

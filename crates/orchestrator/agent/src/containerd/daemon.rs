@@ -1,6 +1,6 @@
-//! Starts a private containerd, waits until it serves, stops it; imports images into it.
+//! Starts and stops a private containerd, and imports images into it.
 //!
-//! The process is a child, known by its pid; nothing is ever looked for by name here.
+//! containerd is a child process, identified by its PID and never by name.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -14,40 +14,40 @@ use crate::cri::Runtime;
 
 const START_LIMIT: Duration = Duration::from_secs(20);
 const STOP_LIMIT: Duration = Duration::from_secs(10);
-/// How often a starting containerd is asked whether it serves.
+/// Readiness poll interval during startup.
 const ASK_EVERY: Duration = Duration::from_millis(20);
 
-/// Why containerd could not be started, stopped or fed.
+/// Why containerd could not be started or stopped, or an image not imported.
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
     /// A program is not on this machine.
     #[error("cannot run {program}: {source}; install the packages containerd, runc and containernetworking-plugins")]
     Missing {
-        /// Which.
+        /// The program's name.
         program: &'static str,
-        /// What starting it said.
+        /// The error from starting it.
         source: std::io::Error,
     },
-    /// Files of ours could not be written.
+    /// The configuration files could not be written.
     #[error("cannot prepare {path}: {source}")]
     Files {
         /// The directory of this containerd.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// It ended instead of serving.
-    #[error("containerd ended while starting ({status}); its last words are in {log}")]
+    /// containerd exited during startup.
+    #[error("containerd exited during startup ({status}); see {log}")]
     Ended {
         /// Its exit status.
         status: std::process::ExitStatus,
         /// Where its output is.
         log: PathBuf,
     },
-    /// It runs, but its socket does not answer.
-    #[error("containerd does not serve after {limit:?}; see {log}")]
+    /// containerd is running, but its socket does not respond.
+    #[error("containerd is not ready after {limit:?}; see {log}")]
     Mute {
-        /// How long was waited.
+        /// The timeout that expired.
         limit: Duration,
         /// Where its output is.
         log: PathBuf,
@@ -55,9 +55,9 @@ pub enum DaemonError {
     /// `ctr images import` failed.
     #[error("importing {what} failed: {message}")]
     Import {
-        /// Which image.
+        /// The image reference.
         what: String,
-        /// What ctr or containerd said.
+        /// The error from ctr or containerd.
         message: String,
     },
 }
@@ -82,9 +82,9 @@ impl Daemon {
             .stdin(Stdio::null())
             .stdout(log)
             .stderr(errors)
-            // Pods outlive it anyway; a containerd without its owner would only be in the way of the next.
+            // Pods survive it anyway, and an orphaned containerd would block the next one.
             .kill_on_drop(true)
-            // A Ctrl-C for us is not one for the pods.
+            // Keep a Ctrl-C for this process from reaching the pods.
             .process_group(0)
             .spawn()
             .map_err(|source| DaemonError::Missing { program, source })?;
@@ -108,7 +108,7 @@ impl Daemon {
         self.child.id()
     }
 
-    /// Where it lives.
+    /// Its settings.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
@@ -148,7 +148,7 @@ pub async fn import_image(settings: &Settings, archive: Vec<u8>, reference: &str
     if !output.status.success() || fed.is_err() {
         return Err(failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()));
     }
-    // The CRI half learns of an imported image by an event of its own.
+    // The CRI plugin learns of an imported image asynchronously.
     let runtime = Runtime::new(&settings.socket());
     let deadline = Instant::now() + START_LIMIT;
     loop {

@@ -1,13 +1,13 @@
-//! A node that is shut down in order tells its containers so, while their volumes and their network still work. Stopping
-//! a sandbox would only kill them.
+//! Stops containers gracefully at node shutdown, while their volumes and network still work. Stopping a sandbox would kill
+//! them without a grace period.
 
 use crate::cri::Runtime;
 use crate::names::annotation;
 
-/// Whoever shuts the node down does not wait longer, whatever a pod asks for.
+/// Upper limit on a pod's grace period at node shutdown, in seconds.
 const GRACE_MOST_S: i64 = 10;
 
-/// All at once, each within its grace. What fails here ends with its sandbox.
+/// Stops all containers concurrently, each within its grace period. Any that fail to stop are killed with their sandbox.
 pub(super) async fn stop_containers(runtime: &Runtime) {
     let containers = runtime.containers(&[]).await.unwrap_or_default();
     let stops = containers.iter().map(|container| {

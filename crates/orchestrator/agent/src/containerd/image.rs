@@ -21,9 +21,9 @@ pub enum ImageError {
     /// The static busybox is not there.
     #[error("cannot read {path}: {source}; install the package busybox-static")]
     Busybox {
-        /// Where it was looked for.
+        /// The path that was tried.
         path: PathBuf,
-        /// What reading it said.
+        /// The error from reading it.
         source: std::io::Error,
     },
     /// It is there, but needs libraries that an image of one file does not have.
@@ -56,7 +56,7 @@ pub fn busybox_image(busybox: &Path, references: &[&str]) -> Result<Vec<u8>, Ima
     Ok(layout(&Recipe { references, layer: layer.finish(), entrypoint: &[], command: &["sh"] }))
 }
 
-/// The pause image: a shell that waits for ever, ends at once on SIGTERM and reaps what is left to it.
+/// The pause image: a shell that waits forever, exits on SIGTERM and reaps orphaned processes.
 pub fn pause_image(busybox: &Path, references: &[&str]) -> Result<Vec<u8>, ImageError> {
     let mut layer = Archive::default();
     layer.directory("bin", 0o755);
@@ -141,7 +141,7 @@ fn hex(bytes: &[u8]) -> String {
     crate::names::hex(&Sha256::digest(bytes))
 }
 
-/// This machine in the words of image manifests and of node labels.
+/// This machine's architecture, as named in image manifests and node labels.
 pub(crate) fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -1,5 +1,4 @@
-//! A containerd of our own: its configuration, its pod network, the images that need no registry, starting it and
-//! taking everything it made off the machine again.
+//! The cluster's private containerd: configuration, pod network, built-in images, startup and teardown.
 //!
 //! A cluster never touches the machine's containerd: root, state, socket, bridge, subnet and cgroup are its own, so
 //! that teardown can remove them whole. Rendering is pure; `daemon` and `teardown` do the I/O.
@@ -21,10 +20,10 @@ pub use teardown::{remove_pods, sweep};
 /// The reference of the pause image that [`pause_image`] builds for a private containerd.
 pub const PAUSE_REFERENCE: &str = "cairn.local/pause:1";
 
-/// Where a private containerd lives and what it calls its own.
+/// The paths and names of a private containerd.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Everything of it is beneath this directory.
+    /// The directory that holds all its files.
     pub root: PathBuf,
     /// The pod bridge: an interface name (at most 15 characters) that no other cluster uses.
     pub bridge: String,
@@ -80,7 +79,7 @@ impl Settings {
         self.root.join("state")
     }
 
-    /// The command line that serves this containerd, for whoever supervises processes.
+    /// The command line that runs this containerd, for a process supervisor.
     pub fn command(&self) -> (&'static str, Vec<String>) {
         ("containerd", vec!["--config".into(), self.config_file().display().to_string()])
     }

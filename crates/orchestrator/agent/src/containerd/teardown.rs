@@ -1,8 +1,8 @@
-//! Takes off the machine what a private containerd and its pods made: sandboxes, shims, network namespaces, the
-//! bridge, firewall rules, cgroups, mounts, files.
+//! Removes what a private containerd and its pods created: sandboxes, shims, network namespaces, the bridge, firewall rules,
+//! cgroups, mounts and files.
 //!
-//! First [`remove_pods`] while containerd serves, the orderly way; then stop it; then [`sweep`], which also finds what
-//! a crash left. Everything is recognised by this cluster's own paths and names; nothing of anybody else is touched.
+//! Call [`remove_pods`] while containerd runs, then stop it, then call [`sweep`], which also cleans up after a crash.
+//! Everything is identified by this cluster's own paths and names, so nothing else on the machine is touched.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -28,8 +28,7 @@ pub async fn remove_pods(settings: &Settings) -> Result<(), CriError> {
     Ok(())
 }
 
-/// Removes what is left once containerd is stopped. Idempotent; what cannot be removed is logged and named in the
-/// answer, so that nothing remains unseen.
+/// Removes what is left once containerd has stopped. Idempotent. Logs and returns what could not be removed.
 pub fn sweep(settings: &Settings) -> Vec<String> {
     let mut left = Vec::new();
     let bundles = bundles(settings);
@@ -59,7 +58,7 @@ pub fn sweep(settings: &Settings) -> Vec<String> {
         let _ = std::fs::remove_dir(dir);
     }
     for line in &left {
-        tracing::warn!(left = line, "could not be removed");
+        tracing::warn!(left = line, "cannot remove leftover of the container runtime");
     }
     left
 }
@@ -70,7 +69,7 @@ fn note(left: &mut Vec<String>, path: &Path, result: std::io::Result<()>) {
     }
 }
 
-/// A container's bundle: the only witness of its process and namespaces once containerd is gone.
+/// A container's bundle: the only record of its process and namespaces once containerd is gone.
 struct Bundle {
     id: String,
     pid: Option<Pid>,
@@ -99,7 +98,7 @@ impl Bundle {
         }
     }
 
-    /// Ends the container's first process, if that number is still its own: its cgroup says so.
+    /// Kills the container's init process, after checking by its cgroup that the PID has not been reused.
     fn kill(&self) {
         let Some(pid) = self.pid else { return };
         let cgroup = std::fs::read_to_string(format!("/proc/{}/cgroup", pid.as_raw_nonzero())).unwrap_or_default();
@@ -156,10 +155,9 @@ fn drop_rules(settings: &Settings) {
     drop_shared_chains();
 }
 
-/// The table by which the agent leads callers of Services, which has the bridge's name, and the addresses of load balancers
-/// that it answers for.
+/// Removes the agent's nftables table, which is named after the bridge, and the load balancer addresses on this node.
 fn drop_table(settings: &Settings) {
-    // First the ways to loopback, which only the table guards.
+    // Disable routing to loopback first: only the table guards it.
     let _ = run("ip", &["link", "delete", &overlay_device(&settings.bridge)]);
     let _ = std::fs::write(format!("/proc/sys/net/ipv4/conf/{}/route_localnet", settings.bridge), "0");
     let _ = run("ip", &["address", "flush", "dev", "lo", "label", &answered_label(&settings.bridge)]);

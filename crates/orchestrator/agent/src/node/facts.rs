@@ -1,4 +1,4 @@
-//! What this machine is: processors, memory, disk, addresses, names. Reads /proc, /etc and /sys; writes nothing.
+//! Reads the machine's CPUs, memory, disk, addresses and names from /proc, /etc and /sys.
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
@@ -24,7 +24,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// Looks around. `root` is where pods' data will be.
+    /// Inspects the machine. `root` is the directory for pod data.
     pub(crate) fn look(root: &Path) -> Machine {
         let text = |path: &str| std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
         let system = rustix::system::uname();
@@ -47,7 +47,7 @@ impl Machine {
 }
 
 impl Room {
-    /// Looks at what is left now. What cannot be read is taken to be plenty.
+    /// Measures free memory and disk. A value that cannot be read counts as plentiful.
     pub(crate) fn look(root: &Path, cgroup: &str) -> Room {
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let memory_bytes = u64::try_from(memory(&meminfo, "MemAvailable:")).ok().filter(|bytes| *bytes > 0);

@@ -1,7 +1,7 @@
-//! This node in the API: registers its Node, keeps a Lease alive, writes the status when something about it changes.
+//! Registers the Node, renews its Lease, and writes its status when it changes.
 //!
-//! The heartbeat is the Lease alone; the Node object is left as it is for as long as nothing changed, so that a large
-//! cluster is not kept busy by nodes that are fine.
+//! The Lease is the only heartbeat. The Node object is not rewritten while nothing changes, so healthy nodes put little load
+//! on a large cluster.
 
 pub(crate) mod facts;
 pub(crate) mod object;
@@ -31,11 +31,11 @@ use object::{Identity, Readiness};
 use pressure::Room;
 
 const LEASE_NAMESPACE: &str = "kube-node-lease";
-/// Of the heartbeat.
+/// Lease renewal interval.
 const BEAT: Duration = Duration::from_secs(4);
 /// A node is unreachable when its lease is older than this.
 const LEASE_SECONDS: i32 = 20;
-/// The status is written at least this often, as a sign that somebody looks after it.
+/// Maximum interval between status writes, even if nothing changes.
 const STATUS_LONGEST: Duration = Duration::from_secs(300);
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -44,7 +44,7 @@ pub(crate) struct Registrar {
     pub(crate) client: Client,
     pub(crate) runtime: Runtime,
     pub(crate) identity: Identity,
-    /// Whether the pod network stands, or why not.
+    /// Whether the pod network is ready, or why not.
     pub(crate) network: watch::Receiver<Result<(), String>>,
     pub(crate) machine: Machine,
     pub(crate) in_use: InUse,
@@ -57,7 +57,7 @@ pub(crate) struct Registrar {
 }
 
 impl Registrar {
-    /// Until told to stop. The Node stays; it becomes unreachable when its lease runs out.
+    /// Runs until shutdown. The Node is kept, and becomes unreachable when its lease expires.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
         tokio::select! {
             () = shutdown.cancelled() => {}
@@ -67,7 +67,7 @@ impl Registrar {
 
     async fn keep(&self) {
         let (mut wanted, mut network) = (self.in_use.wanted(), self.network.clone());
-        // An agent that comes back does not call its node unready for the moment that its first rules take.
+        // A restarted agent must not report NotReady just because its first rules are still loading.
         let _ = tokio::time::timeout(BEAT, network.wait_for(Result::is_ok)).await;
         let (mut lease_due, mut status_written) = (Instant::now(), None::<Instant>);
         loop {
@@ -76,7 +76,7 @@ impl Registrar {
             let pause = match result {
                 Ok(()) => lease_due.saturating_duration_since(Instant::now()),
                 Err(error) => {
-                    tracing::warn!(%error, node = self.identity.name, "the Node could not be kept up to date");
+                    tracing::warn!(%error, node = self.identity.name, "cannot update the Node");
                     RETRY
                 }
             };
@@ -88,7 +88,7 @@ impl Registrar {
         }
     }
 
-    /// One look: registration, lease when it is due, status when it differs.
+    /// One iteration: registers the Node, renews the lease if due, and writes the status if it changed.
     async fn round(
         &self,
         names: &BTreeSet<String>,
@@ -128,10 +128,10 @@ impl Registrar {
         Ok(())
     }
 
-    /// A Node that is there keeps what others put on it; our labels and annotations are set again.
+    /// Reapplies the agent's labels and annotations to an existing Node, keeping all others.
     async fn adopt(&self, nodes: &Api<Node>, node: Node) -> Result<Node, kube::Error> {
         let Node { metadata: ours, spec, .. } = object::node(&self.identity, &self.machine);
-        // A host that has joined anew may have another share of the pod network.
+        // A host that has rejoined may have a different pod CIDR.
         let known = node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_ref());
         let moved = self.identity.pod_cidr.as_ref().is_some_and(|pods| Some(pods) != known);
         let missing = |own: &Option<std::collections::BTreeMap<String, String>>, there: &Option<_>| {

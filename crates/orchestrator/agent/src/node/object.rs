@@ -17,7 +17,7 @@ use crate::names::annotation;
 /// The Kubernetes version that clients are told, with our own behind it.
 const VERSION: &str = concat!("v1.32.0+cairn-", env!("CARGO_PKG_VERSION"));
 
-/// What a node is, apart from the machine.
+/// The node's properties that do not come from the machine.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     pub(crate) name: String,
@@ -67,7 +67,7 @@ pub(crate) fn node(identity: &Identity, machine: &Machine) -> Node {
     }
 }
 
-/// The status, grown from the one it has: conditions keep their times, fields of others stay.
+/// Builds the status from the existing one, keeping transition times and fields that others wrote.
 pub(crate) fn status(
     old: &NodeStatus,
     identity: &Identity,
@@ -103,7 +103,7 @@ pub(crate) fn status(
         let short = room.is_short(supply, has_condition(old, supply.condition()));
         set(&mut conditions, supply.condition(), short, supply.words(short), now);
     }
-    let pids = ("KubeletHasSufficientPID", "the node has process ids to give");
+    let pids = ("KubeletHasSufficientPID", "the node has sufficient PIDs available");
     set(&mut conditions, "PIDPressure", false, pids, now);
     set(&mut conditions, "Ready", readiness.ready, (&readiness.reason, &readiness.message), now);
     status.conditions = Some(conditions);

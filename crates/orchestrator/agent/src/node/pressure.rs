@@ -1,18 +1,18 @@
-//! Whether the node runs short of memory or disk, and which pod leaves it then. Pure.
+//! Detects memory and disk pressure, and picks the pod to evict. No I/O.
 
 use std::cmp::Reverse;
 
 const MIB: u64 = 1 << 20;
-/// With less memory than this to give, the kernel soon kills whom it likes.
+/// Memory pressure threshold. Below it, the kernel's OOM killer is about to act.
 const MEMORY_LEAST: u64 = 100 * MIB;
-/// This part of the disk must be free.
+/// Disk pressure threshold, as a divisor of the disk's size.
 const DISK_LEAST_PART: u64 = 20;
-/// Of a large disk, a smaller part is enough.
+/// Upper limit on the disk pressure threshold, for large disks.
 const DISK_LEAST_MOST: u64 = 1024 * MIB;
-/// A pod that would give back less than this is left alone.
+/// A pod is not evicted if that would free less than this.
 const WORTH: u64 = 16 * MIB;
 
-/// What the node has left.
+/// The node's free resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Room {
     pub(crate) memory_bytes: u64,
@@ -21,7 +21,7 @@ pub(crate) struct Room {
     pub(crate) disk_size: u64,
 }
 
-/// What can run short.
+/// A resource that can come under pressure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Supply {
     Memory,
@@ -39,7 +39,7 @@ impl Supply {
         }
     }
 
-    /// As containers ask for it.
+    /// The resource's name in container requests.
     pub(crate) fn resource(self) -> &'static str {
         match self {
             Supply::Memory => "memory",
@@ -50,23 +50,23 @@ impl Supply {
     /// Reason and message of the condition.
     pub(crate) fn words(self, short: bool) -> (&'static str, &'static str) {
         match (self, short) {
-            (Supply::Memory, false) => ("KubeletHasSufficientMemory", "the node has memory to give"),
+            (Supply::Memory, false) => ("KubeletHasSufficientMemory", "the node has sufficient memory available"),
             (Supply::Memory, true) => (
                 "KubeletHasInsufficientMemory",
-                "the node is short of memory: pods that use more than they asked for leave it one by one",
+                "the node is short of memory: pods that exceed their requests are evicted one at a time",
             ),
-            (Supply::Disk, false) => ("KubeletHasNoDiskPressure", "the node has disk to give"),
+            (Supply::Disk, false) => ("KubeletHasNoDiskPressure", "the node has sufficient disk space available"),
             (Supply::Disk, true) => (
                 "KubeletHasDiskPressure",
-                "the node's disk is nearly full: pods that use more than they asked for leave it one by one",
+                "the node's disk is nearly full: pods that exceed their requests are evicted one at a time",
             ),
         }
     }
 }
 
 impl Room {
-    /// Whether too little is left. A node that was short stays so until twice as much is free, so that it does not call pods
-    /// back that it has just sent away.
+    /// Whether the resource is under pressure. Pressure ends only when twice the threshold is free, so that evicted pods are
+    /// not scheduled straight back.
     pub(crate) fn is_short(&self, of: Supply, before: bool) -> bool {
         let (free, least) = match of {
             Supply::Memory => (self.memory_bytes, MEMORY_LEAST),
@@ -76,7 +76,7 @@ impl Room {
     }
 }
 
-/// A pod that may leave, with what it uses of the supply that is short.
+/// An eviction candidate, with its usage of the resource under pressure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Tenant<T> {
     pub(crate) pod: T,
@@ -91,8 +91,8 @@ impl<T> Tenant<T> {
     }
 }
 
-/// Who leaves first: of those that use more than they asked for, the least important, and of these the one that is most
-/// beyond it. So pods that asked for nothing go first, and one that has what it asked for stays.
+/// Picks the pod to evict: among those that exceed their request, the lowest priority, then the largest excess. Pods without
+/// requests therefore go first, and a pod within its request stays.
 pub(crate) fn first_to_leave<T>(tenants: Vec<Tenant<T>>) -> Option<Tenant<T>> {
     let beyond = tenants.into_iter().filter(|tenant| tenant.excess() >= WORTH);
     beyond.min_by_key(|tenant| (tenant.priority, Reverse(tenant.excess())))

@@ -1,9 +1,9 @@
-//! Sends pods away while the node is short of memory or disk: one at a time, and each only after the Node has said so, so
-//! that whoever makes another in its place is led elsewhere.
+//! Node-pressure eviction. Evicts one pod at a time, and only after the Node reports the pressure, so that replacements are
+//! scheduled elsewhere.
 //!
-//! A pod that writes more than its own limits allow leaves too, however much room there is.
+//! A pod that exceeds its own ephemeral storage limits is evicted regardless of pressure.
 //!
-//! A pod leaves by its status alone: once that says that it failed, its worker stops it and takes its volumes away.
+//! Eviction only sets the pod's status to Failed. The pod's worker then stops it and unmounts its volumes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,14 +25,14 @@ use crate::quantity;
 use crate::report::about;
 use crate::statics::is_static;
 
-/// Between two looks.
+/// Check interval.
 const PERIOD: Duration = Duration::from_secs(5);
-/// The files of an evicted pod are waited for no longer: a volume that hangs must not keep the node short.
+/// How long to wait for an evicted pod's files to be removed. A hung volume must not block further evictions.
 const CLEARING: SignedDuration = SignedDuration::from_secs(60);
-/// Pods from this priority on keep the cluster itself alive.
+/// Pods with at least this priority are system-critical.
 const CRITICAL: i32 = 2_000_000_000;
 
-/// See the module's words.
+/// The eviction loop.
 pub(crate) struct Relief {
     pub(crate) context: Shared,
     pub(crate) pods: Directory,
@@ -58,7 +58,7 @@ impl Relief {
                 if room.is_short(supply, false)
                     && let Err(error) = self.relieve(supply).await
                 {
-                    tracing::warn!(%error, resource = supply.resource(), "the node is short, and no pod could be evicted");
+                    tracing::warn!(%error, resource = supply.resource(), "cannot evict a pod to relieve node pressure");
                 }
             }
         }
@@ -89,7 +89,7 @@ impl Relief {
         self.context.volumes.is_present(&pod.uid().unwrap_or_default())
     }
 
-    /// Bytes that a pod would give back.
+    /// The bytes that evicting a pod would free.
     async fn used(&self, pod: &Pod, supply: Supply) -> u64 {
         let mut used = 0;
         let ids = containers(pod).filter_map(|container| container.container_id.as_deref()?.split_once("://"));
@@ -117,12 +117,12 @@ impl Relief {
                 && let Some(message) = self.beyond_limits(&pod).await
                 && let Err(error) = self.evict(&pod, message).await
             {
-                tracing::warn!(%error, pod = pod.name_any(), "is beyond its limits, and could not be evicted");
+                tracing::warn!(%error, pod = pod.name_any(), "cannot evict a pod that exceeds its storage limits");
             }
         }
     }
 
-    /// Which of its own limits of disk a pod has passed. Nothing is measured of one without any.
+    /// The ephemeral storage limit that a pod exceeds, if any. Pods without limits are not measured.
     async fn beyond_limits(&self, pod: &Pod) -> Option<String> {
         let spec = pod.spec.as_ref()?;
         for volume in spec.volumes.as_deref().unwrap_or_default() {
@@ -154,7 +154,7 @@ impl Relief {
                 self.context.events.warning(about(pod, None), EVICTED, message);
                 Ok(())
             }
-            // It changed or went meanwhile: the next look sees it as it is.
+            // The pod changed or was deleted meanwhile. The next check sees its new state.
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
             Err(error) => Err(error),
         }
@@ -163,7 +163,7 @@ impl Relief {
 
 fn shortage(tenant: &Tenant<Arc<Pod>>, short: Supply) -> String {
     let (resource, used, asked) = (short.resource(), tenant.used >> 20, tenant.asked >> 20);
-    format!("The node was low on resource: {resource}. The pod used {used}Mi of it, and had asked for {asked}Mi.")
+    format!("The node was low on resource: {resource}. The pod used {used}Mi and requested {asked}Mi.")
 }
 
 /// A limit of 0 is none.
@@ -180,13 +180,13 @@ fn runs(pod: &Pod) -> bool {
     containers(pod).any(|container| container.state.as_ref().is_some_and(|state| state.running.is_some()))
 }
 
-/// Whether a pod was sent away and still uses what it had.
+/// Whether an evicted pod still holds its resources.
 fn is_leaving(pod: &Pod, has_files: bool, now: Timestamp) -> bool {
     let mut ends = containers(pod).filter_map(|one| one.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref());
     is_evicted(pod) && (runs(pod) || (has_files && ends.any(|end| now.duration_since(end.0) < CLEARING)))
 }
 
-/// Whether it helps to send a pod away. A DaemonSet's would be back at once.
+/// Whether evicting the pod helps. A DaemonSet's pod would be recreated at once.
 fn may_leave(pod: &Pod) -> bool {
     let daemon = pod.owner_references().iter().any(|owner| owner.controller == Some(true) && owner.kind == "DaemonSet");
     let critical = pod.spec.as_ref().and_then(|spec| spec.priority).is_some_and(|priority| priority >= CRITICAL);

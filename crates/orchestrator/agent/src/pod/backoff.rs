@@ -1,5 +1,4 @@
-//! How long to wait before trying again: containers that crash, and steps that fail. Pure arithmetic over times that
-//! are given.
+//! Backoff delays for crashing containers and failed steps. Times are passed in; no clock is read.
 
 use jiff::{SignedDuration, Timestamp};
 
@@ -17,7 +16,7 @@ pub(crate) fn crash_delay(streak: u32) -> SignedDuration {
     }
 }
 
-/// The number of crashes in a row, counted up by one that ran for `ran`.
+/// The number of consecutive crashes after one more, by a container that ran for `ran`.
 pub(crate) fn crash_streak(streak: u32, ran: SignedDuration) -> u32 {
     if ran >= RECOVERED { 1 } else { streak.saturating_add(1) }
 }

@@ -1,4 +1,4 @@
-//! A container in the words of CRI: command, environment, mounts, resources, rights. Pure.
+//! Builds a container's CRI configuration: command, environment, mounts, resources and security context. No I/O.
 
 use std::collections::HashMap;
 
@@ -11,18 +11,18 @@ use super::spec::PodKey;
 use crate::names::{annotation, label};
 use crate::quantity;
 
-/// What was found out for this container before it could be described.
+/// The resolved inputs for a container's configuration.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ingredients {
     /// The reference under which the runtime knows the image.
     pub(crate) image: String,
-    /// Whom the image runs as: a number, a name, or nothing for root.
+    /// The image's user: a number, a name, or empty for root.
     pub(crate) image_user: String,
     pub(crate) environment: Vec<(String, String)>,
     pub(crate) mounts: Vec<cri::Mount>,
     pub(crate) devices: Vec<cri::Device>,
     pub(crate) attempt: u32,
-    /// Bytes of memory of the node, for the kernel's choice of victims.
+    /// The node's memory in bytes, for the OOM score.
     pub(crate) node_memory: i64,
 }
 
@@ -47,12 +47,12 @@ const MASKED: [&str; 11] = [
 ];
 const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// The log file of one life of a container, relative to the pod's log directory.
+/// The log file of one attempt of a container, relative to the pod's log directory.
 pub(crate) fn log_path(name: &str, attempt: u32) -> String {
     format!("{name}/{attempt}.log")
 }
 
-/// Where a container leaves its last words.
+/// The container's termination message path.
 pub(crate) fn termination_path(container: &Container) -> &str {
     container.termination_message_path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/dev/termination-log")
 }
@@ -126,7 +126,7 @@ fn resources(pod: &Pod, container: &Container, node_memory: i64) -> cri::LinuxCo
     }
 }
 
-/// Best-effort pods go first, guaranteed ones last, those in between by how little of the node they asked for.
+/// The OOM score: best-effort pods are killed first, guaranteed pods last, the others by their share of node memory requested.
 fn oom_score(pod: &Pod, request: i64, node_memory: i64) -> i64 {
     match pod.status.as_ref().and_then(|status| status.qos_class.as_deref()) {
         Some("Guaranteed") => -997,

@@ -1,4 +1,4 @@
-//! What every pod's worker shares: the node's facts and its doors to runtime, API server, volumes and events.
+//! State shared by all pod workers: node information and handles to the runtime, API server, volumes and events.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// What the runtime has of one pod.
+    /// A pod's sandboxes and containers in the runtime.
     pub(crate) async fn observe(&self, key: &PodKey) -> Result<Observed, CriError> {
         let labels = [(label::POD_UID, key.uid.as_str()), (label::NODE, self.node.name.as_str())];
         let (sandboxes, containers) =
@@ -59,7 +59,7 @@ impl Context {
         Ok(observed)
     }
 
-    /// What a pod's environment and downward files say about where it is.
+    /// The node and network values for a pod's environment and downward API files.
     pub(crate) fn surroundings(&self, observed: &Observed, host_network: bool) -> Surroundings {
         let own = observed.ready_sandbox().map(|sandbox| sandbox.addresses.clone()).unwrap_or_default();
         Surroundings {
@@ -72,5 +72,5 @@ impl Context {
     }
 }
 
-/// How workers hold it.
+/// A shared handle to the context.
 pub(crate) type Shared = Arc<Context>;

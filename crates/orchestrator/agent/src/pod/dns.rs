@@ -1,9 +1,9 @@
-//! What a pod's resolv.conf and hosts file say. Pure.
+//! Builds a pod's resolv.conf and hosts file. No I/O.
 
 use cairn_proto::cri::DnsConfig;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
-/// The cluster's name service, where there is one.
+/// The cluster's DNS settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClusterDns {
     pub(crate) servers: Vec<String>,
@@ -32,7 +32,7 @@ pub(crate) fn resolver(namespace: &str, spec: &PodSpec, cluster: &ClusterDns, no
                 options: vec!["ndots:5".into()],
             }
         }
-        // Without a name service of the cluster its policies mean the node's.
+        // Without cluster DNS, the cluster policies fall back to the node's resolvers.
         _ => parse(node),
     };
     if let Some(own) = &spec.dns_config {

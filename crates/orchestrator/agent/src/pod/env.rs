@@ -18,19 +18,19 @@ pub(crate) struct Sources {
     pub(crate) secrets: BTreeMap<String, Secret>,
 }
 
-/// What the pod's own fields cannot tell.
+/// Values that come from the node or the runtime, not from the pod.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Surroundings {
     pub(crate) pod_addresses: Vec<String>,
     pub(crate) host_address: String,
-    /// The address of the Service `kubernetes`, where this node leads callers of Services.
+    /// The address of the `kubernetes` Service, if this node routes Services.
     pub(crate) api_service: Option<String>,
     /// What "no limit" means on this node.
     pub(crate) cpu_milli: i128,
     pub(crate) memory_bytes: i128,
 }
 
-/// A reference that leads nowhere.
+/// A reference that cannot be resolved.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ConfigError {
     #[error("{kind} \"{name}\" not found; create it in namespace {namespace}, or mark the reference optional")]

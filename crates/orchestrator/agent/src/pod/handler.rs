@@ -24,7 +24,7 @@ pub(crate) enum Action {
         service: String,
     },
     Sleep(Duration),
-    /// Something this agent does not speak.
+    /// An action that this agent does not support.
     Unknown(&'static str),
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct Request {
     tls: bool,
 }
 
-/// As much of an answer as an event shows.
+/// Maximum bytes of a response to show in an event.
 const ANSWER_MAX: usize = 256;
 
 impl Action {
@@ -63,7 +63,7 @@ impl Action {
             .unwrap_or(Action::Unknown("a hook without an action"))
     }
 
-    /// Does it; the error is what to tell the user.
+    /// Runs the action. The error is a message for the user.
     pub(crate) async fn run(&self, runtime: &Runtime, id: &str, limit: Duration) -> Result<(), String> {
         let outcome = match self {
             Action::Exec(command) => return exec(runtime, id, command, limit).await,
@@ -81,7 +81,7 @@ impl Action {
             }
             Action::Unknown(what) => return Err(format!("{what} is not supported by this agent")),
         };
-        outcome.unwrap_or_else(|_| Err(format!("not answered within {} s", limit.as_secs_f64())))
+        outcome.unwrap_or_else(|_| Err(format!("timed out after {} s", limit.as_secs_f64())))
     }
 }
 

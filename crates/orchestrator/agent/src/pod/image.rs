@@ -1,4 +1,4 @@
-//! The image of a container: there already, pulled, or refused with the cause, as its pull policy says.
+//! Finds or pulls a container's image according to its pull policy.
 
 use base64::Engine as _;
 use cairn_proto::cri;
@@ -10,7 +10,7 @@ use super::container::non_root;
 use crate::cri::{CriError, Runtime};
 use crate::report::{Events, about};
 
-/// Pulls at a time on this node; the others wait their turn.
+/// Maximum number of concurrent pulls on this node.
 const PULLS: usize = 3;
 const DOCKER_HUB: &str = "docker.io";
 
@@ -35,7 +35,7 @@ impl Images {
         Images { runtime, client, events, places: Semaphore::new(PULLS) }
     }
 
-    /// Makes sure that the container's image is here; whom it runs as, by number or name.
+    /// Ensures that the container's image is present. Returns the image's user, as a number or a name.
     pub(crate) async fn ensure(&self, pod: &Pod, container: &Container) -> Result<String, ImageProblem> {
         let reference = container.image.clone().unwrap_or_default();
         let present = self.find(&reference).await?;
@@ -56,7 +56,7 @@ impl Images {
                 self.pull(pod, container, &reference, present.is_some()).await?;
                 self.find(&reference).await?.ok_or_else(|| ImageProblem {
                     reason: "ImageInspectError",
-                    message: format!("image \"{reference}\" was pulled and is not there"),
+                    message: format!("image \"{reference}\" was pulled, but the runtime does not list it"),
                 })?
             }
         };

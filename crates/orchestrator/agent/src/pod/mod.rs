@@ -1,5 +1,5 @@
-//! One pod on this node: what it is (`spec`), what is (`observe`), what to do (`plan`), what to say (`status`), and
-//! the worker that does it.
+//! Runs one pod: reads its spec (`spec`), observes the runtime (`observe`), plans steps (`plan`), computes its status
+//! (`status`), and executes the steps (`worker`).
 
 mod backoff;
 mod container;

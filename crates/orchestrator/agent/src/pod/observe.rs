@@ -1,4 +1,4 @@
-//! What the runtime says about one pod, in the words the planning uses. Conversions only.
+//! Converts the runtime's view of a pod into the types that planning uses.
 
 use cairn_proto::cri;
 use jiff::Timestamp;
@@ -38,7 +38,7 @@ pub(crate) struct Contained {
     pub(crate) made_of: Option<String>,
 }
 
-/// Where in its life a container is.
+/// A container's lifecycle state.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum State {
     Created,

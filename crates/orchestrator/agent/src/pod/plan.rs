@@ -1,8 +1,7 @@
-//! What to do next for one pod: a pure function from what is wanted and what is to a short list of steps.
+//! Plans the next steps for one pod from its desired and observed state. No I/O.
 //!
-//! It is asked again after every step and every change, so it remembers nothing; whoever restarts the agent loses
-//! nothing. Volumes come before the sandbox, the sandbox before init containers, those before the main ones; on the
-//! way out everything in reverse, and only then does the object go. It never performs anything.
+//! The plan is recomputed after every step and change and keeps no state, so restarting the agent loses nothing. Startup
+//! order is volumes, sandbox, init containers, main containers. Shutdown runs in reverse, and the API object is deleted last.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +12,13 @@ use super::backoff::{Hold, RECOVERED, crash_delay};
 use super::observe::{Contained, Observed, Sandbox, State};
 use super::spec::{self, Restart, Role};
 
-/// Everything the decision rests on.
+/// The input state for the plan.
 pub(crate) struct Facts<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) now: Timestamp,
     pub(crate) observed: &'a Observed,
     pub(crate) volumes: Volumes,
-    /// Seconds of grace, once the pod has to go.
+    /// The grace period in seconds, once the pod must stop.
     pub(crate) stop: Option<i64>,
     /// Steps that failed and wait for their next try.
     pub(crate) holds: &'a BTreeMap<Gate, Hold>,
@@ -31,7 +30,7 @@ pub(crate) struct Facts<'a> {
     pub(crate) starting: &'a BTreeSet<String>,
 }
 
-/// How far the pod's volumes are.
+/// The mount state of the pod's volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Volumes {
     /// Nothing of them is on this node.
@@ -42,7 +41,7 @@ pub(crate) enum Volumes {
     Mounted,
 }
 
-/// What can be held back after a failure.
+/// A group of steps that backs off together after a failure.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Gate {
     Volumes,
@@ -78,7 +77,7 @@ pub(crate) enum Step {
         id: String,
     },
     UnmountVolumes,
-    /// Nothing is left on this node: the object may go.
+    /// Nothing is left on this node: delete the API object.
     Forget,
 }
 
@@ -152,12 +151,12 @@ impl Facts<'_> {
     }
 }
 
-/// Whether the pod has done what it was to do and nothing of it starts again.
+/// Whether the pod has finished and no container will restart.
 pub(crate) fn is_over(pod: &Pod, pod_spec: &PodSpec, observed: &Observed) -> bool {
     if spec::ended_in_api(pod) {
         return true;
     }
-    // What runs is not over, and what an agent before us recorded in the API counts as much as what the runtime knows.
+    // An exit that a previous agent recorded in the API counts as much as one that the runtime reports.
     let exit = |name: &str| match observed.newest(name) {
         Some(container) => container.exit().map(|exit| exit.code),
         None => spec::recorded_exit(pod, name),
@@ -189,13 +188,13 @@ fn rest(facts: &Facts<'_>, plan: &mut Plan) {
     if facts.volumes != Volumes::Gone {
         plan.steps.push(Step::UnmountVolumes);
     }
-    // What the containers of an evicted pod wrote is the room that the node is waiting for.
+    // Removing an evicted pod's containers frees the disk space that the node needs.
     if plan.steps.is_empty() && spec::is_evicted(facts.pod) {
         plan.steps.extend(facts.observed.containers.iter().map(|life| Step::RemoveContainer { id: life.id.clone() }));
     }
 }
 
-/// A pod that has to go: main containers, then sidecars, then the network, the volumes, the remains, the object.
+/// Terminates a pod: main containers, sidecars, network, volumes, leftovers, and last the API object.
 fn wind_down(facts: &Facts<'_>, pod_spec: &PodSpec, grace_s: i64, plan: &mut Plan) {
     let is_sidecar = |name: &str| matches!(spec::container(pod_spec, name), Some((Role::Sidecar, _)));
     let mut running = running_ids(facts, |container| !is_sidecar(&container.name));
@@ -210,7 +209,7 @@ fn wind_down(facts: &Facts<'_>, pod_spec: &PodSpec, grace_s: i64, plan: &mut Pla
     if facts.volumes != Volumes::Gone {
         plan.steps.push(Step::UnmountVolumes);
     }
-    // The last states are reported between two plans, so remains go only when nothing else is left to do.
+    // Final states are reported between two plans, so leftovers are removed only when nothing else remains to do.
     if !plan.steps.is_empty() {
         return;
     }
@@ -275,7 +274,7 @@ fn tend(facts: &Facts<'_>, pod_spec: &PodSpec, sandbox: &Sandbox, who: (Role, &s
         return false;
     };
     let wanted = spec::container(pod_spec, name).map(|(_, wanted)| wanted);
-    // Only where every end is followed by a start: elsewhere stopping it might end the pod.
+    // Only if the container is always restarted. Otherwise stopping it might end the pod.
     let outdated = spec::restart_of(pod_spec, role) == Restart::Always
         && container.made_of.is_some()
         && wanted.is_some_and(|wanted| wanted.image != container.made_of);
@@ -347,7 +346,7 @@ fn stop_sandboxes(facts: &Facts<'_>, but: Option<&Sandbox>, plan: &mut Plan) {
     plan.steps.extend(others.map(|sandbox| Step::StopSandbox { id: sandbox.id.clone() }));
 }
 
-/// Of each container the newest two stay (the last one's log is asked for), of the sandboxes the newest two.
+/// Keeps the newest two of each container (for `logs --previous`) and the newest two sandboxes.
 fn collect_garbage(facts: &Facts<'_>, plan: &mut Plan) {
     let mut seen: BTreeMap<&str, u32> = BTreeMap::new();
     for container in &facts.observed.containers {

@@ -1,4 +1,4 @@
-//! Stories of the planning function: a pod, what the runtime shows, and the steps that must follow.
+//! Planning scenarios: a pod, the runtime's state, and the expected steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use super::backoff::Hold;
 use super::observe::{Contained, Exit, Observed, Sandbox, State};
 use super::plan::{Facts, Gate, Plan, Step, Volumes, plan};
 
-/// A story's stage; every test changes what it is about.
+/// A test fixture. Each test changes the part that it is about.
 struct Stage {
     pod: Pod,
     observed: Observed,

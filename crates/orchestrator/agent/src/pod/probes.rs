@@ -19,7 +19,7 @@ use super::spec;
 use crate::cri::Runtime;
 use crate::report::{Events, about};
 
-/// A probe that keeps failing in the same way is an event this often.
+/// Minimum interval between events for a probe that keeps failing in the same way.
 const SAY_AGAIN: Duration = Duration::from_secs(10);
 
 /// What the probes of one container say.
@@ -50,7 +50,7 @@ impl Drop for Watched {
 }
 
 impl Probes {
-    /// `nudge` is rung when something changed.
+    /// `nudge` is notified when a result changes.
     pub(crate) fn new(runtime: Runtime, events: Events, nudge: Arc<Notify>) -> Probes {
         Probes { runtime, events, nudge, watched: BTreeMap::new() }
     }
@@ -67,8 +67,7 @@ impl Probes {
             if any.iter().all(|probe| probe.is_none()) || self.watched.contains_key(&life.id) {
                 continue;
             }
-            // What an agent before this one found out goes on until a probe says otherwise: a restart of the agent does
-            // not take a pod out of service.
+            // Start from the results that a previous agent recorded, so that an agent restart does not take a pod out of service.
             let (was_started, was_ready) = recorded(pod, &life.id);
             let started = container.startup_probe.is_none() || was_started;
             let ready = container.readiness_probe.is_none() || was_ready;
@@ -112,7 +111,7 @@ impl Probes {
     }
 }
 
-/// Whether the API has this life of a container as started and as ready.
+/// Whether the API reports this container as started and as ready.
 fn recorded(pod: &Pod, id: &str) -> (bool, bool) {
     let status = pod.status.as_ref();
     let mut entries = status
@@ -196,7 +195,7 @@ impl Prober {
         tokio::join!(liveness, readiness);
     }
 
-    /// Probes in the probe's rhythm; each decision is applied, until one ends it.
+    /// Probes periodically and applies each decision until `apply` breaks.
     async fn watch(&self, probe: &Probe, name: &str, apply: impl Fn(&mut Health, Decision) -> ControlFlow<()>) {
         let seconds = |value: Option<i32>, otherwise: i32| {
             Duration::from_secs(value.unwrap_or(otherwise).max(0).unsigned_abs().into())
@@ -210,7 +209,7 @@ impl Prober {
         loop {
             let answer = action.run(&self.runtime, &self.id, limit).await;
             if let Err(message) = answer.as_ref().map_err(String::clone) {
-                // The same words again are said again only after a while.
+                // Rate limit identical events.
                 if said.as_ref().is_none_or(|(words, at)| *words != message || at.elapsed() >= SAY_AGAIN) {
                     let event = format!("{name} probe failed: {message}");
                     self.events.warning(about(&self.pod, Some(&self.container.name)), "Unhealthy", event);

@@ -1,4 +1,4 @@
-//! A pod's sandbox in the words of CRI: identity, network, namespaces, log directory. Pure.
+//! Builds a pod's CRI sandbox configuration: identity, network, namespaces and log directory. No I/O.
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +20,7 @@ pub(crate) struct NodeFacts {
     pub(crate) resolv_conf: String,
 }
 
-/// Host names end where Linux ends them.
+/// Maximum length of a host name.
 const HOSTNAME_MAX: usize = 63;
 
 /// The sandbox of this pod.
@@ -37,7 +37,7 @@ pub(crate) fn sandbox_config(pod: &Pod, key: &PodKey, attempt: u32, node: &NodeF
             namespace: key.namespace.clone(),
             attempt,
         }),
-        // With the node's network comes the node's name, and the runtime refuses to set it.
+        // A host-network pod has the node's host name, and the runtime refuses to set it.
         hostname: if spec::host_network(pod) { String::new() } else { hostname(pod, node) },
         log_directory: log_directory(&node.log_root, key).display().to_string(),
         dns_config: Some(dns::resolver(&key.namespace, pod_spec, &node.dns, &node.resolv_conf)),
@@ -74,7 +74,7 @@ pub(crate) fn log_owner(path: &Path) -> Option<&str> {
     Some(path.file_name()?.to_str()?.rsplit_once('_')?.1)
 }
 
-/// What the pod calls itself.
+/// The pod's host name.
 pub(crate) fn hostname(pod: &Pod, node: &NodeFacts) -> String {
     if spec::host_network(pod) {
         return node.hostname.clone();

@@ -9,10 +9,10 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 /// Seconds between the stop signal and SIGKILL when the pod does not say.
 const GRACE_DEFAULT_S: i64 = 30;
 
-/// The reason by which everybody knows a pod that its node sent away.
+/// The status reason of a pod that its node evicted.
 pub(crate) const EVICTED: &str = "Evicted";
 
-/// What identifies one life of a pod.
+/// Identifies a pod, distinguishing it from others that had the same name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct PodKey {
     pub(crate) namespace: String,
@@ -37,7 +37,7 @@ impl std::fmt::Display for PodKey {
 /// When a container runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// To its end, before the next one.
+    /// Runs to completion before the next one starts.
     Init,
     /// Started in order with the init containers, but kept running beside the main ones.
     Sidecar,

@@ -51,7 +51,7 @@ fn config_error(message: impl ToString) -> StartProblem {
 }
 
 impl Context {
-    /// Makes sure that the image is there: the part of a start that may take long and may be interrupted. Its user.
+    /// Ensures that the image is present and returns its user. This is the slow, interruptible part of a start.
     pub(crate) async fn image_for(&self, pod: &Pod, container: &Container) -> Result<String, StartProblem> {
         Ok(self.images.ensure(pod, container).await?)
     }
@@ -72,7 +72,7 @@ impl Context {
         let sandbox_config = sandbox::sandbox_config(pod, key, sandbox_attempt, &self.node);
         let logs = sandbox::log_directory(&self.node.log_root, key).join(&container.name);
         std::fs::create_dir_all(&logs)
-            .map_err(|error| config_error(format!("making the log directory {}: {error}", logs.display())))?;
+            .map_err(|error| config_error(format!("creating the log directory {}: {error}", logs.display())))?;
         let config = container::container_config(pod, key, container, &self.node, with);
         let created = self.runtime.create_container(start.sandbox, config, sandbox_config).await;
         let failed = |reason| {
@@ -97,7 +97,7 @@ impl Context {
         let Err(message) = action.run(&self.runtime, id, POST_START_LIMIT).await else { return Ok(()) };
         let message = format!("PostStartHook failed, so the container is killed: {message}");
         let stopped = self.runtime.stop_container(id, spec::grace_s(pod)).await;
-        tracing::debug!(?stopped, "stopped after its hook failed");
+        tracing::debug!(?stopped, "stopped container after its postStart hook failed");
         Err(StartProblem { reason: "PostStartHookError", message })
     }
 
@@ -140,7 +140,7 @@ impl Context {
         }
         let words = words::file(&pod_dir, &container.name, attempt);
         let made = words.parent().map_or(Ok(()), std::fs::create_dir_all).and_then(|()| empty_file(&words));
-        made.map_err(|error| config_error(format!("making the termination message file: {error}")))?;
+        made.map_err(|error| config_error(format!("creating the termination message file: {error}")))?;
         mounts.push(plain(container::termination_path(container), &words, false));
         Ok(mounts)
     }
@@ -182,7 +182,7 @@ impl Context {
                 let pins = self.volumes.subpaths(&start.key.uid);
                 let target = pins.join(&mount.name).join(&start.container.name).join(index.to_string());
                 let (volume, part) = (place.path.clone(), path.to_owned());
-                // The volume may be one that does not answer: not on a thread that others need.
+                // The volume may hang, so do not block a runtime thread.
                 let pinned = tokio::task::spawn_blocking(move || pin(&volume, &part, &target)).await;
                 pinned.map_err(std::io::Error::other).flatten().map_err(|error| {
                     config_error(format!("subPath \"{path}\" of volume \"{}\": {error}", mount.name))
@@ -206,7 +206,8 @@ impl Context {
 
 fn devices(start: &Start<'_>) -> Result<Vec<cri::Device>, StartProblem> {
     let device = |wanted: &VolumeDevice| {
-        let unfit = || format!("volume \"{}\" is no claim with volumeMode Block; name it in volumeMounts", wanted.name);
+        let unfit =
+            || format!("volume \"{}\" is not a claim with volumeMode Block; list it in volumeMounts", wanted.name);
         let place = start.mounted.get(&wanted.name).filter(|place| place.block).ok_or_else(|| config_error(unfit()))?;
         Ok(cri::Device {
             container_path: wanted.device_path.clone(),

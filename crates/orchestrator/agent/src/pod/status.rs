@@ -1,5 +1,4 @@
-//! What the agent says about a pod: phase, conditions, container states. A pure function of what it knows; whether
-//! that differs from what the API has is somebody else's question.
+//! Computes a pod's status: phase, conditions and container states. No I/O; the worker decides whether to write it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +13,7 @@ use super::observe::{Contained, Exit, Observed, State};
 use super::plan::Waiting;
 use super::spec::{self, Restart, Role};
 
-/// Everything a status rests on.
+/// The input state for a status.
 pub(crate) struct Report<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) observed: &'a Observed,
@@ -23,7 +22,7 @@ pub(crate) struct Report<'a> {
     pub(crate) unready: &'a BTreeSet<String>,
     /// Running containers whose startup probe has not passed, by id.
     pub(crate) starting: &'a BTreeSet<String>,
-    /// Last words of ended containers, by id.
+    /// Termination messages by container ID.
     pub(crate) messages: &'a BTreeMap<String, String>,
     pub(crate) runtime: &'a str,
     pub(crate) host_address: &'a str,
@@ -31,7 +30,7 @@ pub(crate) struct Report<'a> {
     pub(crate) now: Timestamp,
 }
 
-/// The pod's status, grown from the one it has.
+/// Builds the pod's status from the existing one.
 pub(crate) fn status(report: &Report<'_>) -> PodStatus {
     let mut status = report.pod.status.clone().unwrap_or_default();
     let empty = PodSpec::default();
@@ -81,7 +80,7 @@ fn container_status(report: &Report<'_>, role: Role, container: &Container) -> C
         (None, State::Created) => waiting_state(creating(report)),
         (None, _) => ended_or_running(report, newest),
     };
-    // A waiting container shows how its last life ended; any other shows the life before.
+    // A waiting container shows how its last attempt ended; any other shows the attempt before.
     let last = if waiting.is_some() { Some(newest) } else { report.observed.previous(name) };
     let last = last.filter(|life| life.exit().is_some()).map(|life| ended_or_running(report, life));
     let started = newest.is_running() && waiting.is_none() && !report.starting.contains(&newest.id);
@@ -115,7 +114,7 @@ fn unseen(report: &Report<'_>, container: &Container, old: Option<&ContainerStat
             terminated: Some(ContainerStateTerminated {
                 exit_code: 137,
                 reason: Some("ContainerStatusUnknown".into()),
-                message: Some("the container was gone from the runtime before its end was seen".into()),
+                message: Some("the container disappeared from the runtime before its exit was observed".into()),
                 started_at: running.started_at.clone(),
                 container_id: before.container_id.clone(),
                 ..Default::default()
@@ -187,7 +186,7 @@ fn terminated(report: &Report<'_>, life: &Contained, exit: &Exit) -> ContainerSt
     }
 }
 
-/// The message already on record for this life: its file may be gone with the pod's volumes.
+/// The termination message already recorded for this container. Its file may have been removed with the pod's volumes.
 fn said_before(pod: &Pod, name: &str, id: &str) -> Option<String> {
     let old = old_status(pod, name)?;
     let states = [&old.state, &old.last_state].into_iter().flatten();

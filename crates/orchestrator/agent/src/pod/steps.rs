@@ -85,7 +85,7 @@ impl Worker {
         let logs = sandbox::log_directory(&node.log_root, &self.key);
         std::fs::create_dir_all(&logs).map_err(|error| failed(format!("making {}: {error}", logs.display())))?;
         let config = sandbox::sandbox_config(pod, &self.key, attempt, node);
-        // Written anew with the new address, by the first container that starts.
+        // The first container to start rewrites it with the new address.
         let _ = std::fs::remove_file(self.context.volumes.pod_dir(&self.key.uid).join("etc-hosts"));
         self.context.runtime.run_sandbox(config).await.map(drop).map_err(|error| failed(error.to_string()))
     }
@@ -111,8 +111,8 @@ impl Worker {
         started.map_err(|problem| failure(problem, START_LONGEST))
     }
 
-    /// All at once: the preStop hook, the stop signal, and after the grace the end. A grace that is shortened meanwhile
-    /// counts from now.
+    /// Stops containers concurrently: preStop hook, stop signal, then SIGKILL after the grace period. A grace period that is
+    /// shortened meanwhile counts from that moment.
     async fn stop_containers(
         &mut self,
         pod: &Pod,
@@ -154,14 +154,15 @@ impl Worker {
         if let Some((hook, container)) = hook.filter(|_| grace_s > 0 && life.is_running()) {
             let action = Action::of_hook(hook, container, address);
             let run = action.run(&self.context.runtime, &life.id, grace);
-            let outcome =
-                tokio::time::timeout(grace, run).await.unwrap_or_else(|_| Err("it outlasted the grace".into()));
+            let outcome = tokio::time::timeout(grace, run)
+                .await
+                .unwrap_or_else(|_| Err("the hook exceeded the grace period".into()));
             if let Err(message) = outcome {
                 let message = format!("PreStopHook failed: {message}");
                 self.context.events.warning(about(pod, Some(&life.name)), "FailedPreStopHook", message);
             }
         }
-        // The hook's time counts; two seconds remain in any case for a process that wants to end well.
+        // The hook's time counts against the grace period, but the process always gets two seconds to exit cleanly.
         let left = grace.saturating_sub(begun.elapsed()).as_secs();
         let left = i64::try_from(left).unwrap_or(i64::MAX).max(grace_s.min(2));
         self.context.runtime.stop_container(&life.id, left).await

@@ -1,4 +1,4 @@
-//! Last words: what a container left in its termination message file, or at the end of its log.
+//! Reads a container's termination message from its file, or from the end of its log.
 
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ const WORDS_MAX: u64 = 4096;
 const LOG_MAX: u64 = 2048;
 const LOG_LINES: usize = 80;
 
-/// The file behind `terminationMessagePath` of one life of a container.
+/// The file behind `terminationMessagePath` for one attempt of a container.
 pub(crate) fn file(pod_dir: &Path, name: &str, attempt: u32) -> PathBuf {
     pod_dir.join("containers").join(name).join(attempt.to_string())
 }

@@ -1,7 +1,7 @@
-//! The worker of one pod: looks at what is, asks for a plan, says how it stands, does the steps, and waits for news.
+//! The per-pod worker loop: observe, plan, report status, execute the steps, wait for a change.
 //!
-//! One worker for each pod, one step at a time. It holds nothing that the runtime, the disk or the API does not also
-//! hold, but back-offs and last words: an agent that is killed and started again goes on where it was.
+//! A worker runs one step at a time. Apart from backoffs and termination messages, all its state is also in the runtime, on
+//! disk or in the API, so a restarted agent resumes where it stopped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,9 +31,9 @@ use crate::volumes::Mounted;
 /// What the API server wants of a pod.
 #[derive(Clone, Debug)]
 pub(crate) enum Desired {
-    /// It exists; its deletion timestamp says whether it has to go.
+    /// The pod exists. Its deletion timestamp says whether it must stop.
     Present(Arc<Pod>),
-    /// It is not there any more; what is left here has to go.
+    /// The pod was deleted from the API; clean up what is left on this node.
     Gone(Arc<Pod>),
 }
 
@@ -53,7 +53,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Volumes that are files are compared with their sources this often.
 const REFRESH: Duration = Duration::from_secs(60);
 
-/// See the module's words.
+/// Manages one pod.
 pub(crate) struct Worker {
     pub(super) context: Shared,
     pub(super) key: PodKey,
@@ -65,7 +65,7 @@ pub(crate) struct Worker {
     pub(super) holds: BTreeMap<Gate, Hold>,
     pub(super) streaks: BTreeMap<String, u32>,
     messages: BTreeMap<String, String>,
-    /// The attempt whose wait was an event, by container.
+    /// The last attempt for which a back-off event was recorded, by container.
     told: BTreeMap<String, u32>,
     pub(super) probes: Probes,
     refreshed: Instant,
@@ -110,7 +110,7 @@ impl Worker {
             let observed = match self.context.observe(&self.key).await {
                 Ok(observed) => observed,
                 Err(error) => {
-                    tracing::warn!(pod = %self.key, %error, "the runtime did not answer");
+                    tracing::warn!(pod = %self.key, %error, "cannot query the container runtime");
                     self.wait(Some(RETRY)).await;
                     continue;
                 }
@@ -139,7 +139,7 @@ impl Worker {
             last = Some(tried);
             for step in plan.steps {
                 if step == Step::Forget && !reported {
-                    // The last states are said before the object goes.
+                    // Report the final states before deleting the object.
                     self.wait(Some(RETRY)).await;
                     break;
                 }
@@ -164,7 +164,7 @@ impl Worker {
         }
     }
 
-    /// Takes over what an observation tells: last words, probes to start.
+    /// Processes an observation: reads termination messages and starts probes.
     fn notice(&mut self, pod: &Arc<Pod>, observed: &Observed) {
         let alive: Vec<&String> = observed.containers.iter().map(|life| &life.id).collect();
         self.messages.retain(|id, _| alive.contains(&id));
@@ -239,7 +239,7 @@ impl Worker {
             self.written = Some(pod);
             return true;
         }
-        // The version makes it a conflict when somebody else wrote a condition meanwhile; we come back with theirs.
+        // The resource version turns a concurrent write of a condition into a conflict; the retry includes that condition.
         let meta = json!({"uid": self.key.uid, "resourceVersion": pod.metadata.resource_version});
         let patch = Patch::Merge(json!({"metadata": meta, "status": change}));
         let written = self.pods().patch_status(&self.key.name, &PatchParams::default(), &patch).await;
@@ -251,7 +251,7 @@ impl Worker {
             // Gone, or newer than what we saw: the watch brings it.
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => status.code == 404,
             Err(error) => {
-                tracing::warn!(pod = %self.key, %error, "the status could not be written");
+                tracing::warn!(pod = %self.key, %error, "cannot write the pod status");
                 false
             }
         }
@@ -261,7 +261,7 @@ impl Worker {
         Api::namespaced(self.context.client.clone(), &self.key.namespace)
     }
 
-    /// Books a step's outcome: a failure holds its gate. True when the next step may follow.
+    /// Records a step's outcome; a failure puts its gate into backoff. Returns true if the next step may run.
     fn settle(&mut self, gate: Gate, done: Result<(), Failure>, pod: &Pod) -> bool {
         let Err(failure) = done else {
             self.holds.remove(&gate);
@@ -270,7 +270,7 @@ impl Worker {
         if failure.reason == Failure::INTERRUPTED {
             return false;
         }
-        tracing::warn!(pod = %self.key, reason = failure.reason, message = failure.message, "a step failed");
+        tracing::warn!(pod = %self.key, reason = failure.reason, message = failure.message, "pod sync step failed");
         let container = if let Gate::Container(name) = &gate { Some(name.as_str()) } else { None };
         let whom = crate::report::about(pod, container);
         self.context.events.warning(whom, failure.event, failure.message.clone());
@@ -282,7 +282,7 @@ impl Worker {
         go_on
     }
 
-    /// How long to wait without news.
+    /// How long to wait if nothing changes.
     fn pause(&self, pod: &Pod, plan: &Plan, reported: bool) -> Option<Duration> {
         let until = plan.wake_at.map(|at| at.duration_since(Timestamp::now()).max(SignedDuration::from_millis(1)));
         let until = until.and_then(|wait| Duration::try_from(wait).ok());
@@ -306,7 +306,7 @@ impl Worker {
         };
         tokio::select! {
             changed = self.desired.changed() => if changed.is_err() {
-                // Whoever steers the workers is gone, and this task with it in a moment.
+                // The pod manager has stopped, and this task is about to be dropped.
                 std::future::pending::<()>().await;
             },
             () = self.nudge.notified() => {}
@@ -324,7 +324,7 @@ impl Worker {
         let around = self.context.surroundings(observed, spec::host_network(pod));
         match self.context.volumes.refresh(pod, &self.key, &around).await {
             Ok(()) => {}
-            Err(error) => tracing::debug!(pod = %self.key, %error, "a volume was not refreshed"),
+            Err(error) => tracing::debug!(pod = %self.key, %error, "cannot refresh a volume"),
         }
     }
 
@@ -340,14 +340,14 @@ impl Worker {
         self.streaks.insert(name.to_owned(), crash_streak(streak, ran));
     }
 
-    /// Removes the object, this life of it and no other.
+    /// Deletes the API object with this pod's UID.
     pub(super) async fn delete(&self) -> Result<(), Failure> {
         let preconditions = Preconditions { uid: Some(self.key.uid.clone()), resource_version: None };
         let params =
             DeleteParams { grace_period_seconds: Some(0), preconditions: Some(preconditions), ..Default::default() };
         match self.pods().delete(&self.key.name, &params).await {
             Ok(_) => Ok(()),
-            // Gone already, or another life of the name.
+            // Already deleted, or replaced by a pod of the same name.
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
             Err(error) => Err(Failure::teardown(format!("deleting the pod's object: {error}"))),
         }
@@ -367,7 +367,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// Not a failure: the pod has to go, so the step was left.
+    /// Not a failure: the step was abandoned because the pod must stop.
     pub(super) const INTERRUPTED: &'static str = "Interrupted";
 
     pub(super) fn interrupted() -> Failure {

@@ -1,8 +1,8 @@
-//! `kubectl port-forward`: the client and the runtime's streaming server speak SPDY with each other, and this only
-//! carries their bytes. The runtime connects within the pod's network.
+//! `kubectl port-forward`: relays SPDY bytes between the client and the runtime's streaming server, which connects inside the
+//! pod's network namespace.
 //!
-//! A newer kubectl wraps the bytes into WebSocket messages, whose borders mean nothing; an older one, or one that found no
-//! WebSocket on its way, sends them as they are.
+//! Newer kubectl versions wrap the bytes in WebSocket messages, whose boundaries have no meaning. Older versions, and clients
+//! that cannot use a WebSocket, send them directly.
 
 use axum::extract::Request;
 use axum::extract::ws::{Message, WebSocket};
@@ -24,7 +24,7 @@ const SPDY: &str = "SPDY/3.1";
 /// Bytes of the runtime that one message carries at most.
 const CHUNK: usize = 32 << 10;
 
-/// A session with the runtime, and what it has said already.
+/// A connection to the runtime, and the bytes already received from it.
 pub(crate) type Session = (TcpStream, BytesMut);
 
 /// Whether the client asks for SPDY itself.
@@ -42,7 +42,7 @@ pub(crate) fn plain(request: Request, protocol: &str, (mut runtime, received): S
             tokio::io::copy_bidirectional(&mut client, &mut runtime).await
         };
         if let Err(error) = carried.await {
-            tracing::debug!(%error, "forwarding of ports ended");
+            tracing::debug!(%error, "port forwarding ended");
         }
     });
     let version = HeaderName::from_static("x-stream-protocol-version");

@@ -1,8 +1,6 @@
-//! Container logs: the files that the runtime writes (one line per entry: time, stream, tag, text), read from where
-//! the client wants to start and followed while it listens.
+//! Serves container logs from the runtime's files (one entry per line: time, stream, tag, text).
 //!
-//! Files are polled a few times a second while somebody follows, and never otherwise. What goes out is what the
-//! container wrote; the runtime's framing is taken off.
+//! A file is polled a few times a second, and only while a client follows it. The runtime's framing is stripped.
 
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
@@ -16,7 +14,7 @@ use tokio::sync::mpsc;
 use crate::cri::Runtime;
 
 const POLL: Duration = Duration::from_millis(100);
-/// Every so many polls without news the runtime is asked whether the container still runs.
+/// After this many polls without new data, check whether the container is still running.
 const ASK_EVERY: u32 = 5;
 const CHUNK: usize = 64 << 10;
 

@@ -114,7 +114,7 @@ pub(crate) async fn serve(
             };
             let builder = auto::Builder::new(TokioExecutor::new()).http1_only();
             if let Err(error) = builder.serve_connection_with_upgrades(TokioIo::new(socket), service).await {
-                tracing::debug!(%error, "a connection ended badly");
+                tracing::debug!(%error, "connection closed with an error");
             }
         });
     }
@@ -157,7 +157,7 @@ async fn container_logs(
     let lives = endpoint.lives(&pod, &container).await?;
     let life = match (options.previous, lives.as_slice()) {
         (false, [newest, ..]) => newest,
-        // Between two lives the last one is the previous one, as in the status.
+        // Between two attempts, the last one counts as the previous one, as in the status.
         (true, [newest, ..])
             if newest.state() == cri::ContainerState::ContainerExited
                 && waiting_reason(&pod, &container) == "CrashLoopBackOff" =>
@@ -215,7 +215,7 @@ async fn attach(
     let pod = endpoint.pod(&namespace, &name).await?;
     let mut streams = streams(&parameters);
     let spec = pod.spec.as_ref().and_then(|spec| crate::pod::container(spec, &container));
-    // The container's own shape decides: a terminal is there or not.
+    // The container's spec decides whether there is a terminal.
     streams.tty = spec.is_some_and(|(_, container)| container.tty.unwrap_or(false));
     streams.stdin &= spec.is_some_and(|(_, container)| container.stdin.unwrap_or(false));
     streams.stderr &= !streams.tty;
@@ -225,7 +225,7 @@ async fn attach(
     converse(websocket.ok(), asked, url, streams).await
 }
 
-/// Joins a client to a session of the runtime. One that speaks SPDY, as kubectl does before 1.30, needs no interpreter.
+/// Connects a client to a runtime session. A SPDY client, such as kubectl before 1.30, needs no translation.
 async fn converse(
     websocket: Option<WebSocketUpgrade>,
     request: Request,
@@ -326,7 +326,7 @@ fn streams(parameters: &Parameters) -> Streams {
 fn log_options(parameters: &Parameters) -> Result<LogOptions, Refusal> {
     let mut options = LogOptions::default();
     for (key, value) in parameters {
-        let bad = || Refusal(StatusCode::BAD_REQUEST, format!("{key}={value} is not understood"));
+        let bad = || Refusal(StatusCode::BAD_REQUEST, format!("invalid parameter {key}={value}"));
         match key.as_str() {
             "follow" => options.follow = truth(value),
             "previous" => options.previous = truth(value),

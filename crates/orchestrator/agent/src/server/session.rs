@@ -1,7 +1,7 @@
 //! A session with the runtime's streaming server: the URL that CRI's Exec or Attach gave, upgraded to SPDY, with one
 //! stream for each of error, stdin, stdout, stderr and resize.
 //!
-//! Knows nothing of WebSockets or of who is at the other end.
+//! Independent of WebSockets and of the client.
 
 use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -23,10 +23,10 @@ pub(crate) struct Streams {
     pub(crate) tty: bool,
 }
 
-/// Why a session could not be had.
+/// Why a session failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SessionError {
-    #[error("the runtime's streaming address {0} cannot be used: only http is spoken to it")]
+    #[error("the runtime's streaming address {0} cannot be used: only http is supported")]
     Address(String),
     #[error("the runtime's streaming server does not answer: {0}")]
     Io(#[from] std::io::Error),
@@ -43,7 +43,7 @@ pub(crate) enum Output {
     Stderr(Bytes),
     /// The Status that ends it, as JSON.
     Ended(Bytes),
-    /// The server wants to know whether we are there: [`Input::pong`].
+    /// A keepalive from the server. Reply with [`Input::pong`].
     Ping(u32),
 }
 
@@ -83,8 +83,7 @@ pub(crate) async fn open(url: &str, streams: Streams) -> Result<(Input, Reader),
     Ok((input, Reader { socket: read, buffer, stdout, stderr, error, status: BytesMut::new() }))
 }
 
-/// Dials the URL and has the connection upgraded to SPDY with this protocol above it. What the server said already is
-/// returned with it.
+/// Connects to the URL and upgrades to SPDY with this subprotocol. Also returns any bytes already received.
 pub(crate) async fn dial(url: &str, protocol: &str) -> Result<(TcpStream, BytesMut), SessionError> {
     let bad = || SessionError::Address(url.to_owned());
     let (authority, path) = url.strip_prefix("http://").and_then(|rest| rest.split_once('/')).ok_or_else(bad)?;
@@ -107,7 +106,7 @@ async fn upgraded(socket: &mut TcpStream) -> Result<BytesMut, SessionError> {
             break at + 4;
         }
         if buffer.len() > RESPONSE_MAX || socket.read_buf(&mut buffer).await? == 0 {
-            return Err(SessionError::Refused("no complete HTTP answer".into()));
+            return Err(SessionError::Refused("incomplete HTTP response".into()));
         }
     };
     let head = buffer.split_to(end);

@@ -17,7 +17,7 @@ const FLAG_FIN: u8 = 1;
 const HEADER: usize = 8;
 /// Larger frames than this are not sent; a streaming server's own are at most 32 KiB.
 pub(crate) const DATA_MAX: usize = 32 << 10;
-/// What a frame may claim to be long; more is a broken peer.
+/// Maximum accepted frame length. A longer frame means a broken peer.
 const FRAME_MAX: usize = 1 << 20;
 
 /// What the peer sent.

@@ -1,7 +1,6 @@
-//! What the node and each container use now, in the shape of the kubelet's summary.
+//! Current resource usage of the node and its containers, in the format of the kubelet's summary API.
 //!
-//! Processors are counted by the time that they worked. Two looks a moment apart give the rate; nothing is kept from one
-//! question to the next, and nothing is measured while nobody asks.
+//! CPU usage is the rate between two samples taken during the request. Nothing is measured or kept between requests.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -13,11 +12,11 @@ use super::Endpoint;
 use crate::cri::{CriError, own};
 use crate::names::label;
 
-/// Between the two looks.
+/// Time between the two samples.
 const WINDOW: Duration = Duration::from_secs(1);
 const SECOND_NS: u128 = 1_000_000_000;
 
-/// Looks twice and says what was used between.
+/// Takes two samples and reports the usage between them.
 pub(super) async fn summary(endpoint: &Endpoint) -> Result<Value, CriError> {
     let labels = own(&endpoint.node);
     let before = (Ticks::now(), endpoint.runtime.stats_of(&labels).await?);
@@ -34,7 +33,7 @@ pub(super) async fn summary(endpoint: &Endpoint) -> Result<Value, CriError> {
     }))
 }
 
-/// Says of each pod in a summary how full its claims are.
+/// Adds the usage of each pod's claims to a summary.
 pub(super) async fn add_claims(endpoint: &Endpoint, summary: &mut Value) {
     let pods = &endpoint.pods.all();
     let each = summary["pods"].as_array_mut().into_iter().flatten().map(|shown| async move {
@@ -69,7 +68,7 @@ impl Ticks {
         Ticks { processors: (lines.count() as u64).saturating_sub(1), busy: all - idle, all }
     }
 
-    /// Billionths of a processor.
+    /// CPU usage in nanocores.
     fn since(self, before: Ticks) -> u64 {
         let (busy, all) = (self.busy.saturating_sub(before.busy), self.all.saturating_sub(before.all));
         rate(busy.saturating_mul(self.processors), all)
@@ -81,7 +80,7 @@ fn rate(used: u64, passed: u64) -> u64 {
     u64::try_from(u128::from(used) * SECOND_NS / u128::from(passed.max(1))).unwrap_or(u64::MAX)
 }
 
-/// What the kernel could not give to somebody else without taking it from a program.
+/// Memory that the kernel cannot reclaim.
 fn memory_in_use(meminfo: &str) -> u64 {
     let bytes = |name: &str| {
         let line = meminfo.lines().find_map(|line| line.strip_prefix(name));
@@ -100,7 +99,7 @@ fn labelled<'a>(about: &'a cri::ContainerAttributes, key: &str) -> &'a str {
     about.labels.get(key).map_or("", String::as_str)
 }
 
-/// The containers by pod. One that did not run at both looks has no rate yet, and is left out.
+/// Container usage by pod. A container missing from either sample has no rate and is left out.
 fn pods(before: &[cri::ContainerStats], after: &[cri::ContainerStats]) -> Value {
     let id = |stats: &cri::ContainerStats| stats.attributes.as_ref().map(|about| about.id.clone());
     let earlier: HashMap<String, (u64, u64)> =

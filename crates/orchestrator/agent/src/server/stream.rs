@@ -44,7 +44,7 @@ async fn pump(socket: WebSocket, mut input: Input, mut reader: Reader) {
         loop {
             tokio::select! {
                 message = source.next() => match message {
-                    // An error means that the command is over; its last words are still on their way out.
+                    // An error means that the command has exited. Its remaining output is still being sent.
                     Some(Ok(Message::Binary(message))) => drop(forward(&mut input, &message).await),
                     Some(Ok(Message::Close(_)) | Err(_)) | None => return,
                     Some(Ok(_)) => {}
@@ -109,6 +109,6 @@ fn failure(error: &SessionError) -> serde_json::Value {
 }
 
 fn lost() -> String {
-    let message = "the runtime ended the session without saying how the command ended";
+    let message = "the runtime closed the session without reporting the command's exit status";
     json!({"metadata": {}, "status": "Failure", "reason": "InternalError", "message": message, "code": 500}).to_string()
 }

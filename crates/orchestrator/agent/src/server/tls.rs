@@ -14,13 +14,13 @@ pub enum TlsError {
     /// A file that does not hold what it should.
     #[error("cannot use {path}: {reason}")]
     File {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
         /// What is wrong with it.
         reason: String,
     },
     /// Certificate and key, or the CA, do not make a server.
-    #[error("the agent's certificates do not fit together: {0}")]
+    #[error("the agent's certificate, key and client CA do not form a valid TLS configuration: {0}")]
     Setup(String),
 }
 

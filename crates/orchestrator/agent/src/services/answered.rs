@@ -1,7 +1,7 @@
-//! The addresses of load balancers that this node answers for.
+//! Configures the load balancer addresses that this node announces.
 //!
-//! They stand on its loopback interface: the kernel tells whoever asks the network for one of them that it is here. A label
-//! with the bridge's name tells them from those of others, and of other clusters on this machine.
+//! They are added to the loopback interface, so the kernel answers ARP requests for them. A label with the bridge's name
+//! distinguishes them from other addresses, including those of other clusters on this machine.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -40,7 +40,7 @@ async fn announce(address: Ipv4Addr, node: Ipv4Addr) {
         tool("busybox", &["arping", "-U", "-c", "3", "-w", "3", "-I", &interface, &address.to_string()], "").await
     };
     if let Err(error) = told.await {
-        tracing::warn!(%address, error, "not announced; neighbours find it when their ARP entries have aged");
+        tracing::warn!(%address, error, "gratuitous ARP failed; neighbours will find the address when their ARP entries expire");
     }
 }
 

@@ -1,8 +1,8 @@
-//! Services on this node: rules of the kernel that lead whoever calls one to a pod of it, the addresses of load balancers
-//! that the node answers for, the names of Services, and the way to the pods of other nodes.
+//! Service networking on this node: nftables rules that route Service traffic to pods, load balancer addresses, cluster DNS,
+//! and routes to the pods of other nodes.
 //!
-//! All follow from one picture of the Services and their EndpointSlices. The rules stand in a table of their own, which is
-//! replaced as a whole and stays when the agent ends: pods go on finding each other while another agent starts.
+//! All are derived from one cached view of Services and EndpointSlices. The rules have their own table, which is replaced
+//! atomically and survives the agent, so pod traffic continues during an agent restart.
 
 mod answered;
 mod dns;
@@ -40,19 +40,19 @@ use peers::Peer;
 pub use peers::Ports;
 use picture::Picture;
 
-/// Changes often come in crowds; the rules are written once for those of this time.
+/// Changes within this window are batched into one rule update.
 const CROWD: Duration = Duration::from_millis(20);
-/// Between two looks whether the table is still there: whoever loads a firewall anew removes it.
+/// How often to check that the table still exists. Reloading a firewall removes it.
 const LOOK: Duration = Duration::from_secs(10);
-/// After rules that the kernel did not take.
+/// Retry delay after the kernel rejects the rules.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The networks between which this node leads.
+/// The networks that this node routes between.
 #[derive(Clone, Debug)]
 pub struct ServiceNetwork {
     /// The pods' bridge. The table of rules has the same name.
     pub bridge: String,
-    /// The bridge's own address, at which pods ask for names.
+    /// The bridge's address, which is also the pods' DNS server.
     pub gateway: Ipv4Addr,
     /// This node's pods: 10.88.3.0/24.
     pub pods: Ipv4Net,
@@ -65,13 +65,13 @@ pub struct ServiceNetwork {
 }
 
 impl ServiceNetwork {
-    /// What the other nodes read of this on the Node.
+    /// The Node annotation that publishes the closed ports to other nodes.
     pub(crate) fn annotation(&self) -> Option<(String, String)> {
         Some((CLOSED_PORTS.to_owned(), self.closed.as_ref()?.to_string()))
     }
 }
 
-/// Leads callers and answers for names until `shutdown`. `domain` is the cluster's.
+/// Runs Service routing and cluster DNS until `shutdown`. `domain` is the cluster domain.
 pub(crate) async fn run(
     network: Option<ServiceNetwork>,
     node: String,
@@ -104,7 +104,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Keeps a store like the API server's, for ever.
+/// Keeps a store in sync with the API server until dropped.
 async fn follow<K>(api: Api<K>, mut writer: reflector::store::Writer<K>, changed: &Notify)
 where
     K: Resource<DynamicType = ()>
@@ -125,7 +125,7 @@ where
                     changed.notify_one();
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "the watch broke off; it is tried again");
+                    tracing::debug!(%error, "watch failed; retrying");
                     if is_expired(&error) {
                         break;
                     }
@@ -135,7 +135,7 @@ where
     }
 }
 
-/// Makes the rules and the names what the Services say.
+/// Keeps the rules and the DNS zone in sync with the Services.
 struct Keeper {
     network: ServiceNetwork,
     node: String,
@@ -151,7 +151,7 @@ struct Keeper {
 
 impl Keeper {
     async fn keep(&self, changed: &Notify) {
-        // From half of them the rules would forget Services that are there.
+        // Rules built from a partial cache would drop existing Services.
         let _ = tokio::join!(
             self.services.wait_until_ready(),
             self.slices.wait_until_ready(),
@@ -176,7 +176,7 @@ impl Keeper {
                 Ok(()) => complained = false,
                 Err(error) => {
                     if !complained {
-                        tracing::error!(error, "callers of Services and pods are not led as they should be");
+                        tracing::error!(error, "cannot configure Service and pod routing");
                     }
                     (complained, pause) = (true, RETRY);
                 }
@@ -188,12 +188,12 @@ impl Keeper {
         }
     }
 
-    /// Once it has worked, the kernel keeps what it took last: a later failure drives no pod away.
+    /// Reports readiness. After the first success it stays ready, because the kernel keeps the last rules that it accepted.
     fn tell(&self, led: &Result<(), String>) {
         self.ready.send_if_modified(|known| known.is_err() && std::mem::replace(known, led.clone()) != *led);
     }
 
-    /// Makes the kernel lead callers so, and answer for these addresses. `loaded` are the rules that it took last.
+    /// Loads the rules and configures these addresses. `loaded` holds the last rules that the kernel accepted.
     async fn load(
         &self,
         rules: String,
@@ -206,19 +206,19 @@ impl Keeper {
             tool("nft", &["-f", "-"], &rules).await?;
             *loaded = rules;
         }
-        // After the rules: whoever finds the node by a new address is led on.
+        // Add addresses after the rules, so that traffic to a new address is routed from the start.
         let own = peers.iter().find(|peer| peer.pods == self.network.pods).map(|own| own.address);
         answered::keep(bridge, answered, own).await?;
         self.open_loopback().await
     }
 
-    /// Lets node ports answer on 127.0.0.1, and pods be led to the API there. The table keeps them from what else listens.
+    /// Allows routing to 127.0.0.1, for node ports and the API server. The table blocks other loopback listeners.
     async fn open_loopback(&self) -> Result<(), String> {
         let bridge = &self.network.bridge;
         let setting = format!("conf/{bridge}/route_localnet");
         if set(&setting).is_err() {
-            // The network plugin would make it with the first pod, which may call at once. Without a hardware address of
-            // its own it would change that as pods come and go.
+            // The CNI plugin would create the bridge with the first pod, which may connect at once. Without a fixed MAC
+            // address, the bridge's would change as pods come and go.
             let hardware = hardware_address(self.network.gateway);
             tool("ip", &["link", "add", bridge, "address", &hardware, "type", "bridge"], "").await?;
         }
@@ -226,13 +226,13 @@ impl Keeper {
     }
 }
 
-/// One that is ours to give, and follows from the interface's address.
+/// A locally administered MAC address derived from the interface's IP address.
 fn hardware_address(of: Ipv4Addr) -> String {
     let [a, b, c, d] = of.octets();
     format!("02:ca:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
 }
 
-/// Turns on a setting of the kernel's IPv4.
+/// Enables an IPv4 sysctl.
 fn set(setting: &str) -> Result<(), String> {
     let file = format!("/proc/sys/net/ipv4/{setting}");
     if std::fs::read_to_string(&file).is_ok_and(|value| value.trim() == "1") {
@@ -251,16 +251,14 @@ async fn interface_of(address: Ipv4Addr) -> Result<String, String> {
         .ok_or_else(|| format!("no interface has the node's address {address}"))
 }
 
-/// Runs a program; what it printed.
+/// Runs a program and returns its output.
 async fn tool(program: &str, args: &[&str], input: &str) -> Result<String, String> {
-    let failed = |error: std::io::Error| {
-        format!("{program}: {error}; Debian's packages nftables and iproute2 have what is needed here")
-    };
+    let failed = |error: std::io::Error| format!("{program}: {error}; install the packages nftables and iproute2");
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().map_err(failed)?;
     if let Some(mut stdin) = child.stdin.take() {
-        // One that ends before it has read everything says why.
+        // If the program exits before reading all input, its output explains why.
         let _ = stdin.write_all(input.as_bytes()).await;
     }
     let output = child.wait_with_output().await.map_err(failed)?;

@@ -1,7 +1,7 @@
 //! One pod network across nodes: a VXLAN device (RFC 7348), and a route through it to the pods of each other node.
 //!
-//! Nothing is learnt and nothing flooded. A node's device has the first address of its pods' network, and a hardware address
-//! made of that, so its Node says all that the others need. The device stays when the agent ends.
+//! There is no learning or flooding. A node's device has the first address of its pod CIDR and a MAC address derived from it,
+//! so the Node object has all that other nodes need. The device survives the agent.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use ipnet::Ipv4Net;
 use super::peers::Peer;
 use super::{ServiceNetwork, hardware_address, interface_of, set, tool};
 
-/// IANA's UDP port, and our network's number on it.
+/// The IANA VXLAN port, and our VNI.
 pub(super) const PORT: u16 = 4789;
 const VNI: u32 = 0xca12;
 
@@ -19,7 +19,7 @@ pub(crate) fn device(bridge: &str) -> String {
     format!("{}v", bridge.get(..14).unwrap_or(bridge))
 }
 
-/// Makes the kernel route to `peers`, this node among them. `routed` are those that it took last.
+/// Installs routes to `peers`, which includes this node. `routed` holds the peers last installed.
 pub(super) async fn keep(network: &ServiceNetwork, peers: &[Peer], routed: &mut Vec<Peer>) -> Result<(), String> {
     let Some(own) = peers.iter().find(|peer| peer.pods == network.pods) else { return Ok(()) };
     let device = device(&network.bridge);
@@ -33,13 +33,13 @@ pub(super) async fn keep(network: &ServiceNetwork, peers: &[Peer], routed: &mut 
     if present == wanted && routed == peers {
         return Ok(());
     }
-    // A node without pods leads callers on too, also those of a node port on 127.0.0.1.
+    // A node without pods also forwards Service traffic, including from a node port on 127.0.0.1.
     set("ip_forward")?;
     set(&format!("conf/{device}/route_localnet"))?;
     let mut routes = vec![
         format!("address replace {}/32 dev {device}", own.pods.addr()),
         format!("link set {device} up"),
-        // A call needs a route before the rules lead it elsewhere, also on a node that has no default one.
+        // A connection needs a route before the rules can redirect it, even on a node without a default route.
         format!("route replace {} dev {device}", network.services),
     ];
     routes.extend(present.difference(&wanted).map(|gone| format!("route del {gone} dev {device}")));

@@ -1,6 +1,6 @@
-//! What the Nodes say of the network: where each is, which pods it has, which of its ports are closed to pods. Pure.
+//! Reads each Node's address, pod CIDR and the ports that are closed to pods. No I/O.
 //!
-//! Anybody who may write a Node wrote this, and it ends in rules of the kernel: only what parses is passed on.
+//! Any client that may write a Node controls these values, and they end up in kernel rules, so only values that parse are used.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -28,7 +28,7 @@ impl FromStr for Ports {
         let ranges: Option<Vec<(u16, u16)>> = text.split(',').map(range).collect();
         ranges
             .map(Self)
-            .ok_or_else(|| format!("`{text}` names no ports; write PORT or FIRST-LAST, with commas between"))
+            .ok_or_else(|| format!("`{text}` is not a valid port list; use PORT or FIRST-LAST, separated by commas"))
     }
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Peer {
     pub(super) closed: Option<Ports>,
 }
 
-/// Those whose pods are of `cluster`, this node too. Of two with the same pods the younger has taken the other's place.
+/// The nodes whose pod CIDR is in `cluster`, including this one. If two have the same CIDR, the younger replaces the older.
 pub(super) fn of(mut nodes: Vec<Arc<Node>>, cluster: Ipv4Net) -> Vec<Peer> {
     nodes.sort_by_key(|node| std::cmp::Reverse((node.creation_timestamp(), node.name_any())));
     let mut peers: Vec<Peer> =

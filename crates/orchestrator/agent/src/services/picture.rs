@@ -1,4 +1,4 @@
-//! What Services and EndpointSlices say together: who is reached by which address, port and name. Pure.
+//! Joins Services and EndpointSlices into one view of which endpoints are behind each address, port and name. No I/O.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -26,7 +26,7 @@ pub(super) enum Reach {
     Address(Ipv4Addr),
     /// By the addresses of its pods.
     Headless,
-    /// It is another name for this one.
+    /// An ExternalName alias for this name.
     Elsewhere(String),
 }
 
@@ -36,13 +36,13 @@ pub(super) struct Served {
     pub(super) namespace: String,
     pub(super) name: String,
     pub(super) reach: Reach,
-    /// A client is led to the same pod every time.
+    /// Session affinity: a client always reaches the same pod.
     pub(super) sticky: bool,
     /// Its load balancer's addresses, at the same ports.
     pub(super) balanced: BTreeSet<Ipv4Addr>,
     /// Whether this node answers for them.
     pub(super) answers: bool,
-    /// The networks from which they may be called; empty: from everywhere.
+    /// Allowed source networks. Empty allows all.
     pub(super) callers: Vec<String>,
     pub(super) ports: Vec<Port>,
     /// Those that are ready, each once.
@@ -64,11 +64,11 @@ pub(super) struct Port {
     /// tcp, udp or sctp.
     pub(super) protocol: String,
     pub(super) port: u16,
-    /// The port of every node that leads here; 0: none.
+    /// The node port, or 0 for none.
     pub(super) node_port: u16,
-    /// Where callers of the Service's address are led.
+    /// The backends for the Service's cluster IP.
     pub(super) inside: BTreeSet<SocketAddrV4>,
-    /// Where callers of the node's port, or of a load balancer's address, are led.
+    /// The backends for the node port and load balancer addresses.
     pub(super) outside: BTreeSet<SocketAddrV4>,
 }
 
@@ -86,7 +86,7 @@ impl Picture {
         Picture { services }
     }
 
-    /// Callers of the Service `kubernetes` take this node's own way to the API, unless somebody gave it endpoints.
+    /// Routes the `kubernetes` Service to this node's API server address, unless the Service has endpoints.
     pub(super) fn lead_to_api(&mut self, server: Option<SocketAddrV4>) {
         let api =
             self.services.iter_mut().filter(|service| service.namespace == "default" && service.name == "kubernetes");
@@ -157,7 +157,7 @@ impl View<'_> {
         })
     }
 
-    /// Where a port leads; `local`: on this node only.
+    /// A port's backends. `local` restricts them to this node.
     fn targets(&self, slices: &[&EndpointSlice], port: &ServicePort, local: bool) -> BTreeSet<SocketAddrV4> {
         let mut targets = BTreeSet::new();
         for slice in slices {
@@ -183,7 +183,7 @@ impl View<'_> {
     }
 }
 
-/// Nobody calls from the network that stands for one that cannot be read.
+/// Normalizes a source range. An invalid one becomes a network that matches no client.
 fn network(text: &str) -> String {
     let parts = text.trim().split_once('/');
     let parsed = parts.and_then(|(address, bits)| {
@@ -192,7 +192,7 @@ fn network(text: &str) -> String {
     parsed.map_or_else(|| "0.0.0.0/32".to_owned(), |(address, bits)| format!("{address}/{bits}"))
 }
 
-/// What says nothing about itself is ready.
+/// An endpoint without a ready condition counts as ready.
 fn is_ready(endpoint: &Endpoint) -> bool {
     endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true)
 }
@@ -209,7 +209,7 @@ pub(super) mod given {
     /// An endpoint: address, hostname, node, whether it is ready.
     pub(in crate::services) type Place<'a> = (&'a str, &'a str, &'a str, bool);
 
-    /// The picture that node `k` has of Services by name, spec and endpoints, which listen at 8080.
+    /// Node `k`'s view of Services given as name, spec and endpoints. The endpoints listen on 8080.
     pub(in crate::services) fn picture(services: &[(&str, Value, &[Place<'_>])]) -> Picture {
         let (mut all, mut slices): (Vec<Arc<Service>>, Vec<Arc<EndpointSlice>>) = (Vec::new(), Vec::new());
         for (name, spec, endpoints) in services {

@@ -1,8 +1,7 @@
-//! The table of rules as nft reads it: one transaction that puts the new table in the place of the old one. Pure.
+//! Renders the nftables table as one transaction that replaces the old table. No I/O.
 //!
-//! A call to a Service's address, or to a node port, gets a pod's address as its destination; the kernel remembers that for
-//! the rest of the connection. The answer must come back through this node, or its sender would be a stranger to the
-//! caller: where it would take another way, the call gets this node as its source too.
+//! A connection to a Service address or node port is DNATed to a pod. Replies must return through this node for the
+//! translation to be reversed, so connections whose replies would take another path are also masqueraded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -12,7 +11,7 @@ use super::ServiceNetwork;
 use super::peers::Peer;
 use super::picture::{Picture, Port, Reach, Served};
 
-/// Makes a client's share of a hash the same after each change of the table.
+/// A fixed hash seed keeps session affinity stable across table updates.
 const SEED: u32 = 0x0ca1_2700;
 
 /// The longest comment that nft takes has 128 bytes.
@@ -20,16 +19,16 @@ const COMMENT: usize = 120;
 
 #[derive(Default)]
 struct Table {
-    /// Address, protocol and port of Services, and the chain that leads on.
+    /// Maps a Service's address, protocol and port to its chain.
     addresses: BTreeMap<String, String>,
     /// Protocol and port of nodes.
     ports: BTreeMap<String, String>,
     chains: String,
-    /// Every address that anybody is led to.
+    /// All backend addresses.
     targets: BTreeSet<Ipv4Addr>,
 }
 
-/// Who is led on by a chain: everybody, or callers from these networks and the node itself.
+/// The rule that restricts a chain to these source networks and the node itself. Empty if all are allowed.
 fn guard(callers: &[String]) -> String {
     if callers.is_empty() {
         return String::new();
@@ -38,7 +37,7 @@ fn guard(callers: &[String]) -> String {
 }
 
 impl Table {
-    /// A chain that leads to one of `targets`; its name.
+    /// Adds a chain that balances over `targets`, and returns its name.
     fn chain(&mut self, service: &Served, port: &Port, targets: &BTreeSet<SocketAddrV4>, guard: &str) -> String {
         let (protocol, port) = (&port.protocol, port.port);
         let name = format!("to-{}", self.addresses.len() + self.ports.len());
@@ -66,7 +65,7 @@ impl Table {
         for port in &service.ports {
             let (protocol, number) = (port.protocol.as_str(), port.port);
             let key = format!("{address} . {protocol} . {number}");
-            // Nobody is led to a port without pods: the call is refused at once. Of two with one key the first has it.
+            // A port without backends gets no chain, so connections are refused at once. For duplicate keys, the first wins.
             if !port.inside.is_empty() && !self.addresses.contains_key(&key) {
                 let chain = self.chain(service, port, &port.inside, "");
                 self.addresses.insert(key, chain);
@@ -106,7 +105,7 @@ pub(super) fn table(network: &ServiceNetwork, picture: &Picture, peers: &[Peer])
     let close = |peer: &Peer| {
         Some(format!("\t\tip daddr {} tcp dport {{ {} }} reject with tcp reset\n", peer.address, peer.closed.as_ref()?))
     };
-    // Through a tunnel of its own a pod could be anybody.
+    // A pod that could send VXLAN packets could spoof any address.
     let tunnel = |peer: &Peer| format!("\t\tip daddr {} udp dport {} drop\n", peer.address, super::overlay::PORT);
     let closed: String = peers.iter().filter_map(close).chain(peers.iter().map(tunnel)).collect();
     let local = network.cluster.map(|_| format!("\t\tfib daddr type local udp dport {} drop\n", super::overlay::PORT));

@@ -1,5 +1,4 @@
-//! From a pod's claim to the volume behind it: reads the claim, the persistent volume, the driver's CSIDriver object
-//! and the attachment. Reads only; every refusal names its cause.
+//! Resolves a pod's claim to its volume by reading the claim, the PersistentVolume, the CSIDriver and the attachment.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use super::record::VolumeId;
 /// How long one attempt waits for an attachment before it says what is missing and tries again.
 const ATTACH_PATIENCE: Duration = Duration::from_secs(4);
 
-/// What stands behind a claim.
+/// The volume source behind a claim.
 #[derive(Clone, Debug)]
 pub(crate) enum Behind {
     Csi(Box<CsiSource>),
@@ -46,7 +45,7 @@ pub(crate) struct CsiSource {
 /// A VolumeAttachment that may be used.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Attachment {
-    /// Its name is the same each time that the volume comes to this node; this is not.
+    /// Identifies this attachment. Its name is reused each time the volume is attached to this node.
     pub(crate) uid: String,
     /// The driver's publish context.
     pub(crate) context: BTreeMap<String, String>,
@@ -60,7 +59,7 @@ pub(crate) struct Claims {
 }
 
 impl Claims {
-    /// An ephemeral volume never is somebody else's claim that happens to have its name.
+    /// Checks that an ephemeral volume's claim is owned by the pod, and is not an unrelated claim of the same name.
     pub(crate) async fn check_owner(&self, pod: &crate::pod::PodKey, claim: &str) -> Result<(), VolumeError> {
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &pod.namespace);
         let found = claims.get_opt(claim).await.map_err(|error| api("claim", claim, &error))?;

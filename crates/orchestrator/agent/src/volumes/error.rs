@@ -1,4 +1,4 @@
-//! Why a volume cannot be used, each with what to do about it: these sentences become the pod's FailedMount events.
+//! Volume errors, each with a remedy. Their messages become the pod's FailedMount events.
 
 use std::path::PathBuf;
 
@@ -7,7 +7,7 @@ use jiff::SignedDuration;
 use super::files::FileError;
 use crate::csi_node::CsiError;
 
-/// Something in the way of a pod's volumes.
+/// Why a pod's volume cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VolumeError {
     #[error("volume \"{volume}\": {error}")]
@@ -20,18 +20,17 @@ pub(crate) enum VolumeError {
     Unbound { claim: String },
     #[error(
         "persistentvolume \"{volume}\" is gone although claim \"{claim}\" is bound to it; its data is lost to the claim, \
-         delete the claim and make a new one"
+         delete the claim and create a new one"
     )]
     LostVolume { volume: String, claim: String },
     #[error(
-        "persistentvolume \"{volume}\" belongs to another claim than \"{claim}\"; delete the claim and make a new one"
+        "persistentvolume \"{volume}\" belongs to a claim other than \"{claim}\"; delete the claim and create a new one"
     )]
     ForeignVolume { volume: String, claim: String },
     #[error("claim \"{claim}\" was not made for this pod; delete it, or give the ephemeral volume another name")]
     ForeignClaim { claim: String },
     #[error(
-        "CSI driver {driver} is not registered on node {node}; start its node plugin here (with Cairn: the csi role), \
-         its socket belongs into the plugin registry directory"
+        "CSI driver {driver} is not registered on node {node}; start its node plugin here (with Cairn: the csi role) and put its registration socket in the plugin registry directory"
     )]
     NoDriver { driver: String, node: String },
     #[error("persistentvolume \"{volume}\" is not attached to node {node} yet{cause}")]
@@ -55,7 +54,7 @@ pub(crate) enum VolumeError {
     #[error("the pod is being deleted")]
     Stopped,
     #[error(
-        "volume {0} was detached from under a pod that is still on this node; it is mounted anew when that pod is gone"
+        "volume {0} was detached from under a pod that is still on this node; it will be mounted again when that pod is gone"
     )]
     Stale(String),
 }
@@ -67,9 +66,9 @@ pub(crate) enum AttachCause {
     Absent,
     /// There is one and it waits.
     Pending,
-    /// It failed, and this is what the attacher says.
+    /// It failed, with the attacher's error message.
     Failed(String),
-    /// The one before is still being taken away.
+    /// The previous attachment is still being detached.
     Detaching,
 }
 
@@ -77,7 +76,7 @@ impl std::fmt::Display for AttachCause {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             AttachCause::Absent => {
-                f.write_str(": it has no VolumeAttachment, which the attach/detach controller makes; is it running?")
+                f.write_str(": it has no VolumeAttachment, which the attach/detach controller creates; is it running?")
             }
             AttachCause::Pending => f.write_str(": the driver's attacher has not answered; is it running?"),
             AttachCause::Failed(message) => write!(f, ": {message}"),
@@ -92,8 +91,7 @@ impl VolumeError {
         move |error| VolumeError::Io { doing, error }
     }
 
-    /// The longest pause before the next try. What others bring about is looked for often; a driver that fails is not
-    /// pressed.
+    /// The maximum retry delay: short while waiting for another component, long after a driver failure.
     pub(crate) fn patience(&self) -> SignedDuration {
         match self {
             // Waited for already.

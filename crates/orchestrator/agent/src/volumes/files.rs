@@ -19,7 +19,7 @@ const MODE_DEFAULT: u32 = 0o644;
 const DATA: &str = "..data";
 const DATA_NEXT: &str = "..data_tmp";
 
-/// A volume whose files cannot be made.
+/// Why a volume's files cannot be generated.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FileError {
     #[error(transparent)]
@@ -30,7 +30,7 @@ pub(crate) enum FileError {
     Unsupported(&'static str),
 }
 
-/// What the API has of the things a volume refers to; None: it does not exist.
+/// The API objects and tokens that a volume refers to.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Referents {
     pub(crate) config_maps: BTreeMap<String, Option<ConfigMap>>,
@@ -51,7 +51,7 @@ pub(crate) fn references(volume: &Volume) -> (Vec<String>, Vec<String>) {
     (config_maps, secrets)
 }
 
-/// The kind of a volume that is files: the word its directory is called by. None for any other volume.
+/// The directory name for a file-based volume's type. `None` for other volumes.
 pub(crate) fn kind(volume: &Volume) -> Option<&'static str> {
     let kinds = [
         (volume.config_map.is_some(), "configmap"),

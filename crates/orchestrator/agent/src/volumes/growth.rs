@@ -1,5 +1,5 @@
-//! The node's part in growing a claim: once its volume is larger, the driver is told where it is mounted, and then the claim
-//! says its new size. The claim's condition is all the state there is, so that it goes on after any restart.
+//! Node-side volume expansion: once the volume has grown, calls the driver where it is mounted, then updates the claim's
+//! capacity. The claim's condition is the only state, so expansion resumes after a restart.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,11 +18,11 @@ use crate::report::Events;
 
 /// The condition of a claim whose volume has grown.
 const PENDING: &str = "FileSystemResizePending";
-/// How often claims are looked at that failed, or whose volume is not mounted here yet.
+/// Retry interval for claims that failed, or whose volume is not mounted here yet.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 impl Volumes {
-    /// Grows what waits for this node, for as long as it is polled.
+    /// Expands the claims that are waiting for this node. Runs until dropped.
     pub(crate) async fn grow_claims(&self, events: Events) {
         let claims = Api::<PersistentVolumeClaim>::all(self.client.clone());
         let mut changes = watcher(claims, watcher::Config::default()).default_backoff().boxed();
@@ -77,7 +77,7 @@ impl Volumes {
         });
         let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), &namespace);
         match claims.patch_status(&name, &PatchParams::default(), &Patch::Merge(change)).await {
-            // The watch brings what it has become.
+            // The watch will deliver the claim's new state.
             Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
             patched => patched.map(drop).map_err(|error| api("claim", &name, &error)),
         }

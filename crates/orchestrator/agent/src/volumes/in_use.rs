@@ -1,5 +1,5 @@
-//! The volumes that this node has in use, and the promise that nothing is staged before the Node object says so: the
-//! attach/detach controller reads it there and does not detach what is mounted.
+//! Tracks the Node's `volumesInUse`. A volume is listed there before it is staged, so that the attach/detach controller does
+//! not detach a mounted volume.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

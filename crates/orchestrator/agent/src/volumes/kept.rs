@@ -1,5 +1,5 @@
-//! What is on this node of pods' volumes, and how it is undone. Needs the records on disk and the drivers, and not the
-//! API server: a node can always be cleared.
+//! Finds and tears down the pod volumes on this node. Uses only the on-disk records and the drivers, so a node can be cleaned
+//! up without the API server.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::mounts;
 /// A driver that is not registered yet is waited for.
 const TIDY_RETRY: std::time::Duration = std::time::Duration::from_secs(3);
 
-/// See the module's words.
+/// The volume state on this node's disk.
 #[derive(Clone)]
 pub(crate) struct Kept {
     pub(super) layout: Layout,
@@ -84,7 +84,7 @@ impl Kept {
     /// Unstages what an earlier agent left staged and no pod has any more; tried until it is done once.
     pub(crate) async fn tidy(&self, shutdown: CancellationToken) {
         while let Err(error) = self.csi.unstage_orphans().await {
-            tracing::warn!(%error, "a volume without pods stays staged for now");
+            tracing::warn!(%error, "cannot unstage orphaned volume; retrying");
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(TIDY_RETRY) => {}

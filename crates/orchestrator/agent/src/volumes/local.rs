@@ -1,4 +1,4 @@
-//! Volumes that are nothing but this node's disk and memory: emptyDir, hostPath, and who owns the files of a volume.
+//! Node-local volumes (emptyDir and hostPath), and fsGroup ownership.
 
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ pub(super) fn empty_dir(
             return Err(VolumeError::Unsupported { volume: name.to_owned(), what, remedy: "; use medium Memory" });
         }
     };
-    let doing = || VolumeError::io(format!("making emptyDir \"{name}\""));
+    let doing = || VolumeError::io(format!("creating emptyDir \"{name}\""));
     if path.exists() && (!in_memory || mounts::is_mounted(path).map_err(doing())?) {
         return Ok(());
     }
@@ -65,7 +65,7 @@ pub(super) fn give_to(tree: &Path, group: u32) -> std::io::Result<()> {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode))?;
         }
     }
-    // The top comes last: it is the sign that all is done.
+    // Change the top directory last: it marks the tree as done.
     for dir in dirs.iter().rev() {
         let mode = std::fs::metadata(dir)?.permissions().mode() | 0o770 | SET_GID;
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(mode))?;
@@ -91,7 +91,7 @@ pub(super) fn disk_bytes(tree: &Path) -> u64 {
 pub(super) fn host_path(name: &str, source: &HostPathVolumeSource) -> Result<PathBuf, VolumeError> {
     let path = PathBuf::from(&source.path);
     let kind = source.type_.as_deref().unwrap_or_default();
-    let doing = || VolumeError::io(format!("making {} for volume \"{name}\"", path.display()));
+    let doing = || VolumeError::io(format!("creating {} for volume \"{name}\"", path.display()));
     match kind {
         "DirectoryOrCreate" => std::fs::create_dir_all(&path).map_err(doing())?,
         "FileOrCreate" if !path.exists() => drop(std::fs::File::create(&path).map_err(doing())?),
@@ -112,7 +112,7 @@ pub(super) fn host_path(name: &str, source: &HostPathVolumeSource) -> Result<Pat
         "BlockDevice" => meta.is_block_device(),
         _ => true,
     };
-    if fits { Ok(path) } else { Err(problem("is not what the volume's type says it is")) }
+    if fits { Ok(path) } else { Err(problem("does not match the volume's hostPath type")) }
 }
 
 #[cfg(test)]

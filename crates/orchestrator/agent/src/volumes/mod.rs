@@ -1,4 +1,4 @@
-//! The volumes of pods: makes each usable under a path of this node, and takes all of them away again.
+//! Mounts and unmounts the volumes of pods.
 //!
 //! Everything is idempotent and found again after a restart, from the directories and records beneath the agent's
 //! root. Never removes a tree in which something is still mounted.
@@ -163,7 +163,7 @@ impl Volumes {
                 if let Some(group) = group {
                     let tree = path.clone();
                     let given = tokio::task::spawn_blocking(move || give_to(&tree, group)).await;
-                    let doing = format!("giving volume \"{name}\" to group {group}");
+                    let doing = format!("changing the group of volume \"{name}\" to {group}");
                     given.map_err(std::io::Error::other).flatten().map_err(VolumeError::io(doing))?;
                 }
                 Ok(Place { path, read_only: read_only || source.read_only, block: source.block })

@@ -1,8 +1,8 @@
-//! CSI volumes on this node: staged once, published to each pod, and back in the opposite order.
+//! CSI volumes on this node: staged once, published per pod, and torn down in reverse order.
 //!
-//! Truth is on disk (`record`): what a crash interrupts is resumed or undone from there. One volume is worked on by
-//! one task at a time. Nothing is unstaged while a pod still has the volume, and the volume leaves the Node's
-//! `volumesInUse` only after it was unstaged.
+//! The on-disk records (`record`) are authoritative: an operation interrupted by a crash is resumed or undone from them.
+//! Operations on one volume are serialized. A volume is never unstaged while a pod has it, and is removed from the Node's
+//! `volumesInUse` only after it is unstaged.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -50,7 +50,7 @@ impl Locks {
     async fn lock(&self, volume: &VolumeId) -> tokio::sync::OwnedMutexGuard<()> {
         let lock = {
             let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            // Those that nobody holds or waits for are forgotten.
+            // Drop locks that have no holder or waiter.
             table.retain(|_, lock| Arc::strong_count(lock) > 1);
             Arc::clone(table.entry(volume.clone()).or_default())
         };
@@ -113,7 +113,8 @@ impl CsiVolumes {
         Ok(target)
     }
 
-    /// What was staged under an earlier attachment was taken from this node while it was silent, and is fenced for good.
+    /// Unstages a volume staged under an earlier attachment. It was detached while this node was unreachable, and that
+    /// attachment is permanently fenced.
     async fn unstage_stale(
         &self,
         source: &CsiSource,
@@ -154,7 +155,7 @@ impl CsiVolumes {
         let mut record = Record::new(source.volume.clone(), true, context.clone());
         record.attachment.clone_from(uid);
         record.write(&dir).map_err(VolumeError::io("writing a volume's record"))?;
-        std::fs::create_dir_all(&target).map_err(VolumeError::io("making the staging directory"))?;
+        std::fs::create_dir_all(&target).map_err(VolumeError::io("creating the staging directory"))?;
         let mut args = arguments(source, driver, context, Some(&target));
         args.secrets = collected(claims.secret(&source.name, source.stage_secret.as_ref()).await?);
         tracing::info!(request_id, volume = source.name, "staging a volume");
@@ -165,7 +166,7 @@ impl CsiVolumes {
         Ok(target)
     }
 
-    /// Has the device of a volume, and its filesystem, take on this size. `false` where no pod here has it.
+    /// Expands a volume's device and filesystem to this size. Returns `false` if no pod here has the volume.
     pub(crate) async fn expand(&self, source: &CsiSource, bytes: i64) -> Result<bool, VolumeError> {
         let _lock = self.locks.lock(&source.volume).await;
         let Some((dir, record)) = self.published(&source.name) else { return Ok(false) };
@@ -255,13 +256,13 @@ impl CsiVolumes {
     }
 }
 
-/// However a mount ends, also when it is cancelled: a volume of which nothing is here leaves the Node's list.
+/// Drop guard: however a mount ends, even by cancellation, removes the volume from `volumesInUse` if nothing of it is here.
 struct Settled<'a>(&'a CsiVolumes, &'a VolumeId);
 
 impl Drop for Settled<'_> {
     fn drop(&mut self) {
         if let Err(error) = self.0.settle(self.1) {
-            tracing::warn!(%error, volume = self.1.handle, "stays in the Node's volumesInUse");
+            tracing::warn!(%error, volume = self.1.handle, "cannot remove volume from the Node's volumesInUse");
         }
     }
 }
@@ -294,7 +295,7 @@ fn arguments(
     }
 }
 
-/// The widest mode that the volume allows, in CSI's words.
+/// The widest CSI access mode that the volume allows.
 fn access_mode(modes: &[String], fine: bool) -> Mode {
     let has = |mode: &str| modes.iter().any(|own| own == mode);
     match () {

@@ -1,4 +1,4 @@
-//! What is on disk about volumes, so that an agent that comes back, or one that died half way, knows what it owes.
+//! On-disk volume records, from which a restarted or crashed agent learns what it has staged and published.
 //!
 //! A record is written before the call that it describes and removed after the call that undoes it: a record without
 //! a mount is harmless, a mount without a record would be a leak. Layout beneath the agent's root:

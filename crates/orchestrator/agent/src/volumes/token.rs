@@ -1,6 +1,6 @@
-//! Tokens of service accounts in pods' files: asked for once, kept while they are young, and asked for again in good time.
+//! Projected service account tokens: requested once, reused, and renewed before they expire.
 //!
-//! When a token has to be renewed is read from the token that is there, so an agent that starts again asks for none.
+//! The renewal time is read from the existing token, so an agent restart requests no new tokens.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -24,7 +24,7 @@ pub(super) fn projections(volume: &Volume) -> Vec<&ServiceAccountTokenProjection
     sources.filter_map(|source| source.service_account_token.as_ref()).collect()
 }
 
-/// The token that `there` is, or a new one that ends with the pod.
+/// Returns the existing token `there` if it is still fresh, otherwise a new one bound to the pod.
 pub(super) async fn current(
     client: &Client,
     pod: &Pod,
@@ -54,8 +54,8 @@ pub(super) async fn current(
     Ok(given.status.map(|status| status.token).unwrap_or_default())
 }
 
-/// Whether less than four fifths of a token's time have passed. What is no token is not, and neither is one that was
-/// issued while the API server's clock was ahead.
+/// Whether less than 80% of a token's lifetime has passed. False for an invalid token, and for one issued while the API
+/// server's clock was ahead.
 fn is_young(token: &str, now: i64) -> bool {
     const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
     let claims = token.split('.').nth(1).and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());

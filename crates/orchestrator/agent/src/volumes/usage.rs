@@ -1,4 +1,4 @@
-//! How full a pod's claims are, as their drivers say when somebody asks, in the shape of the kubelet's summary.
+//! Usage of a pod's claims, queried from their drivers on request, in the format of the kubelet's summary API.
 
 use cairn_proto::csi::volume_usage::Unit;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Volume};
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{Volumes, claim_of};
 
 impl Volumes {
-    /// A claim whose driver does not say is left out.
+    /// Claims whose driver reports no usage are left out.
     pub(crate) async fn usage(&self, pod: &Pod) -> Vec<Value> {
         let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
         let told = futures::future::join_all(volumes.iter().map(|volume| self.usage_of(pod, volume))).await;

@@ -98,7 +98,7 @@ async fn a_volume_is_staged_once_and_outlives_agents() {
     stand.api.put(&path, attachment);
     driver.take_calls();
     let next = stand.pod("next", writer("data", endless));
-    assert!(stand.event("next", "FailedMount").await["message"].to_string().contains("mounted anew"));
+    assert!(stand.event("next", "FailedMount").await["message"].to_string().contains("mounted again"));
     stand.api.delete_gracefully(&fenced, 1);
     stand.api.wait(&next, "ready", is_ready).await;
     assert_eq!(driver.take_calls()[..2], ["unpublish vol-1", "unstage vol-1"]);

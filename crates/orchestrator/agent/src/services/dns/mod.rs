@@ -1,7 +1,7 @@
-//! The cluster's name service, at the address that pods find in their resolv.conf: over UDP and TCP on port 53.
+//! The cluster DNS server, on UDP and TCP port 53 of the address in each pod's resolv.conf.
 //!
-//! Names of the cluster are answered from its Services; everything else is asked of the node's own resolvers, and their
-//! answer is handed on as it is.
+//! Cluster names are answered from the Services. Other queries are forwarded to the node's resolvers, whose responses are
+//! returned unchanged.
 
 mod wire;
 mod zone;
@@ -25,42 +25,42 @@ pub(super) use zone::Zone;
 const PORT: u16 = 53;
 /// The longest answer over UDP (RFC 1035): a client that takes more asks again over TCP.
 const SHORT: usize = 512;
-/// The longest answer of another server over UDP, whose client said that it takes so much.
+/// Maximum size of an upstream UDP response, for clients that advertise a larger buffer.
 const LONG: usize = 4096;
-/// Questions that wait for an answer at once; more are left to be asked again.
+/// Maximum number of concurrent queries. Clients retry the ones that are dropped.
 const MOST: usize = 512;
-/// What another server gets for its answer. Clients ask again after five seconds.
+/// Timeout for one upstream server. Clients retry after five seconds.
 const PATIENCE: Duration = Duration::from_millis(1500);
 /// How long a connection may be idle.
 const IDLE: Duration = Duration::from_secs(10);
-/// After a port that somebody else has.
+/// Retry delay if the port is in use.
 const RETRY: Duration = Duration::from_secs(5);
-/// Aliases of aliases that are followed.
+/// Maximum length of a CNAME chain.
 const MOST_ALIASES: usize = 8;
 
-/// What questions are answered from.
+/// The DNS server's state.
 pub(super) struct Names {
     pub(super) domain: String,
-    /// Where pods ask.
+    /// The listen address.
     pub(super) gateway: Ipv4Addr,
     /// None until the Services are known.
     pub(super) zone: watch::Receiver<Option<Arc<Zone>>>,
 }
 
-/// Answers for ever.
+/// Serves DNS until dropped.
 pub(super) async fn serve(names: Arc<Names>) {
     let address = SocketAddrV4::new(names.gateway, PORT);
     let mut complained = false;
     loop {
         match listen(address) {
             Ok((socket, listener)) => {
-                tracing::info!(%address, "names are answered");
+                tracing::info!(%address, "serving cluster DNS");
                 let udp = datagrams(Arc::clone(&names), Arc::new(socket));
                 tokio::join!(udp, connections(names, listener));
                 return;
             }
             Err(error) if !complained => {
-                tracing::error!(%address, %error, "pods find no names: stop what listens there");
+                tracing::error!(%address, %error, "cannot serve cluster DNS; stop the process that listens on this address");
                 complained = true;
             }
             Err(_) => {}
@@ -69,7 +69,7 @@ pub(super) async fn serve(names: Arc<Names>) {
     }
 }
 
-/// The address is the bridge's, which comes with the first pod: the port is taken before.
+/// Binds the bridge's address, which may not exist until the first pod starts.
 fn listen(address: SocketAddrV4) -> io::Result<(UdpSocket, TcpListener)> {
     let socket = rustix::net::socket_with(
         AddressFamily::INET,
@@ -95,8 +95,8 @@ async fn datagrams(names: Arc<Names>, socket: Arc<UdpSocket>) {
         let (length, from) = match socket.recv_from(&mut packet).await {
             Ok(received) => received,
             Err(error) => {
-                // Of an answer whose asker is gone.
-                tracing::debug!(%error, "a question was not received");
+                // The error belongs to an earlier response whose client is gone.
+                tracing::debug!(%error, "cannot receive DNS query");
                 continue;
             }
         };
@@ -152,7 +152,7 @@ async fn send(stream: &mut TcpStream, packet: &[u8]) -> io::Result<()> {
     stream.write_all(&whole).await
 }
 
-/// How a question came, and goes on.
+/// The transport of a query, also used to forward it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
     Datagram,
@@ -160,13 +160,13 @@ enum Way {
 }
 
 impl Names {
-    /// The answer to a packet; None: it deserves none.
+    /// The response to a packet, or `None` to drop it.
     async fn answer(&self, packet: &[u8], way: Way) -> Option<Vec<u8>> {
         let Some(question) = Question::read(packet) else { return wire::malformed(packet) };
         let limit = if way == Way::Datagram { SHORT } else { usize::from(u16::MAX) };
         let zone = self.zone.borrow().clone();
         let Some(zone) = zone else {
-            // The Services are not known yet; the rest of the world is.
+            // The Services are not loaded yet, but external names can be forwarded.
             return match zone::is_below(&question.name, &self.domain) {
                 true => Some(question.answer(Code::Failed, &[], limit)),
                 false => {
@@ -234,7 +234,7 @@ async fn ask(server: SocketAddr, packet: &[u8]) -> io::Result<Vec<u8>> {
     let mut answer = vec![0; LONG];
     loop {
         let length = socket.recv(&mut answer).await?;
-        // Another number is an answer to somebody else's question.
+        // A different ID means a response to another query.
         if length >= 2 && answer[..2] == packet[..2] {
             answer.truncate(length);
             return Ok(answer);

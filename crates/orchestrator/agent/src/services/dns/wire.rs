@@ -1,4 +1,4 @@
-//! Questions and answers of the domain name system as bytes (RFC 1035, RFC 2782). Pure.
+//! Encodes and decodes DNS messages (RFC 1035, RFC 2782). No I/O.
 
 use std::net::Ipv4Addr;
 
@@ -13,14 +13,14 @@ pub(super) const ANY: u16 = 255;
 
 /// The header's length.
 const HEADER: usize = 12;
-/// Seconds for which an answer holds: as long as a pod that is gone may be asked.
+/// TTL in seconds. Clients may use a deleted pod's address for this long.
 const TTL: u32 = 5;
-/// More jumps than a name can have labels are a circle.
+/// More compression pointers than a name can have labels indicate a loop.
 const MOST_JUMPS: usize = 128;
 /// The longest name as text (RFC 1035, section 2.3.4).
 const MAX_NAME: usize = 253;
 
-/// What somebody wants to know.
+/// A DNS query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Question {
     id: u16,
@@ -32,20 +32,20 @@ pub(super) struct Question {
     raw: Vec<u8>,
 }
 
-/// What a record says.
+/// A record's data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Data {
     Address(Ipv4Addr),
-    /// The name is another one's alias.
+    /// CNAME.
     Alias(String),
-    /// The name of an address.
+    /// PTR.
     Pointer(String),
-    /// Where a port is served.
+    /// SRV.
     Server {
         port: u16,
         target: String,
     },
-    /// An address of six, as another server gave it.
+    /// AAAA, from an upstream server.
     Six([u8; 16]),
 }
 
@@ -56,16 +56,16 @@ pub(super) struct Record {
     pub(super) data: Data,
 }
 
-/// How a question ended.
+/// The response code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Code {
-    /// The name is there; what was asked for may not be.
+    /// NOERROR: the name exists, possibly without records of the requested type.
     Found = 0,
-    /// The question makes no sense.
+    /// FORMERR: the query is malformed.
     Malformed = 1,
-    /// Somebody who must be asked does not answer.
+    /// SERVFAIL: the query could not be resolved.
     Failed = 2,
-    /// There is no such name.
+    /// NXDOMAIN: there is no such name.
     Unknown = 3,
 }
 
@@ -142,7 +142,7 @@ impl Question {
             count += 1;
         }
         let cut = usize::from(count) < records.len();
-        // An answer, of who knows, and who would ask others.
+        // Flags: response, authoritative, recursion available.
         let flags = 0x8480 | (u16::from(self.recursion_desired) << 8) | (u16::from(cut) << 9) | code as u16;
         for (at, word) in [self.id, flags, 1, count].into_iter().enumerate() {
             packet[at * 2..at * 2 + 2].copy_from_slice(&word.to_be_bytes());
@@ -151,10 +151,10 @@ impl Question {
     }
 }
 
-/// What is said to a packet that is no question.
+/// The response to a malformed query.
 pub(super) fn malformed(packet: &[u8]) -> Option<Vec<u8>> {
     let flags = number(packet, 2)?;
-    // An answer to an answer would have no end.
+    // Never respond to a response: that could loop forever.
     let mut reply = vec![packet[0], packet[1]];
     reply.extend((0x8000 | (flags & 0x7900) | Code::Malformed as u16).to_be_bytes());
     reply.extend([0; 8]);

@@ -1,7 +1,7 @@
-//! The names of a cluster, as its Services give them (the DNS specification of Kubernetes). Pure.
+//! The cluster's DNS zone, built from its Services according to the Kubernetes DNS specification. No I/O.
 //!
-//! `SERVICE.NAMESPACE.svc.DOMAIN` has the Service's address, or those of its pods where it is headless; below it are the pods
-//! that have a hostname, and `_PORT._PROTOCOL` for SRV. An address has the name that it belongs to.
+//! `SERVICE.NAMESPACE.svc.DOMAIN` resolves to the Service's address, or to its pods' addresses if it is headless. Under it
+//! are the pods that have a hostname, and `_PORT._PROTOCOL` for SRV. Addresses have PTR records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -9,20 +9,20 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use super::super::picture::{Member, Picture, Port, Reach, Served};
 use super::wire::{A, ANY, Data, Record, SRV};
 
-/// What is known of a name.
+/// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Found {
-    /// It is there; perhaps without what was asked for.
+    /// The name exists, possibly without records of the requested type.
     Records(Vec<Record>),
-    /// Another one must be asked for.
+    /// The name is an alias for this one.
     Alias(String),
-    /// There is none.
+    /// The name does not exist.
     Unknown,
-    /// It is none of this cluster's: others know.
+    /// The name is outside the cluster; forward the query.
     Foreign,
 }
 
-/// The names of one moment.
+/// An immutable snapshot of the zone.
 #[derive(Debug)]
 pub(in crate::services) struct Zone {
     domain: String,

@@ -1,5 +1,5 @@
-//! A stand for the agent's tests: a private containerd with its images, an API server in memory, certificates, and the
-//! agent itself in this process. Everything is taken down again, also when a test fails.
+//! The fixture for the agent's tests: a private containerd with its images, an in-memory API server, certificates, and the
+//! agent in this process. Everything is cleaned up, even when a test fails.
 
 pub(crate) mod api;
 pub(crate) mod csi;
