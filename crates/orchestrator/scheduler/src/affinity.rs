@@ -1,4 +1,4 @@
-//! Node selectors and node affinity: which labels a node must have, or had better have.
+//! Node selectors and node affinity: required and preferred node labels.
 
 use std::collections::BTreeMap;
 

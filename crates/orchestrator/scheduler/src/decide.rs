@@ -1,4 +1,4 @@
-//! The decision for one pod: a node, or one sentence why not.
+//! The scheduling decision for one pod: a node, or the reason why none fits.
 
 use std::cmp::Reverse;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -28,11 +28,11 @@ pub(crate) enum Decision {
         /// The claims, as (namespace, name), that do not name it yet.
         claims: Vec<(String, String)>,
     },
-    /// It gets this node as soon as less important pods have gone from it.
+    /// Nominate this node; the pod is bound once the preempted pods are gone.
     MakeRoom {
         /// The node.
         node: String,
-        /// Those that must be told to go; others may be going already.
+        /// The pods to delete. Others may already be terminating.
         victims: Vec<Arc<Pod>>,
         /// Why it has no node yet.
         why: String,
@@ -60,7 +60,7 @@ pub(crate) fn decide(snapshot: &Snapshot, pod: &Pod) -> Decision {
         }
         Err(obstacles) => match preempt::room(snapshot, pod, &claims) {
             Some(Room { node, victims }) => {
-                let why = obstacles.with_remedy(&format!("less important pods make room on node {node}"));
+                let why = obstacles.with_remedy(&format!("preempting lower-priority pods on node {node}"));
                 Decision::MakeRoom { node, victims, why }
             }
             None => Decision::Unschedulable(obstacles.sentence()),
@@ -93,18 +93,18 @@ fn choose(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Result<String, Obs
     best.map(|(name, _)| name.clone()).ok_or(obstacles)
 }
 
-/// What a node is worth to a pod; what comes first decides.
+/// A node's score for a pod. Fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Score {
-    /// Its volumes that are in use there, and so can be on no other node.
+    /// The pod's single-node volumes that are already in use there.
     held: usize,
-    /// Taints that would rather keep the pod away.
+    /// Untolerated PreferNoSchedule taints.
     discouraged: Reverse<usize>,
     /// The weights of the preferences that are met.
     preferred: i64,
-    /// Pods that it had better be away from.
+    /// Nearby pods that it should be spread away from.
     crowd: Reverse<i64>,
-    /// Pods of the same maker: the loss of one node should not take them all.
+    /// Pods with the same controller, so that one node failure does not take them all.
     siblings: Reverse<usize>,
     /// What is left of what the pod asks for, in thousandths, less the pods that are there.
     free: i128,
@@ -136,7 +136,7 @@ fn siblings(pod: &Pod, facts: &NodeFacts) -> usize {
     staying.filter(|other| other.owner_references().iter().any(|owner| owner.uid == maker.uid)).count()
 }
 
-/// Equal nodes are taken in an order that differs from pod to pod, so that load spreads.
+/// Breaks ties in an order that differs from pod to pod, to spread the load.
 fn tie(pod: &Pod, node: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     (pod.uid(), node).hash(&mut hasher);
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn why_not_is_one_sentence() {
         let snapshot = snapshot(&[node("a", "1"), node("b", "1")]);
-        let why = "0/2 nodes are available: 2 Insufficient cpu; ask for less, delete pods, or add a node";
+        let why = "0/2 nodes are available: 2 Insufficient cpu; lower the pod's requests, delete pods, or add a node";
         assert_eq!(decide(&snapshot, &wants("2")), Decision::Unschedulable(why.into()));
         let Decision::Unschedulable(why) = decide(&Snapshot::default(), &wants("1")) else {
             panic!("there is no node")
@@ -248,7 +248,7 @@ mod tests {
 
     fn no_volumes() -> Decision {
         let why = "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind; add a volume, or \
-                   a class that makes them there";
+                   a class that provisions volumes there";
         Decision::Unschedulable(why.into())
     }
 

@@ -1,4 +1,4 @@
-//! Watches what decisions depend on, decides for each pod that has no node, and carries it out.
+//! The scheduling loop: watches the cluster, decides for each unscheduled pod, and executes the decision.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,28 +26,28 @@ use crate::decide::{Decision, decide};
 use crate::snapshot::{Snapshot, claims_of, has_ended, node_name, priority};
 use crate::volumes::SELECTED_NODE;
 
-/// How the scheduler is started.
+/// The scheduler's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Credentials for the API server.
     pub kubeconfig: PathBuf,
 }
 
-/// Why it cannot run.
+/// Why the scheduler cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The credentials cannot be read.
     #[error("cannot read the credentials in {0}: {1}")]
     Kubeconfig(PathBuf, String),
-    /// No client can be made of them.
-    #[error("cannot make an API client: {0}")]
+    /// No API client can be built from the credentials.
+    #[error("cannot create an API client: {0}")]
     Client(#[from] kube::Error),
 }
 
-/// The name pods ask for when they ask for none.
+/// The default `schedulerName`.
 const NAME: &str = "default-scheduler";
 
-/// Pods that found no node are looked at again at least this often, because a write that failed changes nothing.
+/// Retry interval for unscheduled pods. A failed write produces no watch event.
 const SECOND_LOOK: Duration = Duration::from_secs(2);
 
 /// Schedules until `shutdown`.
@@ -121,7 +121,7 @@ where
                 Ok(_) => changed.notify_one(),
                 Err(error) => {
                     let kind = <K as Resource>::kind(&());
-                    tracing::debug!(%error, %kind, "the watch broke off; it is tried again");
+                    tracing::debug!(%error, %kind, "watch failed; retrying");
                 }
             }
         }
@@ -149,12 +149,12 @@ struct Scheduler {
     assumed: BTreeMap<String, String>,
     /// Pods to which the last pass gave a node, by uid, with their places in it.
     promised: BTreeMap<String, usize>,
-    /// What was said last of each pod, by uid: said once, not at every pass.
+    /// The last reason reported for each pod, by UID, to avoid repeating it on every pass.
     said: BTreeMap<String, String>,
 }
 
-/// The most important first. Among equals, who was promised a node keeps its turn: an older pod whose claim came later would
-/// take the place for which its volume is being made. Then the oldest.
+/// Sorts by priority, then pods that were given a node in the last pass, then age. Otherwise an older pod whose claim
+/// appeared later could take the place for which another pod's volume is being provisioned.
 fn line_up(waiting: &mut [&Arc<Pod>], promised: &BTreeMap<String, usize>) {
     waiting.sort_by_cached_key(|pod| {
         let turn = pod.uid().and_then(|uid| promised.get(&uid).copied()).unwrap_or(usize::MAX);
@@ -192,7 +192,7 @@ impl Scheduler {
         snapshot
     }
 
-    /// Decides for every pod without a node, each in its turn. Whether one is left without.
+    /// Decides for every unscheduled pod in order. Returns whether any remains unscheduled.
     async fn pass(&mut self) -> bool {
         let pods = self.world.pods.state();
         let alive = |uid: &String| pods.iter().any(|pod| pod.uid().as_ref() == Some(uid) && node_name(pod).is_none());
@@ -204,7 +204,7 @@ impl Scheduler {
         let mut told = BTreeSet::new();
         for pod in &waiting {
             let node = self.carry_out(pod, decide(&snapshot, pod), &mut told).await;
-            // Whoever comes after it finds the room taken: also while its volume is made, or if an answer was lost.
+            // Reserve the resources for the rest of the pass, also while its volume is provisioned or if a response was lost.
             if let Some(facts) = node.and_then(|node| snapshot.nodes.get_mut(&node)) {
                 facts.add(pod);
                 self.promised.insert(pod.uid().unwrap_or_default(), self.promised.len());
@@ -268,7 +268,7 @@ impl Scheduler {
         let answer: Result<serde_json::Value, _> =
             self.pods(pod).create_subresource("binding", &name, &PostParams::default(), &binding).await;
         if let Err(error) = answer {
-            tracing::warn!(pod = name, node, %error, "could not bind; the next change tries again");
+            tracing::warn!(pod = name, node, %error, "cannot bind pod; will retry");
             return;
         }
         self.assumed.insert(pod.uid().unwrap_or_default(), node.to_owned());
@@ -281,7 +281,7 @@ impl Scheduler {
             let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), namespace);
             let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
             if let Err(error) = api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await {
-                tracing::warn!(claim = name, node, %error, "could not name the node; the next change tries again");
+                tracing::warn!(claim = name, node, %error, "cannot set the claim's selected node; will retry");
             }
         }
     }
@@ -299,8 +299,8 @@ impl Scheduler {
         }
     }
 
-    /// First the pod is promised the node, then those in its way are told to go. Both name the versions that this was
-    /// decided from: a decision made twice, because the watch lags behind, does nothing the second time.
+    /// Nominates the node, then deletes the victims. Both writes carry the resource versions that the decision was based on,
+    /// so a decision repeated from a stale cache has no effect.
     async fn make_room(&mut self, pod: &Pod, node: &str, victims: &[Arc<Pod>], why: &str) {
         let promised = pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref());
         if promised != Some(node) {
@@ -317,13 +317,13 @@ impl Scheduler {
         }
     }
 
-    /// The victim gets the time that it asks for to end.
+    /// Deletes the victim with its own grace period.
     async fn preempt(&self, victim: &Pod, pod: &Pod, node: &str) {
         let exactly = Preconditions { uid: victim.uid(), resource_version: victim.resource_version() };
         let params = DeleteParams::default().preconditions(exactly);
         let name = victim.name_any();
         if let Err(error) = self.pods(victim).delete(&name, &params).await {
-            tracing::debug!(pod = name, %error, "could not preempt; the next change tries again");
+            tracing::debug!(pod = name, %error, "cannot preempt pod; will retry");
             return;
         }
         let message = format!(
@@ -340,13 +340,13 @@ impl Scheduler {
         let (name, patch) = (pod.name_any(), Patch::Strategic(patch));
         let answer = self.pods(pod).patch_status(&name, &PatchParams::default(), &patch).await;
         if let Err(error) = &answer {
-            tracing::debug!(pod = name, %error, "could not write the status; the next change tries again");
+            tracing::debug!(pod = name, %error, "cannot write pod status; will retry");
         }
         answer.is_ok()
     }
 }
 
-/// The status of a pod without a node, but perhaps with the promise of one.
+/// The status of an unscheduled pod, with its nominated node if it has one.
 fn unscheduled(promised: Option<&str>, why: &str) -> serde_json::Value {
     let condition = json!({"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": why});
     json!({"nominatedNodeName": promised, "conditions": [condition]})

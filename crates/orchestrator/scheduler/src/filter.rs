@@ -1,4 +1,4 @@
-//! Why a node by itself cannot run a pod: its state, its taints, its labels, its room.
+//! Per-node filters: state, taints, labels, host ports and free resources.
 
 use k8s_openapi::api::core::v1::{ContainerPort, Node, Pod, Taint, Toleration};
 
@@ -85,7 +85,7 @@ pub(crate) fn untolerated<'a>(pod: &Pod, node: &'a Node) -> Option<&'a Taint> {
     repelling(pod, node).find(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"))
 }
 
-/// How many taints would rather keep the pod away.
+/// The number of untolerated PreferNoSchedule taints.
 pub(crate) fn discouraging(pod: &Pod, node: &Node) -> usize {
     repelling(pod, node).filter(|taint| taint.effect == "PreferNoSchedule").count()
 }

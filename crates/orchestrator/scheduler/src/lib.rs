@@ -1,9 +1,8 @@
 //! Places pods on nodes.
 //!
-//! The decision is a pure function over a snapshot of the cluster: filter the nodes that cannot run the pod, score the
-//! rest, and say in one sentence why when none is left. Where only less important pods stand in the way, it names those that
-//! must go. The driver watches, decides and carries out; it decides nothing by itself. Pods that name another scheduler are
-//! left to it.
+//! The decision is a pure function of a cluster snapshot: filter out nodes that cannot run the pod, score the rest, and give
+//! a reason if none is left. If only lower-priority pods are in the way, it names those to preempt. The driver watches the
+//! cluster and executes decisions. Pods that name another scheduler are ignored.
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,6 @@
-//! Pod affinity and anti-affinity: near which pods a pod must be, or had better be, and from which it keeps away.
+//! Pod affinity and anti-affinity, both required and preferred.
 //!
-//! "Near" is a domain: all nodes with one value of the term's topology key.
+//! A domain is the set of nodes that have the same value for a term's topology key.
 
 use std::collections::BTreeSet;
 
@@ -15,19 +15,19 @@ use crate::spread::Spread;
 /// A topology key and one of its values.
 type Domain<'a> = (&'a str, &'a str);
 
-/// What other pods mean for one pod's place, worked out once for all nodes.
+/// A pod's affinity constraints, computed once for all nodes.
 pub(crate) struct Neighbours<'a> {
-    /// The keys of the domains in which it must have company.
+    /// The topology keys of its required affinity terms.
     near: Vec<&'a str>,
-    /// Where that company is.
+    /// The domains that have pods matching those terms.
     company: BTreeSet<Domain<'a>>,
-    /// It is the first of pods that want to be near each other.
+    /// It is the first of a set of pods with affinity to each other.
     first: bool,
-    /// Where pods are that it keeps away from.
+    /// Domains excluded by its anti-affinity.
     avoided: BTreeSet<Domain<'a>>,
-    /// Where pods are that keep away from it.
+    /// Domains excluded by other pods' anti-affinity.
     avoiding: BTreeSet<Domain<'a>>,
-    /// What it would like, by weight, and where that is.
+    /// Preferred terms: weight and matching domains.
     liked: Vec<(i64, BTreeSet<Domain<'a>>)>,
     spread: Spread<'a>,
 }
@@ -84,7 +84,7 @@ impl<'a> Neighbours<'a> {
         met.map(|(weight, _)| weight).sum()
     }
 
-    /// How many pods that had better be spread are where the node is.
+    /// The node's scoring penalty from the pod's topology spread constraints.
     pub(crate) fn crowd(&self, node: &Node) -> i64 {
         self.spread.crowd(node)
     }
@@ -129,7 +129,7 @@ fn preferred(pod: &Pod) -> Vec<(i64, &PodAffinityTerm)> {
     near.chain(away).collect()
 }
 
-/// Whether a term of `owner` means `other`.
+/// Whether a term of `owner` matches `other`.
 fn is_meant(snapshot: &Snapshot, owner: &Pod, term: &PodAffinityTerm, other: &Pod) -> bool {
     is_in_scope(snapshot, owner, term, other)
         && means(term.label_selector.as_ref(), term.match_label_keys.as_ref(), owner, other)

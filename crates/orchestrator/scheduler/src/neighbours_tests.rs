@@ -1,4 +1,4 @@
-//! Where pods may be because of where others are.
+//! Tests of pod affinity and anti-affinity.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
-//! Preemption: which less important pods must go so that a pod finds room; as few, and as unimportant, as can be.
+//! Preemption: picks the fewest, lowest-priority pods to delete so that a pod fits.
 //!
-//! Pods that are going already make room for nothing, so whoever waits for them is told to wait on. Nothing is remembered
-//! between the deletion of pods and their end.
+//! Pods that are already terminating free their resources at no cost, so a pod that waits for them keeps waiting. No state is
+//! kept between a victim's deletion and its exit.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -14,15 +14,15 @@ use crate::neighbours::Neighbours;
 use crate::snapshot::{NodeFacts, Snapshot, priority, requests};
 use crate::volumes::{self, Claims};
 
-/// Where room can be made.
+/// A node on which preemption would make the pod fit.
 #[derive(Debug)]
 pub(crate) struct Room {
     pub(crate) node: String,
-    /// The pods that must go and are not going yet, the most important one first.
+    /// The pods to delete that are not terminating yet, highest priority first.
     pub(crate) victims: Vec<Arc<Pod>>,
 }
 
-/// The node where it costs least: the least important victims, then the fewest; of equals, the one named before.
+/// The cheapest node: lowest-priority victims, then fewest victims, then the previously nominated node.
 pub(crate) fn room(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Option<Room> {
     let mut others = snapshot.nodes.values().flat_map(|facts| &facts.pods);
     if !preempts(pod) || !others.any(|other| priority(other) < priority(pod)) {
@@ -32,7 +32,7 @@ pub(crate) fn room(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Option<Ro
     let mut trial = snapshot.clone();
     let rooms = snapshot.nodes.iter().filter_map(|(node, facts)| {
         let victims = victims(&mut trial, node, pod, claims);
-        // Whatever was tried there, the next node is looked at in the cluster as it is.
+        // Undo the trial before evaluating the next node.
         trial.nodes.insert(node.clone(), facts.clone());
         victims.map(|victims| Room { node: node.clone(), victims })
     });
@@ -46,8 +46,8 @@ fn preempts(pod: &Pod) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.preemption_policy.as_deref()) != Some("Never")
 }
 
-/// Takes every less important pod off the node, and gives back those that fit beside the pod: the important ones first,
-/// of equals the small ones first, so that few must go.
+/// Removes all lower-priority pods from the node, then adds back those that still fit: highest priority first, then smallest
+/// first, to minimize the number of victims.
 fn victims(trial: &mut Snapshot, node: &str, pod: &Pod, claims: &Claims) -> Option<Vec<Arc<Pod>>> {
     let facts = trial.nodes.get_mut(node)?;
     let lesser = |other: &&Arc<Pod>| priority(other) < priority(pod);
@@ -83,7 +83,7 @@ fn share(pod: &Pod, facts: &NodeFacts) -> i128 {
     shares.max().unwrap_or(0)
 }
 
-/// What is cheap to know is asked first.
+/// Runs the cheapest checks first.
 fn fits(trial: &Snapshot, node: &str, pod: &Pod, claims: &Claims) -> bool {
     let Some(facts) = trial.nodes.get(node) else { return false };
     filter::rejects(pod, facts)

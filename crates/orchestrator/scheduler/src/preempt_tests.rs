@@ -1,4 +1,4 @@
-//! Who must go, and where.
+//! Tests of the choice of preemption victims and node.
 
 use std::sync::Arc;
 
@@ -66,7 +66,7 @@ fn the_sentence_says_what_is_done() {
     let expect = Decision::MakeRoom {
         node: "a".into(),
         victims: vec![Arc::clone(&there)],
-        why: "0/1 nodes are available: 1 Insufficient cpu; less important pods make room on node a".into(),
+        why: "0/1 nodes are available: 1 Insufficient cpu; preempting lower-priority pods on node a".into(),
     };
     assert_eq!(decide(&cluster(&ONE, &[there]), &wants("urgent", 10, "1")), expect);
 }

@@ -1,6 +1,6 @@
 //! Kubernetes quantities as numbers that can be added: milli-units, so that `100m` of a core is exact.
 
-/// A quantity in thousandths. Unreadable ones count as nothing here: the API server refuses them at the door.
+/// A quantity in thousandths. An invalid one counts as 0; the API server rejects those on admission.
 pub(crate) fn milli(text: &str) -> i128 {
     cairn_quantity::milli(text).unwrap_or(0)
 }

@@ -24,7 +24,7 @@ pub(crate) enum Reason {
     VolumeElsewhere,
     /// A claim of the pod would get no volume there.
     NoVolume,
-    /// The storage that it reaches has no room for a new volume of the pod.
+    /// The storage that it can reach lacks capacity for a new volume of the pod.
     NoStorage,
     /// It has as many volumes as their driver allows.
     ManyVolumes,
@@ -71,26 +71,28 @@ impl Reason {
     fn remedy(&self) -> &'static str {
         match self {
             Self::Leaving => "add a node",
-            Self::Unschedulable => "kubectl uncordon lets pods on a node again",
-            Self::NotReady => "kubectl describe node says why",
-            Self::Taint(..) => "tolerate the taint, or take it from a node",
-            Self::Labels => "label a node as the pod asks, or ask for less",
+            Self::Unschedulable => "uncordon a node with kubectl uncordon",
+            Self::NotReady => "see kubectl describe node for the cause",
+            Self::Taint(..) => "tolerate the taint, or remove it from a node",
+            Self::Labels => "label a node to match the pod, or relax its selector or affinity",
             Self::ManyPods => "delete pods, or add a node",
-            Self::Lacks(_) => "ask for less, delete pods, or add a node",
+            Self::Lacks(_) => "lower the pod's requests, delete pods, or add a node",
             Self::VolumeElsewhere => "let the pod run where its volume is",
-            Self::NoVolume => "add a volume, or a class that makes them there",
-            Self::NoStorage => "claim less, or add storage",
+            Self::NoVolume => "add a volume, or a class that provisions volumes there",
+            Self::NoStorage => "request a smaller volume, or add storage",
             Self::ManyVolumes => "delete pods that have volumes, or add a node",
-            Self::PortTaken => "take another hostPort, or a Service in its place",
-            Self::NoCompany => "start the pods that it must be near, or prefer them instead of requiring them",
-            Self::Avoided | Self::Avoids => "add a node, or prefer to keep apart instead of requiring it",
+            Self::PortTaken => "use another hostPort, or a Service instead",
+            Self::NoCompany => {
+                "start the pods that its affinity selects, or make the rule preferred instead of required"
+            }
+            Self::Avoided | Self::Avoids => "add a node, or make the anti-affinity rule preferred instead of required",
             Self::NoDomain => "label the nodes with the topologyKey",
             Self::Crowded => "add a node where there are few of these pods, or raise maxSkew",
         }
     }
 }
 
-/// What is wrong with all nodes.
+/// The number of nodes rejected for each reason.
 #[derive(Debug, Default)]
 pub(crate) struct Obstacles {
     reasons: BTreeMap<Reason, usize>,
@@ -102,7 +104,7 @@ impl Obstacles {
         *self.reasons.entry(reason).or_default() += 1;
     }
 
-    /// The sentence for people: causes, and the remedy for the most frequent one.
+    /// The message for the user: all causes, and the remedy for the most frequent one.
     pub(crate) fn sentence(&self) -> String {
         let frequent = self.reasons.iter().max_by_key(|(_, count)| **count);
         match frequent {
@@ -111,7 +113,7 @@ impl Obstacles {
         }
     }
 
-    /// The sentence where something is done about it already.
+    /// The message with a specific remedy.
     pub(crate) fn with_remedy(&self, remedy: &str) -> String {
         let nodes: usize = self.reasons.values().sum();
         let reasons: Vec<String> = self.reasons.iter().map(|(reason, count)| format!("{count} {reason}")).collect();
@@ -130,8 +132,7 @@ mod tests {
         for reason in [Reason::Lacks("cpu".into()), Reason::Unschedulable, Reason::Unschedulable] {
             obstacles.add(reason);
         }
-        let expect = "0/3 nodes are available: 2 node(s) were unschedulable, 1 Insufficient cpu; kubectl uncordon lets \
-                      pods on a node again";
+        let expect = "0/3 nodes are available: 2 node(s) were unschedulable, 1 Insufficient cpu; uncordon a node with kubectl uncordon";
         assert_eq!(obstacles.sentence(), expect);
     }
 }

@@ -1,4 +1,4 @@
-//! Label selectors: which pods, volumes and namespaces they mean.
+//! Evaluates label selectors on pods, volumes and namespaces.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use kube::ResourceExt;
 
 use crate::affinity;
 
-/// Whether an object with these labels is meant. An empty selector means everything.
+/// Whether the selector matches these labels. An empty selector matches everything.
 pub(crate) fn selects(selector: &LabelSelector, labels: &BTreeMap<String, String>) -> bool {
     let equal = selector.match_labels.iter().flatten().all(|(key, value)| labels.get(key) == Some(value));
     equal
@@ -18,8 +18,8 @@ pub(crate) fn selects(selector: &LabelSelector, labels: &BTreeMap<String, String
         })
 }
 
-/// Whether the selector of a pod's own constraint means another pod; no selector means none. Of `same`, the keys that
-/// the pod has must have the same values: so that, for example, only pods of its own revision count.
+/// Whether the selector of one of `pod`'s constraints matches `other`. A missing selector matches nothing. For each key in
+/// `same` that `pod` has, `other` must have the same value (`matchLabelKeys`).
 pub(crate) fn means(selector: Option<&LabelSelector>, same: Option<&Vec<String>>, pod: &Pod, other: &Pod) -> bool {
     selector.is_some_and(|selector| selects(selector, other.labels()))
         && same.into_iter().flatten().all(|key| !pod.labels().contains_key(key) || is_same(key, pod, other))

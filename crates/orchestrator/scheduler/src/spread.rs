@@ -1,4 +1,4 @@
-//! Topology spread constraints: how evenly pods lie over nodes, zones, or whatever a label divides the cluster into.
+//! Topology spread constraints: keep pods evenly distributed over nodes, zones or other label domains.
 
 use std::collections::BTreeMap;
 
@@ -32,12 +32,12 @@ impl<'a> Spread<'a> {
         Self { divisions: constraints.map(|constraint| Division::of(snapshot, pod, constraint)).collect() }
     }
 
-    /// Why the pod cannot be on this node: it would lie too unevenly.
+    /// Why the pod cannot be on this node: a constraint would be violated.
     pub(crate) fn rejects(&self, node: &Node) -> Option<Reason> {
         self.divisions.iter().filter(|division| division.is_strict()).find_map(|division| division.rejects(node))
     }
 
-    /// How many pods are near the node that had better be elsewhere.
+    /// The number of matching pods in this node's domains, as a scoring penalty.
     pub(crate) fn crowd(&self, node: &Node) -> i64 {
         self.divisions.iter().filter(|division| !division.is_strict()).map(|division| division.crowd(node)).sum()
     }

@@ -1,4 +1,4 @@
-//! How evenly pods lie.
+//! Tests of topology spread constraints.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! What drivers say of a node: how many volumes it can have, and how much room there is for new ones.
+//! CSI limits on scheduling: volumes per node, and capacity for new volumes.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ pub(crate) fn are_too_many(snapshot: &Snapshot, pod: &Pod, facts: &NodeFacts) ->
     })
 }
 
-/// Whether the claim's volume finds room near the node. A driver that does not promise CSIStorageCapacities has room.
+/// Whether the storage reachable from the node has capacity for the claim. True if the driver publishes no capacities.
 pub(crate) fn has_room(snapshot: &Snapshot, class: &StorageClass, claim: &PersistentVolumeClaim, node: &Node) -> bool {
     if snapshot.drivers.get(&class.provisioner).is_none_or(|driver| driver.spec.storage_capacity != Some(true)) {
         return true;
@@ -38,8 +38,8 @@ pub(crate) fn has_room(snapshot: &Snapshot, class: &StorageClass, claim: &Persis
     })
 }
 
-/// How many of the pod's ReadWriteOnce claims other pods use on this node. Anywhere else it would wait for their end, and
-/// in a rolling update they wait for its beginning.
+/// How many of the pod's ReadWriteOnce claims other pods use on this node. On any other node it would wait for them to exit,
+/// while in a rolling update they wait for it to start.
 pub(crate) fn held(snapshot: &Snapshot, pod: &Pod, facts: &NodeFacts) -> usize {
     let modes = |claim: &(String, String)| snapshot.claims.get(claim)?.spec.as_ref()?.access_modes.as_deref();
     let has = |modes: &[String], mode: &str| modes.iter().any(|one| one == mode);

@@ -10,7 +10,7 @@ use crate::reason::Reason;
 use crate::snapshot::{NodeFacts, Snapshot, claims_of};
 use crate::{matching, storage};
 
-/// What the pod's claims say.
+/// The scheduling constraints from a pod's claims.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Claims {
     /// Why the pod must wait or cannot run; a sentence.
@@ -56,7 +56,7 @@ pub(crate) fn claims(snapshot: &Snapshot, pod: &Pod) -> Claims {
             {
                 found.made_for.extend(claim.annotations().get(SELECTED_NODE).cloned());
             }
-            // The watches are apart: where the volume can be used may not be known yet.
+            // The volume watch may lag, so the volume's node affinity may not be known yet.
             if !snapshot.volumes.contains_key(volume) {
                 found
                     .obstacle
@@ -76,7 +76,7 @@ pub(crate) fn claims(snapshot: &Snapshot, pod: &Pod) -> Claims {
     found
 }
 
-/// It has the name of one of the pod's ephemeral volumes, and somebody else's data.
+/// Whether the claim has the name of one of the pod's ephemeral volumes but does not belong to the pod.
 fn is_in_the_way(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
     let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes
@@ -128,7 +128,7 @@ fn unserved(snapshot: &Snapshot, claims: &Claims, node: &Node) -> Option<Reason>
         let Some(class) = class_of(snapshot, claim).filter(|class| may_be_made(class, node)) else {
             return Some(Reason::NoVolume);
         };
-        // What is being made there may itself have taken the room.
+        // The volume being provisioned there may itself have used up the capacity.
         (*chosen != node.metadata.name && !storage::has_room(snapshot, class, claim, node)).then_some(Reason::NoStorage)
     })
 }
