@@ -1,8 +1,8 @@
-//! How fast the engine is on this machine's disk, without network: 4 KiB random writes at some queue depths, then
-//! reads. `cargo run -p cairn-store --example engine_bench -- PATH [MIB] [SECONDS]`; the file is made and removed.
+//! Benchmarks the engine on a local disk, without network: 4 KiB random writes at several queue depths, then reads. Run
+//! `cargo run -p cairn-store --example engine_bench -- PATH [MIB] [SECONDS]`; the file is created and removed.
 //!
-//! One thread plays the shard's loop and performs the I/O itself, so the numbers say what the engine and the disk
-//! cost, not what overlapping them gains.
+//! One thread acts as the event loop and performs the I/O itself. The results show the cost of the engine and the disk, not
+//! the gain from overlapping them.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -41,7 +41,7 @@ impl Bench {
         (ObjectId { pool: PG.pool, volume: VolumeId(1), index, snapshot: SnapId::HEAD }, block as u32 * 4096)
     }
 
-    /// Performs what the store wants until nothing is under way; how many answers came.
+    /// Performs the store's I/O until it is idle. Returns the number of replies.
     fn drive(&mut self) -> u64 {
         let mut answers = 0;
         while let Some(io) = self.store.poll_io() {

@@ -1,5 +1,5 @@
-//! Free space of the area, in blocks. It lives in memory only: what the index and the pending entries do not refer
-//! to is free, and opening the store finds that out anew, so that it can never disagree with them.
+//! The free space of the data area, in blocks. It is kept in memory only: a block is free if neither the index nor a pending
+//! entry refers to it. Opening the store recomputes it, so it can never disagree with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,7 +10,7 @@ pub(crate) type Run = (u64, u64);
 /// Runs of at least this many blocks (256 KiB) are large. Only those are returned to the host.
 pub(crate) const LARGE_RUN: u64 = 64;
 
-/// Free runs, by place and by size.
+/// Free runs, indexed by position and by size.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Allocator {
     by_start: BTreeMap<u64, u64>,
@@ -22,7 +22,7 @@ pub(crate) struct Allocator {
 }
 
 impl Allocator {
-    /// Blocks that can be taken.
+    /// Number of free blocks.
     pub(crate) fn free_blocks(&self) -> u64 {
         self.free
     }
@@ -85,7 +85,7 @@ impl Allocator {
         std::mem::replace(&mut self.low_water, self.large)
     }
 
-    /// Gives a run back. It must not be free already: that would be a bug that loses data, so it is asserted.
+    /// Frees a run. A double free is a bug that would lose data, so it is asserted.
     pub(crate) fn give(&mut self, start: u64, count: u64) {
         if count == 0 {
             return;
@@ -123,7 +123,7 @@ impl Allocator {
     }
 }
 
-/// Which blocks of the area are referred to: built by walking the index, then turned into free space.
+/// A bitmap of the blocks in use, built by walking the index and then turned into free space.
 #[derive(Debug)]
 pub(crate) struct UsedMap {
     first: u64,
@@ -131,7 +131,7 @@ pub(crate) struct UsedMap {
 }
 
 impl UsedMap {
-    /// Of blocks `first .. first + count`, none used.
+    /// An empty map of the blocks `first .. first + count`.
     pub(crate) fn new(first: u64, count: u64) -> Self {
         Self { first, words: vec![0; count.div_ceil(64) as usize] }
     }
@@ -172,7 +172,7 @@ impl UsedMap {
         free
     }
 
-    /// The first block from `from` on that is used, or is not; `end` when there is none before.
+    /// The first block at or after `from` whose state equals `used`; `end` if there is none before it.
     fn next(&self, from: u64, end: u64, used: bool) -> u64 {
         let mut block = from;
         while block < end {

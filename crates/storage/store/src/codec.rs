@@ -1,23 +1,23 @@
-//! Little-endian fields in and out of byte strings. Decoding never panics: what is short or strange is a
-//! [`Malformed`] with words, because every byte decoded here came off a disk.
+//! Encoding and decoding of little-endian fields. Decoding never panics, because all input comes from a disk: short or
+//! invalid bytes give a descriptive [`Malformed`].
 
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use cairn_types::UnsupportedFormat;
 
-/// Bytes off the disk that do not mean what they should.
+/// Bytes read from the disk cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
     /// The bytes end in the middle of a field.
-    #[error("the bytes end inside {0}")]
+    #[error("data is truncated in {0}")]
     Short(&'static str),
-    /// A field has a value that has no meaning.
-    #[error("{field} cannot be {value}")]
+    /// A field has an invalid value.
+    #[error("invalid {field}: {value}")]
     Value {
-        /// Which field.
+        /// The field's name.
         field: &'static str,
-        /// What it says.
+        /// The value found.
         value: u64,
     },
     /// Another release wrote it. This is not damage.
@@ -36,8 +36,8 @@ pub enum Malformed {
         /// The bits that this build supports.
         known: u64,
     },
-    /// More bytes follow than belong there.
-    #[error("{0} bytes follow the end")]
+    /// Unexpected bytes follow the end of the structure.
+    #[error("{0} unexpected trailing bytes")]
     Trailing(usize),
 }
 
@@ -60,7 +60,7 @@ impl Writer {
         Self { bytes: Vec::with_capacity(bytes) }
     }
 
-    /// Forgets the bytes and keeps their memory.
+    /// Clears the contents and keeps the allocation.
     pub(crate) fn clear(&mut self) -> &mut Self {
         self.bytes.clear();
         self
@@ -103,7 +103,7 @@ impl Writer {
     }
 }
 
-/// Lays the parts one after another into `out`, and zeros behind them.
+/// Concatenates the parts into `out` and fills the rest with zeros.
 pub(crate) fn fill<'a>(mut out: &mut [u8], parts: impl IntoIterator<Item = &'a [u8]>) {
     for part in parts {
         out.split_off_mut(..part.len()).expect("the parts were measured before").copy_from_slice(part);

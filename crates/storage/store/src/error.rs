@@ -1,9 +1,8 @@
-//! Why the store cannot be opened, or cannot go on.
+//! Errors that prevent opening the store or continuing to use it.
 
 use crate::codec::Malformed;
 
-/// An error that ends the use of the store: the OSD stops, and what the next life believes is only what the disk
-/// says (I14).
+/// A fatal store error. The OSD stops, and its next incarnation trusts only what is on the disk (I14).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The disk failed.
@@ -13,20 +12,20 @@ pub enum Error {
     #[error("there is no Cairn superblock on this device; format it first")]
     NotFormatted,
     /// The device has a superblock already.
-    #[error("this device holds OSD data of cluster {cluster} already; it is not formatted again unless forced")]
+    #[error("this device already holds OSD data of cluster {cluster}; refusing to format it again unless forced")]
     AlreadyFormatted {
-        /// Whose.
+        /// The cluster that owns the device.
         cluster: uuid::Uuid,
     },
-    /// The device was in use, and neither copy of its superblock is whole.
+    /// The device was in use, and both copies of its superblock are corrupt.
     #[error(
         "this device was in use, and both copies of its superblock are corrupt; replace this OSD, its peers have the data"
     )]
     CorruptSuperblock,
-    /// The device holds something that is not ours.
+    /// The device holds foreign data.
     #[error(
         "this device is not blank (byte {at} is not zero): it may hold a filesystem or a partition table; wipe its \
-         first MiB if nobody needs what is on it"
+         first MiB only if its contents are no longer needed"
     )]
     NotBlank {
         /// The first byte that is not zero.
@@ -38,20 +37,20 @@ pub enum Error {
          or replace this OSD if the data at its end is gone"
     )]
     Shrunk {
-        /// Its size.
+        /// The device's size in bytes.
         found: u64,
         /// The size in the superblock.
         was: u64,
     },
     /// The device is too small for what it must hold.
-    #[error("the device has {found} bytes; {needed} are needed")]
+    #[error("the device is too small: it has {found} bytes and needs at least {needed}")]
     TooSmall {
-        /// Its size.
+        /// The device's size in bytes.
         found: u64,
-        /// At least this.
+        /// The minimum size in bytes.
         needed: u64,
     },
-    /// Bytes off the disk that this program must not or cannot use.
+    /// A structure on the disk is invalid or unsupported.
     #[error("{place} cannot be used: {malformed}")]
     Malformed {
         /// Which structure.
@@ -61,47 +60,47 @@ pub enum Error {
     },
     /// A node of the index does not match the checksum its parent holds.
     #[error(
-        "the index is corrupt: the node at block {block} has checksum {found:08x}, its parent says {expected:08x}; \
+        "the index is corrupt: the node at block {block} has checksum {found:08x}, its parent expects {expected:08x}; \
          replace this OSD, its peers have the data"
     )]
     CorruptIndex {
-        /// Where.
+        /// The node's block number.
         block: u64,
-        /// What the parent says.
+        /// The checksum in the parent.
         expected: u32,
-        /// What the bytes give.
+        /// The checksum of the node's bytes.
         found: u32,
     },
-    /// The newest superblock is gone, and what the one before it leads to is not whole any more.
+    /// The newest superblock is corrupt, and the older one's index has been partly overwritten.
     #[error(
-        "the newest copy of the superblock is corrupt, and block {block} of the index that the older one leads to was \
-         used again since; replace this OSD, its peers have the data"
+        "the newest copy of the superblock is corrupt, and block {block} of the older copy's index has been \
+         reused; replace this OSD, its peers have the data"
     )]
     StaleSuperblock {
-        /// Which.
+        /// The block that was reused.
         block: u64,
     },
     /// Two rows, or a row and a node, claim the same block, or one outside the area.
-    #[error("the index is corrupt: block {block} is claimed twice or does not exist")]
+    #[error("the index is corrupt: block {block} is claimed twice or out of range")]
     CorruptExtent {
-        /// Which.
+        /// The block number.
         block: u64,
     },
-    /// A record in the middle of the log is bad although its flush had completed: this is rot, not a torn tail, and
-    /// what it held may have been acknowledged. Nothing is cut off.
+    /// A record in the middle of the log is bad although its flush had completed. This is corruption, not a torn tail, and
+    /// its contents may have been acknowledged. The log is not truncated.
     #[error(
-        "the log is corrupt: record {lsn} at ring offset {ring_pos} is bad, but record {witness} says that it was \
+        "the log is corrupt: record {lsn} at ring offset {ring_pos} is bad, but record {witness} proves that it was \
          durable; replace this OSD, its peers have the data"
     )]
     CorruptLog {
         /// The bad record.
         lsn: u64,
-        /// Where it should be.
+        /// Its offset in the ring.
         ring_pos: u64,
         /// The later record that proves it.
         witness: u64,
     },
-    /// No room for index nodes: the reserve was used up, which is a bug.
+    /// No space is left for index nodes. The reserve was used up, which is a bug.
     #[error("no space left for the index")]
     NoIndexSpace,
 }

@@ -1,5 +1,5 @@
-//! Making a device ours: a zeroed log, a superblock, nothing else. A sparse file stays sparse but for the log, so
-//! that a first flush costs no journal commit of the filesystem below, and formatting takes as long as writing it.
+//! Formatting a device: writes a zeroed log and a superblock. A sparse file stays sparse except for the log, which is written
+//! so that the first flush costs no filesystem journal commit. Formatting takes about as long as that write.
 
 use cairn_disk::{AlignedBuf, Disk};
 use cairn_types::Incarnation;
@@ -8,9 +8,9 @@ use uuid::Uuid;
 use crate::error::Error;
 use crate::superblock::{COPIES, Checkpoint, Identity, MAGIC, REGIONS_START, ShardLayout, Superblock};
 
-/// The smallest log.
+/// Minimum size of the log in bytes.
 pub const MIN_RING: u64 = 1 << 20;
-/// The smallest area.
+/// Minimum size of the data area in bytes.
 pub const MIN_AREA: u64 = 4 << 20;
 
 /// Blocks of the area that are written at once, at most.
@@ -19,11 +19,11 @@ const FIRST_BLOCKS: u64 = 1024;
 /// How to format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormatOptions {
-    /// The identity to write; random, made by the caller.
+    /// The OSD's uuid, chosen at random by the caller.
     pub osd_uuid: Uuid,
     /// Bytes of the log; `None` for 1/64 of the device, at least 16 MiB and at most 1 GiB.
     pub ring_len: Option<u64>,
-    /// Even when there is a superblock already.
+    /// Format even if the device already has a superblock.
     pub force: bool,
 }
 
@@ -60,7 +60,7 @@ pub fn format(disk: &dyn Disk, options: &FormatOptions) -> Result<(), Error> {
     }
     let mut written_through = area_start / 4096;
     if disk.wants_prewrite() {
-        // Room for the index, whatever becomes of the filesystem below.
+        // Guarantee space for the index, even if the filesystem fills up later.
         let blocks = (area_len / 4096 / 128).clamp(64, FIRST_BLOCKS).min(zeros.len() as u64 / 4096);
         disk.write_at(area_start, &[zeros.slice(..blocks as usize * 4096)])?;
         written_through += blocks;
@@ -87,8 +87,8 @@ pub fn format(disk: &dyn Disk, options: &FormatOptions) -> Result<(), Error> {
     write_superblock(disk, &superblock)
 }
 
-/// Nothing of anybody's is overwritten unasked: whatever makes a device its own marks its first 128 KiB. A superblock
-/// of ours that was torn while the device was formatted does not count; a device in use has one in copy A too.
+/// Refuses to overwrite foreign data. Any user of a device leaves a signature in its first 128 KiB. A Cairn superblock that
+/// was torn during formatting is ignored; a device in use also has one in copy A.
 fn check_blank(disk: &dyn Disk) -> Result<(), Error> {
     let mut head = vec![0; 128 << 10];
     disk.read_at(0, &mut head)?;
@@ -105,7 +105,7 @@ fn check_blank(disk: &dyn Disk) -> Result<(), Error> {
 /// The newest valid superblock; `None` when there is none.
 ///
 /// # Errors
-/// When the disk fails, or holds a superblock that this program must not use, or was in use and has none any more.
+/// If the disk fails, has a superblock that this build must not use, or was in use and has lost both copies.
 pub fn read_superblock(disk: &dyn Disk) -> Result<Option<Superblock>, Error> {
     let mut newest: Option<Superblock> = None;
     let mut unreadable = None;
@@ -114,7 +114,7 @@ pub fn read_superblock(disk: &dyn Disk) -> Result<Option<Superblock>, Error> {
         let mut block = vec![0; 4096];
         match disk.read_at(copy, &mut block) {
             Ok(()) => marks.push((block.starts_with(&MAGIC.to_le_bytes()), block.iter().any(|byte| *byte != 0))),
-            // A bad sector is as bad as a rotten one, and is whole again when it is written.
+            // Treat an unreadable sector as a corrupt one. Rewriting it repairs it.
             Err(error @ cairn_disk::Error::Io { .. }) => {
                 unreadable = Some(error);
                 continue;
@@ -142,8 +142,8 @@ pub fn read_superblock(disk: &dyn Disk) -> Result<Option<Superblock>, Error> {
     }
 }
 
-/// Copy A is written only when B was whole: with anything in A and our mark on either, this is no device whose format
-/// was cut short. Per copy: our mark stands there, anything does.
+/// Distinguishes a used device from an interrupted format. Copy A is written only after B is complete, so the device was in
+/// use if A is not blank and either copy has the magic. Each pair is (has the magic, is not blank).
 fn was_in_use(marks: &[(bool, bool)]) -> bool {
     marks.iter().any(|(ours, _)| *ours) && marks.first().is_some_and(|(_, anything)| *anything)
 }

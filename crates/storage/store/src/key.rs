@@ -36,7 +36,7 @@ impl Key {
         }
     }
 
-    /// The object.
+    /// The object that this key identifies.
     #[must_use]
     pub fn object(&self) -> ObjectId {
         ObjectId {
@@ -47,7 +47,7 @@ impl Key {
         }
     }
 
-    /// The first possible key of a PG in a pool of `pg_count` PGs (a power of two), and whether a key is in it.
+    /// The first possible key of a PG.
     #[must_use]
     pub fn first_of(pg: PgId) -> Self {
         Self { pool: pg.pool.0, place: u64::from(pg.index).reverse_bits(), volume: 0, index: 0, snapshot: 0 }
@@ -82,7 +82,7 @@ impl Key {
     }
 }
 
-/// Whose attribute: a PG's, or the store's own.
+/// The owner of an attribute: a PG, or `None` for the store itself.
 pub type Scope = Option<PgId>;
 
 /// The key of a row, ordered as its bytes are.
@@ -129,7 +129,7 @@ impl RowKey {
         w.bytes.into()
     }
 
-    /// The same, behind what `w` has.
+    /// Like `encode`, but appends to `w`.
     pub(crate) fn put(&self, chunk: u16, w: &mut Writer) {
         match self {
             Self::Pg(pg) => encode_pg(*pg, w.u8(TAG_PG)),

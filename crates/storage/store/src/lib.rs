@@ -1,8 +1,7 @@
-//! The object store engine of one OSD: a log that is the truth, data extents, checksums, and an index, all on one
-//! [`cairn_disk::Disk`].
+//! The object store of one OSD: a write-ahead log, data extents, checksums and an index, all on one [`cairn_disk::Disk`].
 //!
-//! It has never heard of the network and never touches the disk while it runs: [`Store`] is a machine that is fed
-//! requests and I/O results and names I/O and answers. `docs/design/disk-format.md` describes the bytes.
+//! It knows nothing of the network and does no I/O while it runs. [`Store`] is a sans-io state machine that takes requests
+//! and I/O results, and returns I/O requests and replies. `docs/design/disk-format.md` describes the on-disk format.
 
 #![forbid(unsafe_code)]
 
@@ -40,5 +39,5 @@ pub use transaction::{LoadedPg, Output, ReadFailure, ReadReply, Rejection, Token
 pub use tree::NodeRef;
 pub use verify::{MAX_PROBLEMS, Problem, Report, verify};
 
-/// What nearly always has one element, and costs a small write no allocation.
+/// A vector that almost always has one element, stored inline so that a small write allocates nothing.
 type Few<T> = smallvec::SmallVec<[T; 1]>;

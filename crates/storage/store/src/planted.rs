@@ -1,11 +1,11 @@
-//! The store's planted bugs, which crash enumeration must find. How that works: `cairn_types::planted_bugs`.
+//! Bugs that can be injected into the store and that crash enumeration must detect. See `cairn_types::planted_bugs`.
 
 cairn_types::planted_bugs! {
     /// Entries take effect when they are durable, committed or not.
     ApplyBeforeCommit, "apply-before-commit";
     /// A short write is copied over committed bytes before it is committed.
     CopyBeforeCommit, "copy-before-commit";
-    /// A long write goes where committed bytes lie.
+    /// A long write overwrites committed data in place.
     WriteInPlace, "write-in-place";
     /// A transaction is acknowledged when it is written, flushed or not.
     AckUnflushed, "ack-unflushed";
@@ -17,7 +17,7 @@ cairn_types::planted_bugs! {
     ReuseBeforeCheckpoint, "reuse-before-checkpoint";
     /// The old index's nodes are used again before the new one is durable.
     ReuseTreeNodes, "reuse-tree-nodes";
-    /// The superblock is written before what it leads to is durable.
+    /// The superblock is written before the data that it refers to is durable.
     IndexBeforeData, "index-before-data";
     /// A checkpoint does not wait until short writes are copied to their places.
     ForgetDeferred, "forget-deferred";
@@ -25,13 +25,13 @@ cairn_types::planted_bugs! {
     ForgetPending, "forget-pending";
     /// There is one superblock, written over itself.
     OneSuperblock, "one-superblock";
-    /// Replay drops a long write that a later short one lies over.
+    /// Replay drops a long write that a later short one has overwritten.
     DropOverlaid, "drop-overlaid";
-    /// Replay believes the data of a record that may not have been flushed.
+    /// Replay trusts the data of a record that may not have been flushed.
     TrustUnflushed, "trust-unflushed";
-    /// Replay does not write down what it dropped.
+    /// Replay does not record what it dropped.
     ForgetDropped, "forget-dropped";
-    /// Replay takes the first record that does not follow for the end, whatever lies behind it.
+    /// Replay treats the first break in the chain as the end of the log, whatever follows it.
     CutAtRot, "cut-at-rot";
     /// A masked record is written while the first superblock with the `incompat` bit is not durable.
     RecordBeforeIncompat, "record-before-incompat";

@@ -32,9 +32,9 @@ pub(crate) const HEADER: usize = 96;
 /// The fields of a record's header that replay needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// A filler carries nothing: the ring's end was too near.
+    /// A filler record has no content. It pads the ring when the next record does not fit before the end.
     pub(crate) filler: bool,
-    /// The disk's own, so that a foreign record is no record.
+    /// The OSD's uuid, so that another disk's record is never accepted.
     pub(crate) osd_uuid: u128,
     pub(crate) lsn: u64,
     /// The checksum of the record before it.
@@ -91,7 +91,7 @@ impl Header {
         (blocks.freeze(), crc)
     }
 
-    /// Reads a header whose checksum is not checked yet; `None` where there is none that could be ours.
+    /// Decodes a header without verifying its checksum. `None` if the bytes are not a header of this OSD.
     pub(crate) fn decode(bytes: &[u8], osd_uuid: u128) -> Result<Option<(Self, u32)>, Malformed> {
         let Some(Unchecked { header, crc, version, kind }) = Self::parse(bytes, osd_uuid)? else { return Ok(None) };
         check_version("WAL record", version, PLAIN_VERSION..=MASKED_VERSION)?;
@@ -147,15 +147,14 @@ pub(crate) fn checksum(meta: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, &meta[12..])
 }
 
-/// A place in the log that never changes: the record and the transaction within it where something was first
-/// written.
+/// A stable identifier in the log: the record, and the transaction within it, where something was first written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(crate) struct Origin {
     pub(crate) lsn: u64,
     pub(crate) index: u32,
 }
 
-/// Neighbouring blocks of an object that change alike.
+/// A run of adjacent blocks of an object with the same kind of change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Piece {
     /// Block within the object.
@@ -168,7 +167,7 @@ pub(crate) struct Piece {
 pub(crate) enum PieceTo {
     Absent,
     Zero,
-    /// The bytes rotted in an earlier record; the place stays theirs.
+    /// The data was corrupt in an earlier record. The blocks keep their location.
     Lost {
         at: u64,
     },
@@ -187,7 +186,7 @@ pub(crate) enum PieceTo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Image {
     pub(crate) object: ObjectId,
-    /// The whole object goes.
+    /// The whole object is removed.
     pub(crate) remove: bool,
     pub(crate) pieces: Few<Piece>,
     /// One per block with bytes, in the order of the pieces. Empty in an appended entry, which has its own.
@@ -198,7 +197,7 @@ pub(crate) struct Image {
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub(crate) struct TxnImage {
     pub(crate) scope: Scope,
-    /// A copy of pending entries whose first record leaves the ring: nothing but `append` counts.
+    /// Marks a copy of pending entries whose first record is leaving the ring. Only `append` is meaningful then.
     pub(crate) relog: Option<Origin>,
     pub(crate) rewind: Option<u64>,
     pub(crate) commit: u64,
@@ -207,7 +206,7 @@ pub(crate) struct TxnImage {
     pub(crate) direct: Vec<Image>,
     pub(crate) trim: Option<u64>,
     pub(crate) attributes: Vec<(Bytes, Option<Bytes>)>,
-    /// Replay dropped the transactions of this PG from the first place on, through this lsn: they never count.
+    /// Replay dropped this PG's transactions from this origin through this lsn. They are never applied.
     pub(crate) dropped: Option<(Origin, u64)>,
 }
 

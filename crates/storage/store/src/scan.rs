@@ -1,5 +1,5 @@
-//! Reading the log: the chain of valid records from the checkpoint on, and whether what ends it is a torn tail or
-//! rot. Replay and the offline check both start here.
+//! Scans the log: follows the chain of valid records from the checkpoint, and decides whether it ends in a torn tail or in
+//! corruption. Both replay and the offline check start here.
 //!
 //! A ring written by release 0.1.0 can hold volume data that looks like a record. So a block counts as a record only
 //! if its position supports that too: it continues the chain, or it passes the tests of [`find_witness`].
@@ -41,8 +41,8 @@ pub(crate) struct Log {
 /// Reads the chain.
 ///
 /// # Errors
-/// When the disk fails, a record of an unknown version continues the chain, or the chain ends in front of a record that says that
-/// what is missing was durable.
+/// If the disk fails, a record of an unknown version continues the chain, or a later record proves that a missing one was
+/// durable.
 pub(crate) fn scan(disk: &dyn Disk, superblock: &Superblock) -> Result<Log, Error> {
     let start = superblock.checkpoint;
     let ring_len = superblock.shard().ring_len;
@@ -93,7 +93,7 @@ fn next_record(disk: &dyn Disk, superblock: &Superblock, log: &Log) -> Result<Op
     let refuse = |malformed| Error::Malformed { place: format!("the record at ring offset {pos}"), malformed };
     let decoded = Header::decode(&meta, uuid).map_err(refuse)?;
     if header.mask.is_some() && masked.is_none() {
-        let field = "the version of a record that precedes the log's conversion";
+        let field = "version of a record that precedes the log's conversion";
         return Err(refuse(Malformed::Value { field, value: header.version().into() }));
     }
     Ok(decoded.filter(|_| fits(superblock, pos, header.blocks.into())).map(|(header, crc)| (header, crc, meta)))
@@ -125,8 +125,8 @@ fn read_meta(
     Ok((checksum(&meta) == crc).then_some(meta))
 }
 
-/// Reads blocks that have checksums. One that the medium cannot read is a bad block: it comes as zeros, and does not hide
-/// its neighbours. A disk without power is no disk.
+/// Reads checksummed blocks. An unreadable block is returned as zeros, so that it fails its checksum without hiding its
+/// neighbours. A powered-off disk is still an error.
 pub(crate) fn read_blocks(disk: &dyn Disk, offset: u64, bytes: &mut [u8]) -> Result<(), Error> {
     match disk.read_at(offset, bytes) {
         Err(cairn_disk::Error::Io { .. }) if bytes.len() > 4096 => {

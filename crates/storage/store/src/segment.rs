@@ -1,4 +1,4 @@
-//! Extent maps: what each 4 KiB block of an object is and where its bytes lie, in segments of 64 blocks.
+//! Extent maps: the state and location of each 4 KiB block of an object, in segments of 64 blocks.
 
 use std::ops::Range;
 
@@ -14,7 +14,7 @@ pub const MAX_SEGMENTS: u32 = 64;
 /// The format of a segment row.
 pub const VERSION: u8 = 1;
 
-/// What one 4 KiB block of an object is (I10).
+/// The state of one 4 KiB block of an object (I10).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Block {
     /// Never written, or discarded.
@@ -22,8 +22,8 @@ pub enum Block {
     Absent,
     /// Explicit zeros.
     Zero,
-    /// Was acknowledged here, but its bytes are known to be bad: repair from a peer. It keeps its place, because what
-    /// was logged later takes it for granted.
+    /// Acknowledged, but the data is known to be bad and must be repaired from a peer. The block keeps its location, because
+    /// later log records rely on it.
     Lost {
         /// Block number on the device.
         at: u64,
@@ -38,7 +38,7 @@ pub enum Block {
 }
 
 impl Block {
-    /// The place it holds, if it has one.
+    /// The block's location on the device, if it has one.
     #[must_use]
     pub fn at(self) -> Option<u64> {
         match self {
@@ -47,7 +47,7 @@ impl Block {
         }
     }
 
-    /// Where its bytes lie, if it has any that are worth reading.
+    /// The block's location, if it has valid data.
     #[must_use]
     pub fn readable_at(self) -> Option<u64> {
         match self {
@@ -57,21 +57,21 @@ impl Block {
     }
 }
 
-/// One segment of one object, in a third of the memory that its [`Block`]s would take and nearly as its row has it: each small
-/// write reads and changes one that the processor has not seen for long.
+/// One segment of one object. It takes a third of the memory of the equivalent [`Block`]s and resembles its row's encoding,
+/// because each small write reads and changes a segment that is not in the CPU cache.
 #[derive(Clone, Debug)]
 pub struct Segment {
     /// Two bits for each block.
     states: u128,
     places: Places,
-    /// Of the blocks that are data; the others say nothing.
+    /// Checksums of the data blocks. The other slots are meaningless.
     checksums: [u32; SEGMENT_BLOCKS],
 }
 
-/// Where the blocks lie that have a place.
+/// The device locations of the blocks that have one.
 #[derive(Clone, Debug)]
 enum Places {
-    /// Side by side: the first block of the segment would lie here, modulo 2^64.
+    /// Contiguous: the location that the segment's first block would have, modulo 2^64.
     From(u64),
     Apart(Box<[u64; SEGMENT_BLOCKS]>),
 }
@@ -80,7 +80,7 @@ const ABSENT: u8 = 0;
 const ZERO: u8 = 1;
 const LOST: u8 = 2;
 const DATA: u8 = 3;
-/// The bit of each state that says that the block has a place.
+/// The bit of each state that marks a block with a location.
 const PLACED: u128 = u128::MAX / 3 * 2;
 /// The states where every block is data.
 const ALL_DATA: u128 = u128::MAX;
@@ -100,7 +100,7 @@ impl PartialEq for Segment {
 impl Eq for Segment {}
 
 impl Segment {
-    /// Nothing in it: it needs no row.
+    /// Whether all blocks are absent, so that the segment needs no row.
     #[must_use]
     pub fn is_absent(&self) -> bool {
         self.states == 0
@@ -117,12 +117,12 @@ impl Segment {
         }
     }
 
-    /// All of them, in order.
+    /// All blocks in order.
     pub fn blocks(&self) -> impl Iterator<Item = Block> {
         (0..SEGMENT_BLOCKS).map(|slot| self.block(slot))
     }
 
-    /// Replaces one.
+    /// Replaces the block at a slot.
     pub fn set(&mut self, slot: usize, block: Block) {
         self.states &= !(3 << (2 * slot));
         if let Some(at) = block.at() {
@@ -149,7 +149,7 @@ impl Segment {
         let extents = self.extents();
         w.u8(VERSION).u128(self.states).u8(extents.len() as u8);
         for (first, len, at) in extents {
-            // Codec 0 is "as it is", and then the stored length is the length; shard 0 is "not erasure coded".
+            // Codec 0 means uncompressed, so the stored length equals the length. Shard 0 means not erasure coded.
             w.u8(first).u8(len).u8(0).u8(0).u16(u16::from(len)).raw(&at.to_le_bytes()[..6]);
         }
         if self.states == ALL_DATA {
@@ -197,7 +197,7 @@ impl Segment {
         }
         if placed != segment.states & PLACED {
             let block = (placed ^ segment.states & PLACED).trailing_zeros() / 2;
-            return Err(Malformed::Value { field: "a block that its extent contradicts", value: block.into() });
+            return Err(Malformed::Value { field: "state or extent of block", value: block.into() });
         }
         if segment.states == ALL_DATA {
             let checksums = r.raw(4 * SEGMENT_BLOCKS, "block checksum")?.as_chunks().0;
@@ -214,7 +214,7 @@ impl Segment {
     }
 }
 
-/// Its slots, and the place of the first.
+/// Decodes an extent: its slots, and the location of the first.
 fn decode_extent(r: &mut Reader<'_>) -> Result<(Range<usize>, u64), Malformed> {
     let (first, len) = (r.u8("extent start")?, r.u8("extent length")?);
     let (codec, shard, stored) = (r.u8("codec")?, r.u8("shard")?, r.u16("stored length")?);
@@ -238,7 +238,7 @@ impl Places {
         }
     }
 
-    /// These slots lie side by side from `at` on; `alone` where no other has a place.
+    /// Places these slots contiguously from `at` on. `alone` means that no other slot has a location.
     fn set(&mut self, slots: Range<usize>, at: u64, alone: bool) {
         let first = at.wrapping_sub(slots.start as u64);
         match self {
@@ -259,18 +259,18 @@ pub(crate) fn segments_in(mask: u64) -> impl Iterator<Item = u16> {
         .filter(move |segment| mask >> segment & 1 == 1)
 }
 
-/// What is known of one object beside its blocks.
+/// An object's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct ObjectInfo {
-    /// The last log entry that changed it; the default where recovery brought it.
+    /// The last log entry that changed it; the default if it came from recovery.
     pub version: Version,
-    /// The snapshot context under which it came into being: before that it is known to be absent.
+    /// The snapshot context under which it was created. It is known to be absent before that.
     pub birth: SnapId,
     /// The newest snapshot context of any write.
     pub snap_context: SnapId,
     /// Which of its segments have a row, one bit each.
     pub segments: u64,
-    /// How many objects share its extents beside itself; 0 until there are snapshots.
+    /// Number of other objects that share its extents; 0 until there are snapshots.
     pub shared: u32,
 }
 

@@ -1,8 +1,8 @@
-//! The superblock: who the disk is, where its regions lie, and the one pointer that moves: the checkpoint.
+//! The superblock: the disk's identity, its layout, and the current checkpoint.
 //!
-//! Two copies, A and B, each one block, written in turn and synced before anything relies on them. The valid one
-//! with the higher sequence counts; the other one is the state before it. `docs/design/disk-format.md` has the
-//! offsets, and a test holds this file against it.
+//! There are two copies, A and B, of one block each. They are written alternately and synced before anything relies on them.
+//! The valid copy with the higher sequence is current; the other holds the previous state. `docs/design/disk-format.md` has
+//! the offsets, and a test checks this file against it.
 
 use std::num::NonZeroU64;
 
@@ -21,16 +21,16 @@ pub const COPIES: [u64; 2] = [0, 64 << 10];
 /// Where the regions begin.
 pub const REGIONS_START: u64 = 1 << 20;
 
-/// Who the disk is (I16). All zero but `osd_uuid` until the OSD is registered.
+/// The disk's identity (I16). Only `osd_uuid` is set until the OSD is registered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster it belongs to; nil on a disk that never joined one.
     pub cluster: Uuid,
-    /// Made at format, never changed.
+    /// Generated at format time and never changed.
     pub osd_uuid: Uuid,
-    /// Its number; `None` on a disk that never joined.
+    /// The OSD's id; `None` on a disk that never joined.
     pub osd: Option<OsdId>,
-    /// The newest life that used it.
+    /// The newest incarnation that used the disk.
     pub incarnation: Incarnation,
 }
 
@@ -50,11 +50,11 @@ pub struct ShardLayout {
 /// The state that a checkpoint made durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// The record from which replay starts: its lsn.
+    /// The lsn of the record at which replay starts.
     pub next_lsn: u64,
     /// Its position in the ring, in bytes from the ring's start.
     pub ring_pos: u64,
-    /// The checksum of the record before it, which it names.
+    /// The checksum of the preceding record, which that record must name.
     pub prev_crc: u32,
     /// The root of the index; `None` when it is empty.
     pub root: Option<NodeRef>,
@@ -82,7 +82,7 @@ pub struct Superblock {
     pub sequence: u64,
     /// Rises with each opening for writing, and never falls.
     pub mount: u64,
-    /// Who.
+    /// The disk's identity.
     pub identity: Identity,
     /// Size of the device at format, or when the store last grew.
     pub device_len: u64,
@@ -131,7 +131,7 @@ impl Superblock {
         w.bytes
     }
 
-    /// `None` where the block is no valid superblock at all (blank, torn, rotten).
+    /// Decodes a superblock. `None` if the block is blank, torn or corrupt.
     ///
     /// # Errors
     /// When it is a valid superblock that this program must not use, or its fields contradict each other.
@@ -174,7 +174,7 @@ impl Superblock {
         Ok(Some(Self { sequence, mount, identity, device_len, compat, shards, checkpoint, masked_log }))
     }
 
-    /// Where the next write of this superblock goes.
+    /// The byte offset at which this superblock is written.
     #[must_use]
     pub fn slot(&self) -> u64 {
         COPIES[(self.sequence % 2) as usize]

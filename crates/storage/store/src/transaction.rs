@@ -1,5 +1,5 @@
-//! What is asked of the store, and what it answers. The shapes are those of a replicated log: a transaction is one
-//! record of one PG, its appended entries stay pending until a later commit point covers them.
+//! The store's requests and replies. They follow the model of a replicated log: a transaction changes one PG, and its
+//! appended entries stay pending until a later commit point covers them.
 
 use bytes::Bytes;
 use cairn_types::io::BlockState;
@@ -9,38 +9,36 @@ use cairn_types::{ObjectId, PgId};
 
 use crate::key::Scope;
 
-/// Names one request until its answer.
+/// Identifies a request until its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
-/// One record of one PG. Its steps happen in the order of the fields, all or nothing. Transactions of one PG become
-/// durable in the order in which they were submitted.
+/// An atomic change to one PG. Its steps are applied in field order. Transactions of one PG become durable in the order in
+/// which they were submitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
-    /// The PG.
+    /// The PG to change.
     pub pg: PgId,
-    /// Forget the pending entries above this position; entries that took effect stay.
+    /// Discard the pending entries above this position. Applied entries stay.
     pub rewind: Option<u64>,
-    /// Everything up to here is committed: the pending entries up to here take effect. A lower one than before
-    /// means nothing.
+    /// The commit point: apply the pending entries up to this position. A lower value than before is ignored.
     pub commit: u64,
-    /// The log goes on after this point, which is not below the commit point; kept entries are forgotten, pending
-    /// ones too.
+    /// Restart the log after this point, which is not below the commit point. Retained and pending entries are dropped.
     pub restart: Option<LogPoint>,
     /// New entries, in order, directly after the log's end.
     pub append: Vec<Logged>,
-    /// Content that replaces what was there at once, below every pending entry.
+    /// Data that replaces the old data immediately, underneath all pending entries.
     pub content: Vec<(ObjectId, Vec<Run>)>,
-    /// Objects that go at once, below every pending entry.
+    /// Objects to remove immediately, underneath all pending entries.
     pub remove: Vec<ObjectId>,
     /// Forget the kept entries at or below this position, as far as they are committed.
     pub trim: Option<u64>,
-    /// Small keyed values of the PG: put, or deleted where there is none.
+    /// Small key-value pairs of the PG. `None` deletes the key.
     pub attributes: Vec<(Vec<u8>, Option<Bytes>)>,
 }
 
 impl Transaction {
-    /// One that changes nothing.
+    /// An empty transaction.
     #[must_use]
     pub fn new(pg: PgId, commit: u64) -> Self {
         Self {
@@ -57,7 +55,7 @@ impl Transaction {
     }
 }
 
-/// One answer of the store.
+/// A reply from the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// The transaction, and every earlier one of its PG, is durable.
@@ -65,25 +63,25 @@ pub enum Output {
         /// From [`crate::Store::submit`].
         token: Token,
     },
-    /// The transaction cannot be taken and did nothing. Later ones of its PG are still taken if they fit.
+    /// The transaction was rejected and had no effect. Later ones of its PG are still accepted if they are valid.
     Rejected {
         /// From [`crate::Store::submit`].
         token: Token,
-        /// Why.
+        /// Why it was rejected.
         reason: Rejection,
     },
     /// A read is done.
     Read {
         /// From [`crate::Store::read`].
         token: Token,
-        /// What is there.
+        /// The data, or the bad blocks.
         result: Result<ReadReply, ReadFailure>,
     },
     /// An inspection is done.
     Inspected {
         /// From [`crate::Store::inspect`].
         token: Token,
-        /// One per block.
+        /// The state of each block.
         blocks: Vec<BlockCopy>,
     },
     /// A listing is done.
@@ -92,59 +90,59 @@ pub enum Output {
         token: Token,
         /// In key order; fewer than asked for only at the end.
         objects: Vec<ObjectId>,
-        /// Nothing follows.
+        /// No more objects follow.
         done: bool,
     },
-    /// The store has failed and takes no more part in anything: restart and believe only the disk (I14).
+    /// The store has failed and does nothing more. Restart, and trust only what is on the disk (I14).
     Failed {
         /// The first error.
         error: crate::Error,
     },
 }
 
-/// Data that was read and whose checksums were found right.
+/// Data that was read and verified against its checksums.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ReadReply {
     /// Whole blocks; absent and zero blocks are zeros here.
     pub data: Bytes,
-    /// One per block.
+    /// The state of each block.
     pub blocks: Vec<BlockState>,
 }
 
-/// Why a read has no data.
+/// Why a read failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{} blocks of {object} are unreadable or do not match their checksums, the first at {}", offsets.len(), offsets[0])]
 pub struct ReadFailure {
-    /// Which object.
+    /// The object that was read.
     pub object: ObjectId,
     /// Byte offsets of the bad blocks within the object.
     pub offsets: Vec<u32>,
 }
 
-/// Why a transaction was not taken.
+/// Why a transaction was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// No room for its data, or for zeros where nothing was, even when everything that is freed comes back.
+    /// There is no space for its data, or for zeros over absent blocks, even after all freed blocks are reclaimed.
     #[error("no space left on the device for {blocks} blocks of 4 KiB")]
     NoSpace {
-        /// What it needs at most.
+        /// The number of blocks that it needs at most.
         blocks: u64,
     },
     /// It does not continue the log, or goes below the commit point. A bug of the caller.
     #[error("{what} {found} does not fit a log of {pg} that is committed through {commit} and ends at {end}")]
     OutOfOrder {
-        /// Which field.
+        /// The offending field.
         what: &'static str,
         /// Its value.
         found: u64,
-        /// The PG.
+        /// The transaction's PG.
         pg: PgId,
         /// Its commit point.
         commit: u64,
         /// Its last entry.
         end: u64,
     },
-    /// Offsets, lengths or checksums contradict each other, or a bound is passed. A bug of the caller.
+    /// Offsets, lengths or checksums are inconsistent, or a limit is exceeded. A bug of the caller.
     #[error("the transaction is malformed: {0}")]
     Malformed(&'static str),
 }
@@ -158,22 +156,22 @@ pub struct LoadedPg {
     pub end: u64,
     /// The kept entries, in order, without gaps: those up to `commit` have taken effect.
     pub log: Vec<LogEntry>,
-    /// The data of the entries above `commit`, by position. A write whose data rotted in the log is missing here.
+    /// The data of the entries above `commit`, by position. A write whose data is corrupt in the log is missing here.
     pub pending: Vec<(u64, Bytes)>,
     /// The attributes, in key order.
     pub attributes: Vec<(Vec<u8>, Bytes)>,
 }
 
-/// Room on the device, in bytes.
+/// Space usage of the device, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Usage {
-    /// What the area can hold.
+    /// The size of the data area.
     pub capacity: u64,
     /// Data and index, and what was freed but cannot be reused yet.
     pub used: u64,
-    /// The part of `used` that comes back by itself.
+    /// The part of `used` that will be reclaimed automatically.
     pub reclaiming: u64,
-    /// What is left neither to data nor to zeros where nothing was: a transaction that would touch it is rejected.
+    /// The reserve. A transaction whose data, or zeros over absent blocks, would use it is rejected.
     pub kept: u64,
 }
 
@@ -184,9 +182,9 @@ impl Usage {
         self.capacity.saturating_sub(self.used).saturating_add(self.reclaiming)
     }
 
-    /// What may still be let in, where data stops at `least` free bytes. Zeros and joins stop so far above what is kept
-    /// that what is under way by then is not rejected. Once something is refused, somewhat more room is wanted before it
-    /// is taken again, so that an OSD at the edge does not change its mind with every delete.
+    /// Which writes may be admitted, if data stops at `least` free bytes. Zeros and joins stop far enough above the reserve
+    /// that those in flight are not rejected. Hysteresis: after a refusal, somewhat more space is needed, so that an OSD at
+    /// the limit does not flap with every delete.
     #[must_use]
     pub fn room(&self, least: u64, before: Room) -> Room {
         let step = self.kept / 4;

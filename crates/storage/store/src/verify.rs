@@ -1,8 +1,8 @@
-//! The offline check of a device: nothing is written, everything that is referred to is read once.
+//! The offline check of a device. It writes nothing, and reads everything that is referenced once.
 //!
-//! The superblocks, the log, the index as the newest checkpoint left it, and then the store as replay would leave it:
-//! every block of every object against its checksum, and every place against all others. What a crash may leave (a
-//! torn superblock copy, a torn tail of the log) is no problem; what replay could not explain is.
+//! It checks the superblocks, the log, the index of the newest checkpoint, and then the store as replay would leave it: every
+//! block of every object against its checksum, and every location for double use. What a crash may leave (a torn superblock
+//! copy or log tail) is not a problem; anything that replay could not explain is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,17 +20,17 @@ use crate::segment::{Block, SEGMENT_BLOCKS, Segment};
 use crate::superblock::{COPIES, Superblock};
 use crate::walk::{Found, walk};
 
-/// As many problems are described; the others are counted.
+/// Maximum number of problems that are described. Further ones are only counted.
 pub const MAX_PROBLEMS: usize = 1000;
 
-/// One thing that is wrong.
+/// One problem that the check found.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Which object, where it is one's.
+    /// The affected object, if any.
     pub object: Option<ObjectId>,
-    /// Where in the object, in bytes.
+    /// The byte offset in the object.
     pub offset: Option<u64>,
-    /// What is wrong, in words.
+    /// A description of the problem.
     pub what: String,
 }
 
@@ -49,7 +49,7 @@ impl fmt::Display for Problem {
 pub struct Report {
     /// The superblock in force.
     pub superblock: Option<Superblock>,
-    /// Copies of the superblock that are whole: 2, or 1 where the power went while the other was written.
+    /// Number of intact superblock copies: 2, or 1 after a power cut during a superblock write.
     pub superblocks: u32,
     /// Objects in the index.
     pub objects: u64,
@@ -65,14 +65,14 @@ pub struct Report {
     pub verified: u64,
     /// Blocks whose bytes do not match their checksum, cannot be read, or are known to be lost.
     pub bad_blocks: u64,
-    /// How many things are wrong,
+    /// Total number of problems.
     pub found: u64,
-    /// and the first [`MAX_PROBLEMS`] of them.
+    /// The first [`MAX_PROBLEMS`] problems.
     pub problems: Vec<Problem>,
 }
 
 impl Report {
-    /// Nothing is wrong.
+    /// Whether no problem was found.
     #[must_use]
     pub fn is_clean(&self) -> bool {
         self.found == 0
@@ -86,11 +86,11 @@ impl Report {
     }
 }
 
-/// Checks a device that nobody uses.
+/// Checks a device that is not in use.
 ///
 /// # Errors
-/// Only where there is nothing to report about: the device fails, has no superblock, or has a format that this build
-/// does not read. Everything else stands in the report.
+/// Only if no report is possible: the device fails, has no superblock, or has a format that this build does not read. All
+/// other problems are in the report.
 pub fn verify(disk: &dyn Disk) -> Result<Report, Error> {
     let superblock = read_superblock(disk)?.ok_or(Error::NotFormatted)?;
     let mut check = Check::new(disk, &superblock);
@@ -118,15 +118,15 @@ fn whole_copies(disk: &dyn Disk) -> u32 {
     COPIES.iter().filter(|copy| whole(copy)).count() as u32
 }
 
-/// A check under way.
+/// A check in progress.
 struct Check<'a> {
     disk: &'a dyn Disk,
     report: Report,
-    /// Places that the index as the checkpoint left it refers to.
+    /// Blocks that the checkpointed index refers to.
     indexed: UsedMap,
-    /// Places that the store refers to as replay leaves it.
+    /// Blocks that the store refers to after replay.
     live: UsedMap,
-    /// Places of committed data over which a pending entry may be written.
+    /// Blocks of committed data that a pending entry may overwrite.
     pending: BTreeMap<u64, (Key, u32)>,
     buffer: AlignedBuf,
 }
@@ -140,13 +140,13 @@ impl<'a> Check<'a> {
         Self { disk, report, indexed: map(), live: map(), pending: BTreeMap::new(), buffer }
     }
 
-    /// The log, replayed in memory.
+    /// Replays the log in memory.
     fn replay(&mut self, superblock: &Superblock, log: &Log) -> Result<Option<Store>, Error> {
         self.report.records = log.records.len() as u64;
         match Store::replayed(self.disk, superblock, log) {
             Ok((store, lost)) => {
                 for (object, offset) in lost {
-                    let what = "its bytes in the log do not match their checksum; a peer has them".to_owned();
+                    let what = "its data in the log does not match its checksum; a peer has a copy".to_owned();
                     self.report.problem(Some(object), Some(offset.into()), what);
                 }
                 Ok(Some(store))
@@ -159,7 +159,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// The index: its nodes, its rows, that nothing is claimed twice, and the data of rows that the log leaves alone.
+    /// Checks the index: its nodes, its rows, double use of blocks, and the data of rows that the log does not change.
     fn index(&mut self, superblock: &Superblock, store: Option<&Store>) {
         let disk = self.disk;
         let walked = walk(disk, superblock.checkpoint.root, &mut |found| {
@@ -214,7 +214,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    /// What replay changed, and what is pending.
+    /// Checks the rows that replay changed, and the pending entries.
     fn replayed(&mut self, store: &Store) {
         for (key, number, segment) in store.replayed_segments() {
             self.segment(key, number, &segment, Some(store));
@@ -238,7 +238,7 @@ impl<'a> Check<'a> {
         self.report.pending = entries.len() as u64;
     }
 
-    /// One segment as it is now: its places, and its bytes.
+    /// Checks the locations and data of one segment in its current state.
     fn segment(&mut self, object: Key, number: u16, segment: &Segment, store: Option<&Store>) {
         let mut run: Vec<(u64, u32, u64)> = Vec::new();
         for (slot, block) in segment.blocks().enumerate() {
@@ -248,7 +248,7 @@ impl<'a> Check<'a> {
                 Block::Lost { at } => {
                     self.report.bad_blocks += 1;
                     let what =
-                        if self.live.mark(at) { "known to be lost; a peer has it".to_owned() } else { claimed(at) };
+                        if self.live.mark(at) { "marked as lost; a peer has a copy".to_owned() } else { claimed(at) };
                     self.report.problem(Some(object.object()), Some(offset), what);
                     continue;
                 }
@@ -273,7 +273,7 @@ impl<'a> Check<'a> {
         self.compare(&run, object.object());
     }
 
-    /// Reads neighbouring places, each with its checksum and its offset in the object.
+    /// Reads and verifies adjacent blocks. Each has its checksum and its offset in the object.
     fn compare(&mut self, run: &[(u64, u32, u64)], object: ObjectId) {
         let Some((first, ..)) = run.first() else { return };
         match self.disk.read_at(first * 4096, &mut self.buffer[..run.len() * 4096]) {
@@ -291,7 +291,7 @@ impl<'a> Check<'a> {
             self.report.verified += 1;
             if found != *checksum {
                 self.report.bad_blocks += 1;
-                let what = format!("block {at} of the device has checksum {found:08x}, it must be {checksum:08x}");
+                let what = format!("block {at} of the device has checksum {found:08x}, expected {checksum:08x}");
                 self.report.problem(Some(object), Some(*offset), what);
             }
         }
@@ -303,7 +303,7 @@ fn offset_of(segment: u16, slot: usize) -> u64 {
 }
 
 fn claimed(block: u64) -> String {
-    format!("block {block} of the device is claimed twice, or does not exist")
+    format!("block {block} of the device is claimed twice or out of range")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The whole index, read from the disk node by node: opening the store and checking it offline both need it.
+//! Reads the whole index from the disk, node by node. Used when opening the store and by the offline check.
 
 use bytes::Bytes;
 use cairn_disk::Disk;
@@ -6,7 +6,7 @@ use cairn_disk::Disk;
 use crate::error::Error;
 use crate::tree::{NODE_SIZE, Node, NodeRef, rows_in};
 
-/// Reads one node and checks it against what its parent says.
+/// Reads one node and verifies it against its parent's checksum.
 pub(crate) fn read_node(disk: &dyn Disk, at: NodeRef) -> Result<Node, Error> {
     let mut page = vec![0; NODE_SIZE];
     disk.read_at(at.block * 4096, &mut page)?;

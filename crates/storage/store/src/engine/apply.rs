@@ -1,4 +1,4 @@
-//! Durable transactions take effect, in log order. Nothing before this stage changes what a checkpoint would write.
+//! Applies durable transactions in log order. No earlier stage changes what a checkpoint would write.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::segment::{Block, ObjectInfo, Segment, segments_in};
 pub(super) struct Durable {
     /// The end of the record.
     pub(super) position: LogPosition,
-    /// Those that have not taken effect.
+    /// Its transactions that are not applied yet.
     pub(super) transactions: VecDeque<Planned>,
 }
 
@@ -36,12 +36,12 @@ impl Store {
             }
             self.ring.applied = record.position;
             self.spare = record.transactions;
-            // Whoever waits because too much is under way looks again.
+            // Retry requests that wait because too much was in flight.
             self.wake();
         }
     }
 
-    /// All of a transaction's effects, or none while a node is missing.
+    /// Applies a whole transaction, or nothing if an index node must be read first.
     pub(super) fn try_apply(&mut self, planned: &Planned) -> Result<(), Wait> {
         if planned.relog.is_some() {
             self.checkpoint_relogged();
@@ -69,7 +69,7 @@ impl Store {
         Ok(())
     }
 
-    /// Makes sure that everything the effects need is in memory.
+    /// Makes sure that all rows the transaction needs are in memory.
     fn gather(&mut self, planned: &Planned) -> Result<(), Wait> {
         let committed = planned.committed.iter().map(|(_, _, delta)| delta);
         let mut waiting = false;
@@ -105,7 +105,7 @@ impl Store {
         self.segment(key, segment).expect("gathered before the first effect")
     }
 
-    /// Blocks that only forgotten entries refer to.
+    /// Frees the blocks that only discarded entries refer to.
     fn free_forgotten(&mut self, forgotten: &[(u64, Arc<Delta>)]) {
         for (_, delta) in forgotten {
             if let Some(above) = self.above.get_mut(&delta.key) {
@@ -137,7 +137,7 @@ impl Store {
         }
     }
 
-    /// One object's change takes effect.
+    /// Applies the change to one object.
     fn merge(&mut self, delta: &Arc<Delta>, entry: Option<&LogEntry>) {
         let key = delta.key;
         let first = self.above.get_mut(&key).filter(|above| !above.bottom.is_empty());
@@ -158,7 +158,7 @@ impl Store {
             for changes in delta.changes.chunk_by(|a, b| split(a.block).0 == split(b.block).0) {
                 let segment = split(changes[0].block).0;
                 let mut changed = self.gathered(key, segment);
-                // So that it is changed in place, unless a checkpoint holds it.
+                // Allows an update in place, unless a checkpoint holds the segment.
                 self.put_row(RowKey::segment(key, segment), Row::Gone);
                 let blocks = Arc::make_mut(&mut changed);
                 for change in changes {
@@ -186,7 +186,7 @@ impl Store {
 
     fn put_info(&mut self, delta: &Delta, old: Option<ObjectInfo>, segments: u64, entry: Option<&LogEntry>) {
         let row = RowKey::Object(delta.key, Part::Info);
-        // Whoever missed a removal is told of it as content that is all absent.
+        // A member that missed a removal receives it as content that is all absent.
         if delta.remove || (segments == 0 && (old.is_none() || entry.is_none())) {
             if old.is_some() {
                 self.put_row(row, Row::Gone);
@@ -237,8 +237,7 @@ impl Store {
         self.put_row(RowKey::attribute(scope, name.clone()), row);
     }
 
-    /// A block that nothing refers to any more. It can be taken again when a checkpoint that froze this state is
-    /// durable.
+    /// Quarantines an unreferenced block. It can be reused once a checkpoint that froze this state is durable.
     fn free_block(&mut self, at: u64) {
         self.deferred.forget(at);
         if planted(Bug::ReuseBeforeCheckpoint) && self.free.free_blocks() > 0 {

@@ -1,4 +1,4 @@
-//! The store as the offline check sees it: opened in memory only, with the log replayed and nothing written.
+//! The store as the offline check uses it: opened in memory only, with the log replayed and nothing written.
 
 use std::sync::Arc;
 
@@ -14,21 +14,21 @@ use crate::scan::Log;
 use crate::segment::{Block, Segment};
 use crate::superblock::Superblock;
 
-/// Data of an entry that is logged and not committed, straight in its place.
+/// A data block of an entry that is logged but not committed.
 pub(crate) struct PendingBlock {
     pub(crate) pg: PgId,
     pub(crate) seq: u64,
     pub(crate) object: ObjectId,
-    /// Within the object.
+    /// Block number within the object.
     pub(crate) block: u32,
     pub(crate) at: u64,
     pub(crate) checksum: u32,
-    /// The place has these bytes; otherwise they are in the log.
+    /// The data is at its final location; otherwise it is in the log.
     pub(crate) placed: bool,
 }
 
 impl Store {
-    /// The store as replay leaves it, and the blocks whose bytes in the log are rotten.
+    /// The store after replay, and the blocks whose data in the log is corrupt.
     pub(crate) fn replayed(
         disk: &dyn Disk,
         superblock: &Superblock,
@@ -44,7 +44,7 @@ impl Store {
         Ok((store, lost))
     }
 
-    /// Whether replay changed this row: what the index says of it is old.
+    /// Whether replay changed this row, so that the index's version is stale.
     pub(crate) fn has_replayed(&self, key: &RowKey) -> bool {
         self.dirty.get(key).is_some()
     }
@@ -57,7 +57,7 @@ impl Store {
         })
     }
 
-    /// Whether the bytes of this place are in the log, and still to be copied.
+    /// Whether this block's data is still in the log, waiting to be copied.
     pub(crate) fn waits_for_copy(&self, at: u64) -> bool {
         self.deferred.contains(at)
     }

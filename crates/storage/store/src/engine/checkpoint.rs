@@ -10,8 +10,8 @@
 //! 5. it is durable: index and L have changed together;
 //! 6. the log's tail moves to L, quarantined blocks and the old tree's nodes are free.
 //!
-//! Slices of changed rows are merged as the writes of earlier ones complete, so that no turn of the loop takes long,
-//! and unless somebody waits for room, no faster than `pace` says.
+//! Slices of changed rows are merged as the writes of earlier slices complete, so that no loop iteration takes long. Unless a
+//! request waits for space, merging goes no faster than `pace` allows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,39 +33,39 @@ use crate::record::{Origin, decode_entry, encode_entry};
 use crate::superblock::{Checkpoint, Superblock};
 use crate::tree::{NodeRef, Rewrite};
 
-/// Rows merged in one step, at most and at least.
+/// Maximum and minimum number of rows merged in one step.
 const SLICE: usize = 64;
 const MIN_SLICE: usize = 12;
-/// So many changed rows are worth a checkpoint, however long the log: one holds up to 1 KiB of memory.
+/// This many changed rows trigger a checkpoint regardless of the log's length. Each holds up to 1 KiB of memory.
 const ROWS_MAX: u64 = 32 << 10;
-/// Log entries of the last checkpoint that are freed in one step, beside one of its nodes.
+/// Log entries of the last checkpoint that are freed per step, along with one of its nodes.
 const SWEEP: usize = 8;
 /// Node writes in flight at most.
 const NODE_WRITES: u32 = 32;
-/// Runs of freed blocks at least this long are discarded,
+/// Runs of freed blocks at least this long are discarded.
 const DISCARD_MIN: u64 = 16;
-/// as long as not more than this many blocks wait for it.
+/// No discard is queued while at least this many blocks wait for one.
 const DISCARD_MAX: u64 = 16 << 10;
-/// So many freed blocks are worth a checkpoint. Large overwrites hardly fill the log, and would go on to blocks that were
-/// never used until the device is full: a thin file would grow to its whole size.
+/// This many freed blocks trigger a checkpoint. Large overwrites hardly fill the log, and would otherwise keep taking unused
+/// blocks until the device is full and a thin file has grown to its whole size.
 const QUARANTINE_MAX: usize = 16 << 10;
 /// The format of rows written here.
 pub(super) const ROW_VERSION: u8 = 1;
 
-/// A checkpoint under way.
+/// A checkpoint in progress.
 #[derive(Debug)]
 pub(super) struct Run {
     epoch: u64,
     position: LogPosition,
     /// `None`: as fast as the disk allows.
     pace: Option<Pace>,
-    /// The rows to merge and the blocks to copy, at its beginning.
+    /// The number of rows to merge and of blocks to copy when it started.
     rows: usize,
     copies: usize,
     rows_left: usize,
     last_row: Option<RowKey>,
     slice: Slice,
-    /// A slice was merged, the last one or not, and its nodes have no places yet.
+    /// Set if a slice was merged and its nodes are not allocated yet; true for the last slice.
     unsettled: Option<bool>,
     rewrite: Option<Rewrite>,
     finished: Option<(Option<NodeRef>, Vec<u64>)>,
@@ -77,8 +77,8 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Blocks that are free when it is durable: what was freed before it, and the nodes that it replaces. Without those a
-    /// large checkpoint would look like a full device, and what is under way would be rejected.
+    /// Blocks that become free when it is durable: those freed before it, and the nodes that it replaces. If they were not
+    /// counted, a large checkpoint would look like a full device and requests in flight would be rejected.
     pub(super) fn returning(&self) -> usize {
         let replaced = self.rewrite.as_ref().map_or(0, Rewrite::replaced);
         let finished = self.finished.as_ref().map_or(0, |(_, nodes)| nodes.len());
@@ -103,7 +103,7 @@ impl Run {
         self.pace.map_or(0, |pace| pace.left(self.copies, written))
     }
 
-    /// How many rows to merge next; `None` while it is ahead.
+    /// How many rows to merge next; `None` while the checkpoint is ahead of its pace.
     fn due_rows(&self, written: u64) -> Option<usize> {
         let spared = self.pace.map_or(0, |pace| pace.left(self.rows, written));
         let due = self.rows_left.saturating_sub(spared);
@@ -112,19 +112,19 @@ impl Run {
 }
 
 impl Store {
-    /// Blocks that data leaves alone, so that deletes, trims, metadata and the next checkpoint always find room.
+    /// Blocks reserved so that deletes, trims, metadata and the next checkpoint always have space.
     pub(super) fn reserve_blocks(&self) -> u64 {
         let area = self.superblock.shard().area_len / 4096;
         (area / 64).clamp(128, 16 << 10).min(area / 4)
     }
 
-    /// What is kept in any case. The other half of the reserve is for data that was let in before anybody knew that
-    /// there is no room, for zeros, and for joins: whoever asks [`crate::Usage::room`] stops each of them earlier.
+    /// The part of the reserve that is never given to data. The other half is for writes admitted before the device was known
+    /// to be full, for zeros, and for joins. A caller that follows [`crate::Usage::room`] stops each of those earlier.
     pub(super) fn floor_blocks(&self) -> u64 {
         self.reserve_blocks() / 2
     }
 
-    /// Rows that differ from the durable index, and those that will when everything planned has taken effect.
+    /// Rows that differ from the durable index, plus those that will once everything planned is applied.
     pub(super) fn waiting_rows(&self) -> u64 {
         self.dirty.weight() + self.planned_rows
     }
@@ -192,9 +192,9 @@ impl Store {
         self.epoch += 1;
     }
 
-    /// Entries that have not taken effect and whose records end with this checkpoint go to the head of the log once
-    /// more. The next checkpoint starts only after they are durable, so that it covers the copies: one that was
-    /// forgotten in between cannot outlive the record that forgot it.
+    /// Logs unapplied entries again if this checkpoint releases their records. The next checkpoint starts only after the
+    /// copies are durable, so that it covers them: the copy of an entry that was discarded in between cannot outlive the
+    /// record that discarded it.
     fn relog_pending(&mut self, through: u64) -> usize {
         let mut relogs = Vec::new();
         for (id, pg) in self.pgs.iter().collect::<BTreeMap<_, _>>() {
@@ -248,7 +248,7 @@ impl Store {
         }
     }
 
-    /// Only what is planted does this.
+    /// Used only by an injected bug.
     fn reuse_nodes_too_early(&mut self, run: &mut Run) {
         if planted(Bug::ReuseTreeNodes)
             && let Some((_, nodes)) = &mut run.finished
@@ -257,8 +257,8 @@ impl Store {
         }
     }
 
-    /// Takes the next changed rows into the tree; whether none were left. `None` while a node is missing, while
-    /// none are due, or when everything is merged.
+    /// Merges the next changed rows into the tree and returns whether they were the last. `None` if a node is missing, no
+    /// rows are due, or everything is merged.
     fn merge_slice(&mut self, run: &mut Run) -> Option<bool> {
         if run.slice.is_empty() {
             let due = run.due_rows(self.ring.written)?;
@@ -285,9 +285,9 @@ impl Store {
         Some(false)
     }
 
-    /// A node found no free block. After a restart that says little: a file's blocks are given out only when they
-    /// were written once, and what an earlier life wrote ahead is not known. More are written, or come back from a
-    /// discard. Where the filesystem is full the checkpoint waits until it is not; otherwise this is the end.
+    /// Handles a lack of free blocks for a node. That is normal after a restart: a file's blocks are allocated only after
+    /// they were prewritten, and what an earlier process prewrote is unknown. More blocks are prewritten or return from a
+    /// discard. If the filesystem is full, the checkpoint waits for space; otherwise the store fails.
     fn await_index_space(&mut self, run: &Run) {
         let more = nodes_for(run.rows_left as u64 + 1);
         let hope = self.prewrite_now(self.free.free_blocks() + more) || self.medium_is_full() || self.discarding > 0;
@@ -358,8 +358,8 @@ impl Store {
         self.wake();
     }
 
-    /// Blocks that can be taken again. A device is told of the longer runs first. A file keeps them until `trim` finds
-    /// that they stay unused, because a hole has to be written ahead again.
+    /// Makes blocks reusable. On a block device, longer runs are discarded first. A file keeps them until `trim` finds that
+    /// they stay unused, because a hole has to be prewritten again.
     fn release(&mut self, mut blocks: Vec<u64>) {
         blocks.sort_unstable();
         for run in blocks.chunk_by(|a, b| a + 1 == *b) {
@@ -377,7 +377,7 @@ impl Store {
         }
     }
 
-    /// A device that refuses a discard keeps the bytes, which is as good.
+    /// A refused discard is harmless: the device just keeps the bytes.
     pub(super) fn discarded(&mut self, start: u64, count: u64) {
         self.discarding -= count;
         self.free.give(start, count);
@@ -394,7 +394,7 @@ pub(super) fn without_length(value: &[u8]) -> Result<&[u8], Malformed> {
     Ok(bytes)
 }
 
-/// The value of an entry's row, in place of what `w` had.
+/// Encodes an entry's row value, replacing the contents of `w`.
 pub(super) fn encode_log_row(entry: &LogEntry, w: &mut Writer) {
     let start = w.clear().u8(ROW_VERSION).u32(0).bytes.len();
     encode_entry(entry, w);

@@ -1,8 +1,8 @@
-//! Committed bytes that are only in the log, on their way to their places. Only the newest version of a block is
-//! copied; a block that a read has pinned waits for it. Each block that waits has memory of its own, so that as
-//! much is held as is counted.
+//! Deferred writes: committed data that is only in the log and must still be copied to its final location. Only the newest
+//! version of a block is copied, and a block pinned by a read waits for that read. Each waiting block has its own allocation,
+//! so that the memory held equals the memory counted.
 //!
-//! Waiting pays when a block is written again, or its neighbours are. A write far from all recent ones goes at once instead.
+//! Deferring helps when a block or its neighbours are written again. A write far from all recent ones is copied at once.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,42 +15,42 @@ use crate::io::{IoOp, Pieces};
 
 /// Blocks in one write at most.
 const RUN: u64 = 256;
-/// Writes in flight at most: one for so many bytes that may wait, so that a checkpoint has them copied before the log is
-/// full, but no fewer than four.
+/// One write may be in flight per this many deferrable bytes, with a minimum of four, so that a checkpoint can copy them all
+/// before the log is full.
 const BYTES_PER_WRITE: usize = 16 << 10;
 
-/// Blocks that are near one another.
+/// Size in blocks of a region. Blocks in one region count as neighbours.
 const REGION: u64 = 16;
 
 #[derive(Debug)]
 struct Waiting {
     data: Bytes,
     epoch: u64,
-    /// The data is being written; what came after it.
+    /// `Some` while the data is being written; holds any newer version.
     writing: Option<Option<(Bytes, u64)>>,
 }
 
-/// The blocks that wait, by place.
+/// The deferred blocks, by device block number.
 #[derive(Debug, Default)]
 pub(super) struct Deferred {
     blocks: BTreeMap<u64, Waiting>,
     /// How many versions of each epoch there are.
     epochs: BTreeMap<u64, usize>,
-    /// Writes, and their blocks.
+    /// Number of writes in flight, and of their blocks.
     in_flight: usize,
     leaving: usize,
     cursor: u64,
-    /// Regions that were written lately, each in the slot of its number. None while the log is replayed, when all must wait.
+    /// Recently written regions, direct-mapped by region number. Empty during replay, when all blocks must wait.
     recent_regions: Vec<u64>,
 }
 
 impl Deferred {
-    /// From now on blocks may go at once; so many bytes may wait.
+    /// Enables immediate copies, and sets how many bytes may be deferred.
     pub(super) fn begin(&mut self, bytes: usize) {
         self.recent_regions = vec![u64::MAX; bytes.div_ceil(4096)];
     }
 
-    /// Takes note of a write to these places. Whether none came near them of late.
+    /// Records a write to these blocks. Returns whether no recent write was near them.
     fn is_isolated(&mut self, first: u64, last: u64) -> bool {
         let slots = self.recent_regions.len() as u64;
         if slots == 0 {
@@ -83,7 +83,7 @@ impl Deferred {
         }
     }
 
-    /// The block is free: what waits for it is not needed.
+    /// Drops the deferred data of a block that was freed.
     pub(super) fn forget(&mut self, at: u64) {
         let Some(waiting) = self.blocks.get_mut(&at) else { return };
         let epoch = match &mut waiting.writing {
@@ -95,7 +95,7 @@ impl Deferred {
         }
     }
 
-    /// The newest bytes of a block, if its place does not have them yet.
+    /// The newest data of a block, if it has not reached its final location yet.
     pub(super) fn get(&self, at: u64) -> Option<&Bytes> {
         let waiting = self.blocks.get(&at)?;
         match &waiting.writing {
@@ -126,7 +126,7 @@ impl Deferred {
         }
     }
 
-    /// The next run of neighbouring blocks to write, going round; the first is of this epoch or an earlier one.
+    /// The next run of adjacent blocks to write, in circular order. Its first block is of this epoch or an earlier one.
     fn next_run(&mut self, pins: &Pins, through: u64) -> Option<(u64, Pieces)> {
         let ready = |(at, waiting): &(&u64, &Waiting)| {
             waiting.epoch <= through && waiting.writing.is_none() && !pins.contains(**at)
@@ -167,7 +167,7 @@ impl Deferred {
 }
 
 impl Store {
-    /// Takes the bytes that the record carries of a change that has taken effect.
+    /// Defers the inline data of an applied change.
     pub(super) fn defer(&mut self, delta: &Delta) {
         let inline = delta.changes.iter().filter(|change| change.inline);
         let blocks = inline.filter_map(|change| Some((change.to.at()?, change.data.as_ref()?)));
@@ -177,7 +177,7 @@ impl Store {
         let one_write = places.zip(first..).all(|(at, next)| at == next && at - first < RUN && is_free(at));
         let at_once = self.deferred.is_isolated(first, last) && one_write && self.may_copy();
         for (at, data) in blocks {
-            // One that waits may do so for long, and a slice would keep all that came in the same frame.
+            // Copy the block: it may wait for long, and a slice would keep its whole frame in memory.
             let data = if at_once { data.clone() } else { self.pool.copy(data) };
             self.deferred.put(at, data, self.epoch);
         }
@@ -187,9 +187,9 @@ impl Store {
         }
     }
 
-    /// Copies when much waits, or when a checkpoint waits for it.
+    /// Issues copies when too much is deferred or a checkpoint waits for them.
     pub(super) fn issue_deferred(&mut self) {
-        // A few go together, and share a system call and an interrupt.
+        // Batch a few copies, so that they share a system call and an interrupt.
         let mut slack = self.config.deferred_max / 32;
         while self.may_copy() {
             let Some((start, pieces)) = self.next_copy(std::mem::take(&mut slack)) else { break };
@@ -208,7 +208,7 @@ impl Store {
         self.issue(IoOp::Write { offset: start * 4096, pieces, fua: false }, Purpose::Deferred { blocks });
     }
 
-    /// What is on its way counts as gone: so a few writes cause as many copies, and not a burst of them.
+    /// Copies in flight count as done, so that a few writes cause as many copies instead of a burst.
     fn next_copy(&mut self, slack: usize) -> Option<(u64, Pieces)> {
         let deferred = &mut self.deferred;
         let over = deferred.bytes() > self.config.deferred_max + slack + deferred.leaving * 4096;

@@ -1,7 +1,7 @@
-//! Rows that differ from the durable index, and an upper bound of the room that the next checkpoint needs for them.
+//! Rows that differ from the durable index, and an upper bound on the space that the next checkpoint needs for them.
 //!
-//! The bound is why a full device still takes deletes: what is planned must always find room for its index nodes, so
-//! planning asks here before it goes on, and data is refused before the index is in need.
+//! This bound lets a full device still accept deletes. Every planned change must find space for its index nodes, so planning
+//! checks the bound first, and data is refused before the index runs short.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Bound, Range};
@@ -19,15 +19,15 @@ use crate::key::{Key, Part, RowKey};
 use crate::segment::{Segment, segments_in};
 use crate::tree::MAX_VALUE;
 
-/// Index nodes that one changed row may cost: its leaf, the other half of it where it splits, the node above.
+/// Index nodes that one changed row may cost: its leaf, a second leaf if that splits, and the parent.
 const NODES_PER_ROW: u64 = 3;
-/// Nodes near the root, and a little.
+/// Allowance for nodes near the root, plus a margin.
 const EXTRA_NODES: u64 = 16;
-/// New entries of a log lie side by side: so many bytes of them weigh as one row.
+/// New log entries are adjacent, so this many bytes of them weigh as much as one row.
 const LOG_BYTES_PER_ROW: u64 = 3 << 10;
-/// Forgotten entries leave their leaves together, and only those at both ends are written.
+/// Trimmed entries remove whole leaves, so only the leaves at both ends are written.
 pub(super) const TRIM_ROWS: u64 = 2;
-/// Bytes of memory that neighbouring entries of a log share.
+/// Size of the allocation that consecutive log entries share.
 const LOG_PAGE: usize = 4096;
 
 /// Nodes that a checkpoint of so many changed rows needs at most.
@@ -59,13 +59,13 @@ fn weight(row: &Row) -> u64 {
 /// How one PG's log changed: it loses entries at its start, and gains them at its end.
 #[derive(Debug, Default)]
 struct LogRows {
-    /// Positions that an earlier checkpoint took.
+    /// Trimmed positions that an earlier checkpoint wrote.
     gone: Range<u64>,
     /// The position of the first of `entries`.
     first: u64,
-    /// Encoded while they are in the processor's cache, each with what it adds to `bytes`.
+    /// Encoded right away, while they are in the CPU cache. Each has its contribution to `bytes`.
     entries: VecDeque<(Bytes, u64)>,
-    /// Where the next ones go.
+    /// The buffer for the next entries.
     page: BytesMut,
     bytes: u64,
 }
@@ -86,9 +86,9 @@ impl LogRows {
 #[derive(Debug, Default)]
 struct ObjectRows {
     info: Option<Row>,
-    /// Which segments, a bit each.
+    /// A bitmap of the changed segments.
     changed: u64,
-    /// Those, by rising number; `None` is gone.
+    /// The changed segments in ascending order; `None` means removed.
     segments: Vec<Option<Arc<Segment>>>,
 }
 
@@ -103,7 +103,7 @@ impl ObjectRows {
         Some(self.segments[self.find(number).ok()?].clone().map_or(Row::Gone, Row::Segment))
     }
 
-    /// Whether the row had not changed before.
+    /// Sets a row. Returns whether this is its first change.
     fn put(&mut self, part: Part, row: Row) -> bool {
         let Part::Segment(number) = part else { return self.info.replace(row).is_none() };
         let segment = if let Row::Segment(segment) = row { Some(segment) } else { None };
@@ -124,16 +124,16 @@ impl ObjectRows {
     }
 }
 
-/// The rows of one checkpoint. They are kept by kind, because one ordered map of all is too large for a processor's cache.
+/// The rows of one checkpoint. They are kept by kind, because a single ordered map would not fit in the CPU cache.
 #[derive(Debug, Default)]
 struct Generation {
-    /// Of PGs and attributes.
+    /// The rows of PGs and attributes.
     states: BTreeMap<RowKey, Row>,
     logs: BTreeMap<PgId, LogRows>,
     objects: FxHashMap<Key, ObjectRows>,
     /// The keys of `objects`.
     order: BTreeSet<Key>,
-    /// Rows that hold memory: all but forgotten entries.
+    /// Number of rows that hold memory: all except trimmed entries.
     held: usize,
     weight: u64,
 }
@@ -177,23 +177,23 @@ impl Generation {
     }
 }
 
-/// The logs or objects from that on in which the last row lay.
+/// The range of logs or objects that starts with the one containing the last row.
 fn onwards<K, P>(last: Option<(K, P)>) -> (Bound<K>, Bound<K>) {
     (last.map_or(Bound::Unbounded, |(key, _)| Bound::Included(key)), Bound::Unbounded)
 }
 
-/// Where the last row lay, if in this log or object.
+/// The last row's position, if it is in this log or object.
 fn within<K: PartialEq, P>(last: Option<(K, P)>, key: &K) -> Option<P> {
     last.filter(|(other, _)| other == key).map(|(_, place)| place)
 }
 
-/// The rows, by key. Neither the beginning of a checkpoint nor its end walks them.
+/// The changed rows by key. Neither starting nor finishing a checkpoint iterates over them.
 #[derive(Debug, Default)]
 pub(super) struct DirtyRows {
     open: Generation,
-    /// Of the checkpoint under way; those of `open` lie over them.
+    /// The rows of the running checkpoint. Those in `open` override them.
     frozen: Generation,
-    /// Of the one before: only their memory is left to give back.
+    /// The rows of the previous checkpoint, whose memory is still to be freed.
     retired: Generation,
     scratch: Writer,
 }
@@ -203,7 +203,7 @@ impl DirtyRows {
         self.open.get(key).or_else(|| self.frozen.get(key))
     }
 
-    /// Any row but a log's.
+    /// Sets any row except a log entry's.
     pub(super) fn put(&mut self, key: RowKey, row: Row) {
         let open = &mut self.open;
         open.weight += weight(&row);
@@ -220,7 +220,7 @@ impl DirtyRows {
         open.held += usize::from(replaced == 0);
     }
 
-    /// The next entry of a log.
+    /// Adds the next entry of a log.
     pub(super) fn append(&mut self, pg: PgId, entry: &LogEntry) {
         encode_log_row(entry, &mut self.scratch);
         let value = &self.scratch.bytes;
@@ -238,7 +238,7 @@ impl DirtyRows {
         });
     }
 
-    /// Forgets the oldest entries of a log. Those that no checkpoint has seen need no removal from the index.
+    /// Trims the oldest entries of a log. Those that no checkpoint has written need no removal from the index.
     pub(super) fn trim(&mut self, pg: PgId, oldest: Range<u64>) {
         self.open.change_log(pg, |log| {
             let seen = if log.entries.is_empty() { oldest.end } else { oldest.end.min(log.first) };
@@ -254,26 +254,26 @@ impl DirtyRows {
         });
     }
 
-    /// A checkpoint begins, with this many rows.
+    /// Freezes the open rows for a new checkpoint and returns their number.
     pub(super) fn freeze(&mut self) -> usize {
         assert_eq!(self.frozen.weight, 0, "one checkpoint at a time");
         self.frozen = std::mem::take(&mut self.open);
-        // Growing would move all of it within one write.
+        // Growing the map would rehash all of it during one write.
         self.open.objects.reserve(self.frozen.objects.len());
         self.frozen.held + self.frozen.logs.values().map(|log| log.gone.clone().count()).sum::<usize>()
     }
 
-    /// Its rows after this one.
+    /// The frozen rows after this key.
     pub(super) fn frozen_after(&self, key: Option<RowKey>) -> impl Iterator<Item = (RowKey, Row)> {
         self.frozen.after(key)
     }
 
-    /// It is durable.
+    /// Retires the frozen rows once their checkpoint is durable.
     pub(super) fn retire(&mut self) {
         self.retired = std::mem::take(&mut self.frozen);
     }
 
-    /// Frees some of the rows that are in the index by now: those of one object, or so many entries.
+    /// Frees some retired rows: those of one object, or this many log entries.
     pub(super) fn sweep(&mut self, entries: usize) {
         let retired = &mut self.retired;
         retired.states.pop_first();
@@ -287,22 +287,22 @@ impl DirtyRows {
         }
     }
 
-    /// A measure of the memory of rows that no checkpoint has taken: their number, where a long value counts as many.
+    /// The memory of the open rows, as a row count in which a long value counts as several rows.
     pub(super) fn open_size(&self) -> u64 {
         self.open.weight.max(self.open.held as u64)
     }
 
-    /// What those and the rows of the checkpoint under way count for in [`nodes_for`].
+    /// The weight of the open and frozen rows in [`nodes_for`].
     pub(super) fn weight(&self) -> u64 {
         self.open.weight + self.frozen.weight
     }
 
-    /// Those that no checkpoint has taken.
+    /// The rows that no checkpoint has frozen yet.
     pub(super) fn open(&self) -> impl Iterator<Item = (RowKey, Row)> {
         self.open.after(None)
     }
 
-    /// Objects from this one on, and whether they exist: by the older rows, and by those that lie over them.
+    /// The objects from this key on, and whether each exists: according to the frozen rows, and to the open rows.
     pub(super) fn objects_from(&self, first: Key) -> [impl Iterator<Item = (Key, bool)>; 2] {
         [&self.frozen, &self.open].map(move |rows| {
             rows.order.range(first..).filter_map(|key| Some((*key, *rows.objects[key].info.as_ref()? != Row::Gone)))

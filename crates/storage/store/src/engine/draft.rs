@@ -1,5 +1,5 @@
-//! Drafts: what the steps of one transaction do to each block, before fresh blocks are chosen. Each step sees the segments as
-//! the steps before it left them; nothing of the store changes, so a transaction that must wait is simply drafted again.
+//! Drafts: the per-block effect of a transaction's steps, before fresh blocks are allocated. Each step sees the segments as
+//! the earlier steps left them. The store itself is not changed, so a transaction that must wait is simply drafted again.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -57,7 +57,7 @@ pub(super) struct Draft {
 pub(super) struct View(Few<((Key, u16), Arc<Segment>)>);
 
 impl View {
-    /// Behind those it has.
+    /// Appends a segment whose key follows all existing ones.
     pub(super) fn push(&mut self, key: Key, segment: u16, blocks: Arc<Segment>) {
         self.0.push(((key, segment), blocks));
     }
@@ -80,7 +80,7 @@ pub(super) struct Scratch {
     pub(super) tip: View,
     pub(super) bottom: View,
     pub(super) fresh: u64,
-    /// Segments in which nothing was, and now are zeros: new rows of the index.
+    /// Number of previously absent segments that now contain zeros. Each is a new index row.
     pub(super) grown: u64,
 }
 

@@ -19,7 +19,7 @@ use crate::transaction::Output;
 /// the record magic in the transaction rules out at most one.
 const SHIFTS: usize = 2048;
 
-/// The record under way.
+/// The record in flight.
 #[derive(Debug)]
 pub(super) struct Group {
     writes: u32,
@@ -29,7 +29,7 @@ pub(super) struct Group {
     transactions: VecDeque<Planned>,
 }
 
-/// A record before it has a place.
+/// A record before it has a position in the ring.
 struct Draft {
     meta: Writer,
     data: Pieces,
@@ -132,7 +132,7 @@ impl Store {
         let careless =
             is_planted(Bug::FlushBeforeWrites) || (is_planted(Bug::FuaAfterWrites) && self.placed.is_empty());
         let whole = careless || !draft.transactions.iter().any(Planned::places_data);
-        // The places that it names must not be holes again after a power cut.
+        // The blocks that it refers to must not turn back into holes after a power cut.
         let backed = self.synced_through == self.written_through && !self.prewrite.unsynced_holes;
         let fua = alone && whole && backed && !is_planted(Bug::AckUnflushed);
         self.syncing |= fua;
@@ -193,7 +193,7 @@ impl Store {
         }
     }
 
-    /// Only what is planted does this.
+    /// Used only by an injected bug.
     fn copy_too_early(&mut self, planned: &Planned) {
         for change in planned.append.iter().flat_map(|(_, delta)| &delta.changes).filter(|change| change.inline) {
             if let (Some(at), Some(data)) = (change.to.at(), &change.data) {

@@ -1,5 +1,5 @@
-//! Inspection for a scrub: what the index says of an object's blocks and, if asked, whether their bytes match it. A bad
-//! block is no failure here but part of the answer. Reading for it goes behind everything else.
+//! Inspection for a scrub: the index's state of an object's blocks and, optionally, whether their data matches it. A bad
+//! block is part of the result, not an error. These reads have the lowest priority.
 
 use cairn_types::scrub::BlockCopy;
 use cairn_types::{BLOCK_SIZE, ObjectId, PgId};
@@ -10,8 +10,8 @@ use crate::segment::Block;
 use crate::transaction::{Output, Token};
 
 impl Store {
-    /// Describes whole blocks; what was submitted before counts, committed or not. `deep`: their bytes are read, too.
-    /// [`Output::Inspected`] answers it.
+    /// Describes whole blocks, including everything submitted before, committed or not. With `deep` their data is read too.
+    /// The result is [`Output::Inspected`].
     pub fn inspect(&mut self, pg: PgId, object: ObjectId, offset: u32, len: u32, deep: bool) -> Token {
         let token = self.number().1;
         self.pgs.entry(pg).or_default().queue.push_back(Item::Inspect { token, object, offset, len, deep });

@@ -1,20 +1,21 @@
-//! The engine: what is submitted becomes planned changes, these become records of the log, durable records take
-//! effect on the index, and checkpoints give the log's space back.
+//! The storage engine. Submitted transactions are planned, planned changes become log records, durable records are applied to
+//! the index, and checkpoints free the log's space.
 //!
-//! It never touches the disk and never waits: [`Store::poll_io`] names I/O to perform, [`Store::handle_io`] takes
-//! the results, [`Store::poll_output`] gives the answers. A look-up that misses a node of the index asks for it and
-//! is tried again; only the PG it belongs to waits.
+//! It never touches the disk and never blocks: [`Store::poll_io`] returns I/O to perform, [`Store::handle_io`] takes the
+//! results, and [`Store::poll_output`] returns the replies. A lookup that misses an index node requests it and is retried;
+//! only its PG waits.
 //!
 //! The stages, in the order in which a transaction passes them:
-//! 1. `plan`: each PG's queue, in order. Physical targets are chosen here and stand in the record.
+//! 1. `plan`: each PG's queue, in order. Physical locations are chosen here and written in the record.
 //! 2. `group`: what is planned while the previous flush runs becomes one record, one write, one flush.
 //! 3. `apply`: durable transactions take effect in log order: committed entries, direct content, attributes.
 //! 4. `deferred`: bytes that are only in the log are copied to their places, latest version only.
 //! 5. `checkpoint`: effects through L become a new index root; one superblock write switches to it.
 //!
-//! Invariants: nothing takes effect before its record is durable and the PG's commit point covers it; a block that
-//! anything durable refers to is never written except in place by the record that says so; a freed block is reused
-//! only after a durable checkpoint froze the state in which it was free.
+//! Invariants:
+//! - Nothing is applied before its record is durable and the PG's commit point covers it.
+//! - A block that anything durable refers to is overwritten only in place, by a record that says so.
+//! - A freed block is reused only after a durable checkpoint has frozen a state in which it was free.
 
 mod apply;
 mod check;
@@ -66,16 +67,16 @@ pub use grow::MAX_GROWN_LEN;
 pub use imitate::Imitator;
 pub use open::{Opened, open, write_identity};
 
-/// Bounds of the engine.
+/// Limits of the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Writes up to this many bytes travel in the record, longer ones go straight to fresh extents.
+    /// Writes up to this many bytes are stored in the record; longer ones go straight to fresh extents.
     pub inline_max: usize,
-    /// A record closes when it carries this much.
+    /// A record is closed when it carries this many bytes.
     pub record_max: usize,
-    /// Bytes of committed data that wait in memory for being copied to their places; more starts the copying.
+    /// Bytes of committed data that may wait in memory before copying to their final location starts.
     pub deferred_max: usize,
-    /// Index nodes kept in memory, 4 KiB each; twice as many at most.
+    /// Number of 4 KiB index nodes to cache. The cache can hold up to twice as many.
     pub cached_nodes: usize,
     /// Bytes that a sparse file is written ahead of use.
     pub prewrite_ahead: u64,
@@ -96,12 +97,12 @@ impl Default for Config {
 /// One 4 KiB block of an object that changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct BlockChange {
-    /// Within the object.
+    /// Block number within the object.
     block: u32,
     to: Block,
     /// The bytes, as long as reads are served from here.
     data: Option<Bytes>,
-    /// The bytes are in the record only, and are copied to their place after the change took effect.
+    /// The data is only in the record, and is copied to its final location after the change is applied.
     inline: bool,
 }
 
@@ -109,7 +110,7 @@ struct BlockChange {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Delta {
     key: Key,
-    /// The whole object goes; `changes` says which blocks that meant when it was planned.
+    /// The whole object is removed. `changes` lists the blocks that it had when this was planned.
     remove: bool,
     /// Rising block numbers.
     changes: Few<BlockChange>,
@@ -125,15 +126,14 @@ impl Delta {
     }
 }
 
-/// Changes of an object that are planned but have not taken effect, in the order in which they will.
+/// An object's planned but unapplied changes, in the order in which they will be applied.
 #[derive(Debug, Default)]
 struct Above {
-    /// Committed or direct: certain to come.
+    /// Committed or direct changes, which are certain to be applied.
     bottom: Few<Arc<Delta>>,
     /// Pending entries by rising position.
     gated: Few<(u64, Arc<Delta>)>,
-    /// Forgotten by a planned transaction that has not taken effect: no read sees them, but their blocks are not
-    /// free yet.
+    /// Discarded by a planned transaction that is not applied yet. Reads do not see them, but their blocks are not free yet.
     leaving: Vec<Arc<Delta>>,
 }
 
@@ -170,14 +170,14 @@ struct Pending {
 struct Pg {
     /// Requests that are not planned yet.
     queue: VecDeque<Item>,
-    /// As planned.
+    /// The commit point as planned.
     planned_commit: u64,
     planned_end: u64,
     pending: BTreeMap<u64, Pending>,
-    /// Entries that are logged and have neither taken effect nor been forgotten, by position and first record: those
-    /// that a checkpoint must log again. Later than `pending`, which is as planned.
+    /// Entries that are logged but neither applied nor discarded, by position and first record. A checkpoint must log them
+    /// again. This lags behind `pending`, which reflects the planned state.
     unapplied: BTreeMap<(u64, Origin), Pending>,
-    /// As it took effect: what a checkpoint writes.
+    /// The applied state, which a checkpoint writes.
     row: PgRow,
     attributes: BTreeMap<Bytes, Bytes>,
 }
@@ -185,7 +185,7 @@ struct Pg {
 /// The state of a PG that its row in the index holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct PgRow {
-    /// Entries up to here took effect.
+    /// Entries up to this position are applied.
     commit: u64,
     /// The first entry that is kept; one more than `commit` when none is.
     kept_from: u64,
@@ -211,7 +211,7 @@ enum Row {
     Gone,
     Pg(PgRow),
     Attribute(Bytes),
-    /// As the index has it.
+    /// A log entry, encoded as in the index.
     Log(Bytes),
     Object(ObjectInfo),
     Segment(Arc<Segment>),
@@ -234,7 +234,7 @@ struct Planned {
     dropped: Option<(Origin, u64)>,
     /// Entries that this commit point makes effective, in order.
     committed: Few<(u64, Arc<LogEntry>, Arc<Delta>)>,
-    /// Pending entries that are forgotten, with their positions.
+    /// Pending entries that are discarded, with their positions.
     forgotten: Vec<(u64, Arc<Delta>)>,
     /// Rows of the index that its effects change, at most.
     rows: u64,
@@ -265,25 +265,25 @@ enum Waiter {
     Grow { device_len: u64 },
 }
 
-/// The end of the log and what is known of it.
+/// The state of the log ring.
 #[derive(Clone, Copy, Debug)]
 struct RingState {
-    /// Bytes.
+    /// The ring's length in bytes.
     len: u64,
     /// Where the next record goes, in bytes from the ring's start.
     head: u64,
     /// Bytes between the durable checkpoint's position and the head.
     used: u64,
-    /// Bytes written in this life, and those found at open.
+    /// Bytes written since the store was opened, plus those found then.
     written: u64,
     next_lsn: u64,
     prev_crc: u32,
     durable_lsn: u64,
-    /// Everything through this record took effect.
+    /// Everything up to and including this record is applied.
     applied: LogPosition,
 }
 
-/// A place between two records.
+/// A position between two records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 struct LogPosition {
     /// The record before it.
@@ -302,7 +302,7 @@ pub struct Store {
     config: Config,
     superblock: Superblock,
     pool: BufferPool,
-    /// Memory for bytes that one step writes and reads.
+    /// A reusable buffer for encoding within one step.
     scratch: Writer,
     failed: Option<Error>,
     secret: Secret,
@@ -332,13 +332,13 @@ pub struct Store {
     ring: RingState,
     planned: VecDeque<Planned>,
     planned_bytes: u64,
-    /// Rows that will change when everything planned has taken effect.
+    /// Rows that will change once everything planned is applied.
     planned_rows: u64,
     relogs: VecDeque<Planned>,
     placed: BTreeMap<u64, u32>,
     group: Option<group::Group>,
     apply: VecDeque<apply::Durable>,
-    /// The emptied list of a record that took effect, for the next one.
+    /// An applied record's emptied list, kept for reuse.
     spare: VecDeque<Planned>,
     want_sync: Vec<Waiter>,
     syncing: bool,
@@ -361,12 +361,12 @@ pub struct Store {
     reads: FxHashMap<u64, read::ReadRun>,
     free: Allocator,
     quarantine: BTreeSet<u64>,
-    /// The medium is told of freed blocks, and this many are on their way to it.
+    /// Whether freed blocks are discarded, and how many are in discards in flight.
     discards: bool,
     discarding: u64,
     /// Blocks below this were written at least once, or need not be.
     written_through: u64,
-    /// What that was when the last sync began: above, a power cut may leave holes.
+    /// The value of `written_through` when the last sync started. Above it, a power cut may leave holes.
     synced_through: u64,
     prewrite: prewrite::Prewrite,
     trim: trim::Trim,
@@ -377,7 +377,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Hands in a transaction. [`Output::Persisted`] or [`Output::Rejected`] answers it.
+    /// Submits a transaction. The result is [`Output::Persisted`] or [`Output::Rejected`].
     pub fn submit(&mut self, transaction: Transaction) -> Token {
         let (number, token) = self.number();
         let pg = transaction.pg;
@@ -388,20 +388,20 @@ impl Store {
         token
     }
 
-    /// Puts one of the store's own attributes; durable not before any transaction submitted earlier.
+    /// Sets one of the store's own attributes. It becomes durable no earlier than any transaction submitted before.
     pub fn put_note(&mut self, name: &[u8], value: Bytes) -> Token {
         let (number, token) = self.number();
         self.notes.push_back((number, token, Bytes::copy_from_slice(name), value));
         token
     }
 
-    /// One of the store's own attributes, as it is durable.
+    /// The durable value of one of the store's own attributes.
     #[must_use]
     pub fn note(&self, name: &[u8]) -> Option<&Bytes> {
         self.own_attributes.get(name)
     }
 
-    /// Reads whole blocks; what was submitted before counts, committed or not.
+    /// Reads whole blocks, including everything submitted before, committed or not.
     pub fn read(&mut self, pg: PgId, object: ObjectId, offset: u32, len: u32) -> Token {
         let token = self.number().1;
         self.pgs.entry(pg).or_default().queue.push_back(Item::Read { token, object, offset, len });
@@ -418,30 +418,30 @@ impl Store {
         token
     }
 
-    /// Asks for a checkpoint, as soon as the one under way is done.
-    /// On a full filesystem it also looks whether there is room again.
+    /// Requests a checkpoint, after the running one if there is one. On a full filesystem it also probes for free space.
     pub fn request_checkpoint(&mut self) {
         self.checkpoint_wanted = true;
         self.prewrite_may_retry();
     }
 
-    /// The next I/O to perform. Call it until `None` after everything that was handed in.
+    /// The next I/O to perform. After submitting requests or results, call it until it returns `None`.
     pub fn poll_io(&mut self) -> Option<Io> {
         self.next_io(Self::advance)
     }
 
-    /// The same of what answers wait for. The upkeep (effects, copies, checkpoints) is left to a later [`Store::poll_io`].
+    /// Like [`Store::poll_io`], but only I/O that a reply waits for. Background work (applying, copies, checkpoints) is left
+    /// to a later `poll_io`.
     pub fn poll_urgent_io(&mut self) -> Option<Io> {
         self.next_io(|store| {
             store.advance_requests();
-            // It takes the pauses between records, in which the upkeep waits.
+            // Prewriting uses the pauses between records, during which other background work waits.
             store.issue_prewrite();
             store.issue_sync();
         })
     }
 
-    /// Whether the upkeep had better wait for the next record: the last one was just answered, nobody waits for anything, and
-    /// the processor will have nothing else to do while the disk takes the next.
+    /// Whether background work should wait for the next record: the last one was just acknowledged, nothing is waiting, and
+    /// the CPU will be idle while the disk writes the next one.
     #[must_use]
     pub fn upkeep_may_wait(&self) -> bool {
         let hurried = self.checkpoint_wanted || self.checkpoint.as_ref().is_some_and(checkpoint::Run::hurries);
@@ -458,7 +458,7 @@ impl Store {
         self.io.pop_front()
     }
 
-    /// The next answer.
+    /// The next reply, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -487,7 +487,7 @@ impl Store {
         }
     }
 
-    /// Whether nothing is under way and nothing waits. A checkpoint that keeps step with the log rests when the log does.
+    /// Whether nothing is in flight or waiting. A paced checkpoint pauses when the log does.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         let busy = self.group.is_some()
@@ -509,7 +509,7 @@ impl Store {
         self.failed.as_ref()
     }
 
-    /// Who the disk is.
+    /// The disk's identity.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.superblock.identity
@@ -538,7 +538,7 @@ impl Store {
         }
     }
 
-    /// One round through the stages. Every stage does what it can and leaves the rest.
+    /// Runs each stage once, as far as it can go.
     fn advance(&mut self) {
         self.apply_ready();
         self.advance_requests();

@@ -1,7 +1,7 @@
-//! Opening: the newest superblock, the index under it, and the log after it, until the store is where it was; then
-//! a new mount, which no record of an earlier life can be mistaken for.
+//! Opening a store: read the newest superblock and its index, replay the log, then start a new mount whose records cannot be
+//! confused with those of an earlier one.
 //!
-//! This runs before the loop does and reads the disk directly. When it returns, everything it reports is durable.
+//! This runs before the event loop and reads the disk directly. When it returns, everything it reports is durable.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -30,20 +30,19 @@ use crate::walk::{Found, walk};
 /// An open store and what it found.
 #[derive(Debug)]
 pub struct Opened {
-    /// The store.
+    /// The opened store.
     pub store: Store,
     /// The PGs, as their owner left them.
     pub pgs: BTreeMap<PgId, LoadedPg>,
-    /// Blocks whose bytes in the log were rotten although they had been durable: (object, byte offset). They read
-    /// as corrupt until they are repaired.
+    /// Blocks that were durable but are corrupt in the log: (object, byte offset). They read as corrupt until repaired.
     pub lost: Vec<(ObjectId, u32)>,
     /// Records that were replayed.
     pub replayed: u64,
-    /// The snapshots above which something of a volume is stored. One may be among them above which nothing is left.
+    /// The snapshots that have a layer on this disk. It may include some whose layer is now empty.
     pub layers: BTreeSet<(VolumeId, SnapId)>,
 }
 
-/// What the index says, beside the blocks it refers to.
+/// The contents of the index, apart from the blocks it refers to.
 #[derive(Default)]
 pub(super) struct IndexContent {
     rows: BTreeMap<PgId, PgRow>,
@@ -51,7 +50,7 @@ pub(super) struct IndexContent {
     log: BTreeMap<(PgId, u64), LogEntry>,
     chunks: BTreeMap<RowKey, u16>,
     layers: BTreeSet<(VolumeId, SnapId)>,
-    /// Where its nodes lie.
+    /// The blocks of its nodes.
     pub(super) nodes: BTreeSet<u64>,
 }
 
@@ -69,7 +68,7 @@ pub fn open(disk: &dyn Disk, config: Config) -> Result<Opened, Error> {
     let mut layers = std::mem::take(&mut index.layers);
     layers.extend(logged_objects(&log).filter_map(layer_of));
     superblock.sequence += 1;
-    // Where a copy of the superblock rotted, the log knows later lives than the other one does.
+    // If one superblock copy is corrupt, the log may have later mounts than the other copy knows.
     let mounts = log.records.iter().map(|record| record.header.mount);
     superblock.mount = mounts.fold(superblock.mount, u64::max) + 1;
     let mut store = Store::at_checkpoint(config, superblock);
@@ -86,7 +85,7 @@ pub fn open(disk: &dyn Disk, config: Config) -> Result<Opened, Error> {
     Ok(Opened { store, pgs, lost, replayed: log.records.len() as u64, layers })
 }
 
-/// What the log speaks of, committed or not, and whether or not it takes effect.
+/// The objects that the log mentions, whether or not their changes are committed or applied.
 fn logged_objects(log: &Log) -> impl Iterator<Item = ObjectId> + '_ {
     let transactions = log.records.iter().flat_map(|record| &record.transactions);
     let images = transactions.flat_map(|image| image.append.iter().map(|(_, image)| image).chain(&image.direct));
@@ -98,13 +97,13 @@ fn layer_of(object: ObjectId) -> Option<(VolumeId, SnapId)> {
     Some((object.volume, object.snapshot)).filter(|(_, snapshot)| *snapshot != SnapId(0))
 }
 
-/// Writes who the disk is, durably: at registration, before anything is done under the new incarnation.
+/// Durably writes the disk's identity. Call it at registration, before the new incarnation does anything.
 ///
 /// # Errors
 /// When the disk fails.
 pub fn write_identity(disk: &dyn Disk, store: &mut Store, identity: Identity) -> Result<(), Error> {
     store.superblock.identity = identity;
-    // Into both copies: if one rots, the other knows this life too, and the disk does not look rolled back.
+    // Write both copies. If one is corrupted, the other still has this incarnation and the disk does not look rolled back.
     for _ in 0..2 {
         store.superblock.sequence += 1;
         write_superblock(disk, &store.superblock)?;
@@ -183,7 +182,7 @@ fn row_error(key: &RowKey, malformed: Malformed) -> Error {
     Error::Malformed { place: format!("the row {key:?}"), malformed }
 }
 
-/// The bytes of a pending entry: from the log, or from where they were placed; `None` when they are not whole.
+/// The data of a pending entry, from the log or from its extent; `None` if it is not intact.
 fn pending_data(disk: &dyn Disk, pending: &Pending) -> Result<Option<Bytes>, Error> {
     let mut data = BytesMut::new();
     for change in &pending.delta.changes {
@@ -284,7 +283,7 @@ impl Store {
         }
     }
 
-    /// Takes over what the index says; gives back the kept log entries.
+    /// Loads the index's contents and returns the retained log entries.
     pub(super) fn adopt(&mut self, index: IndexContent) -> BTreeMap<(PgId, u64), LogEntry> {
         for (id, row) in index.rows {
             let pg = Pg { planned_commit: row.commit, planned_end: row.commit, row, ..Pg::default() };
@@ -307,9 +306,7 @@ impl Store {
         for seq in pg.row.kept_from..=pg.row.commit {
             let key = RowKey::Log(id, seq);
             match self.dirty.get(&key) {
-                Some(super::Row::Log(entry)) => {
-                    entries.push(decode_log_row(&entry).expect("it was encoded in this life"))
-                }
+                Some(super::Row::Log(entry)) => entries.push(decode_log_row(&entry).expect("this process encoded it")),
                 Some(_) => {}
                 None => entries.extend(kept.remove(&(id, seq))),
             }
@@ -318,7 +315,7 @@ impl Store {
         entries
     }
 
-    /// The PG as its owner finds it.
+    /// The PG's state as it is reported to the caller.
     fn loaded(&self, disk: &dyn Disk, id: PgId, log: Vec<LogEntry>) -> Result<LoadedPg, Error> {
         let pg = &self.pgs[&id];
         let mut pending = Vec::new();
@@ -331,7 +328,7 @@ impl Store {
         Ok(LoadedPg { commit: pg.planned_commit, end: pg.planned_end, log, pending, attributes })
     }
 
-    /// What is not referred to is free. On a sparse file only what was written once, and is no hole, counts as free.
+    /// Computes the free space: all unreferenced blocks. In a sparse file, only blocks that were written and are not holes count.
     fn finish_open(&mut self, disk: &dyn Disk, used: UsedMap) -> Result<(), Error> {
         let end = self.area_end();
         self.discards = !disk.wants_prewrite();

@@ -1,12 +1,12 @@
-//! How far a checkpoint may come that nobody waits for. It keeps step with the log, so that each write bears an equal share
-//! of it and none meets a burst; it is done before the log is full.
+//! Pacing of a checkpoint that nothing waits for. It advances in step with the log, so that each write bears an equal share
+//! of its cost and none meets a burst. It finishes before the log is full.
 
 /// Whether a log of `len` bytes is due for a checkpoint.
 pub(super) fn is_due(used: u64, len: u64) -> bool {
     used > len * 3 / 8
 }
 
-/// In bytes that were written to the log.
+/// A checkpoint's schedule, measured in bytes written to the log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
     done_at: u64,
@@ -14,9 +14,9 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    /// From `written` on, for a checkpoint that gives back `used` of the log's `len` bytes. One that begins when it is due
-    /// ends at 11/16 of the log, shortly before the next is due. After a start it may begin later, and still ends before 12/16,
-    /// from where on records wait.
+    /// A schedule from `written` on, for a checkpoint that frees `used` of the log's `len` bytes. One that starts when it is
+    /// due ends at 11/16 of the log, shortly before the next is due. After a restart it may start later, but still ends
+    /// before 12/16, where records begin to wait.
     pub(super) fn new(written: u64, used: u64, len: u64) -> Self {
         let span = (used * 5 / 6).min((len * 23 / 32).saturating_sub(used)).max(1);
         Self { done_at: written + span, span }

@@ -1,4 +1,4 @@
-//! Blocks that reads are on: nothing is copied over them, and they are not given out anew.
+//! Blocks pinned by reads in flight. They are neither overwritten by a copy nor reallocated.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -7,7 +7,7 @@ use std::ops::Range;
 /// Blocks in one read from the medium at most.
 pub(super) const RUN: u64 = 256;
 
-/// How many reads are on each run of blocks.
+/// The number of reads that pin each run of blocks.
 #[derive(Debug, Default)]
 pub(super) struct Pins {
     runs: BTreeMap<(u64, u64), u32>,
@@ -34,7 +34,7 @@ impl Pins {
         self.runs.range((at.saturating_sub(RUN), 0)..=(at, u64::MAX)).any(|((_, end), _)| at < *end)
     }
 
-    /// No more than these are pinned.
+    /// An upper bound on the number of pinned blocks.
     pub(super) fn blocks(&self) -> usize {
         self.blocks as usize
     }

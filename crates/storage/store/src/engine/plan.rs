@@ -1,6 +1,6 @@
-//! Planning: what a transaction changes, block by block, and where the new bytes go. The choice made here stands in
-//! the record: in place where the block has a place of its own, a fresh extent otherwise; in the record first where
-//! it is small, straight to the extent where it is long.
+//! Planning: which blocks a transaction changes, and where the new data goes. The record stores this choice. A block that
+//! already has its own location is written in place; any other gets a fresh extent. Small writes go through the record; large
+//! ones go straight to the extent.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::transaction::{Rejection, Token, Transaction, scope_of};
 
 /// Blocks in the largest object.
 const MAX_BLOCKS: u32 = MAX_SEGMENTS * SEGMENT_BLOCKS as u32;
-/// Transactions that wait for a record at most, in bytes of data; more stay in their queues.
+/// Limit on planned data that waits for a record, in records. Further transactions stay in their queues.
 const PLANNED_RECORDS: u64 = 4;
 /// The most attribute bytes of one transaction.
 const MAX_ATTRIBUTES: usize = 2 << 20;
@@ -42,10 +42,10 @@ impl From<Wait> for Stop {
 
 /// The positions of a PG's log while a transaction is planned.
 struct Log {
-    /// Where the log ends after forgetting.
+    /// The log's end after the rewind.
     rewind: Option<u64>,
     commit: u64,
-    /// Entries above were forgotten.
+    /// Entries above this position were discarded.
     keep: u64,
 }
 
@@ -167,11 +167,10 @@ impl Store {
         1 + committed.sum::<u64>() + content as u64 + objects + attributes.sum::<u64>() + forgotten
     }
 
-    /// Whether data goes through the record; otherwise it goes straight to its extent. What the record carries is
-    /// bounded, and what pending entries hold in the log and in memory is bounded too.
+    /// Whether data goes through the record instead of straight to its extent. Both the record's size and the pending data
+    /// held in the log and in memory are bounded.
     ///
-    /// Where room is short, longer data goes through the record too: only so does what has a place already need no
-    /// other one.
+    /// When space is short, longer data goes through the record too, so that an overwrite needs no second location.
     fn fits_inline(&self, len: usize, inline: u64) -> bool {
         let len = len as u64;
         (len <= self.config.inline_max as u64 || self.is_short_of_space())
@@ -198,7 +197,7 @@ impl Store {
         (self.config.record_max as u64).min(self.ring.len / 16)
     }
 
-    /// The same bytes in memory that the disk takes as it is: copied once if need be, and only sliced from here on.
+    /// The data in memory aligned for direct I/O. It is copied once if necessary, and only sliced afterwards.
     pub(super) fn aligned(&self, data: &Bytes) -> Bytes {
         if data.is_empty() || (data.as_ptr() as usize).is_multiple_of(BLOCK_SIZE as usize) {
             return data.clone();
@@ -280,10 +279,10 @@ impl Store {
         if waiting { Err(Stop::Wait) } else { Ok(scratch) }
     }
 
-    /// Fresh blocks for data, leaving the reserve alone, and as many as the next checkpoint needs for the rows that
-    /// wait for it and these. Zeros where nothing was count as data: they need no blocks, but stay in the index for
-    /// good. Without either nothing is refused: it waits for a checkpoint if need be, and goes alone when nothing else
-    /// waits.
+    /// Allocates fresh blocks for data. It leaves the reserve, and the blocks that the next checkpoint needs for the waiting
+    /// rows and these `rows`. Zeros over absent blocks count as data: they need no blocks, but stay in the index permanently.
+    /// A transaction with neither is never refused: it waits for a checkpoint if necessary, and proceeds alone when nothing
+    /// else waits.
     fn take_fresh(&mut self, count: u64, grown: u64, rows: u64) -> Result<Vec<u64>, Stop> {
         let waiting = self.waiting_rows();
         let nodes = if waiting == 0 { 0 } else { nodes_for(waiting + rows) };
@@ -293,19 +292,18 @@ impl Store {
             let runs = self.free.take(count).ok_or(Stop::Wait)?;
             return Ok(runs.into_iter().flat_map(|(start, len)| start..start + len).collect());
         }
-        // What an unproven filesystem may give is waited for; it says soon enough.
+        // If the filesystem's free space is unproven, wait: prewriting will soon show whether there is any.
         let unproven = if self.medium_has_space() || self.medium_is_full() { 0 } else { self.unwritten_blocks() };
         let available = self.usage().available() / 4096 + unproven;
         if needed > 0 && needed + self.floor_blocks() > available {
-            // What is durable and has not taken effect may free some.
+            // Durable transactions that are not applied yet may free blocks.
             return Err(if self.apply.is_empty() {
                 Stop::Reject(Rejection::NoSpace { blocks: needed })
             } else {
                 Stop::Wait
             });
         }
-        // More of a file is written if that is enough; otherwise a checkpoint gives back what was freed, and takes
-        // the rows that wait.
+        // Prewrite more of the file if that is enough. Otherwise a checkpoint releases freed blocks and writes the waiting rows.
         let unwritten = self.unwritten_blocks();
         if !self.prewrite_now(needed + floor) || self.free.free_blocks() + unwritten < needed + floor {
             self.checkpoint_wanted = true;

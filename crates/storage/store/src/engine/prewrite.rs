@@ -1,9 +1,9 @@
-//! Writing a sparse file ahead of use: the first write to a hole costs a journal commit of the filesystem with the
-//! next flush, and may find the filesystem full. So only blocks that were written once are given out, and zeros are
-//! written ahead of the need, one chunk at a time. Beside what is ahead of use, half of the reserve is always written:
-//! what was let in before the filesystem turned out to be full still finds its place.
+//! Prewriting a sparse file. The first write to a hole costs a filesystem journal commit at the next flush, and may find the
+//! filesystem full. So only blocks that were written once are allocated, and zeros are written ahead of need, one chunk at a
+//! time. Half of the reserve is always prewritten too, so that writes admitted before the filesystem filled up still have
+//! space.
 //!
-//! For what large writes use up, room is only allocated: beside them a journal commit is little, and zeros would double them.
+//! For large writes, space is only allocated: a journal commit is cheap next to them, and zeros would double their cost.
 //!
 //! Holes that `trim` punched are filled in the same way, before the file's unwritten tail.
 
@@ -20,21 +20,21 @@ use crate::io::{IoOp, IoResult};
 const CHUNK: u64 = 256;
 /// Blocks that are allocated at once, at most.
 const ALLOCATION: u64 = 8 * CHUNK;
-/// Fewer free blocks than these are not enough to wait for a pause.
+/// Below this many free blocks, prewriting does not wait for a pause in foreground writes.
 const URGENT: u64 = 2048;
 
 #[derive(Debug)]
 pub(super) struct Prewrite {
     in_flight: bool,
-    /// The filesystem had no room the last time.
+    /// The last attempt found the filesystem full.
     full: bool,
-    /// In this life, and since it had none, enough was written ahead to believe that there is room.
+    /// Enough was prewritten, since the store was opened and since the filesystem was last full, to assume that it has space.
     proven: bool,
     /// Blocks in the next chunk: fewer, where the last one did not fit.
     chunk: u64,
-    /// Free blocks somebody waits for.
+    /// Number of free blocks that a request waits for.
     wanted: u64,
-    /// Blocks that large writes took, and that were not made up for yet.
+    /// Blocks taken by large writes and not replaced yet.
     placed: u64,
     zeros: Bytes,
     /// The filesystem has refused space, and has not proven since that it has some.
@@ -104,7 +104,7 @@ impl Store {
 
     pub(super) fn issue_prewrite(&mut self) {
         let target = self.prewrite_target();
-        // While somebody's write is under way the disk is theirs, unless the next one would have to wait.
+        // Yield to foreground writes in flight, unless the next one would have to wait for blocks.
         let urgent = URGENT.max(self.proof_blocks()).max(self.prewrite.wanted);
         let busy = self.group.is_some() && self.free.free_blocks() >= urgent;
         let enough = busy || (self.prewrite.proven && self.free.free_blocks() >= target);
@@ -128,7 +128,7 @@ impl Store {
         self.issue(write, Purpose::Prewrite { start, blocks });
     }
 
-    /// A large write takes so many fresh blocks.
+    /// Records that a large write took this many fresh blocks.
     pub(super) fn prewrite_placed(&mut self, blocks: u64) {
         self.prewrite.placed = (self.prewrite.placed + blocks).min(self.config.prewrite_ahead / 4096);
     }
@@ -167,7 +167,7 @@ impl Store {
         self.wake();
     }
 
-    /// Somebody waits for this many free blocks; false when there are no more to write.
+    /// Requests this many free blocks. Returns false if there is nothing left to prewrite.
     pub(super) fn prewrite_now(&mut self, blocks: u64) -> bool {
         let more = self.unwritten_blocks() > 0 && !self.prewrite.full;
         if more {
@@ -176,8 +176,8 @@ impl Store {
         more
     }
 
-    /// So many free blocks show that the filesystem below has room: with fewer left, what is under way when it turns
-    /// out to be full would touch the index's own.
+    /// The number of free blocks that proves that the filesystem has space. With fewer, the writes in flight when it fills up
+    /// would use the index's reserve.
     fn proof_blocks(&self) -> u64 {
         (self.config.prewrite_ahead / 4096 / 2 + self.floor_blocks())
             .min(self.free.free_blocks() + self.unwritten_blocks())
@@ -194,17 +194,17 @@ impl Store {
         self.prewrite.refused && self.unwritten_blocks() > 0
     }
 
-    /// The filesystem below has no room for more of the file.
+    /// Whether the filesystem has no space for more of the file.
     pub(super) fn medium_is_full(&self) -> bool {
         self.prewrite.full && self.unwritten_blocks() > 0
     }
 
-    /// Whether there is reason to believe that the filesystem below has room for the rest of the file.
+    /// Whether the filesystem can be assumed to have space for the rest of the file.
     pub(super) fn medium_has_space(&self) -> bool {
         self.prewrite.proven || self.unwritten_blocks() == 0
     }
 
-    /// Room may have come back on the filesystem.
+    /// Allows another attempt, because the filesystem may have space again.
     pub(super) fn prewrite_may_retry(&mut self) {
         if std::mem::take(&mut self.prewrite.full) {
             self.prewrite.chunk = CHUNK;

@@ -1,5 +1,5 @@
-//! Reads and listings: from what is planned, from what waits to be copied, from the medium; every block's checksum
-//! is verified, wherever it came from.
+//! Reads and listings. Data comes from planned changes, deferred writes or the disk. Every block's checksum is verified,
+//! whatever its source.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,7 +18,7 @@ use crate::segment::{Block, MAX_SEGMENTS, SEGMENT_BLOCKS};
 use crate::transaction::{Output, ReadFailure, ReadReply, Token};
 use crate::tree;
 
-/// A read under way.
+/// A read in flight.
 #[derive(Debug)]
 pub(super) struct ReadRun {
     token: Token,
@@ -26,15 +26,15 @@ pub(super) struct ReadRun {
     first: u32,
     blocks: Few<Block>,
     data: Few<Option<Bytes>>,
-    /// In place of `data`, where one read from the medium brought everything.
+    /// Used instead of `data` if a single disk read returned everything.
     whole: Option<Bytes>,
     left: u32,
     bad: Vec<u32>,
-    /// For a scrub: the answer describes the blocks, and nobody waits for it.
+    /// A scrub inspection: the result describes the blocks, and the reads are background work.
     inspection: bool,
 }
 
-/// What an object's blocks are at this moment, with the bytes that are in memory.
+/// The current state of an object's blocks, with the data that is in memory.
 pub(super) struct Seen {
     first: u32,
     pub(super) blocks: Few<Block>,
@@ -193,7 +193,7 @@ impl Store {
         self.outputs.push_back(Output::Read { token: run.token, result });
     }
 
-    /// One byte string, copied only where it comes from several places.
+    /// Joins the parts into one buffer. Copies only if they come from several sources.
     fn assemble(&self, parts: &[Option<Bytes>]) -> Bytes {
         if let [Some(only)] = parts {
             return only.clone();
@@ -219,7 +219,7 @@ impl Store {
         let inside = |key: &Key| key.is_in(pg, pg_count) && Some(*key) != after;
         let mut first = after.unwrap_or(Key::first_of(pg));
         let mut objects = Vec::new();
-        // A page of the index may hold objects that are gone by now: pages are taken until there are enough.
+        // An index page may list objects that were removed since, so keep reading pages until there are enough.
         loop {
             let skip = objects.last().copied();
             let (found, end) = self.listed(first, limit.saturating_add(1), &inside)?;

@@ -1,10 +1,11 @@
-//! Replay: the records after the checkpoint take effect again, in the order in which they were first logged.
+//! Replay: applies the records after the checkpoint again, in the order in which they were first logged.
 //!
-//! What is bad above the durable mark was never acknowledged: that transaction and all later ones of its PG are
-//! dropped, and a record says so, because later records will raise the mark. What is bad at or below it is rot: the
-//! entry stays, the blocks count as lost. Fresh extents are checked only above the mark, and not where a later
-//! change that took effect may have been copied over them: those bytes may be newer. That excuse holds only as long as
-//! nothing else above the mark is bad, because then nothing of it took effect.
+//! A bad transaction above the durable mark was never acknowledged. It and all later ones of its PG are dropped, and a new
+//! record notes that, because later records will raise the mark. Bad data at or below the mark is corruption: the entry stays
+//! and its blocks count as lost.
+//!
+//! Fresh extents are checked only above the mark, and not where a later applied change may have been copied over them, since
+//! that data may be newer. This exception holds only if nothing else above the mark is bad; otherwise none of it was applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,16 +35,16 @@ struct Step<'a> {
     image: &'a TxnImage,
 }
 
-/// What replay learns on its way.
+/// The state that replay accumulates.
 struct ReplayState<'a> {
     disk: &'a dyn Disk,
     ring_start: u64,
     durable_lsn: u64,
-    /// Where a change that took effect may have been written in place, and the newest that may.
+    /// Blocks that an applied change may have overwritten in place, each with the newest such change.
     overlaid: BTreeMap<u64, Origin>,
-    /// Nothing above the durable mark is known to be torn: changes in it may have taken effect.
+    /// Nothing above the durable mark is known to be torn, so its changes may have been applied.
     whole: bool,
-    /// PGs of which everything from here on is dropped.
+    /// For each PG, the origin from which all its transactions are dropped.
     dropped: BTreeMap<PgId, Origin>,
     lost: Vec<(ObjectId, u32)>,
 }
@@ -135,8 +136,8 @@ impl Store {
             if !used.mark(at) && !used.is_used(at) {
                 return Err(Error::CorruptExtent { block: at });
             }
-            // Freed and used again within one replay: the superblock that let go of it has rotted. So it may be with
-            // a node, but that one is still needed.
+            // Freed and reused within one replay: the superblock that released the block is corrupt. The same can happen to
+            // an index node, but that is still needed.
             if nodes.contains(&at) {
                 return Err(Error::StaleSuperblock { block: at });
             }
@@ -150,7 +151,7 @@ impl Store {
         self.apply_now(course.disk, &planned)
     }
 
-    /// The entries of a record continue the log; anything else was never written by this program.
+    /// Checks that a record's entries continue the log. This program never writes any that do not.
     fn check_follows(&mut self, pg: PgId, planned: &Planned, lsn: u64) -> Result<(), Error> {
         let state = self.pgs.entry(pg).or_default();
         let end = planned.rewind.map_or(state.planned_end, |to| to.min(state.planned_end));
@@ -165,7 +166,7 @@ impl Store {
         Ok(())
     }
 
-    /// Applies, reading what is missed at once.
+    /// Applies a transaction, reading missing index nodes synchronously.
     fn apply_now(&mut self, disk: &dyn Disk, planned: &Planned) -> Result<(), Error> {
         while let Err(Wait) = self.try_apply(planned) {
             while let Some(io) = self.io.pop_front() {
@@ -206,7 +207,7 @@ fn steps_of(log: &Log) -> Vec<Step<'_>> {
     steps
 }
 
-/// Places that inline data was meant for, of direct changes and of entries that a commit point covers.
+/// The target blocks of inline data, for direct changes and for entries that a commit point covers.
 fn overlaid_by(steps: &[Step<'_>]) -> BTreeMap<u64, Origin> {
     let mut overlaid = BTreeMap::new();
     let mut pending: BTreeMap<PgId, BTreeMap<u64, (Origin, &Image)>> = BTreeMap::new();
@@ -241,7 +242,7 @@ fn overlaid_by(steps: &[Step<'_>]) -> BTreeMap<u64, Origin> {
 }
 
 impl ReplayState<'_> {
-    /// Whether everything above the durable mark is as it was written, but for what may be newer.
+    /// Whether everything above the durable mark is intact, except for blocks that may hold newer data.
     fn is_whole(&self, steps: &[Step<'_>]) -> Result<bool, Error> {
         for step in steps.iter().filter(|step| step.record.header.lsn > self.durable_lsn) {
             let mut lost = Vec::new();
@@ -258,7 +259,7 @@ impl ReplayState<'_> {
         Ok(true)
     }
 
-    /// A change with its bytes, and the blocks of it that are bad.
+    /// Loads a change with its data, and reports its bad blocks.
     fn load(
         &self,
         step: &Step<'_>,
@@ -324,12 +325,12 @@ impl ReplayState<'_> {
         Ok(Delta { key: Key::new(image.object), remove: image.remove, changes })
     }
 
-    /// The bytes of a piece: from the record, or from the extent; `None` where the medium is not asked.
+    /// The data of a piece, from the record or from its extent; `None` if the disk is not read for it.
     fn bytes_of(&self, step: &Step<'_>, to: PieceTo, count: u32) -> Result<Option<Bytes>, Error> {
         let header = &step.record.header;
         let offset = match to {
             PieceTo::Absent | PieceTo::Zero | PieceTo::Lost { .. } => return Ok(None),
-            // Durable bytes in their places are verified when they are read; there may be a great many.
+            // Durable extents are verified when a client reads them. There may be too many to check here.
             PieceTo::Placed { .. } if header.lsn <= self.durable_lsn => return Ok(None),
             PieceTo::Placed { at } => at * 4096,
             PieceTo::Inline { record_block, .. } => {

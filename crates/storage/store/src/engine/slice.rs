@@ -1,4 +1,4 @@
-//! A slice of a checkpoint: some changed rows, as the keys and values of the index. Its memory serves one slice after another.
+//! One slice of a checkpoint: a batch of changed rows, encoded as index keys and values. Its memory is reused for each slice.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,16 +9,16 @@ use crate::codec::Writer;
 use crate::key::RowKey;
 use crate::tree::{Change, MAX_VALUE};
 
-/// See the file's head.
+/// A batch of encoded index changes.
 #[derive(Debug, Default)]
 pub(super) struct Slice {
     bytes: Writer,
-    /// Of keys and values; a row without a value is removed.
+    /// The byte ranges of each key and value. A row without a value is removed.
     changes: Vec<(Range<usize>, Range<usize>)>,
 }
 
 impl Slice {
-    /// Rows of the index.
+    /// Number of index rows.
     pub(super) fn len(&self) -> usize {
         self.changes.len()
     }
@@ -32,7 +32,7 @@ impl Slice {
         self.changes.clear();
     }
 
-    /// In the order in which they came.
+    /// The changes in insertion order.
     pub(super) fn changes(&self) -> impl Iterator<Item = Change<'_>> {
         let bytes = |range: &Range<usize>| &self.bytes.bytes[range.clone()];
         self.changes.iter().map(move |(key, value)| (bytes(key), (!value.is_empty()).then(|| bytes(value))))

@@ -4,8 +4,8 @@ use super::{Store, checkpoint};
 use crate::transaction::Usage;
 
 impl Store {
-    /// Room on the device. What a sparse file has no blocks for yet counts only when writing ahead has shown, in this
-    /// life, that the filesystem below gives some: after a start nobody knows.
+    /// The device's space usage. The unallocated part of a sparse file counts only after prewriting has shown, since the
+    /// store was opened, that the filesystem has space.
     #[must_use]
     pub fn usage(&self) -> Usage {
         let shard = self.superblock.shard();
@@ -16,8 +16,7 @@ impl Store {
         Usage { capacity: shard.area_len, used: shard.area_len - free, reclaiming, kept: self.floor_blocks() * 4096 }
     }
 
-    /// Whether [`Store::usage`] is more than a beginning: right after a start nobody knows what a full filesystem below
-    /// would refuse.
+    /// Whether [`Store::usage`] is reliable yet. Right after a start it is unknown whether the filesystem is full.
     #[must_use]
     pub fn usage_is_known(&self) -> bool {
         self.medium_has_space() || self.medium_is_full()

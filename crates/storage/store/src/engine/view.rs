@@ -1,5 +1,5 @@
-//! What is there now: the rows that took effect (changed ones in memory, the rest in the index), and on top of
-//! them what is planned.
+//! The current state of objects: the applied rows (changed ones in memory, the others in the index), overlaid with planned
+//! changes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::key::{Key, Part, RowKey};
 use crate::segment::{Block, ObjectInfo, SEGMENT_BLOCKS, Segment};
 use crate::tree::{self, Miss, Node, NodeRef};
 
-/// The question cannot be answered yet: a node is being read (or the store has failed).
+/// The lookup cannot complete yet: an index node is being read, or the store has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Wait;
 
@@ -26,7 +26,7 @@ pub(super) struct Recent {
 }
 
 impl Store {
-    /// One segment as it took effect; absent ones are all absent.
+    /// The applied state of one segment. A segment without a row has only absent blocks.
     pub(super) fn segment(&mut self, key: Key, segment: u16) -> Result<Arc<Segment>, Wait> {
         match self.row(key, Part::Segment(segment))? {
             Row::Segment(segment) => Ok(segment),
@@ -34,7 +34,7 @@ impl Store {
         }
     }
 
-    /// One object's row as it took effect.
+    /// The applied state of one object's row.
     pub(super) fn object(&mut self, key: Key) -> Result<Option<ObjectInfo>, Wait> {
         match self.row(key, Part::Info)? {
             Row::Object(info) => Ok(Some(info)),
@@ -42,7 +42,7 @@ impl Store {
         }
     }
 
-    /// What it has answered once, it answers without waiting for the rest of the request.
+    /// Looks up a row. Once found, it is available without waiting for the rest of the request.
     fn row(&mut self, key: Key, part: Part) -> Result<Row, Wait> {
         let at = RowKey::Object(key, part);
         if let Some(row) = self.dirty.get(&at).or_else(|| self.recent.rows.get(&(key, part)).cloned()) {
@@ -54,7 +54,7 @@ impl Store {
         Ok(row)
     }
 
-    /// Between two requests. It keeps enough that most writes find at their commit what they were planned over.
+    /// Bounds the row cache; call it between requests. It keeps enough that most writes still find their rows at commit.
     pub(super) fn bound_recent(&mut self) {
         let Recent { rows, by_age } = &mut self.recent;
         for oldest in by_age.drain(..by_age.len().saturating_sub(self.config.cached_nodes / 16)) {
@@ -62,7 +62,7 @@ impl Store {
         }
     }
 
-    /// As the durable index has it.
+    /// The row as the durable index has it.
     fn stored(&mut self, key: Key, part: Part) -> Result<Row, Wait> {
         let at = RowKey::Object(key, part);
         at.put(0, self.scratch.clear());
@@ -76,7 +76,7 @@ impl Store {
         })
     }
 
-    /// Asks for a node, once.
+    /// Starts reading a missing node, unless it is already being read.
     pub(super) fn missed(&mut self, miss: Miss) -> Wait {
         let at = miss.0;
         if self.loading.insert(at) {
@@ -90,8 +90,7 @@ impl Store {
         self.loading.remove(&at);
         let found = crc32c::crc32c(page);
         if found != at.crc {
-            // The tree that referred to it may be gone, and its node's place used anew. Whoever still needs a node
-            // asks again, of the new tree.
+            // The tree that referred to it may be gone, and the block reused. A lookup that still needs a node asks the new tree.
             if self.root == root {
                 self.fail(Error::CorruptIndex { block: at.block, expected: at.crc, found });
             }
@@ -115,8 +114,8 @@ impl Store {
 }
 
 impl Above {
-    /// Lays what is planned for one segment over it: what is certain, then pending entries with positions up to
-    /// `through`. For planning: see [`replace`].
+    /// Overlays one segment with its planned changes: the certain ones, then pending entries with positions up to `through`.
+    /// For planning only: see [`replace`].
     pub(super) fn lay_over(&self, segment: u16, blocks: &mut Arc<Segment>, through: u64) {
         let gated = self.gated.iter().take_while(|(seq, _)| *seq <= through).map(|(_, delta)| delta);
         for delta in self.bottom.iter().chain(gated) {
@@ -140,7 +139,7 @@ pub(super) fn replace(view: &mut Arc<Segment>, slot: usize, to: Block) {
     }
 }
 
-/// The segment a block lies in, and its place there.
+/// The segment of a block, and the block's slot in it.
 pub(super) fn split(block: u32) -> (u16, usize) {
     ((block / SEGMENT_BLOCKS as u32) as u16, block as usize % SEGMENT_BLOCKS)
 }

@@ -1,4 +1,4 @@
-//! One promise at a time.
+//! Tests of single guarantees of the store.
 
 use bytes::Bytes;
 use cairn_disk::{CrashPolicy, Disk, Injection, SimDisk};
@@ -32,7 +32,7 @@ fn what_is_written_is_read_before_and_after_commit_and_restart() {
     }
 }
 
-/// Metadata that came from a backup know of them from nobody else.
+/// Metadata restored from a backup can learn of these snapshots only from the OSDs.
 #[test]
 fn whoever_opens_learns_above_which_snapshots_something_was_written() {
     let mut bench = Bench::new(1);

@@ -24,7 +24,7 @@ pub(super) fn seeds(usual: u64) -> u64 {
     std::env::var("CAIRN_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(usual)
 }
 
-/// Several lives of one disk, each cut at some I/O.
+/// Several runs on one disk, each ended by a power cut at some I/O.
 pub(super) fn lives(seed: u64) {
     let mut world = new_world(seed);
     for life in 0..6 {
@@ -71,7 +71,7 @@ pub(super) fn every_io(seed: u64) -> u64 {
     world.looked_at
 }
 
-/// The same of a later life: the older superblock leads to an index, whose nodes are used again sooner or later.
+/// The same for a later run: the older superblock refers to an index whose nodes are eventually reused.
 pub(super) fn every_io_of_a_later_life(seed: u64) {
     let mut world = new_world(seed);
     world.checkpoints = 30;
@@ -173,8 +173,8 @@ fn joins_of_layers_survive_a_cut_at_every_io() {
     }
 }
 
-/// Every sync of a history fails in its turn: the store stops at once and for good, acknowledges nothing more, and
-/// what the next life finds is what it would find after a power cut there.
+/// Each sync of a history fails in turn. The store stops at once and permanently, acknowledges nothing more, and reopens as
+/// it would after a power cut at that point.
 #[test]
 fn every_failed_sync_is_the_end() {
     let mut failed = 0;

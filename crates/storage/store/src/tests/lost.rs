@@ -1,6 +1,7 @@
-//! Lost writes: the medium said that a block was durable, and holds what it held before. Unlike rot those bytes are valid
-//! in themselves: a record of an older lap, a node of an older tree, an older superblock, older data. What may follow is
-//! what may follow rot, but for the last record, whose loss one store cannot see; it is held here as the format's page tells it.
+//! Lost writes: the disk reports a block as durable but keeps its old contents. Unlike corrupt data, those bytes are valid in
+//! themselves: a record of an older lap, a node of an older tree, an older superblock, older data. The allowed outcomes are
+//! those of corruption, except that a single store cannot detect the loss of its last record. That case is tested as
+//! `docs/design/disk-format.md` describes it.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,7 @@ fn with_old_block(disk: &SimDisk, earlier: &SimDisk, at: u64) -> SimDisk {
     disk
 }
 
-/// Two lives, long enough to lap the log and to use blocks again, and the disk as it was before each operation.
+/// Two runs, long enough to wrap the log and reuse blocks, and the disk as it was before each operation.
 fn history(seed: u64) -> (SimDisk, BTreeMap<PgId, PgModel>, Vec<SimDisk>) {
     let mut world = new_world(seed);
     world.checkpoints = [0, 3, 10][seed as usize % 3];

@@ -1,4 +1,4 @@
-//! The engine against a model that could not be simpler, over a disk that loses what it may.
+//! Tests of the engine against a minimal model, on a disk that loses everything its contract allows.
 
 mod basic;
 mod costs;

@@ -1,4 +1,4 @@
-//! The model: what a PG must be after its first k transactions. A page of maps, nothing about disks.
+//! The model: the expected state of a PG after its first k transactions, as plain maps.
 
 use std::collections::{BTreeMap, BTreeSet};
 

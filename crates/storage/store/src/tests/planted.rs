@@ -1,5 +1,6 @@
-//! Each planted bug must be found by what this crate runs anyway: small words, random lives, every I/O of random
-//! histories, rot. The search for each stops at its first failure; the table says what found it and how soon.
+//! Each injected bug must be found by this crate's regular tests: short exhaustive histories, random crash runs, every I/O of
+//! random histories, and corruption. Each search stops at its first failure; the table shows which test found it and how
+//! soon.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -1,7 +1,6 @@
-//! Rot: bits flip, blocks become zeros or cannot be read any more, in the log, in the index, in the superblocks, in data,
-//! after everything there was known to be durable. What follows is one of two things: the store refuses to open, in
-//! words, or each block is what was acknowledged or says that it is bad. It is never something else, and nothing aborts,
-//! then or later.
+//! Corruption of durable data: bits flip, and blocks become zeros or unreadable, in the log, the index, the superblocks or
+//! the data. Only two outcomes are allowed: the store refuses to open with an error, or each block either has its
+//! acknowledged contents or is reported as bad. Nothing may abort, then or later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -212,7 +211,7 @@ fn rot(seed: u64) -> Option<u64> {
     outcome(disk, models, spot, seed, 3)
 }
 
-/// Opens a harmed disk, uses it for so many lives, and repairs it. Whether it opened, and how many blocks were bad.
+/// Opens a damaged disk, uses it across several restarts, and repairs it. Returns whether it opened, and the bad block count.
 pub(super) fn outcome(
     disk: SimDisk,
     models: BTreeMap<PgId, PgModel>,
@@ -264,8 +263,7 @@ fn rot_is_refused_in_words_or_named_block_by_block() {
     assert!(seen[&Spot::Superblock(0)].0 > 0 && seen[&Spot::Superblock(1)].0 > 0);
 }
 
-/// One copy of the superblock that cannot be read at all is as bad as a rotten one; without both, nobody is told to
-/// format what was in use.
+/// An unreadable superblock copy is treated like a corrupt one. With both gone, the error must not suggest formatting.
 #[test]
 fn without_a_superblock_a_disk_that_was_in_use_is_not_called_blank() {
     let (disk, _) = history(1);

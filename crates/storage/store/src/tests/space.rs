@@ -1,4 +1,4 @@
-//! Room: the index never runs out of it on ordinary work, and a full device still takes everything but data.
+//! Free space: the index never runs out in normal use, and a full device still accepts everything except data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ fn large_overwrites_get_their_blocks_back_before_the_log_is_full() {
 }
 
 /// Long sequential writes to many groups on a file that is written ahead of use, with the process killed in the
-/// middle: what the next life finds free is only what an earlier one wrote ahead, which may be nothing.
+/// middle: after a restart only the prewritten blocks are free, and there may be none.
 #[test]
 fn a_sparse_file_never_runs_out_of_room_for_the_index_after_a_restart() {
     for seed in 0..seeds(24) / 3 {
@@ -74,7 +74,7 @@ impl Crowd {
         Self { bench: Bench::open(formatted(disk), seed), models, rng: Rng(seed << 16), refused: 0, taken_when_full: 0 }
     }
 
-    /// A transaction of some groups each; only those with data may find no room.
+    /// One transaction for each of some PGs. Only those with data may be rejected for lack of space.
     fn round(&mut self, make: &mut dyn FnMut(&mut Rng, PgId, &PgModel) -> Transaction) {
         let mut under_way = Vec::new();
         for (id, model) in &self.models {
@@ -106,7 +106,7 @@ impl Crowd {
         (0..rounds).for_each(|_| self.round(make));
     }
 
-    /// Everything goes: what was freed counts as room at once, and is room when it is asked for.
+    /// Removes everything. The freed space counts as available at once, and is usable when needed.
     fn empty(&mut self) {
         for round in 0..2 {
             for (id, model) in &mut self.models {
@@ -152,7 +152,7 @@ impl Crowd {
     }
 }
 
-/// Any transactions, three times as much data as there is room for.
+/// Random transactions with three times as much data as fits.
 #[test]
 fn a_full_device_refuses_data_and_takes_everything_else() {
     let (mut refused, mut taken) = (0, 0);
@@ -254,7 +254,7 @@ fn zeros_where_nothing_was_count_as_data() {
     assert!(usage.available() > usage.capacity * 9 / 10, "{usage:?}");
 }
 
-/// Two layers of the same objects in some groups, on a device with room for nothing else.
+/// Two layers of the same objects in some PGs, on a device with no other free space.
 struct Layers {
     bench: Bench,
     ends: BTreeMap<PgId, u64>,
@@ -262,8 +262,8 @@ struct Layers {
 }
 
 impl Layers {
-    /// Entries of one group, each in its own transaction: what they replace comes back with those that follow. Whoever
-    /// asks what there is room for is never rejected.
+    /// Appends entries to one PG, each in its own transaction, so that later ones reuse the space that earlier ones free. A
+    /// caller that respects the space level is never rejected.
     fn append(&mut self, p: PgId, make: Vec<&dyn Fn(u64) -> Logged>) {
         let end = self.ends.entry(p).or_default();
         let committed = *end;
@@ -274,7 +274,7 @@ impl Layers {
         }
     }
 
-    /// What there is room for when all this is done; data may have all that others leave.
+    /// The space level once all work is done, if data may use everything that is not reserved.
     fn settle(&mut self) -> Room {
         self.bench.settle();
         assert_eq!(self.bench.store.failure(), None);
@@ -335,7 +335,7 @@ fn a_full_device_joins_layers_until_there_is_room() {
     }
 }
 
-/// Old and new nodes are there at once for a while: nobody may take that for a full device.
+/// Old and new nodes coexist for a while. That must not look like a full device.
 #[test]
 fn a_checkpoint_under_way_takes_no_room() {
     let mut bench = Bench::new(1);
@@ -356,8 +356,8 @@ fn a_checkpoint_under_way_takes_no_room() {
     }
 }
 
-/// A filesystem that was full before the store on it began: there is no room until it is proven, nothing fails, and
-/// room is found when there is some.
+/// The filesystem is full before the store starts. The store reports no space until it is proven, nothing fails, and space is
+/// found once there is some.
 #[test]
 fn a_filesystem_that_is_full_from_the_start_is_survived() {
     let disk = formatted(SimDisk::sparse(48 << 20, 1));
@@ -386,8 +386,7 @@ fn a_filesystem_that_is_full_from_the_start_is_survived() {
     bench.persist(push(2));
 }
 
-/// A filesystem that becomes full while data is on its way: what was let in while there seemed to be room finds its
-/// place, and then there is none.
+/// The filesystem fills up while writes are in flight. Those already admitted still succeed, and then the store reports full.
 #[test]
 fn what_was_let_in_before_the_filesystem_was_full_finds_its_place() {
     for seed in 0..20 {

@@ -1,5 +1,5 @@
-//! Histories of some groups on one disk, and what a disk may hold after the power went: every PG must be exactly what
-//! its first k transactions make it, with no acknowledged one missing.
+//! Histories of several PGs on one disk, and the states allowed after a power cut: each PG must equal the result of its first
+//! k transactions, including all acknowledged ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Nodes kept in memory: two generations, so that what was used since the last turn of the wheel survives it.
+//! The index node cache. It has two generations, so that nodes used since the last rotation survive the next one.
 
 use std::collections::hash_map::Entry;
 
@@ -37,7 +37,7 @@ impl NodeCache {
         self.young.insert(at.block, (at.crc, node));
     }
 
-    /// No tree has the node in this block any more.
+    /// Evicts the node in this block, which no tree refers to any more.
     pub(crate) fn forget(&mut self, block: u64) {
         self.young.remove(&block);
         self.old.remove(&block);

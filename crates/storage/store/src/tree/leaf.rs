@@ -1,4 +1,4 @@
-//! A leaf while it is rewritten: its rows one after another, as its node will have them, and perhaps more than fit in one.
+//! A leaf during a rewrite: its rows in on-disk encoding, possibly more than fit in one node.
 
 use super::node::{ENTRY_SPACE, Row, put_row, row_len, rows_in};
 use crate::Few;
@@ -7,7 +7,7 @@ use crate::codec::Writer;
 /// A key and its new value; `None` removes it.
 pub(crate) type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 
-/// See the file's head.
+/// The encoded rows of a leaf that is being rewritten.
 #[derive(Debug, Default)]
 pub(super) struct Leaf {
     entries: Vec<u8>,
@@ -57,7 +57,7 @@ impl Leaf {
         if total <= ENTRY_SPACE {
             return (total > 0).then_some(self).into_iter().collect();
         }
-        // Rows that arrive in key order at the right edge (a log) fill their leaves; others leave room on both sides.
+        // Rows appended in key order at the right edge (a log) fill their leaves. Other splits leave space on both sides.
         let appended = rows_in(&self.entries).last().is_some_and(|(key, _)| key == last);
         let target = if appended { ENTRY_SPACE } else { total.div_ceil(total.div_ceil(ENTRY_SPACE)) };
         let mut rest = self.entries();

@@ -1,11 +1,11 @@
-//! Questions to the index, answered from cached nodes or with the node that is missing.
+//! Index lookups. They use only cached nodes, and return the missing node on a cache miss.
 
 use bytes::Bytes;
 
 use super::node::{Node, NodeRef, Row, rows_in};
 use super::{Miss, NodeCache};
 
-/// What `read` makes of the value of a key.
+/// Looks up a key and passes its value to `read`.
 pub(crate) fn get<T>(
     root: Option<NodeRef>,
     key: &[u8],
@@ -23,17 +23,17 @@ pub(crate) fn get<T>(
     }
 }
 
-/// Some rows in key order, and where to go on.
+/// A page of rows in key order, and where to continue.
 #[derive(Debug)]
 pub(crate) struct Rows {
     /// The leaf, and its first row that is not below the key that was asked for.
     from: Option<(Node, usize)>,
-    /// The next question's key; `None` at the end of the index.
+    /// The key at which to continue; `None` at the end of the index.
     pub(crate) next: Option<Bytes>,
 }
 
 impl Rows {
-    /// May be none although more follow.
+    /// The rows. There may be none even though more follow.
     pub(crate) fn iter(&self) -> impl Iterator<Item = Row<'_>> {
         self.from.iter().flat_map(|(leaf, first)| rows_in(leaf.entries_from(*first)))
     }

@@ -1,4 +1,4 @@
-//! One node of the index: its bytes and its entries. It is searched as the device has it, and never taken apart.
+//! One index node: its encoding and its entries. It is searched in its on-disk form, without being unpacked.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub(crate) const HEADER: usize = 32;
 /// Bytes for entries.
 pub(crate) const ENTRY_SPACE: usize = NODE_SIZE - HEADER;
 
-/// Where a node lies and what its bytes sum up to.
+/// A node's location and checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeRef {
     /// Block number on the device; 0 is no node.
@@ -92,7 +92,7 @@ fn take_child<'a>(r: &mut Reader<'a>) -> Result<(&'a [u8], NodeRef), Malformed> 
     Ok((key, NodeRef { block: r.u64("child block")?, crc: r.u32("child checksum")? }))
 }
 
-/// What a node says of itself before its entries.
+/// The header of a node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Header {
     pub(crate) level: u8,
@@ -104,7 +104,7 @@ pub(crate) struct Header {
 }
 
 impl Header {
-    /// The node, in memory that the disk takes as it is.
+    /// Encodes the node into memory aligned for direct I/O.
     pub(crate) fn seal(self, entries: &[u8], pool: &BufferPool) -> Bytes {
         assert!(entries.len() <= ENTRY_SPACE, "a node is split before it overflows");
         let mut page = pool.take(NODE_SIZE);
@@ -116,7 +116,7 @@ impl Header {
 }
 
 impl Node {
-    /// Reads a node whose checksum was found right.
+    /// Decodes a node whose checksum was verified.
     pub(crate) fn decode(page: &Bytes) -> Result<Self, Malformed> {
         let mut r = Reader::new(page);
         let magic = r.u32("node magic")?;
@@ -139,12 +139,12 @@ impl Node {
         Ok(Self { page: page.clone(), level, starts: starts[..].into() })
     }
 
-    /// Leaves are at 0.
+    /// The node's level. Leaves are at 0.
     pub(crate) fn level(&self) -> u8 {
         self.level
     }
 
-    /// Rows or children.
+    /// Number of rows or children.
     pub(crate) fn count(&self) -> usize {
         self.starts.len() - 1
     }
@@ -154,7 +154,7 @@ impl Node {
         &self.page[usize::from(self.starts[entry])..usize::from(self.starts[self.count()])]
     }
 
-    /// Of a row or a child.
+    /// The key of a row or child.
     pub(crate) fn key(&self, entry: usize) -> &[u8] {
         self.key_at(self.starts[entry])
     }
@@ -165,12 +165,12 @@ impl Node {
         &entry[head..][..u16::from_le_bytes([entry[0], entry[1]]).into()]
     }
 
-    /// The same for whoever outlives the node.
+    /// The key as a shared buffer that can outlive the node.
     pub(crate) fn shared_key(&self, entry: usize) -> Bytes {
         self.page.slice_ref(self.key(entry))
     }
 
-    /// Of an inner node.
+    /// A child of an inner node.
     pub(crate) fn child(&self, entry: usize) -> NodeRef {
         take_child(&mut Reader::new(self.entries_from(entry))).expect("it was decoded before").1
     }

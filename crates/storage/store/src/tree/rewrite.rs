@@ -24,7 +24,7 @@ enum Child {
     Inner(u8, Vec<(Bytes, Child)>),
 }
 
-/// A rewrite under way.
+/// A rewrite in progress.
 #[derive(Debug)]
 pub(crate) struct Rewrite {
     root: Option<Child>,
@@ -66,7 +66,7 @@ impl Rewrite {
         Ok(())
     }
 
-    /// What takes the place of `child`, whose neighbour is `left`.
+    /// Applies changes to `child`, whose neighbour is `left`, and returns its replacement.
     fn change(
         &mut self,
         child: Child,
@@ -99,7 +99,7 @@ impl Rewrite {
     ) -> Few<(Bytes, Child)> {
         let before = children.len();
         for (i, part) in split_changes(before, |i| &children[i].0, changes) {
-            // Those to its left may be more or fewer by now.
+            // The number of children to its left may have changed.
             let i = i + children.len() - before;
             let child = std::mem::replace(&mut children[i].1, Child::Leaf(Leaf::default()));
             let left = children[..i].last_mut().map(|(_, left)| left);
@@ -111,8 +111,8 @@ impl Rewrite {
         split_inner(level, children)
     }
 
-    /// Nodes to write: the final leaves, and with `last` everything that is left. `place` gives a free block. False
-    /// when there were not enough: those given have their places, and asking again goes on with the rest.
+    /// The nodes to write: the final leaves, and with `last` all remaining nodes. `place` allocates a block. Returns false if
+    /// it ran out; the nodes returned are placed, and another call continues with the rest.
     pub(crate) fn take_writes(
         &mut self,
         last: bool,
@@ -152,8 +152,8 @@ struct Sink<'a, P> {
 }
 
 impl<P: FnMut() -> Option<u64>> Sink<'_, P> {
-    /// Writes what is dirty below `child`; `keep_right` spares the right edge, which the next slice may change.
-    /// False when there is no room.
+    /// Writes the dirty nodes below `child`. `keep_right` skips the right edge, which the next slice may change. Returns
+    /// false if there is no space.
     fn settle(&mut self, child: &mut Child, keep_right: bool) -> bool {
         let clean = match child {
             Child::Clean(_) => return true,
@@ -185,7 +185,7 @@ impl<P: FnMut() -> Option<u64>> Sink<'_, P> {
         })
     }
 
-    /// `None` when there is no place for it.
+    /// Allocates and queues a node; `None` if no block is free.
     fn write(&mut self, level: u8, count: usize, entries: &[u8]) -> Option<NodeRef> {
         let block = (self.place)()?;
         let page =
@@ -246,7 +246,7 @@ fn split_changes<'b, 'c, 'k>(
     parts
 }
 
-/// What takes the place of a leaf with these entries.
+/// The leaves that replace one with these entries after the changes.
 fn change_leaf(entries: &[u8], left: Option<&mut Child>, changes: &[Change<'_>]) -> Few<(Bytes, Child)> {
     let mut leaf = Leaf::merged(entries, changes);
     let last = changes.last().map_or(&[][..], |(key, _)| key);
