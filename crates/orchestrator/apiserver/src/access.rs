@@ -1,7 +1,7 @@
-//! Who may do what: the rules that a user has through roles and bindings, and whether they allow one request. Pure
-//! functions of the stored objects (`rbac.authorization.k8s.io/v1`); nothing here reads the store or knows a request.
+//! RBAC evaluation: the rules that a user has through roles and bindings, and whether they allow a request. These are pure
+//! functions of the stored `rbac.authorization.k8s.io/v1` objects.
 //!
-//! Rules only ever allow. What nobody allows is forbidden, except to the group `system:masters`.
+//! Rules only allow. A request that no rule allows is forbidden, except for the group `system:masters`.
 
 pub(crate) mod defaults;
 mod rule;
@@ -16,10 +16,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The API group of roles and bindings.
 pub(crate) const GROUP: &str = "rbac.authorization.k8s.io";
-/// Who is in it may do everything, whatever the roles say: the way back in where they are wrong.
+/// Members of this group bypass RBAC, so that broken roles can be repaired.
 const MASTERS: &str = "system:masters";
 
-/// Every role and who has it.
+/// All roles and bindings.
 #[derive(Debug, Default)]
 pub(crate) struct Policy {
     /// By namespace, which cluster roles do not have, and name.
@@ -80,7 +80,7 @@ impl Binding {
         }
     }
 
-    /// Why it allows what it allows, as Kubernetes says it.
+    /// The reason for allowing a request, in Kubernetes' wording.
     fn reason(&self, subject: &Subject) -> String {
         let (kind, own) = match self.namespace.as_str() {
             "" => ("ClusterRoleBinding", self.name.clone()),
@@ -107,7 +107,7 @@ impl Policy {
         }
     }
 
-    /// Why `user` may do this; `None`: he may not.
+    /// The reason why `user` may do this, or `None` if it is forbidden.
     pub(crate) fn allows(&self, user: &User, asked: &Attributes) -> Option<String> {
         if user.is_master() {
             return Some(format!("the group {MASTERS} may do everything"));
@@ -125,13 +125,13 @@ impl Policy {
         self.held(user, namespace).flat_map(|(_, _, rules)| rules.iter().cloned()).collect()
     }
 
-    /// What a role or a binding, written by somebody, gives away. `None`: the binding names a role that is not there.
+    /// The rules that a role or binding grants. `None` if the binding's role does not exist.
     pub(crate) fn given(&self, object: &Value) -> Option<Vec<Rule>> {
         if object.get("roleRef").is_some() {
             return self.roles.get(&role_of(object)).cloned();
         }
         let mut rules: Vec<Rule> = list(object, "/rules").iter().map(Rule::new).collect();
-        // Whatever others write into roles with the right label comes in later.
+        // An aggregating role later gains whatever rules others add to roles with a matching label.
         rules.extend(object.get("aggregationRule").map(|_| Rule::everything()));
         Some(rules)
     }
@@ -149,7 +149,7 @@ impl Policy {
     }
 }
 
-/// A role's own rules and those of the cluster roles that it gathers, which may gather others.
+/// A role's own rules and those of the cluster roles that it aggregates, recursively.
 fn rules_of<'a>(role: &'a Value, roles: &'a [Value], seen: &mut BTreeSet<&'a str>) -> Vec<Rule> {
     let mut rules: Vec<Rule> = list(role, "/rules").iter().map(Rule::new).collect();
     seen.insert(name(role));
@@ -165,7 +165,7 @@ fn rules_of<'a>(role: &'a Value, roles: &'a [Value], seen: &mut BTreeSet<&'a str
 }
 
 impl User {
-    /// Whether no rule is asked for.
+    /// Whether the user bypasses RBAC.
     pub(crate) fn is_master(&self) -> bool {
         self.groups.iter().any(|group| group == MASTERS)
     }

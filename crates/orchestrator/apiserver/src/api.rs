@@ -53,14 +53,14 @@ use tokio_util::sync::CancellationToken;
 const IN_FLIGHT: usize = 400;
 /// Objects put under one lease share its end; a new lease is taken this often.
 const LEASE_SHARED_SECONDS: i64 = 60;
-/// Written with each Service: of two that chose from the same free addresses, the later one chooses again.
+/// Written with each Service. Of two concurrent address allocations, the later one conflicts on this key and retries.
 const ADDRESS_TURN: &str = "/turns/service-addresses";
 
-/// One kind, with what is known of its objects.
+/// A served kind and its watch cache.
 pub(crate) struct Served {
     pub(crate) resource: &'static Resource,
     pub(crate) cache: Cache,
-    /// When it is not served any more, watches of it end.
+    /// Cancelled when the kind is no longer served, which ends its watches.
     over: CancellationToken,
 }
 
@@ -82,12 +82,12 @@ impl Served {
 /// Where the caches of the four kinds of roles and bindings stood.
 type PolicyRevisions = [(u64, u64); 4];
 
-/// The server behind the door.
+/// The API server's shared state.
 pub(crate) struct Api {
     etcd: Arc<Etcd>,
     /// The kinds of the table.
     served: Vec<Arc<Served>>,
-    /// Those of definitions, which come and go; `None` until the definitions have been read.
+    /// The custom resource kinds; `None` until the definitions have been read.
     defined: RwLock<Option<Vec<Arc<Served>>>>,
     /// The revision of the definitions that they were made from.
     defined_at: tokio::sync::watch::Sender<i64>,
@@ -220,7 +220,7 @@ impl Api {
         }
     }
 
-    /// What the gate of a kind asks to know, as new as can be: a class may have been made a moment ago.
+    /// Reads the objects that a kind's admission depends on. They must be current: a class may have just been created.
     async fn facts(&self, gate: Gate, object: &Value) -> Result<Facts, ApiError> {
         match gate {
             Gate::None => Ok(Facts::default()),
@@ -252,18 +252,18 @@ impl Api {
         Ok(listed.items.iter().map(|stored| stored.object()).collect())
     }
 
-    /// Whose turn it is to give addresses away, for kinds that do; read before the facts are.
+    /// The key that serializes address allocation, for kinds that allocate. Must be read before the admission inputs.
     async fn turn(&self, gate: Gate) -> Result<Vec<Along>, ApiError> {
         if gate != Gate::Service {
             return Ok(Vec::new());
         }
         let (last, _) = self.etcd.get(ADDRESS_TURN).await?;
         let seen = last.map_or(0, |last| last.mod_revision);
-        // Its revision says all.
+        // Only the key's revision matters.
         Ok(vec![Along { key: ADDRESS_TURN.to_owned(), seen, value: Some(Bytes::from_static(b"taken")) }])
     }
 
-    /// The lease under which an object that goes by itself is put; 0 for one that stays.
+    /// The etcd lease for an object with a TTL; 0 for other objects.
     async fn lease(&self, resource: &Resource) -> Result<i64, ApiError> {
         let Some(ttl) = resource.ttl else { return Ok(0) };
         let mut leases = self.leases.lock().await;
@@ -279,7 +279,7 @@ impl Api {
     }
 }
 
-/// The door to the nodes, if certificates for it are configured.
+/// The client for node agents, if its certificates are configured.
 pub(crate) fn agent_door(files: Option<&crate::TlsFiles>) -> Result<Option<AgentDoor>, Error> {
     files.map(AgentDoor::new).transpose()
 }

@@ -1,6 +1,6 @@
-//! Every way a request can fail, and the `Status` object that says so in Kubernetes' own words.
+//! Request errors and their `Status` objects, in Kubernetes' wording.
 //!
-//! Clients decide by `reason` and `details`, people read `message`: both are worded here and nowhere else.
+//! Clients act on `reason` and `details`, and users read `message`. All are built here.
 
 use crate::limits::MAX_REPORTED;
 use serde_json::{Value, json};
@@ -133,7 +133,7 @@ pub(crate) enum ApiError {
         /// The object.
         subject: Subject,
     },
-    /// Somebody else changed it, or a precondition fails.
+    /// A concurrent write or a failed precondition.
     #[error("Operation cannot be fulfilled on {} {:?}: {why}", subject.qualified(), subject.name)]
     Conflict {
         /// The object.
@@ -182,9 +182,9 @@ pub(crate) enum ApiError {
     /// The revision asked for is not there yet.
     #[error("Too large resource version: {asked}, current: {current}")]
     TooLargeResourceVersion {
-        /// By the client.
+        /// The revision that the client requested.
         asked: i64,
-        /// The store's.
+        /// The store's current revision.
         current: i64,
     },
     /// What was read back makes no sense.
@@ -273,7 +273,7 @@ impl ApiError {
         }
     }
 
-    /// Whether the same request may well succeed in a moment. Clients that are told so repeat it without a word.
+    /// Whether the error is transient. Clients retry such requests silently.
     pub(crate) fn passes_soon(&self) -> bool {
         matches!(self, ApiError::TooManyRequests | ApiError::Unavailable(_))
     }

@@ -1,4 +1,4 @@
-//! The HTTP door: connections, who is at the other end, what is asked for, and how answers are written.
+//! The HTTP layer: connections, client identity, request parsing and responses.
 //!
 //! Nothing here knows a kind or the store.
 

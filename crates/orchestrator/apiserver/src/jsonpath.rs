@@ -123,7 +123,7 @@ fn bracket(text: &str) -> Result<(Step, &str), String> {
     } else if let Some(filter) = inside.strip_prefix("?(").and_then(|rest| rest.strip_suffix(')')) {
         condition(filter.trim())?
     } else {
-        let number = inside.parse().map_err(|_| format!("[{inside}] is no index, name, '*' or filter"))?;
+        let number = inside.parse().map_err(|_| format!("[{inside}] is not an index, name, '*' or filter"))?;
         Step::Element(number)
     };
     Ok((step, after))
@@ -139,16 +139,15 @@ fn condition(text: &str) -> Result<Step, String> {
     let (left, right) = match text.split_once("==") {
         Some((left, right)) => (left.trim(), Some(right.trim())),
         None if text.contains(['<', '>', '!', '=', '&', '|', '~']) => {
-            return Err(format!("{text:?}: only == is known in filters"));
+            return Err(format!("{text:?}: only == is supported in filters"));
         }
         None => (text, None),
     };
-    let path = left.strip_prefix('@').ok_or_else(|| format!("a filter begins with '@', not as {text:?}"))?;
+    let path = left.strip_prefix('@').ok_or_else(|| format!("a filter must begin with '@', got {text:?}"))?;
     let wanted = right.map(|right| match quoted(right) {
         Some(text) => Ok(Value::String(text.to_owned())),
-        None => {
-            crate::limits::parse_json(right.as_bytes()).map_err(|_| format!("{right:?} is no value to compare with"))
-        }
+        None => crate::limits::parse_json(right.as_bytes())
+            .map_err(|_| format!("{right:?} is not a valid value to compare with")),
     });
     Ok(Step::Where(Path::parse(path)?, wanted.transpose()?))
 }

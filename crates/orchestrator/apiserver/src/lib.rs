@@ -1,13 +1,12 @@
-//! The Kubernetes-shaped API server: one generic registry over the etcd v3 API, for the real kubectl and the stock
-//! CSI sidecars.
+//! A Kubernetes-compatible API server: one generic registry over the etcd v3 API, for the real kubectl and the stock CSI
+//! sidecars.
 //!
-//! It keeps objects and tells of their changes; it acts on none of them (that is for controllers, scheduler and
-//! agents) and knows storage only as the kinds of its table. It speaks to the store through etcd's protocol alone, so
-//! a real etcd serves as well as Cairn's metadata service.
+//! It stores objects and serves watches. Acting on them is left to the controllers, scheduler and agents. It uses only etcd's
+//! protocol, so it runs on a real etcd or on Cairn's metadata service.
 //!
-//! Rooms: `registry` (what a kind is), `schema` (what its fields are), `api` (the verbs), `store` (etcd and the watch
-//! cache), `http` (the door), and pure parts: `access` (who may what), `decode`, `pb`, `patch`, `owners`, `selector`,
-//! `names`, `quantity`, `structure` (the schemas of kinds that others define), `jsonpath`, `limits`.
+//! Modules: `registry` (kinds), `schema` (their fields), `api` (verbs), `store` (etcd and the watch cache), `http`
+//! (connections and requests). Without I/O: `access` (RBAC), `decode`, `pb`, `patch`, `owners`, `selector`, `names`,
+//! `structure` (custom resource schemas), `jsonpath`, `limits`.
 
 #![forbid(unsafe_code)]
 
@@ -54,7 +53,7 @@ pub struct TlsFiles {
     pub ca: PathBuf,
 }
 
-/// What the server needs to know.
+/// The server's configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// Where to listen; only a loopback address, unless `insecure_listen`.
@@ -67,17 +66,17 @@ pub struct Config {
     pub tls: TlsFiles,
     /// The Ed25519 key (PEM) that signs service accounts' tokens. All servers of a cluster have the same.
     pub token_key: PathBuf,
-    /// How the server shows itself to nodes for logs and exec, and the authority of the nodes' certificates, which
-    /// name the node's address. `None`: no logs and no exec.
+    /// The client certificate for logs and exec on nodes, and the CA of the nodes' certificates, which name the node's
+    /// address. `None` disables logs and exec.
     pub agent: Option<TlsFiles>,
-    /// The network from which Services get their addresses; nobody else's.
+    /// The network for Service cluster IPs. It must not be used for anything else.
     pub services: Subnet,
 }
 
 /// Why the server cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An address that others can reach needs the administrator's word.
+    /// A non-loopback listen address without `--insecure-listen`.
     #[error("{0} is not a loopback address: pass --insecure-listen if the network is trusted")]
     NotLoopback(SocketAddr),
     /// The address is taken, or not ours.
@@ -85,7 +84,7 @@ pub enum Error {
     Listen {
         /// The address.
         listen: SocketAddr,
-        /// Why.
+        /// The underlying error.
         error: std::io::Error,
     },
     /// A certificate or key cannot be read.
@@ -93,11 +92,11 @@ pub enum Error {
     Pem {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         error: rustls::pki_types::pem::Error,
     },
-    /// A key of another kind.
-    #[error("{}: no Ed25519 key; where the file is missing `cairn up` makes one, and tokens of the old one end", .0.display())]
+    /// The token signing key is not an Ed25519 key.
+    #[error("{}: not an Ed25519 key; remove the file and `cairn up` creates a new key, which invalidates existing tokens", .0.display())]
     TokenKey(PathBuf),
     /// Certificates that do not fit together.
     #[error("TLS: {0}")]
@@ -119,7 +118,7 @@ pub async fn bind(config: &Config) -> Result<TcpListener, Error> {
         if !config.insecure_listen {
             return Err(Error::NotLoopback(config.listen));
         }
-        tracing::warn!(listen = %config.listen, "listening beyond loopback");
+        tracing::warn!(listen = %config.listen, "listening on a non-loopback address");
     }
     TcpListener::bind(config.listen).await.map_err(|error| Error::Listen { listen: config.listen, error })
 }

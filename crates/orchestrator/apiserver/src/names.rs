@@ -1,4 +1,4 @@
-//! What a name, label or key may be made of, refused in the words that Kubernetes' users know.
+//! Validation of names, labels and keys, with Kubernetes' error messages.
 
 /// RFC 1123 label, as in namespaces and containers.
 pub(crate) const LABEL: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters \

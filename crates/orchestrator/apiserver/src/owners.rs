@@ -1,8 +1,8 @@
-//! Who set which field: `metadata.managedFields`, and server-side apply, which decides by it.
+//! Field ownership (`metadata.managedFields`) and server-side apply.
 //!
-//! An applied configuration is merged into the object; what its manager applied before and does not apply now goes,
-//! unless somebody else owns it too; what somebody else set to another value is a conflict. Every other write moves
-//! the fields that it changed to its own manager.
+//! An applied configuration is merged into the object. Fields that its manager applied before and now omits are removed,
+//! unless another manager also owns them. Changing a field that another manager owns is a conflict. Any other write transfers
+//! the fields that it changes to its own manager.
 
 mod fields;
 mod index;
@@ -125,8 +125,8 @@ fn write(object: &mut Value, entries: Vec<Entry>) {
     }
 }
 
-/// Notes that `manager` turned `old` (`None`: nothing) into `new`. It owns what of `given` is new; what the server
-/// itself filled in is nobody's, so that whoever applies less later does not take it away.
+/// Records that `manager` changed `old` (`None` on creation) into `new`. It owns the changed fields of `given`. Fields that
+/// the server filled in have no owner, so that a later apply does not remove them.
 pub(crate) fn note_update(message: &Message, old: Option<&Value>, given: &Value, new: &mut Value, manager: &Manager) {
     let mut entries = read(new);
     if entries.is_empty()

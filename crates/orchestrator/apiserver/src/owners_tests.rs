@@ -1,4 +1,4 @@
-//! Stories of several managers and one object.
+//! Scenarios with several field managers on one object.
 
 use super::{Manager, apply, note_update};
 use crate::schema::message;

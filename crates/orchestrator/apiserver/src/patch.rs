@@ -1,4 +1,4 @@
-//! The three patches of an object that is there: JSON patch, merge patch, strategic merge patch. Pure functions.
+//! JSON patch, merge patch and strategic merge patch. Pure functions.
 //!
 //! Server-side apply, which also makes objects and remembers who set what, is in `apply`.
 

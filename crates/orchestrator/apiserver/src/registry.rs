@@ -133,7 +133,7 @@ impl Sub {
 pub(crate) enum Deletion {
     /// At once, unless finalizers are left.
     Immediate,
-    /// As above, but what the cluster itself counts on stays: these names.
+    /// Like `Immediate`, but the system objects with these names cannot be deleted.
     Keeping(&'static [&'static str]),
     /// A pod: its node gets time to stop it.
     Graceful,
@@ -175,7 +175,7 @@ pub(crate) struct Resource {
     pub(crate) generation: bool,
     /// Whether managedFields are kept; not for what only programs write, many times a minute.
     pub(crate) field_owners: bool,
-    /// Seconds until an object goes by itself.
+    /// Seconds until an object expires.
     pub(crate) ttl: Option<i64>,
     pub(crate) deletion: Deletion,
     pub(crate) gate: Gate,
@@ -189,7 +189,7 @@ pub(crate) struct Resource {
     pub(crate) validate: fn(&Value, &mut Vec<Cause>),
     /// What a change must obey: new, old.
     pub(crate) validate_update: fn(&Value, &Value, &mut Vec<Cause>),
-    /// What whoever sends an object is told, though it is taken.
+    /// Warnings for the client about an accepted object.
     pub(crate) warn: fn(&Value) -> Vec<String>,
     /// For a row made of a CustomResourceDefinition: what that says.
     pub(crate) custom: Option<&'static Custom>,
@@ -249,8 +249,7 @@ impl Resource {
         }
     }
 
-    /// A stored object of a kind with a definition may be of another version, or older than a default: this makes it what
-    /// it is read as.
+    /// Converts a stored custom resource for reading: it may be of another version, or predate a default.
     pub(crate) fn renew(&self, object: &mut Value) {
         if let Some(custom) = self.custom {
             object["apiVersion"] = self.api_version().into();

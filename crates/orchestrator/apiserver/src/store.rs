@@ -84,7 +84,7 @@ fn scalar(value: Option<&Value>) -> String {
     }
 }
 
-/// Puts the revision into text that `encode` made, without printing it anew.
+/// Inserts the revision into text from `encode`, without serializing it again.
 fn splice(value: &[u8], revision: i64) -> Option<Bytes> {
     const OPENING: &[u8] = b"\"metadata\":{";
     let head = value.get(..value.len().min(400))?;

@@ -1,8 +1,7 @@
-//! The schema of a CustomResourceDefinition at work: what it does not know goes, what it has defaults for comes, and the
-//! rest is held against its rules, worded as Kubernetes words them.
+//! Applies a CustomResourceDefinition's schema: prunes unknown fields, sets defaults, and validates, with Kubernetes' messages.
 //!
-//! A schema stays the JSON that its author wrote and is read as such. Rules in CEL (`x-kubernetes-validations`) are kept
-//! and not evaluated; whoever makes a definition that has some is told so.
+//! The schema is interpreted as the JSON that its author wrote. CEL rules (`x-kubernetes-validations`) are stored but not
+//! evaluated; creating a definition that has any returns a warning.
 
 mod author;
 mod fields;

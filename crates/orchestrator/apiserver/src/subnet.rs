@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 
-/// IPv4 addresses that begin alike: `10.96.0.0/16`.
+/// An IPv4 network, such as `10.96.0.0/16`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subnet {
     first: Ipv4Addr,
@@ -22,12 +22,12 @@ impl FromStr for Subnet {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Subnet, String> {
-        let wrong = || format!("`{text}` is no IPv4 network; write ADDRESS/BITS, for example 10.96.0.0/16");
+        let wrong = || format!("`{text}` is not an IPv4 network; use ADDRESS/BITS, for example 10.96.0.0/16");
         let (first, bits) = text.split_once('/').ok_or_else(wrong)?;
         let first: Ipv4Addr = first.parse().map_err(|_| wrong())?;
         let bits: u8 = bits.parse().map_err(|_| wrong())?;
         if !(8..=30).contains(&bits) {
-            return Err(format!("`{text}` has {bits} fixed bits; use 8 to 30"));
+            return Err(format!("`{text}` has prefix length {bits}; use 8 to 30"));
         }
         let subnet = Subnet { first, bits };
         if !u32::from(first).is_multiple_of(subnet.size()) {
@@ -48,7 +48,7 @@ impl Subnet {
         1 << (32 - u32::from(self.bits))
     }
 
-    /// Whether a host may have this address: neither the network's own nor the one that means all of it.
+    /// Whether this is a host address in the network: neither the network address nor the broadcast address.
     pub(crate) fn has(self, address: Ipv4Addr) -> bool {
         let at = u32::from(address).wrapping_sub(u32::from(self.first));
         at > 0 && at < self.size() - 1

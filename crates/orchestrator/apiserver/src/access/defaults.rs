@@ -1,8 +1,7 @@
-//! The roles that every cluster has, under the names and with the reach that Kubernetes' users know, and who has them
-//! from the start.
+//! The default roles and bindings, with the names and permissions that they have in Kubernetes.
 //!
-//! They are written when the server starts, where they are missing; a role that lost rules gets them back, unless its
-//! annotation `rbac.authorization.kubernetes.io/autoupdate` says false.
+//! Missing ones are created at startup. Rules removed from a default role are restored, unless its annotation
+//! `rbac.authorization.kubernetes.io/autoupdate` is false.
 
 use super::GROUP;
 use crate::object::{list, map};
@@ -16,7 +15,7 @@ const ALL: &[&str] = &["*"];
 /// Verbs, API group, resources.
 type Row = (&'static [&'static str], &'static str, &'static [&'static str]);
 
-/// What lives in namespaces and may be seen by whoever may look.
+/// The namespaced resources that a viewer may read.
 const CONTENTS: &[(&str, &[&str])] = &[
     (
         "",
@@ -76,7 +75,7 @@ const SEEN_ONLY: &[Row] = &[
     (READ, "policy", &["poddisruptionbudgets/status"]),
     (READ, "snapshot.storage.k8s.io", &["volumesnapshots/status"]),
 ];
-/// Whoever may run pods may act as every service account of the namespace, so this says it openly.
+/// A user who may run pods can already act as any service account in the namespace, so this grants that explicitly.
 const EDITED: &[Row] = &[
     (READ, "", &["secrets", "pods/attach", "pods/exec", "pods/portforward", "pods/proxy", "services/proxy"]),
     (WRITE, "", &["secrets", "pods/attach", "pods/exec", "pods/portforward", "pods/proxy", "services/proxy"]),
@@ -181,7 +180,7 @@ pub(crate) fn roles() -> Vec<Value> {
     ]
 }
 
-/// Who has them in the whole cluster.
+/// Cluster role bindings.
 pub(crate) fn bindings() -> Vec<Value> {
     let pairs = [
         ("cluster-admin", "cluster-admin", super::MASTERS),

@@ -1,9 +1,9 @@
-//! One rule, one request, and whether the one allows the other.
+//! Matches one RBAC rule against one request.
 
 use crate::object::list;
 use serde_json::{Value, json};
 
-/// What somebody wants to do: to objects, or to a path that is none of the API's objects.
+/// A request's authorization attributes, for either a resource or a non-resource path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Attributes {
     /// `get`, `list`, `create`, ...
@@ -46,7 +46,7 @@ pub(crate) struct Rule {
     paths: Vec<String>,
 }
 
-/// Rules that list more single rights than this cannot be weighed against what their author holds.
+/// Maximum number of individual permissions that the escalation check compares.
 const RIGHTS: usize = 10_000;
 
 impl Rule {
@@ -121,10 +121,10 @@ impl Rule {
     }
 }
 
-/// The first right of `wanted` that none of `held` contains, in words.
+/// Describes the first permission of `wanted` that no rule in `held` covers.
 pub(crate) fn beyond(held: &[Rule], wanted: &[Rule]) -> Option<String> {
     if wanted.iter().map(Rule::size).fold(0, usize::saturating_add) > RIGHTS {
-        return Some(format!("more than {RIGHTS} single rights in one object; write several with fewer each"));
+        return Some(format!("more than {RIGHTS} individual permissions in one object; split it into several objects"));
     }
     let mut rights = wanted.iter().flat_map(Rule::rights);
     let Attributes { verb, group, resource, name, path, .. } =

@@ -1,4 +1,4 @@
-//! Who may do what, by the roles that every cluster has and by those that are made here.
+//! Authorization with the default roles and with custom ones.
 
 use super::{Attributes, GROUP, Policy, Rule, beyond, defaults};
 use crate::http::identity::User;

@@ -1,8 +1,7 @@
 //! Tokens of service accounts: JSON Web Tokens (RFC 7519), signed with Ed25519 (RFC 8037), whose signatures have one form,
 //! of fixed length.
 //!
-//! A token that holds here says who it was given to. Whether that account, and the pod it is bound to, are still there is
-//! for the caller to look up.
+//! A valid token identifies its account. The caller must check that the account, and the pod it is bound to, still exist.
 
 use crate::Error;
 use crate::error::ApiError;
@@ -16,12 +15,12 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::sync::Arc;
 
-/// Who gives the tokens, and who they are for where nobody else is named.
+/// The issuer, which is also the default audience.
 pub(crate) const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 const PREFIX: &str = "system:serviceaccount:";
 /// An Ed25519 public key ends its SubjectPublicKeyInfo.
 const PUBLIC_KEY: usize = 32;
-/// Longer ones are not looked into.
+/// Maximum token length.
 const LIMIT: usize = 16 << 10;
 
 /// Namespace and name of the service account that a user name stands for.
@@ -34,7 +33,7 @@ pub(crate) fn groups_of(namespace: &str) -> Vec<String> {
     vec!["system:serviceaccounts".to_owned(), format!("system:serviceaccounts:{namespace}")]
 }
 
-/// An object with a life of its own: another of the same name has another uid.
+/// An object's name and UID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Named {
     pub(crate) name: String,
@@ -56,7 +55,7 @@ impl Named {
 pub(crate) struct Claims {
     pub(crate) namespace: String,
     pub(crate) account: Named,
-    /// The token ends with this pod.
+    /// The token is valid only while this pod exists.
     pub(crate) pod: Option<Named>,
     pub(crate) audiences: Vec<String>,
     /// Seconds since 1970.
@@ -93,22 +92,22 @@ impl Claims {
     }
 }
 
-/// Why a token does not hold.
+/// Why a token is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TokenError {
-    /// Other words, or another cluster's signature.
-    #[error("the token was not given out by this cluster")]
+    /// Malformed, or signed by another cluster.
+    #[error("the token was not issued by this cluster")]
     Foreign,
-    /// Its time is over.
+    /// Past its expiry time.
     #[error("the token has expired")]
     Expired,
-    /// It was meant for somebody else.
-    #[error("the token was given out for other audiences")]
+    /// Issued for a different audience.
+    #[error("the token was issued for other audiences")]
     Elsewhere,
-    /// It ended with whom it was given to.
-    #[error("the service account or the pod that the token was given to is gone")]
+    /// Its service account or pod was deleted.
+    #[error("the service account or the pod that the token was issued to no longer exists")]
     Gone,
-    /// That could not be looked up.
+    /// The account or pod could not be looked up.
     #[error(transparent)]
     Unchecked(#[from] ApiError),
 }
@@ -140,7 +139,7 @@ impl TokenKey {
         format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
 
-    /// What a token says, if it was signed here and `now` (seconds since 1970) is in its time.
+    /// Verifies the signature and the validity period at `now` (Unix seconds), and returns the claims.
     pub(crate) fn open(&self, token: &str, now: i64) -> Result<Claims, TokenError> {
         let (signed, signature) = token.rsplit_once('.').filter(|_| token.len() <= LIMIT).ok_or(TokenError::Foreign)?;
         let signature = URL_SAFE_NO_PAD.decode(signature).map_err(|_| TokenError::Foreign)?;
@@ -210,6 +209,6 @@ mod tests {
         let file = dir.path().join("key");
         std::fs::write(&file, rcgen::KeyPair::generate().expect("a key").serialize_pem()).expect("written");
         let refusal = TokenKey::read(&file).expect_err("an ECDSA key").to_string();
-        assert!(refusal.contains("no Ed25519 key"), "{refusal}");
+        assert!(refusal.contains("not an Ed25519 key"), "{refusal}");
     }
 }

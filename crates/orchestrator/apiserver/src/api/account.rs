@@ -1,4 +1,4 @@
-//! Tokens of service accounts: given out for an account, and traced back to it.
+//! Issues and authenticates service account tokens.
 
 use super::authorize::known;
 use super::{Api, Call, Served};
@@ -67,7 +67,7 @@ impl Api {
         Ok(respond::json(201, &request))
     }
 
-    /// The pod that a token shall end with: one of this account's.
+    /// The pod that a token is bound to. It must run as this service account.
     async fn bound_pod(&self, namespace: &str, account: &str, reference: &Value) -> Result<Named, ApiError> {
         let (name, meant) = (text(reference, "/name"), text(reference, "/uid"));
         let pods = self.core("pods");
@@ -87,7 +87,7 @@ impl Api {
         Ok(Named { name: name.to_owned(), uid: uid.to_owned() })
     }
 
-    /// Whom a token speaks for, and for which of `audiences` it was given out.
+    /// Authenticates a token. Returns its user, and those of `audiences` that it is valid for.
     pub(super) async fn holder(&self, token: &str, audiences: &[&str]) -> Result<(User, Vec<String>), TokenError> {
         let claims = self.tokens.open(token, Timestamp::now().as_second())?;
         let meant =

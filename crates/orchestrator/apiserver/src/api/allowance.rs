@@ -1,7 +1,7 @@
-//! What a namespace allows its objects: its LimitRanges each of them, its ResourceQuotas all together.
+//! Enforces LimitRanges (per object) and ResourceQuotas (per namespace).
 //!
-//! A quota is charged in the transaction that writes the object. So nobody is let in without it, nothing is charged that
-//! was not made, and of two who would take the last place one looks again.
+//! A quota is charged in the transaction that writes the object. So every admitted object is charged, a failed write is not,
+//! and of two requests that race for the last unit, one retries.
 
 use super::Api;
 use super::list::Selection;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The controllers count what a new quota is about within this time, or do not run.
+/// How long to wait for the controllers to compute a new quota's usage.
 const COUNTED_WITHIN: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -31,7 +31,7 @@ impl Api {
         registry::hold_to_limits(resource, object, &ranges).map_err(|why| forbidden(resource, object, why))
     }
 
-    /// What the quotas become that pay for `new` in the place of `old`; an error where one has no room.
+    /// The quotas after charging for replacing `old` with `new`. Fails if one would be exceeded.
     pub(super) async fn charge(
         &self,
         resource: &Resource,

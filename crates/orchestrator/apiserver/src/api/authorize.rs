@@ -1,7 +1,7 @@
-//! Who is asking, in whose name, and whether he may.
+//! Authentication, impersonation and authorization of requests.
 //!
-//! A client is known by its certificate, or else by a service account's token. Every request but those that are open to
-//! all is held against the roles before anything else is done for it.
+//! A client is identified by its certificate, or else by a service account token. Except on the public paths, every request
+//! is authorized before any other work is done.
 
 use super::{Api, Served};
 use crate::access::token::{ISSUER, TokenError, account_of, groups_of};
@@ -17,17 +17,17 @@ use serde_json::Value;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-/// The group of everybody who is known.
+/// The group of all authenticated users.
 const AUTHENTICATED: &str = "system:authenticated";
 /// How long a request waits for a new server to know the roles.
 const SETTLING: Duration = Duration::from_secs(10);
 /// The kinds of roles, then those of bindings.
 pub(super) const RIGHTS: [&str; 4] = ["clusterroles", "roles", "clusterrolebindings", "rolebindings"];
-/// Parts of a pod in which commands run: a GET that opens a WebSocket is no mere look.
+/// Pod subresources that need more than read access, even if the request is a GET that opens a WebSocket.
 const RUNNING: [&str; 3] = ["attach", "exec", "portforward"];
 
 impl Api {
-    /// The user that a request speaks for. `None`: nobody that is known.
+    /// The user that a request acts as. `None` if it is unauthenticated.
     pub(super) async fn user(&self, shown: Option<User>, headers: &HeaderMap) -> Result<Option<User>, ApiError> {
         let user = match (shown, bearer(headers)) {
             (Some(user), _) => known(user),
@@ -59,13 +59,13 @@ impl Api {
         }
     }
 
-    /// Whom the headers `Impersonate-*` name, if `user` may speak for them.
+    /// The user named by the `Impersonate-*` headers, if `user` may impersonate it.
     fn impersonated(&self, user: User, headers: &HeaderMap) -> Result<User, ApiError> {
         let all = |name: &str| -> Vec<String> {
             headers.get_all(name).iter().filter_map(|value| value.to_str().ok()).map(str::to_owned).collect()
         };
         if headers.keys().any(|name| name.as_str().starts_with("impersonate-extra-")) {
-            let why = "Impersonate-Extra-*: users have no extra fields here: leave these headers out";
+            let why = "Impersonate-Extra-*: extra user fields are not supported: remove these headers";
             return Err(ApiError::BadRequest(why.to_owned()));
         }
         let (name, groups, uid) =
@@ -101,7 +101,7 @@ impl Api {
         Ok(known(User { name, uid: uid.unwrap_or_default(), groups }))
     }
 
-    /// Lets a user do something, or says what he cannot do.
+    /// Authorizes a request, or returns a Forbidden error.
     pub(super) fn permit(&self, user: &User, asked: &Attributes) -> Result<(), ApiError> {
         if user.is_master() || self.policy().allows(user, asked).is_some() {
             return Ok(());
@@ -111,7 +111,7 @@ impl Api {
         Err(ApiError::Forbidden { subject, why: format!("User {:?} cannot {asked}", user.name) })
     }
 
-    /// The same for an apply that finds nothing to change: it may patch, and must be allowed to create.
+    /// Authorizes the creation of an object by an apply, which so far was only authorized as a patch.
     pub(super) fn permit_creation(&self, resource: &Resource, user: &User, new: &Value) -> Result<(), ApiError> {
         let asked = Attributes {
             verb: "create".to_owned(),
@@ -125,7 +125,7 @@ impl Api {
         self.check_grant(resource, user, new, None)
     }
 
-    /// Roles and bindings as the caches have them, put together anew only when one of them has changed.
+    /// The policy from the cached roles and bindings. Rebuilt only when one of them changes.
     pub(super) fn policy(&self) -> Arc<Policy> {
         let kinds = RIGHTS.map(|plural| self.rights(plural));
         let marks = kinds.map(|served| served.cache.mark());
@@ -143,7 +143,7 @@ impl Api {
     }
 }
 
-/// Whoever is known is in one group with all others who are.
+/// Adds the user to `system:authenticated`.
 pub(super) fn known(mut user: User) -> User {
     let anonymous = user.name == "system:anonymous";
     if !anonymous && !user.groups.iter().any(|group| group == AUTHENTICATED) {
@@ -157,7 +157,7 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
-/// What a request asks for, in the words of rules.
+/// A request's authorization attributes.
 pub(super) fn attributes(target: &Target, path: &str, method: &Method, query: &Query) -> Attributes {
     let Target::Objects(objects) = target else {
         let verb = method.as_str().to_lowercase();

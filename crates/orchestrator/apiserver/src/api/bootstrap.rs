@@ -1,4 +1,4 @@
-//! What happens beside requests: the first objects, the caches, and forgetting old history.
+//! Background tasks: creating the default objects, running the caches, and compacting history.
 
 use super::change::{Edit, Part};
 use super::{Api, Served};
@@ -70,7 +70,7 @@ impl Api {
             let served = self.rights(plural);
             for wanted in &objects {
                 while let Err(error) = self.ensure_default(served, wanted).await {
-                    tracing::warn!(plural, name = object::name(wanted), %error, "cannot be made yet");
+                    tracing::warn!(plural, name = object::name(wanted), %error, "cannot create default object; retrying");
                     tokio::time::sleep(RETRY).await;
                 }
             }
@@ -79,18 +79,21 @@ impl Api {
         self.bootstrapped.send_replace(true);
     }
 
-    /// The Service by which pods call the API. It has no endpoints: each node leads them to the server that it uses itself.
-    /// Whether it is there.
+    /// Creates the `kubernetes` Service and returns whether it exists. It has no endpoints: each node routes it to the API
+    /// server that the node itself uses.
     async fn make_own_service(&self) -> bool {
         let address = self.services.hosts(0).next().map(|address| address.to_string());
         let service = json!({"apiVersion": "v1", "kind": "Service",
             "metadata": {"name": "kubernetes", "namespace": "default", "labels": {"component": "apiserver"}},
             "spec": {"clusterIP": address, "ports": [{"name": "https", "port": 443}]}});
         let made = self.ensure(self.core("services"), &service).await;
-        made.inspect_err(|error| tracing::warn!(%error, "pods cannot call the API: no Service `kubernetes`")).is_ok()
+        made.inspect_err(
+            |error| tracing::warn!(%error, "cannot create the Service `kubernetes`; pods cannot reach the API"),
+        )
+        .is_ok()
     }
 
-    /// `kubectl delete services --all` does not mean it.
+    /// Recreates the `kubernetes` Service, for example after `kubectl delete services --all`.
     async fn keep_own_service(&self) {
         let cache = &self.core("services").cache;
         let mut moved = cache.subscribe();
@@ -103,7 +106,7 @@ impl Api {
         }
     }
 
-    /// A role or binding that every cluster has: there, whole, and seen by the cache that rights are read from.
+    /// Ensures that a default role or binding exists, is complete, and is in the authorization cache.
     async fn ensure_default(&self, served: &Served, wanted: &Value) -> Result<(), ApiError> {
         let name = object::name(wanted);
         let edit = Edit { key: name.to_owned(), part: Part::Decided, manager: None, dry_run: false };
@@ -122,7 +125,7 @@ impl Api {
 
     async fn make_first(&self, served: &Served, object: Value) {
         while let Err(error) = self.ensure(served, &object).await {
-            tracing::warn!(name = object::name(&object), %error, "cannot be made yet");
+            tracing::warn!(name = object::name(&object), %error, "cannot create default object; retrying");
             tokio::time::sleep(RETRY).await;
         }
     }
@@ -146,7 +149,7 @@ impl Api {
             if let Some(revision) = before.filter(|revision| *revision > 0 && now > *revision)
                 && let Err(error) = self.etcd.compact(revision).await
             {
-                tracing::debug!(%error, revision, "not compacted");
+                tracing::debug!(%error, revision, "compaction failed");
             }
             before = Some(now);
             tokio::time::sleep(HISTORY).await;

@@ -1,7 +1,7 @@
-//! What another server of the same store has taken a moment ago may not be in this one's memory yet. So nobody is told
-//! "you may not" or "there is no such kind" from memory alone.
+//! Waits for the caches before a negative answer. A write through another API server may not be cached here yet, so
+//! "forbidden" and "no such kind" are never answered from the cache alone.
 //!
-//! Only what was written is waited for. A right that was taken away ends when the watch brings that.
+//! Only writes are waited for. A revoked permission ends when the watch delivers the change.
 
 use super::authorize::RIGHTS;
 use super::{Api, Served};
@@ -9,7 +9,7 @@ use crate::error::ApiError;
 use crate::store::cache::prefix_end;
 use std::time::Duration;
 
-/// Long enough for a watch to leave a member that has fallen silent.
+/// Long enough for a watch to fail over from an unresponsive store member.
 const PATIENCE: Duration = Duration::from_secs(8);
 
 impl Api {
@@ -34,10 +34,10 @@ impl Api {
         .await
     }
 
-    /// Refuses what would be answered from a memory that nothing keeps up to date.
+    /// Fails while the store is unreachable, because the caches may be stale.
     pub(super) fn check_in_touch(&self) -> Result<(), ApiError> {
         if *self.etcd.cut_off().borrow() {
-            let why = "this server is cut off from the object store: ask another one, or see `cairn status`";
+            let why = "this server is cut off from the object store: use another API server, or see `cairn status`";
             return Err(ApiError::Unavailable(why.to_owned()));
         }
         Ok(())
@@ -50,6 +50,6 @@ impl Api {
 }
 
 async fn in_time<T>(what: &str, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
-    let late = |_| ApiError::Unavailable(format!("the object store is slow to tell this server of the newest {what}"));
+    let late = |_| ApiError::Unavailable(format!("timed out waiting for the latest {what} from the object store"));
     tokio::time::timeout(PATIENCE, work).await.map_err(late)?
 }

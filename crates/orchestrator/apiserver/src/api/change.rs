@@ -1,7 +1,7 @@
-//! PUT and PATCH: from the object that is there to the one that shall be.
+//! PUT and PATCH.
 //!
-//! Every change is computed from the newest object and written only if that is still the newest; where somebody was
-//! faster it is computed again, unless the client named the revision it meant.
+//! A change is computed from the latest object and written with a compare-and-swap. After a concurrent write it is
+//! recomputed, unless the client specified a resource version.
 
 use super::create::{accept, place};
 use super::{Api, Call, Served};
@@ -25,11 +25,11 @@ const TRIES: usize = 32;
 /// Which part of an object a change may touch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part {
-    /// Everything but a status that has a door of its own.
+    /// Everything except the status, if that is a subresource.
     Main,
     /// The status (and metadata).
     Status,
-    /// What the server itself has decided: no rule about changes applies.
+    /// A change by the server itself, which skips update validation.
     Decided,
 }
 
@@ -87,7 +87,7 @@ impl Api {
         }
         if resource.custom.is_some() && call.media_type() == "application/strategic-merge-patch+json" {
             let message =
-                "a custom kind has no strategy for merging its lists: use a merge patch (kubectl patch --type merge)";
+                "custom resources do not support strategic merge patch: use a merge patch (kubectl patch --type merge)";
             return Err(ApiError::UnsupportedMediaType(message.to_owned()));
         }
         let patch = body::parse_patch(&call.body)?;
@@ -283,7 +283,7 @@ fn refused(resource: &Resource, name: &str, error: PatchError) -> ApiError {
 fn busy(resource: &Resource, name: &str) -> ApiError {
     ApiError::Conflict {
         subject: resource.subject(name),
-        why: "the object is being changed by others all the time; please try again".to_owned(),
+        why: "too many concurrent changes to the object; please try again".to_owned(),
     }
 }
 
@@ -310,7 +310,7 @@ fn check_identity(resource: &Resource, old: &Value, wanted: &Value) -> Result<()
     Ok(())
 }
 
-/// `wanted`, with everything put back that this part may not touch.
+/// `wanted`, with the fields that this part may not change restored from `old`.
 fn settle(resource: &Resource, part: Part, old: &Value, wanted: Value) -> Value {
     let mut new = match part {
         Part::Main => {
@@ -324,7 +324,7 @@ fn settle(resource: &Resource, part: Part, old: &Value, wanted: Value) -> Value 
             let mut new = old.clone();
             object::copy_member(&mut new, &wanted, "status");
             object::copy_member(&mut new, &wanted, "metadata");
-            // By these, who may only report on an object could have it deleted.
+            // With these fields, a client that may only write the status could get the object deleted.
             for field in ["ownerReferences", "finalizers"] {
                 object::copy_member(&mut new["metadata"], &old["metadata"], field);
             }
@@ -333,7 +333,7 @@ fn settle(resource: &Resource, part: Part, old: &Value, wanted: Value) -> Value 
         Part::Decided => return wanted,
     };
     if resource.kind == "Namespace" {
-        // Only /finalize takes the last hold off a namespace.
+        // Only /finalize may remove a namespace's finalizers.
         let held = old.pointer("/spec/finalizers").cloned().unwrap_or_else(|| json!([]));
         object::child(&mut new, "spec").insert("finalizers".to_owned(), held);
     }
@@ -359,7 +359,7 @@ fn settle(resource: &Resource, part: Part, old: &Value, wanted: Value) -> Value 
         metadata.shift_remove("managedFields");
     }
     for field in ["labels", "annotations"] {
-        // Without any it is as if the field were not there; kubectl diff would show a difference that is none.
+        // Drop the empty field, or kubectl diff would show a spurious difference.
         if metadata.get(field).and_then(Value::as_object).is_some_and(serde_json::Map::is_empty) {
             metadata.shift_remove(field);
         }
@@ -392,7 +392,7 @@ fn check(resource: &Resource, part: Part, old: &Value, new: &Value) -> Result<()
     }
 }
 
-/// Whether an object that is being deleted is held by nothing any more.
+/// Whether an object that is being deleted has nothing left to wait for.
 pub(super) fn is_finished(resource: &Resource, object: &Value) -> bool {
     let free = object::is_deleting(object) && object::finalizers(object).is_empty();
     free && match resource.deletion {

@@ -71,7 +71,7 @@ impl Api {
             let lease = self.lease(resource).await?;
             match self.etcd.put_if(&format!("{}{key}", resource.prefix()), 0, value.clone(), lease, &along).await? {
                 Written::Done(revision) => return Stored::new(resource, key, revision, &value),
-                // The name is free: somebody else was given an address, or a place in the quota, or changed the namespace.
+                // The name is free, so the conflict was on an address, a quota or the namespace.
                 Written::Lost(None) => {}
                 Written::Lost(_) if generated.is_some() && attempt < NAME_TRIES => {}
                 Written::Lost(_) => {
@@ -126,7 +126,7 @@ impl Api {
         Err(ApiError::Invalid { subject: resource.kind_subject(object::name(&object)), causes })
     }
 
-    /// Nothing new of a kind whose definition is going.
+    /// Rejects new objects of a kind whose definition is being deleted.
     fn check_definition(&self, resource: &Resource) -> Result<(), ApiError> {
         if resource.custom.is_none() {
             return Ok(());
@@ -140,7 +140,8 @@ impl Api {
         Err(ApiError::Forbidden { subject: resource.subject(""), why })
     }
 
-    /// Nothing new in a namespace that is absent or going. Memory will do at first, because the write compares what it said.
+    /// Rejects new objects in a missing or terminating namespace. A cached read suffices at first, because the write checks
+    /// its revision.
     async fn check_namespace(
         &self,
         resource: &Resource,
@@ -177,7 +178,7 @@ fn without_revision(mut stored: Stored) -> Stored {
 /// Checks that a body is of the kind that the path names, and brings it into its shape. Returns warnings.
 pub(super) fn accept(resource: &Resource, object: &mut Value, call: &Call) -> Result<Vec<String>, ApiError> {
     if !object.is_object() {
-        return Err(ApiError::BadRequest(format!("the body is no {} object", resource.kind)));
+        return Err(ApiError::BadRequest(format!("the body is not a {} object", resource.kind)));
     }
     let version = resource.api_version();
     let given = object::text(object, "/apiVersion");
@@ -209,7 +210,7 @@ pub(super) fn place(resource: &Resource, object: &mut Value, namespace: Option<&
             if resource.namespaced {
                 let causes = vec![Cause::required(
                     "metadata.namespace",
-                    "an object of this kind is in a namespace: post it there",
+                    "this kind is namespaced: post the object to a namespace",
                 )];
                 return Err(ApiError::Invalid { subject: resource.kind_subject(object::name(object)), causes });
             }

@@ -1,7 +1,7 @@
-//! Kinds that come and go. What a CustomResourceDefinition describes is served before its status says so, until the last
-//! object is gone after it.
+//! Serves custom resources. A kind is served before its CustomResourceDefinition is marked established, and after the
+//! definition's deletion until its last object is gone.
 //!
-//! Each server does all of this by itself, from the definitions alone. Several on one store come to the same end.
+//! Each server does this independently, from the definitions alone. Servers that share a store converge on the same result.
 
 use super::change::{Edit, Part};
 use super::delete::Options;
@@ -43,7 +43,7 @@ impl Api {
                     Ok(done) => settled &= done,
                     Err(ApiError::NotFound { .. }) => {}
                     Err(error) => {
-                        tracing::warn!(definition = name(definition), %error, "tried again");
+                        tracing::warn!(definition = name(definition), %error, "cannot reconcile CustomResourceDefinition; retrying");
                         settled = false;
                     }
                 }
@@ -85,7 +85,7 @@ impl Api {
         standings
     }
 
-    /// Tells a definition what has become of it, and lets it go when its objects are gone. Whether nothing is left to do.
+    /// Updates a definition's status, and removes its finalizer once its objects are gone. Returns whether it is settled.
     async fn settle_definition(
         &self,
         definition: &Value,
@@ -129,7 +129,7 @@ impl Api {
         self.change(self.definitions(), &edit, compute).await.map(drop)
     }
 
-    /// Deletes every object of a kind. Whether all are gone: some may be held by others.
+    /// Deletes every object of a kind. Returns whether all are gone; some may have finalizers.
     async fn delete_all(&self, definition: &Value, row: &'static Resource) -> Result<bool, ApiError> {
         let served = Served::new(row, self.shutdown.clone());
         let listed = self.newest(&served, &Selection::everything()).await?;

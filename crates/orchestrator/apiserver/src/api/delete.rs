@@ -100,12 +100,12 @@ impl Options {
     }
 }
 
-/// What becomes of an object that is deleted now.
+/// The result of a delete request.
 #[derive(Debug, PartialEq)]
 enum Fate {
-    /// It goes.
+    /// The object is removed now.
     Gone,
-    /// It stays as this for a while.
+    /// The object stays, updated to this, until its deletion completes.
     Stays(Value),
 }
 
@@ -177,7 +177,7 @@ impl Api {
                 }
                 Fate::Stays(new) => {
                     let edit = Edit { key: key.clone(), part: Part::Decided, manager: None, dry_run: options.dry_run };
-                    // The wanted object carries the revision that it was made from: a conflict means to look again.
+                    // The new object carries the revision it was based on, so a conflict means retry.
                     match self.change(served, &edit, |_| Ok(new.clone())).await {
                         Err(ApiError::Conflict { .. }) => {}
                         result => return result.map(|stored| (stored, false)),
@@ -188,13 +188,12 @@ impl Api {
         let name = key.rsplit('/').next().unwrap_or_default();
         Err(ApiError::Conflict {
             subject: resource.subject(name),
-            why: "the object is being changed by others all the time; please try again".to_owned(),
+            why: "too many concurrent changes to the object; please try again".to_owned(),
         })
     }
 }
 
-/// `old` with the finalizer of what the garbage collector has to do before it may go. Where the client says nothing,
-/// whatever an earlier deletion asked for stays.
+/// `old` with the garbage collector's finalizer for this policy. Without a policy, that of an earlier deletion is kept.
 fn held_for(mut old: Value, policy: Option<Policy>) -> Value {
     let Some(policy) = policy else { return old };
     let collector = |one: &&Value| matches!(one.as_str(), Some(FOREGROUND | ORPHAN));
@@ -216,7 +215,7 @@ fn fate(resource: &Resource, old: &Value, options: &Options) -> Result<Fate, Api
     match resource.deletion {
         Deletion::Keeping(kept) if kept.contains(&object::name(old)) => Err(ApiError::Forbidden {
             subject: resource.subject(object::name(old)),
-            why: "the cluster itself counts on it, it may not be deleted".to_owned(),
+            why: "the cluster depends on this object, so it may not be deleted".to_owned(),
         }),
         Deletion::Immediate | Deletion::Keeping(_) if !held => Ok(Fate::Gone),
         Deletion::Immediate | Deletion::Keeping(_) => Ok(Fate::Stays(begin(old, 0, 0))),

@@ -1,4 +1,4 @@
-//! Which groups, versions and kinds there are, in the plain and the aggregated form, all from the rows served now.
+//! API discovery, plain and aggregated: the groups, versions and kinds currently served.
 
 use super::review::REVIEWS;
 use super::usage;
@@ -13,8 +13,8 @@ const VERBS: [&str; 8] = ["create", "delete", "deletecollection", "get", "list",
 
 type Rows<'a> = &'a [&'static Resource];
 
-/// Groups of which nothing is stored: those of the reviews, and last that of usage. It has `pods` and `nodes` too, and who
-/// asks for these without a group means the first ones.
+/// Groups without stored objects: the reviews, then metrics. Metrics comes last because it also has `pods` and `nodes`, and
+/// clients resolve an unqualified name to the first group that has it.
 pub(super) fn answered() -> impl Iterator<Item = &'static str> {
     REVIEWS.iter().map(|(group, ..)| *group).chain([usage::GROUP])
 }

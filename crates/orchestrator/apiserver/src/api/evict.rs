@@ -1,7 +1,7 @@
 //! The `eviction` subresource: a pod is deleted if its disruption budget allows that.
 //!
-//! The budget is charged before the pod goes, by a write that compares its revision: of two evictions that see the last
-//! disruption allowed, one gets it. Whether the pod did go is seen by the controller that keeps the budget.
+//! The budget is charged with a compare-and-swap before the pod is deleted, so of two evictions that race for the last
+//! allowed disruption, only one succeeds. The budget controller checks that the pod was really deleted.
 
 use super::change::{Edit, Part};
 use super::delete::Options;
@@ -18,7 +18,7 @@ use http::Response;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Looks at a pod that changes while it is evicted.
+/// Maximum attempts if the pod keeps changing.
 const TRIES: usize = 32;
 /// Evicted pods that a budget remembers until they are seen to go.
 const REMEMBERED: usize = 2000;
@@ -26,9 +26,9 @@ const REMEMBERED: usize = 2000;
 /// What the eviction of a pod costs.
 #[derive(Debug, PartialEq, Eq)]
 enum Price {
-    /// Nothing: it has ended, or is about to, or nobody guards it.
+    /// Free: the pod has terminated, is terminating, or has no budget.
     Nothing,
-    /// Nothing while it is as it was seen: it does not serve.
+    /// Free as long as the pod is unchanged: it is not ready.
     NothingAsSeen,
     /// One disruption of the budget of this name.
     Disruption(String),
@@ -77,19 +77,19 @@ impl Api {
                     let key = budgets.resource.key(namespace, &budget);
                     let edit = Edit { key, part: Part::Decided, manager: None, dry_run: options.dry_run };
                     match self.change(budgets, &edit, |budget| charged(budget, name, &time::now())).await {
-                        // The budget was deleted: perhaps nobody guards the pod now.
+                        // The budget was deleted, so the pod may have none now.
                         Err(ApiError::NotFound { .. }) => continue,
                         result => drop(result?),
                     }
                 }
             }
             match self.remove(served, key.clone(), &exactly).await {
-                // It changed: perhaps it serves now.
+                // The pod changed and may be ready now.
                 Err(ApiError::Conflict { .. }) if exactly != *options => {}
                 result => return result.map(drop),
             }
         }
-        Err(ApiError::Disrupts { why: format!("The pod {name} is being changed by others all the time.") })
+        Err(ApiError::Disrupts { why: format!("The pod {name} has too many concurrent changes.") })
     }
 }
 
@@ -110,7 +110,7 @@ fn price(pod: &Value, budgets: &[Value]) -> Result<Price, ApiError> {
             let names: Vec<&str> = several.iter().map(|budget| object::name(budget)).collect();
             return Err(ApiError::Internal(format!(
                 "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support: \
-                 leave one of {}",
+                 keep only one of {}",
                 names.join(", ")
             )));
         }
@@ -146,7 +146,9 @@ fn charged(budget: &Value, pod: &str, now: &str) -> Result<Value, ApiError> {
         return refused(format!("The disruption budget {name} needs {needs} healthy pods and has {has} currently"));
     }
     if object::map(budget, "/status/disruptedPods").is_some_and(|pods| pods.len() >= REMEMBERED) {
-        return refused(format!("The disruption budget {name} waits for {REMEMBERED} evicted pods to go."));
+        return refused(format!(
+            "The disruption budget {name} is waiting for {REMEMBERED} evicted pods to be deleted."
+        ));
     }
     let mut new = budget.clone();
     let status = object::child(&mut new, "status");
@@ -196,7 +198,7 @@ mod tests {
         let everything = budget(json!({"selector": {}}), 3);
         assert_eq!(price(&runs, std::slice::from_ref(&everything)), Ok(Price::Disruption("web".to_owned())));
         let both = price(&runs, &[everything.clone(), everything]).expect_err("refused");
-        assert!(both.code() == 500 && both.to_string().ends_with("leave one of web, web"), "{both}");
+        assert!(both.code() == 500 && both.to_string().ends_with("keep only one of web, web"), "{both}");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Roles and bindings give rights away, and nobody gives what he does not have.
+//! Privilege escalation checks: a user cannot grant permissions that the user does not hold.
 
 use super::Api;
 use crate::access::{Attributes, GROUP, beyond};
@@ -13,7 +13,7 @@ fn gives(object: &Value) -> [Option<&Value>; 4] {
     ["rules", "aggregationRule", "subjects", "roleRef"].map(|part| object.get(part))
 }
 
-/// A mirror stands for the static pod that it names, with its logs and figures. Only nodes make one, and no pod becomes one.
+/// A mirror pod gives access to a static pod's logs and metrics. Only nodes may create one, and no pod may become one.
 fn check_mirror(resource: &Resource, user: &User, new: &Value, old: Option<&Value>) -> Result<(), ApiError> {
     const MIRROR: &str = "/metadata/annotations/kubernetes.io~1config.mirror";
     let unchanged = new.pointer(MIRROR) == old.and_then(|old| old.pointer(MIRROR));
@@ -21,14 +21,14 @@ fn check_mirror(resource: &Resource, user: &User, new: &Value, old: Option<&Valu
     if (resource.group, resource.plural) != ("", "pods") || unchanged || made_by_node {
         return Ok(());
     }
-    let why =
-        "the annotation kubernetes.io/config.mirror is set by a node when it shows a static pod; leave it alone".into();
+    let why = "the annotation kubernetes.io/config.mirror is set by a node on its mirror pods; do not set or change it"
+        .into();
     Err(ApiError::Forbidden { subject: resource.subject(object::name(new)), why })
 }
 
 impl Api {
-    /// Refuses a role or a binding that gives more than its author has, unless he may `escalate` the role, or `bind` the
-    /// one that the binding names. Of other kinds only mirrors give something away.
+    /// Rejects a role or binding that grants more than its author holds, unless the author may `escalate` the role or `bind`
+    /// the referenced one. For other kinds, only mirror pods are checked.
     pub(super) fn check_grant(
         &self,
         resource: &Resource,
@@ -63,7 +63,9 @@ impl Api {
             return Ok(());
         }
         let why = match policy.given(&here) {
-            None => format!("{role} {name:?} not found: only who may bind every role binds one that is not there"),
+            None => format!(
+                "{role} {name:?} not found: binding a role that does not exist requires permission to bind any role"
+            ),
             Some(given) => match beyond(&policy.rules(user, &namespace), &given) {
                 None => return Ok(()),
                 Some(right) => format!(

@@ -1,4 +1,4 @@
-//! Reading: one object, many objects, in pages, through selectors.
+//! GET of objects and collections, with pagination and selectors.
 
 use super::view::{View, list_metadata};
 use super::{Api, Call, Served};

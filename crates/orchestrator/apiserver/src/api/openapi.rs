@@ -197,7 +197,7 @@ mod tests {
         assert!(index(rows)["paths"]["apis/storage.k8s.io/v1"]["serverRelativeURL"].is_string());
         assert!(document(rows, "apis/autoscaling/v1").is_none());
         let pod = &core["components"]["schemas"]["io.k8s.api.Pod"];
-        assert!(pod["description"].is_string() && pod["properties"]["spec"]["description"] == "What is asked for.");
+        assert!(pod["description"].is_string() && pod["properties"]["spec"]["description"] == "The desired state.");
     }
 
     #[test]

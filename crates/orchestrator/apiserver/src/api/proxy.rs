@@ -1,4 +1,4 @@
-//! Logs, exec, attach and port-forward: found here, streamed by the pod's node.
+//! Proxies logs, exec, attach and port-forward to the pod's node.
 //!
 //! The node's agent answers `/containerLogs/NS/POD/CONTAINER`, `/exec/..`, `/attach/..` and `/portForward/NS/POD` over
 //! HTTPS and speaks the same protocols as kubectl. So an upgrade is passed on with its own key, and from then on bytes
@@ -35,16 +35,16 @@ const CONNECT: Duration = Duration::from_secs(3);
 /// How long a node may take to begin its answer.
 const ANSWER: Duration = Duration::from_secs(30);
 const ERROR_TEXT: usize = 16 << 10;
-/// What an agent may say at once.
+/// Maximum size of an agent's JSON response.
 const TOLD: usize = 8 << 20;
 const WEBSOCKET: &str = "websocket";
 /// What an older kubectl streams over, and a newer one where a WebSocket does not get through.
 const SPDY: &str = "SPDY/3.1";
 
-/// A refusal is remembered this long, and so many of them.
+/// How long refusals are cached, and how many.
 const REMEMBERED: (Duration, usize) = (Duration::from_secs(10), 64);
 
-/// How this server shows itself to nodes.
+/// The TLS client for node agents.
 pub(crate) struct AgentDoor {
     tls: TlsConnector,
     refused: Mutex<VecDeque<(Instant, String, ApiError)>>,
@@ -64,8 +64,8 @@ impl AgentDoor {
 }
 
 impl AgentDoor {
-    /// kubectl asks again by SPDY where a WebSocket was refused, and shows only the second answer. The node is not
-    /// asked twice (it might run the command): the second answer is the first.
+    /// Caches a refusal. kubectl retries a refused WebSocket over SPDY and shows only the second response. Asking the node
+    /// again might run the command, so the first response is replayed.
     fn remember(&self, path: &str, error: &ApiError) {
         let mut refused = self.refused.lock().unwrap_or_else(PoisonError::into_inner);
         refused.truncate(REMEMBERED.1 - 1);
@@ -137,13 +137,13 @@ impl Api {
         place(&self.load(nodes, node_name).await?.object())
     }
 
-    /// One piece of JSON from a node's agent.
+    /// Fetches a JSON document from a node's agent.
     pub(super) async fn told_by(&self, node: &Value, path: &str) -> Result<Value, ApiError> {
         let answer = self.ask(&place(node)?, path, HeaderMap::new()).await?;
         if answer.status() != StatusCode::OK {
             return Err(explained(answer).await);
         }
-        let broken = |why: String| ApiError::Internal(format!("node {:?} broke off: {why}", name(node)));
+        let broken = |why: String| ApiError::Internal(format!("request to node {:?} failed: {why}", name(node)));
         let body = Limited::new(answer.into_body(), TOLD).collect().await.map_err(|error| broken(error.to_string()))?;
         serde_json::from_slice(&body.to_bytes()).map_err(|error| broken(error.to_string()))
     }
@@ -154,7 +154,7 @@ impl Api {
     ) -> Result<hyper::client::conn::http1::SendRequest<UnsyncBoxBody<Bytes, BoxError>>, ApiError> {
         let Some(door) = &self.agent else {
             return Err(ApiError::Internal(
-                "this server has no certificate for nodes, so logs and exec are not to be had".to_owned(),
+                "logs and exec are unavailable: this server has no client certificate for nodes".to_owned(),
             ));
         };
         let unreachable = |why: String| {
@@ -173,7 +173,7 @@ impl Api {
         };
         let connected = tokio::time::timeout(CONNECT, connecting).await;
         let (sender, connection) =
-            connected.unwrap_or_else(|_| Err("no connection in time".to_owned())).map_err(unreachable)?;
+            connected.unwrap_or_else(|_| Err("connection timed out".to_owned())).map_err(unreachable)?;
         tokio::spawn(async move {
             if let Err(error) = connection.with_upgrades().await {
                 tracing::debug!(%error, "connection to a node ended");
@@ -195,8 +195,10 @@ impl Api {
             request.headers_mut().insert("x-request-id", id);
         }
         let answered = tokio::time::timeout(ANSWER, sender.send_request(request)).await;
-        let failed = |why: String| ApiError::Internal(format!("node {:?} broke off: {why}", place.node));
-        answered.map_err(|_| failed("no answer in time".to_owned()))?.map_err(|error| failed(error.to_string()))
+        let failed = |why: String| ApiError::Internal(format!("request to node {:?} failed: {why}", place.node));
+        answered
+            .map_err(|_| failed("timed out waiting for a response".to_owned()))?
+            .map_err(|error| failed(error.to_string()))
     }
 
     async fn log(&self, place: &Place, path: &str) -> Result<Response<Body>, ApiError> {
@@ -241,7 +243,7 @@ impl Api {
     }
 }
 
-/// By what else than `Upgrade` both ends agree how they talk.
+/// Whether a header other than `Upgrade` is part of the protocol negotiation.
 fn is_about_upgrade(header: &HeaderName) -> bool {
     header.as_str().starts_with("sec-websocket-") || header == "x-stream-protocol-version"
 }
@@ -256,7 +258,7 @@ fn place(node: &Value) -> Result<Place, ApiError> {
     match (address, port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0)) {
         (Some(address), Some(port)) => Ok(Place { node: name(node).to_owned(), address, port }),
         _ => Err(ApiError::Internal(format!(
-            "node {:?} has not said where its agent listens (status.addresses and status.daemonEndpoints)",
+            "node {:?} has not reported its agent's address (status.addresses and status.daemonEndpoints)",
             name(node)
         ))),
     }
@@ -276,7 +278,7 @@ async fn copy(client: OnUpgrade, node: OnUpgrade, shutdown: CancellationToken) {
     }
 }
 
-/// The node's refusal, in its own words.
+/// Converts a node's error response.
 async fn explained(answer: Response<Incoming>) -> ApiError {
     let code = answer.status();
     let body = Limited::new(answer.into_body(), ERROR_TEXT).collect().await.map(http_body_util::Collected::to_bytes);

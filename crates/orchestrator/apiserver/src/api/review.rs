@@ -1,5 +1,4 @@
-//! Questions about rights: who am I, may I, may somebody else, and whom does a token speak for. Answered by the same
-//! functions that decide about requests.
+//! The review APIs: identity, access, rules and token reviews. They use the same functions that authorize requests.
 
 use super::{Api, Call};
 use crate::access::token::{ISSUER, TokenError};
@@ -14,7 +13,7 @@ use crate::schema;
 use http::Response;
 use serde_json::{Value, json};
 
-/// A kind that is only asked: group, plural, kind, and whether the question is put in a namespace.
+/// The review kinds, which are never stored: group, plural, kind, and whether it is namespaced.
 pub(super) const REVIEWS: [(&str, &str, &str, bool); 6] = [
     ("authentication.k8s.io", "selfsubjectreviews", "SelfSubjectReview", false),
     ("authentication.k8s.io", "tokenreviews", "TokenReview", false),
@@ -103,7 +102,7 @@ fn info(user: &User) -> Value {
     info
 }
 
-/// Whom a question is about.
+/// The user that a review is about.
 fn subject(spec: &Value) -> Result<User, Cause> {
     let groups: Vec<String> = list(spec, "/groups").iter().filter_map(Value::as_str).map(str::to_owned).collect();
     let user = User { name: text(spec, "/user").to_owned(), uid: text(spec, "/uid").to_owned(), groups };
@@ -113,7 +112,7 @@ fn subject(spec: &Value) -> Result<User, Cause> {
     Ok(user)
 }
 
-/// What a question is about. `within`: the namespace that it was put in.
+/// The attributes that a review asks about. `within` is the request's namespace.
 fn asked(spec: &Value, within: Option<&str>) -> Result<Attributes, Cause> {
     let (on, path) = match (spec.get("resourceAttributes"), spec.get("nonResourceAttributes")) {
         (Some(on), None) => (on, None),

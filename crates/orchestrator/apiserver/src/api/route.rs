@@ -1,4 +1,4 @@
-//! From a request to the verb that answers it.
+//! Routes a request to its handler.
 
 use super::authorize::attributes;
 use super::change::Part;
@@ -74,7 +74,7 @@ impl Api {
         }
     }
 
-    /// What everybody may ask: whether the server is alive, and its version.
+    /// The paths that need no authentication: health and version.
     fn open_to_all(&self, path: &str) -> Option<Response<Body>> {
         match path {
             "/version" | "/version/" => Some(respond::json(200, &discovery::version())),

@@ -1,4 +1,4 @@
-//! Subresources that are not objects of their own: binding a pod to a node, letting a namespace go.
+//! The `binding` subresource of pods and the `finalize` subresource of namespaces.
 
 use super::change::{Edit, Part};
 use super::create::accept;

@@ -20,7 +20,7 @@ pub(super) const VERSION: &str = "v1beta1";
 /// Plural, kind, and whether it is namespaced.
 pub(super) const KINDS: [(&str, &str, bool); 2] = [("nodes", "NodeMetrics", false), ("pods", "PodMetrics", true)];
 
-/// Between an agent's two looks.
+/// The time between an agent's two samples.
 const WINDOW: &str = "1s";
 /// Nodes asked at the same time.
 const AT_ONCE: usize = 64;
@@ -89,7 +89,7 @@ impl Api {
                 match answer {
                     Ok(summary) => told.push(summary),
                     Err(error) => {
-                        tracing::debug!(%error, "a node does not say what it uses");
+                        tracing::debug!(%error, "cannot get usage metrics from a node");
                         silent = Some(error);
                     }
                 }

@@ -1,4 +1,4 @@
-//! In which form objects go out: whole, as metadata only, or as a table.
+//! Response formats: full objects, metadata only, or a table.
 
 use crate::http::target::Query;
 use crate::object;

@@ -1,6 +1,6 @@
-//! Watching: what is there first where it is asked for, then every change, from one shared cache.
+//! Watch requests: the initial state if requested, then every change, from the shared cache.
 //!
-//! A watcher holds a place in the cache's ring and nothing else; it sleeps until the cache moves.
+//! A watcher holds only a position in the cache's ring buffer, and sleeps until the cache changes.
 
 use super::list::{Selection, number};
 use super::view::View;
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 /// A watch without a limit of its own ends after this and up to as much again.
 const DEFAULT_SECONDS: u64 = 1800;
-/// As much as is put into one chunk before the connection gets its turn.
+/// Maximum bytes per chunk written to the connection.
 const CHUNK: usize = 256 << 10;
 
 struct Watcher {
@@ -29,7 +29,7 @@ struct Watcher {
     view: View,
     cursor: Cursor,
     moved: Receiver<(u64, u64)>,
-    /// Ends it, so that the client asks a server that still hears of changes.
+    /// Ends the watch when the store is unreachable, so that the client moves to another server.
     cut_off: Receiver<bool>,
     /// Changes up to here are already known to the client.
     known: i64,
@@ -146,8 +146,8 @@ fn timeout(call: &Call) -> Result<Duration, ApiError> {
     Ok(Duration::from_secs(seconds.min(24 * 3600)))
 }
 
-/// A watch that begins too far back: as in Kubernetes an event of the stream says so, after which clients list anew.
-/// The same as the answer's own status makes kube-rs ask for the same watch for ever.
+/// Reports an expired revision as an event in the stream, as Kubernetes does, so that clients relist. With an HTTP error
+/// status instead, kube-rs would retry the same watch forever.
 fn expired(why: String) -> Response<Body> {
     let event = line("ERROR", ApiError::Expired(why).to_status().to_string().as_bytes());
     respond::json_stream(futures::stream::once(async move { event }))

@@ -1,4 +1,4 @@
-//! Who is at the other end: the subject of the client's certificate, CN the user, each O a group.
+//! Reads the client's identity from its certificate: CN is the user, and each O is a group.
 //!
 //! The certificate has been verified by then; this only reads names out of it.
 

@@ -1,4 +1,4 @@
-//! Answers: JSON, errors as `Status`, streams.
+//! Builds HTTP responses: JSON, errors as `Status`, and streams.
 
 use crate::error::ApiError;
 use crate::limits::truncated;

@@ -54,7 +54,8 @@ pub(crate) fn roots(path: &Path) -> Result<Arc<RootCertStore>, Error> {
     Ok(Arc::new(roots))
 }
 
-/// A certificate that is shown must be valid; none at all is answered 401, in words.
+/// The TLS acceptor. A client certificate must be valid if presented. A client without one can connect, so that it can get a
+/// 401 with an error message.
 pub(crate) fn tls(files: &TlsFiles) -> Result<TlsAcceptor, Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(&files.ca)?, provider.clone())

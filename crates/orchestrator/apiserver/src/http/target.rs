@@ -1,4 +1,4 @@
-//! What a request is about: its path, taken apart, and its query.
+//! Parses a request's path and query.
 
 use percent::decode;
 

@@ -16,7 +16,7 @@ pub(super) struct Owned {
     inner: BTreeMap<String, Owned>,
 }
 
-/// Of metadata, what nobody owns.
+/// Metadata fields that never have an owner.
 const UNOWNED: [&str; 9] = [
     "name",
     "namespace",
@@ -67,7 +67,7 @@ impl Owned {
         Value::Object(map)
     }
 
-    /// Every field that `object` sets, but for what nobody owns.
+    /// Every field that `object` sets, except those that never have an owner.
     pub(super) fn of(message: &Message, object: &Value) -> Owned {
         let mut owned = Owned::default();
         for (key, value) in object.as_object().into_iter().flatten() {
@@ -219,7 +219,7 @@ impl Owned {
         for ((key, owned), position) in self.inner.iter().zip(positions) {
             let (name, wanted) = (key.strip_prefix("f:"), config.get(key));
             match (kept.inner.get(key), others.inner.get(key)) {
-                // What is there only with fields that nobody owns, as metadata with a name, is still wanted.
+                // Keep a value that has only unowned fields, such as metadata with a name.
                 (None, None) if wanted.is_none() => {
                     gone_members.extend(name);
                     gone_elements.extend(position);
@@ -246,7 +246,7 @@ impl Owned {
     }
 }
 
-/// `k:{"name":"a"}`: keys in alphabetical order, as everybody writes them.
+/// `k:{"name":"a"}`, with keys in alphabetical order as in Kubernetes.
 pub(super) fn element_key(keys: &[&str], item: &Value) -> String {
     let named: BTreeMap<&str, &Value> = keys.iter().map(|key| (*key, key_value(item, key))).collect();
     format!("k:{}", json!(named))

@@ -11,7 +11,7 @@ const MAX_OPERATIONS: usize = 10_000;
 /// Applies every operation, or none.
 pub(crate) fn apply(target: &mut Value, patch: &Value) -> Result<(), PatchError> {
     let Value::Array(operations) = patch else {
-        return Err(PatchError::Malformed("a JSON patch is an array of operations".to_owned()));
+        return Err(PatchError::Malformed("a JSON patch must be an array of operations".to_owned()));
     };
     if operations.len() > MAX_OPERATIONS {
         let count = operations.len();

@@ -17,7 +17,7 @@ const MAX_DEPTH: usize = 64;
 /// Applies `patch` to an object of `message`.
 pub(crate) fn apply(message: &Message, target: &mut Value, patch: &Value) -> Result<(), PatchError> {
     let Value::Object(changes) = patch else {
-        return Err(PatchError::Malformed("a strategic merge patch is an object".to_owned()));
+        return Err(PatchError::Malformed("a strategic merge patch must be an object".to_owned()));
     };
     if !target.is_object() {
         *target = Value::Object(Map::new());
@@ -56,7 +56,7 @@ fn object(
         Some(other) => return malformed(format!("unknown patch type found: {other}")),
     }
     if let Some(retained) = patch.get(RETAIN) {
-        let Some(retained) = retained.as_array() else { return malformed("$retainKeys is a list of keys") };
+        let Some(retained) = retained.as_array() else { return malformed("$retainKeys must be a list of keys") };
         let retained: HashSet<&str> = retained.iter().filter_map(Value::as_str).collect();
         retain(target, work, |key| retained.contains(key))?;
     }
@@ -66,7 +66,7 @@ fn object(
             continue;
         }
         if let Some(list) = key.strip_prefix(DELETE_PRIMITIVES) {
-            let Some(gone) = change.as_array() else { return malformed(format!("{key} is a list")) };
+            let Some(gone) = change.as_array() else { return malformed(format!("{key} must be a list")) };
             if let Some(Value::Array(items)) = target.get_mut(list) {
                 visit(items, work)?;
                 let gone: HashSet<&Value> = gone.iter().collect();
@@ -184,7 +184,7 @@ fn elements(
     let mut deleted = HashSet::new();
     for change in changes {
         let Value::Object(members) = change else {
-            return malformed(format!("an element of a list merged by {key:?} is an object"));
+            return malformed(format!("an element of a list merged by {key:?} must be an object"));
         };
         let Some(wanted) = members.get(key) else {
             return malformed(format!("map: {change} does not contain declared merge key: {key}"));

@@ -1,5 +1,4 @@
-//! Service accounts, and what a pod gets from its own: a token that is renewed, the cluster's authority and its
-//! namespace, as files where programs look for them.
+//! ServiceAccounts, and the admission step that mounts an account's token, the cluster CA and the namespace into a pod.
 
 use super::columns::{age, column, typed};
 use super::table::PLAIN;

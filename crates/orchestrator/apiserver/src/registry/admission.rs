@@ -1,5 +1,4 @@
-//! What must be known of other objects before a write is let through. The facts are gathered first, then the
-//! decision is a pure function.
+//! Admission checks that depend on other objects. The inputs are read first; the decision is then a pure function.
 
 use super::account;
 use super::priority;
@@ -10,7 +9,7 @@ use crate::quantity::Quantity;
 use crate::subnet::Subnet;
 use serde_json::{Value, json};
 
-/// Which facts a kind's writes depend on.
+/// Which other objects a kind's admission depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Gate {
     /// None.
@@ -26,7 +25,7 @@ pub(crate) enum Gate {
     Priority,
 }
 
-/// The facts.
+/// The objects that admission depends on.
 #[derive(Debug, Default)]
 pub(crate) struct Facts {
     /// Every storage class.
@@ -53,7 +52,7 @@ const IS_DEFAULT: [&str; 2] =
     ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
 
 impl Gate {
-    /// Whether a new object needs facts at all.
+    /// Whether creating this object needs any admission inputs.
     pub(crate) fn looks_at_create(self, object: &Value) -> bool {
         match self {
             Gate::None => false,
@@ -84,7 +83,7 @@ impl Gate {
         Vec::new()
     }
 
-    /// Whether a change needs facts at all.
+    /// Whether this update needs any admission inputs.
     pub(crate) fn looks_at_update(self, new: &Value, old: &Value) -> bool {
         match self {
             Gate::None | Gate::Pod => false,

@@ -1,4 +1,4 @@
-//! Deployments and ReplicaSets: what they get where their author said nothing, and what they must obey.
+//! Defaults and validation for Deployments and ReplicaSets.
 
 use super::pod;
 use super::template::{self, check_counts, validate_restart};
@@ -119,7 +119,7 @@ pub(super) fn validate_template(template: &Value, causes: &mut Vec<Cause>) {
     template::validate_template(template, "spec.template", causes);
     validate_restart(template, "spec.template", &["Always"], causes);
     if template["spec"].get("activeDeadlineSeconds").is_some() {
-        let why = "pods that are kept running have no deadline";
+        let why = "may not be set for pods that are kept running";
         causes.push(Cause::forbidden("spec.template.spec.activeDeadlineSeconds", why));
     }
 }
@@ -165,7 +165,7 @@ fn amount(value: &Value) -> Option<i64> {
     (number >= 0).then_some(number)
 }
 
-/// Whose pods they are stays.
+/// The selector is immutable.
 pub(super) fn validate_workload_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     let selector = &new["spec"]["selector"];
     if *selector != old["spec"]["selector"] {

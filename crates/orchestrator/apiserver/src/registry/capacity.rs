@@ -1,5 +1,4 @@
-//! What the stock CSI sidecars read and write beside volumes: how much room a class has where, and what of a volume can be
-//! changed while it is in use.
+//! CSIStorageCapacity and VolumeAttributesClass, which the stock CSI sidecars use.
 
 use super::metadata::check_labels;
 use super::table::PLAIN;
@@ -62,7 +61,7 @@ fn validate_capacity(capacity: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// Of what and where it tells stays; how much there is changes.
+/// Class and topology are immutable; the capacity may change.
 fn validate_capacity_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     immutable(new, old, &["nodeTopology", "storageClassName"], causes);
 }
@@ -88,7 +87,7 @@ fn validate_class(class: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// Volumes have been changed by it already.
+/// A class is immutable, because it may already have been applied to volumes.
 fn validate_class_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     immutable(new, old, &["driverName", "parameters"], causes);
 }

@@ -16,7 +16,7 @@ pub(super) fn new_namespace(namespace: &mut Value) {
     namespace["status"] = json!({"phase": "Active"});
 }
 
-/// What can be allocated is the capacity, until somebody says otherwise. A taint that sends pods away counts from now.
+/// `allocatable` defaults to `capacity`. A NoExecute taint's `timeAdded` defaults to now.
 pub(super) fn default_node(node: &mut Value) {
     let taints = node.pointer_mut("/spec/taints").and_then(Value::as_array_mut);
     for taint in taints.into_iter().flatten().filter_map(Value::as_object_mut) {

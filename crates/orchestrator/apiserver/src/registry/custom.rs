@@ -1,8 +1,7 @@
-//! Rows made at run time: one for each version of a kind that a CustomResourceDefinition describes.
+//! Registry rows created at run time: one per version of a CustomResourceDefinition.
 //!
-//! They live as long as those of the table, so that no other room has to know which sort a row is: a row borrows its names
-//! from its definition, which stays in memory from then on. The same definition never makes a second row, and the number
-//! of rows has a bound.
+//! They are `'static` like the built-in rows, so that other modules need not distinguish the two. A row borrows from its
+//! definition, which is leaked. An identical definition reuses its row, and the number of rows is bounded.
 
 use super::columns;
 use super::snapshot::without_status;
@@ -17,7 +16,7 @@ use crate::time;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-/// Rows made in the life of one server.
+/// Maximum number of rows that one server process creates.
 const LIMIT: usize = 4096;
 
 /// What a row's definition says beyond what a row of the table has.
@@ -28,7 +27,7 @@ pub(crate) struct Custom {
     cells: Vec<(&'static str, Path)>,
     /// Where its scale is, if it has one.
     pub(crate) scale: Option<Scale>,
-    /// Said to whoever uses this version.
+    /// Warnings for clients that use this version.
     pub(crate) warnings: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Daemon sets: what they get by themselves, and what they must obey.
+//! Defaults and validation for DaemonSets.
 
 use super::pod::default_template;
 use super::template::{check_counts, check_fixed, validate_restart, validate_selector, validate_template};
@@ -71,7 +71,7 @@ fn amount(value: &Value) -> Option<u64> {
     }
 }
 
-/// Which pods are its own stays.
+/// The selector is immutable.
 pub(super) fn validate_daemon_set_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     check_fixed(new, old, &["selector"], causes);
 }

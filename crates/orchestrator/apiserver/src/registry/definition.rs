@@ -1,5 +1,4 @@
-//! CustomResourceDefinitions, by which others bring kinds of their own. What becomes of them is in `established`, the kinds
-//! themselves are rows of `custom`.
+//! Defaults and validation for CustomResourceDefinitions. Their status is in `established`, and their kinds in `custom`.
 
 use super::snapshot::without_status;
 use super::storage::add_finalizer;
@@ -82,7 +81,7 @@ fn validate_definition(definition: &Value, causes: &mut Vec<Cause>) {
         _ => causes.push(Cause::not_supported("spec.scope", &spec["scope"], &["Cluster", "Namespaced"])),
     }
     if spec["preserveUnknownFields"] == true {
-        let why = "must be false: say x-kubernetes-preserve-unknown-fields in the schema instead";
+        let why = "must be false: set x-kubernetes-preserve-unknown-fields in the schema instead";
         causes.push(Cause::invalid("spec.preserveUnknownFields", &spec["preserveUnknownFields"], why));
     }
     if text(spec, "/conversion/strategy") != "None" {
@@ -130,7 +129,8 @@ fn validate_version(version: &Value, path: &str, causes: &mut Vec<Cause>) {
     let at = format!("{path}.schema.openAPIV3Schema");
     match version.pointer("/schema/openAPIV3Schema") {
         Some(schema) => structure::review(schema, &at, causes),
-        None => causes.push(Cause::required(at, "a version has a schema (in protobuf it is not read: send JSON)")),
+        None => causes
+            .push(Cause::required(at, "each version needs a schema (schemas are not read from protobuf: send JSON)")),
     }
     for (at, column) in list(version, "/additionalPrinterColumns").iter().enumerate() {
         let path = format!("{path}.additionalPrinterColumns[{at}]");
@@ -147,7 +147,7 @@ fn validate_version(version: &Value, path: &str, causes: &mut Vec<Cause>) {
     let mut simple = |path: String, value: &Value, below: &str| {
         let text = value.as_str().unwrap_or_default();
         if !text.starts_with(below) || Path::parse(text).ok().and_then(|path| path.pointer()).is_none() {
-            let why = format!("must be a JSONPath of names alone that begins with {below}");
+            let why = format!("must be a JSONPath that has only field names and begins with {below}");
             causes.push(Cause::invalid(path, value, why));
         }
     };
@@ -164,7 +164,7 @@ fn validate_version(version: &Value, path: &str, causes: &mut Vec<Cause>) {
     }
 }
 
-/// What objects have been stored by stays.
+/// The fields that determine how objects are stored are immutable.
 fn validate_definition_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     let served = |condition: &Value| condition["type"] == "Established" && condition["status"] == "True";
     if !list(old, "/status/conditions").iter().any(served) {
@@ -177,7 +177,7 @@ fn validate_definition_update(new: &Value, old: &Value, causes: &mut Vec<Cause>)
     }
 }
 
-/// Nobody shall rely on rules that are not looked at.
+/// Warns about the parts of a definition that this server does not enforce.
 fn warn_of_definition(definition: &Value) -> Vec<String> {
     if is_built_in(definition) {
         let kind = text(definition, "/spec/names/kind");

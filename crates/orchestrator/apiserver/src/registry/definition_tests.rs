@@ -1,4 +1,4 @@
-//! Definitions as their authors write them, and as they should not.
+//! Valid and invalid CustomResourceDefinitions.
 
 use super::*;
 

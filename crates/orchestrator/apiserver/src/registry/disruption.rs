@@ -1,4 +1,4 @@
-//! PodDisruptionBudgets: how many pods of an application may be away at once because somebody sends them away.
+//! Defaults, validation and columns for PodDisruptionBudgets.
 
 use super::apps::validate_requirements;
 use super::columns::{age, column, typed};
@@ -10,7 +10,7 @@ use crate::selector::{Labels, spelled};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-/// When a pod that is not ready may be evicted: while the others are enough, or whenever somebody asks.
+/// When a pod that is not ready may be evicted: always, or only while the budget is met.
 const POLICIES: [&str; 2] = ["AlwaysAllow", "IfHealthyBudget"];
 
 pub(super) const BUDGET: Resource = Resource {
@@ -50,7 +50,7 @@ fn row(object: &Value, now: Timestamp) -> Vec<Value> {
     ]
 }
 
-/// Nobody may go before the pods were counted.
+/// A new budget allows no disruption until its pods have been counted.
 fn new_budget(budget: &mut Value) {
     budget["status"] = json!({"disruptionsAllowed": 0, "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0});
 }

@@ -17,7 +17,7 @@ pub(crate) enum Standing {
     Served,
     /// Not served: this name is another kind's, or this group the server's own.
     Taken(String),
-    /// Not served: this server has made too many kinds since its start.
+    /// Not served: this server has reached its limit of custom resource kinds loaded since startup.
     Full,
 }
 
@@ -90,7 +90,12 @@ pub(crate) fn status(definition: &Value, standing: &Standing) -> Value {
         ),
         Standing::Full => (
             ("True", "NoConflicts", "no conflicts found".to_owned()),
-            ("False", "TooManyKinds", "this API server has made too many kinds since its start: restart it".to_owned()),
+            (
+                "False",
+                "TooManyKinds",
+                "this API server has reached its limit of custom resource kinds loaded since startup: restart it"
+                    .to_owned(),
+            ),
         ),
     };
     let mut conditions =

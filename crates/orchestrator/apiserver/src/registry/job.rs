@@ -1,4 +1,4 @@
-//! Jobs and cron jobs: what they get by themselves, and what they must obey.
+//! Defaults and validation for Jobs and CronJobs.
 
 use super::pod::default_template;
 use super::template::{check_counts, check_fixed, validate_restart, validate_template};
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 /// The label by which a job's pods are found; its value is the job's uid.
 const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
-/// What else of Kubernetes' jobs there is, and is not done here.
+/// Kubernetes Job fields that are not supported.
 const UNSERVED: [&str; 5] =
     ["podFailurePolicy", "successPolicy", "backoffLimitPerIndex", "maxFailedIndexes", "managedBy"];
 /// A cron job's jobs are named after it and the minute.
@@ -67,10 +67,10 @@ fn validate_spec(spec: &Value, path: &str, causes: &mut Vec<Cause>) {
     let counts = ["parallelism", "completions", "activeDeadlineSeconds", "backoffLimit", "ttlSecondsAfterFinished"];
     check_counts(spec, path, &counts, causes);
     for field in UNSERVED.iter().filter(|field| spec.get(**field).is_some()) {
-        causes.push(Cause::forbidden(format!("{path}.{field}"), "it is not served here: leave it out"));
+        causes.push(Cause::forbidden(format!("{path}.{field}"), "not supported by this cluster: remove the field"));
     }
     if spec["manualSelector"] == true {
-        let why = "a job finds its pods by itself here: leave out selector and manualSelector";
+        let why = "manual selectors are not supported: remove selector and manualSelector";
         causes.push(Cause::forbidden(format!("{path}.manualSelector"), why));
     }
     for (field, allowed) in

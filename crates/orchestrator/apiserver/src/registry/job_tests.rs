@@ -61,7 +61,7 @@ fn jobs_that_make_no_sense_are_refused() {
             json!({"completionMode": "Indexed", "parallelism": 2}),
             "spec.completions: Required value: when completion mode is Indexed",
         ),
-        (json!({"managedBy": "x/y"}), "spec.managedBy: Forbidden: it is not served here: leave it out"),
+        (json!({"managedBy": "x/y"}), "spec.managedBy: Forbidden: not supported by this cluster: remove the field"),
         (
             json!({"selector": {"matchLabels": {"a": "b"}}}),
             "spec.selector: Invalid value: {\"matchLabels\":{\"a\":\"b\"}}: `selector` not auto-generated",

@@ -1,5 +1,4 @@
-//! LimitRanges: what the containers of a namespace get where they say nothing, and how much each container, pod and claim
-//! may have.
+//! LimitRanges: default resources for containers, and bounds for containers, pods and claims.
 
 use super::columns::column;
 use super::table::PLAIN;
@@ -43,7 +42,7 @@ fn row(range: &Value, _: Timestamp) -> Vec<Value> {
     vec![json!(name(range)), json!(text(range, "/metadata/creationTimestamp"))]
 }
 
-/// Where a container has a most or a least and no default, that is the default.
+/// For containers, a missing default is taken from the maximum or minimum.
 fn defaults(range: &mut Value) {
     let items = range.pointer_mut("/spec/limits").and_then(Value::as_array_mut);
     for item in items.into_iter().flatten().filter(|item| item["type"] == "Container") {
@@ -132,7 +131,7 @@ pub(crate) fn hold(resource: &Resource, object: &mut Value, ranges: &[Value]) ->
         [one] => one.clone(),
         many => format!("[{}]", many.join(", ")),
     };
-    Err(format!("{all}; ask for what {} allows, or change it", by.join(" and ")))
+    Err(format!("{all}; request what {} allows, or change it", by.join(" and ")))
 }
 
 /// Containers get the defaults that they lack, and the pod says which.

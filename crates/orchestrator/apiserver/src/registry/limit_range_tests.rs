@@ -55,7 +55,7 @@ fn refused_in_the_words_of_kubernetes() {
     let both = |amount: &str| json!({"requests": {"memory": amount}, "limits": {"memory": amount}});
     assert_eq!(
         refusal(bounds.clone(), both("2Gi")),
-        "maximum memory usage per Container is 1Gi, but limit is 2Gi; ask for what limitrange/r allows, or change it"
+        "maximum memory usage per Container is 1Gi, but limit is 2Gi; request what limitrange/r allows, or change it"
     );
     assert!(
         refusal(bounds, both("50Mi")).starts_with("minimum memory usage per Container is 100Mi, but request is 50Mi; ")

@@ -1,4 +1,4 @@
-//! What a pod may ask of other pods' places: to be near them, away from them, or spread like them.
+//! Validation of pod affinity, anti-affinity and topology spread constraints.
 
 use crate::error::Cause;
 use crate::names;

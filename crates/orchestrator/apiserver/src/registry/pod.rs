@@ -1,4 +1,4 @@
-//! What a new pod gets where its author said nothing.
+//! Defaults for pods.
 
 use crate::object::{child, default, list, text};
 use serde_json::{Map, Value, json};
@@ -71,8 +71,8 @@ pub(super) fn default_template(template: &mut Value) {
     }
 }
 
-/// Unless it says otherwise, a pod stays five minutes on a node that is not ready, and ten seconds on one that has fallen
-/// silent, if somebody will make another (decision 0106).
+/// Default tolerations: five minutes on a node that is not ready, and ten seconds on an unreachable node if a controller will
+/// replace the pod (decision 0106).
 fn tolerate(spec: &mut Map<String, Value>, owned: bool) {
     let tolerations = spec.entry("tolerations").or_insert_with(|| json!([]));
     let Some(tolerations) = tolerations.as_array_mut() else { return };

@@ -1,4 +1,4 @@
-//! What of a pod only its node would stumble over, or would pass over in silence, refused while its author still looks.
+//! Rejects at admission the pod fields that the node would otherwise fail on or silently ignore.
 
 use crate::error::Cause;
 use crate::object::{list, text};
@@ -22,7 +22,7 @@ const IN_VARIABLES: &[&str] = &[
 ];
 const IN_FILES: &[&str] =
     &["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
-const LEFT_OUT: &str = "the nodes of this cluster do not do this: leave it out";
+const LEFT_OUT: &str = "not supported by this cluster's nodes: remove the field";
 
 pub(super) fn validate(spec: &Value, causes: &mut Vec<Cause>) {
     for field in
@@ -130,7 +130,7 @@ fn resources(container: &Value, path: &str, causes: &mut Vec<Cause>) {
     }
 }
 
-/// Of a pod or of a container. A protection that is asked for and not given is worse than a refusal.
+/// Validates a pod's or container's security context. Rejecting a protection is better than silently not providing it.
 fn security(context: &Value, path: &str, causes: &mut Vec<Cause>) {
     for field in ["runAsUser", "runAsGroup", "fsGroup"] {
         between(context, path, field, (0, i32::MAX.into()), causes);

@@ -1,4 +1,4 @@
-//! What a pod must obey, and what of it may change.
+//! Validation of pods and pod updates.
 
 use super::metadata::check_labels;
 use super::{placement_rules, pod_details};

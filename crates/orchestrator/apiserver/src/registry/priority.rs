@@ -1,4 +1,4 @@
-//! Priority classes: a name for how important pods are, and what a new pod gets from the class it names.
+//! PriorityClasses, and the admission step that sets a new pod's priority from its class.
 
 use super::columns::{age, column, or_unset, typed};
 use super::table::PLAIN;
@@ -79,7 +79,7 @@ fn validate(class: &Value, causes: &mut Vec<Cause>) {
     let own = name(class);
     match SYSTEM.iter().find(|(system, ..)| *system == own) {
         Some((_, fixed, _)) if value_of(class) != *fixed || is_default(class) => {
-            let why = format!("{own} belongs to the system: its value is {fixed}, and it is no default");
+            let why = format!("{own} is a system class: its value must be {fixed}, and it cannot be the default");
             causes.push(Cause::forbidden("metadata.name", why));
         }
         None if own.starts_with("system-") => {
@@ -99,11 +99,11 @@ fn validate(class: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// Pods have copied both already.
+/// Value and preemption policy are immutable, because pods have copied them.
 fn validate_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     for field in ["value", "preemptionPolicy"] {
         if new[field] != old[field] {
-            let why = "may not be changed in an update: delete the class and create it anew";
+            let why = "may not be changed in an update: delete the class and create it again";
             causes.push(Cause::forbidden(field, why));
         }
     }
@@ -113,8 +113,7 @@ fn validate_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
 pub(super) fn check_default(class: &Value, classes: &[Value]) -> Vec<Cause> {
     let other = classes.iter().find(|other| is_default(other) && name(other) != name(class));
     let other = other.filter(|_| is_default(class)).map(name);
-    let why =
-        |other: &str| format!("PriorityClass {other} is already marked as globalDefault: take the mark from it first");
+    let why = |other: &str| format!("PriorityClass {other} is already marked as globalDefault: unset that first");
     other.map(|other| Cause::forbidden("globalDefault", why(other))).into_iter().collect()
 }
 
@@ -144,8 +143,7 @@ pub(super) fn admit(pod: &mut Value, classes: &[Value]) -> Vec<Cause> {
         [("priority", json!(value), json!(0)), ("preemptionPolicy", json!(policy), json!(PREEMPTS))]
     {
         if let Some(given) = spec.get(field).filter(|given| **given != wanted && **given != unsaid) {
-            let why =
-                format!("a pod gets it from its PriorityClass, here {wanted}: leave it out, or name another class");
+            let why = format!("the pod's PriorityClass sets this to {wanted}: remove the field, or name another class");
             causes.push(Cause::invalid(format!("spec.{field}"), given, why));
         }
         spec.insert(field.to_owned(), wanted);

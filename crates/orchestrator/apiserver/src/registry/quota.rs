@@ -1,6 +1,6 @@
-//! ResourceQuotas: what they may limit, what they show, and whether they have room for one more object.
+//! ResourceQuotas: validation, columns, and charging for an object.
 //!
-//! What an object costs is the business of `cairn-quota`, which the controller that counts again uses too.
+//! `cairn-quota` computes an object's usage, for this module and for the quota controller.
 
 use super::columns::{age, column};
 use super::table::PLAIN;
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 const SCOPES: [&str; 5] = ["BestEffort", "NotBestEffort", "NotTerminating", "PriorityClass", "Terminating"];
 const OPPOSITES: [[&str; 2]; 2] = [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]];
-/// What each container has to say where a quota limits it: by its name in the quota, the half and the resource.
+/// What each container must specify if a quota limits it: the quota's name for it, `requests` or `limits`, and the resource.
 const STATED: [(&str, &str, &str); 6] = [
     ("cpu", "requests", "cpu"),
     ("limits.cpu", "limits", "cpu"),
@@ -57,7 +57,7 @@ fn kind(resource: &Resource) -> Kind<'static> {
     Kind { group: resource.group, plural: resource.plural }
 }
 
-/// Whether quotas may count a kind. Events go by themselves, and must not be refused for want of room.
+/// Whether quotas may count a kind. Events expire by themselves and must never be rejected by a quota.
 fn is_counted(resource: &Resource) -> bool {
     resource.namespaced && resource.ttl.is_none()
 }
@@ -100,7 +100,7 @@ fn check_counted(asked: Kind<'_>) -> Result<(), String> {
         return Ok(());
     }
     let near = counted.find(|row| row.plural == asked.plural);
-    let advice = near.map_or("leave it out".to_owned(), |row| format!("use {}", kind(row).counted_as()));
+    let advice = near.map_or("remove the entry".to_owned(), |row| format!("use {}", kind(row).counted_as()));
     Err(format!("this cluster has no such kind to count; {advice}"))
 }
 
@@ -159,7 +159,7 @@ fn validate_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
 /// Why a quota does not let an object in.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// It has no room for it, or cannot know what it takes.
+    /// The quota would be exceeded, or the object's usage cannot be determined.
     Full(String),
     /// What its namespace uses has not been counted yet: soon it will be.
     Uncounted(String),
@@ -193,7 +193,7 @@ pub(crate) fn charge(
     let unknown: Vec<&str> = more.keys().filter(|name| !used.contains_key(*name)).map(String::as_str).collect();
     if !unknown.is_empty() {
         return Err(Refusal::Uncounted(format!(
-            "status unknown for quota: {}, resources: {}; the controllers count them when a quota is new: see that they run",
+            "status unknown for quota: {}, resources: {}; the controllers compute the usage of a new quota: check that they are running",
             name(quota),
             unknown.join(",")
         )));
@@ -206,7 +206,7 @@ pub(crate) fn charge(
             each.join(",")
         };
         return Err(Refusal::Full(format!(
-            "exceeded quota: {own}, requested: {}, used: {}, limited: {}; ask for less, delete what is not needed, or raise \
+            "exceeded quota: {own}, requested: {}, used: {}, limited: {}; request less, delete what is not needed, or raise \
             spec.hard of resourcequota/{own}",
             shown(&more),
             shown(&used),
@@ -221,7 +221,7 @@ pub(crate) fn charge(
     Ok(Some(charged))
 }
 
-/// A container that says nothing of the cpu or memory that is limited takes nobody knows how much.
+/// Rejects a container that does not specify a resource that the quota limits, since its usage would be unknown.
 fn check_stated(quota: &Value, pod: &Value) -> Result<(), Refusal> {
     let containers = || list(pod, "/spec/containers").iter().chain(list(pod, "/spec/initContainers"));
     let mut missing = Vec::new();
@@ -239,7 +239,7 @@ fn check_stated(quota: &Value, pod: &Value) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::Full(format!(
-        "failed quota: {}: must specify {}; say it there, or have a LimitRange with defaults in the namespace",
+        "failed quota: {}: must specify {}; set these in the pod, or add a LimitRange with defaults to the namespace",
         name(quota),
         missing.join("; ")
     )))

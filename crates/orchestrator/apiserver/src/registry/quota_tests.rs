@@ -65,8 +65,8 @@ fn names_and_scopes_must_make_sense() {
         ("podss", "must be a standard resource for quota"),
         ("count/deployments", "use count/deployments.apps"),
         ("count/pods.core", "use count/pods"),
-        ("count/widgets.storage.k8s.io", "leave it out"),
-        ("count/events", "leave it out"),
+        ("count/widgets.storage.k8s.io", "remove the entry"),
+        ("count/events", "remove the entry"),
     ] {
         let said = wrong(json!({"hard": {name: "1"}}));
         assert!(

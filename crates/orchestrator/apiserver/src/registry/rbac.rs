@@ -1,4 +1,4 @@
-//! Roles and who has them, as objects: rows, defaults, rules and cells. What they mean is in `access`.
+//! Defaults, validation and columns for roles and bindings. They are evaluated in `access`.
 
 use super::columns::{age, column, or_none, wide};
 use super::table::PLAIN;
@@ -113,7 +113,7 @@ fn validate_role(role: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// A role that can be meant, and subjects that can be somebody.
+/// Validates the role reference and the subjects.
 fn validate_binding(binding: &Value, causes: &mut Vec<Cause>) {
     let role = &binding["roleRef"];
     let kinds: &[&str] = if namespace(binding).is_empty() { &["ClusterRole"] } else { &["Role", "ClusterRole"] };
@@ -151,7 +151,7 @@ fn validate_binding(binding: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// Who has a role may change; which role it is may not, as it was weighed when the binding was made.
+/// Subjects may change. The role may not, because the escalation check was made for it.
 fn validate_binding_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     if new["roleRef"] != old["roleRef"] {
         causes.push(Cause::invalid("roleRef", &new["roleRef"], "cannot change roleRef"));

@@ -1,4 +1,4 @@
-//! Services and EndpointSlices: defaults, rules, and the giving of addresses and node ports.
+//! Services and EndpointSlices: defaults, validation, and allocation of addresses and node ports.
 
 use crate::error::Cause;
 use crate::names;
@@ -21,12 +21,12 @@ pub(super) fn name_rule(text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Nobody has given it an address for callers from outside yet.
+/// A new Service has no load balancer address.
 pub(super) fn new_service(service: &mut Value) {
     service["status"] = json!({"loadBalancer": {}});
 }
 
-/// A Service has an address inside of the cluster and hands on to the port that it has itself.
+/// The type defaults to ClusterIP, and `targetPort` to `port`.
 pub(super) fn default_service(service: &mut Value) {
     let spec = child(service, "spec");
     default(spec, "type", "ClusterIP");
@@ -73,7 +73,7 @@ pub(super) fn validate_service(service: &Value, causes: &mut Vec<Cause>) {
     }
     validate_balancing(service, causes);
     if !list(spec, "/externalIPs").is_empty() {
-        causes.push(Cause::forbidden("spec.externalIPs", "this cluster leads nobody to them; use LoadBalancer"));
+        causes.push(Cause::forbidden("spec.externalIPs", "external IPs are not supported; use type LoadBalancer"));
     }
     let families = list(spec, "/ipFamilies");
     if families.iter().any(|family| family != "IPv4") || spec["ipFamilyPolicy"] == "RequireDualStack" {
@@ -118,7 +118,7 @@ fn validate_balancing(service: &Value, causes: &mut Vec<Cause>) {
         causes.push(Cause::invalid("spec.loadBalancerIP", &spec["loadBalancerIP"], "must be an IPv4 address"));
     }
     if spec["healthCheckNodePort"].as_i64().is_some_and(|port| port != 0) {
-        let why = "nodes of this cluster do not answer there; the address is led to a node that has pods";
+        let why = "not supported: the load balancer address is always assigned to a node that has pods";
         causes.push(Cause::forbidden("spec.healthCheckNodePort", why));
     }
 }
@@ -169,7 +169,7 @@ fn validate_ports(ports: &[Value], causes: &mut Vec<Cause>) {
     }
 }
 
-/// The address of a Service stays, for whoever remembers it.
+/// The cluster IP is immutable, because clients may have cached it.
 pub(super) fn validate_service_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     let (asked, has) = (asked_address(new), asked_address(old));
     let keeps_one = text(new, "/spec/type") != "ExternalName" && !has.is_empty();
@@ -316,7 +316,7 @@ fn node_port(port: &Value) -> Option<(i64, String)> {
     Some((number, port.as_object().map(protocol)?))
 }
 
-/// A port without a name is called nothing, and speaks TCP.
+/// A port's name defaults to empty, and its protocol to TCP.
 pub(super) fn default_slice(slice: &mut Value) {
     for port in slice.get_mut("ports").and_then(Value::as_array_mut).into_iter().flatten() {
         let Some(port) = port.as_object_mut() else { continue };
@@ -325,7 +325,7 @@ pub(super) fn default_slice(slice: &mut Value) {
     }
 }
 
-/// Whoever is led to a slice's endpoints is led to IPv4 addresses.
+/// Only IPv4 endpoints are supported.
 pub(super) fn validate_slice(slice: &Value, causes: &mut Vec<Cause>) {
     if slice["addressType"] != "IPv4" {
         causes.push(Cause::not_supported("addressType", &slice["addressType"], &["IPv4"]));

@@ -136,7 +136,7 @@ fn class_row(object: &Value, now: Timestamp) -> Vec<Value> {
     ]
 }
 
-/// The status has a door of its own, also at the beginning.
+/// The status is a subresource, so it is dropped on creation too.
 pub(super) fn without_status(object: &mut Value) {
     if let Some(object) = object.as_object_mut() {
         object.shift_remove("status");
@@ -156,7 +156,7 @@ fn one_source(object: &Value, fields: [&str; 2], causes: &mut Vec<Cause>) {
     }
 }
 
-/// What a snapshot is made of stays.
+/// A snapshot's source is immutable.
 fn same_source(new: &Value, old: &Value, fields: [&str; 2], causes: &mut Vec<Cause>) {
     for field in fields {
         let (now, before) = (new["spec"]["source"].get(field), old["spec"]["source"].get(field));

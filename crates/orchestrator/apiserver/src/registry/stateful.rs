@@ -1,4 +1,4 @@
-//! StatefulSets and the revisions of their templates: what they get by themselves, and what they must obey.
+//! Defaults and validation for StatefulSets and ControllerRevisions.
 
 use super::apps::{validate_selector, validate_template};
 use super::pod::default_template;
@@ -18,7 +18,9 @@ pub(super) fn set_name(text: &str) -> Result<(), String> {
     names::label(text)?;
     match text.len() {
         0..=NAME_LIMIT => Ok(()),
-        _ => Err(format!("must be no more than {NAME_LIMIT} characters: the host names of its pods are made from it")),
+        _ => {
+            Err(format!("must be no more than {NAME_LIMIT} characters: the host names of its pods are derived from it"))
+        }
     }
 }
 
@@ -99,7 +101,7 @@ fn validate_strategy(spec: &Value, causes: &mut Vec<Cause>) {
         causes.push(Cause::invalid(path, rolling, "only allowed for updateStrategy 'RollingUpdate'"));
     }
     if let Some(most) = rolling.get("maxUnavailable").filter(|most| **most != 1) {
-        let why = "one pod after the other is updated here; leave it out, or set it to 1";
+        let why = "only one pod at a time can be updated; remove the field, or set it to 1";
         causes.push(Cause::invalid(format!("{path}.maxUnavailable"), most, why));
     }
 }

@@ -1,7 +1,7 @@
-//! Claims, volumes, classes, attachments and what nodes and drivers say of themselves.
+//! Defaults and validation for claims, volumes, StorageClasses, VolumeAttachments, CSINodes and CSIDrivers.
 //!
-//! Only what the object alone shows to be wrong is refused here; what depends on the cluster is an event of the
-//! controller that meets it.
+//! Only errors that are visible in the object itself are rejected here. Controllers report those that depend on cluster state
+//! as events.
 
 use crate::error::Cause;
 use crate::names;
@@ -250,7 +250,7 @@ pub(super) fn validate_volume(volume: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// What a volume is made of stays.
+/// A volume's source, mode and node affinity are immutable.
 pub(super) fn validate_volume_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     if SOURCES.iter().any(|source| new["spec"].get(source) != old["spec"].get(source)) {
         causes.push(Cause::forbidden(
@@ -266,7 +266,7 @@ pub(super) fn validate_volume_update(new: &Value, old: &Value, causes: &mut Vec<
     }
 }
 
-/// Volumes of a class go with their claims and are made at once.
+/// Defaults to the Delete reclaim policy and Immediate binding.
 pub(super) fn default_class(class: &mut Value) {
     if let Some(class) = class.as_object_mut() {
         default(class, "reclaimPolicy", "Delete");
@@ -292,7 +292,7 @@ pub(super) fn validate_class(class: &Value, causes: &mut Vec<Cause>) {
     one_of(class, "/volumeBindingMode", "volumeBindingMode", &modes, true, causes);
 }
 
-/// What volumes have already been made by stays.
+/// The fields that volumes were provisioned with are immutable.
 pub(super) fn validate_class_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     if new.get("parameters").unwrap_or(&json!({})) != old.get("parameters").unwrap_or(&json!({})) {
         causes.push(Cause::forbidden("parameters", "updates to parameters are forbidden."));
@@ -338,7 +338,7 @@ pub(super) fn validate_attachment_update(new: &Value, old: &Value, causes: &mut 
     }
 }
 
-/// A driver attaches, for the life of its volumes, unless it says otherwise.
+/// By default a driver requires attachment and serves persistent volumes.
 pub(super) fn default_driver(driver: &mut Value) {
     let spec = child(driver, "spec");
     default(spec, "attachRequired", true);

@@ -1,4 +1,4 @@
-//! The rows.
+//! The table of built-in kinds.
 
 use super::{
     Deletion, Gate, Resource, Sub, account, apps, capacity, cluster, columns, config, daemon_set, definition,

@@ -1,4 +1,4 @@
-//! The pod template of everything that makes pods: checked as a pod is.
+//! Validation shared by all workloads: pod templates, selectors and counts.
 
 use super::metadata::check_labels;
 use super::pod_rules;
@@ -31,7 +31,7 @@ pub(super) fn validate_restart(template: &Value, path: &str, allowed: &[&str], c
 pub(super) fn validate_selector(spec: &Value, causes: &mut Vec<Cause>) {
     let wanted = map(spec, "/selector/matchLabels");
     if spec.pointer("/selector/matchExpressions").is_some() {
-        let why = "only matchLabels are served here: name the labels that the template has";
+        let why = "only matchLabels is supported: name the labels that the template has";
         causes.push(Cause::forbidden("spec.selector.matchExpressions", why));
     } else if wanted.is_none_or(serde_json::Map::is_empty) {
         let why = "empty selector is invalid: name labels that the template has";

@@ -107,7 +107,7 @@ impl Cache {
         self.moved.subscribe()
     }
 
-    /// Another one after every change.
+    /// A value that changes with every update of the cache.
     pub(crate) fn mark(&self) -> (u64, u64) {
         *self.moved.borrow()
     }
@@ -184,7 +184,7 @@ impl Cache {
                 Ok(()) => {}
                 Err(StoreError::Compacted | StoreError::Future) => reload = true,
                 Err(error) => {
-                    tracing::warn!(resource = self.resource.plural, %error, "watch of the store broke, resuming")
+                    tracing::warn!(resource = self.resource.plural, %error, "store watch failed; resuming")
                 }
             }
             if begun.elapsed() > PAUSE_LONGEST {
@@ -205,7 +205,7 @@ impl Cache {
             for kv in &page.kvs {
                 match Stored::new(self.resource, self.relative(&kv.key), kv.mod_revision, &kv.value) {
                     Ok(object) => drop(objects.insert(object.key.clone(), Arc::new(object))),
-                    Err(error) => tracing::error!(%error, "left out"),
+                    Err(error) => tracing::error!(%error, "skipping stored object that cannot be decoded"),
                 }
             }
             match page.kvs.last() {
@@ -270,7 +270,7 @@ impl Cache {
                     state.objects.insert(key, object.clone());
                     Some(object)
                 }
-                Err(error) => return tracing::error!(%error, "left out"),
+                Err(error) => return tracing::error!(%error, "skipping stored object that cannot be decoded"),
             }
         };
         if before.is_none() && after.is_none() {

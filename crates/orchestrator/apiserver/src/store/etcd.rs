@@ -24,9 +24,9 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
-/// One attempt may take this long.
+/// Timeout of one attempt.
 const ATTEMPT: Duration = Duration::from_secs(5);
-/// All attempts of one call together.
+/// Total timeout of one call, including retries.
 const PATIENCE: Duration = Duration::from_secs(12);
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -72,7 +72,7 @@ pub(crate) enum Written {
     Lost(Option<KeyValue>),
 }
 
-/// Another key that a write was decided from, and what becomes of it by the write.
+/// An additional key in a write's transaction: its expected revision and, optionally, its new value.
 #[derive(Debug, Clone)]
 pub(crate) struct Along {
     pub(crate) key: String,
@@ -107,7 +107,7 @@ impl Etcd {
         Ok(Etcd { members: Members::new(endpoints)? })
     }
 
-    /// Leads calls and watches away from members that fall silent. Does not end.
+    /// Moves calls and watches away from unresponsive members. Runs until dropped.
     pub(crate) async fn listen(&self) {
         self.members.listen().await;
     }
@@ -117,7 +117,7 @@ impl Etcd {
         self.members.cut_off.subscribe()
     }
 
-    /// Calls until it succeeds, fails for good, or patience ends; another endpoint each time.
+    /// Retries until success, a permanent error or the total timeout, on another endpoint each time.
     async fn retry<T, F, R>(&self, mut call: F) -> Result<T, StoreError>
     where
         F: FnMut(Channel) -> R,
@@ -129,7 +129,7 @@ impl Etcd {
             let status = match tokio::time::timeout(ATTEMPT, member.unless_silent(call(member.channel.clone()))).await {
                 Ok(Ok(reply)) => return Ok(reply),
                 Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("no answer in time"),
+                Err(_) => Status::deadline_exceeded("request timed out"),
             };
             if status.code() == Code::OutOfRange {
                 let compacted = status.message().contains("compacted");
@@ -150,7 +150,7 @@ impl Etcd {
             if !transient || tokio::time::Instant::now() + PAUSE > deadline {
                 return Err(StoreError::Unavailable(status.message().to_owned()));
             }
-            tracing::debug!(code = ?status.code(), message = status.message(), "store call failed, trying again");
+            tracing::debug!(code = ?status.code(), message = status.message(), "store call failed; retrying");
             self.members.leave(member);
             tokio::time::sleep(PAUSE).await;
         }
@@ -183,9 +183,8 @@ impl Etcd {
         Ok(Page { kvs: reply.kvs, more: reply.more, count: reply.count, revision })
     }
 
-    /// Writes `value` if `key` is at `expected` (0: absent), and with it all that goes along, if that is as it was seen. Of
-    /// those who decided from the same state of affairs, one writes. The others lose, though `key` may still be as they
-    /// expect it.
+    /// Writes `value` and the additional keys in one transaction, if `key` is at `expected` (0: absent) and the others are at
+    /// their expected revisions. A write can therefore lose although `key` itself is unchanged.
     pub(crate) async fn put_if(
         &self,
         key: &str,

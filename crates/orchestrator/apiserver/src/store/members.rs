@@ -1,8 +1,8 @@
-//! The members of the store: which one is asked, and which have fallen silent.
+//! Selects the store member to use, and detects unresponsive members.
 //!
-//! A member whose machine lost its power refuses nothing: calls to it wait, and its watches look like those of a quiet
-//! cluster. So each that is in use is asked for a read all the time. Pings of HTTP/2 would not do: etcd hangs up on frequent
-//! ones, and a member without a quorum answers them.
+//! A member that lost power returns no errors: calls hang, and its watches look idle. Members in use are therefore probed
+//! continuously with a read. HTTP/2 pings would not work: etcd closes connections that ping often, and a member without
+//! quorum still answers them.
 
 use bytes::Bytes;
 use cairn_proto::etcdserverpb::RangeRequest;
@@ -15,11 +15,11 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-/// Between two rounds of questions.
+/// Probe interval.
 const PULSE: Duration = Duration::from_secs(1);
-/// When one that is in use takes longer, all are asked.
+/// If a member in use takes longer than this, all members are probed.
 const PROMPT: Duration = Duration::from_millis(250);
-/// A member that takes longer, while another one does not, is given up.
+/// A member that takes longer than this while another responds is abandoned.
 const SILENCE: Duration = Duration::from_secs(2);
 /// When none has answered for so long, this server is cut off.
 const CUT_OFF: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ pub(super) struct Members {
 pub(super) struct Member {
     pub(super) channel: Channel,
     number: usize,
-    /// Has a receiver for each who waits for this member.
+    /// Has one receiver per call that is waiting for this member.
     silent: watch::Sender<()>,
 }
 
@@ -68,7 +68,7 @@ impl Members {
         let _ = self.current.compare_exchange(failed.number, by, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Keeps asking. Does not end.
+    /// Probes the members until dropped.
     pub(super) async fn listen(&self) {
         let mut heard = Instant::now();
         loop {
@@ -107,7 +107,7 @@ impl Member {
         tokio::select! {
             biased;
             answer = answer => answer,
-            _ = silent.changed() => Err(Status::unavailable("the member has fallen silent")),
+            _ = silent.changed() => Err(Status::unavailable("the store member is not responding")),
         }
     }
 

@@ -1,5 +1,4 @@
-//! What the author of a schema is told: a structural schema says the type of everything, and uses no word that is not
-//! acted upon.
+//! Validates that a schema is structural: everything has a type, and only supported keywords are used.
 
 use super::{inner, says};
 use crate::error::Cause;
@@ -8,7 +7,7 @@ use regex::Regex;
 use serde_json::Value;
 
 const TYPES: [&str; 6] = ["array", "boolean", "integer", "number", "object", "string"];
-/// Words that are read, or that are for people.
+/// The supported keywords, including those that are only documentation.
 const WORDS: [&str; 37] = [
     "additionalProperties",
     "allOf",
@@ -67,7 +66,7 @@ pub(crate) fn speaks_cel(schema: &Value) -> bool {
 fn one(schema: &Value, path: &str, typed: bool, causes: &mut Vec<Cause>) {
     for word in schema.as_object().into_iter().flatten().map(|(word, _)| word) {
         if !WORDS.contains(&word.as_str()) {
-            causes.push(Cause::forbidden(format!("{path}.{word}"), "a structural schema does not have this"));
+            causes.push(Cause::forbidden(format!("{path}.{word}"), "not allowed in a structural schema"));
         }
     }
     if says(schema, "uniqueItems") {

@@ -1,5 +1,5 @@
-//! A schema as the server's other rooms see fields: what owns, merges and keys them. What the table of messages cannot
-//! say (a list of lists, a map of objects) is one value to them, owned and replaced whole.
+//! Converts a schema into the field descriptions used for ownership, merging and list keys. A type that they cannot express
+//! (a list of lists, a map of objects) becomes one atomic value.
 
 use super::{Structure, is_typing};
 use crate::object::{list, map, text};

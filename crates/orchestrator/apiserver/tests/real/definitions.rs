@@ -1,4 +1,4 @@
-//! Kinds of one's own, as their authors and users meet them through kubectl.
+//! Custom resources, as their authors and users work with them through kubectl.
 
 use crate::stand::{Server, Stand};
 use serde_json::{Value, json};
@@ -55,7 +55,7 @@ async fn a_kind_of_ones_own_from_definition_to_deletion() {
         assert!(said.contains(expect), "{said}");
     }
 
-    // Spec, status and scale have doors of their own; another version shows the same object.
+    // Spec, status and scale have separate endpoints; another version shows the same object.
     stand.kubectl("scale plan nightly --replicas=5").await;
     stand.kubectl(r#"patch plan nightly --subresource=status --type=merge -p {"status":{"copies":4}}"#).await;
     let both = "-o jsonpath={.apiVersion},{.spec.copies},{.status.copies}";
@@ -73,7 +73,7 @@ async fn a_kind_of_ones_own_from_definition_to_deletion() {
     stand.ready().await;
     assert_eq!(stand.kubectl("get plans -o name").await, "plan.example.com/nightly\n");
 
-    // The definition waits for its objects, and they for whoever holds them.
+    // The definition waits for its objects, and they wait for their finalizers.
     stand.kubectl(r#"patch plan nightly --type=merge -p {"metadata":{"finalizers":["example.com/held"]}}"#).await;
     stand.kubectl("delete crd plans.example.com --wait=false").await;
     let late = PLAN.replace("nightly", "late");

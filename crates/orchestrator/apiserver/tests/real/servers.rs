@@ -1,5 +1,5 @@
-//! Two servers on one store, and clients that go from one to the other. The second reaches the store by relays, which
-//! stand for members: they fall silent, or bring the news of watches late.
+//! Two servers on one store, with clients that switch between them. The second reaches the store through relays that simulate
+//! members: they can stop responding or delay watch events.
 
 use crate::stand::{PATIENCE, Server, Stand};
 use futures::{AsyncBufReadExt as _, StreamExt as _, stream::BoxStream};

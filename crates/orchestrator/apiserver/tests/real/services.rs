@@ -1,4 +1,4 @@
-//! Services get addresses and node ports, each its own, whoever asks at the same time.
+//! Services get unique addresses and node ports, even when created concurrently.
 
 use crate::stand::Stand;
 use k8s_openapi::api::core::v1::Service;

@@ -1,4 +1,4 @@
-//! Logs and exec: kubectl at one end, a node's HTTPS door (made here) at the other, the server in between.
+//! Logs and exec, proxied by the server between kubectl and a fake node HTTPS endpoint.
 
 use crate::stand::Stand;
 use futures::{SinkExt, StreamExt};

@@ -28,7 +28,7 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// Starts one and waits until it listens; another port where somebody was faster.
+    /// Starts one and waits until it listens. Tries another port if the first was taken.
     pub(crate) fn start(dir: &Path) -> Etcd {
         for attempt in 0..5 {
             let free = || TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr()).expect("a free port");
