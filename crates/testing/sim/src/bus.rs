@@ -95,31 +95,31 @@ pub(crate) enum Body {
 pub(crate) enum Event {
     Deliver {
         from: Node,
-        from_life: u32,
+        from_boot: u32,
         to: Node,
-        to_life: u32,
+        to_boot: u32,
         body: Body,
     },
     /// The connection was refused.
     Refused {
         at: Node,
-        life: u32,
+        boot: u32,
         peer: Node,
     },
     /// The other end died.
     Reset {
         at: Node,
-        life: u32,
+        boot: u32,
         peer: Node,
     },
     Timer {
         at: Node,
-        life: u32,
+        boot: u32,
         serial: u64,
     },
     Disk {
         osd: usize,
-        life: u32,
+        boot: u32,
         job: u64,
     },
     Fault(Fault),
@@ -151,7 +151,7 @@ impl Event {
 
 /// The current rates of network faults.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Weather {
+pub(crate) struct NetworkFaults {
     /// Per mille of messages lost.
     pub(crate) drop: u64,
     /// Per mille of messages that arrive twice.
@@ -172,12 +172,12 @@ pub(crate) struct Bus {
     vacant: Vec<usize>,
     serial: u64,
     pub(crate) rng: Rng,
-    pub(crate) weather: Weather,
+    pub(crate) network_faults: NetworkFaults,
     /// Directed cuts; counted, because faults overlap.
     cuts: BTreeMap<(Node, Node), u32>,
     /// Extra delay per direction.
     lags: BTreeMap<(Node, Node), Nanos>,
-    lives: BTreeMap<Node, (u32, bool)>,
+    boots: BTreeMap<Node, (u32, bool)>,
     last: BTreeMap<(Node, Node), Nanos>,
     trace: u64,
     pub(crate) stats: Stats,
@@ -193,10 +193,10 @@ impl Bus {
             vacant: Vec::new(),
             serial: 0,
             rng,
-            weather: Weather::default(),
+            network_faults: NetworkFaults::default(),
             cuts: BTreeMap::new(),
             lags: BTreeMap::new(),
-            lives: BTreeMap::new(),
+            boots: BTreeMap::new(),
             last: BTreeMap::new(),
             trace: 0,
             stats: Stats::default(),
@@ -245,19 +245,19 @@ impl Bus {
         }
     }
 
-    pub(crate) fn set_life(&mut self, node: Node, life: u32, alive: bool) {
-        self.lives.insert(node, (life, alive));
+    pub(crate) fn set_boot(&mut self, node: Node, boot: u32, alive: bool) {
+        self.boots.insert(node, (boot, alive));
     }
 
-    pub(crate) fn life(&self, node: Node) -> Option<u32> {
-        self.lives.get(&node).filter(|(_, alive)| *alive).map(|(life, _)| *life)
+    pub(crate) fn boot(&self, node: Node) -> Option<u32> {
+        self.boots.get(&node).filter(|(_, alive)| *alive).map(|(boot, _)| *boot)
     }
 
     pub(crate) fn cut(&mut self, from: Node, to: Node) {
         *self.cuts.entry((from, to)).or_default() += 1;
     }
 
-    pub(crate) fn mend(&mut self, from: Node, to: Node) {
+    pub(crate) fn uncut(&mut self, from: Node, to: Node) {
         if let Some(count) = self.cuts.get_mut(&(from, to)) {
             *count -= 1;
             if *count == 0 {
@@ -279,10 +279,10 @@ impl Bus {
         !self.cuts.is_empty() || !self.lags.is_empty()
     }
 
-    pub(crate) fn mend_all(&mut self) {
+    pub(crate) fn uncut_all(&mut self) {
         self.cuts.clear();
         self.lags.clear();
-        self.weather = Weather::default();
+        self.network_faults = NetworkFaults::default();
     }
 
     pub(crate) fn is_cut(&self, from: Node, to: Node) -> bool {
@@ -290,21 +290,21 @@ impl Bus {
     }
 
     fn latency(&mut self) -> Nanos {
-        let slow = self.weather.delay;
+        let slow = self.network_faults.delay;
         if slow > 0 && self.rng.chance(slow) {
-            return self.rng.between(MS, self.weather.delay_max);
+            return self.rng.between(MS, self.network_faults.delay_max);
         }
         self.rng.between(50_000, 400_000)
     }
 
     /// Sends a message between the current incarnations of two nodes.
     pub(crate) fn send(&mut self, from: Node, to: Node, body: Body) {
-        let Some(from_life) = self.life(from) else { return };
+        let Some(from_boot) = self.boot(from) else { return };
         self.stats.messages += 1;
-        let Some(to_life) = self.life(to) else {
+        let Some(to_boot) = self.boot(to) else {
             if !self.is_cut(from, to) && !self.is_cut(to, from) {
                 let delay = self.latency();
-                self.after(delay, Event::Refused { at: from, life: from_life, peer: to });
+                self.after(delay, Event::Refused { at: from, boot: from_boot, peer: to });
             }
             return;
         };
@@ -312,7 +312,7 @@ impl Bus {
             self.stats.cut += 1;
             return;
         }
-        let (drop, twice) = (self.weather.drop, self.weather.twice);
+        let (drop, twice) = (self.network_faults.drop, self.network_faults.twice);
         if drop > 0 && self.rng.chance(drop) {
             self.stats.dropped += 1;
             return;
@@ -322,32 +322,32 @@ impl Bus {
         for (copy, body) in std::iter::repeat_n(body, copies).enumerate() {
             let mut at = self.now + self.latency() + lag;
             let last = self.last.entry((from, to)).or_default();
-            if !self.weather.reorder && copy == 0 {
+            if !self.network_faults.reorder && copy == 0 {
                 at = at.max(*last + 1);
                 *last = at;
             }
-            let event = Event::Deliver { from, from_life, to, to_life, body };
+            let event = Event::Deliver { from, from_boot, to, to_boot, body };
             self.at(at, event);
         }
     }
 
     /// Simulates a middlebox that refuses connections on behalf of a running OSD.
     pub(crate) fn forge_refusal(&mut self, peer: Node) {
-        let others = self.lives.iter().filter(|(node, (_, alive))| **node != peer && *alive);
-        for (at, life) in others.map(|(node, (life, _))| (*node, *life)).collect::<Vec<_>>() {
+        let others = self.boots.iter().filter(|(node, (_, alive))| **node != peer && *alive);
+        for (at, boot) in others.map(|(node, (boot, _))| (*node, *boot)).collect::<Vec<_>>() {
             let delay = self.latency();
-            self.after(delay, Event::Refused { at, life, peer });
+            self.after(delay, Event::Refused { at, boot, peer });
         }
     }
 
     /// Resets the connections of a dead daemon at every peer whose link is not cut.
     pub(crate) fn reset_connections(&mut self, dead: Node) {
-        let others = self.lives.iter().filter(|(node, (_, alive))| **node != dead && *alive);
-        let others = others.map(|(node, (life, _))| (*node, *life)).collect::<BTreeSet<_>>();
-        for (at, life) in others {
+        let others = self.boots.iter().filter(|(node, (_, alive))| **node != dead && *alive);
+        let others = others.map(|(node, (boot, _))| (*node, *boot)).collect::<BTreeSet<_>>();
+        for (at, boot) in others {
             if !self.is_cut(dead, at) {
                 let delay = self.latency();
-                self.after(delay, Event::Reset { at, life, peer: dead });
+                self.after(delay, Event::Reset { at, boot, peer: dead });
             }
         }
     }

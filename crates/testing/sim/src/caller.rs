@@ -10,7 +10,7 @@ use prost::Message as _;
 use crate::bus::{Body, Bus, MS, Nanos, Node};
 
 /// An unanswered call is retried at the next member after this long.
-const PATIENCE: Nanos = 400 * MS;
+const RETRY_AFTER: Nanos = 400 * MS;
 
 /// One node's session with the metadata service.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ impl<T> Caller<T> {
     }
 
     /// Switches to the next member.
-    pub(crate) fn turn_away(&mut self) {
+    pub(crate) fn switch_member(&mut self) {
         self.target = (self.target + 1) % self.members;
     }
 
@@ -76,15 +76,15 @@ impl<T> Caller<T> {
 
     /// Retries unanswered calls.
     pub(crate) fn tick(&mut self, bus: &mut Bus) {
-        let due = |at: Nanos| bus.now.saturating_sub(at) >= PATIENCE;
+        let due = |at: Nanos| bus.now.saturating_sub(at) >= RETRY_AFTER;
         if !self.open.values().any(|(_, at, _)| due(*at)) {
             return;
         }
-        self.turn_away();
+        self.switch_member();
         let member = self.member();
         let now = bus.now;
         for (seq, (bytes, at, _)) in &mut self.open {
-            if now.saturating_sub(*at) >= PATIENCE {
+            if now.saturating_sub(*at) >= RETRY_AFTER {
                 *at = now;
                 bus.send(self.node, member, Body::Ask { session: self.session, seq: *seq, command: bytes.clone() });
             }

@@ -26,7 +26,7 @@ use crate::caller::Caller;
 use crate::history::{Block, History};
 use crate::osd::Directory;
 use crate::profile::Profile;
-use crate::tenant::{Got, Tenant};
+use crate::tenant::{Tenant, TenantResponse};
 
 /// Maximum number of operations in flight.
 const WINDOW: usize = 4;
@@ -77,7 +77,7 @@ enum Asked {
 pub(crate) type Taken = (VolumeId, SnapId, Nanos);
 
 #[derive(Debug)]
-enum Holding {
+enum AttachState {
     Nothing,
     Asking,
     /// The attachment is committed in Raft, but its fence may not be in effect yet.
@@ -103,7 +103,7 @@ pub(crate) struct ClientHost {
     pub(crate) volume: Option<VolumeId>,
     /// The volume is attached in shared mode.
     pub(crate) shared: bool,
-    holding: Holding,
+    attach_state: AttachState,
     caller: Caller<Asked>,
     session: u128,
     pub(crate) generation: u64,
@@ -163,7 +163,7 @@ impl ClientHost {
             profile,
             volume: None,
             shared: false,
-            holding: Holding::Nothing,
+            attach_state: AttachState::Nothing,
             caller: Caller::new(Node::Client(index), 0xc11e_0000 + index as u128, members),
             session: 0,
             generation: 0,
@@ -204,31 +204,33 @@ impl ClientHost {
     }
 
     /// Describes the attachment state, for failure messages.
-    pub(crate) fn holding(&self) -> String {
-        match &self.holding {
-            Holding::Nothing => "no volume attached".to_owned(),
-            Holding::Asking => format!("attaching {:?}", self.volume),
-            Holding::Fencing { reply } => format!("waiting for the fence of {reply:?}"),
-            Holding::Working { .. } => format!("doing I/O on {:?}", self.volume),
+    pub(crate) fn attach_state(&self) -> String {
+        match &self.attach_state {
+            AttachState::Nothing => "no volume attached".to_owned(),
+            AttachState::Asking => format!("attaching {:?}", self.volume),
+            AttachState::Fencing { reply } => format!("waiting for the fence of {reply:?}"),
+            AttachState::Working { .. } => format!("doing I/O on {:?}", self.volume),
         }
     }
 
     pub(crate) fn is_working(&self) -> bool {
-        matches!(self.holding, Holding::Working { .. })
+        matches!(self.attach_state, AttachState::Working { .. })
     }
 
-    pub(crate) fn holds_nothing(&self) -> bool {
-        matches!(self.holding, Holding::Nothing)
+    pub(crate) fn is_detached(&self) -> bool {
+        matches!(self.attach_state, AttachState::Nothing)
     }
 
     /// The size of the attached volume, in blocks.
     pub(crate) fn blocks(&self) -> u64 {
-        if let Holding::Working { core } = &self.holding { core.size() / u64::from(BLOCK_SIZE) } else { 0 }
+        if let AttachState::Working { core } = &self.attach_state { core.size() / u64::from(BLOCK_SIZE) } else { 0 }
     }
 
     /// Tells the client that a volume has grown.
     pub(crate) fn grow(&mut self, volume: VolumeId, size: u64) {
-        if let (Holding::Working { core }, true) = (&mut self.holding, self.volume == Some(volume) && !self.views) {
+        if let (AttachState::Working { core }, true) =
+            (&mut self.attach_state, self.volume == Some(volume) && !self.views)
+        {
             core.handle_size(size);
         }
     }
@@ -243,9 +245,9 @@ impl ClientHost {
     }
 
     pub(crate) fn start(&mut self, bus: &mut Bus) {
-        bus.set_life(self.node(), 1, true);
+        bus.set_boot(self.node(), 1, true);
         let serial = u64::MAX;
-        bus.after(PULSE, Event::Timer { at: self.node(), life: 1, serial });
+        bus.after(PULSE, Event::Timer { at: self.node(), boot: 1, serial });
     }
 
     /// Attaches a volume, taking it over from any other client. With `shared`, joins the clients that already share it.
@@ -267,7 +269,7 @@ impl ClientHost {
             address: String::new(),
         };
         self.caller.call(bus, Payload::Attach(request), Asked::Attach);
-        self.holding = Holding::Asking;
+        self.attach_state = AttachState::Asking;
     }
 
     /// Detaches the volume and abandons in-flight operations. Does nothing during an attach, which would leak the attachment.
@@ -279,13 +281,13 @@ impl ClientHost {
         let volume = Some(VolumeRef { by: Some(volume_ref::By::Id(volume.0)) });
         let request = DetachRequest { volume, generation: self.generation, ..DetachRequest::default() };
         self.caller.call(bus, Payload::Detach(request), Asked::Other);
-        self.holding = Holding::Nothing;
+        self.attach_state = AttachState::Nothing;
         self.ops.clear();
         self.links.clear();
     }
 
     /// Releases the parents of a fully flattened clone, and continues without them.
-    fn let_go_of_parents(&mut self, bus: &mut Bus, volume: VolumeId) {
+    fn detach_from_parents(&mut self, bus: &mut Bus, volume: VolumeId) {
         bus.stats.sometimes("a clone lets go of its parents");
         let completed = Completed::Flatten.into();
         let of = Some(VolumeRef { by: Some(volume_ref::By::Id(volume.0)) });
@@ -308,14 +310,14 @@ impl ClientHost {
     pub(crate) fn renew(&mut self, bus: &mut Bus) {
         let (Some(volume), true) = (self.volume, self.is_working()) else { return };
         bus.stats.sometimes("a session is followed by another on its node");
-        let orphans = self.under_way();
+        let orphans = self.in_flight();
         self.ops.clear();
         self.links.clear();
         self.take(bus, volume, self.shared);
         self.orphans = orphans;
     }
 
-    fn under_way(&self) -> Vec<(Block, usize)> {
+    fn in_flight(&self) -> Vec<(Block, usize)> {
         self.ops.values().flat_map(|running| running.blocks.iter().copied()).collect()
     }
 
@@ -326,7 +328,7 @@ impl ClientHost {
         }
         // This client may have no generation yet. It is compared when it arrives.
         self.superseded = self.superseded.max(generation);
-        if self.is_superseded() { self.under_way() } else { Vec::new() }
+        if self.is_superseded() { self.in_flight() } else { Vec::new() }
     }
 
     fn is_superseded(&self) -> bool {
@@ -337,18 +339,18 @@ impl ClientHost {
         if serial == u64::MAX {
             self.caller.tick(bus);
             self.tenant.iter_mut().for_each(Tenant::handle_pulse);
-            if let Holding::Fencing { reply } = &self.holding {
+            if let AttachState::Fencing { reply } = &self.attach_state {
                 let (pool, epoch) = (reply.volume.as_ref().map_or(0, |volume| volume.pool), Epoch(reply.epoch));
                 self.ask += 1;
                 let member = self.caller.member();
                 bus.send(self.node(), member, Body::Fence { pool: PoolId(pool), epoch, ask: self.ask });
                 if self.ask.is_multiple_of(3) {
-                    self.caller.turn_away();
+                    self.caller.switch_member();
                 }
             }
             if bus.now.saturating_sub(self.map_at) > SECOND {
                 self.map_at = bus.now;
-                self.caller.turn_away();
+                self.caller.switch_member();
                 self.watch(bus);
             }
             if self.views {
@@ -358,10 +360,10 @@ impl ClientHost {
             for osd in silent {
                 self.dial(bus, directory, osd);
             }
-            bus.after(PULSE, Event::Timer { at: self.node(), life: 1, serial });
+            bus.after(PULSE, Event::Timer { at: self.node(), boot: 1, serial });
         } else if serial == self.timer_serial {
             self.timer_at = None;
-            if let Holding::Working { core } = &mut self.holding {
+            if let AttachState::Working { core } = &mut self.attach_state {
                 core.handle_timeout(Duration::from_nanos(bus.now));
             }
         }
@@ -388,17 +390,17 @@ impl ClientHost {
                 let missed = self.profile.missed_maps > 0 && bus.rng.chance(self.profile.missed_maps);
                 if map.epoch > self.map.epoch && !missed {
                     self.map = map;
-                    if let Holding::Working { core } = &mut self.holding {
+                    if let AttachState::Working { core } = &mut self.attach_state {
                         core.handle_map(now, Arc::clone(&self.map));
                     }
                 }
             }
             Body::Answer { session, seq, reply } => self.answered(bus, session, seq, &reply),
-            Body::NotTaken => self.caller.turn_away(),
+            Body::NotTaken => self.caller.switch_member(),
             Body::FenceHolds { ask, holds } if holds && ask == self.ask => self.begin(bus),
             Body::Dialled { link } => {
                 let found = self.links.iter_mut().find(|(_, known)| known.serial == link && !known.up);
-                if let (Some((osd, link)), Holding::Working { core }) = (found, &mut self.holding) {
+                if let (Some((osd, link)), AttachState::Working { core }) = (found, &mut self.attach_state) {
                     link.up = true;
                     core.handle_link_up(now, *osd);
                 }
@@ -406,7 +408,7 @@ impl ClientHost {
             Body::Reply { link, reply } => {
                 self.count_stale_reply(bus, &reply);
                 let osd = self.links.iter().find(|(_, known)| known.serial == link && known.up).map(|(osd, _)| *osd);
-                if let (Some(osd), Holding::Working { core }) = (osd, &mut self.holding) {
+                if let (Some(osd), AttachState::Working { core }) = (osd, &mut self.attach_state) {
                     core.handle_reply(now, osd, reply);
                 }
             }
@@ -420,18 +422,18 @@ impl ClientHost {
     fn answered(&mut self, bus: &mut Bus, session: u128, seq: u64, reply: &CommandReply) {
         let asked = self.caller.answered(session, seq);
         if let (Some(Asked::Tenant), Some(tenant)) = (asked, &self.tenant) {
-            tenant.give(Got::Answer(reply.result.clone().map(Box::new)));
+            tenant.give(TenantResponse::Answer(reply.result.clone().map(Box::new)));
         }
         if asked == Some(Asked::Snapshot) {
             self.taking = false;
         }
-        if asked != Some(Asked::Attach) || !matches!(self.holding, Holding::Asking) {
+        if asked != Some(Asked::Attach) || !matches!(self.attach_state, AttachState::Asking) {
             return;
         }
         match &reply.result {
             Some(Answer::Attach(reply)) => {
                 bus.say(|| format!("client {} attached g{} at e{}", self.index, reply.generation, reply.epoch));
-                self.holding = Holding::Fencing { reply: Box::new(reply.clone()) };
+                self.attach_state = AttachState::Fencing { reply: Box::new(reply.clone()) };
             }
             other => self.failure = Some(format!("attach was refused: {other:?}")),
         }
@@ -439,7 +441,7 @@ impl ClientHost {
 
     /// Starts I/O, now that the fence is in effect.
     fn begin(&mut self, bus: &mut Bus) {
-        let Holding::Fencing { reply } = &self.holding else { return };
+        let AttachState::Fencing { reply } = &self.attach_state else { return };
         let Some(volume) = reply.volume.as_ref() else { return };
         let config = Config {
             session: SessionId(self.session),
@@ -465,9 +467,9 @@ impl ClientHost {
         core.handle_map(Duration::from_nanos(bus.now), Arc::clone(&self.map));
         self.links.clear();
         self.ops.clear();
-        self.holding = Holding::Working { core };
+        self.attach_state = AttachState::Working { core };
         if let Some(tenant) = &self.tenant {
-            return tenant.give(Got::Nothing);
+            return tenant.give(TenantResponse::Nothing);
         }
         self.took_over = true;
         for _ in 0..WINDOW {
@@ -479,7 +481,7 @@ impl ClientHost {
     pub(crate) fn handle_reset(&mut self, bus: &mut Bus, history: &mut History, directory: &Directory, peer: Node) {
         let Node::Osd(index) = peer else { return };
         let osd = directory.index.iter().rev().find(|(_, i)| **i == index).map(|(osd, _)| *osd);
-        if let (Some(osd), Holding::Working { core }) = (osd, &mut self.holding)
+        if let (Some(osd), AttachState::Working { core }) = (osd, &mut self.attach_state)
             && let Some(link) = self.links.get_mut(&osd)
         {
             link.up = false;
@@ -498,7 +500,7 @@ impl ClientHost {
 
     fn drain(&mut self, bus: &mut Bus, history: &mut History, directory: &Directory) {
         loop {
-            let Holding::Working { core } = &mut self.holding else { return };
+            let AttachState::Working { core } = &mut self.attach_state else { return };
             let Some(output) = core.poll_output() else { break };
             match output {
                 Output::Connect { osd, .. } => self.dial(bus, directory, osd),
@@ -527,7 +529,7 @@ impl ClientHost {
                 Output::Done { op, result } => self.done(bus, history, op, result),
             }
         }
-        let Holding::Working { core } = &mut self.holding else { return };
+        let AttachState::Working { core } = &mut self.attach_state else { return };
         core.invariants();
         if core.fatal().is_some() {
             bus.say(|| format!("client {} is fenced", self.index));
@@ -537,7 +539,7 @@ impl ClientHost {
                 self.sweep.clear();
                 self.ops.clear();
             }
-            self.holding = Holding::Nothing;
+            self.attach_state = AttachState::Nothing;
             self.volume = None;
             self.links.clear();
             return;
@@ -547,7 +549,7 @@ impl ClientHost {
             if self.timer_at.is_none_or(|set| at < set) {
                 self.timer_at = Some(at);
                 self.timer_serial += 1;
-                bus.at(at, Event::Timer { at: self.node(), life: 1, serial: self.timer_serial });
+                bus.at(at, Event::Timer { at: self.node(), boot: 1, serial: self.timer_serial });
             }
         }
     }

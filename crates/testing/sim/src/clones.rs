@@ -16,7 +16,7 @@ use crate::plan::ALONE;
 use crate::world::{Setup, World};
 
 /// Maximum length of the chain of clones.
-const MOST: usize = 2;
+const MAX_CLONES: usize = 2;
 
 /// The clones of one run.
 #[derive(Default)]
@@ -35,7 +35,7 @@ struct Made {
 }
 
 impl World {
-    pub(crate) fn tend_clones(&mut self) {
+    pub(crate) fn poll_clones(&mut self) {
         if !self.profile.clones || self.healed {
             return;
         }
@@ -46,12 +46,12 @@ impl World {
         if let (false, Some(last)) = (self.clones.held, self.clones.made.last()) {
             let volume = last.volume;
             self.clients[cloner].release(&mut self.bus);
-            if self.clients[cloner].holds_nothing() {
+            if self.clients[cloner].is_detached() {
                 self.clones.held = true;
                 self.bus.stats.sometimes("a clone is held");
                 self.clients[cloner].take(&mut self.bus, volume, false);
             }
-        } else if !self.clones.asked && self.clones.made.len() < MOST && self.bus.rng.chance(100) {
+        } else if !self.clones.asked && self.clones.made.len() < MAX_CLONES && self.bus.rng.chance(100) {
             self.clone_something();
         }
     }

@@ -42,7 +42,7 @@ pub(crate) struct Engine {
     next_job: u64,
     done: VecDeque<Done>,
     failed: bool,
-    astray: Option<Astray>,
+    astray: Option<WriteFault>,
     fails_a_write: bool,
     /// Picks the records to garble at the next start.
     garbles: Option<Rng>,
@@ -54,7 +54,7 @@ pub(crate) struct Engine {
 
 /// A fault for the next data write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Astray {
+pub(crate) enum WriteFault {
     /// The write overwrites other data.
     Elsewhere,
     /// The write is silently dropped.
@@ -156,7 +156,7 @@ impl Engine {
         let result = match self.astray {
             Some(astray) if is_data(&io.op) => {
                 self.astray = None;
-                self.lead_astray(&io.op, astray)
+                self.misdirect(&io.op, astray)
             }
             _ => io.op.perform(&self.disk, &self.pool),
         };
@@ -164,10 +164,10 @@ impl Engine {
     }
 
     /// Misdirects or drops a write, and reports success.
-    fn lead_astray(&self, op: &IoOp, astray: Astray) -> cairn_store::IoResult {
+    fn misdirect(&self, op: &IoOp, astray: WriteFault) -> cairn_store::IoResult {
         let IoOp::Write { offset, pieces, .. } = op else { return Ok(Bytes::new()) };
         let elsewhere = self.data_blocks().into_iter().find(|at| at.abs_diff(*offset) > 64 << 10);
-        if let (Astray::Elsewhere, Some(at), Some(first)) = (astray, elsewhere, pieces.first()) {
+        if let (WriteFault::Elsewhere, Some(at), Some(first)) = (astray, elsewhere, pieces.first()) {
             self.disk.write_at(at, &[first.slice(..BLOCK_SIZE as usize)])?;
         }
         Ok(Bytes::new())
@@ -201,7 +201,7 @@ impl Engine {
         self.some_data(rng, count).into_iter().for_each(|at| self.disk.inject(Injection::ReadError(at)));
     }
 
-    pub(crate) fn lead_next_astray(&mut self, astray: Astray) {
+    pub(crate) fn misdirect_next_write(&mut self, astray: WriteFault) {
         self.astray = Some(astray);
     }
 

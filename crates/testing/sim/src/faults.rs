@@ -63,11 +63,11 @@ pub(crate) enum Fault {
     /// A metadata member is killed at the given step, and restarts.
     KillMember { leader: bool, member: usize, at: Step, back: Nanos },
     /// Messages between an OSD and some others are lost, in one direction or both. `with`: a client shares its fate.
-    Isolate { osd: Pick, with: Option<usize>, from: Whom, ways: Ways, lasts: Nanos },
+    Isolate { osd: Pick, with: Option<usize>, from: Peers, direction: Direction, lasts: Nanos },
     /// Messages between two metadata members are lost.
-    SplitMembers { one: usize, other: usize, ways: Ways, lasts: Nanos },
+    SplitMembers { one: usize, other: usize, direction: Direction, lasts: Nanos },
     /// Messages between an OSD and some others are delayed, in one direction or both, without reordering.
-    Lag { osd: Pick, from: Whom, ways: Ways, delay: Nanos, lasts: Nanos },
+    Lag { osd: Pick, from: Peers, direction: Direction, delay: Nanos, lasts: Nanos },
     /// A disk takes very long.
     SlowDisk { osd: Pick, delay: Nanos, lasts: Nanos },
     /// The whole network drops, duplicates, reorders and delays messages.
@@ -90,7 +90,7 @@ pub(crate) enum Fault {
     /// An administrator scrubs every PG.
     Scrub { deep: bool },
     /// A disk misbehaves.
-    Disk { osd: Pick, what: Ill },
+    Disk { osd: Pick, what: DiskFault },
     /// Two OSDs are stopped, and each starts again on the other's disk.
     Swap { one: usize, other: usize },
     /// A middlebox refuses all connections to this OSD, although it is running.
@@ -100,7 +100,7 @@ pub(crate) enum Fault {
     /// An OSD's wall clock jumps by this many seconds.
     Jump { osd: Pick, seconds: i64 },
     /// Injects `then` when `moment` occurs in the hot PG of this volume.
-    When { moment: Moment, volume: usize, then: Box<Self> },
+    When { moment: Trigger, volume: usize, then: Box<Self> },
 }
 
 /// When a metadata member dies.
@@ -116,7 +116,7 @@ pub(crate) enum Step {
 
 /// An event that can trigger a fault. It involves a PG's primary and an OSD that is joining the PG.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Moment {
+pub(crate) enum Trigger {
     /// The primary has just asked for a member to be taken into the in-sync set.
     Joins,
     /// A backfill has just begun.
@@ -131,7 +131,7 @@ pub(crate) enum Moment {
 
 /// A disk fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ill {
+pub(crate) enum DiskFault {
     /// Bits flip in this many data blocks.
     Rot(u32),
     /// This many data blocks are unreadable until they are rewritten.
@@ -178,7 +178,7 @@ pub(crate) enum Pick {
 
 /// The other side of a cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Whom {
+pub(crate) enum Peers {
     Osds,
     OneOsd(usize),
     Members,
@@ -190,7 +190,7 @@ pub(crate) enum Whom {
 
 /// The direction of a cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ways {
+pub(crate) enum Direction {
     Both,
     Inbound,
     Outbound,
@@ -227,7 +227,7 @@ impl Fault {
             Self::KillMember { leader: true, .. } => "kill of the metadata leader",
             Self::KillMember { .. } => "kill of a metadata member",
             Self::Isolate { with: Some(_), .. } => "partition with a client",
-            Self::Isolate { ways: Ways::Both, .. } => "partition",
+            Self::Isolate { direction: Direction::Both, .. } => "partition",
             Self::Isolate { .. } => "one-way partition",
             Self::SplitMembers { .. } => "partition of metadata members",
             Self::Lag { .. } => "slow connection",
@@ -247,33 +247,33 @@ impl Fault {
             Self::Jump { .. } => "clock jump",
             Self::When { then, .. } => then.kind(),
             Self::Disk { what, .. } => match what {
-                Ill::Rot(_) => "flipped bits",
-                Ill::Unreadable(_) => "unreadable blocks",
-                Ill::Misdirected => "misdirected write",
-                Ill::Dropped => "dropped write",
-                Ill::WriteError => "write error",
-                Ill::SyncError => "sync error",
-                Ill::Full(_) | Ill::Crowded(_) => "full disk",
-                Ill::Garbled => "garbled records",
-                Ill::RottenLog => "damaged log",
-                Ill::RolledBack(_) => "rolled-back disk",
+                DiskFault::Rot(_) => "flipped bits",
+                DiskFault::Unreadable(_) => "unreadable blocks",
+                DiskFault::Misdirected => "misdirected write",
+                DiskFault::Dropped => "dropped write",
+                DiskFault::WriteError => "write error",
+                DiskFault::SyncError => "sync error",
+                DiskFault::Full(_) | DiskFault::Crowded(_) => "full disk",
+                DiskFault::Garbled => "garbled records",
+                DiskFault::RottenLog => "damaged log",
+                DiskFault::RolledBack(_) => "rolled-back disk",
             },
         }
     }
 }
 
 /// The nodes on the other side of a cut.
-pub(crate) fn others(whom: Whom, me: usize, osds: usize, members: usize, clients: usize) -> Vec<Node> {
+pub(crate) fn others(peers: Peers, me: usize, osds: usize, members: usize, clients: usize) -> Vec<Node> {
     let all_osds = (0..osds).filter(|index| *index != me).map(Node::Osd);
     let all_members = (0..members).map(Node::Meta);
     let all_clients = (0..clients).map(Node::Client);
-    match whom {
-        Whom::Osds => all_osds.collect(),
-        Whom::OneOsd(index) => all_osds.filter(|node| *node == Node::Osd(index)).collect(),
-        Whom::Members => all_members.collect(),
-        Whom::Clients => all_clients.collect(),
-        Whom::OneClient(index) => vec![Node::Client(index)],
-        Whom::OsdsAndMembers => all_osds.chain(all_members).collect(),
-        Whom::Everybody => all_osds.chain(all_members).chain(all_clients).collect(),
+    match peers {
+        Peers::Osds => all_osds.collect(),
+        Peers::OneOsd(index) => all_osds.filter(|node| *node == Node::Osd(index)).collect(),
+        Peers::Members => all_members.collect(),
+        Peers::Clients => all_clients.collect(),
+        Peers::OneClient(index) => vec![Node::Client(index)],
+        Peers::OsdsAndMembers => all_osds.chain(all_members).collect(),
+        Peers::Everybody => all_osds.chain(all_members).chain(all_clients).collect(),
     }
 }

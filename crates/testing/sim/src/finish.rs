@@ -14,7 +14,7 @@ use crate::world::{DOOMED, World};
 
 impl World {
     /// Whether every PG serves with all the members that placement selects, and every client is making progress.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn is_recovered(&self) -> bool {
         let map = self.newest_map();
         let whole = |config: &PgConfig| {
             let whole = config.primary.is_some() && config.isr.len() == self.options.size as usize;
@@ -41,7 +41,7 @@ impl World {
     }
 
     fn sessions_settle(&self) -> bool {
-        self.clients.iter().all(|client| client.is_working() || client.holds_nothing())
+        self.clients.iter().all(|client| client.is_working() || client.is_detached())
             && self.clients.iter().any(|client| client.is_working() && !client.views)
     }
 
@@ -51,7 +51,7 @@ impl World {
         let all = map.volumes.iter().flat_map(|(volume, fence)| fence.snapshots.iter().map(|s| (*volume, s)));
         let ready = all.filter(|(_, (_, phase))| **phase == SnapPhase::Ready).map(|(volume, (id, _))| (volume, *id));
         // A deleted volume that is only retained for its clones cannot be read directly.
-        self.tell_lineage();
+        self.update_lineage();
         let lineage = &self.clients[self.options.clients].lineage;
         let ready = ready.filter(|(_, id)| lineage.contains_key(id)).collect::<Vec<_>>();
         for index in 0..self.clients.len() {
@@ -69,11 +69,11 @@ impl World {
     }
 
     pub(crate) fn is_swept(&self) -> bool {
-        let done = |client: &ClientHost| client.holds_nothing() || (client.sweep.is_empty() && client.is_idle());
+        let done = |client: &ClientHost| client.is_detached() || (client.sweep.is_empty() && client.is_idle());
         self.clients.iter().all(|client| done(client) && client.to_view.is_empty())
     }
 
-    pub(crate) fn ailments(&self) -> String {
+    pub(crate) fn diagnostics(&self) -> String {
         let map = self.newest_map();
         let mut lines = vec![format!("map {}", map.epoch)];
         for (pg, config) in &map.pgs {
@@ -105,8 +105,8 @@ impl World {
         for (volume, fence) in map.volumes.iter().filter(|(_, fence)| fence.snapshots.values().any(on_their_way)) {
             lines.push(format!("{volume} has snapshots {:?}", fence.snapshots));
         }
-        for client in self.clients.iter().filter(|client| !client.is_working() && !client.holds_nothing()) {
-            lines.push(format!("client {} is stuck: {}", client.index, client.holding()));
+        for client in self.clients.iter().filter(|client| !client.is_working() && !client.is_detached()) {
+            lines.push(format!("client {} is stuck: {}", client.index, client.attach_state()));
         }
         lines.extend(self.clients.iter().filter_map(|client| Some(format!("{:?}", client.tenant.as_ref()?))));
         lines.join("\n  ")

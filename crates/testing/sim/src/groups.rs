@@ -18,15 +18,15 @@ use crate::plan::SHARED;
 use crate::world::{Setup, World};
 
 /// How long the leader lets a snapshot quiesce before it aborts it.
-const PATIENCE: Nanos = 3 * SECOND;
+const QUIESCE_TIMEOUT: Nanos = 3 * SECOND;
 /// Number of snapshot groups to keep.
-const LIVING: usize = 2;
+const MAX_GROUPS: usize = 2;
 
 /// The snapshot groups of one run.
 #[derive(Default)]
 pub(crate) struct Groups {
     /// Snapshots that are quiescing.
-    halting: BTreeMap<SnapId, Halting>,
+    quiescing: BTreeMap<SnapId, Quiescing>,
     /// A snapshot group is being created.
     asked: bool,
     made: u64,
@@ -38,7 +38,7 @@ pub(crate) struct Groups {
 }
 
 /// The leader's state for one quiescing snapshot.
-struct Halting {
+struct Quiescing {
     since: Nanos,
     /// Once every OSD has this epoch, clients that were fenced earlier cannot write.
     epoch: Epoch,
@@ -67,13 +67,13 @@ impl Groups {
 
 impl World {
     /// Occasionally creates or deletes a snapshot group, and aborts those that quiesce for too long.
-    pub(crate) fn tend_groups(&mut self) {
-        self.tend_halting();
+    pub(crate) fn poll_groups(&mut self) {
+        self.poll_quiescing();
         self.end_short_lived();
         if self.healed || !self.options.groups || !self.bus.rng.chance(60) {
             return;
         }
-        if self.groups.living.len() >= LIVING {
+        if self.groups.living.len() >= MAX_GROUPS {
             let oldest = self.groups.living.remove(0);
             self.delete_group(oldest);
         } else if let (false, Some(alone), Some(shared)) =
@@ -109,20 +109,20 @@ impl World {
 
     /// Advances quiescing snapshots. Once earlier generations are fenced, the leader stops waiting for them. As in the
     /// daemon, it checks after every change.
-    pub(crate) fn tend_halting(&mut self) {
+    pub(crate) fn poll_quiescing(&mut self) {
         let awake = |(index, _): &(usize, &MetaHost)| !self.paused.contains_key(&Node::Meta(*index));
         let mut awake = self.metas.iter().enumerate().filter(awake);
         let Some(map) = awake.find_map(|(_, member)| member.knows()) else { return };
         let all =
             map.volumes.values().flat_map(|fence| fence.snapshots.iter().map(|(id, phase)| (*id, fence.pool, phase)));
-        let halting: BTreeMap<SnapId, PoolId> =
+        let quiescing: BTreeMap<SnapId, PoolId> =
             all.filter(|(_, _, phase)| **phase == SnapPhase::Halting).map(|(id, pool, _)| (id, pool)).collect();
-        self.groups.halting.retain(|id, _| halting.contains_key(id));
+        self.groups.quiescing.retain(|id, _| quiescing.contains_key(id));
         let mut finished = Vec::new();
-        for (id, pool) in halting {
-            let new = Halting { since: self.bus.now, epoch: map.epoch, finished: false };
-            let one = self.groups.halting.entry(id).or_insert(new);
-            if self.bus.now - one.since >= PATIENCE {
+        for (id, pool) in quiescing {
+            let new = Quiescing { since: self.bus.now, epoch: map.epoch, finished: false };
+            let one = self.groups.quiescing.entry(id).or_insert(new);
+            if self.bus.now - one.since >= QUIESCE_TIMEOUT {
                 one.since = self.bus.now;
                 self.bus.stats.sometimes("a snapshot of several holders is given up");
                 finished.push(FinishSnapshot { snapshot: id.0, taken: false });

@@ -6,10 +6,10 @@ use cairn_proto::meta::{ChangePlacementRequest, DownEvidence, ReportDownRequest,
 use cairn_types::map::PgConfig;
 use cairn_types::{Incarnation, ObjectId, OsdId, PgId, PoolId, SnapId};
 
-use crate::bus::{Event, MS, Nanos, Node, SECOND, Weather};
+use crate::bus::{Event, MS, Nanos, NetworkFaults, Node, SECOND};
 use crate::check::Check;
 use crate::client::ClientHost;
-use crate::faults::{self, Fault, Ill, Moment, Pick, Step, Ways, Whom};
+use crate::faults::{self, Direction, DiskFault, Fault, Peers, Pick, Step, Trigger};
 use crate::meta::MetaHost;
 use crate::osd::OsdHost;
 use crate::rng::Rng;
@@ -57,7 +57,7 @@ impl World {
         if self.healed {
             return;
         }
-        if self.is_precarious() && !matches!(fault, Fault::Steal { .. } | Fault::Renew { .. }) {
+        if self.is_replacing_disk() && !matches!(fault, Fault::Steal { .. } | Fault::Renew { .. }) {
             self.bus.after(300 * MS, Event::Fault(fault));
             return;
         }
@@ -88,19 +88,19 @@ impl World {
                 }
                 self.metas[index].doom(&mut self.bus, at, back);
             }
-            Fault::Isolate { osd, with, from, ways, lasts } => {
+            Fault::Isolate { osd, with, from, direction, lasts } => {
                 let index = self.choose(osd);
-                let fault = Fault::Isolate { osd: Pick::Index(index), with, from, ways, lasts };
+                let fault = Fault::Isolate { osd: Pick::Index(index), with, from, direction, lasts };
                 self.cut(&fault, true);
                 self.bus.after(lasts, Event::Undo(fault));
             }
-            Fault::Lag { osd, from, ways, delay, lasts } => {
-                let fault = Fault::Lag { osd: Pick::Index(self.choose(osd)), from, ways, delay, lasts };
+            Fault::Lag { osd, from, direction, delay, lasts } => {
+                let fault = Fault::Lag { osd: Pick::Index(self.choose(osd)), from, direction, delay, lasts };
                 self.slow_down(&fault, delay);
                 self.calm_from = self.calm_from.max(self.bus.now + lasts + delay + 2 * SECOND);
                 self.bus.after(lasts, Event::Undo(fault));
             }
-            Fault::When { moment, volume, then } => self.traps.push((moment, volume, *then)),
+            Fault::When { moment, volume, then } => self.pending_triggers.push((moment, volume, *then)),
             Fault::SplitMembers { lasts, .. } => {
                 self.cut(&fault, true);
                 self.bus.after(lasts, Event::Undo(fault));
@@ -111,13 +111,13 @@ impl World {
                 self.bus.after(lasts, Event::Undo(Fault::SlowDisk { osd: Pick::Index(index), delay, lasts }));
             }
             Fault::Weather { drop, twice, reorder, delay, delay_max, lasts } => {
-                self.bus.weather = Weather { drop, twice, reorder, delay, delay_max };
+                self.bus.network_faults = NetworkFaults { drop, twice, reorder, delay, delay_max };
                 self.calm_from = self.calm_from.max(self.bus.now + lasts + delay_max + 2 * SECOND);
                 self.bus.after(lasts, Event::Undo(fault));
             }
             Fault::Steal { volume, shared } => {
                 let all = &self.clients[..self.options.clients];
-                let free = all.iter().position(ClientHost::holds_nothing);
+                let free = all.iter().position(ClientHost::is_detached);
                 if let (Some(client), Some(volume)) = (free, self.volumes.get(&volume)) {
                     self.clients[client].take(&mut self.bus, *volume, shared);
                 }
@@ -141,7 +141,7 @@ impl World {
             }
             Fault::Disk { osd, what } => {
                 let index = self.choose(osd);
-                self.sicken(index, what);
+                self.inject_disk_fault(index, what);
             }
             Fault::Refuse { osd } => {
                 let peer = Node::Osd(self.choose(osd));
@@ -169,7 +169,7 @@ impl World {
 
     /// Whether a lost disk has not yet been replaced in every in-sync set. Another failure now could leave a PG with one
     /// copy, which only an administrator may declare authoritative.
-    pub(crate) fn is_precarious(&mut self) -> bool {
+    pub(crate) fn is_replacing_disk(&mut self) -> bool {
         if self.bus.now < self.doubtful {
             return true;
         }
@@ -186,8 +186,8 @@ impl World {
         let Some(id) = self.osds[index].id() else { return false };
         let map = self.newest_map();
         // A copy with bad blocks does not count, since only the other copies may have their data.
-        let ill = |osd: &OsdId| self.osds.iter().any(|host| host.id() == Some(*osd) && host.ill);
-        let copies_of = |config: &PgConfig| config.isr.iter().filter(|osd| **osd == id || !ill(osd)).count();
+        let faulty = |osd: &OsdId| self.osds.iter().any(|host| host.id() == Some(*osd) && host.faulty);
+        let copies_of = |config: &PgConfig| config.isr.iter().filter(|osd| **osd == id || !faulty(osd)).count();
         let rich = |config: &PgConfig| !config.isr.contains(&id) || copies_of(config) >= copies;
         let works = |osd: &OsdHost| osd.alive && osd.disk_delay == 0;
         let well = self.osds.iter().all(works) && self.paused.is_empty();
@@ -197,49 +197,49 @@ impl World {
 
     /// Injects a disk fault that the other copies can repair. Only one disk per run gets bad blocks, and a fault that may
     /// cost a whole disk waits until every PG has a spare copy.
-    fn sicken(&mut self, index: usize, what: Ill) {
+    fn inject_disk_fault(&mut self, index: usize, what: DiskFault) {
         let fault = Fault::Disk { osd: Pick::Index(index), what };
         let mut rng = self.bus.rng.fork(77);
         match what {
-            Ill::Rot(_) | Ill::Unreadable(_) | Ill::Misdirected | Ill::Dropped => {
+            DiskFault::Rot(_) | DiskFault::Unreadable(_) | DiskFault::Misdirected | DiskFault::Dropped => {
                 let index = *self.rotten.get_or_insert(index);
-                self.osds[index].ill = true;
-                self.osds[index].medium.sicken(what, &mut rng);
+                self.osds[index].faulty = true;
+                self.osds[index].medium.inject_disk_fault(what, &mut rng);
             }
-            Ill::WriteError | Ill::SyncError => {
+            DiskFault::WriteError | DiskFault::SyncError => {
                 // An OSD that has not opened its store yet would conclude that the disk is unusable.
                 if !self.osds[index].alive || self.osds[index].core.is_none() {
                     return;
                 }
                 self.osds[index].expects_failure = true;
-                self.osds[index].medium.sicken(what, &mut rng);
+                self.osds[index].medium.inject_disk_fault(what, &mut rng);
             }
-            Ill::Full(lasts) | Ill::Crowded(lasts) => {
-                self.osds[index].medium.sicken(what, &mut rng);
+            DiskFault::Full(lasts) | DiskFault::Crowded(lasts) => {
+                self.osds[index].medium.inject_disk_fault(what, &mut rng);
                 self.bus.after(lasts, Event::Undo(fault.clone()));
             }
-            Ill::Garbled if !self.is_spare(index, self.options.min_size as usize + 1) => {
+            DiskFault::Garbled if !self.is_spare(index, self.options.min_size as usize + 1) => {
                 return self.bus.after(300 * MS, Event::Fault(fault));
             }
-            Ill::Garbled => self.garble(index, &mut rng),
-            Ill::RolledBack(age) if age > 0 => {
+            DiskFault::Garbled => self.garble(index, &mut rng),
+            DiskFault::RolledBack(age) if age > 0 => {
                 self.images.insert(index, self.osds[index].image());
-                let again = Fault::Disk { osd: Pick::Index(index), what: Ill::RolledBack(0) };
+                let again = Fault::Disk { osd: Pick::Index(index), what: DiskFault::RolledBack(0) };
                 self.bus.after(age, Event::Fault(again));
                 return;
             }
-            Ill::RottenLog | Ill::RolledBack(_) => {
+            DiskFault::RottenLog | DiskFault::RolledBack(_) => {
                 if !self.is_spare(index, self.options.min_size as usize + 1) {
                     return;
                 }
                 let back = self.bus.rng.between(200 * MS, 2 * SECOND);
                 self.kill_osd(index, false, back, Some(0));
                 self.suspect.insert(index);
-                self.osds[index].ill = true;
+                self.osds[index].faulty = true;
                 self.doubtful = self.bus.now + back + 4 * SECOND;
                 match self.images.remove(&index) {
-                    Some(image) if what != Ill::RottenLog => self.osds[index].restore(&image),
-                    _ => self.osds[index].medium.sicken(what, &mut rng),
+                    Some(image) if what != DiskFault::RottenLog => self.osds[index].restore(&image),
+                    _ => self.osds[index].medium.inject_disk_fault(what, &mut rng),
                 }
             }
         }
@@ -250,11 +250,11 @@ impl World {
     fn garble(&mut self, index: usize, rng: &mut Rng) {
         let (osd, lasts) = (Pick::Index(index), rng.between(10 * MS, 150 * MS));
         if rng.chance(700) {
-            self.inflict(Fault::Isolate { osd, with: None, from: Whom::Everybody, ways: Ways::Both, lasts });
+            self.inflict(Fault::Isolate { osd, with: None, from: Peers::Everybody, direction: Direction::Both, lasts });
         }
         self.kill_osd(index, false, lasts, None);
-        self.osds[index].ill = true;
-        self.osds[index].medium.sicken(Ill::Garbled, rng);
+        self.osds[index].faulty = true;
+        self.osds[index].medium.inject_disk_fault(DiskFault::Garbled, rng);
         self.doubtful = self.bus.now + 4 * SECOND;
     }
 
@@ -356,55 +356,57 @@ impl World {
     }
 
     /// Injects the faults that were waiting for this event.
-    pub(crate) fn spring(&mut self, moment: Moment, pg: PgId, source: usize, joiner: OsdId) {
+    pub(crate) fn fire_triggers(&mut self, moment: Trigger, pg: PgId, source: usize, joiner: OsdId) {
         let Some(joiner) = self.directory.index.get(&joiner).copied() else { return };
-        for (awaited, volume, fault) in std::mem::take(&mut self.traps) {
+        for (awaited, volume, fault) in std::mem::take(&mut self.pending_triggers) {
             if awaited == moment && self.hot_pg(volume) == Some(pg) {
                 self.bus.after(0, Event::Fault(fault.aimed(source, joiner)));
             } else {
-                self.traps.push((awaited, volume, fault));
+                self.pending_triggers.push((awaited, volume, fault));
             }
         }
     }
 
     fn slow_down(&mut self, fault: &Fault, delay: Nanos) {
-        let Fault::Lag { osd: Pick::Index(index), from, ways, .. } = fault else { return };
+        let Fault::Lag { osd: Pick::Index(index), from, direction, .. } = fault else { return };
         let me = Node::Osd(*index);
         for other in self.others(*from, *index) {
-            if *ways != Ways::Outbound {
+            if *direction != Direction::Outbound {
                 self.bus.lag(other, me, delay);
             }
-            if *ways != Ways::Inbound {
+            if *direction != Direction::Inbound {
                 self.bus.lag(me, other, delay);
             }
         }
     }
 
-    fn others(&self, whom: Whom, index: usize) -> Vec<Node> {
-        faults::others(whom, index, self.options.osds, self.options.members, self.options.clients)
+    fn others(&self, peers: Peers, index: usize) -> Vec<Node> {
+        faults::others(peers, index, self.options.osds, self.options.members, self.options.clients)
     }
 
     fn cut(&mut self, fault: &Fault, on: bool) {
         let pairs = match fault {
-            Fault::Isolate { osd: Pick::Index(index), with, from, ways, .. } => {
+            Fault::Isolate { osd: Pick::Index(index), with, from, direction, .. } => {
                 let others = self.others(*from, *index);
                 let group = [Some(Node::Osd(*index)), with.map(Node::Client)];
                 let outside = |node: &Node| !group.contains(&Some(*node));
                 let others = others.into_iter().filter(outside).collect::<Vec<_>>();
-                let pairs = group.iter().flatten().flat_map(|me| others.iter().map(|other| (*me, *other, *ways)));
+                let pairs = group.iter().flatten().flat_map(|me| others.iter().map(|other| (*me, *other, *direction)));
                 pairs.collect::<Vec<_>>()
             }
-            Fault::SplitMembers { one, other, ways, .. } => vec![(Node::Meta(*one), Node::Meta(*other), *ways)],
+            Fault::SplitMembers { one, other, direction, .. } => {
+                vec![(Node::Meta(*one), Node::Meta(*other), *direction)]
+            }
             _ => Vec::new(),
         };
-        for (me, other, ways) in pairs {
-            let directions = match ways {
-                Ways::Both => vec![(me, other), (other, me)],
-                Ways::Inbound => vec![(other, me)],
-                Ways::Outbound => vec![(me, other)],
+        for (me, other, direction) in pairs {
+            let directions = match direction {
+                Direction::Both => vec![(me, other), (other, me)],
+                Direction::Inbound => vec![(other, me)],
+                Direction::Outbound => vec![(me, other)],
             };
             for (from, to) in directions {
-                if on { self.bus.cut(from, to) } else { self.bus.mend(from, to) }
+                if on { self.bus.cut(from, to) } else { self.bus.uncut(from, to) }
             }
         }
     }
@@ -418,8 +420,8 @@ impl World {
             Fault::GiveUp { osd: Pick::Index(index) } => self.wake_when_dead(*index),
             Fault::Lag { .. } => self.slow_down(fault, 0),
             Fault::SlowDisk { osd: Pick::Index(index), .. } => self.osds[*index].disk_delay = 0,
-            Fault::Weather { .. } => self.bus.weather = Weather::default(),
-            Fault::Disk { osd: Pick::Index(index), .. } => self.osds[*index].medium.make_room(),
+            Fault::Weather { .. } => self.bus.network_faults = NetworkFaults::default(),
+            Fault::Disk { osd: Pick::Index(index), .. } => self.osds[*index].medium.clear_disk_full(),
             _ => {}
         }
     }
@@ -435,7 +437,7 @@ impl World {
     }
 
     fn pause(&mut self, node: Node, lasts: Nanos) {
-        if self.bus.life(node).is_some() && !self.paused.contains_key(&node) {
+        if self.bus.boot(node).is_some() && !self.paused.contains_key(&node) {
             self.bus.say(|| format!("{node:?} is paused"));
             self.paused.insert(node, Vec::new());
             self.bus.after(lasts, Event::Resume(node));
@@ -457,7 +459,7 @@ impl World {
     pub(crate) fn heal(&mut self) {
         self.bus.say(|| "everything is healed".to_owned());
         self.healed = true;
-        self.bus.mend_all();
+        self.bus.uncut_all();
         // Snapshot activity must stop, or some snapshots would always be in progress.
         self.clients.iter_mut().for_each(|client| client.profile.snapshots = 0);
         for index in 0..self.metas.len() {
@@ -465,7 +467,7 @@ impl World {
         }
         for index in 0..self.osds.len() {
             self.osds[index].disk_delay = 0;
-            self.osds[index].medium.make_room();
+            self.osds[index].medium.clear_disk_full();
             self.restart(Node::Osd(index));
         }
         for node in self.paused.keys().copied().collect::<Vec<_>>() {

@@ -6,13 +6,13 @@
 
 #![forbid(unsafe_code)]
 
-mod besides;
 mod bus;
 mod caller;
 mod check;
 mod client;
 mod clones;
 mod engine;
+mod extras;
 mod faults;
 mod finish;
 mod groups;

@@ -17,7 +17,7 @@ const USAGE: &str = "usage: cairn-sim [--seeds N] [--seed S] [--json] [--verbose
 --planted, --mutants, --pinned and --repin need the feature `planted`.";
 
 /// In this many runs, every kind of fault and counted event must occur at least once. Otherwise coverage has been lost.
-const MANY: u64 = 1000;
+const COVERAGE_SEEDS: u64 = 1000;
 
 #[derive(Default)]
 struct Arguments {
@@ -108,7 +108,7 @@ fn main() -> ExitCode {
         return verdict(gone.is_empty());
     }
     if let Some(name) = &arguments.planted {
-        return look_for(name, &arguments, &options);
+        return search_for(name, &arguments, &options);
     }
     let start = Instant::now();
     let summary = match arguments.seed {
@@ -124,7 +124,7 @@ fn main() -> ExitCode {
     eprintln!("{} seeds in {:.0} s", summary.seeds, start.elapsed().as_secs_f64());
     let text = if arguments.json { format!("{:#}", summary.to_json()) } else { summary.to_text() };
     println!("{text}");
-    let never = if summary.seeds < MANY || arguments.model { Vec::new() } else { summary.never() };
+    let never = if summary.seeds < COVERAGE_SEEDS || arguments.model { Vec::new() } else { summary.never() };
     never.iter().for_each(|what| eprintln!("never occurred in {} seeds: {what}", summary.seeds));
     if !summary.is_enough() {
         eprintln!("some seed had fewer operations, faults or failovers than each must have");
@@ -146,7 +146,7 @@ fn verdict(good: bool) -> ExitCode {
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn look_for(name: &str, arguments: &Arguments, options: &Options) -> ExitCode {
+fn search_for(name: &str, arguments: &Arguments, options: &Options) -> ExitCode {
     let Some(bug) = planted::names().into_iter().find(|bug| *bug == name) else {
         eprintln!("there is no bug `{name}`; --list-planted lists them");
         return ExitCode::from(2);

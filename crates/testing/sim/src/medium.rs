@@ -9,8 +9,8 @@ use cairn_types::peer::{ObjectKey, Room};
 use cairn_types::scrub::BlockCopy;
 use cairn_types::{Epoch, ObjectId, PgId};
 
-use crate::engine::{Astray, Engine};
-use crate::faults::Ill;
+use crate::engine::{Engine, WriteFault};
+use crate::faults::DiskFault;
 use crate::model::Model;
 use crate::rng::Rng;
 
@@ -133,20 +133,20 @@ impl Medium {
     }
 
     /// Injects a disk fault. The model of the store ignores it.
-    pub(crate) fn sicken(&mut self, what: Ill, rng: &mut Rng) {
+    pub(crate) fn inject_disk_fault(&mut self, what: DiskFault, rng: &mut Rng) {
         let Self::Engine(engine) = self else { return };
         match what {
-            Ill::Rot(blocks) => engine.rot(rng, blocks),
-            Ill::Unreadable(blocks) => engine.make_unreadable(rng, blocks),
-            Ill::Misdirected => engine.lead_next_astray(Astray::Elsewhere),
-            Ill::Dropped => engine.lead_next_astray(Astray::Nowhere),
-            Ill::WriteError => engine.fail_next_write(),
-            Ill::SyncError => engine.fail_next_sync(),
-            Ill::Full(_) => engine.set_full(true),
-            Ill::Crowded(_) => engine.set_crowded(true),
-            Ill::Garbled => engine.garble_at_next_start(rng),
-            Ill::RottenLog => engine.rot_log(rng),
-            Ill::RolledBack(_) => {}
+            DiskFault::Rot(blocks) => engine.rot(rng, blocks),
+            DiskFault::Unreadable(blocks) => engine.make_unreadable(rng, blocks),
+            DiskFault::Misdirected => engine.misdirect_next_write(WriteFault::Elsewhere),
+            DiskFault::Dropped => engine.misdirect_next_write(WriteFault::Nowhere),
+            DiskFault::WriteError => engine.fail_next_write(),
+            DiskFault::SyncError => engine.fail_next_sync(),
+            DiskFault::Full(_) => engine.set_full(true),
+            DiskFault::Crowded(_) => engine.set_crowded(true),
+            DiskFault::Garbled => engine.garble_at_next_start(rng),
+            DiskFault::RottenLog => engine.rot_log(rng),
+            DiskFault::RolledBack(_) => {}
         }
     }
 
@@ -158,7 +158,7 @@ impl Medium {
     }
 
     /// Ends a disk-full fault.
-    pub(crate) fn make_room(&mut self) {
+    pub(crate) fn clear_disk_full(&mut self) {
         if let Self::Engine(engine) = self {
             engine.set_full(false);
             engine.set_crowded(false);

@@ -17,7 +17,7 @@ use crate::tenant;
 
 const TICK: Nanos = 100 * MS;
 /// The leader considers an OSD silent if it has not reported for this long.
-const SILENCE: Nanos = 5 * SECOND;
+const OSD_SILENCE_TIMEOUT: Nanos = 5 * SECOND;
 
 enum Waiting {
     Ask { from: Node, session: u128, seq: u64 },
@@ -27,7 +27,7 @@ enum Waiting {
 /// One simulated metadata member.
 pub(crate) struct MetaHost {
     index: usize,
-    pub(crate) life: u32,
+    pub(crate) boot: u32,
     raft: Option<Raft<MemoryStore>>,
     disk: Option<MemoryStore>,
     waiting: BTreeMap<u64, Waiting>,
@@ -52,7 +52,7 @@ impl MetaHost {
         let disk = Some(MemoryStore::new(&voters));
         Self {
             index,
-            life: 0,
+            boot: 0,
             raft: None,
             disk,
             waiting: BTreeMap::new(),
@@ -119,8 +119,8 @@ impl MetaHost {
 
     pub(crate) fn start(&mut self, bus: &mut Bus) {
         let Some(disk) = self.disk.take() else { return };
-        self.life += 1;
-        bus.set_life(self.node(), self.life, true);
+        self.boot += 1;
+        bus.set_boot(self.node(), self.boot, true);
         let config = NodeConfig {
             checkpoint_entries: 400,
             keep_entries: 60,
@@ -146,7 +146,7 @@ impl MetaHost {
         self.heard.clear();
         // A pending sync failure belongs to the disk, so it survives the restart.
         self.doom = None;
-        bus.set_life(self.node(), self.life, false);
+        bus.set_boot(self.node(), self.boot, false);
         bus.reset_connections(self.node());
     }
 
@@ -189,7 +189,7 @@ impl MetaHost {
 
     fn arm(&mut self, bus: &mut Bus) {
         self.timer += 1;
-        bus.after(TICK, Event::Timer { at: self.node(), life: self.life, serial: self.timer });
+        bus.after(TICK, Event::Timer { at: self.node(), boot: self.boot, serial: self.timer });
     }
 
     pub(crate) fn handle_timer(&mut self, bus: &mut Bus, serial: u64) {
@@ -238,7 +238,7 @@ impl MetaHost {
         let mut silent = Vec::new();
         for osd in self.map.osds.values().filter(|osd| osd.up) {
             let heard = *self.heard.entry(osd.id).or_insert(bus.now);
-            if bus.now - heard > SILENCE {
+            if bus.now - heard > OSD_SILENCE_TIMEOUT {
                 silent.push((osd.id, osd.incarnation));
             }
         }

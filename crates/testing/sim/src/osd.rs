@@ -25,7 +25,7 @@ use crate::caller::Caller;
 use crate::check::flush::Synced;
 use crate::check::once::Logs;
 use crate::engine::Engine;
-use crate::faults::Moment;
+use crate::faults::Trigger;
 use crate::medium::{Done, Image, Medium};
 use crate::profile::Profile;
 use crate::rng::Rng;
@@ -35,7 +35,7 @@ const PULSE: Nanos = 200 * MS;
 /// Interval between status reports.
 const REPORT: Nanos = SECOND;
 /// In some incarnations, an unanswered proposal is abandoned after this long, with an unknown outcome.
-const GIVE_UP: Nanos = 600 * MS;
+const PROPOSAL_TIMEOUT: Nanos = 600 * MS;
 
 /// The purpose of a call to the metadata service.
 #[derive(Debug)]
@@ -91,7 +91,7 @@ impl Clock {
 pub(crate) struct OsdHost {
     pub(crate) index: usize,
     pub(crate) uuid: u128,
-    pub(crate) life: u32,
+    pub(crate) boot: u32,
     pub(crate) alive: bool,
     identity: Identity,
     incarnations: BTreeMap<u32, (OsdId, u64)>,
@@ -123,19 +123,19 @@ pub(crate) struct OsdHost {
     /// A disk failure was injected, so the store is expected to fail.
     pub(crate) expects_failure: bool,
     /// A disk fault was injected, so its data may be damaged.
-    pub(crate) ill: bool,
+    pub(crate) faulty: bool,
     /// Its log reports always say that no block is missing.
     pub(crate) hides_missing: bool,
     /// Why its disk is unusable or was refused.
     pub(crate) unusable: Option<String>,
-    told_room: Room,
+    reported_room: Room,
     /// The PG of each received write, according to the newest map it was sent under. A late copy of an older frame names the
     /// parent of a PG that has split since.
     requests: BTreeMap<RequestId, (Epoch, PgId)>,
     /// Writes acknowledged since the last check.
     pub(crate) acks: Vec<(RequestId, PgId, PgConfig)>,
     /// Events since the last check that may trigger a fault, each with the joining OSD.
-    pub(crate) moments: Vec<(Moment, PgId, OsdId)>,
+    pub(crate) moments: Vec<(Trigger, PgId, OsdId)>,
     /// Scrubs that finished since the last check.
     pub(crate) scrubbed: Vec<ScrubOutcome>,
     /// Blocks written by recovery or repair since the last check.
@@ -149,7 +149,7 @@ impl OsdHost {
         Self {
             index,
             uuid,
-            life: 0,
+            boot: 0,
             alive: false,
             identity: Identity::default(),
             incarnations: BTreeMap::new(),
@@ -176,10 +176,10 @@ impl OsdHost {
             stopped: false,
             failure: None,
             expects_failure: false,
-            ill: false,
+            faulty: false,
             hides_missing: false,
             unusable: None,
-            told_room: Room::ForData,
+            reported_room: Room::ForData,
             requests: BTreeMap::new(),
             acks: Vec::new(),
             moments: Vec::new(),
@@ -197,7 +197,7 @@ impl OsdHost {
         self.uuid += 0x100;
         self.identity = Identity::default();
         self.synced = Synced::default();
-        self.ill = false;
+        self.faulty = false;
         self.logs = Logs::default();
         self.medium = new_medium(self.uuid, rng, model);
     }
@@ -211,8 +211,8 @@ impl OsdHost {
     }
 
     /// The OSD id and incarnation of one run of this process, if it registered.
-    pub(crate) fn identity_of(&self, life: u32) -> Option<(OsdId, u64)> {
-        self.incarnations.get(&life).copied()
+    pub(crate) fn identity_of(&self, boot: u32) -> Option<(OsdId, u64)> {
+        self.incarnations.get(&boot).copied()
     }
 
     fn local(&self, now: Nanos) -> Time {
@@ -255,21 +255,21 @@ impl OsdHost {
         std::mem::swap(&mut self.synced, &mut other.synced);
         std::mem::swap(&mut self.logs, &mut other.logs);
         std::mem::swap(&mut self.expects_failure, &mut other.expects_failure);
-        std::mem::swap(&mut self.ill, &mut other.ill);
+        std::mem::swap(&mut self.faulty, &mut other.faulty);
     }
 
     // --------------------------------------------------------------------------------------------- start and stop
 
     pub(crate) fn start(&mut self, bus: &mut Bus, members: usize) {
-        self.life += 1;
+        self.boot += 1;
         self.alive = true;
         self.stopped = false;
         self.timer_at = None;
-        bus.set_life(self.node(), self.life, true);
+        bus.set_boot(self.node(), self.boot, true);
         let session = u128::from(bus.rng.next()) << 64 | u128::from(bus.rng.next());
         let mut caller = Caller::new(self.node(), session, members);
         caller.skew = self.skew;
-        self.told_room = Room::ForData;
+        self.reported_room = Room::ForData;
         let request = RegisterOsdRequest {
             mutation: None,
             uuid: self.uuid.to_be_bytes().to_vec().into(),
@@ -299,14 +299,14 @@ impl OsdHost {
         self.caller = None;
         self.conns.clear();
         self.acked = Epoch(0);
-        bus.set_life(self.node(), self.life, false);
+        bus.set_boot(self.node(), self.boot, false);
         bus.reset_connections(self.node());
     }
 
     fn registered(&mut self, bus: &mut Bus, reply: &meta::RegisterOsdReply, directory: &mut Directory) {
         let id = OsdId(reply.id);
         self.identity = Identity { id: Some(id), incarnation: reply.incarnation };
-        self.incarnations.insert(self.life, (id, reply.incarnation));
+        self.incarnations.insert(self.boot, (id, reply.incarnation));
         directory.index.retain(|_, index| *index != self.index);
         directory.index.insert(id, self.index);
         let config = Config {
@@ -338,12 +338,12 @@ impl OsdHost {
         assert!(epoch <= Epoch(reply.epoch), "an OSD has seen an epoch that no registration follows");
         let (core, damaged) = OsdCore::load(config, bus.rng.next(), self.local(bus.now), epoch, pgs);
         if !damaged.is_empty() {
-            assert!(self.ill, "a healthy disk must load: {damaged:?}");
+            assert!(self.faulty, "a healthy disk must load: {damaged:?}");
             bus.stats.sometimes("a damaged group is filled anew");
         }
         let mut core = core;
-        self.told_room = self.medium.room(Room::ForData);
-        core.handle_space(self.local(bus.now), self.told_room);
+        self.reported_room = self.medium.room(Room::ForData);
+        core.handle_space(self.local(bus.now), self.reported_room);
         self.core = Some(core);
         bus.say(|| format!("osd {} is {id} i{}", self.index, reply.incarnation));
         self.watch(bus);
@@ -368,26 +368,26 @@ impl OsdHost {
     fn arm_pulse(&mut self, bus: &mut Bus) {
         self.pulse_serial += 1;
         let serial = self.pulse_serial | 1 << 63;
-        bus.after(PULSE, Event::Timer { at: self.node(), life: self.life, serial });
+        bus.after(PULSE, Event::Timer { at: self.node(), boot: self.boot, serial });
     }
 
     /// The daemon's periodic work outside the core: retrying calls, reporting and watching the map.
     fn pulse(&mut self, bus: &mut Bus) {
         let now = self.local(bus.now);
-        let room = self.medium.room(self.told_room);
+        let room = self.medium.room(self.reported_room);
         if let Some(core) = &mut self.core
-            && room != self.told_room
+            && room != self.reported_room
         {
-            if room < std::mem::replace(&mut self.told_room, room) {
+            if room < std::mem::replace(&mut self.reported_room, room) {
                 bus.stats.sometimes("an OSD says that it is full");
             }
             core.handle_space(now, room);
         }
-        if self.told_room < Room::ForData {
+        if self.reported_room < Room::ForData {
             self.medium.look_for_room();
         }
         let Some(caller) = &mut self.caller else { return };
-        let limit = if self.gives_up { bus.now.saturating_sub(GIVE_UP) } else { 0 };
+        let limit = if self.gives_up { bus.now.saturating_sub(PROPOSAL_TIMEOUT) } else { 0 };
         for call in caller.abandon(|call| matches!(call, Call::Cas(_, at) if *at < limit)) {
             if let (Call::Cas(token, _), Some(core)) = (call, &mut self.core) {
                 bus.stats.sometimes("a proposal's outcome is unknown");
@@ -401,7 +401,7 @@ impl OsdHost {
         }
         if bus.now.saturating_sub(self.map_at) > SECOND {
             self.map_at = bus.now;
-            self.caller.as_mut().expect("alive").turn_away();
+            self.caller.as_mut().expect("alive").switch_member();
             self.watch(bus);
         }
     }
@@ -507,7 +507,7 @@ impl OsdHost {
             Body::Answer { session, seq, reply } => self.handle_answer(bus, directory, session, seq, &reply),
             Body::NotTaken => {
                 if let Some(caller) = &mut self.caller {
-                    caller.turn_away();
+                    caller.switch_member();
                 }
             }
             _ => {}
@@ -557,7 +557,7 @@ impl OsdHost {
             (Call::Register, _) => {
                 // The cluster has no id yet. Retry as a new call.
                 let members = 3;
-                self.life -= 1;
+                self.boot -= 1;
                 self.start(bus, members);
             }
             (Call::Cas(token, _), Some(Answer::ChangePgs(reply))) => {
@@ -598,7 +598,7 @@ impl OsdHost {
             let base = if is_flush { bus.rng.between(100_000, 900_000) } else { bus.rng.between(20_000, 200_000) };
             bus.stats.flushes += u64::from(is_flush);
             let slow = if self.disk_delay > 0 { bus.rng.between(self.disk_delay / 2, self.disk_delay) } else { 0 };
-            bus.after(base + slow, Event::Disk { osd: self.index, life: self.life, job });
+            bus.after(base + slow, Event::Disk { osd: self.index, boot: self.boot, job });
         }
     }
 
@@ -608,7 +608,7 @@ impl OsdHost {
         if self.timer_at.is_none_or(|set| at < set) {
             self.timer_at = Some(at);
             self.timer_serial += 1;
-            bus.at(at, Event::Timer { at: self.node(), life: self.life, serial: self.timer_serial });
+            bus.at(at, Event::Timer { at: self.node(), boot: self.boot, serial: self.timer_serial });
         }
     }
 
@@ -617,7 +617,7 @@ impl OsdHost {
         match output {
             Output::Persist { token, transaction } => {
                 bus.say(|| format!("{id} stores {}", describe(&transaction)));
-                if self.orders_zeros(&transaction) && self.told_room < Room::ForData {
+                if self.orders_zeros(&transaction) && self.reported_room < Room::ForData {
                     bus.stats.sometimes("a full disk takes zeros");
                 }
                 self.logs.follow(&transaction);
@@ -635,7 +635,7 @@ impl OsdHost {
                 if let Some(index) = directory.index.get(&to) {
                     crate::scripts::handle_log_report(bus, &mut message, self.hides_missing);
                     note_peer(bus, &message);
-                    let joiner = |moment| if moment == Moment::Copied { id } else { to };
+                    let joiner = |moment| if moment == Trigger::Copied { id } else { to };
                     self.moments.extend(beginning(&message).map(|(moment, pg)| (moment, pg, joiner(moment))));
                     bus.send(self.node(), Node::Osd(*index), Body::Peer { to, message: Box::new(message) });
                 }
@@ -687,13 +687,13 @@ impl OsdHost {
                 self.caller.as_mut().expect("alive").call(bus, Payload::ReportDown(request), Call::Other);
             }
             Output::ReportPurged { volume, pg, snapshots, interval } => {
-                if !snapshots.is_empty() && self.told_room < Room::ForData {
+                if !snapshots.is_empty() && self.reported_room < Room::ForData {
                     bus.stats.sometimes("a full disk joins layers");
                 }
                 bus.stats.sometimes(if snapshots.is_empty() {
                     "a group is purged"
                 } else {
-                    self.moments.push((Moment::Joined, pg, id));
+                    self.moments.push((Trigger::Joined, pg, id));
                     "layers of a group are joined"
                 });
                 let request = ReportPurgedRequest {
@@ -730,12 +730,12 @@ impl OsdHost {
     }
 
     /// The OSDs that these proposals add to in-sync sets, by this OSD's map.
-    fn joiners(&self, changes: &[PgChange]) -> Vec<(Moment, PgId, OsdId)> {
+    fn joiners(&self, changes: &[PgChange]) -> Vec<(Trigger, PgId, OsdId)> {
         let pgs = self.core.as_ref().map(|core| &core.map().pgs);
         let joins = |change: &PgChange| {
             let now = pgs.and_then(|pgs| pgs.get(&change.pg));
             let osd = change.isr.iter().find(|osd| now.is_some_and(|now| !now.isr.contains(osd)));
-            osd.map(|osd| (Moment::Joins, change.pg, *osd))
+            osd.map(|osd| (Trigger::Joins, change.pg, *osd))
         };
         changes.iter().filter_map(joins).collect()
     }
@@ -801,14 +801,14 @@ fn describe(transaction: &Transaction) -> String {
 }
 
 /// The fault trigger that sending this message represents, if any.
-fn beginning(message: &PeerMessage) -> Option<(Moment, PgId)> {
+fn beginning(message: &PeerMessage) -> Option<(Trigger, PgId)> {
     use cairn_types::peer::{Missing, PgMessage};
     match message {
         PeerMessage::Pg { pg, body: PgMessage::StartRecovery(start), .. } => match start.missing {
-            Missing::Everything | Missing::Rest(_) => Some((Moment::Fills, *pg)),
-            Missing::Blocks(_) => Some((Moment::Returns, *pg)),
+            Missing::Everything | Missing::Rest(_) => Some((Trigger::Fills, *pg)),
+            Missing::Blocks(_) => Some((Trigger::Returns, *pg)),
         },
-        PeerMessage::Pg { pg, body: PgMessage::PushAck { .. }, .. } => Some((Moment::Copied, *pg)),
+        PeerMessage::Pg { pg, body: PgMessage::PushAck { .. }, .. } => Some((Trigger::Copied, *pg)),
         _ => None,
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::Options;
 use crate::bus::{MS, Nanos, SECOND};
-use crate::faults::{Fault, Ill, Moment, Pick, Step, Ways, Whom};
+use crate::faults::{Direction, DiskFault, Fault, Peers, Pick, Step, Trigger};
 use crate::rng::Rng;
 
 /// Faults, each with its offset from the start.
@@ -24,7 +24,7 @@ pub(crate) const SHARED: (usize, [usize; 2]) = (1, [1, READER]);
 pub(crate) const READER: usize = 3;
 
 /// Minimum number of faults in a plan.
-const FEWEST: usize = 5;
+const MIN_FAULTS: usize = 5;
 
 /// The time at which clients are running and faults begin.
 pub(crate) const START: Nanos = 5 * SECOND;
@@ -51,7 +51,7 @@ fn draw(rng: &mut Rng, shape: Shape, from: Nanos, to: Nanos) -> Plan {
         rng.between(5, 8)
     };
     let certain = |plan: &Plan| plan.iter().filter(|(_, fault)| !matches!(fault, Fault::When { .. })).count();
-    let noise = noise.max(FEWEST.saturating_sub(certain(&plan)) as u64);
+    let noise = noise.max(MIN_FAULTS.saturating_sub(certain(&plan)) as u64);
     for _ in 0..noise {
         let at = rng.between(from, to);
         plan.push((at, any(rng, shape)));
@@ -79,18 +79,24 @@ fn blink(rng: &mut Rng, osd: Pick) -> Fault {
 /// A power cut with an immediate restart. Peers get no refusal or reset, only silence.
 fn outage(rng: &mut Rng, osd: Pick, at: Nanos) -> (Plan, Nanos) {
     let lasts = rng.between(10 * MS, 150 * MS);
-    let silence = Fault::Isolate { osd, with: None, from: Whom::Everybody, ways: Ways::Both, lasts };
+    let silence = Fault::Isolate { osd, with: None, from: Peers::Everybody, direction: Direction::Both, lasts };
     let death = Fault::Kill { osd, power: rng.chance(500), back: lasts, exited: None };
     (vec![(at, silence), (at, death)], at + lasts)
 }
 
 fn lag(rng: &mut Rng, osd: Pick) -> Fault {
-    let from = *rng.pick(&[Whom::Osds, Whom::Osds, Whom::Members, Whom::Clients, Whom::Everybody]);
-    let ways = *rng.pick(&[Ways::Both, Ways::Inbound, Ways::Outbound]);
-    Fault::Lag { osd, from, ways, delay: rng.between(20 * MS, 3 * SECOND), lasts: rng.between(100 * MS, 4 * SECOND) }
+    let from = *rng.pick(&[Peers::Osds, Peers::Osds, Peers::Members, Peers::Clients, Peers::Everybody]);
+    let direction = *rng.pick(&[Direction::Both, Direction::Inbound, Direction::Outbound]);
+    Fault::Lag {
+        osd,
+        from,
+        direction,
+        delay: rng.between(20 * MS, 3 * SECOND),
+        lasts: rng.between(100 * MS, 4 * SECOND),
+    }
 }
 
-fn when(moment: Moment, volume: usize, fault: Fault) -> Fault {
+fn when(moment: Trigger, volume: usize, fault: Fault) -> Fault {
     Fault::When { moment, volume, then: Box::new(fault) }
 }
 
@@ -118,7 +124,7 @@ fn any(rng: &mut Rng, shape: Shape) -> Fault {
         118..120 => lag(rng, osd),
         120..122 => blink(rng, osd),
         116..118 => Fault::Refuse { osd },
-        100..112 => ill(rng, osd),
+        100..112 => disk_fault(rng, osd),
         112..114 => Fault::Drift { osd, rate: rng.between(976_000, 1_024_000) },
         114 => Fault::Jump { osd, seconds: rng.between(0, 200_000) as i64 - 100_000 },
         115 => {
@@ -143,51 +149,51 @@ fn any(rng: &mut Rng, shape: Shape) -> Fault {
         }
         44..64 => {
             let from = match rng.below(7) {
-                0 => Whom::Osds,
-                1 => Whom::Members,
-                2 => Whom::Clients,
-                3 => Whom::OsdsAndMembers,
-                4 => Whom::Everybody,
-                5 => Whom::OneClient(rng.below(4) as usize),
-                _ => Whom::OneOsd(rng.below(shape.osds as u64) as usize),
+                0 => Peers::Osds,
+                1 => Peers::Members,
+                2 => Peers::Clients,
+                3 => Peers::OsdsAndMembers,
+                4 => Peers::Everybody,
+                5 => Peers::OneClient(rng.below(4) as usize),
+                _ => Peers::OneOsd(rng.below(shape.osds as u64) as usize),
             };
-            let ways = *rng.pick(&[Ways::Both, Ways::Both, Ways::Inbound, Ways::Outbound]);
+            let direction = *rng.pick(&[Direction::Both, Direction::Both, Direction::Inbound, Direction::Outbound]);
             let with = rng.chance(250).then(|| rng.below(4) as usize);
-            Fault::Isolate { osd, with, from, ways, lasts: lasts(rng) }
+            Fault::Isolate { osd, with, from, direction, lasts: lasts(rng) }
         }
         64..70 => {
             let one = rng.below(shape.members as u64) as usize;
-            let ways = *rng.pick(&[Ways::Both, Ways::Inbound, Ways::Outbound]);
-            Fault::SplitMembers { one, other: (one + 1) % shape.members, ways, lasts: lasts(rng) }
+            let direction = *rng.pick(&[Direction::Both, Direction::Inbound, Direction::Outbound]);
+            Fault::SplitMembers { one, other: (one + 1) % shape.members, direction, lasts: lasts(rng) }
         }
         70..77 => Fault::SlowDisk { osd, delay: rng.between(100 * MS, 2 * SECOND), lasts: lasts(rng) },
-        77..85 => weather(rng),
+        77..85 => network_faults(rng),
         85..89 => Fault::Lose { osd },
         89..97 => Fault::Steal { volume: rng.below(2) as usize, shared: rng.chance(400) },
         _ => Fault::Blackout { back: rng.between(500 * MS, 4 * SECOND) },
     }
 }
 
-fn ill(rng: &mut Rng, osd: Pick) -> Fault {
+fn disk_fault(rng: &mut Rng, osd: Pick) -> Fault {
     let blocks = rng.between(1, 8) as u32;
     let what = match rng.below(9) {
-        0 => Ill::Rot(blocks),
-        1 => Ill::Unreadable(blocks),
-        2 => Ill::Misdirected,
-        3 => Ill::Dropped,
-        4 => Ill::WriteError,
-        5 => Ill::SyncError,
+        0 => DiskFault::Rot(blocks),
+        1 => DiskFault::Unreadable(blocks),
+        2 => DiskFault::Misdirected,
+        3 => DiskFault::Dropped,
+        4 => DiskFault::WriteError,
+        5 => DiskFault::SyncError,
         6 => match rng.between(SECOND, 5 * SECOND) {
-            lasts if lasts.is_multiple_of(2) => Ill::Crowded(lasts),
-            lasts => Ill::Full(lasts),
+            lasts if lasts.is_multiple_of(2) => DiskFault::Crowded(lasts),
+            lasts => DiskFault::Full(lasts),
         },
-        7 => Ill::RottenLog,
-        _ => Ill::RolledBack(rng.between(200 * MS, 6 * SECOND)),
+        7 => DiskFault::RottenLog,
+        _ => DiskFault::RolledBack(rng.between(200 * MS, 6 * SECOND)),
     };
     Fault::Disk { osd, what }
 }
 
-fn weather(rng: &mut Rng) -> Fault {
+fn network_faults(rng: &mut Rng) -> Fault {
     Fault::Weather {
         drop: rng.below(300),
         twice: rng.below(300),
@@ -207,14 +213,14 @@ fn script(rng: &mut Rng, at: Nanos) -> Plan {
         10 => rot_is_read(rng, at),
         11 => late_grants(rng, at),
         12 => log_forgets_first(rng, at),
-        13 => lonely_end(rng, at),
+        13 => divergent_tail(rng, at),
         0 => island(rng, at),
         1 => taken_over_while_cut_off(rng, at),
         2 => deaf(rng, at),
         3 => reply_lost(rng, at),
         4 => open_entries(rng, at),
         5 => long_absence(rng, at),
-        6 => forgetful_grantor(rng, at),
+        6 => restarted_grantor(rng, at),
         7 => joins_under_unknown_outcomes(rng, at),
         8 => filled_under_load(rng, at),
         _ => inherited_and_fenced(rng, at),
@@ -228,7 +234,13 @@ fn sharer(rng: &mut Rng) -> usize {
 /// The old primary is cut off from all nodes but one client of the shared volume. The other client continues at the new primary.
 fn island(rng: &mut Rng, at: Nanos) -> Plan {
     let (osd, with) = (Pick::HotPrimary(SHARED.0), Some(sharer(rng)));
-    let cut = Fault::Isolate { osd, with, from: Whom::Everybody, ways: Ways::Both, lasts: rng.between(2, 6) * SECOND };
+    let cut = Fault::Isolate {
+        osd,
+        with,
+        from: Peers::Everybody,
+        direction: Direction::Both,
+        lasts: rng.between(2, 6) * SECOND,
+    };
     let mut plan = vec![(at, cut)];
     if rng.chance(500) {
         // Its disk is slow too, so it learns late that it may no longer serve.
@@ -252,16 +264,16 @@ fn taken_over_while_cut_off(rng: &mut Rng, at: Nanos) -> Plan {
             (wakes - rng.below(SECOND), quick(rng, osd)),
         ];
     }
-    let from = *rng.pick(&[Whom::Everybody, Whom::Members, Whom::Members]);
+    let from = *rng.pick(&[Peers::Everybody, Peers::Members, Peers::Members]);
     let lasts = rng.between(4 * SECOND, 9 * SECOND);
-    let cut = Fault::Isolate { osd, with: Some(ALONE.1), from, ways: Ways::Both, lasts };
+    let cut = Fault::Isolate { osd, with: Some(ALONE.1), from, direction: Direction::Both, lasts };
     let steal = Fault::Steal { volume: ALONE.0, shared: rng.chance(300) };
     vec![(at, cut), (at + rng.between(50 * MS, 2 * SECOND), steal), (at + lasts + SECOND, quick(rng, osd))]
 }
 
 /// A client restarts with writes in flight, which arrive after those of its next session.
 fn succeeded_on_its_node(rng: &mut Rng, at: Nanos) -> Plan {
-    let weather = Fault::Weather {
+    let network_faults = Fault::Weather {
         drop: rng.below(50),
         twice: rng.below(300),
         reorder: true,
@@ -270,7 +282,7 @@ fn succeeded_on_its_node(rng: &mut Rng, at: Nanos) -> Plan {
         lasts: rng.between(300 * MS, 2 * SECOND),
     };
     let client = if rng.chance(700) { ALONE.1 } else { SHARED.1[0] };
-    let mut plan = vec![(at, weather), (at + rng.between(50 * MS, SECOND), Fault::Renew { client })];
+    let mut plan = vec![(at, network_faults), (at + rng.between(50 * MS, SECOND), Fault::Renew { client })];
     if rng.chance(500) {
         plan.push((at + rng.below(SECOND), kill(rng, Pick::HotPrimary(ALONE.0))));
     }
@@ -280,25 +292,26 @@ fn succeeded_on_its_node(rng: &mut Rng, at: Nanos) -> Plan {
 /// The primary and a client are cut off from the metadata service, but not from the other OSDs.
 fn deaf(rng: &mut Rng, at: Nanos) -> Plan {
     let (osd, with) = (Pick::HotPrimary(SHARED.0), Some(sharer(rng)));
-    let ways = *rng.pick(&[Ways::Both, Ways::Inbound]);
-    vec![(at, Fault::Isolate { osd, with, from: Whom::Members, ways, lasts: rng.between(7, 11) * SECOND })]
+    let direction = *rng.pick(&[Direction::Both, Direction::Inbound]);
+    vec![(at, Fault::Isolate { osd, with, from: Peers::Members, direction, lasts: rng.between(7, 11) * SECOND })]
 }
 
 /// Lease grants are delayed, and the primary is cut off together with a client before they arrive.
 fn late_grants(rng: &mut Rng, at: Nanos) -> Plan {
     let (osd, with) = (Pick::HotPrimary(SHARED.0), Some(sharer(rng)));
     let (delay, lasts) = (rng.between(500 * MS, 3 * SECOND), rng.between(300 * MS, 900 * MS));
-    let slow = Fault::Lag { osd, from: Whom::Osds, ways: Ways::Inbound, delay, lasts };
+    let slow = Fault::Lag { osd, from: Peers::Osds, direction: Direction::Inbound, delay, lasts };
     let away = rng.between(4, 7) * SECOND;
-    let cut = Fault::Isolate { osd, with, from: Whom::Everybody, ways: Ways::Both, lasts: away };
+    let cut = Fault::Isolate { osd, with, from: Peers::Everybody, direction: Direction::Both, lasts: away };
     vec![(at, slow), (at + rng.between(50 * MS, lasts), cut)]
 }
 
 /// One client's replies are lost. Meanwhile members rejoin, and become primary before it gets a reply.
 fn reply_lost(rng: &mut Rng, at: Nanos) -> Plan {
     let osd = Pick::HotPrimary(SHARED.0);
-    let from = Whom::OneClient(SHARED.1[0]);
-    let cut = Fault::Isolate { osd, with: None, from, ways: Ways::Outbound, lasts: rng.between(4, 8) * SECOND };
+    let from = Peers::OneClient(SHARED.1[0]);
+    let cut =
+        Fault::Isolate { osd, with: None, from, direction: Direction::Outbound, lasts: rng.between(4, 8) * SECOND };
     let away = at.saturating_sub(rng.between(0, 2 * SECOND));
     let returns = at + rng.between(300 * MS, 2 * SECOND);
     let back = returns - away;
@@ -317,8 +330,9 @@ fn reply_lost(rng: &mut Rng, at: Nanos) -> Plan {
 /// The next primary then knows only what is on its disk.
 fn log_forgets_first(rng: &mut Rng, at: Nanos) -> Plan {
     let (osd, heir) = (Pick::HotPrimary(SHARED.0), Pick::HotHeir(SHARED.0));
-    let from = Whom::OneClient(SHARED.1[0]);
-    let cut = Fault::Isolate { osd, with: None, from, ways: Ways::Outbound, lasts: rng.between(5, 9) * SECOND };
+    let from = Peers::OneClient(SHARED.1[0]);
+    let cut =
+        Fault::Isolate { osd, with: None, from, direction: Direction::Outbound, lasts: rng.between(5, 9) * SECOND };
     let mut plan = vec![(at - SECOND, Fault::Steal { volume: SHARED.0, shared: true }), (at, cut)];
     let later = at + rng.between(1500 * MS, 4 * SECOND);
     if rng.chance(400) {
@@ -332,10 +346,11 @@ fn log_forgets_first(rng: &mut Rng, at: Nanos) -> Plan {
 
 /// A primary logs entries that reach no replica, for a client that is fenced before it can resend them. The primary then
 /// dies, and returns with a divergent log tail.
-fn lonely_end(rng: &mut Rng, at: Nanos) -> Plan {
+fn divergent_tail(rng: &mut Rng, at: Nanos) -> Plan {
     let osd = Pick::HotPrimary(ALONE.0);
-    let ways = *rng.pick(&[Ways::Both, Ways::Outbound]);
-    let cut = Fault::Isolate { osd, with: None, from: Whom::Osds, ways, lasts: rng.between(600 * MS, 3 * SECOND) };
+    let direction = *rng.pick(&[Direction::Both, Direction::Outbound]);
+    let cut =
+        Fault::Isolate { osd, with: None, from: Peers::Osds, direction, lasts: rng.between(600 * MS, 3 * SECOND) };
     let dies = at + rng.between(40 * MS, 500 * MS);
     let (power, back) = (rng.chance(300), rng.between(500 * MS, 4 * SECOND));
     let death = Fault::Kill { osd, power, back, exited: Some(rng.between(2 * MS, 20 * MS)) };
@@ -371,10 +386,10 @@ fn long_absence(rng: &mut Rng, at: Nanos) -> Plan {
 }
 
 /// A lease grantor restarts unnoticed, just as the lease holder is cut off together with a client.
-fn forgetful_grantor(rng: &mut Rng, at: Nanos) -> Plan {
+fn restarted_grantor(rng: &mut Rng, at: Nanos) -> Plan {
     let (osd, with) = (Pick::HotPrimary(SHARED.0), Some(sharer(rng)));
     let lasts = rng.between(2, 5) * SECOND;
-    let cut = Fault::Isolate { osd, with, from: Whom::Everybody, ways: Ways::Both, lasts };
+    let cut = Fault::Isolate { osd, with, from: Peers::Everybody, direction: Direction::Both, lasts };
     if rng.chance(650) {
         let (mut plan, back) = outage(rng, Pick::HotHeir(SHARED.0), at);
         plan.push((at.saturating_sub(100 * MS) + rng.below(back + 100 * MS - at), cut));
@@ -401,12 +416,12 @@ fn joins_under_unknown_outcomes(rng: &mut Rng, at: Nanos) -> Plan {
         let lasts = rng.between(SECOND, 3 * SECOND);
         let holder = if volume == ALONE.0 { ALONE.1 } else { SHARED.1[0] };
         for (osd, with) in [(Pick::Source, Some(holder)), (replica, None)] {
-            let cut = Fault::Isolate { osd, with, from: Whom::Members, ways: Ways::Inbound, lasts };
-            plan.push((at, when(Moment::Joins, volume, cut)));
+            let cut = Fault::Isolate { osd, with, from: Peers::Members, direction: Direction::Inbound, lasts };
+            plan.push((at, when(Trigger::Joins, volume, cut)));
         }
         if rng.chance(500) {
             let delay = rng.between(400 * MS, 1400 * MS);
-            plan.push((at, when(Moment::Joins, volume, Fault::SlowDisk { osd: Pick::Joiner, delay, lasts })));
+            plan.push((at, when(Trigger::Joins, volume, Fault::SlowDisk { osd: Pick::Joiner, delay, lasts })));
         }
         if rng.chance(500) {
             plan.push((at + rng.between(2 * SECOND, 4 * SECOND), kill(rng, primary)));
@@ -414,14 +429,14 @@ fn joins_under_unknown_outcomes(rng: &mut Rng, at: Nanos) -> Plan {
         return plan;
     }
     for _ in 0..2 {
-        let ways = *rng.pick(&[Ways::Both, Ways::Inbound, Ways::Inbound]);
+        let direction = *rng.pick(&[Direction::Both, Direction::Inbound, Direction::Inbound]);
         let lasts = rng.between(300 * MS, 3 * SECOND);
-        let cut = Fault::Isolate { osd: primary, with: None, from: Whom::Members, ways, lasts };
+        let cut = Fault::Isolate { osd: primary, with: None, from: Peers::Members, direction, lasts };
         let when = at + rng.between(100 * MS, 2 * SECOND);
         plan.push((when, cut));
         if rng.chance(500) {
             // Another member does not hear of it either, and goes on in the old configuration.
-            plan.push((when, Fault::Isolate { osd: replica, with: None, from: Whom::Members, ways, lasts }));
+            plan.push((when, Fault::Isolate { osd: replica, with: None, from: Peers::Members, direction, lasts }));
         }
         let back = rng.between(200 * MS, SECOND);
         plan.push((at + rng.below(3 * SECOND), Fault::KillMember { leader: true, member: 0, at: Step::Now, back }));
@@ -446,7 +461,7 @@ fn filled_under_load(rng: &mut Rng, at: Nanos) -> Plan {
     };
     let mut plan = vec![(at, Fault::Lose { osd })];
     if rng.chance(600) {
-        plan.push((at, when(Moment::Fills, volume, bad)));
+        plan.push((at, when(Trigger::Fills, volume, bad)));
     } else {
         plan.push((at + rng.between(0, 4 * SECOND), bad));
     }
@@ -456,7 +471,7 @@ fn filled_under_load(rng: &mut Rng, at: Nanos) -> Plan {
         // Briefly, or for longer than the log covers.
         let (power, back) = if volume == ALONE.0 { (true, 300 * MS) } else { (false, 3 * SECOND) };
         let interrupted = Fault::Kill { osd: Pick::Joiner, power, back, exited: Some(5 * MS) };
-        plan.push((at, when(Moment::Copied, volume, interrupted)));
+        plan.push((at, when(Trigger::Copied, volume, interrupted)));
     }
     plan
 }
@@ -466,7 +481,8 @@ fn rot_is_read(rng: &mut Rng, at: Nanos) -> Plan {
     let volume = *rng.pick(&[ALONE.0, SHARED.0]);
     let osd = if rng.chance(700) { Pick::HotPrimary(volume) } else { Pick::HotReplica(volume) };
     let blocks = rng.between(4, 16) as u32;
-    let what = *rng.pick(&[Ill::Rot(blocks), Ill::Unreadable(blocks), Ill::Misdirected, Ill::Dropped]);
+    let what =
+        *rng.pick(&[DiskFault::Rot(blocks), DiskFault::Unreadable(blocks), DiskFault::Misdirected, DiskFault::Dropped]);
     let dies = at + rng.between(SECOND, 4 * SECOND);
     let mut plan = vec![(at, Fault::Disk { osd, what }), (dies, kill(rng, Pick::HotReplica(volume)))];
     if rng.chance(500) {
@@ -480,11 +496,11 @@ fn rot_is_read(rng: &mut Rng, at: Nanos) -> Plan {
 fn fenced_after_a_join(rng: &mut Rng, at: Nanos) -> Plan {
     let volume = ALONE.0;
     let (delay, lasts) = (rng.between(100 * MS, 1200 * MS), rng.between(SECOND, 3 * SECOND));
-    let late = Fault::Lag { osd: Pick::Source, from: Whom::Members, ways: Ways::Outbound, delay, lasts };
+    let late = Fault::Lag { osd: Pick::Source, from: Peers::Members, direction: Direction::Outbound, delay, lasts };
     let open = Fault::SlowDisk { osd: Pick::HotReplica(volume), delay: rng.between(50 * MS, 400 * MS), lasts };
     let steal = Fault::Steal { volume, shared: rng.chance(300) };
     let mut plan: Plan =
-        [late, open, steal].into_iter().map(|fault| (at, when(Moment::Joined, volume, fault))).collect();
+        [late, open, steal].into_iter().map(|fault| (at, when(Trigger::Joined, volume, fault))).collect();
     plan.push((at + rng.between(SECOND, 5 * SECOND), kill(rng, Pick::HotPrimary(volume))));
     plan
 }
@@ -495,7 +511,7 @@ fn cut_while_away(rng: &mut Rng, at: Nanos) -> Plan {
     let osd = Pick::HotReplica(volume);
     let away = rng.between(4, 7) * SECOND;
     // Its link to the metadata service is slow, so it cannot return before the others have restarted.
-    let mute = Fault::Isolate { osd, with: None, from: Whom::Members, ways: Ways::Both, lasts: away };
+    let mute = Fault::Isolate { osd, with: None, from: Peers::Members, direction: Direction::Both, lasts: away };
     let still = Fault::Pause { osd, lasts: rng.between(1500 * MS, 2500 * MS) };
     let steal = Fault::Steal { volume, shared: rng.chance(300) };
     let restart = at + rng.between(2500 * MS, away - 500 * MS);

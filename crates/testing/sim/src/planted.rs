@@ -163,7 +163,7 @@ pub fn hunt(bug: &'static str, seeds: u64, options: &Options) -> Found {
 }
 
 /// Number of seeds to search when a bug's pinned seed no longer detects it.
-const MOVED: u64 = 1000;
+const REPIN_SEEDS: u64 = 1000;
 
 /// The result of replaying the pinned seeds.
 #[derive(Clone, Debug, Default)]
@@ -190,14 +190,16 @@ pub fn replay_pinned(options: &Options) -> Replayed {
             replayed.wrong.push(format!("{bug} is pinned and cannot be planted"));
             continue;
         }
-        match search(bug, pinned, 1, options).or_else(|| search(bug, 1, MOVED, options)) {
+        match search(bug, pinned, 1, options).or_else(|| search(bug, 1, REPIN_SEEDS, options)) {
             Some(report) => {
                 runs.insert((report.seed, script(bug).map(|_| bug)), bug);
                 if report.seed != pinned {
                     replayed.moved.push((bug, report.seed));
                 }
             }
-            None => replayed.wrong.push(format!("{bug} is not found at seed {pinned} any more, nor before {MOVED}")),
+            None => {
+                replayed.wrong.push(format!("{bug} is not found at seed {pinned} any more, nor before {REPIN_SEEDS}"))
+            }
         }
         assert!(plant(None), "clearing the injected bug cannot fail");
     }

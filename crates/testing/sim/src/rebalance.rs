@@ -95,7 +95,7 @@ mod tests {
         Options { safety: 20 * SECOND, osds: 5 + late, late, steady: true, ..Options::default() }
     }
 
-    fn story(seed: u64, options: Options, plan: Vec<(u64, Fault)>) -> Report {
+    fn scenario(seed: u64, options: Options, plan: Vec<(u64, Fault)>) -> Report {
         let report = run_plan(seed, options, Some(plan));
         assert_eq!(report.failure, None, "seed {seed}");
         assert!(report.stats.ops > 400, "the clients were at work: {} operations", report.stats.ops);
@@ -118,14 +118,14 @@ mod tests {
     fn a_drained_osd_is_left_by_everything_and_no_copy_is_missing_meanwhile() {
         for seed in 1..=6 {
             let osd = if seed % 2 == 0 { Pick::PrimaryOf(1) } else { Pick::Index(0) };
-            unnoticed(&story(seed, steady(0), moves(&[(3 * SECOND, Move::Out(osd))])), seed);
+            unnoticed(&scenario(seed, steady(0), moves(&[(3 * SECOND, Move::Out(osd))])), seed);
         }
     }
 
     #[test]
     fn an_added_osd_takes_its_share_and_no_copy_is_missing_meanwhile() {
         for seed in 1..=6 {
-            unnoticed(&story(seed, steady(1), moves(&[(3 * SECOND, Move::Join)])), seed);
+            unnoticed(&scenario(seed, steady(1), moves(&[(3 * SECOND, Move::Join)])), seed);
         }
     }
 
@@ -133,7 +133,7 @@ mod tests {
     fn a_replaced_osd_gives_its_place_to_another() {
         for seed in 1..=4 {
             let replace = Move::Replace(Pick::Index(1), Pick::Index(5));
-            unnoticed(&story(seed, steady(1), moves(&[(2 * SECOND, Move::Join), (9 * SECOND, replace)])), seed);
+            unnoticed(&scenario(seed, steady(1), moves(&[(2 * SECOND, Move::Join), (9 * SECOND, replace)])), seed);
         }
     }
 
@@ -141,7 +141,7 @@ mod tests {
     fn a_pool_gets_a_copy_more_and_gives_it_back_and_no_copy_is_missing_meanwhile() {
         for seed in 1..=6 {
             let plan = [(3 * SECOND, Move::Copies(4, 4)), (10 * SECOND + seed * 90 * MS, Move::Copies(3, 2))];
-            let report = story(seed, steady(0), moves(&plan));
+            let report = scenario(seed, steady(0), moves(&plan));
             assert!(report.stats.sometimes.contains_key("a fill from nothing"), "seed {seed}: nobody was filled");
         }
     }
@@ -157,7 +157,7 @@ mod tests {
                 (11 * SECOND, Fault::Move(Move::Copies(3, 2))),
                 (11 * SECOND + seed * 40 * MS, kill(Pick::ReplicaOf(2))),
             ];
-            story(seed, Options { steady: false, ..steady(0) }, plan);
+            scenario(seed, Options { steady: false, ..steady(0) }, plan);
         }
     }
 
@@ -172,7 +172,7 @@ mod tests {
                 (4 * SECOND + 200 * MS, Move::Balance),
                 (9 * SECOND, Move::In(Pick::Index(3))),
             ];
-            story(seed, steady(0), moves(&plan));
+            scenario(seed, steady(0), moves(&plan));
         }
     }
 
@@ -188,7 +188,7 @@ mod tests {
                 (9 * SECOND + seed * 40 * MS, kill(Pick::ReplicaOf(2), None)),
                 (14 * SECOND, Fault::Pause { osd: Pick::PrimaryOf(3), lasts: 3 * SECOND }),
             ];
-            story(seed, Options { steady: false, ..steady(1) }, plan);
+            scenario(seed, Options { steady: false, ..steady(1) }, plan);
         }
     }
 }

@@ -34,7 +34,7 @@ fn rested(seed: u64) -> World {
 
 fn rest(world: &mut World) {
     world.heal();
-    world.demand_whole();
+    world.require_recovered();
     world.sweep();
     let limit = world.bus.now + 20 * SECOND;
     assert!(world.until(limit, World::is_swept), "{:?}", world.failure);
@@ -149,7 +149,7 @@ fn landed(world: &World) -> BTreeSet<(OsdId, Block)> {
 fn scrubbed_away(world: &mut World, before: &Copies, rotten: &BTreeSet<(OsdId, Block)>) {
     let outcomes = world.scrub(true);
     assert_eq!(world.failure, None);
-    assert_eq!(outcomes.len(), PGS as usize, "every group ends: {}", world.ailments());
+    assert_eq!(outcomes.len(), PGS as usize, "every group ends: {}", world.diagnostics());
     assert_eq!(found(&outcomes), counted(rotten), "exactly what rotted is found");
     assert!(outcomes.iter().all(|outcome| outcome.damaged_count == 0), "{outcomes:?}");
     assert_eq!(outcomes.iter().map(|outcome| outcome.repaired).sum::<u64>(), rotten.len() as u64);
@@ -234,7 +234,7 @@ fn a_block_without_a_good_copy_is_named_and_not_invented() {
     let blocks = rotten.iter().map(|(_, block)| *block).collect::<BTreeSet<_>>();
     assert!(!blocks.is_empty() && rotten.len() == 3 * blocks.len());
     let outcomes = world.scrub(true);
-    assert_eq!(outcomes.len(), PGS as usize, "{}", world.ailments());
+    assert_eq!(outcomes.len(), PGS as usize, "{}", world.diagnostics());
     let named = outcomes.iter().flat_map(|outcome| &outcome.damaged).copied().collect::<BTreeSet<_>>();
     let damaged = blocks.iter().map(|(object, offset)| DamagedBlock {
         object: *object,
@@ -260,7 +260,7 @@ fn bits_flip_under_load_while_osds_die_and_no_reader_notices() {
             let start = 10 * SECOND + round * 14 * SECOND;
             world.until(start, |_| false);
             let limit = world.bus.now + 12 * SECOND;
-            if !world.until(limit, |world| round == 0 || world.is_whole()) {
+            if !world.until(limit, |world| round == 0 || world.is_recovered()) {
                 continue;
             }
             flip(&world, &mut rng, 1, 300);
@@ -276,7 +276,7 @@ fn bits_flip_under_load_while_osds_die_and_no_reader_notices() {
         for _ in 0..2 {
             world.scrub(true);
         }
-        world.demand_clean();
+        world.require_clean_scrubs();
         world.check_end();
         assert_eq!(world.failure, None, "seed {seed}");
     }

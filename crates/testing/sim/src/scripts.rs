@@ -37,7 +37,7 @@ pub(crate) fn handle_log_report(bus: &mut Bus, message: &mut PeerMessage, hide: 
 mod tests {
     use super::*;
     use crate::bus::MS;
-    use crate::faults::{Moment, Pick};
+    use crate::faults::{Pick, Trigger};
     use crate::plan::Plan;
     use crate::world::World;
 
@@ -68,14 +68,14 @@ mod tests {
     #[test]
     fn an_interrupted_recovery_does_not_depend_on_the_missing_flag() {
         // The primary dies just after the message that starts the recovery, before it has sent a block.
-        let restart = Fault::When { moment: Moment::Returns, volume: 1, then: Box::new(kill(Pick::Source, 300 * MS)) };
+        let restart = Fault::When { moment: Trigger::Returns, volume: 1, then: Box::new(kill(Pick::Source, 300 * MS)) };
         let plan = vec![(2 * SECOND, restart), (2 * SECOND, kill(Pick::HotReplica(1), 4 * SECOND))];
         assert_flag_has_no_effect(&plan, REPORTS_BLOCKS);
     }
 
     #[test]
     fn an_interrupted_backfill_does_not_depend_on_the_missing_flag() {
-        let restart = Fault::When { moment: Moment::Copied, volume: 1, then: Box::new(kill(Pick::Joiner, 300 * MS)) };
+        let restart = Fault::When { moment: Trigger::Copied, volume: 1, then: Box::new(kill(Pick::Joiner, 300 * MS)) };
         let plan = vec![(2 * SECOND, restart), (4 * SECOND, Fault::Lose { osd: Pick::HotReplica(1) })];
         assert_flag_has_no_effect(&plan, REPORTS_BACKFILL);
     }

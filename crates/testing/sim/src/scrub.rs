@@ -11,13 +11,13 @@ use crate::check::Check;
 use crate::world::World;
 
 /// Timeout for scrubbing all PGs, in seconds.
-const PATIENCE: u64 = 60;
+const SCRUB_TIMEOUT_S: u64 = 60;
 
 impl World {
     /// Scrubs every PG and returns the results. PGs that did not finish are missing from them.
     pub(crate) fn scrub(&mut self, deep: bool) -> Vec<ScrubOutcome> {
         let order = self.bus.now;
-        for _ in 0..PATIENCE {
+        for _ in 0..SCRUB_TIMEOUT_S {
             let done = self.outcomes(order).iter().map(|outcome| outcome.pg).collect::<BTreeSet<_>>();
             let pgs = self.newest_map().pgs.keys().copied().collect::<Vec<_>>();
             for pg in pgs.into_iter().filter(|pg| !done.contains(pg)) {
@@ -47,7 +47,7 @@ impl World {
         let outcomes = self.osds.iter_mut().flat_map(|osd| std::mem::take(&mut osd.scrubbed)).collect::<Vec<_>>();
         for outcome in outcomes {
             self.bus.stats.sometimes("a scrub that began amid faults ends");
-            let is_well = |id: &OsdId| self.osds.iter().any(|osd| osd.id() == Some(*id) && !osd.ill);
+            let is_well = |id: &OsdId| self.osds.iter().any(|osd| osd.id() == Some(*id) && !osd.faulty);
             let damaged = outcome.damaged_count > 0 && self.rotten.is_none();
             if outcome.found.keys().any(is_well) || damaged || outcome.orphan_count > 0 {
                 self.fail(Check::Replicas, |_| {
@@ -73,17 +73,17 @@ impl World {
     }
 
     /// Checks that scrubs finish, find bad copies only on faulty disks, repair all of them, and then find nothing.
-    pub(crate) fn demand_clean(&mut self) {
+    pub(crate) fn require_clean_scrubs(&mut self) {
         // Light, deep, and deep again: a repair may itself have gone astray on such a disk, once.
         for (round, deep) in [false, true, true, true].into_iter().enumerate() {
             let outcomes = self.scrub(deep);
             if outcomes.len() < self.newest_map().pgs.len() {
-                return self.fail(Check::Liveness, |w| format!("a scrub did not end: {}", w.ailments()));
+                return self.fail(Check::Liveness, |w| format!("a scrub did not end: {}", w.diagnostics()));
             }
-            let ill = self.osds.iter().filter(|osd| osd.ill).filter_map(|osd| osd.id()).collect::<BTreeSet<_>>();
+            let faulty = self.osds.iter().filter(|osd| osd.faulty).filter_map(|osd| osd.id()).collect::<BTreeSet<_>>();
             let last = round == 3;
             let is_wrong = |outcome: &&ScrubOutcome| {
-                let found = outcome.found.keys().any(|osd| last || !ill.contains(osd));
+                let found = outcome.found.keys().any(|osd| last || !faulty.contains(osd));
                 found || outcome.damaged_count > 0 || outcome.orphan_count > 0
             };
             if let Some(outcome) = outcomes.iter().find(is_wrong) {

@@ -1,14 +1,14 @@
 //! Scripted scenarios from `stories/*.txt`, each run with several seeds. All of the simulation's checks apply, and client
 //! latency must stay within the scenario's bound. This file also tests that runs are deterministic.
 //!
-//! A line that begins with `story` names a scenario. It is followed by bounds (`slowest`, `sometimes`), workload settings and
+//! A line that begins with `scenario` names a scenario. It is followed by bounds (`slowest`, `sometimes`), workload settings and
 //! events. The settings are `quiet 8s` (only reads from then on), `log 8` (entries that a log keeps) and `groups none` (no
 //! snapshots that quiesce clients). Each event has its offset from the start, and `+40ms*seed` shifts it further with every
 //! seed. `when joins 1`, `when fills 1`, `when returns 1` and `when copied 1` wait for the next such event in the hot PG of
 //! volume 1; `source` and `joiner` name the OSDs involved.
 
 use crate::bus::{MS, Nanos, SECOND};
-use crate::faults::{Fault, Ill, Moment, Pick, Step, Ways, Whom};
+use crate::faults::{Direction, DiskFault, Fault, Peers, Pick, Step, Trigger};
 use crate::plan::{Plan, START};
 use crate::{Options, run, run_many, run_plan};
 
@@ -16,7 +16,7 @@ use crate::{Options, run, run_many, run_plan};
 const SEEDS: u64 = 3;
 
 #[derive(Debug, Default)]
-struct Story {
+struct Scenario {
     name: String,
     slowest: Option<Nanos>,
     sometimes: Vec<String>,
@@ -26,21 +26,21 @@ struct Story {
     events: Vec<String>,
 }
 
-fn parse(text: &str) -> Vec<Story> {
-    let mut stories: Vec<Story> = Vec::new();
+fn parse(text: &str) -> Vec<Scenario> {
+    let mut stories: Vec<Scenario> = Vec::new();
     for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
         if let Some(name) = line.strip_prefix("story ") {
-            stories.push(Story { name: name.to_owned(), ..Story::default() });
+            stories.push(Scenario { name: name.to_owned(), ..Scenario::default() });
             continue;
         }
-        let story = stories.last_mut().expect("a story begins with its name");
+        let scenario = stories.last_mut().expect("a story begins with its name");
         match line.split_once(' ') {
-            Some(("slowest", bound)) => story.slowest = Some(time(bound, 0)),
-            Some(("sometimes", what)) => story.sometimes.push(what.to_owned()),
-            Some(("quiet", from)) => story.quiet = Some(START + time(from, 0)),
-            Some(("log", entries)) => story.log = Some(entries.parse().expect("a number of log entries")),
-            Some(("groups", "none")) => story.no_groups = true,
-            _ => story.events.push(line.to_owned()),
+            Some(("slowest", bound)) => scenario.slowest = Some(time(bound, 0)),
+            Some(("sometimes", what)) => scenario.sometimes.push(what.to_owned()),
+            Some(("quiet", from)) => scenario.quiet = Some(START + time(from, 0)),
+            Some(("log", entries)) => scenario.log = Some(entries.parse().expect("a number of log entries")),
+            Some(("groups", "none")) => scenario.no_groups = true,
+            _ => scenario.events.push(line.to_owned()),
         }
     }
     stories
@@ -104,42 +104,42 @@ impl<'a> Words<'a> {
         }
     }
 
-    fn ways(&mut self) -> Ways {
+    fn direction(&mut self) -> Direction {
         if self.has("inbound") {
-            Ways::Inbound
+            Direction::Inbound
         } else if self.has("outbound") {
-            Ways::Outbound
+            Direction::Outbound
         } else {
-            Ways::Both
+            Direction::Both
         }
     }
 
-    fn whom(&mut self) -> Whom {
+    fn peers(&mut self) -> Peers {
         match self.word() {
-            "osds" => Whom::Osds,
-            "osd" => Whom::OneOsd(self.number()),
-            "members" => Whom::Members,
-            "clients" => Whom::Clients,
-            "client" => Whom::OneClient(self.number()),
-            "osds-and-members" => Whom::OsdsAndMembers,
-            "everybody" => Whom::Everybody,
+            "osds" => Peers::Osds,
+            "osd" => Peers::OneOsd(self.number()),
+            "members" => Peers::Members,
+            "clients" => Peers::Clients,
+            "client" => Peers::OneClient(self.number()),
+            "osds-and-members" => Peers::OsdsAndMembers,
+            "everybody" => Peers::Everybody,
             other => panic!("`{}`: `{other}` is not a set of nodes", self.line),
         }
     }
 
-    fn ill(&mut self) -> Ill {
+    fn disk_fault(&mut self) -> DiskFault {
         match self.word() {
-            "rot" => Ill::Rot(self.number()),
-            "unreadable" => Ill::Unreadable(self.number()),
-            "misdirected" => Ill::Misdirected,
-            "dropped" => Ill::Dropped,
-            "write-error" => Ill::WriteError,
-            "sync-error" => Ill::SyncError,
-            "full" => Ill::Full(self.time()),
-            "crowded" => Ill::Crowded(self.time()),
-            "garbled" => Ill::Garbled,
-            "rotten-log" => Ill::RottenLog,
-            "rolled-back" => Ill::RolledBack(self.time()),
+            "rot" => DiskFault::Rot(self.number()),
+            "unreadable" => DiskFault::Unreadable(self.number()),
+            "misdirected" => DiskFault::Misdirected,
+            "dropped" => DiskFault::Dropped,
+            "write-error" => DiskFault::WriteError,
+            "sync-error" => DiskFault::SyncError,
+            "full" => DiskFault::Full(self.time()),
+            "crowded" => DiskFault::Crowded(self.time()),
+            "garbled" => DiskFault::Garbled,
+            "rotten-log" => DiskFault::RottenLog,
+            "rolled-back" => DiskFault::RolledBack(self.time()),
             other => panic!("`{}`: `{other}` is not a disk fault", self.line),
         }
     }
@@ -151,7 +151,7 @@ impl<'a> Words<'a> {
         Fault::Kill { osd, power, back, exited }
     }
 
-    fn weather(&mut self) -> Fault {
+    fn network_faults(&mut self) -> Fault {
         let mut number = |word: &str| if self.has(word) { self.number() } else { 0 };
         let (drop, twice) = (number("drop"), number("twice"));
         let reorder = self.has("reorder");
@@ -175,22 +175,22 @@ impl<'a> Words<'a> {
                 let osd = self.osd();
                 let with = self.has("with").then(|| self.number());
                 assert!(self.has("from"), "`{}`: from whom?", self.line);
-                Fault::Isolate { osd, with, from: self.whom(), ways: self.ways(), lasts: self.lasts() }
+                Fault::Isolate { osd, with, from: self.peers(), direction: self.direction(), lasts: self.lasts() }
             }
             "lag" => {
                 let osd = self.osd();
                 assert!(self.has("from"), "`{}`: from whom?", self.line);
-                let (from, ways) = (self.whom(), self.ways());
+                let (from, direction) = (self.peers(), self.direction());
                 let delay = self.after("by").expect("a slow connection says by how much");
-                Fault::Lag { osd, from, ways, delay, lasts: self.lasts() }
+                Fault::Lag { osd, from, direction, delay, lasts: self.lasts() }
             }
             "when" => {
                 let moment = match self.word() {
-                    "joins" => Moment::Joins,
-                    "fills" => Moment::Fills,
-                    "returns" => Moment::Returns,
-                    "copied" => Moment::Copied,
-                    "joined" => Moment::Joined,
+                    "joins" => Trigger::Joins,
+                    "fills" => Trigger::Fills,
+                    "returns" => Trigger::Returns,
+                    "copied" => Trigger::Copied,
+                    "joined" => Trigger::Joined,
                     other => panic!("`{}`: `{other}` is not a trigger", self.line),
                 };
                 let volume = self.number();
@@ -201,7 +201,7 @@ impl<'a> Words<'a> {
                 let delay = self.after("by").expect("a slow disk says by how much");
                 Fault::SlowDisk { osd, delay, lasts: self.lasts() }
             }
-            "weather" => self.weather(),
+            "weather" => self.network_faults(),
             "give-up" => Fault::GiveUp { osd: self.osd() },
             "refuse" => Fault::Refuse { osd: self.osd() },
             "renew" => Fault::Renew { client: self.number() },
@@ -209,7 +209,7 @@ impl<'a> Words<'a> {
             "lose" => Fault::Lose { osd: self.osd() },
             "split" => Fault::Split,
             "blackout" => Fault::Blackout { back: self.after("back").unwrap_or(SECOND) },
-            "ill" => Fault::Disk { osd: self.osd(), what: self.ill() },
+            "ill" => Fault::Disk { osd: self.osd(), what: self.disk_fault() },
             "swap" => Fault::Swap { one: self.number(), other: self.number() },
             "drift" => Fault::Drift { osd: self.osd(), rate: self.number() },
             "jump" => Fault::Jump { osd: self.osd(), seconds: self.number() },
@@ -218,7 +218,7 @@ impl<'a> Words<'a> {
     }
 }
 
-fn plan(story: &Story, seed: u64) -> Plan {
+fn plan(scenario: &Scenario, seed: u64) -> Plan {
     let event = |line: &String| {
         let mut words = Words { line, rest: line.split_whitespace().peekable(), seed };
         let at = words.time();
@@ -226,21 +226,21 @@ fn plan(story: &Story, seed: u64) -> Plan {
         assert_eq!(words.rest.next(), None, "`{line}` has trailing words");
         (at, fault)
     };
-    story.events.iter().map(event).collect()
+    scenario.events.iter().map(event).collect()
 }
 
 /// Runs every scenario of a file, each with several seeds.
-fn tell(text: &str) {
+fn run_scenarios(text: &str) {
     let mut wrong = Vec::new();
-    for story in parse(text) {
+    for scenario in parse(text) {
         let reports = (1..=SEEDS).map(|seed| {
-            let writes_until = Some(story.quiet.unwrap_or(Nanos::MAX));
-            let (log_entries, groups) = (story.log, !story.no_groups);
+            let writes_until = Some(scenario.quiet.unwrap_or(Nanos::MAX));
+            let (log_entries, groups) = (scenario.log, !scenario.no_groups);
             let options = Options { safety: 16 * SECOND, writes_until, log_entries, groups, ..Options::default() };
-            run_plan(seed, options, Some(plan(&story, seed)))
+            run_plan(seed, options, Some(plan(&scenario, seed)))
         });
         let reports = reports.collect::<Vec<_>>();
-        let name = &story.name;
+        let name = &scenario.name;
         for report in &reports {
             let (seed, stats) = (report.seed, &report.stats);
             if let Some(failure) = &report.failure {
@@ -253,10 +253,10 @@ fn tell(text: &str) {
             }
         }
         let slowest = reports.iter().map(|report| (report.stats.slowest, report.seed)).max().unwrap_or_default();
-        if story.slowest.is_some_and(|bound| slowest.0 > bound) {
+        if scenario.slowest.is_some_and(|bound| slowest.0 > bound) {
             wrong.push(format!("{name}, seed {}: an operation took {} ms", slowest.1, slowest.0 / MS));
         }
-        for what in &story.sometimes {
+        for what in &scenario.sometimes {
             if !reports.iter().any(|report| report.stats.sometimes.contains_key(what.as_str())) {
                 wrong.push(format!("{name}: never `{what}`"));
             }
@@ -267,32 +267,32 @@ fn tell(text: &str) {
 
 #[test]
 fn failover() {
-    tell(include_str!("../stories/failover.txt"));
+    run_scenarios(include_str!("../stories/failover.txt"));
 }
 
 #[test]
 fn leases() {
-    tell(include_str!("../stories/leases.txt"));
+    run_scenarios(include_str!("../stories/leases.txt"));
 }
 
 #[test]
 fn recovery() {
-    tell(include_str!("../stories/recovery.txt"));
+    run_scenarios(include_str!("../stories/recovery.txt"));
 }
 
 #[test]
 fn fencing() {
-    tell(include_str!("../stories/fencing.txt"));
+    run_scenarios(include_str!("../stories/fencing.txt"));
 }
 
 #[test]
 fn disks() {
-    tell(include_str!("../stories/disks.txt"));
+    run_scenarios(include_str!("../stories/disks.txt"));
 }
 
 #[test]
 fn bugs_that_others_had() {
-    tell(include_str!("../stories/named.txt"));
+    run_scenarios(include_str!("../stories/named.txt"));
 }
 
 #[test]
@@ -324,7 +324,7 @@ fn a_sync_error_waits_for_a_member_that_dies_before_it() {
 #[test]
 fn a_damaged_group_that_was_filled_anew_is_whole_at_the_next_start() {
     for seed in 1..=SEEDS {
-        let garbled = Fault::Disk { osd: Pick::HotPrimary(0), what: Ill::Garbled };
+        let garbled = Fault::Disk { osd: Pick::HotPrimary(0), what: DiskFault::Garbled };
         let plan = vec![(6 * SECOND, garbled), (16 * SECOND, Fault::Blackout { back: SECOND })];
         let report = run_plan(seed, Options::default(), Some(plan));
         assert_eq!(report.failure, None, "seed {seed}");

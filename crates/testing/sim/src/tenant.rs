@@ -4,8 +4,8 @@
 //! These procedures are long and sequential, so they are written as a future that the client polls after each event. There is
 //! no async runtime and no waker.
 
-mod chapters;
 mod owner;
+mod procedures;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ type Outcome<T = ()> = Result<T, String>;
 
 /// A request from the tenant to its client. One is outstanding at a time.
 #[derive(Debug)]
-pub(crate) enum Want {
+pub(crate) enum TenantRequest {
     /// A command to the metadata service.
     Call(Box<Payload>),
     /// Opens a data session. With `fence`, waits until the fence is in effect.
@@ -51,7 +51,7 @@ pub(crate) enum Want {
 
 /// The client's response to a request.
 #[derive(Debug)]
-pub(crate) enum Got {
+pub(crate) enum TenantResponse {
     Nothing,
     Answer(Option<Box<Answer>>),
     Done(Vec<Result<Bytes, IoError>>),
@@ -59,7 +59,7 @@ pub(crate) enum Got {
 
 /// The state that the tenant can read without a request.
 #[derive(Clone, Default)]
-pub(crate) struct Sight {
+pub(crate) struct TenantView {
     pub(crate) now: Duration,
     pub(crate) map: Arc<ClusterMap>,
     pub(crate) healed: bool,
@@ -67,18 +67,18 @@ pub(crate) struct Sight {
 
 /// State shared between the tenant's future and its client.
 #[derive(Default)]
-struct Desk {
-    want: Option<Want>,
-    got: Option<Got>,
-    sight: Sight,
+struct Mailbox {
+    request: Option<TenantRequest>,
+    got: Option<TenantResponse>,
+    sight: TenantView,
     /// The steps so far, for failure messages.
     doing: String,
 }
 
 /// A running tenant.
 pub(crate) struct Tenant {
-    life: Pin<Box<dyn Future<Output = Outcome>>>,
-    desk: Rc<RefCell<Desk>>,
+    boot: Pin<Box<dyn Future<Output = Outcome>>>,
+    mailbox: Rc<RefCell<Mailbox>>,
     /// It waits for the next pulse.
     pub(crate) sleeps: bool,
     /// Number of operations that it is waiting for.
@@ -88,29 +88,29 @@ pub(crate) struct Tenant {
 
 impl Tenant {
     pub(crate) fn new(rng: Rng, client: usize, options: &Options) -> Self {
-        let desk = Rc::default();
-        let life = Box::pin(owner::Owner::new(Rc::clone(&desk), rng, client).live(options.size, options.min_size));
-        Self { life, desk, sleeps: false, awaited: 0, done: BTreeMap::new() }
+        let mailbox = Rc::default();
+        let boot = Box::pin(owner::Owner::new(Rc::clone(&mailbox), rng, client).live(options.size, options.min_size));
+        Self { boot, mailbox, sleeps: false, awaited: 0, done: BTreeMap::new() }
     }
 
     /// Polls the tenant until it makes a request or finishes.
-    pub(crate) fn advance(&mut self, sight: Sight) -> Poll<Outcome> {
-        self.desk.borrow_mut().sight = sight;
-        let polled = self.life.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    pub(crate) fn advance(&mut self, sight: TenantView) -> Poll<Outcome> {
+        self.mailbox.borrow_mut().sight = sight;
+        let polled = self.boot.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         polled.map_err(|what| format!("{self:?}: {what}"))
     }
 
-    pub(crate) fn take_want(&self) -> Option<Want> {
-        self.desk.borrow_mut().want.take()
+    pub(crate) fn take_request(&self) -> Option<TenantRequest> {
+        self.mailbox.borrow_mut().request.take()
     }
 
-    pub(crate) fn give(&self, got: Got) {
-        self.desk.borrow_mut().got = Some(got);
+    pub(crate) fn give(&self, got: TenantResponse) {
+        self.mailbox.borrow_mut().got = Some(got);
     }
 
     pub(crate) fn handle_pulse(&mut self) {
         if std::mem::take(&mut self.sleeps) {
-            self.give(Got::Nothing);
+            self.give(TenantResponse::Nothing);
         }
     }
 
@@ -118,13 +118,13 @@ impl Tenant {
         self.done.insert(op, result);
         if self.done.len() == self.awaited {
             let all = std::mem::take(&mut self.done);
-            self.give(Got::Done(all.into_values().collect()));
+            self.give(TenantResponse::Done(all.into_values().collect()));
         }
     }
 }
 
 impl std::fmt::Debug for Tenant {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "the tenant, at{}", self.desk.borrow().doing)
+        write!(out, "the tenant, at{}", self.mailbox.borrow().doing)
     }
 }

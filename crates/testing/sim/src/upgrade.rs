@@ -117,7 +117,7 @@ impl World {
     }
 
     /// Checks the invariants, and takes the next step.
-    pub(crate) fn tend_upgrade(&mut self) {
+    pub(crate) fn poll_upgrade(&mut self) {
         let Some(mut admin) = self.upgrade.take() else { return };
         self.check_versions(&admin);
         if self.bus.now >= admin.next_at
@@ -247,7 +247,7 @@ impl World {
 
     /// One host at a time, and not while a lost disk is being replaced.
     fn install(&mut self, admin: &mut Upgrade, host: Node, version: ClusterVersion) -> bool {
-        if self.is_precarious() || self.paused.contains_key(&host) || self.bus.life(host).is_none() {
+        if self.is_replacing_disk() || self.paused.contains_key(&host) || self.bus.boot(host).is_none() {
             return false;
         }
         let back = admin.dice.between(50 * MS, SECOND / 2);

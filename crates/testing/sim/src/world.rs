@@ -26,7 +26,7 @@ use crate::check::states::States;
 use crate::check::{Check, Violation};
 use crate::client::{BLOCKS, ClientHost, clients_of};
 use crate::clones::Clones;
-use crate::faults::{Fault, Moment};
+use crate::faults::{Fault, Trigger};
 use crate::groups::Groups;
 use crate::history::History;
 use crate::meta::MetaHost;
@@ -42,7 +42,7 @@ use crate::{Options, Report};
 const IMITATE_EVERY: u64 = 8;
 const PULSE: Nanos = 200 * MS;
 /// Interval at which the checkers inspect an OSD's PG status.
-const LOOK: Nanos = 2 * MS;
+const CHECK_INTERVAL: Nanos = 2 * MS;
 pub(crate) const OBJECT_SIZE: u32 = 64 << 10;
 pub(crate) const BLOCKS_PER_OBJECT: u64 = OBJECT_SIZE as u64 / BLOCK_SIZE as u64;
 pub(crate) const PGS: u32 = 8;
@@ -76,7 +76,7 @@ pub(crate) struct World {
     oracle: Oracle,
     prefix: Prefix,
     once: Once,
-    next_look: Vec<Nanos>,
+    next_check: Vec<Nanos>,
     pub(crate) epochs: Epochs,
     pub(crate) volumes: BTreeMap<usize, VolumeId>,
     pub(crate) lost: BTreeMap<OsdId, Synced>,
@@ -96,7 +96,7 @@ pub(crate) struct World {
     /// The OSD that is paused until it is declared dead.
     pub(crate) given_up: Option<usize>,
     /// Faults that are waiting for their trigger.
-    pub(crate) traps: Vec<(Moment, usize, Fault)>,
+    pub(crate) pending_triggers: Vec<(Trigger, usize, Fault)>,
     setup_done: bool,
     /// Clients write blocks that imitate the structures of each OSD in turn.
     imitates: bool,
@@ -135,7 +135,7 @@ impl World {
             oracle: Oracle::default(),
             prefix: Prefix::default(),
             once: Once::default(),
-            next_look: vec![0; options.osds],
+            next_check: vec![0; options.osds],
             epochs: Epochs::default(),
             volumes: BTreeMap::new(),
             lost: BTreeMap::new(),
@@ -147,7 +147,7 @@ impl World {
             images: BTreeMap::new(),
             paused: BTreeMap::new(),
             given_up: None,
-            traps: Vec::new(),
+            pending_triggers: Vec::new(),
             setup_done: false,
             imitates: false,
             primaries: BTreeMap::new(),
@@ -182,7 +182,7 @@ impl World {
             self.bus.at(at, Event::Fault(fault));
         }
         if drawn {
-            self.draw_besides(seed, start, end);
+            self.draw_extras(seed, start, end);
         }
         self.until(start, |_| false);
         // Exclude the wait for the first leases from the measured latency.
@@ -193,33 +193,33 @@ impl World {
         }
         self.heal();
         self.finish_upgrade();
-        self.demand_whole();
+        self.require_recovered();
         if drawn {
             self.make_up_operations();
         }
         self.sweep();
         let limit = self.bus.now + 20 * SECOND;
         if !self.until(limit, Self::is_swept) {
-            self.fail(Check::Liveness, |w| format!("the final read of all data did not finish: {}", w.ailments()));
+            self.fail(Check::Liveness, |w| format!("the final read of all data did not finish: {}", w.diagnostics()));
         }
         // Let commit points and idle records settle.
         let rest = self.bus.now + 2 * SECOND;
         self.until(rest, |_| false);
         // Messages in flight at the time of healing may have caused further failovers.
-        self.demand_whole();
+        self.require_recovered();
         self.check_early_scrubs();
-        self.demand_clean();
+        self.require_clean_scrubs();
         self.check_end();
         self.bus.stats.simulated = self.bus.now;
         let trace = self.bus.trace();
         Report { seed, trace, stats: self.bus.stats, failure: self.failure }
     }
 
-    pub(crate) fn demand_whole(&mut self) {
+    pub(crate) fn require_recovered(&mut self) {
         let limit = self.bus.now + self.options.liveness;
-        if !self.until(limit, Self::is_whole) {
+        if !self.until(limit, Self::is_recovered) {
             let seconds = self.options.liveness / SECOND;
-            self.fail(Check::Liveness, |w| format!("not recovered {seconds} s after healing: {}", w.ailments()));
+            self.fail(Check::Liveness, |w| format!("not recovered {seconds} s after healing: {}", w.diagnostics()));
         }
     }
 
@@ -247,23 +247,23 @@ impl World {
         for index in 0..self.osds.len() - self.options.late {
             self.bus.after(1500 * MS, Event::Restart(Node::Osd(index)));
         }
-        self.bus.set_life(Node::Keeper, 1, true);
+        self.bus.set_boot(Node::Keeper, 1, true);
         for client in &mut self.clients {
             client.start(&mut self.bus);
         }
-        self.bus.after(PULSE, Event::Timer { at: Node::Keeper, life: 1, serial: 0 });
+        self.bus.after(PULSE, Event::Timer { at: Node::Keeper, boot: 1, serial: 0 });
     }
 
     /// Runs until `end` or until `holds` is true, and returns whether it is.
     pub(crate) fn until(&mut self, end: Nanos, holds: impl Fn(&Self) -> bool) -> bool {
         self.bus.at(end, Event::Check);
-        let mut next_look = self.bus.now;
+        let mut next_check = self.bus.now;
         while self.failure.is_none() {
-            if self.bus.now >= next_look {
+            if self.bus.now >= next_check {
                 if holds(self) {
                     return true;
                 }
-                next_look = self.bus.now + 50 * MS;
+                next_check = self.bus.now + 50 * MS;
             }
             let Some(event) = self.bus.next() else { return false };
             let at_end = matches!(event, Event::Check) && self.bus.now >= end;
@@ -283,13 +283,13 @@ impl World {
             return;
         }
         match event {
-            Event::Deliver { from, from_life, to, to_life, body } => self.deliver(from, from_life, to, to_life, body),
-            Event::Refused { at, life, peer } if self.bus.life(at) == Some(life) => self.refused(at, peer),
-            Event::Reset { at, life, peer } if self.bus.life(at) == Some(life) => self.reset(at, peer),
-            Event::Timer { at, life, serial } if self.bus.life(at) == Some(life) => self.timer(at, life, serial),
-            Event::Disk { osd, life, job } if self.osds[osd].life == life && self.osds[osd].alive => {
+            Event::Deliver { from, from_boot, to, to_boot, body } => self.deliver(from, from_boot, to, to_boot, body),
+            Event::Refused { at, boot, peer } if self.bus.boot(at) == Some(boot) => self.refused(at, peer),
+            Event::Reset { at, boot, peer } if self.bus.boot(at) == Some(boot) => self.reset(at, peer),
+            Event::Timer { at, boot, serial } if self.bus.boot(at) == Some(boot) => self.timer(at, boot, serial),
+            Event::Disk { osd, boot, job } if self.osds[osd].boot == boot && self.osds[osd].alive => {
                 self.osds[osd].handle_disk(&mut self.bus, &mut self.directory, job);
-                self.look(osd);
+                self.check_osd(osd);
             }
             Event::Fault(fault) => self.inflict(fault),
             Event::Undo(fault) => self.undo(&fault),
@@ -308,30 +308,30 @@ impl World {
         }
     }
 
-    fn deliver(&mut self, from: Node, from_life: u32, to: Node, to_life: u32, body: Body) {
-        if self.bus.life(to) != Some(to_life) {
+    fn deliver(&mut self, from: Node, from_boot: u32, to: Node, to_boot: u32, body: Body) {
+        if self.bus.boot(to) != Some(to_boot) {
             return;
         }
         match to {
             Node::Meta(index) if matches!(from, Node::Meta(sender) if !self.members_may_talk(sender, index)) => {}
             Node::Meta(index) => {
                 self.metas[index].handle_body(&mut self.bus, from, body);
-                self.tend_halting();
+                self.poll_quiescing();
             }
             Node::Osd(index) => {
                 // A connection belongs to one incarnation of one OSD.
                 let speaker = match from {
-                    Node::Osd(sender) => self.osds[sender].identity_of(from_life),
+                    Node::Osd(sender) => self.osds[sender].identity_of(from_boot),
                     _ => None,
                 };
                 self.osds[index].handle_body(&mut self.bus, &mut self.directory, from, speaker, body);
-                self.look(index);
+                self.check_osd(index);
             }
             Node::Client(index) => {
                 self.clients[index].handle_body(&mut self.bus, &mut self.history, &self.directory, from, body);
-                self.look_at_client(index);
+                self.check_client(index);
             }
-            Node::Keeper => self.keeper_hears(body),
+            Node::Keeper => self.handle_keeper_message(body),
         }
     }
 
@@ -339,7 +339,7 @@ impl World {
         match at {
             Node::Osd(index) => {
                 self.osds[index].handle_refused(&mut self.bus, &mut self.directory, peer);
-                self.look(index);
+                self.check_osd(index);
             }
             Node::Client(index) => {
                 self.clients[index].handle_reset(&mut self.bus, &mut self.history, &self.directory, peer);
@@ -352,7 +352,7 @@ impl World {
         match at {
             Node::Osd(index) => {
                 self.osds[index].handle_reset(&mut self.bus, &mut self.directory, peer);
-                self.look(index);
+                self.check_osd(index);
             }
             Node::Client(index) => {
                 self.clients[index].handle_reset(&mut self.bus, &mut self.history, &self.directory, peer);
@@ -361,7 +361,7 @@ impl World {
         }
     }
 
-    fn timer(&mut self, at: Node, life: u32, serial: u64) {
+    fn timer(&mut self, at: Node, boot: u32, serial: u64) {
         match at {
             Node::Meta(index) => {
                 self.metas[index].handle_timer(&mut self.bus, serial);
@@ -369,28 +369,28 @@ impl World {
             }
             Node::Osd(index) => {
                 self.osds[index].handle_timer(&mut self.bus, &mut self.directory, serial);
-                self.look(index);
+                self.check_osd(index);
             }
             Node::Client(index) => {
                 self.clients[index].handle_timer(&mut self.bus, &mut self.history, &self.directory, serial);
-                self.look_at_client(index);
+                self.check_client(index);
             }
             Node::Keeper => {
                 self.keeper.tick(&mut self.bus);
                 self.set_up();
-                self.tend_groups();
-                self.tend_clones();
-                self.tend_upgrade();
-                self.tell_lineage();
-                self.bus.after(PULSE, Event::Timer { at, life, serial });
+                self.poll_groups();
+                self.poll_clones();
+                self.poll_upgrade();
+                self.update_lineage();
+                self.bus.after(PULSE, Event::Timer { at, boot, serial });
             }
         }
     }
 
     /// Runs the checkers after an OSD has handled an event.
-    fn look(&mut self, index: usize) {
+    fn check_osd(&mut self, index: usize) {
         for (moment, pg, joiner) in std::mem::take(&mut self.osds[index].moments) {
-            self.spring(moment, pg, index, joiner);
+            self.fire_triggers(moment, pg, index, joiner);
         }
         let acks = std::mem::take(&mut self.osds[index].acks);
         if !acks.is_empty() {
@@ -419,10 +419,10 @@ impl World {
         if let Some(why) = self.osds[index].unusable.take() {
             return self.give_up_disk(index, &why);
         }
-        if self.osds[index].failure.is_none() && !self.osds[index].stopped && self.bus.now < self.next_look[index] {
+        if self.osds[index].failure.is_none() && !self.osds[index].stopped && self.bus.now < self.next_check[index] {
             return;
         }
-        self.next_look[index] = self.bus.now + LOOK;
+        self.next_check[index] = self.bus.now + CHECK_INTERVAL;
         let host = &self.osds[index];
         let Some(core) = &host.core else { return };
         let (node, epoch) = (Node::Osd(index), core.map().epoch);
@@ -447,7 +447,7 @@ impl World {
         }
     }
 
-    fn look_at_client(&mut self, index: usize) {
+    fn check_client(&mut self, index: usize) {
         if self.volumes.len() == VOLUMES {
             self.clients[index].serve_tenant(&mut self.bus, &mut self.history, &self.directory, self.healed);
         }
@@ -499,7 +499,7 @@ impl World {
     }
 
     /// Gives the snapshot reader the parent chains of the snapshots.
-    pub(crate) fn tell_lineage(&mut self) {
+    pub(crate) fn update_lineage(&mut self) {
         if let Some(lineage) = self.metas.iter().find_map(MetaHost::lineage) {
             self.clients[self.options.clients].lineage = lineage;
         }
@@ -540,10 +540,10 @@ impl World {
         }
     }
 
-    fn keeper_hears(&mut self, body: Body) {
+    fn handle_keeper_message(&mut self, body: Body) {
         let (session, seq, reply) = match body {
             Body::Answer { session, seq, reply } => (session, seq, reply),
-            Body::NotTaken => return self.keeper.turn_away(),
+            Body::NotTaken => return self.keeper.switch_member(),
             _ => return,
         };
         match (self.keeper.answered(session, seq), reply.result) {

@@ -105,12 +105,12 @@ impl Oracle {
             return Ok(());
         }
         let broken = |what: String| Err(Violation::new(Check::Flush, format!("{pg}: {request:?} {what}")));
-        let everybody = configs.iter().flat_map(|config| &config.isr).collect::<BTreeSet<_>>();
-        let position = everybody.iter().find_map(|osd| disks.get(osd)?.position(pg, request));
+        let in_sync = configs.iter().flat_map(|config| &config.isr).collect::<BTreeSet<_>>();
+        let position = in_sync.iter().find_map(|osd| disks.get(osd)?.position(pg, request));
         let Some(seq) = position else {
             return broken("was acknowledged, but no in-sync disk has its entry".into());
         };
-        for osd in &everybody {
+        for osd in &in_sync {
             if !disks.get(osd).is_some_and(|disk| disk.covers(pg, seq, request)) {
                 let sets = configs.iter().map(|config| (config.c, &config.isr)).collect::<Vec<_>>();
                 return broken(format!(
@@ -118,8 +118,8 @@ impl Oracle {
                 ));
             }
         }
-        if everybody.len() < min_size {
-            return broken(format!("at {seq} was acknowledged by {} copies", everybody.len()));
+        if in_sync.len() < min_size {
+            return broken(format!("at {seq} was acknowledged by {} copies", in_sync.len()));
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use cairn_proto::meta::{
 use cairn_types::map::SnapPhase;
 use cairn_types::{BLOCK_SIZE, Generation, PoolId, SessionId, SnapId, VolumeId};
 
-use super::{Asked, BLOCKS, ClientHost, Holding, STATES, WINDOW, parent_of};
+use super::{Asked, AttachState, BLOCKS, ClientHost, STATES, WINDOW, parent_of};
 use crate::bus::{Bus, Event, MS};
 use crate::rng::Rng;
 
@@ -44,11 +44,11 @@ impl ClientHost {
     /// Picks the next snapshot to read. During the run a few are sampled; at the end each is read in full.
     pub(super) fn view_next(&mut self, bus: &mut Bus) {
         if self.is_working() && self.sweep.is_empty() && self.ops.is_empty() {
-            self.holding = Holding::Nothing;
+            self.attach_state = AttachState::Nothing;
             self.volume = None;
             self.links.clear();
         }
-        if !self.holds_nothing() {
+        if !self.is_detached() {
             return;
         }
         let all = self.map.volumes.iter().flat_map(|(volume, fence)| fence.snapshots.iter().map(|s| (*volume, s)));
@@ -98,7 +98,7 @@ impl ClientHost {
         core.handle_map(Duration::from_nanos(bus.now), Arc::clone(&self.map));
         self.links.clear();
         self.ops.clear();
-        self.holding = Holding::Working { core };
+        self.attach_state = AttachState::Working { core };
         for _ in 0..WINDOW {
             bus.after(MS, Event::Work { client: self.index });
         }

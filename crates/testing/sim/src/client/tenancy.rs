@@ -7,52 +7,52 @@ use std::time::Duration;
 use cairn_proto::meta::Volume;
 use cairn_types::TraceId;
 
-use super::{Asked, ClientHost, Holding};
+use super::{Asked, AttachState, ClientHost};
 use crate::bus::Bus;
 use crate::history::History;
 use crate::osd::Directory;
-use crate::tenant::{Got, Sight, Want};
+use crate::tenant::{TenantRequest, TenantResponse, TenantView};
 
 impl ClientHost {
     /// Runs the tenant until it blocks.
     pub(crate) fn serve_tenant(&mut self, bus: &mut Bus, history: &mut History, directory: &Directory, healed: bool) {
         while let Some(tenant) = &mut self.tenant {
-            let sight = Sight { now: Duration::from_nanos(bus.now), map: Arc::clone(&self.map), healed };
+            let sight = TenantView { now: Duration::from_nanos(bus.now), map: Arc::clone(&self.map), healed };
             if let Poll::Ready(outcome) = tenant.advance(sight) {
                 (self.tenant, self.failure) = (None, outcome.err());
                 return;
             }
-            let Some(want) = tenant.take_want() else { return };
-            bus.say(|| format!("tenant request: {:.400}", format!("{want:?}")));
-            self.carry_out(bus, want);
+            let Some(request) = tenant.take_request() else { return };
+            bus.say(|| format!("tenant request: {:.400}", format!("{request:?}")));
+            self.carry_out(bus, request);
             self.drain(bus, history, directory);
         }
     }
 
-    fn carry_out(&mut self, bus: &mut Bus, want: Want) {
+    fn carry_out(&mut self, bus: &mut Bus, request: TenantRequest) {
         let Some(tenant) = &mut self.tenant else { return };
-        match (want, &mut self.holding) {
-            (Want::Call(payload), _) => self.caller.call(bus, *payload, Asked::Tenant),
-            (Want::Pulse, _) => tenant.sleeps = true,
-            (Want::Count(what), _) => {
+        match (request, &mut self.attach_state) {
+            (TenantRequest::Call(payload), _) => self.caller.call(bus, *payload, Asked::Tenant),
+            (TenantRequest::Pulse, _) => tenant.sleeps = true,
+            (TenantRequest::Count(what), _) => {
                 bus.stats.sometimes(what);
-                tenant.give(Got::Nothing);
+                tenant.give(TenantResponse::Nothing);
             }
-            (Want::Open { reply, session, view, fence }, _) => {
+            (TenantRequest::Open { reply, session, view, fence }, _) => {
                 (self.volume, self.session, self.view) = (reply.volume.as_ref().map(Volume::data_id), session, view);
                 // Late replies about an earlier fence must not count for this one.
                 self.ask += 1;
-                self.holding = Holding::Fencing { reply };
+                self.attach_state = AttachState::Fencing { reply };
                 if !fence {
                     self.begin(bus);
                 }
             }
-            (Want::Close, _) => {
-                (self.volume, self.holding) = (None, Holding::Nothing);
+            (TenantRequest::Close, _) => {
+                (self.volume, self.attach_state) = (None, AttachState::Nothing);
                 self.links.clear();
-                tenant.give(Got::Nothing);
+                tenant.give(TenantResponse::Nothing);
             }
-            (Want::Io { size, ops }, Holding::Working { core }) => {
+            (TenantRequest::Io { size, ops }, AttachState::Working { core }) => {
                 core.handle_size(size);
                 tenant.awaited = ops.len();
                 for op in ops {
@@ -60,7 +60,7 @@ impl ClientHost {
                     core.handle_op(Duration::from_nanos(bus.now), op, TraceId(0));
                 }
             }
-            (Want::Io { .. }, _) => {
+            (TenantRequest::Io { .. }, _) => {
                 self.failure = Some("the tenant was fenced although no other client attached its volume".to_owned())
             }
         }

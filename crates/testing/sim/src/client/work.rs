@@ -6,7 +6,7 @@ use bytes::Bytes;
 use cairn_client_core::{ABSENT, DATA, IoError, Op, OpId};
 use cairn_types::{BLOCK_SIZE, SnapId, TraceId};
 
-use super::{BLOCKS, ClientHost, Flattens, Holding, Running, STATES};
+use super::{AttachState, BLOCKS, ClientHost, Flattens, Running, STATES};
 use crate::bus::{Bus, Event, MS, SECOND};
 use crate::history::{History, value_of};
 use crate::osd::Directory;
@@ -26,7 +26,7 @@ impl ClientHost {
             self.snapshot(bus, volume);
         }
         let superseded = self.is_superseded();
-        let (Holding::Working { core }, Some(volume)) = (&mut self.holding, self.volume) else { return };
+        let (AttachState::Working { core }, Some(volume)) = (&mut self.attach_state, self.volume) else { return };
         if !core.has_room() || core.fatal().is_some() {
             return;
         }
@@ -39,7 +39,7 @@ impl ClientHost {
         if copied && !self.stays {
             // The last operation to finish continues the loop.
             if self.ops.is_empty() {
-                self.let_go_of_parents(bus, volume);
+                self.detach_from_parents(bus, volume);
             }
             return;
         }

@@ -14,7 +14,7 @@ use cairn_proto::meta::{
 use cairn_types::map::ClusterMap;
 use cairn_types::{BLOCK_SIZE, SnapId, VolumeId};
 
-use super::{Desk, Got, Outcome, PREFIX, Sight, Want};
+use super::{Mailbox, Outcome, PREFIX, TenantRequest, TenantResponse, TenantView};
 use crate::history::{block_of, value_of};
 use crate::rng::Rng;
 
@@ -22,7 +22,7 @@ pub(super) const BLOCK: u64 = BLOCK_SIZE as u64;
 
 /// The tenant's volume and its expected content.
 pub(super) struct Owner {
-    pub(super) desk: Rc<RefCell<Desk>>,
+    pub(super) mailbox: Rc<RefCell<Mailbox>>,
     pub(super) rng: Rng,
     node: String,
     /// As the metadata service showed it last.
@@ -35,28 +35,28 @@ pub(super) struct Owner {
 }
 
 impl Owner {
-    pub(super) fn new(desk: Rc<RefCell<Desk>>, rng: Rng, client: usize) -> Self {
+    pub(super) fn new(mailbox: Rc<RefCell<Mailbox>>, rng: Rng, client: usize) -> Self {
         let node = format!("node{client}");
-        Self { desk, rng, node, volume: Volume::default(), generation: 0, blocks: Vec::new(), retired: Vec::new() }
+        Self { mailbox, rng, node, volume: Volume::default(), generation: 0, blocks: Vec::new(), retired: Vec::new() }
     }
 
-    pub(super) async fn want(&self, want: Want) -> Got {
-        self.desk.borrow_mut().want = Some(want);
-        std::future::poll_fn(|_| self.desk.borrow_mut().got.take().map_or(Poll::Pending, Poll::Ready)).await
+    pub(super) async fn request(&self, request: TenantRequest) -> TenantResponse {
+        self.mailbox.borrow_mut().request = Some(request);
+        std::future::poll_fn(|_| self.mailbox.borrow_mut().got.take().map_or(Poll::Pending, Poll::Ready)).await
     }
 
     pub(super) async fn count(&self, what: &'static str) {
-        self.want(Want::Count(what)).await;
+        self.request(TenantRequest::Count(what)).await;
     }
 
-    pub(super) fn sight(&self) -> Sight {
-        self.desk.borrow().sight.clone()
+    pub(super) fn sight(&self) -> TenantView {
+        self.mailbox.borrow().sight.clone()
     }
 
     /// Waits for a condition on the map. If it never holds, the run fails its liveness check.
     pub(super) async fn until(&self, holds: impl Fn(&ClusterMap) -> bool) {
         while !holds(&self.sight().map) {
-            self.want(Want::Pulse).await;
+            self.request(TenantRequest::Pulse).await;
         }
     }
 
@@ -69,7 +69,7 @@ impl Owner {
     }
 
     async fn ask(&self, payload: Payload) -> Answer {
-        let Got::Answer(Some(answer)) = self.want(Want::Call(Box::new(payload))).await else {
+        let TenantResponse::Answer(Some(answer)) = self.request(TenantRequest::Call(Box::new(payload))).await else {
             unreachable!("a command has an answer")
         };
         *answer
@@ -107,11 +107,11 @@ impl Owner {
 
     /// Attaches the volume, replacing the previous session if there was one.
     pub(super) async fn attach(&mut self, mode: AttachMode, restores: u64) -> Outcome {
-        self.want(Want::Close).await;
+        self.request(TenantRequest::Close).await;
         let (payload, session) = self.attachment(mode, restores);
         let Answer::Attach(reply) = self.call(payload).await? else { unreachable!("a reply matches its command") };
         (self.volume, self.generation) = (reply.volume.clone().unwrap_or_default(), reply.generation);
-        self.want(Want::Open { reply: Box::new(reply), session, view: SnapId::HEAD, fence: true }).await;
+        self.request(TenantRequest::Open { reply: Box::new(reply), session, view: SnapId::HEAD, fence: true }).await;
         Ok(())
     }
 
@@ -119,11 +119,11 @@ impl Owner {
     pub(super) async fn open(&mut self, generation: u64, epoch: u64, view: SnapId) {
         let reply = Box::new(AttachReply { volume: Some(self.volume.clone()), generation, epoch });
         let session = u128::from(self.rng.next());
-        self.want(Want::Open { reply, session, view, fence: false }).await;
+        self.request(TenantRequest::Open { reply, session, view, fence: false }).await;
     }
 
     pub(super) async fn detach(&self, completed: Completed) -> Outcome {
-        self.want(Want::Close).await;
+        self.request(TenantRequest::Close).await;
         let (volume, generation, completed) = (self.by_id(), self.generation, completed.into());
         self.call(Payload::Detach(DetachRequest { volume, generation, completed, ..Default::default() }))
             .await
@@ -132,7 +132,8 @@ impl Owner {
 
     /// Operations that must succeed. Where they overlap they take effect in this order.
     pub(super) async fn io(&self, ops: Vec<Op>) -> Outcome<Vec<Bytes>> {
-        let Got::Done(results) = self.want(Want::Io { size: self.volume.size, ops }).await else {
+        let TenantResponse::Done(results) = self.request(TenantRequest::Io { size: self.volume.size, ops }).await
+        else {
             unreachable!("operations have results")
         };
         results.into_iter().map(|result| result.map_err(|error| format!("an operation failed: {error}"))).collect()

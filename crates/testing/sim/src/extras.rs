@@ -4,7 +4,7 @@
 
 use crate::bus::{Event, MS, Nanos, SECOND};
 use crate::client::ClientHost;
-use crate::faults::{Fault, Ill, Pick, Ways, Whom};
+use crate::faults::{Fault, DiskFault, Pick, Direction, Peers};
 use crate::rebalance::Move;
 use crate::report::Effort;
 use crate::rng::Rng;
@@ -13,7 +13,7 @@ use crate::world::{PGS, World};
 
 impl World {
     /// Schedules all extra activity between `start` and `end`.
-    pub(crate) fn draw_besides(&mut self, seed: u64, start: Nanos, end: Nanos) {
+    pub(crate) fn draw_extras(&mut self, seed: u64, start: Nanos, end: Nanos) {
         self.draw_split(seed, start, end);
         self.draw_moves(seed, start, end);
         self.draw_rare(seed, start, end);
@@ -39,8 +39,8 @@ impl World {
                 // One OSD misses the split, and has less or more data than the others by then.
                 let (before, lasts) = (dice.between(20 * MS, 3 * SECOND), dice.between(3 * SECOND, 9 * SECOND));
                 let osd = if dice.chance(500) { Pick::HotReplica(0) } else { Pick::HotPrimary(0) };
-                let ways = *dice.pick(&[Ways::Both, Ways::Outbound]);
-                let cut = Fault::Isolate { osd, with: None, from: Whom::Everybody, ways, lasts };
+                let direction = *dice.pick(&[Direction::Both, Direction::Outbound]);
+                let cut = Fault::Isolate { osd, with: None, from: Peers::Everybody, direction, lasts };
                 self.bus.at(at.saturating_sub(before).max(start), Event::Fault(cut));
             }
         }
@@ -51,7 +51,7 @@ impl World {
         let mut dice = Rng::new(seed).fork(9);
         if dice.chance(80) {
             let osd = *dice.pick(&[Pick::HotPrimary(0), Pick::HotPrimary(1), Pick::HotReplica(0), Pick::HotHeir(1)]);
-            let fault = if dice.chance(600) { Fault::Disk { osd, what: Ill::Garbled } } else { Fault::GiveUp { osd } };
+            let fault = if dice.chance(600) { Fault::Disk { osd, what: DiskFault::Garbled } } else { Fault::GiveUp { osd } };
             self.bus.at(dice.between(start, (start + end) / 2), Event::Fault(fault));
         }
     }

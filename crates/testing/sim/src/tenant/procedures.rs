@@ -16,17 +16,17 @@ use cairn_types::SnapId;
 use cairn_types::map::SnapPhase;
 
 use super::owner::{BLOCK, Owner, put};
-use super::{Got, Outcome, Want};
+use super::{TenantResponse, Outcome, TenantRequest};
 use crate::world::OBJECT_SIZE;
 
 /// The pool that all clients use, and one that only the tenant uses.
 const COMMON: &str = "pool";
 const OWN: &str = "own";
 /// Maximum number of procedures in a run. It is below the limit on the length of a clone chain.
-const MOST: usize = 12;
+const MAX_PROCEDURES: usize = 12;
 
 #[derive(Clone, Copy, Debug)]
-enum Chapter {
+enum Procedure {
     Clone,
     Grow,
     RollBack,
@@ -39,20 +39,20 @@ enum Chapter {
 }
 
 /// Procedures that touch data are listed more often.
-const CHAPTERS: &[Chapter] = &[
-    Chapter::Clone,
-    Chapter::Clone,
-    Chapter::Grow,
-    Chapter::Grow,
-    Chapter::RollBack,
-    Chapter::RollBack,
-    Chapter::Move,
-    Chapter::Move,
-    Chapter::ReadOnly,
-    Chapter::Trash,
-    Chapter::Rename,
-    Chapter::Limit,
-    Chapter::Quota,
+const PROCEDURES: &[Procedure] = &[
+    Procedure::Clone,
+    Procedure::Clone,
+    Procedure::Grow,
+    Procedure::Grow,
+    Procedure::RollBack,
+    Procedure::RollBack,
+    Procedure::Move,
+    Procedure::Move,
+    Procedure::ReadOnly,
+    Procedure::Trash,
+    Procedure::Rename,
+    Procedure::Limit,
+    Procedure::Quota,
 ];
 
 impl Owner {
@@ -72,39 +72,39 @@ impl Owner {
         self.blocks = (0..20).map(|block| block % 3 * block).collect();
         self.create(None).await?;
         self.io(self.blocks.iter().enumerate().map(|(block, value)| put(block, *value)).collect()).await?;
-        for _ in 0..MOST {
+        for _ in 0..MAX_PROCEDURES {
             for _ in 0..self.rng.below(8) {
-                self.want(Want::Pulse).await;
+                self.request(TenantRequest::Pulse).await;
             }
             if self.sight().healed {
                 break;
             }
             self.work(None).await?;
-            self.chapter().await?;
+            self.procedure().await?;
             self.verify().await?;
         }
         self.leave().await
     }
 
-    async fn chapter(&mut self) -> Outcome {
-        let chapter = *self.rng.pick(CHAPTERS);
-        self.desk.borrow_mut().doing += &format!(" {chapter:?}");
-        match chapter {
-            Chapter::Clone => self.go_on_in_a_clone().await,
-            Chapter::Grow => self.grow().await,
-            Chapter::RollBack => self.roll_back().await,
-            Chapter::Move => self.change_pools().await,
-            Chapter::ReadOnly => self.only_read().await,
-            Chapter::Trash => self.trash().await,
-            Chapter::Rename => self.rename().await,
-            Chapter::Limit => self.limit().await,
-            Chapter::Quota => self.meet_quota().await,
+    async fn procedure(&mut self) -> Outcome {
+        let procedure = *self.rng.pick(PROCEDURES);
+        self.mailbox.borrow_mut().doing += &format!(" {procedure:?}");
+        match procedure {
+            Procedure::Clone => self.continue_in_clone().await,
+            Procedure::Grow => self.grow().await,
+            Procedure::RollBack => self.roll_back().await,
+            Procedure::Move => self.change_pools().await,
+            Procedure::ReadOnly => self.only_read().await,
+            Procedure::Trash => self.trash().await,
+            Procedure::Rename => self.rename().await,
+            Procedure::Limit => self.limit().await,
+            Procedure::Quota => self.meet_quota().await,
         }
     }
 
     /// Deletes the last volume, which releases all retained parents. The end of the run checks that the disks are clear.
     async fn leave(&self) -> Outcome {
-        self.desk.borrow_mut().doing += " its end";
+        self.mailbox.borrow_mut().doing += " its end";
         self.delete(true).await?;
         self.until(|map| !map.volumes.contains_key(&self.volume.data_id())).await;
         for parent in &self.retired {
@@ -134,7 +134,7 @@ impl Owner {
     }
 
     /// Takes a snapshot and keeps writing. The expected block values stay those of the snapshot.
-    async fn snapshot_and_stray(&mut self) -> Outcome<SnapId> {
+    async fn snapshot_and_diverge(&mut self) -> Outcome<SnapId> {
         let request = CreateSnapshotRequest { name: self.fresh_name(), volume: self.by_id(), ..Default::default() };
         let Answer::CreateSnapshot(reply) = self.call(Payload::CreateSnapshot(request)).await? else {
             unreachable!("a reply matches its command")
@@ -153,8 +153,8 @@ impl Owner {
     }
 
     /// Continues in a clone. The parent and its snapshot are deleted, but retained for the clone.
-    async fn go_on_in_a_clone(&mut self) -> Outcome {
-        let snapshot = self.snapshot_and_stray().await?;
+    async fn continue_in_clone(&mut self) -> Outcome {
+        let snapshot = self.snapshot_and_diverge().await?;
         self.delete(true).await?;
         self.retired.push(self.volume.data_id());
         self.create(Some(named(snapshot))).await?;
@@ -174,7 +174,7 @@ impl Owner {
 
     /// Rolls back to a snapshot, rewriting only the blocks that the OSDs report as changed.
     async fn roll_back(&mut self) -> Outcome {
-        let snapshot = self.snapshot_and_stray().await?;
+        let snapshot = self.snapshot_and_diverge().await?;
         self.detach(Completed::Nothing).await?;
         self.open(0, self.sight().map.epoch.0, snapshot).await;
         self.verify().await?;
@@ -210,7 +210,7 @@ impl Owner {
         self.call(Payload::MoveVolume(request)).await?;
         self.until(|map| map.volumes.get(&old).is_some_and(|fence| fence.moving)).await;
         self.work(None).await?;
-        self.want(Want::Close).await;
+        self.request(TenantRequest::Close).await;
         let request = EnterPoolRequest { mutation: None, volume: self.by_id(), generation: self.generation };
         if let Answer::EnterPool(reply) = self.call(Payload::EnterPool(request)).await? {
             self.volume = reply.volume.unwrap_or_default();
@@ -241,8 +241,8 @@ impl Owner {
     /// Attaches read-only without telling the client core, so that the OSDs must reject the writes.
     async fn only_read(&mut self) -> Outcome {
         self.attach(AttachMode::ReadOnly, 0).await?;
-        match self.want(Want::Io { size: self.volume.size, ops: vec![put(1, 0), put(17, u64::MAX)] }).await {
-            Got::Done(results) if results.iter().all(|result| *result == Err(IoError::ReadOnly)) => {}
+        match self.request(TenantRequest::Io { size: self.volume.size, ops: vec![put(1, 0), put(17, u64::MAX)] }).await {
+            TenantResponse::Done(results) if results.iter().all(|result| *result == Err(IoError::ReadOnly)) => {}
             got => return Err(format!("writes through a read-only attachment returned {got:?}")),
         }
         self.count("a read-only holder is refused a write").await;
@@ -255,7 +255,7 @@ impl Owner {
         let (attach, _) = self.attachment(AttachMode::Exclusive, 0);
         self.refused(attach, ErrorCode::NotFound).await?;
         // Leave time for a wrongful purge.
-        self.want(Want::Pulse).await;
+        self.request(TenantRequest::Pulse).await;
         self.call(Payload::UndeleteVolume(UndeleteVolumeRequest { volume: self.by_id(), ..Default::default() }))
             .await?;
         self.count("a volume comes back from the trash").await;
@@ -268,11 +268,11 @@ impl Owner {
         let labels = BTreeMap::from([("was".to_owned(), old.clone())]);
         let request = ChangeVolumeRequest { volume: self.by_id(), name, labels: labels.clone(), ..Default::default() };
         self.call(Payload::ChangeVolume(request)).await?;
-        let look = |name: &str| {
+        let lookup = |name: &str| {
             Payload::ChangeVolume(ChangeVolumeRequest { volume: Some(by_name(name)), ..Default::default() })
         };
-        self.refused(look(&old), ErrorCode::NotFound).await?;
-        match self.call(look(&self.volume.name)).await? {
+        self.refused(lookup(&old), ErrorCode::NotFound).await?;
+        match self.call(lookup(&self.volume.name)).await? {
             Answer::ChangeVolume(reply) if reply.volume.as_ref().is_some_and(|found| found.labels == labels) => {}
             answer => return Err(format!("under its new name there is {answer:?}")),
         }
@@ -290,7 +290,7 @@ impl Owner {
         throttle.set_limits(began.now, began.map.volumes[&data].limits);
         for block in 0..=iops / 2 {
             while !throttle.is_open(self.sight().now) {
-                self.want(Want::Pulse).await;
+                self.request(TenantRequest::Pulse).await;
             }
             let op = Op::Read { offset: block * BLOCK, len: BLOCK };
             throttle.count(self.sight().now, &op);
