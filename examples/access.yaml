@@ -1,6 +1,6 @@
-# A service account that may look at pods and do nothing else. Programs in its pods find a token that is renewed, the
-# authority that signed the API server's certificate, and their namespace in /var/run/secrets/kubernetes.io/serviceaccount.
-# `kubectl create token watcher` gives a token to a program elsewhere.
+# A service account that may only read pods. Its pods find an automatically renewed token, the API server's CA
+# certificate and their namespace in /var/run/secrets/kubernetes.io/serviceaccount. `kubectl create token watcher`
+# issues a token for use outside the cluster.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

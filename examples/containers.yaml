@@ -24,7 +24,7 @@ spec:
       command: ["sh", "-c", "touch /www/alive; exec httpd -f -p 8080 -h /www"]
       ports: [{name: http, containerPort: 8080}]
       startupProbe: {tcpSocket: {port: http}, periodSeconds: 1, failureThreshold: 60}
-      # Without the page it gets no callers; without /www/alive it is started again.
+      # Not ready without the page; restarted without /www/alive.
       readinessProbe: {httpGet: {path: /index.html, port: http}, periodSeconds: 1, timeoutSeconds: 5}
       livenessProbe: {httpGet: {path: /alive, port: http}, periodSeconds: 1, timeoutSeconds: 5}
       resources:

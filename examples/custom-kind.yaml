@@ -1,6 +1,5 @@
-# A kind of one's own: how often an operator shall copy a claim. The API server keeps such objects, checks them against the schema
-# and shows them; what they ask for is done by whoever defined them. Once this is applied, `kubectl explain backupplan.spec` tells
-# what one has.
+# A custom resource that says how often to back up a claim. The API server stores and validates such objects; acting on
+# them is up to your own controller. `kubectl explain backupplan.spec` lists the fields.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

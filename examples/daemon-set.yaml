@@ -1,4 +1,4 @@
-# One pod on each node, the control plane's too. New nodes get theirs by themselves.
+# One pod on each node, including control plane nodes and nodes that join later.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -12,7 +12,7 @@ spec:
       labels:
         app: beacon
     spec:
-      # `sleep` as the first process of a container ignores the polite signal.
+      # `sleep` ignores SIGTERM when it runs as process 1.
       terminationGracePeriodSeconds: 1
       tolerations:
         - key: node-role.kubernetes.io/control-plane

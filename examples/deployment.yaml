@@ -1,4 +1,4 @@
-# Two pods that are kept running, wherever there is room. `kubectl scale`, `kubectl set env` and `kubectl rollout` work on it.
+# A Deployment of two pods. Try `kubectl scale`, `kubectl set env` and `kubectl rollout` on it.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

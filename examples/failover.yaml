@@ -1,5 +1,5 @@
-# A writer that outlives its node. Each second it adds a line to `/data/lines`, with a number and its node's name, and
-# prints it once it is durable. Nothing here is about failures: cut the node's power, and it goes on elsewhere.
+# A writer that survives the loss of its node. Each second it appends a number and its node's name to `/data/lines`, and
+# prints the line once it is durable. Failover needs no settings: cut the node's power, and it continues elsewhere.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

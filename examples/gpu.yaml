@@ -1,4 +1,4 @@
-# A node that is kept for those who need it. The label draws this pod there, the taint keeps all others away:
+# A pod for a reserved node. The label selects the node, and the taint keeps other pods off it:
 #   kubectl label node NODE accelerator=gpu
 #   kubectl taint node NODE accelerator=gpu:NoSchedule
 apiVersion: v1

@@ -1,5 +1,5 @@
-# Snapshots of one moment of all claims with a label (`kubectl label pvc data backup=nightly`), and a claim made of one of
-# them. First apply the definitions in `client/config/crd` of kubernetes-csi/external-snapshotter, as they are.
+# A group snapshot of all claims with a label (`kubectl label pvc data backup=nightly`), and a claim restored from it.
+# First apply the CRDs in `client/config/crd` of kubernetes-csi/external-snapshotter.
 apiVersion: groupsnapshot.storage.k8s.io/v1
 kind: VolumeGroupSnapshotClass
 metadata:
@@ -19,7 +19,7 @@ spec:
       matchLabels:
         backup: nightly
 ---
-# Cairn's controllers name a member GROUP-CLAIM. Elsewhere `kubectl get volumesnapshots` says what it is called.
+# Cairn's controllers name each snapshot GROUP-CLAIM. On Kubernetes, `kubectl get volumesnapshots` shows the name.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

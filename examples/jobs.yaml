@@ -1,5 +1,5 @@
-# Work that ends: three numbered pieces, two at a time, each of which finds its number in its environment. And work by the
-# clock: a job each night at three.
+# An indexed Job of three tasks, two at a time, each with its index in its environment. And a CronJob that runs every
+# night at 03:00.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -1,5 +1,5 @@
-# Each start of the container leaves a line in three places. That in its own filesystem ends with the container, that in
-# the emptyDir with the pod, and that in the hostPath stays on the node.
+# Each start of the container appends a line in three places. The container's filesystem lasts as long as the container,
+# the emptyDir as long as the pod, and the hostPath stays on the node.
 #   kubectl exec diary -- kill 1; kubectl logs diary
 apiVersion: v1
 kind: Pod

@@ -1,4 +1,4 @@
-# A pod with a name of its own below a headless Service, `db-0.db`, and `alias`, another name for that.
+# A pod with the DNS name `db-0.db` under a headless Service, and the ExternalName `alias` for it.
 apiVersion: v1
 kind: Service
 metadata: {name: db}

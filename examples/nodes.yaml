@@ -1,5 +1,5 @@
-# For a cluster of several hosts (docs/operating/hosts.md): a web server on each node that says which node that is, and one
-# address for all of them.
+# For a cluster of several hosts (docs/operating/hosts.md): a web server on each node that replies with the node's name,
+# and one address for all of them.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:

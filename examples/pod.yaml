@@ -3,7 +3,7 @@ kind: Pod
 metadata:
   name: shell
 spec:
-  # `sleep` as the first process of a container ignores the polite signal.
+  # `sleep` ignores SIGTERM when it runs as process 1.
   terminationGracePeriodSeconds: 1
   containers:
     - name: shell

@@ -1,4 +1,4 @@
-# When the node runs short of memory or disk, pods leave it that use more than they asked for: `careful` stays.
+# When the node runs short of memory or disk, pods that use more than they requested are evicted. `careful` stays.
 apiVersion: v1
 kind: Pod
 metadata:

@@ -1,5 +1,5 @@
-# A namespace with a budget. Containers that say nothing of cpu and memory get a little of both; nobody may have more than
-# there is for all. `kubectl describe namespace team` shows what is left.
+# A namespace with a quota. Containers that set no cpu or memory get small defaults. `kubectl describe namespace team`
+# shows how much of the quota is used.
 apiVersion: v1
 kind: Namespace
 metadata:

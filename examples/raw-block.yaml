@@ -1,6 +1,6 @@
-# A claim without a filesystem, which a pod sees as /dev/volume, and two classes that it can change between while it is in use:
+# A raw block claim, which the pod sees as /dev/volume, and two classes that it can switch between while in use:
 #   kubectl patch pvc raw -p '{"spec": {"volumeAttributesClassName": "two-copies"}}'
-# The second wants a pool that keeps two copies; `kubectl describe pvc raw` shows the command that makes one.
+# The second needs a pool with two copies; `kubectl describe pvc raw` shows the command that creates one.
 apiVersion: storage.k8s.io/v1
 kind: VolumeAttributesClass
 metadata:
@@ -32,7 +32,7 @@ kind: Pod
 metadata:
   name: raw
 spec:
-  # `sleep` as the first process of a container ignores the polite signal.
+  # `sleep` ignores SIGTERM when it runs as process 1.
   terminationGracePeriodSeconds: 1
   containers:
     - name: raw

@@ -1,5 +1,5 @@
-# A Service whose callers notice nothing of `kubectl set env deployment/shop VERSION=2`. A new pod is called only when its
-# readiness probe says so; an old one goes on serving for a moment, until every node has heard that it is going.
+# A Service that loses no request during `kubectl set env deployment/shop VERSION=2`. A new pod gets traffic only once
+# it is ready. An old one keeps serving briefly, until every node has stopped routing to it.
 apiVersion: v1
 kind: Service
 metadata:
@@ -35,7 +35,7 @@ spec:
             - |
               trap 'exit 0' TERM
               echo "${VERSION:-1}" > /tmp/index.html
-              sleep 1 # Real programs take their time, too.
+              sleep 1 # Simulates a slow start.
               httpd -f -p 8080 -h /tmp & wait
           readinessProbe:
             periodSeconds: 1

@@ -1,4 +1,4 @@
-# Two important pods, on different nodes where there are several. Where only less important pods stand in their way, those go.
+# Two high-priority pods, on different nodes if possible. They preempt lower-priority pods if they need the capacity.
 apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass
 metadata:

@@ -1,4 +1,4 @@
-# A pod that is told its settings. Apply it in several namespaces (`-n`): each has its own of these names.
+# A pod that reads a ConfigMap and a Secret. You can apply it in several namespaces (`-n`); each gets its own objects.
 apiVersion: v1
 kind: ConfigMap
 metadata:

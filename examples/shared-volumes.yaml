@@ -1,5 +1,5 @@
-# Volumes for several pods, on any nodes: a copy of the claim `data` that all read, and a raw device that all write, for
-# programs that agree among themselves who writes where. Beside them each pod has a claim that comes and goes with it.
+# Volumes for several pods on any nodes: a read-only clone of the claim `data`, and a writable raw device for
+# applications that coordinate their writes. Each pod also has an ephemeral claim.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -6,7 +6,7 @@ spec:
   source:
     persistentVolumeClaimName: data
 ---
-# What the claim `data` held when the snapshot was taken.
+# A restore: the content of the claim `data` when the snapshot was taken.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -23,7 +23,7 @@ spec:
     requests:
       storage: 1Gi
 ---
-# What it holds now, without a snapshot of one's own.
+# A clone: its current content, without a VolumeSnapshot.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

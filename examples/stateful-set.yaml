@@ -1,5 +1,5 @@
-# Two pods with a claim each. Whatever becomes of a pod or of its node, the next `counter-0` has the volume of the last
-# one: each start adds a line to `/data/starts`.
+# Two pods with a claim each. A replacement for `counter-0` gets the same volume on any node. Each start appends a line
+# to `/data/starts`.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -1,6 +1,6 @@
-# A volume that an administrator made, and that outlives its claims. Put in the handle that this shows:
+# A pre-provisioned volume that outlives its claims. Set volumeHandle to the handle that this prints:
 #   cairn volume create archive --size 64Mi && cairn volume info archive
-# After its claim it is Released, and nobody gets it until: kubectl patch pv archive -p '{"spec": {"claimRef": null}}'
+# When its claim is deleted it is Released. To bind it again: kubectl patch pv archive -p '{"spec": {"claimRef": null}}'
 apiVersion: v1
 kind: PersistentVolume
 metadata:

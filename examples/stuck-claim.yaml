@@ -1,4 +1,4 @@
-# A claim that gets no volume, because nobody has made its class: `cairn explain pvc stuck` says so, and what to do.
+# A claim that stays Pending because its class does not exist. `cairn explain pvc stuck` shows the cause and the remedy.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

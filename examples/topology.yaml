@@ -1,5 +1,5 @@
-# On hosts named a to d: four pods whose volumes are made when each has its node. The class allows three hosts, the pods
-# avoid one of these, and they spread evenly over the two that are left.
+# For hosts named a to d: four pods whose volumes are created once each pod has a node. The class allows three hosts,
+# the pods avoid one of those, and they spread evenly over the other two.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
@@ -30,7 +30,7 @@ spec:
               - matchExpressions:
                   - {key: kubernetes.io/hostname, operator: NotIn, values: [b]}
       topologySpreadConstraints:
-        # Host a counts, and has none.
+        # Host a counts as a domain with no pods.
         - maxSkew: 2
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: DoNotSchedule

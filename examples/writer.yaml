@@ -1,6 +1,6 @@
-# A claim, and a pod that writes to it for as long as it lives: each round writes 64 KiB with fsync to a file of its
-# own, reads it back, and prints one line. A write that fails prints ERROR. `/data/sums` holds every file's checksum.
-# It rests for as long as there is a file `/data/pause`.
+# A claim, and a pod that writes to it continuously. Each round writes 64 KiB with fsync to a separate file, reads it
+# back, and prints one line, or ERROR if the write failed. `/data/sums` has every file's checksum. The pod pauses while
+# the file `/data/pause` exists.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

@@ -1,5 +1,5 @@
 # To try Cairn on one machine (kind, minikube, k3s): helm install ... -f one-node.yaml
-# All copies lie in different files of the same host, so a lost machine loses them all.
+# All copies are files on the same host, so losing that machine loses the data.
 meta:
   replicas: 1
 osds:

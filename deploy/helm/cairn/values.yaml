@@ -1,40 +1,40 @@
-# What can be set. A name that is not here is refused (values.schema.json).
+# All values of the chart. Unknown names are refused (values.schema.json).
 
 image:
-  # There is no public image yet: `cargo xtask image` makes one, to load on the nodes or to push to a registry of yours.
+  # No image is published yet. Build one with `cargo xtask image`, and load it on the nodes or push it to your registry.
   repository: cairn.local/cairn
   # By default the chart's appVersion.
   tag: ""
   pullPolicy: IfNotPresent
-  # Names of Secrets of the namespace.
+  # Names of Secrets in Cairn's namespace.
   pullSecrets: []
 
-# Where everything of Cairn lies on a node.
+# Cairn's directory on each node.
 dataDir: /var/lib/cairn
-# Where the kubelet keeps its files; some distributions have moved it.
+# The kubelet's root directory, which differs in some distributions.
 kubeletDir: /var/lib/kubelet
 
 # The metadata members.
 meta:
   # 1, 3 or 5. With three the service survives the loss of one.
   replicas: 3
-  # Empty: in dataDir of the member's node, to which the operator sends its pod. Otherwise a StorageClass that is not
-  # Cairn's. Cannot be changed after the installation.
+  # Empty: each member stores its data in dataDir, and the operator keeps its pod on that node. Otherwise a StorageClass
+  # that is not Cairn's. Cannot be changed after the installation.
   storageClassName: ""
-  # With storageClassName: how much to claim.
+  # With storageClassName: the size of each member's claim.
   storage: 10Gi
   # The nodes on which members may run.
   nodeSelector: {}
   resources:
     requests: {cpu: 100m, memory: 128Mi}
 
-# The OSDs: for each set, every selected node gives these disks. Sets must not share a node's devices.
+# OSD sets. Every node that a set selects runs one OSD for each of its disks. Two sets must not select the same device.
 osds:
   - name: default
     nodeSelector: {}
     tolerations: []
     disks:
-      # A file in dataDir; thin: it takes what is stored.
+      # A thin file in dataDir.
       - size: 10Gi
       # A whole blank disk instead (the container is privileged then):
       # - device: /dev/nvme1n1
@@ -44,40 +44,42 @@ osds:
       #   match: {minSize: 1Ti, rotational: false}
       #   count: 2
       # - nodes: {node-1: /dev/disk/by-id/wwn-0x5002538e00000001}
-    # Of OSDs in files. The runtime's default forbids io_uring, so they use threads; {type: Unconfined} allows it.
+    # For OSDs in files. The runtime's default may forbid io_uring, and they then use threads; {type: Unconfined} allows
+    # it.
     seccompProfile: {type: RuntimeDefault}
     resources:
       requests: {cpu: 250m, memory: 512Mi}
 
-# The pool that the StorageClass uses. It is made once there are OSDs enough for it.
+# The pool that the StorageClass uses. It is created once there are enough OSDs.
 pool:
   name: default
-  # Copies of everything.
+  # The number of copies.
   size: 3
-  # Where copies must differ: osd, host, rack or zone.
+  # Each copy is on a different osd, host, rack or zone.
   failureDomain: host
 
 storageClass:
   name: cairn-block
-  # For claims that name no class.
+  # Make it the default class.
   default: true
   reclaimPolicy: Delete
   # ext4, xfs or btrfs.
   fsType: ext4
-  # More of Cairn's parameters, such as deleteRetention: 24h, sectorSize: "512" or freezeFilesystem: "false"
+  # Further parameters, such as deleteRetention: 24h or sectorSize: "512" (docs/operating/storage-class.md).
   parameters: {}
 
 snapshots:
-  # By default where the cluster has the snapshot CRDs (snapshot.storage.k8s.io/v1). The snapshot controller is the cluster's own.
+  # null: on if the cluster has the snapshot CRDs (snapshot.storage.k8s.io/v1). The chart does not install the snapshot
+  # controller.
   enabled: null
   className: cairn-snapshots
-  # Also where it has those of group snapshots (groupsnapshot.storage.k8s.io/v1).
+  # null: on if it also has the group snapshot CRDs (groupsnapshot.storage.k8s.io/v1).
   groups: null
   groupClassName: cairn-group-snapshots
 
-# Limits that a claim can change to while it is in use (Kubernetes 1.34).
+# I/O limits that a claim can switch between while it is in use (Kubernetes 1.34).
 volumeAttributesClasses:
-  # By default where the cluster serves them.
+  # null: on if the cluster serves this API.
   enabled: null
   classes:
     - name: cairn-unlimited
@@ -86,9 +88,10 @@ volumeAttributesClasses:
       parameters: {iops: "1000", bandwidth: 100Mi, burst: "10"}
 
 csi:
-  # Of the controller half; one works, the others wait.
+  # Replicas of the CSI controller. One leads, the others stand by.
   replicas: 2
-  # Requests a second of each sidecar to the API server. Their own default of 5 makes a hundred claims wait for half a minute.
+  # Each sidecar's rate limit towards the API server, per second. With their default of 5, 100 claims take half a
+  # minute.
   kubeApiQps: 100
   # How often each mounted filesystem is trimmed, which returns the space of deleted files: such as 12h or 7d. 0 turns it off.
   trimInterval: 24h
@@ -110,7 +113,7 @@ csi:
 
 # See docs/operating/kubernetes-failures.md.
 operator:
-  # One works, the others stand by. By default 2, or 1 with a single metadata member.
+  # One leads, the others stand by. By default 2, or 1 with a single metadata member.
   replicas: null
   # Fence a node that both Kubernetes and Cairn have lost, and let its pods with Cairn volumes start elsewhere.
   nodeRecovery: true
@@ -119,25 +122,26 @@ operator:
   # Make a drain wait until the node's OSDs are ok to stop (docs/operating/kubernetes-maintenance.md).
   drainProtection: true
 
-# Both are Kubernetes' own: pods of these classes are the last that a node stops when it shuts down, so that others can
-# still write to their volumes.
+# Kubernetes' built-in classes. A node that shuts down stops their pods last, so other pods can still write to their
+# volumes.
 priorityClasses:
   node: system-node-critical
   cluster: system-cluster-critical
   # A ResourceQuota without limits that covers both classes. GKE refuses the pods without one.
   quota: true
 
-# Gives OSDs in files CAP_SYS_RESOURCE, which keeps them going when memory is short. Turn it off where the nodes themselves run
-# in containers without that capability.
+# Gives OSDs in files CAP_SYS_RESOURCE, which keeps them from stalling under memory pressure. Turn it off if the nodes
+# themselves run in containers without that capability.
 ioFlusher: true
 
 seLinux:
-  # Of unprivileged pods that use dataDir. Empty: the runtime's default; then label dataDir container_file_t on each node.
+  # The type of unprivileged pods that use dataDir. Empty: the runtime's default; then label dataDir container_file_t on
+  # each node.
   type: spc_t
 
 networkPolicy:
-  # The links between the daemons are not encrypted, and whoever reaches them can do everything: only Cairn's own pods may,
-  # where the cluster's network enforces policies.
+  # Traffic between the daemons is not encrypted or authenticated, so admit only Cairn's own pods. This works only if
+  # the network plugin enforces NetworkPolicies.
   enabled: true
 
 # For plain manifests, which have no `--create-namespace`.

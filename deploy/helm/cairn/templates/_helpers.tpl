@@ -1,4 +1,4 @@
-{{/* What every object carries. */}}
+{{/* Labels of every object. */}}
 {{- define "cairn.labels" -}}
 app.kubernetes.io/part-of: cairn
 app.kubernetes.io/instance: {{ .Release.Name }}
@@ -6,7 +6,7 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 
-{{/* What selects the pods of one part: (dict "root" $ "part" "meta"). Never changes. */}}
+{{/* Selector labels of one component: (dict "root" $ "part" "meta"). They must never change. */}}
 {{- define "cairn.selector" -}}
 app.kubernetes.io/part-of: cairn
 app.kubernetes.io/component: {{ .part }}
@@ -17,7 +17,7 @@ image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppV
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- end }}
 
-{{/* Beginning of every pod's spec. None of the daemons talks to the API server; who does says so itself. */}}
+{{/* Common fields of every pod spec. */}}
 {{- define "cairn.pod" -}}
 enableServiceLinks: false
 {{- with .Values.image.pullSecrets }}
@@ -28,7 +28,7 @@ imagePullSecrets:
 {{- end }}
 {{- end }}
 
-{{/* Every metadata member, by the name that a StatefulSet gives its pod. */}}
+{{/* The address of every metadata member, by its StatefulSet pod name. */}}
 {{- define "cairn.members" -}}
 {{- range $i := until (int .Values.meta.replicas) }}{{ if $i }},{{ end }}cairn-meta-{{ $i }}.cairn-meta:7400{{ end }}
 {{- end }}
@@ -39,7 +39,7 @@ imagePullSecrets:
   value: "{{ include "cairn.members" . }},cairn-meta-clients:7400"
 {{- end }}
 
-{{/* For a pod whose daemons must know where its node stands: they find it in /place. */}}
+{{/* For a pod whose daemons need their node's zone and rack, which they read from /place. */}}
 {{- define "cairn.located" -}}
 serviceAccountName: cairn-locate
 initContainers:
@@ -55,7 +55,7 @@ initContainers:
       - {name: place, mountPath: /place}
 {{- end }}
 
-{{/* For a process that needs nothing of the machine. */}}
+{{/* Security context of a container that needs no access to the host. */}}
 {{- define "cairn.unprivileged" -}}
 allowPrivilegeEscalation: false
 readOnlyRootFilesystem: true
@@ -63,7 +63,7 @@ capabilities: {drop: [ALL]}
 seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
-{{/* What is the same for every container that asks the cluster for something, and ends. */}}
+{{/* Common fields of a container that runs one CLI command and exits. */}}
 {{- define "cairn.jobRest" -}}
 env:
   {{- include "cairn.env" . | nindent 2 }}
@@ -73,7 +73,7 @@ resources:
   requests: {cpu: 10m, memory: 32Mi}
 {{- end }}
 
-{{/* What was asked for, or whether the cluster serves this API: (dict "root" $ "asked" VALUE "api" API), "true" or nothing. */}}
+{{/* The configured value, or else whether the cluster serves this API: (dict "root" $ "asked" VALUE "api" API), "true" or nothing. */}}
 {{- define "cairn.served" -}}
 {{- if kindIs "bool" .asked }}{{ if .asked }}true{{ end }}{{ else if .root.Capabilities.APIVersions.Has .api }}true{{ end }}
 {{- end }}
@@ -123,7 +123,7 @@ livenessProbe:
   failureThreshold: 5
 {{- end }}
 
-{{/* The driver's controller half, which the sidecars of its pod call. It is stateless, so any number may run. */}}
+{{/* The CSI controller, which the sidecars of its pod call. It is stateless, so any number may run. */}}
 {{- define "cairn.controller" -}}
 - name: csi
   {{- include "cairn.image" . | nindent 2 }}
@@ -149,7 +149,7 @@ livenessProbe:
 {{- end }}
 {{- end }}
 
-{{/* What is the same for every sidecar's container. */}}
+{{/* Common fields of every sidecar container. */}}
 {{- define "cairn.sidecarRest" -}}
 securityContext:
   {{- include "cairn.unprivileged" . | nindent 2 }}
@@ -157,12 +157,12 @@ resources:
   requests: {cpu: 10m, memory: 32Mi}
 {{- end }}
 
-{{/* The pod of a controller half: (dict "root" $ "account" NAME "part" PART). Containers follow. */}}
+{{/* The pod of a CSI controller: (dict "root" $ "account" NAME "part" PART). Containers follow. */}}
 {{- define "cairn.controllerPod" -}}
 {{- include "cairn.pod" .root }}
 serviceAccountName: {{ .account }}
 priorityClassName: {{ .root.Values.priorityClasses.cluster }}
-# One user for all, because the socket is open to its owner alone.
+# All containers run as one user, because only the socket's owner can open it.
 securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532}
 # Replace a replica on a lost node at once, not after the default 300 s: no volume moves without an attacher.
 tolerations:
@@ -218,7 +218,7 @@ subjects:
   - {kind: ServiceAccount, name: {{ .account }}, namespace: {{ .root.Release.Namespace }}}
 {{- end }}
 
-{{/* An account that elects a leader among its pods, and nothing else yet: (dict "root" $ "account" NAME). */}}
+{{/* A ServiceAccount with only the rights for leader election: (dict "root" $ "account" NAME). */}}
 {{- define "cairn.account" -}}
 apiVersion: v1
 kind: ServiceAccount

@@ -1,5 +1,5 @@
-# Volumes as block devices, on every node. The keeper holds the devices' descriptors: while it runs, the attach daemon can be
-# stopped and started at will, and pods only see a pause. In both DaemonSets a new pod starts beside the old one and takes over.
+# Exports volumes as block devices on every node. The keeper holds the devices' descriptors, so a restart of the attach
+# daemon only pauses I/O. In both DaemonSets a new pod starts beside the old one and takes over.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -37,7 +37,7 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 15
             failureThreshold: 1000000
-          # It has devices' descriptors given to it over a socket, and may never be chosen when memory is short.
+          # It receives device descriptors over a socket, and must be exempt from the OOM killer.
           securityContext: {privileged: true}
           resources:
             requests: {cpu: 1m, memory: 16Mi}
@@ -96,7 +96,7 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            # A network fence means the node, and not this pod, whose address is another one after each restart.
+            # A network fence names the node's address; the pod's changes with each restart.
             - name: HOST_IPS
               valueFrom: {fieldRef: {fieldPath: status.hostIPs}}
             {{- include "cairn.env" . | nindent 12 }}
@@ -108,13 +108,13 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 15
             failureThreshold: 1000000
-          # FUSE, loop devices, and a way to keep its memory.
+          # For FUSE, loop devices and locking its memory.
           securityContext: {privileged: true}
           resources:
             requests: {cpu: 100m, memory: 128Mi}
           volumeMounts:
             - {name: place, mountPath: /place, readOnly: true}
-            # The machine's own: loop devices that are made later appear in no other.
+            # The host's /dev: loop devices that are created later appear only there.
             - {name: dev, mountPath: /dev}
             - {name: run, mountPath: /run/cairn}
             - {name: attach, mountPath: {{ .Values.dataDir }}/attach}

@@ -1,4 +1,4 @@
-# The controller half of the CSI driver, with the sidecars of the Kubernetes CSI project that turn claims into its calls.
+# The CSI controller, with the stock sidecars that turn claims into CSI calls.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -24,7 +24,7 @@ spec:
           image: {{ .Values.csi.registry }}/{{ .Values.csi.images.provisioner }}
           args:
             {{- include "cairn.sidecar" . | nindent 12 }}
-            # The volume's labels say which claim it is for.
+            # Labels each volume with its claim.
             - --extra-create-metadata
             - --timeout=30s
           {{- include "cairn.sidecarRest" . | nindent 10 }}
@@ -32,7 +32,7 @@ spec:
           image: {{ .Values.csi.registry }}/{{ .Values.csi.images.attacher }}
           args:
             {{- include "cairn.sidecar" . | nindent 12 }}
-            # Fencing the node that had the volume before may take as long.
+            # Fencing the volume's previous node can take this long.
             - --timeout=60s
             # Attaching to a node that has returned is refused until its fence is lifted. The default backoff reaches 5 min.
             - --retry-interval-max=10s
@@ -41,7 +41,7 @@ spec:
           image: {{ .Values.csi.registry }}/{{ .Values.csi.images.resizer }}
           args:
             {{- include "cairn.sidecar" . | nindent 12 }}
-            # Volumes grow while they are in use, so it need not see pods.
+            # Volumes grow while in use, so the resizer need not watch pods.
             - --handle-volume-inuse-error=false
           {{- include "cairn.sidecarRest" . | nindent 10 }}
         {{- if include "cairn.sidecarEnabled" (dict "root" $ "name" "healthMonitor") }}

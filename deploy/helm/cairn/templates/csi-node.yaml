@@ -1,6 +1,6 @@
 {{- $registrar := include "cairn.sidecarEnabled" (dict "root" $ "name" "registrar") }}
 {{- $livenessProbe := include "cairn.sidecarEnabled" (dict "root" $ "name" "livenessProbe") }}
-# The node half of the CSI driver: filesystems and mounts. It holds nothing, and may be restarted at any moment.
+# The CSI node plugin formats and mounts volumes. It holds no devices, and can be restarted at any time.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -62,7 +62,7 @@ spec:
           args:
             - --csi-address=/csi/csi.sock
             - --kubelet-registration-path={{ .Values.kubeletDir }}/plugins/csi.cairn.dev/csi.sock
-          # SELinux lets nobody else use the socket of a privileged container.
+          # Under SELinux, only a privileged container can use the socket of another one.
           securityContext: {privileged: true}
           resources:
             requests: {cpu: 5m, memory: 16Mi}

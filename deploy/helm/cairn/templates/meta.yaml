@@ -1,4 +1,5 @@
-# The metadata service. Each member is known by its pod's name; what a member loses with its directory the others give back.
+# The metadata service. A member is identified by its pod's name. One that loses its directory gets the data from the
+# others.
 apiVersion: v1
 kind: Service
 metadata:
@@ -25,7 +26,7 @@ metadata:
 spec:
   serviceName: cairn-meta
   replicas: {{ .Values.meta.replicas }}
-  # A cluster begins once all of its members are there.
+  # A new cluster bootstraps once all of its members run.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -54,10 +55,10 @@ spec:
       {{- end }}
       tolerations:
         - {key: node-role.kubernetes.io/control-plane, operator: Exists, effect: NoSchedule}
-        # A member waits for its node; a node that is gone for good is deleted, and its member then begins elsewhere.
+        # A member waits for its node. If that node is deleted, the member is replaced on another.
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute}
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute}
-      # One on each node, as long as there are nodes enough.
+      # One member per node, if there are enough nodes.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -101,10 +102,10 @@ spec:
             {{- toYaml .Values.meta.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /data}
-            # Beside the directories, where a new member looks for traces of a cluster.
+            # A new member checks here whether a cluster already exists.
             - {name: cluster, mountPath: /data/cluster, readOnly: true}
       volumes:
-        # There once the cluster has begun: the first pool's Job makes it.
+        # Exists once the cluster has bootstrapped: the pool Job creates it.
         - name: cluster
           configMap: {name: cairn-cluster, optional: true}
       {{- if not .Values.meta.storageClassName }}

@@ -5,6 +5,6 @@ metadata:
   name: {{ .Release.Namespace }}
   labels:
     {{- include "cairn.labels" . | nindent 4 }}
-    # The node's half makes and mounts block devices.
+    # The node pods create and mount block devices.
     pod-security.kubernetes.io/enforce: privileged
 {{- end }}

@@ -11,7 +11,7 @@
 {{- end }}
 {{- if gt (len $disks) 64 }}{{ fail (printf "the OSD set %s has more than 64 disks; split it" $set.name) }}{{ end }}
 ---
-# The OSDs of each node, one container for each disk. Who an OSD is stands on its disk: a pod that comes back is the same one.
+# The OSDs of each node, one container per disk. An OSD's identity is on its disk, so a new pod runs the same OSDs.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -23,7 +23,7 @@ spec:
   selector:
     matchLabels:
       {{- include "cairn.selector" (dict "part" $part) | nindent 6 }}
-  # One node after the other, each only once the one before has every write that it missed (the startup probe).
+  # One node at a time. The startup probe passes once the node's OSDs have caught up.
   updateStrategy:
     {{- if gt (len $.Values.osds) 1 }}
     # Several DaemonSets would roll side by side, so the operator restarts their pods.
@@ -95,7 +95,7 @@ spec:
             failureThreshold: 6
           securityContext:
             {{- if not $disk.size }}
-            # A block device of the machine is open to nobody else.
+            # Only a privileged container can open the host's block devices.
             privileged: true
             {{- else }}
             allowPrivilegeEscalation: false

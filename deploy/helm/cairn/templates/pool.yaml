@@ -1,5 +1,5 @@
-# What the Job below says of the cluster once it has begun. While there is that ConfigMap no metadata member begins another
-# one, wherever it comes up. It is not the chart's, and stays when that is removed, as the members' directories do.
+# The Job below creates the ConfigMap cairn-cluster once the cluster has bootstrapped. While it exists, no metadata
+# member bootstraps another cluster. Like the members' directories, it outlives `helm uninstall`.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -14,7 +14,7 @@ data:
     metadata: {name: cairn-cluster, namespace: {{ .Release.Namespace }}}
     data:
       CLUSTER: kubectl -n {{ .Release.Namespace }} delete configmap cairn-cluster
-  # The pod's own account.
+  # Uses the pod's ServiceAccount.
   kubeconfig: |
     apiVersion: v1
     kind: Config
@@ -48,7 +48,7 @@ metadata:
     {{- include "cairn.labels" . | nindent 4 }}
 rules:
   - {apiGroups: [""], resources: [configmaps], resourceNames: [cairn-cluster], verbs: [get, patch]}
-  # What is not there yet cannot be named.
+  # RBAC cannot limit creation to one name.
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -1,4 +1,4 @@
-# What each sidecar needs of the API, and no more: no Secrets, because no call of the driver takes any; no pods.
+# The rights that each sidecar needs. None can read pods or Secrets; no call of the driver takes a Secret.
 {{ include "cairn.account" (dict "root" $ "account" "cairn-csi-controller") }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -13,10 +13,10 @@ rules:
   - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses, volumeattachments], verbs: [get, list, watch]}
   - {apiGroups: [storage.k8s.io], resources: [volumeattributesclasses], verbs: [get]}
-  # The driver reports where its nodes stand. Without both of these the provisioner waits for ever, and makes nothing.
+  # The driver reports topology. Without both of these rights, the provisioner waits forever and creates no volume.
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [storage.k8s.io], resources: [csinodes], verbs: [get, list, watch]}
-  # For claims that begin as a snapshot.
+  # For claims that are restored from a snapshot.
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list]}
 ---

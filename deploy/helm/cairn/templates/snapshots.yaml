@@ -1,7 +1,7 @@
 {{- if include "cairn.served" (dict "root" $ "asked" .Values.snapshots.enabled "api" "snapshot.storage.k8s.io/v1") }}
-{{- /* The very version that the sidecar asks for: where it is not served, the sidecar waits for it and takes no snapshot at all. */}}
+{{- /* The exact version that the sidecar uses. If it is not served, the sidecar waits for it and takes no snapshots at all. */}}
 {{- $groups := include "cairn.served" (dict "root" $ "asked" .Values.snapshots.groups "api" "groupsnapshot.storage.k8s.io/v1") }}
-# Snapshots: a controller half of their own, so that it comes and goes with the cluster's snapshot CRDs.
+# Snapshots have their own CSI controller Deployment, which exists only if the cluster has the snapshot CRDs.
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass
 metadata:
