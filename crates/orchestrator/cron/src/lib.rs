@@ -1,8 +1,8 @@
-//! Cron schedules: what their five fields mean, and when they are due.
+//! Parses cron schedules and computes when they are due.
 //!
-//! One meaning for the API server, which refuses a schedule that makes no sense, and for the controller that follows it.
-//! It is ours because it is this one page; it reads what Kubernetes' CronJobs may hold (`robfig/cron`, standard fields).
-//! It knows no clock: times and the time zone are arguments.
+//! Shared by the API server, which validates schedules, and the CronJob controller. It accepts the syntax of Kubernetes'
+//! CronJobs (`robfig/cron`, standard fields) and is small enough not to need a dependency. Times and the time zone are
+//! arguments; no clock is read.
 
 #![forbid(unsafe_code)]
 
@@ -55,7 +55,7 @@ impl Schedule {
     /// Reads the five fields, or one of the names for them.
     ///
     /// # Errors
-    /// With a sentence for whoever wrote them.
+    /// A message for the user if the schedule is invalid.
     pub fn parse(text: &str) -> Result<Schedule, String> {
         let text = text.trim();
         if text.starts_with("TZ=") || text.starts_with("CRON_TZ=") {
@@ -64,7 +64,7 @@ impl Schedule {
         if text.starts_with('@') {
             let named = NAMED.iter().find(|(name, _)| *name == text);
             let names: Vec<&str> = NAMED.iter().map(|(name, _)| *name).collect();
-            let (_, fields) = named.ok_or_else(|| format!("{text} is none of {}", names.join(", ")))?;
+            let (_, fields) = named.ok_or_else(|| format!("{text} is not one of {}", names.join(", ")))?;
             return Schedule::parse(fields);
         }
         let fields: Vec<&str> = text.split_whitespace().collect();
@@ -151,7 +151,7 @@ fn field(text: &str, what: &str, first: u32, last: u32, names: &[&str]) -> Resul
         let every = match step.map(str::parse::<u32>) {
             None => 1,
             Some(Ok(every)) if every > 0 => every,
-            Some(_) => return Err(refused("a step is a number above 0")),
+            Some(_) => return Err(refused("the step must be a number above 0")),
         };
         let (from, to) = match range.split_once('-') {
             _ if range == "*" || range == "?" => (first, last),
@@ -229,7 +229,7 @@ mod tests {
             ("60 * * * *", "minute \"60\": \"60\" is not between 0 and 59"),
             ("* * * * 7", "day of week \"7\": \"7\" is not between 0 and 6"),
             ("* * 0 * *", "day of month \"0\": \"0\" is not between 1 and 31"),
-            ("*/0 * * * *", "minute \"*/0\": a step is a number above 0"),
+            ("*/0 * * * *", "minute \"*/0\": the step must be a number above 0"),
             ("* 5-3 * * *", "hour \"5-3\": it ends before it begins"),
             ("TZ=UTC * * * * *", "cannot use TZ or CRON_TZ in schedule, use timeZone field instead"),
         ] {

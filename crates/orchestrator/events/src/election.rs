@@ -1,7 +1,7 @@
-//! Of several processes that do the same work one leads: the holder of a Lease.
+//! Leader election with a Lease.
 //!
-//! A leader that cannot renew gives up before anybody else may take over. That spares the cluster double work; it is no fence.
-//! What a paused leader still sends is stopped, where it matters, by the revisions that its writes name.
+//! A leader that cannot renew steps down before another candidate may take over. This avoids duplicate work but is not
+//! fencing: writes from a paused leader are rejected, where it matters, by their resource versions.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::Heartbeat;
 
-/// Others take over from a leader that has not renewed for so many seconds.
+/// Lease duration in seconds. Another candidate may take over after this long without a renewal.
 const TERM_S: i32 = 12;
-/// A leader gives up that has not renewed for so long.
+/// A leader steps down after this long without a renewal.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Between two attempts, and what each may take.
+/// Interval between attempts, and the timeout of each.
 const BEAT: Duration = Duration::from_secs(2);
 
-/// Somebody else may lead by now.
+/// Leadership was lost.
 #[derive(Debug, thiserror::Error)]
-#[error("the Lease {0} could not be renewed, so another may lead now; started again, this process stands by")]
+#[error("lost leadership: the Lease {0} could not be renewed; after a restart this process waits as a standby")]
 pub struct Deposed(String);
 
 /// One candidate.
@@ -38,8 +38,8 @@ pub struct Election {
 }
 
 impl Election {
-    /// For the Lease of this name in `kube-system`. No two living processes are the same `candidate`; a successor of that name
-    /// leads on at once.
+    /// A candidate for the Lease `name` in `kube-system`. `candidate` must be unique among running processes. A restarted
+    /// process with the same identity resumes leadership at once.
     #[must_use]
     pub fn new(client: Client, name: &str, candidate: &str) -> Self {
         Self::in_namespace(client, "kube-system", name, candidate)
@@ -58,10 +58,10 @@ impl Election {
         }
     }
 
-    /// Waits for its turn, then does `work` for as long as it leads.
+    /// Waits to become leader, then runs `work` while it leads.
     ///
     /// # Errors
-    /// When it leads no more; `work` is dropped where it stands.
+    /// If leadership is lost. `work` is then dropped.
     pub async fn lead<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Deposed> {
         let mut renewed = self.until_held().await;
         tracing::info!(lease = self.name, "leading");
@@ -81,7 +81,7 @@ impl Election {
         Err(Deposed(format!("{}/{}", self.namespace, self.name)))
     }
 
-    /// Lets another take over without waiting for the term to end, if that can be said in a moment.
+    /// Releases the Lease so that another candidate can take over at once. Best effort, with a short timeout.
     pub async fn resign(self) {
         let release = async {
             let mut lease = self.leases.get(&self.name).await.ok()?;
@@ -91,20 +91,20 @@ impl Election {
         let _ = timeout(BEAT, release).await;
     }
 
-    /// When the attempt began that succeeded.
+    /// Waits to acquire the Lease. Returns the start time of the successful attempt.
     async fn until_held(&mut self) -> Instant {
         loop {
             let began = Instant::now();
             match timeout(BEAT, self.attempt()).await {
                 Ok(Ok(true)) => return began,
-                Ok(Err(error)) => tracing::debug!(%error, lease = self.name, "it is tried again"),
+                Ok(Err(error)) => tracing::debug!(%error, lease = self.name, "cannot acquire the lease; retrying"),
                 Ok(Ok(false)) | Err(_) => {}
             }
             sleep_until(began + BEAT).await;
         }
     }
 
-    /// Of two that find the Lease free, the second one's write is refused: it names the revision that was read.
+    /// If two candidates find the Lease free, the second write fails on its resource version.
     async fn attempt(&mut self) -> Result<bool, kube::Error> {
         let mut lease = match self.held.take() {
             Some(held) => held,
@@ -122,7 +122,7 @@ impl Election {
     }
 }
 
-/// Writes the candidate into a Lease that is its own, nobody's, or has run out. Whether it did.
+/// Writes the candidate into a Lease that is its own, free or expired. Returns whether it did.
 fn claim(lease: &mut Lease, candidate: &str, run_out: bool, now: Timestamp) -> bool {
     let spec = lease.spec.get_or_insert_default();
     let holder = spec.holder_identity.as_deref().unwrap_or_default();

@@ -1,7 +1,7 @@
-//! How long a Lease has not been renewed, by the clock of whoever looks at it.
+//! Measures how long a Lease has gone without renewal, on the observer's clock.
 //!
-//! The time in a Lease is its holder's, and is only compared with itself: hosts need not agree on what time it is, and who has
-//! just begun to look gives everybody a whole term.
+//! A Lease's timestamp is only compared with its previous value, so hosts need not have synchronized clocks. A new observer
+//! gives every Lease a full duration.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ const USUAL_TERM: Duration = Duration::from_secs(40);
 pub struct Heartbeat(Option<(Option<Timestamp>, Instant)>);
 
 impl Heartbeat {
-    /// Takes a look at the Lease. What is left of its term; zero: it has run out.
+    /// Observes the Lease and returns the time until it expires; zero if it has expired.
     pub fn left(&mut self, lease: Option<&Lease>, now: Instant) -> Duration {
         let spec = lease.and_then(|lease| lease.spec.as_ref());
         let renewed = spec.and_then(|spec| spec.renew_time.as_ref()).map(|time| time.0);

@@ -1,10 +1,7 @@
-//! What every client of the API does alike: it records events, it comes back after a broken watch, it reads the
-//! class of a claim, and of several of its kind one leads.
+//! Helpers for API clients: event recording, watch backoff, a claim's StorageClass, and leader election.
 //!
-//! There is one event for each cause, counted when it repeats, instead of thousands that say "waiting".
-//! An event's name is made of its object, its reason and its message, so that the same cause finds the same event
-//! again, across restarts of whoever reports it. Recording never fails its caller: an event that cannot be written is
-//! logged.
+//! A repeated event increments a count instead of creating another object. An event's name is derived from its object, reason
+//! and message, so this also works across restarts. Recording never fails the caller: write errors are logged.
 
 #![forbid(unsafe_code)]
 
@@ -27,12 +24,12 @@ pub use heartbeat::Heartbeat;
 pub use storage_class::{claim_class, volume_class};
 pub use watch_backoff::WatchBackoff;
 
-/// Whether something went as it should.
+/// An event's type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Severity {
-    /// It did.
+    /// Informational.
     Normal,
-    /// Somebody should look.
+    /// Needs attention.
     Warning,
 }
 
@@ -71,7 +68,7 @@ impl Recorder {
             other => other.map(|_| ()),
         };
         if let Err(error) = outcome {
-            tracing::warn!(%error, reason, message, "an event could not be written");
+            tracing::warn!(%error, reason, message, "cannot write event");
         }
     }
 

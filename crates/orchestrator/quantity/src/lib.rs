@@ -39,10 +39,10 @@ const DECIMAL: [(&str, i32); 10] =
     [("E", 18), ("P", 15), ("T", 12), ("G", 9), ("M", 6), ("k", 3), ("", 0), ("m", -3), ("u", -6), ("n", -9)];
 
 impl Quantity {
-    /// Nothing.
+    /// The quantity 0.
     pub const ZERO: Quantity = Quantity { nanos: 0, format: Format::Decimal };
 
-    /// So many things.
+    /// A quantity for a number of objects.
     #[must_use]
     pub fn count(things: u32) -> Quantity {
         Quantity { nanos: i128::from(things) * NANO, format: Format::Decimal }
@@ -73,20 +73,20 @@ impl Quantity {
         Some(Quantity { nanos: if negative { -nanos } else { nanos }, format })
     }
 
-    /// Both together, spelled as the first of them that is not zero.
+    /// The sum, in the format of the first operand that is not zero.
     #[must_use]
     pub fn plus(self, other: Quantity) -> Quantity {
         let format = if self.nanos == 0 { other.format } else { self.format };
         Quantity { nanos: (self.nanos + other.nanos).min(LIMIT), format }
     }
 
-    /// What is left without `other`; below zero where that is more.
+    /// The difference, which may be negative.
     #[must_use]
     pub fn minus(self, other: Quantity) -> Quantity {
         Quantity { nanos: self.nanos - other.nanos, format: self.format }
     }
 
-    /// How many times `other` it is.
+    /// The ratio of `self` to `other`.
     #[must_use]
     pub fn times(self, other: Quantity) -> f64 {
         self.nanos as f64 / other.nanos as f64

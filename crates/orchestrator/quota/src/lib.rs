@@ -1,8 +1,7 @@
-//! What objects cost their namespace, in the names that ResourceQuotas have for it: `pods`, `requests.cpu`,
-//! `count/jobs.batch`.
+//! Computes the quota usage of objects, by ResourceQuota resource name: `pods`, `requests.cpu`, `count/jobs.batch`.
 //!
-//! One meaning for the API server, which charges a quota for each object that it lets in, and for the controller that
-//! counts again what is there. Objects are JSON, as the API has them. Nothing here asks, remembers or knows the time.
+//! Shared by the API server, which charges a quota on admission, and the controller that recomputes usage. Objects are JSON
+//! as in the API. No I/O, state or clock.
 
 #![forbid(unsafe_code)]
 
@@ -120,7 +119,7 @@ fn service(service: &Value) -> Amounts {
     ])
 }
 
-/// What a quota pays for an object: of its cost what the quota limits, and nothing where its scopes leave the object out.
+/// The part of an object's cost that a quota limits. Empty if the quota's scopes exclude the object.
 #[must_use]
 pub fn charge(quota: &Value, kind: Kind<'_>, object: &Value) -> Amounts {
     if !covers(quota, kind, object) {
@@ -131,7 +130,7 @@ pub fn charge(quota: &Value, kind: Kind<'_>, object: &Value) -> Amounts {
     cost
 }
 
-/// What a quota pays for all of these, by each name that it limits.
+/// The total charge of these objects, for each resource that the quota limits.
 #[must_use]
 pub fn used<'a>(quota: &Value, objects: impl IntoIterator<Item = (Kind<'a>, &'a Value)>) -> Amounts {
     let mut sum: Amounts = amounts(quota, "/spec/hard").into_keys().map(|name| (name, Quantity::ZERO)).collect();

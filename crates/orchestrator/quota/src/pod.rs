@@ -1,4 +1,4 @@
-//! What a pod costs, and which quotas its scopes leave it to.
+//! A pod's quota usage, and the matching of quota scopes.
 
 use crate::{Amounts, Kind, Quantity, add, amounts, list, text};
 use serde_json::Value;
@@ -54,7 +54,7 @@ pub fn total(pod: &Value, half: &str) -> Amounts {
     }
     raise(&mut most, staying);
     let mut overhead = amounts(pod, "/spec/overhead");
-    // Who has no limit does not get one by what the runtime takes.
+    // Runtime overhead does not add a limit to a pod that has none.
     overhead.retain(|resource, _| half == "requests" || most.contains_key(resource));
     add(&mut most, overhead);
     most
