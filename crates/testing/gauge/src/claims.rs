@@ -11,12 +11,12 @@ use kube::Client;
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use serde_json::{Value, json};
 
-use crate::figures::Figures;
+use crate::measurements::Measurements;
 
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
-const SILENCE: Duration = Duration::from_secs(60);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) async fn measure(cluster: &Cluster, runs: u32, figures: &mut Figures) -> Result<()> {
+pub(crate) async fn measure(cluster: &Cluster, runs: u32, measurements: &mut Measurements) -> Result<()> {
     let kubeconfig = Kubeconfig::read_from(cluster.dir().join("kubeconfig"))?;
     let mut config = kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
     config.proxy_url = None;
@@ -30,7 +30,8 @@ pub(crate) async fn measure(cluster: &Cluster, runs: u32, figures: &mut Figures)
         let made = try_join_all(names.clone().into_iter().map(|name| create(&client, name)));
         let bound = async {
             while !names.is_empty() {
-                let line = tokio::time::timeout(SILENCE, watch.next()).await?.context("the watch has ended")??;
+                let line =
+                    tokio::time::timeout(WATCH_TIMEOUT, watch.next()).await?.context("the watch has ended")??;
                 let claim = serde_json::from_str::<Value>(&line)?["object"].take();
                 if claim["status"]["phase"] == "Bound" {
                     names.remove(claim["metadata"]["name"].as_str().unwrap_or_default());
@@ -42,7 +43,7 @@ pub(crate) async fn measure(cluster: &Cluster, runs: u32, figures: &mut Figures)
     };
     for (what, rounds, count) in [("a claim until Bound", 15, 1), ("100 claims until all are Bound", 1, 100)] {
         for _ in 0..runs {
-            figures.p50(what, rounds, async |_| bind(count).await).await?;
+            measurements.p50(what, rounds, async |_| bind(count).await).await?;
         }
     }
     Ok(())

@@ -12,8 +12,8 @@ use cairn_tests::{Cluster, UpOptions, capture, interrupt, nbd, nbdcopy, root};
 use clap::{Parser, ValueEnum, value_parser};
 use serde_json::Value;
 
-use crate::figures::{CAIRN, Figures, Runs};
 use crate::kv::{self, Call, Etcd};
+use crate::measurements::{CAIRN, Measurements, Runs};
 use crate::{claims, synthetic};
 
 const CREATE: &str = "create a volume";
@@ -55,26 +55,26 @@ pub(crate) async fn run(options: &Options) -> Result<()> {
     let file: Value = serde_json::from_slice(&std::fs::read(cluster.dir().join("cluster.json"))?)?;
     let members = file["members"].as_array().context("the cluster's file lists no members")?;
     let members: Vec<String> = members.iter().filter_map(|one| Some(one["address"].as_str()?.to_owned())).collect();
-    let mut figures = Figures::default();
+    let mut measurements = Measurements::default();
     for part in &options.parts {
         match part {
-            Part::Volumes => volumes(&cluster, &members, options, &mut figures).await?,
-            Part::Kv => beside_etcd(&members, options, &mut figures).await?,
-            Part::Claims => claims::measure(&cluster, options.runs.count, &mut figures).await?,
+            Part::Volumes => volumes(&cluster, &members, options, &mut measurements).await?,
+            Part::Kv => beside_etcd(&members, options, &mut measurements).await?,
+            Part::Claims => claims::measure(&cluster, options.runs.count, &mut measurements).await?,
         }
     }
-    figures.report("control", &options.runs)?;
+    measurements.report("control", &options.runs)?;
     cluster.reset()
 }
 
-async fn beside_etcd(members: &[String], options: &Options, figures: &mut Figures) -> Result<()> {
+async fn beside_etcd(members: &[String], options: &Options, measurements: &mut Measurements) -> Result<()> {
     let etcd = Etcd::up()?;
     for (call, clients) in [(Call::Put, 1), (Call::Put, 64), (Call::Range, 1), (Call::Range, 64)] {
         for _ in 0..options.runs.count {
             for (of, members) in [(CAIRN, members), ("etcd", &etcd.members)] {
                 interrupt::check()?;
                 for (unit, value) in kv::load(members, call, clients, Duration::from_millis(options.ms)).await? {
-                    figures.add(&format!("{call:?} by {clients}, {unit}").to_lowercase(), of, value);
+                    measurements.add(&format!("{call:?} by {clients}, {unit}").to_lowercase(), of, value);
                 }
             }
         }
@@ -82,7 +82,12 @@ async fn beside_etcd(members: &[String], options: &Options, figures: &mut Figure
     Ok(())
 }
 
-async fn volumes(cluster: &Cluster, members: &[String], options: &Options, figures: &mut Figures) -> Result<()> {
+async fn volumes(
+    cluster: &Cluster,
+    members: &[String],
+    options: &Options,
+    measurements: &mut Measurements,
+) -> Result<()> {
     let ceph = options.peer.as_ref().map(|_| Ceph::up()).transpose()?;
     let data = cluster.dir().join("data");
     std::fs::write(&data, vec![7; 1 << 20])?;
@@ -104,17 +109,17 @@ async fn volumes(cluster: &Cluster, members: &[String], options: &Options, figur
             };
             Ok(client(round).create_snapshot(request).await.map(drop)?)
         };
-        figures.p50(CREATE, ROUNDS, async |round| create("volume", round, None).await).await?;
+        measurements.p50(CREATE, ROUNDS, async |round| create("volume", round, None).await).await?;
         nbdcopy(&data.to_string_lossy(), &nbd(cluster, &source)?)?;
-        figures.p50(ATTACHED, ROUNDS, async |round| snapshot("attached", round).await).await?;
+        measurements.p50(ATTACHED, ROUNDS, async |round| snapshot("attached", round).await).await?;
         capture(&mut cluster.cairn(&["volume", "detach", &source]))?;
-        figures.p50(DETACHED, ROUNDS, async |round| snapshot("detached", round).await).await?;
+        measurements.p50(DETACHED, ROUNDS, async |round| snapshot("detached", round).await).await?;
         let of = |round| Some(SnapshotRef { by: Some(snapshot_ref::By::Name(name("attached", round))) });
-        figures.p50(CLONE, ROUNDS, async |round| create("clone", round, of(round)).await).await?;
+        measurements.p50(CLONE, ROUNDS, async |round| create("clone", round, of(round)).await).await?;
         if let Some(ceph) = &ceph {
             let told = capture(Command::new(root().join("tests/peers/rbd-times")).arg(&ceph.0).arg(&source))?;
             for (what, ms) in [CREATE, ATTACHED, DETACHED, CLONE].into_iter().zip(told.lines()) {
-                figures.add(&format!("{what}, ms"), "ceph", ms.parse()?);
+                measurements.add(&format!("{what}, ms"), "ceph", ms.parse()?);
             }
         }
     }

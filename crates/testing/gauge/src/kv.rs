@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::figures::ms_since;
+use crate::measurements::ms_since;
 
 /// Keys that each client writes in turn.
 const KEYS: usize = 100;

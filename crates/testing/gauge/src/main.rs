@@ -5,8 +5,8 @@
 
 mod claims;
 mod control;
-mod figures;
 mod kv;
+mod measurements;
 mod micro;
 mod scale;
 mod synthetic;

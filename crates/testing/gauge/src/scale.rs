@@ -16,11 +16,11 @@ use cairn_types::PoolId;
 use clap::{Parser, value_parser};
 use prost::Message;
 
-use crate::figures::{CAIRN, Figures, Runs};
+use crate::measurements::{CAIRN, Measurements, Runs};
 use crate::{synthetic, watchers};
 
 /// Commands that share one sync.
-const TURN: u64 = 256;
+const COMMANDS_PER_SYNC: u64 = 256;
 
 #[derive(Parser)]
 pub(crate) struct Options {
@@ -42,29 +42,29 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     cairn_tests::interrupt::install()?;
-    let (dir, mut figures) = (tempfile::tempdir_in("/var/tmp")?, Figures::default());
+    let (dir, mut measurements) = (tempfile::tempdir_in("/var/tmp")?, Measurements::default());
     let mut member = Member { node: open(dir.path())?, seq: 0 };
-    member.fill(options, &mut figures)?;
+    member.fill(options, &mut measurements)?;
     for _ in 0..options.runs.count {
-        member.questions(&mut figures)?;
+        member.queries(&mut measurements)?;
     }
     for run in 0..options.runs.count {
-        member.changes(run, options.osds, &mut figures)?;
-        figures.time("checkpoint, made and read back", || member.checkpoint())?;
+        member.changes(run, options.osds, &mut measurements)?;
+        measurements.time("checkpoint, made and read back", || member.checkpoint())?;
     }
     let bytes = member.node.store().checkpoint().context("no checkpoint was made")?.bytes;
-    figures.add("checkpoint, MB", CAIRN, bytes as f64 / 1e6);
+    measurements.add("checkpoint, MB", CAIRN, bytes as f64 / 1e6);
     drop(member);
     for _ in 0..options.runs.count {
-        let node = figures.time("start", || open(dir.path()))?;
+        let node = measurements.time("start", || open(dir.path()))?;
         let map = node.machine().map();
         ensure!(
             (map.pgs.len(), map.volumes.len()) == (options.pgs as usize, options.volumes as usize),
             "the map is incomplete"
         );
     }
-    watchers::measure(dir.path(), options, &mut figures)?;
-    figures.report("scale", &options.runs)
+    watchers::measure(dir.path(), options, &mut measurements)?;
+    measurements.report("scale", &options.runs)
 }
 
 fn open(dir: &Path) -> Result<Node<RocksStore>> {
@@ -79,9 +79,9 @@ struct Member {
 
 impl Member {
     /// Each run adds its share of the volumes, so that a rate which falls with their number shows as spread.
-    fn fill(&mut self, options: &Options, figures: &mut Figures) -> Result<()> {
+    fn fill(&mut self, options: &Options, measurements: &mut Measurements) -> Result<()> {
         self.commit(synthetic::cluster(options.osds).chain(synthetic::pools(options.pgs)))?;
-        figures.add("RSS without volumes, MB", CAIRN, resident_mb()?);
+        measurements.add("RSS without volumes, MB", CAIRN, resident_mb()?);
         let through = |run| options.volumes * run / options.runs.count;
         for share in (0..options.runs.count).map(|run| through(run)..through(run + 1)) {
             for (what, payload) in
@@ -89,30 +89,30 @@ impl Member {
             {
                 let began = Instant::now();
                 self.commit(share.clone().map(payload))?;
-                figures.add(
+                measurements.add(
                     &format!("volumes {what}, a second"),
                     CAIRN,
                     share.len() as f64 / began.elapsed().as_secs_f64(),
                 );
             }
         }
-        figures.add("RSS, MB", CAIRN, resident_mb()?);
+        measurements.add("RSS, MB", CAIRN, resident_mb()?);
         self.checkpoint()
     }
 
     /// Times the queries and other work, apart from commands, that block the member's single thread.
-    fn questions(&self, figures: &mut Figures) -> Result<()> {
+    fn queries(&self, measurements: &mut Measurements) -> Result<()> {
         let (machine, map) = (self.node.machine(), self.node.machine().map());
-        figures.time("status", || query::deletions(machine, self.node.state(), 10))?;
-        figures.time("health", || health::health(machine));
-        figures.time("whether a fence holds", || fence_pending(map, PoolId(1), map.epoch));
-        figures.time("whether to balance", || moves::due(machine, 1, true));
-        let whole = figures.time("the whole map", || machine.map_full());
-        figures.add("the whole map, MB", CAIRN, whole.encoded_len() as f64 / 1e6);
+        measurements.time("status", || query::deletions(machine, self.node.state(), 10))?;
+        measurements.time("health", || health::health(machine));
+        measurements.time("whether a fence holds", || fence_pending(map, PoolId(1), map.epoch));
+        measurements.time("whether to balance", || moves::due(machine, 1, true));
+        let whole = measurements.time("the whole map", || machine.map_full());
+        measurements.add("the whole map, MB", CAIRN, whole.encoded_len() as f64 / 1e6);
         Ok(())
     }
 
-    fn changes(&mut self, osd: u32, osds: u32, figures: &mut Figures) -> Result<()> {
+    fn changes(&mut self, osd: u32, osds: u32, measurements: &mut Measurements) -> Result<()> {
         let down = |evidence: DownEvidence, reporter| {
             Payload::ReportDown(ReportDownRequest {
                 mutation: None,
@@ -131,7 +131,7 @@ impl Member {
             ("an OSD is added", synthetic::osd(osds + osd)),
             ("a step of balance", placement(Change::Balance(BalancePgs { most: 4, automatic: false }))),
         ];
-        changes.into_iter().try_for_each(|(what, payload)| figures.time(what, || self.commit([payload])))
+        changes.into_iter().try_for_each(|(what, payload)| measurements.time(what, || self.commit([payload])))
     }
 
     fn checkpoint(&mut self) -> Result<()> {
@@ -147,7 +147,7 @@ impl Member {
         for payload in payloads {
             self.seq += 1;
             self.node.propose(self.seq, synthetic::command(self.seq, payload))?;
-            if self.seq.is_multiple_of(TURN) {
+            if self.seq.is_multiple_of(COMMANDS_PER_SYNC) {
                 self.turn()?;
             }
         }

@@ -19,28 +19,28 @@ use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::figures::Figures;
+use crate::measurements::Measurements;
 use crate::scale::Options;
 use crate::synthetic;
 
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[tokio::main(worker_threads = 2)]
-pub(crate) async fn measure(dir: &Path, options: &Options, figures: &mut Figures) -> Result<()> {
+pub(crate) async fn measure(dir: &Path, options: &Options, measurements: &mut Measurements) -> Result<()> {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
     let config = Config::new(1, dir.to_owned(), address.clone(), vec![(1, address.clone())]);
     let stop = CancellationToken::new();
-    let member = tokio::spawn(cairn_meta::serve(Config { osd_silence: PATIENCE, ..config }, listener, stop.clone()));
-    let measured = tokio::time::timeout(PATIENCE, clients(&address, options, figures)).await;
+    let member = tokio::spawn(cairn_meta::serve(Config { osd_silence: TIMEOUT, ..config }, listener, stop.clone()));
+    let measured = tokio::time::timeout(TIMEOUT, clients(&address, options, measurements)).await;
     stop.cancel();
     member.await??;
     measured?
 }
 
-async fn clients(address: &str, options: &Options, figures: &mut Figures) -> Result<()> {
+async fn clients(address: &str, options: &Options, measurements: &mut Measurements) -> Result<()> {
     let connect = || Stub::connect(format!("http://{address}"));
     let (mut stub, mut iops) = (connect().await?, 0);
     let since_epoch = stub.status(StatusRequest { confirmed: true }).await?.get_ref().epoch;
@@ -53,19 +53,19 @@ async fn clients(address: &str, options: &Options, figures: &mut Figures) -> Res
             change(&mut stub, &mut iops).await?;
             try_join_all(streams.iter_mut().map(|stream| heard(stream, iops))).await.map(drop)
         };
-        figures.p50("a change until every watcher has it", 9, round).await?;
+        measurements.p50("a change until every watcher has it", 9, round).await?;
     }
     drop(streams);
     for _ in 0..options.runs.count {
         let mut maps = MetaClient::new(&[address])?.watch_map();
-        figures.p50("a new client has the map", 1, async |_| Ok(maps.changed().await?)).await?;
+        measurements.p50("a new client has the map", 1, async |_| Ok(maps.changed().await?)).await?;
         let round = async |_| {
             // As an OSD does, it holds on to one map until it has the next.
             let _held = maps.borrow().clone();
             change(&mut stub, &mut iops).await?;
             Ok(maps.wait_for(|map| map.volumes[&VolumeId(1)].limits.iops == iops).await.map(drop)?)
         };
-        figures.p50("a change until it is in a client's map", 5, round).await?;
+        measurements.p50("a change until it is in a client's map", 5, round).await?;
     }
     let report = async |id| {
         let mut report = tonic::Request::new(ReportOsdRequest { id, incarnation: 1, ..Default::default() });
@@ -73,11 +73,11 @@ async fn clients(address: &str, options: &Options, figures: &mut Figures) -> Res
         stub.clone().report_osd(report).await.map(drop)
     };
     for _ in 0..options.runs.count {
-        figures
+        measurements
             .p50("the list of nodes", 1, async |_| Ok(stub.clone().list_nodes(ListNodesRequest {}).await.map(drop)?))
             .await?;
         let all = || futures::stream::iter(0..options.osds).map(&report).buffer_unordered(64).try_collect::<()>();
-        figures.p50("a report of every OSD", 1, async |_| Ok(all().await?)).await?;
+        measurements.p50("a report of every OSD", 1, async |_| Ok(all().await?)).await?;
     }
     Ok(())
 }

@@ -21,7 +21,7 @@ pub(crate) struct Runs {
 }
 
 #[derive(Default)]
-pub(crate) struct Figures(Vec<Series>);
+pub(crate) struct Measurements(Vec<Series>);
 
 struct Series {
     what: String,
@@ -29,7 +29,7 @@ struct Series {
     runs: Vec<f64>,
 }
 
-impl Figures {
+impl Measurements {
     /// `what` ends with its unit.
     pub(crate) fn add(&mut self, what: &str, of: &'static str, value: f64) {
         eprintln!("{of}: {what}: {}", cell(value));
