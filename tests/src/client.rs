@@ -11,7 +11,7 @@ use crate::{Cluster, against_target, capture, run};
 /// Target for the client's p99 latency during background work.
 const CLIENT_TARGET: Duration = Duration::from_millis(20);
 /// A request that is pending for this long counts as lost.
-const ANSWERS: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs `work` while a client reads and writes its own volume.
 ///
@@ -24,7 +24,7 @@ pub fn beside_a_client(cluster: &Cluster, what: &str, work: impl FnOnce() -> Res
     let began = client.now();
     work()?;
     let latency = client.latency(began, client.now());
-    client.stop(ANSWERS)?;
+    client.stop(REQUEST_TIMEOUT)?;
     ensure!(client.wrong().is_empty(), "{:?}", client.wrong().first());
     ensure!(latency.requests > 0, "no request was answered while {what}");
     against_target(&format!("p99 of {} requests while {what}", latency.requests), latency.p99, CLIENT_TARGET)?;

@@ -34,10 +34,10 @@ pub struct Fsx {
 }
 
 /// Maximum length of an operation, in bytes.
-const LONGEST: u64 = 128 << 10;
+const MAX_LEN: u64 = 128 << 10;
 
 /// Number of recent operations that a failure lists.
-const TOLD: usize = 20;
+const RECENT_OPERATIONS: usize = 20;
 
 struct Run<'a> {
     options: &'a Fsx,
@@ -62,14 +62,14 @@ impl Fsx {
             file,
             model: vec![0; len as usize],
             told: VecDeque::new(),
-            buffer: Aligned::new(LONGEST as usize),
+            buffer: Aligned::new(MAX_LEN as usize),
         };
         let mut number = 0;
         while number < self.operations || !self.enough.load(Ordering::SeqCst) {
-            run.step().with_context(|| run.story(number))?;
+            run.step().with_context(|| run.failure_report(number))?;
             number += 1;
         }
-        run.read_all().with_context(|| run.story(number))
+        run.read_all().with_context(|| run.failure_report(number))
     }
 }
 
@@ -97,13 +97,13 @@ impl Run<'_> {
         let at = self.rng.below(limit.div_ceil(unit)) * unit;
         // Short ranges are as likely as long ones.
         let longest = 1 << (self.rng.below(18));
-        let len = (1 + self.rng.below(longest)).next_multiple_of(unit).min(LONGEST).min(limit - at);
+        let len = (1 + self.rng.below(longest)).next_multiple_of(unit).min(MAX_LEN).min(limit - at);
         (at, len)
     }
 
     fn write(&mut self) -> Result<()> {
         let (at, len) = self.range(self.options.len);
-        self.tell(format!("write {at}+{len}"));
+        self.record(format!("write {at}+{len}"));
         let bytes = &mut self.buffer.bytes()[..len as usize];
         let first = self.rng.word();
         for (index, chunk) in bytes.chunks_mut(8).enumerate() {
@@ -125,7 +125,7 @@ impl Run<'_> {
             return Ok(());
         }
         let (at, len) = self.range(whole);
-        self.tell(format!("read {at}+{len}"));
+        self.record(format!("read {at}+{len}"));
         self.compare(at, len)
     }
 
@@ -160,7 +160,7 @@ impl Run<'_> {
         // A device takes whole blocks only; a file zeroes the parts of blocks.
         let (at, len) = if self.options.resize { (at, len) } else { (at / 4096 * 4096, len.next_multiple_of(4096)) };
         let len = len.min(whole - at);
-        self.tell(format!("punch {at}+{len}"));
+        self.record(format!("punch {at}+{len}"));
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         rustix::fs::fallocate(&self.file, flags, at, len)?;
         self.model[at as usize..(at + len) as usize].fill(0);
@@ -170,7 +170,7 @@ impl Run<'_> {
     fn truncate(&mut self) -> Result<()> {
         let len = self.rng.below(self.options.len + 1);
         let len = if self.options.direct { len / BLOCK as u64 * BLOCK as u64 } else { len };
-        self.tell(format!("truncate {len}"));
+        self.record(format!("truncate {len}"));
         self.file.set_len(len)?;
         self.model.resize(len as usize, 0);
         Ok(())
@@ -178,14 +178,14 @@ impl Run<'_> {
 
     /// Syncs the file and evicts it from the page cache, so that the next reads reach the device.
     fn sync(&mut self) -> Result<()> {
-        self.tell("sync".to_owned());
+        self.record("sync".to_owned());
         self.file.sync_all()?;
         rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed)?;
         Ok(())
     }
 
     fn reopen(&mut self) -> Result<()> {
-        self.tell("reopen".to_owned());
+        self.record("reopen".to_owned());
         self.file.sync_all()?;
         self.file = open(&self.options.path, self.options.direct)?;
         Ok(())
@@ -198,20 +198,20 @@ impl Run<'_> {
             bail!("the file has {found} bytes and not {}", self.model.len());
         }
         let whole = self.whole();
-        for at in (0..whole).step_by(LONGEST as usize) {
-            self.compare(at, LONGEST.min(whole - at))?;
+        for at in (0..whole).step_by(MAX_LEN as usize) {
+            self.compare(at, MAX_LEN.min(whole - at))?;
         }
         Ok(())
     }
 
-    fn tell(&mut self, what: String) {
-        if self.told.len() == TOLD {
+    fn record(&mut self, what: String) {
+        if self.told.len() == RECENT_OPERATIONS {
             self.told.pop_front();
         }
         self.told.push_back(what);
     }
 
-    fn story(&self, number: u64) -> String {
+    fn failure_report(&self, number: u64) -> String {
         let told: Vec<&str> = self.told.iter().map(String::as_str).collect();
         let Fsx { path, seed, .. } = self.options;
         format!("{} seed {seed} operation {number} (after {})", path.display(), told.join(", "))

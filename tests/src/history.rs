@@ -27,7 +27,7 @@ pub const BLOCK: usize = 4096;
 pub const O_DIRECT: i32 = if cfg!(any(target_arch = "aarch64", target_arch = "arm")) { 0o200_000 } else { 0o40_000 };
 
 /// Maximum length of a request, in blocks.
-const LONGEST: u64 = 16;
+const MAX_BLOCKS: u64 = 16;
 
 /// Pause between two requests of one thread.
 const PAUSE: Duration = Duration::from_millis(3);
@@ -63,8 +63,8 @@ struct Shared {
     finished: Mutex<VecDeque<Request>>,
     requests: AtomicU64,
     /// Per thread: the start of its current request in microseconds, plus one. 0 if it has none.
-    under_way: Vec<AtomicU64>,
-    wrong: Mutex<Vec<Wrong>>,
+    in_flight: Vec<AtomicU64>,
+    wrong: Mutex<Vec<Violation>>,
 }
 
 #[derive(Default)]
@@ -83,7 +83,7 @@ struct Request {
 
 /// A consistency violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wrong {
+pub enum Violation {
     /// An acknowledged write is gone.
     Lost(String),
     /// A read returned what had been overwritten.
@@ -124,7 +124,7 @@ impl History {
             stop: AtomicBool::new(false),
             finished: Mutex::default(),
             requests: AtomicU64::new(0),
-            under_way: (0..threads).map(|_| AtomicU64::new(0)).collect(),
+            in_flight: (0..threads).map(|_| AtomicU64::new(0)).collect(),
             wrong: Mutex::default(),
         });
         let mut running = Vec::new();
@@ -154,21 +154,21 @@ impl History {
         took.sort_unstable();
         let of_a_thousand = |rank: usize| took.get(requests * rank / 1000).copied().unwrap_or_default();
         let (p99, p999) = (of_a_thousand(990), of_a_thousand(999));
-        let longest = took.last().copied().unwrap_or_default().max(self.oldest_under_way());
+        let longest = took.last().copied().unwrap_or_default().max(self.oldest_in_flight());
         Latency { requests, p99, p999, longest }
     }
 
     /// Age of the oldest unanswered request.
     #[must_use]
-    pub fn oldest_under_way(&self) -> Duration {
+    pub fn oldest_in_flight(&self) -> Duration {
         let now = self.now();
-        let begins = self.shared.under_way.iter().map(|began| began.load(Ordering::SeqCst)).filter(|began| *began > 0);
+        let begins = self.shared.in_flight.iter().map(|began| began.load(Ordering::SeqCst)).filter(|began| *began > 0);
         begins.map(|began| now.saturating_sub(Duration::from_micros(began - 1))).max().unwrap_or_default()
     }
 
     /// The violations found so far.
     #[must_use]
-    pub fn wrong(&self) -> Vec<Wrong> {
+    pub fn wrong(&self) -> Vec<Violation> {
         self.shared.wrong.lock().expect("no thread panics while holding this lock").clone()
     }
 
@@ -195,7 +195,7 @@ impl History {
                     Ok(()) => shared.judge(at, buffer.bytes(), &floor, false),
                     // An error is a violation unless the device is expected to go away.
                     Err(_) if stopped.load(Ordering::SeqCst) => return,
-                    Err(error) => return shared.note(Wrong::Failed(format!("an observer's read: {error}"))),
+                    Err(error) => return shared.note(Violation::Failed(format!("an observer's read: {error}"))),
                 }
                 counted.fetch_add(1, Ordering::SeqCst);
                 std::thread::sleep(PAUSE);
@@ -219,7 +219,7 @@ impl History {
         let deadline = Instant::now() + limit;
         while self.threads.iter().any(|thread| !thread.is_finished()) {
             if Instant::now() > deadline {
-                bail!("a request is not answered after {:.1} s", self.oldest_under_way().as_secs_f64());
+                bail!("a request is not answered after {:.1} s", self.oldest_in_flight().as_secs_f64());
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -237,9 +237,9 @@ impl History {
     /// When it cannot be opened or read.
     pub fn check_everything(&self, device: &Path) -> Result<()> {
         let file = open(device)?;
-        let mut buffer = Aligned::new(LONGEST as usize * BLOCK);
-        for at in (0..self.shared.blocks.len() as u64).step_by(LONGEST as usize) {
-            let count = LONGEST.min(self.shared.blocks.len() as u64 - at);
+        let mut buffer = Aligned::new(MAX_BLOCKS as usize * BLOCK);
+        for at in (0..self.shared.blocks.len() as u64).step_by(MAX_BLOCKS as usize) {
+            let count = MAX_BLOCKS.min(self.shared.blocks.len() as u64 - at);
             let bytes = &mut buffer.bytes()[..count as usize * BLOCK];
             file.read_exact_at(bytes, at * BLOCK as u64).context("cannot read the device back")?;
             let floors: Vec<u64> = (at..at + count).map(|block| self.shared.floor(block)).collect();
@@ -251,7 +251,7 @@ impl History {
 
 impl Observer {
     /// Announces that the device will go away. Read errors from now on are not violations.
-    pub fn expect_the_end(&self) {
+    pub fn expect_device_removal(&self) {
         self.stop.store(true, Ordering::SeqCst);
     }
 
@@ -260,7 +260,7 @@ impl Observer {
     /// # Errors
     /// When its last read is not answered within `limit`.
     pub fn end(mut self, limit: Duration) -> Result<u64> {
-        self.expect_the_end();
+        self.expect_device_removal();
         let Some(thread) = self.thread.take() else { bail!("an observer has one thread") };
         wait_for("the last read of an observer", limit, || Ok(thread.is_finished().then_some(())))?;
         if thread.join().is_err() {
@@ -272,7 +272,7 @@ impl Observer {
 
 impl Drop for Observer {
     fn drop(&mut self) {
-        self.expect_the_end();
+        self.expect_device_removal();
     }
 }
 
@@ -284,9 +284,9 @@ impl Drop for History {
 
 impl Shared {
     fn work(&self, thread: u64, file: &File, mut rng: Rng) {
-        let mut buffer = Aligned::new(LONGEST as usize * BLOCK);
+        let mut buffer = Aligned::new(MAX_BLOCKS as usize * BLOCK);
         while !self.stop.load(Ordering::SeqCst) {
-            let count = 1 + if rng.below(4) == 0 { rng.below(LONGEST) } else { 0 };
+            let count = 1 + if rng.below(4) == 0 { rng.below(MAX_BLOCKS) } else { 0 };
             let outcome = if thread < WRITERS {
                 let at = self.somewhere(thread, &mut rng);
                 let (_, end) = self.part(thread);
@@ -296,7 +296,7 @@ impl Shared {
                 self.read(thread, file, at, count.min(self.blocks.len() as u64 - at), buffer.bytes())
             };
             if let Err(error) = outcome {
-                self.note(Wrong::Failed(error.to_string()));
+                self.note(Violation::Failed(error.to_string()));
                 std::thread::sleep(Duration::from_millis(100));
             }
             std::thread::sleep(PAUSE);
@@ -346,7 +346,7 @@ impl Shared {
 
     fn timed(&self, thread: u64, request: impl FnOnce() -> std::io::Result<()>) -> std::io::Result<()> {
         let began = self.began.elapsed();
-        let mark = &self.under_way[thread as usize];
+        let mark = &self.in_flight[thread as usize];
         mark.store(began.as_micros() as u64 + 1, Ordering::SeqCst);
         let outcome = request();
         {
@@ -372,23 +372,25 @@ impl Shared {
             let state = &self.blocks[block as usize];
             let issued = state.issued.load(Ordering::SeqCst);
             match number_in(slot, self.run, block) {
-                None => self.note(Wrong::Corrupt(format!(
+                None => self.note(Violation::Corrupt(format!(
                     "block {block} contains data that was never written: {:02x?}",
                     &slot[..32]
                 ))),
                 Some(found) if found > issued => {
-                    self.note(Wrong::Corrupt(format!(
+                    self.note(Violation::Corrupt(format!(
                         "block {block} holds write {found}, but only {issued} were issued"
                     )));
                 }
                 Some(found) if found < *floor && for_good => {
-                    self.note(Wrong::Lost(format!("block {block} holds write {found}, and {floor} was acknowledged")));
+                    self.note(Violation::Lost(format!(
+                        "block {block} holds write {found}, and {floor} was acknowledged"
+                    )));
                 }
                 Some(found) if found < *floor => {
                     let now = self.began.elapsed().as_secs_f64();
                     let what =
                         format!("block {block} returned write {found} after write {floor} was visible, at {now:.2} s");
-                    self.note(Wrong::Stale(what));
+                    self.note(Violation::Stale(what));
                 }
                 Some(found) => {
                     state.seen.fetch_max(found, Ordering::SeqCst);
@@ -397,7 +399,7 @@ impl Shared {
         }
     }
 
-    fn note(&self, wrong: Wrong) {
+    fn note(&self, wrong: Violation) {
         let mut all = self.wrong.lock().expect("no thread panics while holding this lock");
         if all.len() < 100 {
             eprintln!("{}: {wrong:?}", self.device.display());
@@ -501,11 +503,11 @@ mod tests {
         file.write_all_at(&bytes, other * BLOCK as u64).unwrap();
         history.check_everything(&device).unwrap();
         let wrong = history.wrong();
-        assert!(wrong.iter().any(|one| matches!(one, Wrong::Lost(_))), "{wrong:?}");
-        assert_eq!(wrong.iter().filter(|one| matches!(one, Wrong::Corrupt(_))).count(), 2, "{wrong:?}");
+        assert!(wrong.iter().any(|one| matches!(one, Violation::Lost(_))), "{wrong:?}");
+        assert_eq!(wrong.iter().filter(|one| matches!(one, Violation::Corrupt(_))).count(), 2, "{wrong:?}");
         let mut buffer = [0; BLOCK];
         history.shared.read(0, &file, written[0], 1, &mut buffer).unwrap();
-        assert!(history.wrong().iter().any(|one| matches!(one, Wrong::Stale(_))));
+        assert!(history.wrong().iter().any(|one| matches!(one, Violation::Stale(_))));
     }
 
     #[test]
@@ -522,7 +524,7 @@ mod tests {
         let late = history.observe(&old, 3).unwrap();
         until("a stale read", 10, || Ok((!history.wrong().is_empty()).then_some(()))).unwrap();
         late.end(Duration::from_secs(10)).unwrap();
-        assert!(history.wrong().iter().all(|one| matches!(one, Wrong::Stale(_))), "{:?}", history.wrong());
+        assert!(history.wrong().iter().all(|one| matches!(one, Violation::Stale(_))), "{:?}", history.wrong());
         history.stop(Duration::from_secs(10)).unwrap();
     }
 }

@@ -347,7 +347,7 @@ impl Hosts {
     /// # Errors
     /// If something is left. The error names it.
     pub fn reset(&mut self) -> Result<()> {
-        self.take_away()?;
+        self.remove_hosts()?;
         self.gone = true;
         let attach: Vec<PathBuf> = (0..self.names.len()).map(|host| self.dir(host).join("attach")).collect();
         leftovers::check(&self.root, &attach)
@@ -370,7 +370,7 @@ impl Hosts {
     }
 
     /// Removes every host, attach-only hosts first. A failed step is not retried and does not stop the rest.
-    fn take_away(&mut self) -> Result<()> {
+    fn remove_hosts(&mut self) -> Result<()> {
         let mut outcome = Ok(());
         self.end_all_faults();
         for host in (0..self.names.len()).rev() {
@@ -410,7 +410,7 @@ impl Drop for Hosts {
             let _ = Command::new("cp").arg("-rT").arg(from).arg(logs.join(host)).status();
         }
         println!("the logs are kept in {}", logs.display());
-        if let Err(error) = self.take_away() {
+        if let Err(error) = self.remove_hosts() {
             println!("something is left in {}: {error:#}", self.root.display());
         }
     }

@@ -46,7 +46,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     machine::prepare(Need::Run)?;
     machine::check_host()?;
     let mut report = Report::default();
-    let outcome = tell(options, &mut report);
+    let outcome = run_steps(options, &mut report);
     report.print();
     let json = cairn_tests::root().join(&options.json);
     report.write_json(&json)?;
@@ -60,7 +60,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn tell(options: &Options, report: &mut Report) -> Result<()> {
+fn run_steps(options: &Options, report: &mut Report) -> Result<()> {
     report.step("build the binary", None, || {
         binary::cairn(Profile::of(options.release))?;
         Ok(((), String::new()))
@@ -74,7 +74,7 @@ fn tell(options: &Options, report: &mut Report) -> Result<()> {
     claim_and_pod(&cluster, report)?;
     if cluster.has_kubectl() {
         documented_manifests(&cluster, report)?;
-        wrong_on_purpose(&cluster, report)?;
+        common_mistakes(&cluster, report)?;
     }
     both_kills(&cluster, report)?;
     report.step("healthy again: the OSD caught up", secs(20), || wait_healthy(&cluster))?;
@@ -167,7 +167,7 @@ fn documented_manifests(cluster: &Cluster, report: &mut Report) -> Result<()> {
 }
 
 /// Common mistakes. Each must produce a message that names the cause within 5 s.
-fn wrong_on_purpose(cluster: &Cluster, report: &mut Report) -> Result<()> {
+fn common_mistakes(cluster: &Cluster, report: &mut Report) -> Result<()> {
     let claim = |name: &str, class: &str, size: &str| {
         format!(
             "apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {{name: {name}}}\nspec:\n  storageClassName: \

@@ -26,41 +26,41 @@ const LONG_FILE: usize = 600;
 /// Runs every rule.
 pub(crate) fn run() -> Result<()> {
     let root = cairn_tests::root();
-    let mut offences = Vec::new();
-    arrows(&root, &mut offences)?;
+    let mut violations = Vec::new();
+    dependencies(&root, &mut violations)?;
     for file in rust_files(&root)? {
-        source(&root, &file, &mut offences)?;
+        source(&root, &file, &mut violations)?;
     }
-    if offences.is_empty() {
+    if violations.is_empty() {
         println!("tidy: no violations");
         return Ok(());
     }
-    for offence in &offences {
-        println!("tidy: {offence}");
+    for violation in &violations {
+        println!("tidy: {violation}");
     }
-    bail!("tidy found {} violations", offences.len())
+    bail!("tidy found {} violations", violations.len())
 }
 
 /// Checks that every workspace member has a row in the table, and that the table allows each dependency between members.
-fn arrows(root: &Path, offences: &mut Vec<String>) -> Result<()> {
+fn dependencies(root: &Path, violations: &mut Vec<String>) -> Result<()> {
     let page = std::fs::read_to_string(root.join("ARCHITECTURE.md")).context("cannot read ARCHITECTURE.md")?;
-    let allowed = allowed_arrows(&page);
+    let allowed = allowed_dependencies(&page);
     let metadata = cairn_tests::capture(&mut cairn_tests::cargo(&["metadata", "--no-deps", "--format-version=1"]))?;
     let metadata: Value = serde_json::from_str(&metadata).context("cargo metadata is not JSON")?;
     for package in metadata["packages"].as_array().into_iter().flatten() {
-        let name = room(package["name"].as_str().unwrap_or_default());
+        let name = short_name(package["name"].as_str().unwrap_or_default());
         let Some(may) = allowed.get(&name) else {
-            offences.push(format!("crate `{name}` has no row in ARCHITECTURE.md's table of allowed dependencies"));
+            violations.push(format!("crate `{name}` has no row in ARCHITECTURE.md's table of allowed dependencies"));
             continue;
         };
         for dependency in package["dependencies"].as_array().into_iter().flatten() {
             let to = dependency["name"].as_str().unwrap_or_default();
             let dev = dependency["kind"].as_str() == Some("dev");
             if CORES.contains(&name.as_str()) && !dev && IMPURE_CRATES.contains(&to) {
-                offences.push(format!("core `{name}` depends on `{to}`: cores do no I/O"));
+                violations.push(format!("core `{name}` depends on `{to}`: cores do no I/O"));
             }
-            if dependency["path"].is_string() && !dev && !may.contains(&room(to)) {
-                offences.push(format!("dependency {name} -> {} is not allowed by ARCHITECTURE.md", room(to)));
+            if dependency["path"].is_string() && !dev && !may.contains(&short_name(to)) {
+                violations.push(format!("dependency {name} -> {} is not allowed by ARCHITECTURE.md", short_name(to)));
             }
         }
     }
@@ -68,7 +68,7 @@ fn arrows(root: &Path, offences: &mut Vec<String>) -> Result<()> {
 }
 
 /// Reads the rows `| crate | may import | .. |` below the heading that starts with "Allowed".
-fn allowed_arrows(page: &str) -> BTreeMap<String, BTreeSet<String>> {
+fn allowed_dependencies(page: &str) -> BTreeMap<String, BTreeSet<String>> {
     page.lines()
         .skip_while(|line| !line.starts_with("## Allowed "))
         .filter(|line| line.starts_with("| `"))
@@ -82,7 +82,7 @@ fn allowed_arrows(page: &str) -> BTreeMap<String, BTreeSet<String>> {
 }
 
 /// The package's name in the table: `osd-core` for `cairn-osd-core`.
-fn room(package: &str) -> String {
+fn short_name(package: &str) -> String {
     package.strip_prefix("cairn-").unwrap_or(package).to_owned()
 }
 
@@ -97,38 +97,38 @@ fn crate_of(path: &str) -> String {
     }
 }
 
-fn source(root: &Path, file: &Path, offences: &mut Vec<String>) -> Result<()> {
+fn source(root: &Path, file: &Path, violations: &mut Vec<String>) -> Result<()> {
     let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
     let shown = file.strip_prefix(root).unwrap_or(file).display().to_string();
-    let room = crate_of(&shown);
+    let name = crate_of(&shown);
     if !text.starts_with("//!") {
-        offences.push(format!("{shown}: does not start with a `//!` header that says what the file is for"));
+        violations.push(format!("{shown}: does not start with a `//!` header that says what the file is for"));
     }
     let product = text.split("#[cfg(test)]").next().unwrap_or_default();
     let is_test = shown.contains("/tests/") || shown.starts_with("tests/");
     let header: String = text.lines().take_while(|line| line.starts_with("//!")).collect();
     if !is_test && product.lines().count() > LONG_FILE && !header.contains("kept in one file") {
-        offences.push(format!(
+        violations.push(format!(
             "{shown}: over {LONG_FILE} lines; split it, or say in its header why it is \"kept in one file\""
         ));
     }
     let root_file = shown.ends_with("src/lib.rs") || shown.ends_with("src/main.rs");
-    if root_file && !UNSAFE.contains(&room.as_str()) && !text.contains("#![forbid(unsafe_code)]") {
-        offences.push(format!("{shown}: lacks #![forbid(unsafe_code)]"));
+    if root_file && !UNSAFE.contains(&name.as_str()) && !text.contains("#![forbid(unsafe_code)]") {
+        violations.push(format!("{shown}: lacks #![forbid(unsafe_code)]"));
     }
     for (number, line) in text.lines().enumerate() {
-        words(&shown, number + 1, line, offences);
+        words(&shown, number + 1, line, violations);
     }
-    if CORES.contains(&room.as_str()) && !is_test {
+    if CORES.contains(&name.as_str()) && !is_test {
         for word in IMPURE_WORDS.iter().filter(|word| code(product).any(|line| line.contains(**word))) {
-            offences.push(format!("{shown}: `{word}` in a core: clocks, threads and I/O belong in the driver"));
+            violations.push(format!("{shown}: `{word}` in a core: clocks, threads and I/O belong in the driver"));
         }
     }
     Ok(())
 }
 
 /// Checks a line for banned words and for its length. Each word is split in two here, so that this file passes the check.
-fn words(shown: &str, number: usize, line: &str, offences: &mut Vec<String>) {
+fn words(shown: &str, number: usize, line: &str, violations: &mut Vec<String>) {
     const BANNED: &[(&str, &str)] = &[
         (concat!("todo", "!("), "implement it, or return an error"),
         (concat!("unimple", "mented!("), "implement it, or return an error"),
@@ -138,11 +138,11 @@ fn words(shown: &str, number: usize, line: &str, offences: &mut Vec<String>) {
     ];
     for (word, remedy) in BANNED {
         if line.contains(word) {
-            offences.push(format!("{shown}:{number}: `{word}`: {remedy}"));
+            violations.push(format!("{shown}:{number}: `{word}`: {remedy}"));
         }
     }
     if line.chars().count() > 130 && !line.contains("http") && !line.trim_start().starts_with('"') {
-        offences.push(format!("{shown}:{number}: over 130 columns"));
+        violations.push(format!("{shown}:{number}: over 130 columns"));
     }
 }
 
@@ -168,7 +168,7 @@ mod tests {
     fn the_table_is_read_as_people_read_it() {
         let page = "# A\n## Allowed dependencies\n| crate | may import |\n|---|---|\n\
                     | `osd` | `types`, `store` | x |\n| `types` | |\n";
-        let allowed = allowed_arrows(page);
+        let allowed = allowed_dependencies(page);
         assert_eq!(allowed["osd"], ["store", "types"].map(str::to_owned).into());
         assert!(allowed["types"].is_empty());
         assert_eq!(allowed.len(), 2);
@@ -185,8 +185,8 @@ mod tests {
 
     #[test]
     fn a_banned_word_is_found() {
-        let mut offences = Vec::new();
-        words("a.rs", 3, concat!("    todo", "!(\"later\")"), &mut offences);
-        assert_eq!(offences.len(), 1);
+        let mut violations = Vec::new();
+        words("a.rs", 3, concat!("    todo", "!(\"later\")"), &mut violations);
+        assert_eq!(violations.len(), 1);
     }
 }

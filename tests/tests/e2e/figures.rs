@@ -25,7 +25,7 @@ fn fio(uri: &str, args: &str) -> Result<()> {
 }
 
 /// Compares the median time of several rounds, each with a unique name, with a target. Returns the last round's result.
-fn timed(what: &str, bar_ms: u64, mut round: impl FnMut(String) -> Result<String>) -> Result<String> {
+fn timed(what: &str, target_ms: u64, mut round: impl FnMut(String) -> Result<String>) -> Result<String> {
     let (mut took, mut made) = (Vec::new(), String::new());
     for number in 0..ROUNDS {
         let began = Instant::now();
@@ -34,7 +34,7 @@ fn timed(what: &str, bar_ms: u64, mut round: impl FnMut(String) -> Result<String
     }
     took.sort_unstable();
     let what = format!("{what} ({:.1?} to {:.1?})", took[0], took[ROUNDS - 1]);
-    against_target(&what, took[ROUNDS / 2], Duration::from_millis(bar_ms)).map(|()| made)
+    against_target(&what, took[ROUNDS / 2], Duration::from_millis(target_ms)).map(|()| made)
 }
 
 #[test]

@@ -14,9 +14,9 @@ const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const MEMBERS: usize = 3;
 /// The one address for load balancers.
 const BALANCED: &str = "10.98.0.200";
-const FAILOVER_BAR: Duration = Duration::from_secs(60);
+const FAILOVER_TARGET: Duration = Duration::from_secs(60);
 
-type Story = fn(&mut Site) -> Result<()>;
+type Scenario = fn(&mut Site) -> Result<()>;
 
 #[test]
 fn pods_span_hosts_and_outlive_them() -> Result<()> {
@@ -25,7 +25,7 @@ fn pods_span_hosts_and_outlive_them() -> Result<()> {
     let mut site = Site { hosts, desk: 0 };
     site.kubectl("apply -f examples/nodes.yaml -f examples/failover.yaml")?;
     site.whole()?;
-    let stories: [(&str, Story); 9] = [
+    let scenarios: [(&str, Scenario); 9] = [
         ("pods reach each other", pods_reach_each_other),
         ("services are on every node", services_are_on_every_node),
         ("pods reach the API and not the storage", pods_reach_the_api_and_not_the_storage),
@@ -36,9 +36,9 @@ fn pods_span_hosts_and_outlive_them() -> Result<()> {
         ("the leader's host loses power", the_leaders_host_loses_power),
         ("a host freezes and thaws", a_host_freezes_and_thaws),
     ];
-    for (name, story) in stories {
+    for (name, scenario) in scenarios {
         let began = Instant::now();
-        story(&mut site).with_context(|| {
+        scenario(&mut site).with_context(|| {
             format!("{name}:\n{}", site.kubectl("get nodes,pods,leases,events -A -o wide").unwrap_or_default())
         })?;
         println!("{name}: {:.1?}", began.elapsed());
@@ -293,7 +293,7 @@ impl Site {
         self.hosts.network().plug(victim, false)?;
         self.hosts.signal_all(victim, signal);
         self.writes(|found| found != victim)?;
-        against_target(figure, began.elapsed(), FAILOVER_BAR)?;
+        against_target(figure, began.elapsed(), FAILOVER_TARGET)?;
         ensure!(self.lines()?.contains(&durable), "lost some of\n{durable}");
         for _ in 0..20 {
             page(self.hosts.network().outside("busybox"), BALANCED)?;

@@ -132,7 +132,12 @@ async fn objects(client: &Client) -> Result<()> {
     Ok(())
 }
 
-async fn median(what: &str, rounds: usize, bar_ms: u64, mut round: impl AsyncFnMut(usize) -> Result<()>) -> Result<()> {
+async fn median(
+    what: &str,
+    rounds: usize,
+    target_ms: u64,
+    mut round: impl AsyncFnMut(usize) -> Result<()>,
+) -> Result<()> {
     let mut took = Vec::new();
     for number in 0..rounds {
         let began = Instant::now();
@@ -141,7 +146,7 @@ async fn median(what: &str, rounds: usize, bar_ms: u64, mut round: impl AsyncFnM
     }
     took.sort_unstable();
     let what = format!("{what}, p50 of {rounds} ({:.1?} to {:.1?})", took[0], took[rounds - 1]);
-    against_target(&what, took[rounds / 2], Duration::from_millis(bar_ms))
+    against_target(&what, took[rounds / 2], Duration::from_millis(target_ms))
 }
 
 fn claim(name: &str) -> Value {

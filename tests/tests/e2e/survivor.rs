@@ -72,7 +72,7 @@ fn a_survivor_goes_on_without_a_lost_disk_and_serves_when_another_has_joined() -
     // The lost OSD may still return, so no PG continues without it and no write is acknowledged with one copy.
     until("a write to wait", 60, || {
         assert_eq!(pool(&cluster)?["active_pgs"], GROUPS - stranded);
-        Ok((history.oldest_under_way() > Duration::from_secs(6)).then_some(()))
+        Ok((history.oldest_in_flight() > Duration::from_secs(6)).then_some(()))
     })?;
     assert_eq!(in_sync(&cluster)?.iter().filter(|osds| osds.contains(&lost)).count() as u64, stranded);
 
@@ -83,7 +83,7 @@ fn a_survivor_goes_on_without_a_lost_disk_and_serves_when_another_has_joined() -
     })?;
     assert!(in_sync(&cluster)?.iter().all(|osds| osds.len() == 2 && !osds.contains(&lost)));
     until("whoever waited to be answered", 60, || {
-        Ok((history.oldest_under_way() < Duration::from_secs(2)).then_some(()))
+        Ok((history.oldest_in_flight() < Duration::from_secs(2)).then_some(()))
     })?;
     let before = history.requests();
     until("requests again", 60, || Ok((history.requests() > before + 1000).then_some(())))?;

@@ -10,10 +10,10 @@ use cairn_tests::{capture, interrupt};
 use clap::{Args, ValueEnum, value_parser};
 use serde_json::Value;
 
-use super::stand::{Stand, of_fio};
 use super::tally::Tally;
-use super::victim::{PATIENCE_S, Paused, Victim, kill};
-use super::{Job, Medium, Way};
+use super::testbed::{Testbed, of_fio};
+use super::victim::{Paused, TIMEOUT_S, Victim, kill};
+use super::{AccessPath, Job, Medium};
 use crate::binary;
 
 const LOAD: Job = Job("randwrite", 4, 16);
@@ -70,7 +70,7 @@ enum Case {
     Rebuild,
 }
 
-type Figures = Vec<(&'static str, f64)>;
+type Measurements = Vec<(&'static str, f64)>;
 
 impl Options {
     /// The short form, for the test suite.
@@ -85,42 +85,42 @@ pub(super) fn run(options: &Options) -> Result<()> {
     let mut tally = Tally::default();
     let (of_four, of_three): (Vec<Case>, Vec<Case>) = options.cases.iter().partition(|case| **case == Case::Rebuild);
     for (osds, cases) in [(3, of_three), (4, of_four)].into_iter().filter(|(_, cases)| !cases.is_empty()) {
-        let stand = Stand::of(options.medium, options.mib, options.peer.is_some(), osds)?;
-        Victim::prepare(&stand, options.peer.is_some())?;
+        let testbed = Testbed::of(options.medium, options.mib, options.peer.is_some(), osds)?;
+        Victim::prepare(&testbed, options.peer.is_some())?;
         for case in cases.repeat(options.runs as usize) {
             let name = case.to_possible_value().context("every case has a name")?;
-            let peer = (options.peer.is_some() && case != Case::KillLeader).then_some((Way::Ceph, "ceph"));
-            for (way, system) in [(Way::Nbd, "cairn")].into_iter().chain(peer) {
-                let victim = Victim::of(&stand, way)?;
-                let figures = once(case, &victim, options)?;
-                println!("{} of {system}: {figures:.2?}", name.get_name());
-                tally.add(name.get_name(), system, &figures);
+            let peer = (options.peer.is_some() && case != Case::KillLeader).then_some((AccessPath::Ceph, "ceph"));
+            for (way, system) in [(AccessPath::Nbd, "cairn")].into_iter().chain(peer) {
+                let victim = Victim::of(&testbed, way)?;
+                let measurements = once(case, &victim, options)?;
+                println!("{} of {system}: {measurements:.2?}", name.get_name());
+                tally.add(name.get_name(), system, &measurements);
                 victim.until_settled()?;
             }
         }
-        stand.down()?;
+        testbed.down()?;
     }
     tally.finish("failures", options.out.as_deref())
 }
 
 /// Runs one case. Afterwards every daemon is running or restarting.
-fn once(case: Case, victim: &Victim<'_>, options: &Options) -> Result<Figures> {
+fn once(case: Case, victim: &Victim<'_>, options: &Options) -> Result<Measurements> {
     match case {
         Case::Nothing => Ok(under_load(victim, options, || Ok(()))?.0),
         Case::KillLeader => {
-            let cairn = &victim.stand.cairn;
+            let cairn = &victim.testbed.cairn;
             let role = format!("meta-{}", cairn.cairn_json(&["status"])?["leader_id"]);
             let pid = cairn.pid(&role)?.context("there is no metadata leader")?;
             Ok(under_load(victim, options, || kill(pid.into()))?.0)
         }
         Case::KillOsd => {
-            let (figures, dead) = under_load(victim, options, || victim.kill())?;
+            let (measurements, dead) = under_load(victim, options, || victim.kill())?;
             victim.until_degraded()?;
-            victim.revive(dead).map(|_| figures)
+            victim.revive(dead).map(|_| measurements)
         }
         Case::StopOsd => {
-            let (figures, _paused) = under_load(victim, options, || Paused::new(victim.pid()?))?;
-            victim.until_degraded().map(|()| figures)
+            let (measurements, _paused) = under_load(victim, options, || Paused::new(victim.pid()?))?;
+            victim.until_degraded().map(|()| measurements)
         }
         Case::Rejoin => rejoin(victim, options),
         Case::Rebuild => rebuild(victim),
@@ -128,23 +128,27 @@ fn once(case: Case, victim: &Victim<'_>, options: &Options) -> Result<Figures> {
 }
 
 /// Injects the fault once fio reports completed requests.
-fn under_load<T>(victim: &Victim<'_>, options: &Options, fault: impl FnOnce() -> Result<T>) -> Result<(Figures, T)> {
-    let mut fio = at_most(options.seconds + PATIENCE_S, &victim.stand.client(LOAD, victim.way)?);
+fn under_load<T>(
+    victim: &Victim<'_>,
+    options: &Options,
+    fault: impl FnOnce() -> Result<T>,
+) -> Result<(Measurements, T)> {
+    let mut fio = with_timeout(options.seconds + TIMEOUT_S, &victim.testbed.client(LOAD, victim.way)?);
     fio.args(["--time_based", "--status-interval=1", &format!("--runtime={}", options.seconds)]);
     let mut fio = fio.stdout(Stdio::piped()).spawn().context("cannot start fio")?;
     let mut reports = reports(BufReader::new(fio.stdout.take().expect("it was piped")));
     let flowing = reports.find(|report| report["requests"].as_u64() > Some(0));
     let inflicted = flowing.context("no request was answered").and_then(|_| fault());
     let last = reports.last();
-    ensure!(fio.wait()?.success(), "a request failed, or was not answered within {PATIENCE_S} s");
+    ensure!(fio.wait()?.success(), "a request failed, or was not answered within {TIMEOUT_S} s");
     let (inflicted, last) = (inflicted?, last.context("the load ended before the failure")?);
-    victim.stand.detach(victim.way)?;
+    victim.testbed.detach(victim.way)?;
     let of = |name: &str| last[name].as_f64().with_context(|| format!("fio did not report {name}"));
     Ok((vec![("longest_ms", of("max_us")? / 1e3), ("p999_ms", of("p999_us")? / 1e3), ("iops", of("iops")?)], inflicted))
 }
 
 /// Wraps the client so that it is killed after `seconds`. While fio waits for a request, it ignores other signals.
-fn at_most(seconds: u64, client: &Command) -> Command {
+fn with_timeout(seconds: u64, client: &Command) -> Command {
     let mut timeout = Command::new("timeout");
     timeout.args(["--foreground", "--signal=KILL", &seconds.to_string()]);
     binary::under(timeout, client)
@@ -159,18 +163,18 @@ fn reports(printed: impl BufRead) -> impl Iterator<Item = Value> {
     })
 }
 
-fn rejoin(victim: &Victim<'_>, options: &Options) -> Result<Figures> {
+fn rejoin(victim: &Victim<'_>, options: &Options) -> Result<Measurements> {
     let dead = victim.kill()?;
     victim.until_degraded()?;
     // This generator never repeats a block, so the amount written equals the amount to recover.
     let dirtied = (options.outage * OUTAGE_IOPS * 4096).min(options.mib << 20);
-    let mut fio = at_most(options.outage + PATIENCE_S, &victim.stand.client(LOAD, victim.way)?);
+    let mut fio = with_timeout(options.outage + TIMEOUT_S, &victim.testbed.client(LOAD, victim.way)?);
     capture(fio.args([
         "--random_generator=lfsr",
         &format!("--rate_iops={OUTAGE_IOPS}"),
         &format!("--io_size={dirtied}"),
     ]))?;
-    victim.stand.detach(victim.way)?;
+    victim.testbed.detach(victim.way)?;
     let before = victim.moved(false)?;
     let began = victim.revive(dead)?;
     let took = victim.until_clean()?.duration_since(began)?;
@@ -178,7 +182,7 @@ fn rejoin(victim: &Victim<'_>, options: &Options) -> Result<Figures> {
     Ok(vec![("clean_s", took.as_secs_f64()), ("moved_mib", moved / MIB), ("of_dirtied", moved / dirtied as f64)])
 }
 
-fn rebuild(victim: &Victim<'_>) -> Result<Figures> {
+fn rebuild(victim: &Victim<'_>) -> Result<Measurements> {
     let dead = victim.kill()?;
     victim.until_degraded()?;
     let before = victim.moved(false)?;
@@ -198,7 +202,7 @@ mod tests {
     fn a_silent_client_that_ignores_signals_is_ended() {
         let mut client = Command::new("sh");
         client.args(["-c", "trap '' INT TERM; echo $WORD; exec sleep 30"]).env("WORD", "heard");
-        let output = at_most(1, &client).output().unwrap();
+        let output = with_timeout(1, &client).output().unwrap();
         assert_eq!((&output.stdout[..], output.status.code()), (&b"heard\n"[..], Some(128 + 9)));
     }
 }

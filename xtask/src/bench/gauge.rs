@@ -25,7 +25,7 @@ impl Flags {
         machine::prepare(Need::Test)?;
         machine::check_host()?;
         if self.flags.iter().any(|flag| flag.starts_with("--peer")) {
-            machine::install(&super::stand::CEPH.iter().chain([&RBD]).collect::<Vec<_>>())?;
+            machine::install(&super::testbed::CEPH.iter().chain([&RBD]).collect::<Vec<_>>())?;
         }
         let (cairn, mut gauge) = (binary::cairn(Profile::Release)?, binary::gauge(Profile::Release)?);
         cairn_tests::run(gauge.env("CAIRN_BIN", cairn).arg("control").args(&self.flags))

@@ -9,9 +9,9 @@ use cairn_tests::{Cluster, UpOptions, capture, interrupt};
 use clap::{Args, ValueEnum, value_parser};
 
 use super::meter::{self, Process};
-use super::stand::Stand;
 use super::tally::Tally;
-use super::{Medium, Way};
+use super::testbed::Testbed;
+use super::{AccessPath, Medium};
 
 #[derive(Args)]
 pub(super) struct Options {
@@ -67,9 +67,9 @@ pub(super) fn run(options: &Options) -> Result<()> {
         cluster.reset()?;
     }
     if let Some(peer) = &options.peer {
-        let stand = Stand::of(Medium::Disk, 16, true, 3)?;
-        watch(|| stand.processes(Way::Ceph), peer, options, &mut tally)?;
-        stand.down()?;
+        let testbed = Testbed::of(Medium::Disk, 16, true, 3)?;
+        watch(|| testbed.processes(AccessPath::Ceph), peer, options, &mut tally)?;
+        testbed.down()?;
     }
     tally.finish("idle", options.out.as_deref())
 }
@@ -99,8 +99,8 @@ fn watch(processes: impl Fn() -> Result<Vec<Process>>, case: &str, options: &Opt
         tally.add(case, "meta+osd+sup", &[("cpu_percent", of_storage)]);
         tally.add(case, "all", &all);
     }
-    let lives = |(_, pid): &Process| Path::new(&format!("/proc/{pid}")).exists();
-    ensure!(processes()? == daemons && daemons.iter().all(lives), "a daemon died during the run");
+    let is_running = |(_, pid): &Process| Path::new(&format!("/proc/{pid}")).exists();
+    ensure!(processes()? == daemons && daemons.iter().all(is_running), "a daemon died during the run");
     Ok(())
 }
 

@@ -6,8 +6,8 @@ mod gauge;
 mod idle;
 mod meter;
 mod results;
-mod stand;
 mod tally;
+mod testbed;
 mod victim;
 
 use std::fs::File;
@@ -21,7 +21,7 @@ use clap::{Args, Subcommand, ValueEnum, value_parser};
 use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
 use results::Results;
-use stand::Stand;
+use testbed::Testbed;
 
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -36,7 +36,7 @@ pub(crate) struct Options {
     peer: Option<String>,
     /// The access paths to measure.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "library,nbd,device")]
-    ways: Vec<Way>,
+    ways: Vec<AccessPath>,
     /// Only these jobs: randwrite-4k-q1,read-1024k-q8.
     #[arg(long, value_delimiter = ',')]
     jobs: Vec<String>,
@@ -85,7 +85,7 @@ enum Medium {
 
 /// The access path that requests take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Way {
+enum AccessPath {
     /// `cairn bench`: straight into the client library.
     Library,
     /// fio over the attach daemon's NBD socket.
@@ -148,8 +148,10 @@ pub(crate) fn short() -> Result<()> {
     idle::run(&idle::Options::short())?;
     failures::run(&failures::Options::short())?;
     gauge::short()?;
-    let (ways, jobs) =
-        (vec![Way::Library, Way::Nbd, Way::Device], vec!["randwrite-4k-q1".into(), "randrw-4k-q32".into()]);
+    let (ways, jobs) = (
+        vec![AccessPath::Library, AccessPath::Nbd, AccessPath::Device],
+        vec!["randwrite-4k-q1".into(), "randrw-4k-q32".into()],
+    );
     measure(&Options {
         suite: None,
         medium: Medium::Disk,
@@ -167,27 +169,28 @@ pub(crate) fn short() -> Result<()> {
 
 fn measure(options: &Options) -> Result<()> {
     cairn_tests::interrupt::install()?;
-    let stand = Stand::up(options)?;
-    if options.ways.contains(&Way::Bare) {
-        stand.fill_bare(options.mib)?;
+    let testbed = Testbed::up(options)?;
+    if options.ways.contains(&AccessPath::Bare) {
+        testbed.fill_bare(options.mib)?;
     }
-    let ways: Vec<Way> = options.ways.iter().copied().chain(options.peer.as_ref().map(|_| Way::Ceph)).collect();
+    let ways: Vec<AccessPath> =
+        options.ways.iter().copied().chain(options.peer.as_ref().map(|_| AccessPath::Ceph)).collect();
     let mut results = Results::begin();
     let awake = options.awake.then(keep_awake).transpose()?;
     for job in JOBS.into_iter().filter(|job| options.jobs.is_empty() || options.jobs.contains(&job.name())) {
         for way in (0..options.runs).flat_map(|run| ways.iter().cycle().skip(run as usize).take(ways.len())) {
             cairn_tests::interrupt::check()?;
-            results.add(job.name(), *way, stand.run(job, *way, options)?);
+            results.add(job.name(), *way, testbed.run(job, *way, options)?);
         }
     }
     drop(awake);
     results.summarise();
-    for way in [Way::Library].into_iter().chain(options.peer.as_ref().map(|_| Way::Ceph)) {
-        let percent = meter::idle_percent(&stand.processes(way)?, Duration::from_secs(options.seconds));
-        println!("idle, {}: {percent:.2} % of a core", if way == Way::Ceph { "Ceph" } else { "Cairn" });
+    for way in [AccessPath::Library].into_iter().chain(options.peer.as_ref().map(|_| AccessPath::Ceph)) {
+        let percent = meter::idle_percent(&testbed.processes(way)?, Duration::from_secs(options.seconds));
+        println!("idle, {}: {percent:.2} % of a core", if way == AccessPath::Ceph { "Ceph" } else { "Cairn" });
     }
     options.out.iter().try_for_each(|folder| results.write(folder))?;
-    stand.down()
+    testbed.down()
 }
 
 /// Requests zero CPU wake-up latency (`admin-guide/pm/cpuidle`) until the file is closed.

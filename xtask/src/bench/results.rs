@@ -6,7 +6,7 @@ use anyhow::Result;
 use cairn_tests::{quantile, write_runs};
 use serde_json::{Value, json};
 
-use super::Way;
+use super::AccessPath;
 
 const COLUMNS: [&str; 12] = [
     "iops",
@@ -28,7 +28,7 @@ pub(super) struct Results(Vec<Series>);
 /// The runs of one job over one access path.
 struct Series {
     job: String,
-    way: Way,
+    way: AccessPath,
     runs: Vec<Value>,
 }
 
@@ -38,7 +38,7 @@ impl Results {
         Self(Vec::new())
     }
 
-    pub(super) fn add(&mut self, job: String, way: Way, run: Value) {
+    pub(super) fn add(&mut self, job: String, way: AccessPath, run: Value) {
         println!("{}", line(&job, &name(way), COLUMNS.map(|column| cell(run[column].as_f64()))));
         if run["degraded"] == true {
             return println!("run discarded: an OSD fell out of sync");
@@ -59,7 +59,10 @@ impl Results {
     }
 
     fn against_peer(&self, ours: &Series) -> Option<String> {
-        let peer = self.0.iter().find(|peer| peer.job == ours.job && peer.way == Way::Ceph && ours.way != Way::Ceph)?;
+        let peer = self
+            .0
+            .iter()
+            .find(|peer| peer.job == ours.job && peer.way == AccessPath::Ceph && ours.way != AccessPath::Ceph)?;
         let ratio = |column| Some(ours.median(column)? / peer.median(column)?);
         Some(format!(
             "of Ceph's: iops {:.2}x, mean {:.2}x, cpu {:.2}x",
@@ -92,7 +95,7 @@ impl Series {
     }
 }
 
-fn name(way: Way) -> String {
+fn name(way: AccessPath) -> String {
     format!("{way:?}").to_lowercase()
 }
 
@@ -115,11 +118,16 @@ mod tests {
     #[test]
     fn ratios_are_of_medians_and_of_the_same_job() {
         let mut results = Results::begin();
-        let runs = [("a", Way::Nbd, 90), ("b", Way::Ceph, 1), ("a", Way::Nbd, 10), ("a", Way::Nbd, 20)];
-        for (job, way, iops) in runs.into_iter().chain([("a", Way::Ceph, 4), ("a", Way::Ceph, 6)]) {
+        let runs = [
+            ("a", AccessPath::Nbd, 90),
+            ("b", AccessPath::Ceph, 1),
+            ("a", AccessPath::Nbd, 10),
+            ("a", AccessPath::Nbd, 20),
+        ];
+        for (job, way, iops) in runs.into_iter().chain([("a", AccessPath::Ceph, 4), ("a", AccessPath::Ceph, 6)]) {
             results.add(job.to_owned(), way, json!({"iops": iops, "mean_us": 1, "cpu_us": 1}));
         }
-        results.add("a".to_owned(), Way::Nbd, json!({"iops": 999, "degraded": true}));
+        results.add("a".to_owned(), AccessPath::Nbd, json!({"iops": 999, "degraded": true}));
         assert!(results.against_peer(&results.0[0]).unwrap().contains("iops 4.00x"));
         assert_eq!(results.0[0].median("flushes"), None);
     }

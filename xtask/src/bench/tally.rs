@@ -19,8 +19,8 @@ struct Row {
 }
 
 impl Tally {
-    pub(super) fn add(&mut self, case: &str, of: &str, figures: &[(&'static str, f64)]) {
-        for &(figure, value) in figures {
+    pub(super) fn add(&mut self, case: &str, of: &str, measurements: &[(&'static str, f64)]) {
+        for &(figure, value) in measurements {
             match self.0.iter_mut().find(|row| row.is(case, of, figure)) {
                 Some(row) => row.runs.push(value),
                 None => self.0.push(Row { case: case.to_owned(), of: of.to_owned(), figure, runs: vec![value] }),

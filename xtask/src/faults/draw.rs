@@ -65,7 +65,7 @@ const ALL: [Fault; 19] = [
 ];
 
 /// The hosts to inject a fault into, and the source of randomness.
-pub(crate) struct Stage<'a> {
+pub(crate) struct InjectContext<'a> {
     pub(crate) hosts: &'a Hosts,
     pub(crate) rng: &'a mut Rng,
     pub(crate) host: Option<usize>,
@@ -78,13 +78,13 @@ pub(crate) struct Injected {
     /// How long the fault lasts.
     pub(crate) hold: Duration,
     /// Runs at the end of that time, and fails if the fault had no effect.
-    pub(crate) proof: Deed,
+    pub(crate) proof: Action,
     /// Removes the fault.
-    pub(crate) heal: Deed,
+    pub(crate) heal: Action,
 }
 
 /// A deferred action or check.
-pub(crate) type Deed = Box<dyn FnOnce(&Hosts) -> Result<()>>;
+pub(crate) type Action = Box<dyn FnOnce(&Hosts) -> Result<()>>;
 
 /// Returns the kinds named in `only`, or all kinds if it is empty.
 pub(crate) fn kinds(only: &[String]) -> Result<Vec<Fault>> {
@@ -125,7 +125,7 @@ impl Fault {
 
     /// The target for the client stall. A lost host may also run the metadata leader, and then an election must finish before
     /// its OSD can be marked down. Writes to a full OSD wait until there is free space.
-    pub(crate) fn bar(self, hold: Duration) -> Duration {
+    pub(crate) fn target(self, hold: Duration) -> Duration {
         match self {
             Nothing | KillLeader | StopLeader | StopMember | KillKeeper => Duration::from_millis(250),
             KillOsd => Duration::from_millis(500),
@@ -139,18 +139,18 @@ impl Fault {
     /// The hard limit for a stall, even on a noisy machine: ten times the target, excluding the time that a disk was full.
     pub(crate) fn limit(self, hold: Duration) -> Duration {
         let waits = if self == FullDisk { hold } else { Duration::ZERO };
-        waits + (self.bar(hold) - waits) * 10
+        waits + (self.target(hold) - waits) * 10
     }
 
     /// If this fault kills a host's attach daemon together with its devices, picks that host.
     pub(crate) fn ends_devices_of(self, rng: &mut Rng) -> Option<usize> {
-        (self == CrashHost).then(|| a_server(rng))
+        (self == CrashHost).then(|| random_server(rng))
     }
 
     /// Injects the fault, on the host in `stage` if one was already chosen.
-    pub(crate) fn inject(self, stage: Stage<'_>) -> Result<Injected> {
-        let Stage { hosts, rng, host } = stage;
-        let host = host.unwrap_or_else(|| a_server(rng));
+    pub(crate) fn inject(self, stage: InjectContext<'_>) -> Result<Injected> {
+        let InjectContext { hosts, rng, host } = stage;
+        let host = host.unwrap_or_else(|| random_server(rng));
         let name = |host: usize| format!("host {}", hosts.name(host));
         match self {
             Nothing => Ok(Injected::over("-", 3000)),
@@ -159,7 +159,7 @@ impl Fault {
                 let (host, role) = hosts.leader(CLIENT)?;
                 let old = hosts.pid(host, &role)?;
                 let mut injected = killed(hosts, host, &role)?;
-                injected.proof = Box::new(move |hosts| another_leads(hosts, old));
+                injected.proof = Box::new(move |hosts| wait_for_new_leader(hosts, old));
                 Ok(injected)
             }
             StopLeader => {
@@ -168,7 +168,7 @@ impl Fault {
                 let mut injected = stopped(hosts, rng, host, &role)?;
                 let sleeps = injected.proof;
                 // The old leader is still stopped, and the others have elected a new one.
-                injected.proof = Box::new(move |hosts| another_leads(hosts, old).and_then(|()| sleeps(hosts)));
+                injected.proof = Box::new(move |hosts| wait_for_new_leader(hosts, old).and_then(|()| sleeps(hosts)));
                 Ok(injected)
             }
             StopMember => stopped(hosts, rng, host, &format!("meta-{}", host + 1)),
@@ -177,14 +177,14 @@ impl Fault {
                 let mut injected = killed(hosts, CLIENT, "keeper")?;
                 // Wait until the keeper has the device descriptors again. Until then, killing the attach daemon would be a
                 // double fault.
-                injected.hold += HELD_AGAIN;
+                injected.hold += KEEPER_RESYNC;
                 Ok(injected)
             }
             StopOsd => stopped(hosts, rng, host, &hosts.osd_role(host)?),
             CrashHost => {
                 hosts.crash(host)?;
                 let hold = Duration::from_millis(1000 + rng.below(4000));
-                let proof: Deed = Box::new(move |hosts| lost_packets(hosts, host));
+                let proof: Action = Box::new(move |hosts| lost_packets(hosts, host));
                 Ok(Injected { on: name(host), hold, proof, heal: Box::new(move |hosts| hosts.up(host)) })
             }
             CutHost => cut(hosts, rng, host, Cut::Both, None),
@@ -195,18 +195,18 @@ impl Fault {
                 let way = *rng.pick(&[Cut::Both, Cut::Incoming, Cut::Outgoing]);
                 cut(hosts, rng, host, way, Some(other))
             }
-            FullDisk => fill_up(hosts),
-            ReadError => ill(hosts, a_leading_one(hosts, rng)?, "read-error rate=50000", 4000),
-            BitFlip => ill(hosts, a_leading_one(hosts, rng)?, "read-flip rate=50000", 4000),
-            WriteError => deadly(hosts, host, "write-error count=1"),
-            SyncError => deadly(hosts, host, "sync-error count=1"),
-            SlowDisk => ill(hosts, host, "sync-latency us=2500000", 6000),
+            FullDisk => fill_disk(hosts),
+            ReadError => disk_fault(hosts, random_primary_host(hosts, rng)?, "read-error rate=50000", 4000),
+            BitFlip => disk_fault(hosts, random_primary_host(hosts, rng)?, "read-flip rate=50000", 4000),
+            WriteError => fatal_disk_fault(hosts, host, "write-error count=1"),
+            SyncError => fatal_disk_fault(hosts, host, "sync-error count=1"),
+            SlowDisk => disk_fault(hosts, host, "sync-latency us=2500000", 6000),
         }
     }
 }
 
 /// Slightly more than the interval at which the attach daemon checks that the keeper has its descriptors.
-const HELD_AGAIN: Duration = Duration::from_secs(6);
+const KEEPER_RESYNC: Duration = Duration::from_secs(6);
 
 impl Injected {
     /// A fault that needs no healing, because the killed process is restarted automatically.
@@ -216,12 +216,12 @@ impl Injected {
     }
 }
 
-fn a_server(rng: &mut Rng) -> usize {
+fn random_server(rng: &mut Rng) -> usize {
     rng.below(SERVERS as u64) as usize
 }
 
 /// Picks a server whose OSD is a primary, and therefore serves reads. OSDs are numbered in the order of their hosts.
-fn a_leading_one(hosts: &Hosts, rng: &mut Rng) -> Result<usize> {
+fn random_primary_host(hosts: &Hosts, rng: &mut Rng) -> Result<usize> {
     let pgs = hosts.json(CLIENT, &["pg", "ls"])?;
     let leaders = pgs.as_array().into_iter().flatten().filter_map(|pg| pg["primary"].as_u64());
     let leaders: BTreeSet<u64> = leaders.collect();
@@ -237,7 +237,7 @@ fn killed(hosts: &Hosts, host: usize, role: &str) -> Result<Injected> {
     hosts.signal(host, role, Signal::Kill)?;
     let mut injected = Injected::over(format!("{role} of host {}", hosts.name(host)), 2500);
     let role = role.to_owned();
-    injected.proof = Box::new(move |hosts| another(hosts, host, &role, old));
+    injected.proof = Box::new(move |hosts| wait_for_restart(hosts, host, &role, old));
     Ok(injected)
 }
 
@@ -246,7 +246,7 @@ fn stopped(hosts: &Hosts, rng: &mut Rng, host: usize, role: &str) -> Result<Inje
     hosts.signal(host, role, Signal::Stop)?;
     let hold = Duration::from_millis(3000 + rng.below(5000));
     let pid = hosts.pid(host, role)?.with_context(|| format!("no {role} was stopped"))?;
-    let proof: Deed = Box::new(move |_| {
+    let proof: Action = Box::new(move |_| {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).context("the process is gone")?;
         match stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T')) {
             true => Ok(()),
@@ -260,7 +260,7 @@ fn stopped(hosts: &Hosts, rng: &mut Rng, host: usize, role: &str) -> Result<Inje
 }
 
 /// Waits until clients see a metadata leader other than the process `old`.
-fn another_leads(hosts: &Hosts, old: Option<u32>) -> Result<()> {
+fn wait_for_new_leader(hosts: &Hosts, old: Option<u32>) -> Result<()> {
     until("another leader", 30, || {
         let (at, now) = hosts.leader(CLIENT)?;
         Ok((hosts.pid(at, &now)? != old).then_some(()))
@@ -268,9 +268,9 @@ fn another_leads(hosts: &Hosts, old: Option<u32>) -> Result<()> {
 }
 
 /// Waits until the supervisor has restarted a role.
-fn another(hosts: &Hosts, host: usize, role: &str, old: Option<u32>) -> Result<()> {
-    let lives = || Ok(hosts.pid(host, role)?.filter(|pid| Some(*pid) != old));
-    until(&format!("a restart of {role}"), 30, lives).map(|_| ())
+fn wait_for_restart(hosts: &Hosts, host: usize, role: &str, old: Option<u32>) -> Result<()> {
+    let restarted = || Ok(hosts.pid(host, role)?.filter(|pid| Some(*pid) != old));
+    until(&format!("a restart of {role}"), 30, restarted).map(|_| ())
 }
 
 fn lost_packets(hosts: &Hosts, host: usize) -> Result<()> {
@@ -289,12 +289,12 @@ fn cut(hosts: &Hosts, rng: &mut Rng, host: usize, cut: Cut, other: Option<usize>
     };
     let on = format!("{} {arrow} {}", hosts.name(host), other.map_or("all", |other| hosts.name(other)));
     let hold = Duration::from_millis(3000 + rng.below(6000));
-    let proof: Deed = Box::new(move |hosts| lost_packets(hosts, host));
+    let proof: Action = Box::new(move |hosts| lost_packets(hosts, host));
     Ok(Injected { on, hold, proof, heal: Box::new(move |hosts| hosts.network().heal(host)) })
 }
 
 /// Injects the disk fault `how` into an OSD for `hold_ms`.
-fn ill(hosts: &Hosts, host: usize, how: &str, hold_ms: u64) -> Result<Injected> {
+fn disk_fault(hosts: &Hosts, host: usize, how: &str, hold_ms: u64) -> Result<Injected> {
     let file = hosts.disk_faults(host);
     let tally = file.with_extension("happened");
     let counted = tally.clone();
@@ -303,14 +303,14 @@ fn ill(hosts: &Hosts, host: usize, how: &str, hold_ms: u64) -> Result<Injected> 
     let _ = std::fs::remove_file(&tally);
     std::fs::write(&file, how).context("cannot write the disk's faults")?;
     // Only a fraction of requests fail, and an OSD with few primaries gets few requests.
-    let proof: Deed = Box::new(move |_| until("a failure of the disk", 30, || Ok((so_far() > 0).then_some(()))));
+    let proof: Action = Box::new(move |_| until("a failure of the disk", 30, || Ok((so_far() > 0).then_some(()))));
     let heal = move |_: &Hosts| std::fs::remove_file(&file).context("cannot clear the disk's faults");
     let on = format!("{} of host {}", hosts.osd_role(host)?, hosts.name(host));
     Ok(Injected { on, hold: Duration::from_millis(hold_ms), proof, heal: Box::new(heal) })
 }
 
 /// Injects a disk fault that makes the OSD exit. The disk works again when the OSD restarts.
-fn deadly(hosts: &Hosts, host: usize, how: &str) -> Result<Injected> {
+fn fatal_disk_fault(hosts: &Hosts, host: usize, how: &str) -> Result<Injected> {
     let role = hosts.osd_role(host)?;
     let (old, file) = (hosts.pid(host, &role)?, hosts.disk_faults(host));
     std::fs::write(&file, how).context("cannot write the disk's faults")?;
@@ -318,12 +318,12 @@ fn deadly(hosts: &Hosts, host: usize, how: &str) -> Result<Injected> {
     std::fs::remove_file(&file).context("cannot clear the disk's faults")?;
     dies?;
     let mut injected = Injected::over(format!("{role} of host {}", hosts.name(host)), 2500);
-    injected.proof = Box::new(move |hosts| another(hosts, host, &role, old));
+    injected.proof = Box::new(move |hosts| wait_for_restart(hosts, host, &role, old));
     Ok(injected)
 }
 
 /// Fills the small filesystem while a client writes to unallocated blocks. Healing frees the space.
-fn fill_up(hosts: &Hosts) -> Result<Injected> {
+fn fill_disk(hosts: &Hosts) -> Result<Injected> {
     const FRESH: &str = "fresh";
     let ballast = hosts.ballast(SMALL_DISK);
     capture(&mut hosts.cairn(CLIENT, &["volume", "create", FRESH, "--size", "768Mi"]))?;
@@ -338,7 +338,7 @@ fn fill_up(hosts: &Hosts) -> Result<Injected> {
     let mut writer =
         writer.arg(format!("of={}", device.trim())).stdin(Stdio::null()).spawn().context("cannot start dd")?;
     let on = format!("the disk of host {}", hosts.name(SMALL_DISK));
-    let proof: Deed = Box::new(|hosts| {
+    let proof: Action = Box::new(|hosts| {
         until("OSD_FULL", 90, || {
             let health = hosts.json(CLIENT, &["health"])?;
             let checks = health["checks"].as_array().into_iter().flatten();

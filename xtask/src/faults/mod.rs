@@ -16,7 +16,7 @@ use clap::Args;
 
 use crate::binary::{self, Profile};
 use crate::machine::{self, Need};
-use draw::{Fault, Stage};
+use draw::{Fault, InjectContext};
 use report::{Line, Report};
 
 #[derive(Args)]
@@ -55,10 +55,10 @@ pub(crate) const CLIENT: usize = 3;
 const QUIET: Duration = Duration::from_millis(1500);
 
 /// After a fault is healed, the cluster must be clean within this many seconds.
-const CONVERGES_S: u64 = 90;
+const RECOVERY_TIMEOUT_S: u64 = 90;
 
 /// A request that is still pending this long after the last fault counts as lost.
-const ANSWERS: Duration = Duration::from_secs(120);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The volume for the history checker. Every host reads it.
 const HISTORY: &str = "history";
@@ -79,18 +79,18 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let only = if options.only.is_empty() { String::new() } else { format!(" --only {}", options.only.join(",")) };
     let again = format!("cargo xtask faults --minutes {} --seed {seed}{only}", options.minutes);
     report.say(&format!("seed {seed}; to repeat these faults: {again}"));
-    let outcome = tell(options, seed, &mut report);
+    let outcome = run_cluster(options, seed, &mut report);
     report.print()?;
     outcome?;
     report.verdict()
 }
 
-fn tell(options: &Options, seed: u64, report: &mut Report) -> Result<()> {
+fn run_cluster(options: &Options, seed: u64, report: &mut Report) -> Result<()> {
     let start = Instant::now();
     let mut hosts = Hosts::form(HOSTS, SERVERS)?;
     report
         .say(&format!("a cluster of {HOSTS} hosts is formed and healthy after {:.1} s", start.elapsed().as_secs_f64()));
-    let outcome = suffer(options, seed, &hosts, report);
+    let outcome = run_with_clients(options, seed, &hosts, report);
     match outcome {
         Ok(()) => hosts.reset(),
         // Dropped with its logs kept.
@@ -99,18 +99,18 @@ fn tell(options: &Options, seed: u64, report: &mut Report) -> Result<()> {
 }
 
 /// Starts the clients, injects the faults and verifies the data.
-fn suffer(options: &Options, seed: u64, hosts: &Hosts, report: &mut Report) -> Result<()> {
+fn run_with_clients(options: &Options, seed: u64, hosts: &Hosts, report: &mut Report) -> Result<()> {
     capture(&mut hosts.cairn(CLIENT, &["volume", "create", HISTORY, "--size", "64Mi"]))?;
     capture(&mut hosts.cairn(CLIENT, &["volume", "create", FIO, "--size", "32Mi"]))?;
     let mut history = History::start(&attach(hosts, CLIENT, HISTORY)?, seed)?;
     let mut observers = Observers::start(hosts, &history, seed)?;
     let mut verifier = Verifier::start(&attach(hosts, CLIENT, FIO)?, hosts.root())?;
-    let stormed = storm(options, seed, hosts, &history, &mut observers, &mut verifier, report);
+    let stormed = inject_faults(options, seed, hosts, &history, &mut observers, &mut verifier, report);
     // Also after a failure, to report what was lost and to release the devices.
     hosts.end_all_faults();
-    let stopped = history.stop(ANSWERS).context("after the last fault");
+    let stopped = history.stop(REQUEST_TIMEOUT).context("after the last fault");
     let observed = observers.end();
-    let verified = verifier.finish(ANSWERS);
+    let verified = verifier.finish(REQUEST_TIMEOUT);
     report.requests = history.requests();
     report.fio_passes = *verified.as_ref().unwrap_or(&0);
     report.observed = *observed.as_ref().unwrap_or(&0);
@@ -149,7 +149,7 @@ impl Observers {
 
     fn leave(&mut self, host: usize) -> Result<()> {
         if let Some(observer) = self.all[host].take() {
-            self.ended += observer.end(ANSWERS).with_context(|| format!("the observer on host {host}"))?;
+            self.ended += observer.end(REQUEST_TIMEOUT).with_context(|| format!("the observer on host {host}"))?;
         }
         Ok(())
     }
@@ -164,7 +164,7 @@ impl Observers {
 /// Reads everything back on the writing host, and on another host that has nothing cached. Then a deep scrub compares every
 /// copy of every block with its checksum and with the other copies.
 fn last_check(hosts: &Hosts, history: &History, report: &mut Report) -> Result<()> {
-    hosts.healthy(CLIENT, CONVERGES_S)?;
+    hosts.healthy(CLIENT, RECOVERY_TIMEOUT_S)?;
     history.check_everything(&attach(hosts, CLIENT, HISTORY)?)?;
     history.check_everything(&attach(hosts, 0, HISTORY)?)?;
     report.blocks_checked = history.blocks_written();
@@ -184,7 +184,7 @@ fn last_check(hosts: &Hosts, history: &History, report: &mut Report) -> Result<(
     Ok(())
 }
 
-fn storm(
+fn inject_faults(
     options: &Options,
     seed: u64,
     hosts: &Hosts,
@@ -227,19 +227,19 @@ fn one(
     observers: &mut Observers,
     report: &mut Report,
 ) -> Result<()> {
-    patiently(QUIET)?;
+    interruptible_sleep(QUIET)?;
     let host = fault.ends_devices_of(rng);
     if let Some(host) = host {
         observers.leave(host)?;
     }
     let began = history.now();
-    let injected = fault.inject(Stage { hosts, rng, host })?;
-    patiently(injected.hold)?;
+    let injected = fault.inject(InjectContext { hosts, rng, host })?;
+    interruptible_sleep(injected.hold)?;
     (injected.proof)(hosts).context("the fault had no effect")?;
     let held = history.now() - began;
     (injected.heal)(hosts)?;
     // This warning stays for a minute after the last error. `last_check` waits for it to clear.
-    let healthy = hosts.healthy_except(CLIENT, CONVERGES_S, Some("OSD_DISK_ERROR"))?;
+    let healthy = hosts.healthy_except(CLIENT, RECOVERY_TIMEOUT_S, Some("OSD_DISK_ERROR"))?;
     if let Some(host) = host {
         observers.begin(host, hosts, history)?;
     }
@@ -254,9 +254,9 @@ fn one(
         requests: latency.requests,
         p999: latency.p999,
         stall: latency.longest,
-        bar: fault.bar(injected.hold),
+        target: fault.target(injected.hold),
     };
-    report.say(&line.sentence());
+    report.say(&line.progress_line());
     let too_long = line.stall > fault.limit(injected.hold);
     report.lines.push(line);
     if too_long {
@@ -266,7 +266,7 @@ fn one(
 }
 
 /// Sleeps, and returns early with an error on Ctrl-C.
-fn patiently(time: Duration) -> Result<()> {
+fn interruptible_sleep(time: Duration) -> Result<()> {
     let end = Instant::now() + time;
     while Instant::now() < end {
         interrupt::check()?;

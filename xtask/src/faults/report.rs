@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use cairn_tests::history::Wrong;
+use cairn_tests::history::Violation;
 use serde_json::json;
 
 /// The measurements of one fault.
@@ -16,7 +16,7 @@ pub(crate) struct Line {
     pub(crate) requests: usize,
     pub(crate) p999: Duration,
     pub(crate) stall: Duration,
-    pub(crate) bar: Duration,
+    pub(crate) target: Duration,
 }
 
 /// The results of a whole run.
@@ -29,12 +29,12 @@ pub(crate) struct Report {
     pub(crate) blocks_scrubbed: u64,
     pub(crate) blocks_checked: usize,
     pub(crate) fio_passes: u32,
-    pub(crate) wrong: Vec<Wrong>,
+    pub(crate) wrong: Vec<Violation>,
 }
 
 impl Line {
     /// The progress line for this fault.
-    pub(crate) fn sentence(&self) -> String {
+    pub(crate) fn progress_line(&self) -> String {
         format!(
             "{:>7.1} s  {:<12} {:<24} for {:>4.1} s, healthy {:>4.1} s later; longest wait {:>6.3} s (target {:.2} s{})",
             self.at.as_secs_f64(),
@@ -43,8 +43,8 @@ impl Line {
             self.held.as_secs_f64(),
             self.healthy.as_secs_f64(),
             self.stall.as_secs_f64(),
-            self.bar.as_secs_f64(),
-            if self.stall > self.bar { ", OVER TARGET" } else { "" }
+            self.target.as_secs_f64(),
+            if self.stall > self.target { ", OVER TARGET" } else { "" }
         )
     }
 }
@@ -65,11 +65,11 @@ impl Report {
     }
 
     /// Prints a progress message. It is not part of the JSON.
-    pub(crate) fn say(&self, sentence: &str) {
-        if self.as_json { eprintln!("{sentence}") } else { println!("{sentence}") }
+    pub(crate) fn say(&self, progress_line: &str) {
+        if self.as_json { eprintln!("{progress_line}") } else { println!("{progress_line}") }
     }
 
-    fn count(&self, is: impl Fn(&Wrong) -> bool) -> usize {
+    fn count(&self, is: impl Fn(&Violation) -> bool) -> usize {
         self.wrong.iter().filter(|wrong| is(wrong)).count()
     }
 
@@ -99,16 +99,16 @@ impl Report {
             let mut stalls: Vec<Duration> = lines.iter().map(|line| line.stall).collect();
             stalls.sort_unstable();
             let worst = |of: fn(&Line) -> Duration| lines.iter().map(|line| of(line)).max().unwrap_or_default();
-            let (stall, bar) = (worst(|line| line.stall), worst(|line| line.bar));
+            let (stall, target) = (worst(|line| line.stall), worst(|line| line.target));
             println!(
                 "{kind:<12} {:>5} {:>9.3} {:>9.3} {:>9.3} {:>8.2} {:>9.1}{}",
                 lines.len(),
                 stall.as_secs_f64(),
                 stalls[stalls.len() / 2].as_secs_f64(),
                 worst(|line| line.p999).as_secs_f64(),
-                bar.as_secs_f64(),
+                target.as_secs_f64(),
                 worst(|line| line.healthy).as_secs_f64(),
-                if lines.iter().any(|line| line.stall > line.bar) { "  OVER TARGET" } else { "" }
+                if lines.iter().any(|line| line.stall > line.target) { "  OVER TARGET" } else { "" }
             );
         }
         println!(
@@ -119,10 +119,10 @@ impl Report {
             self.blocks_checked,
             self.blocks_scrubbed,
             self.fio_passes,
-            self.count(|wrong| matches!(wrong, Wrong::Lost(_))),
-            self.count(|wrong| matches!(wrong, Wrong::Stale(_))),
-            self.count(|wrong| matches!(wrong, Wrong::Corrupt(_))),
-            self.count(|wrong| matches!(wrong, Wrong::Failed(_))),
+            self.count(|wrong| matches!(wrong, Violation::Lost(_))),
+            self.count(|wrong| matches!(wrong, Violation::Stale(_))),
+            self.count(|wrong| matches!(wrong, Violation::Corrupt(_))),
+            self.count(|wrong| matches!(wrong, Violation::Failed(_))),
         );
         Ok(())
     }
@@ -136,7 +136,7 @@ impl Report {
                     "kind": line.kind, "on": line.on, "at_s": line.at.as_secs_f64(), "held_s": line.held.as_secs_f64(),
                     "healthy_s": line.healthy.as_secs_f64(), "requests": line.requests,
                     "p999_s": line.p999.as_secs_f64(), "stall_s": line.stall.as_secs_f64(),
-                    "bar_s": line.bar.as_secs_f64(), "over_target": line.stall > line.bar,
+                    "bar_s": line.target.as_secs_f64(), "over_target": line.stall > line.target,
                 })
             })
             .collect();
@@ -144,10 +144,10 @@ impl Report {
             "seed": self.seed, "requests": self.requests, "observed": self.observed,
             "blocks_scrubbed": self.blocks_scrubbed, "blocks_checked": self.blocks_checked,
             "fio_passes": self.fio_passes, "faults": faults,
-            "lost": self.count(|wrong| matches!(wrong, Wrong::Lost(_))),
-            "stale": self.count(|wrong| matches!(wrong, Wrong::Stale(_))),
-            "corrupt": self.count(|wrong| matches!(wrong, Wrong::Corrupt(_))),
-            "failed": self.count(|wrong| matches!(wrong, Wrong::Failed(_))),
+            "lost": self.count(|wrong| matches!(wrong, Violation::Lost(_))),
+            "stale": self.count(|wrong| matches!(wrong, Violation::Stale(_))),
+            "corrupt": self.count(|wrong| matches!(wrong, Violation::Corrupt(_))),
+            "failed": self.count(|wrong| matches!(wrong, Violation::Failed(_))),
         })
     }
 

@@ -17,9 +17,9 @@ use crate::{binary, machine};
 use programs::{ELECTED, MONITOR, PROBE, PROVISIONER, Programs, REGISTRAR, is_healthy};
 
 /// Timeout for each wait, in seconds.
-const PATIENCE: u64 = 90;
+const TIMEOUT_S: u64 = 90;
 /// Interval between polls with kubectl.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Capacity is published for classes that wait for their pod. The class uses xfs, because growing a mounted ext4 needs
 /// CAP_SYS_RESOURCE.
@@ -60,7 +60,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let mut cluster = Cluster::up(UpOptions { external_csi: true, ..UpOptions::default() })?;
     ensure!(cluster.has_kubectl(), "this needs kubectl: install it, or name it in KUBECTL");
     let mut report = Report::default();
-    let told = story(&cluster, &source, &mut report);
+    let told = scenario(&cluster, &source, &mut report);
     report.print();
     if told.is_err() {
         println!("{}", kubectl(&cluster, "get events,pvc,pv,volumeattachments,vs,pods").unwrap_or_default());
@@ -68,7 +68,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     told.and_then(|()| cluster.reset())
 }
 
-fn story(cluster: &Cluster, source: &Source, report: &mut Report) -> Result<()> {
+fn scenario(cluster: &Cluster, source: &Source, report: &mut Report) -> Result<()> {
     let mut programs = Programs::new(cluster, source)?;
     let absent: Vec<&str> = [REGISTRAR, PROBE, MONITOR].into_iter().filter(|name| !programs.has(name)).collect();
     if !absent.is_empty() {
@@ -110,7 +110,7 @@ fn alone(cluster: &Cluster) -> Result<()> {
 }
 
 fn node(cluster: &Cluster, programs: &mut Programs<'_>) -> Result<()> {
-    let health = |of, wanted| until("the health", PATIENCE, || Ok((is_healthy(of)? == wanted).then_some(())));
+    let health = |of, wanted| until("the health", TIMEOUT_S, || Ok((is_healthy(of)? == wanted).then_some(())));
     if programs.has(PROBE) {
         let probe = programs.on_node(PROBE)?;
         health(probe, true)?;
@@ -129,7 +129,7 @@ fn leaders(cluster: &Cluster, programs: &mut Programs<'_>) -> Result<()> {
     let elected: Vec<_> = ELECTED.into_iter().filter(|one| programs.has(one.0)).collect();
     elected.iter().try_for_each(|one| programs.elect(*one))?;
     sees(cluster, "-n cairn leases", ".items[*].spec.holderIdentity", |all| all.split(' ').count() == elected.len())?;
-    sees(cluster, "-n cairn csistoragecapacities", ".items[*].capacity", |room| !matches!(room, "" | "0"))
+    sees(cluster, "-n cairn csistoragecapacities", ".items[*].capacity", |capacity| !matches!(capacity, "" | "0"))
 }
 
 fn attach(cluster: &Cluster) -> Result<()> {
@@ -208,7 +208,7 @@ fn clear(cluster: &Cluster) -> Result<()> {
     delete(cluster, "vs,pvc", "volumesnapshotcontents,pv")?;
     delete(cluster, "sc", "csistoragecapacities")?;
     ["snapshot", "volume"].into_iter().try_for_each(|kind| {
-        until(&format!("deletion of every {kind}"), PATIENCE, || {
+        until(&format!("deletion of every {kind}"), TIMEOUT_S, || {
             Ok(cluster.cairn_json(&[kind, "ls"])?.as_array().is_some_and(Vec::is_empty).then_some(()))
         })
     })
@@ -251,8 +251,8 @@ fn shows(cluster: &Cluster, what: &str, path: &str, expected: &str) -> Result<()
 
 /// Waits until the value at a JSONPath of `kubectl get` satisfies `right`.
 fn sees(cluster: &Cluster, what: &str, path: &str, right: impl Fn(&str) -> bool) -> Result<()> {
-    until(&format!("{path} of {what}"), PATIENCE, || {
-        std::thread::sleep(PAUSE);
+    until(&format!("{path} of {what}"), TIMEOUT_S, || {
+        std::thread::sleep(POLL_INTERVAL);
         let found = kubectl(cluster, &format!("get {what} -o jsonpath={{{path}}}"))?;
         ensure!(right(&found), "{found:?}");
         println!("   {what} {path}: {found:?}");

@@ -15,7 +15,7 @@ use super::writer::{Writer, Written};
 use crate::report::Report;
 
 /// The last line that the guest prints when all steps passed.
-pub(super) const HELD: &str = "== all steps passed in the guest";
+pub(super) const PASSED: &str = "== all steps passed in the guest";
 
 const KILLS: u32 = 3;
 const MIB: u64 = 1 << 20;
@@ -27,18 +27,18 @@ const UBLK: &str = "ublk";
 /// Runs the suite, and prints the logs if a step fails.
 pub(super) fn run(suite: Suite) -> Result<()> {
     let mut report = Report::default();
-    let told = tell(suite, &mut report);
+    let told = run_suite(suite, &mut report);
     report.print();
     if let Err(error) = told {
         let logs = "tail -n 40 /var/tmp/cairn-*-logs/attach.log; dmesg | tail -n 40";
         print!("{}", capture(Command::new("sh").args(["-c", logs])).unwrap_or_default());
         return Err(error);
     }
-    println!("{HELD}");
+    println!("{PASSED}");
     Ok(())
 }
 
-fn tell(suite: Suite, report: &mut Report) -> Result<()> {
+fn run_suite(suite: Suite, report: &mut Report) -> Result<()> {
     let mut cluster = report.step("a single-host cluster", None, || {
         let options = UpOptions { storage_only: true, members: Some(1), osds: Some(1), ..UpOptions::default() };
         Ok((Cluster::up(options)?, fs::read_to_string("/proc/sys/kernel/osrelease")?.trim().to_owned()))
@@ -175,26 +175,26 @@ fn write_through_kills(cluster: &Cluster, volume: &str, device: &Path, report: &
         capture(Command::new("mkfs.ext4").arg("-q").arg(device))?;
         mount(device)?;
         let writer = Writer::start(&Path::new(MOUNT_POINT).join("numbers"))?;
-        let pause = writer.goes_on(50, 120)?;
+        let pause = writer.wait_for_blocks(50, 120)?;
         Ok((writer, format!("longest pause {} ms", pause.as_millis())))
     })?;
     for kill in 1..=KILLS {
         report.step(&format!("kill -9 attach, {kill} of {KILLS}: writes continue"), None, || {
             let pid = cluster.kill("attach")?;
-            let pause = writer.goes_on(50, 120)?;
+            let pause = writer.wait_for_blocks(50, 120)?;
             Ok(((), format!("pid {pid} killed; longest pause {} ms", pause.as_millis())))
         })?;
     }
     report.step("attach stopped gracefully: writes continue", None, || {
         let pid = cluster.pid("attach")?.context("attach is not running")?;
         capture(Command::new("kill").arg(pid.to_string()))?;
-        let pause = writer.goes_on(50, 120)?;
+        let pause = writer.wait_for_blocks(50, 120)?;
         Ok(((), format!("longest pause {} ms", pause.as_millis())))
     })?;
     report.step("the filesystem is frozen for a snapshot, and thawed", None, || {
         let snapshot = cluster.cairn_json(&["snapshot", "create", volume, "--volume", volume])?;
         ensure!(snapshot["freeze"] == "frozen", "{snapshot}");
-        Ok(((), format!("longest pause {} ms", writer.goes_on(20, 120)?.as_millis())))
+        Ok(((), format!("longest pause {} ms", writer.wait_for_blocks(20, 120)?.as_millis())))
     })?;
     report.step("the volume grows under the mounted filesystem", None, || {
         let resize = ["volume", "resize", volume, "--size", "192Mi"];
@@ -205,7 +205,7 @@ fn write_through_kills(cluster: &Cluster, volume: &str, device: &Path, report: &
         let size = device_len(&File::open(device)?)?;
         ensure!(size == 192 * MIB, "the device has {size} bytes");
         capture(Command::new("resize2fs").arg(device))?;
-        writer.goes_on(20, 120)?;
+        writer.wait_for_blocks(20, 120)?;
         Ok(((), "128 -> 192 MiB".into()))
     })?;
     report.step("no write failed, no I/O error in the kernel's log", None, || {

@@ -21,12 +21,12 @@ const DRIVERS: [&str; 2] = ["nbd", "ublk_drv"];
 const PROGRAMS: &[&str] = &["mkfs.ext4", "e2fsck", "resize2fs", "blkdiscard"];
 
 /// Modules for mounting the host's files, and for pods and their network.
-const BORROWING: &str = "9pnet_virtio 9p overlay veth br_netfilter nft_compat nft_chain_nat nft_ct nft_nat nft_masq \
+const HOST_ACCESS_MODULES: &str = "9pnet_virtio 9p overlay veth br_netfilter nft_compat nft_chain_nat nft_ct nft_nat nft_masq \
     nft_numgen nft_hash nft_fib_ipv4 nft_reject_ipv4 xt_comment xt_MASQUERADE xt_conntrack nf_conntrack_netlink";
 
 /// What the guest runs.
 #[derive(Clone, Copy)]
-pub(super) enum Story<'a> {
+pub(super) enum Workload<'a> {
     /// A suite, with this binary.
     Suite(Suite, &'a Path),
     /// A line of shell, in the checkout.
@@ -42,10 +42,10 @@ pub(super) struct Image {
 }
 
 /// Builds the files in `folder`, with the kernel from `package` or else from this Debian release.
-pub(super) fn make(folder: &Path, story: Story<'_>, package: Option<&Path>) -> Result<Image> {
+pub(super) fn make(folder: &Path, workload: Workload<'_>, package: Option<&Path>) -> Result<Image> {
     let unpacked = folder.join("kernel");
     // Debian 12's default kernel is older than 6.4, so its nbd driver answers only in the host's network namespace.
-    let kernels = if matches!(story, Story::Suite(Suite::Pod, _)) { &KERNELS[1..] } else { &KERNELS[..] };
+    let kernels = if matches!(workload, Workload::Suite(Suite::Pod, _)) { &KERNELS[1..] } else { &KERNELS[..] };
     let package = package.map_or_else(|| fetch_kernel(folder, kernels), |package| Ok(package.to_owned()))?;
     capture(Command::new("dpkg-deb").arg("-x").arg(&package).arg(&unpacked))?;
     let booted = fs::read_dir(unpacked.join("boot")).with_context(|| format!("{} has no kernel", package.display()))?;
@@ -61,18 +61,18 @@ pub(super) fn make(folder: &Path, story: Story<'_>, package: Option<&Path>) -> R
     fs::create_dir_all(root.join(checkout.strip_prefix("/").unwrap_or(&checkout)))?;
     let busybox = find_program("busybox").context("busybox is missing; Debian's package busybox-static has it")?;
     fs::copy(busybox, root.join("bin/busybox"))?;
-    let (first, more) = match story {
-        Story::Suite(suite, cairn) => {
+    let (first, more) = match workload {
+        Workload::Suite(suite, cairn) => {
             fs::write(root.join("suite"), format!("{suite:?}").to_lowercase())?;
             programs(cairn, &root)?;
             (include_str!("init.sh"), "")
         }
-        Story::Line(line) => {
+        Workload::Line(line) => {
             fs::write(
                 root.join("story"),
-                format!("cd '{}'\n({line})\necho '{}'\n", checkout.display(), super::guest::HELD),
+                format!("cd '{}'\n({line})\necho '{}'\n", checkout.display(), super::guest::PASSED),
             )?;
-            (include_str!("borrow.sh"), BORROWING)
+            (include_str!("borrow.sh"), HOST_ACCESS_MODULES)
         }
     };
     modules(&unpacked, &root, more)?;

@@ -32,7 +32,7 @@ const QEMU: Package = Package {
 /// Size of the guest's disk, a sparse file.
 const DISK_BYTES: u64 = 8 << 30;
 /// The guest reports each step and enforces step timeouts by its own clock. If it prints nothing for this long, it has hung.
-const SILENCE: Duration = Duration::from_secs(900);
+const HANG_TIMEOUT: Duration = Duration::from_secs(900);
 /// Timeout for the whole run, allowing for emulation on a busy machine.
 const LIMIT: Duration = Duration::from_secs(3600);
 
@@ -70,16 +70,16 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     machine::install(&[&QEMU])?;
     interrupt::install()?;
     if let Some(line) = &options.run {
-        return boot(image::Story::Line(line), options);
+        return boot(image::Workload::Line(line), options);
     }
     let cairn = binary::cairn(Profile::Dev)?;
     let suites = options.suite.as_ref().map_or(Suite::value_variants(), std::slice::from_ref);
-    suites.iter().try_for_each(|suite| boot(image::Story::Suite(*suite, &cairn), options))
+    suites.iter().try_for_each(|suite| boot(image::Workload::Suite(*suite, &cairn), options))
 }
 
-fn boot(story: image::Story<'_>, options: &Options) -> Result<()> {
+fn boot(workload: image::Workload<'_>, options: &Options) -> Result<()> {
     let folder = Folder::make()?;
-    let image = image::make(&folder.0, story, options.kernel.as_deref())?;
+    let image = image::make(&folder.0, workload, options.kernel.as_deref())?;
     let disk = folder.0.join("disk");
     File::create(&disk).and_then(|file| file.set_len(DISK_BYTES)).context("cannot make the guest's disk")?;
     println!("\nbooting {} (emulated: expect minutes)", image.release);
@@ -163,11 +163,11 @@ impl Guest {
                 Ok(line) => {
                     println!("{line}");
                     heard = Instant::now();
-                    held |= line == guest::HELD;
+                    held |= line == guest::PASSED;
                 }
                 Err(RecvTimeoutError::Disconnected) => break,
-                Err(RecvTimeoutError::Timeout) if heard.elapsed() > SILENCE => {
-                    bail!("the guest has hung: no output for {} s", SILENCE.as_secs())
+                Err(RecvTimeoutError::Timeout) if heard.elapsed() > HANG_TIMEOUT => {
+                    bail!("the guest has hung: no output for {} s", HANG_TIMEOUT.as_secs())
                 }
                 Err(RecvTimeoutError::Timeout) => {}
             }

@@ -103,14 +103,14 @@ pub(super) fn run(cluster: &Cluster, report: &mut Report) -> Result<()> {
         capture(Command::new("mkfs.ext4").arg("-q").arg(&device))?;
         mount(&device)?;
         let writer = Writer::start(&Path::new(MOUNT_POINT).join("numbers"))?;
-        writer.goes_on(20, TIMEOUT_SECONDS)?;
+        writer.wait_for_blocks(20, TIMEOUT_SECONDS)?;
         Ok(((device, writer), exported["device"].to_string()))
     })?;
     let new = report.step("a new pod takes the device over", None, || {
         let new = Pod::start(cluster, "node", "new", &[HOST_NETNS])?;
         new.wait_for_probe(None)?;
         drop(old);
-        let pause = writer.goes_on(20, TIMEOUT_SECONDS)?;
+        let pause = writer.wait_for_blocks(20, TIMEOUT_SECONDS)?;
         Ok((new, format!("longest pause {} ms", pause.as_millis())))
     })?;
     report.step("mounted again, every block is there; detached", None, || {

@@ -40,7 +40,7 @@ impl Writer {
     }
 
     /// Waits until `blocks` more blocks are durable, and returns the longest pause since the previous call.
-    pub(super) fn goes_on(&self, blocks: u64, seconds: u64) -> Result<Duration> {
+    pub(super) fn wait_for_blocks(&self, blocks: u64, seconds: u64) -> Result<Duration> {
         let before = self.shared.written.load(Ordering::SeqCst);
         until("writes to continue", seconds, || {
             ensure!(!self.thread.is_finished(), "a write failed");

@@ -8,7 +8,7 @@ use cairn_tests::{Cluster, UpOptions, capture, nbd, root, tool};
 use serde_json::{Value, json};
 
 use super::meter::{self, Process};
-use super::{Job, Medium, Options, Way};
+use super::{Job, Medium, Options, AccessPath};
 use crate::machine::{self, Package};
 
 const VOLUME: &str = "bench";
@@ -21,13 +21,13 @@ pub(super) const CEPH: [Package; 3] = [
 ];
 
 /// The clusters under test. Dropping this removes them.
-pub(super) struct Stand {
+pub(super) struct Testbed {
     pub(super) cairn: Cluster,
     /// The directory of the Ceph cluster, if there is one.
     ceph: PathBuf,
 }
 
-impl Stand {
+impl Testbed {
     pub(super) fn up(options: &Options) -> Result<Self> {
         Self::of(options.medium, options.mib, options.peer.is_some(), 3)
     }
@@ -39,15 +39,15 @@ impl Stand {
         };
         let up = UpOptions { storage_only: true, place: Some(place), osd_size: Some("10Gi"), ..UpOptions::default() };
         let up = UpOptions { osds: Some(osds), ..up };
-        let stand = Self { cairn: Cluster::up(up)?, ceph: format!("{place}/ceph-peer-{}", std::process::id()).into() };
-        cairn_tests::run(&mut stand.cairn.cairn(&["volume", "create", VOLUME, "--size", &format!("{mib}Mi")]))?;
-        stand.fill(Way::Nbd)?;
+        let testbed = Self { cairn: Cluster::up(up)?, ceph: format!("{place}/ceph-peer-{}", std::process::id()).into() };
+        cairn_tests::run(&mut testbed.cairn.cairn(&["volume", "create", VOLUME, "--size", &format!("{mib}Mi")]))?;
+        testbed.fill(AccessPath::Nbd)?;
         if peer {
             machine::install(&CEPH.each_ref())?;
-            cairn_tests::run(stand.peer("up").args([mib.to_string(), osds.to_string()]))?;
-            stand.fill(Way::Ceph)?;
+            cairn_tests::run(testbed.peer("up").args([mib.to_string(), osds.to_string()]))?;
+            testbed.fill(AccessPath::Ceph)?;
         }
-        Ok(stand)
+        Ok(testbed)
     }
 
     pub(super) fn down(mut self) -> Result<()> {
@@ -58,10 +58,10 @@ impl Stand {
     }
 
     /// Runs one job and returns its measurements, under the names that `results` uses.
-    pub(super) fn run(&self, job: Job, way: Way, options: &Options) -> Result<Value> {
+    pub(super) fn run(&self, job: Job, way: AccessPath, options: &Options) -> Result<Value> {
         cairn_tests::until("three copies", 120, || Ok((!self.is_degraded()?).then_some(())))?;
         let mut client = self.client(job, way)?;
-        client.arg(format!("--runtime={}", options.seconds)).args((way != Way::Library).then_some("--time_based"));
+        client.arg(format!("--runtime={}", options.seconds)).args((way != AccessPath::Library).then_some("--time_based"));
         let daemons = self.processes(way)?;
         if options.syscalls {
             client = meter::counting_syscalls(&client, &daemons, self.cairn.dir())?;
@@ -78,23 +78,23 @@ impl Stand {
         ensure!(died.is_none(), "{died:?} died during the run");
         let told: Value =
             serde_json::from_str(&printed[printed.find('{').context("the client printed no results")?..])?;
-        let mut figures = if way == Way::Library { told } else { of_fio(&told["jobs"][0]["mixed"]) };
-        let requests = figures["requests"].as_f64().filter(|count| *count > 0.0).context("no request was answered")?;
-        figures["cpu_us"] = json!((after.cpu_s - before.cpu_s) * 1e6 / requests);
-        figures["syscalls"] = json!(meter::syscalls(self.cairn.dir()).map(|calls| calls / requests));
-        figures["degraded"] = json!(degraded && way != Way::Ceph);
-        figures["stolen_ms"] = json!((after.stolen_s - before.stolen_s) * 1e3 / options.seconds as f64);
-        figures["osd_mb"] = json!(after.resident_mb);
-        if job.0.ends_with("write") && way != Way::Bare {
+        let mut measurements = if way == AccessPath::Library { told } else { of_fio(&told["jobs"][0]["mixed"]) };
+        let requests = measurements["requests"].as_f64().filter(|count| *count > 0.0).context("no request was answered")?;
+        measurements["cpu_us"] = json!((after.cpu_s - before.cpu_s) * 1e6 / requests);
+        measurements["syscalls"] = json!(meter::syscalls(self.cairn.dir()).map(|calls| calls / requests));
+        measurements["degraded"] = json!(degraded && way != AccessPath::Ceph);
+        measurements["stolen_ms"] = json!((after.stolen_s - before.stolen_s) * 1e3 / options.seconds as f64);
+        measurements["osd_mb"] = json!(after.resident_mb);
+        if job.0.ends_with("write") && way != AccessPath::Bare {
             let amplified = (after.written - before.written) / (COPIES * requests * (job.1 << 10) as f64);
-            figures["amplified"] = json!((amplified > 0.0).then_some(amplified));
-            figures["flushes"] = json!((way != Way::Ceph).then_some(flushed / (COPIES * requests)));
+            measurements["amplified"] = json!((amplified > 0.0).then_some(amplified));
+            measurements["flushes"] = json!((way != AccessPath::Ceph).then_some(flushed / (COPIES * requests)));
         }
-        Ok(figures)
+        Ok(measurements)
     }
 
-    pub(super) fn processes(&self, way: Way) -> Result<Vec<Process>> {
-        if way != Way::Ceph {
+    pub(super) fn processes(&self, way: AccessPath) -> Result<Vec<Process>> {
+        if way != AccessPath::Ceph {
             return self.cairn.processes();
         }
         let daemon = |role: &str| {
@@ -107,27 +107,27 @@ impl Stand {
         Ok(self.cairn.counted(["cairn_osd_pgs{", "degraded"])? > 0.0)
     }
 
-    fn fill(&self, way: Way) -> Result<()> {
+    fn fill(&self, way: AccessPath) -> Result<()> {
         capture(&mut self.client(Job("write", 1024, 8), way)?)?;
         self.detach(way)
     }
 
     /// Builds the client command, and attaches the volume if the access path needs that.
-    pub(super) fn client(&self, Job(pattern, kib, depth): Job, way: Way) -> Result<Command> {
+    pub(super) fn client(&self, Job(pattern, kib, depth): Job, way: AccessPath) -> Result<Command> {
         let job = [format!("--rw={pattern}"), format!("--bs={}", kib << 10), format!("--iodepth={depth}")];
         let engine = match way {
-            Way::Library => {
+            AccessPath::Library => {
                 let mut bench = self.cairn.cairn(&["bench", "--volume", VOLUME, "--overwrite", "-o", "json"]);
                 bench.args(job);
                 return Ok(bench);
             }
-            Way::Nbd => format!("nbd --uri={}", nbd(&self.cairn, VOLUME)?),
-            Way::Device => format!(
+            AccessPath::Nbd => format!("nbd --uri={}", nbd(&self.cairn, VOLUME)?),
+            AccessPath::Device => format!(
                 "libaio --direct=1 --filename={}",
                 capture(&mut self.cairn.cairn(&["volume", "attach", VOLUME]))?
             ),
-            Way::Bare => format!("libaio --direct=1 --sync=dsync --filename={}", self.bare().display()),
-            Way::Ceph => format!("rbd --pool=rbd --rbdname={VOLUME}"),
+            AccessPath::Bare => format!("libaio --direct=1 --sync=dsync --filename={}", self.bare().display()),
+            AccessPath::Ceph => format!("rbd --pool=rbd --rbdname={VOLUME}"),
         };
         let mut fio = tool("fio")?;
         fio.args([
@@ -143,17 +143,17 @@ impl Stand {
         Ok(fio)
     }
 
-    pub(super) fn detach(&self, way: Way) -> Result<()> {
-        if matches!(way, Way::Nbd | Way::Device) {
+    pub(super) fn detach(&self, way: AccessPath) -> Result<()> {
+        if matches!(way, AccessPath::Nbd | AccessPath::Device) {
             capture(&mut self.cairn.cairn(&["volume", "detach", VOLUME]))?;
         }
         Ok(())
     }
 
-    /// Makes the file for [`Way::Bare`].
+    /// Makes the file for [`AccessPath::Bare`].
     pub(super) fn fill_bare(&self, mib: u64) -> Result<()> {
         std::fs::File::create(self.bare())?.set_len(mib << 20)?;
-        self.fill(Way::Bare)
+        self.fill(AccessPath::Bare)
     }
 
     fn bare(&self) -> PathBuf {
@@ -167,7 +167,7 @@ impl Stand {
     }
 }
 
-impl Drop for Stand {
+impl Drop for Testbed {
     fn drop(&mut self) {
         if let Err(error) = capture(&mut self.peer("down")) {
             println!("the peer is left in {}: {error:#}", self.ceph.display());
