@@ -18,21 +18,21 @@ fn with_token(cluster: &Cluster, token: &str) -> Result<PathBuf> {
     Ok(file)
 }
 
-/// What kubectl says to a service account, and whether it did what was asked.
+/// Runs kubectl as a service account. Returns its output and whether it succeeded.
 fn said(cluster: &Cluster, credentials: &Path, args: &[&str]) -> Result<(bool, String)> {
     let output = output(cluster.kube(args).env("KUBECONFIG", credentials))?;
     let text = [output.stdout, output.stderr].concat();
     Ok((output.status.success(), String::from_utf8_lossy(&text).into_owned()))
 }
 
-/// The sentence with which kubectl is refused.
+/// Runs a kubectl command that must be refused, and returns the error message.
 fn refused(cluster: &Cluster, credentials: &Path, args: &[&str], sentence: &str) -> Result<()> {
     let (done, text) = said(cluster, credentials, args)?;
     ensure!(!done && text.contains(sentence), "{args:?}: {text}");
     Ok(())
 }
 
-/// Repeats what is allowed a moment after the role that allows it was written.
+/// Retries a command until a newly written role takes effect.
 fn allowed(cluster: &Cluster, credentials: &Path, args: &[&str]) -> Result<String> {
     until(&args.join(" "), 10, || {
         let (done, text) = said(cluster, credentials, args)?;
@@ -58,7 +58,7 @@ fn roles_and_tokens_decide_who_may_do_what() -> Result<()> {
     refused(&cluster, &watcher, &["get", "pods", "--as=root"], r#"cannot impersonate resource "users""#)?;
     ensure!(allowed(&cluster, &watcher, &["auth", "whoami"])?.contains("system:serviceaccounts:default"), "no groups");
 
-    // The same by questions, of itself and of an administrator who speaks in its name.
+    // The same through access reviews, by the account itself and by an administrator who impersonates it.
     let admin = cluster.dir().join("kubeconfig");
     let named = format!("--as={WATCHER}");
     ensure!(allowed(&cluster, &watcher, &["auth", "can-i", "list", "pods"])?.trim() == "yes", "it may list pods");
@@ -79,7 +79,7 @@ fn roles_and_tokens_decide_who_may_do_what() -> Result<()> {
     let more = ["create", "role", "more", "--verb=delete", "--resource=pods"];
     refused(&cluster, &watcher, &more, "is attempting to grant RBAC permissions not currently held")?;
 
-    // The pod has a token of its own, which ends with it.
+    // The pod has its own token, which is revoked when the pod is deleted.
     run(&mut cluster.kube(&["wait", "--for=condition=Ready", "--timeout=60s", "pod/watcher"]))?;
     let file = |name: &str| capture(&mut cluster.kube(&["exec", "watcher", "--", "cat", &format!("{FILES}/{name}")]));
     ensure!(file("namespace")? == "default", "the namespace is not in its file");

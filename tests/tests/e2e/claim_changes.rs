@@ -11,7 +11,7 @@ fn change(cluster: &Cluster, claim: &str, spec: &Value) -> Result<()> {
     run(&mut cluster.kube(&["patch", "pvc", claim, "-p", &json!({"spec": spec}).to_string()]))
 }
 
-/// Waits until a claim's status has this at that place.
+/// Waits until a field of a claim's status has the given value.
 fn says(cluster: &Cluster, claim: &str, pointer: &str, expected: &str) -> Result<()> {
     until(&format!("{pointer} = {expected}"), 90, || {
         let status = cluster.object("pvc", claim)?.context("the claim is gone")?["status"].take();
@@ -25,14 +25,14 @@ fn grow(cluster: &Cluster, claim: &str, size: &str) -> Result<()> {
     says(cluster, claim, "/capacity/storage", size)
 }
 
-/// Where the node has the cluster's only filesystem.
+/// The node's mount point of the cluster's only filesystem.
 fn staged(cluster: &Cluster) -> Result<PathBuf> {
     let mounts = std::fs::read_to_string("/proc/mounts")?;
     let mut points = mounts.lines().filter_map(|line| line.split(' ').nth(1)).map(PathBuf::from);
     points.find(|point| point.starts_with(cluster.dir()) && point.ends_with("globalmount")).context("nothing is staged")
 }
 
-/// With xfs, because a mounted ext4 grows only for who has CAP_SYS_RESOURCE.
+/// Uses xfs, because growing a mounted ext4 needs CAP_SYS_RESOURCE.
 #[test]
 fn a_filesystem_grows_under_fio_and_outlives_the_daemons_of_its_node() -> Result<()> {
     let mut cluster = Cluster::up(UpOptions::default())?;

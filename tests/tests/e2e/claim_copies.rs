@@ -47,7 +47,7 @@ fn a_snapshot_keeps_its_moment_and_a_clone_begins_with_everything() -> Result<()
     ]))?;
     cluster.in_pod("shell", "echo second > /data/file; sync")?;
 
-    // The whole example as printed: the snapshot is there already and stays as it is.
+    // Apply the whole example as printed. The snapshot already exists and is unchanged.
     let applied = capture(&mut cluster.kube(&["apply", "-f", "examples/snapshot.yaml"]))?;
     ensure!(applied.contains("volumesnapshot.snapshot.storage.k8s.io/data unchanged"), "{applied}");
     for (claim, expected) in [("restored", "first\n"), ("copy", "second\n")] {
@@ -61,7 +61,7 @@ fn a_snapshot_keeps_its_moment_and_a_clone_begins_with_everything() -> Result<()
     let table = capture(&mut cluster.kube(&["get", "vs"]))?;
     ensure!(table.contains("READYTOUSE") && table.contains("cairn-snapshots") && table.contains("1Gi"), "{table}");
 
-    // What cannot be is refused with the field's path, or said by an event.
+    // Invalid requests are refused with the field's path, or reported by an event.
     let both = cluster.dir().join("both.yaml");
     let torn = example.split("---\n").next().unwrap_or_default().replace("name: data", "name: torn")
         + "    volumeSnapshotContentName: other\n";
@@ -85,7 +85,7 @@ fn kubectl(cluster: &Cluster, line: &str) -> Result<String> {
     capture(&mut cluster.kube(&line.split(' ').collect::<Vec<_>>()))
 }
 
-/// What a line of shell prints in a pod that is made for it on a claim.
+/// Runs a shell command in a new pod on a claim, and returns its output.
 fn once_on(cluster: &Cluster, claim: &str, line: &str) -> Result<String> {
     let file = pod_on(cluster, claim)?;
     kubectl(cluster, &format!("apply -f {file}"))?;
@@ -104,7 +104,7 @@ fn a_group_is_taken_and_restored(cluster: &Cluster) -> Result<()> {
     kubectl(cluster, "delete -f examples/group-snapshot.yaml --timeout=60s").map(drop)
 }
 
-/// The claim that is copied is at rest: readers alone cannot replay a journal.
+/// The source claim is not in use, because read-only users cannot replay a journal.
 fn pods_share_claims(cluster: &Cluster) -> Result<()> {
     kubectl(cluster, "delete -f examples/pod.yaml")?;
     kubectl(cluster, "wait --for=delete volumeattachments --all --timeout=60s")?;

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, Copying, UpOptions, capture, nbd, nbdcopy, noise, output, run, until};
 use serde_json::json;
 
-/// Copies in sync: of the group that has fewest, and of the one that has most.
+/// The minimum and maximum number of in-sync copies over all PGs.
 fn in_sync(cluster: &Cluster) -> Result<(usize, usize)> {
     let groups = cluster.cairn_json(&["pg", "ls"])?;
     let copies = groups.as_array().into_iter().flatten().filter_map(|group| Some(group["in_sync"].as_array()?.len()));
@@ -15,7 +15,7 @@ fn in_sync(cluster: &Cluster) -> Result<(usize, usize)> {
     copies.iter().min().copied().zip(copies.iter().max().copied()).context("there are no groups")
 }
 
-/// What the only pool is to keep, and what it needs.
+/// The `size` and `min_size` of the only pool.
 fn size(cluster: &Cluster) -> Result<(Option<u64>, Option<u64>)> {
     let pools = cluster.cairn_json(&["pool", "ls"])?;
     Ok((pools[0]["size"].as_u64(), pools[0]["min_size"].as_u64()))
@@ -62,7 +62,7 @@ fn a_pool_gets_more_copies_and_fewer_while_a_client_writes() -> Result<()> {
         assert!(refused.status.code() == Some(1) && words.contains(why), "{flag} {value}: {words}");
     }
     let more = ["pool", "set", "default", "--size", "4", "--min-size", "3", "--dry-run"];
-    // OSDs say from time to time what they hold.
+    // OSDs report their usage periodically.
     let plan = until("bytes to copy", 30, || {
         let plan = cluster.cairn_json(&more)?;
         Ok((plan["bytes"].as_u64() > Some(0)).then_some(plan))

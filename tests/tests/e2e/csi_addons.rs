@@ -83,7 +83,7 @@ fn offline(runtime: &Runtime, cluster: &Cluster, channel: &Channel) -> Result<()
     run(&mut cluster.cairn(&["volume", "detach", "raw"]))
 }
 
-/// What a mounted filesystem has deleted is given back under its user.
+/// Space that a mounted filesystem has freed is reclaimed while it is in use.
 fn online(runtime: &Runtime, cluster: &Cluster, channel: &Channel) -> Result<()> {
     let (mut node, mut space) = (NodeClient::new(channel.clone()), ReclaimSpaceNodeClient::new(channel.clone()));
     let (volume_id, staging) = (id_of(cluster, "files")?, cluster.dir().join("staged"));
@@ -115,7 +115,7 @@ fn reclaimed_online(
     volume: &str,
     staging: &Path,
 ) -> Result<()> {
-    // As the sidecar of Kubernetes calls: without the path at which a pod has it.
+    // Call without the publish path, as the Kubernetes sidecar does.
     let staging_target_path = staging.display().to_string();
     let request = NodeReclaimSpaceRequest { volume_id: volume.into(), staging_target_path, ..Default::default() };
     let file = staging.join("large");
@@ -130,7 +130,7 @@ fn reclaimed_online(
     Ok(())
 }
 
-/// The node is fenced by the address that it says it has. Its device fails, and it gets the volume back only later.
+/// The node is fenced by the address that it reports. Its device fails, and it gets the volume back only later.
 fn fenced(runtime: &Runtime, cluster: &Cluster, channel: &Channel) -> Result<()> {
     let mut fences = FenceControllerClient::new(channel.clone());
     let device = attached(cluster, "raw")?;

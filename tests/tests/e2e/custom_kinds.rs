@@ -51,7 +51,7 @@ fn a_kind_of_ones_own_is_a_kind_like_others() -> Result<()> {
         Ok(seen.status.success().then_some(()))
     })?;
 
-    // The garbage collector knows the kind, though it came after it.
+    // The garbage collector handles the kind, although it was defined after the collector started.
     run(&mut cluster.kube(&["create", "configmap", "owner"]))?;
     let owner = cluster.object("configmap", "owner")?.unwrap_or_default();
     ensure!(
@@ -61,7 +61,7 @@ fn a_kind_of_ones_own_is_a_kind_like_others() -> Result<()> {
     run(&mut cluster.kube(&["delete", "configmap", "owner"]))?;
     until("the owned plan to go", 20, || Ok(cluster.object("backupplan", "owned")?.is_none().then_some(())))?;
 
-    // So does who counts for quotas.
+    // So does the quota controller.
     run(&mut cluster.kube(&["create", "quota", "few", "--hard=count/backupplans.example.com=1"]))?;
     until("the plan to be counted", 20, || {
         let quota = cluster.object("quota", "few")?.unwrap_or_default();
@@ -71,7 +71,7 @@ fn a_kind_of_ones_own_is_a_kind_like_others() -> Result<()> {
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
     ensure!(!refused.status.success() && why.contains("exceeded quota: few"), "{why}");
 
-    // A definition takes its objects along.
+    // Deleting a definition deletes its objects.
     run(&mut cluster.kube(&["delete", "--timeout=30s", DEFINITION]))?;
     let gone = output(&mut cluster.kube(&["get", "backupplans"]))?;
     ensure!(!gone.status.success(), "the kind is still served");

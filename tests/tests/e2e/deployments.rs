@@ -25,7 +25,7 @@ fn pods_are_kept_replaced_and_taken_away() -> Result<()> {
     run(&mut cluster.kube(&["apply", "-f", "examples/deployment.yaml"]))?;
     rolled_out(&cluster)?;
 
-    // Killed while it makes pods: its successor makes those that are missing and none beyond.
+    // Kill the controller while it creates pods. After its restart it creates exactly the missing ones.
     run(&mut cluster.kube(&["scale", "deployment", "web", "--replicas=6"]))?;
     cluster.kill("controllers")?;
     let mut most = 0;
@@ -38,7 +38,7 @@ fn pods_are_kept_replaced_and_taken_away() -> Result<()> {
     run(&mut cluster.kube(&["scale", "deployment", "web", "--replicas=2"]))?;
     until("two pods", 30, || Ok((pods(&cluster)?.len() == 2).then_some(())))?;
 
-    // One that is deleted has a successor.
+    // A deleted pod is replaced.
     let name = pods(&cluster)?[0]["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     run(&mut cluster.kube(&["delete", "pod", &name]))?;
     until("its successor", 30, || {
@@ -47,7 +47,7 @@ fn pods_are_kept_replaced_and_taken_away() -> Result<()> {
         Ok((others == 2 && field(&cluster, "{.status.readyReplicas}")? == "2").then_some(()))
     })?;
 
-    // Another version, and back.
+    // Roll out another version, and roll back.
     run(&mut cluster.kube(&["set", "env", "deployment/web", "VERSION=2"]))?;
     rolled_out(&cluster)?;
     until("every pod to be of the second version", 30, || {

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result};
 use cairn_tests::{Cluster, UpOptions, capture, nbd, nbdcopy, noise, output, run, until};
 
-/// A block device over a sparse file. Dropping it takes it away.
+/// A block device over a sparse file. Dropping it detaches the device.
 struct LoopDevice(PathBuf);
 
 impl LoopDevice {
@@ -40,7 +40,7 @@ impl Drop for Mounted<'_> {
     }
 }
 
-/// What a command that must fail says.
+/// Runs a command that must fail, and returns its error output.
 fn refused(cluster: &Cluster, args: &[&str]) -> Result<String> {
     failed(&mut cluster.cairn(args))
 }
@@ -51,14 +51,14 @@ fn failed(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stderr).trim().to_owned())
 }
 
-/// `cairn osd verify`, which asks no cluster.
+/// Runs `cairn osd verify`, which needs no running cluster.
 fn verify(cluster: &Cluster, device: &LoopDevice) -> Command {
     let mut command = Command::new(cluster.cairn(&[]).get_program());
     command.args(["osd", "verify", "-o", "json"]).arg(&device.0);
     command
 }
 
-/// The volume as it is read now.
+/// Reads the volume's current content.
 fn holds(uri: &str, written: &[u8], folder: &Path) -> Result<()> {
     let file = folder.join("read");
     nbdcopy(uri, &file.to_string_lossy())?;
@@ -119,7 +119,7 @@ fn an_osd_lives_on_a_block_device_and_another_takes_its_place() -> Result<()> {
     run(&mut cluster.cairn(&["down"]))?;
     let found: serde_json::Value = serde_json::from_str(&capture(&mut verify(&cluster, &one))?)?;
     assert!(found["clean"] == true && found["osd"] == 3, "{found}");
-    // Three of three have everything, so this one does.
+    // With three copies on three OSDs, this one has all the data.
     assert_eq!(found["verified_bytes"], bytes.len(), "{found}");
     let words = refused(&cluster, &["osd", "create", "--wipe", one.path()])?;
     assert!(words.contains("the cluster does not run on this host"), "{words}");

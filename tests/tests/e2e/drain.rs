@@ -28,7 +28,7 @@ fn kubectl(cluster: &Cluster, line: &str) -> Result<String> {
     capture(&mut cluster.kube(&line.split(' ').collect::<Vec<_>>()))
 }
 
-/// What a command says that must fail.
+/// Runs a command that must fail, and returns its error output.
 fn refused(cluster: &Cluster, line: &str) -> Result<String> {
     let output = output(&mut cluster.kube(&line.split(' ').collect::<Vec<_>>()))?;
     ensure!(!output.status.success(), "`kubectl {line}` succeeded");
@@ -42,7 +42,7 @@ fn rolled_out(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the budget's row ends like this: at least, at most, allowed now.
+/// Waits until the budget's row ends with these values: min available, max unavailable, allowed disruptions.
 fn budget_says(cluster: &Cluster, expect: [&str; 3]) -> Result<()> {
     until(&format!("the budget to say {expect:?}"), 20, || {
         let row = kubectl(cluster, "get pdb counter --no-headers")?;
@@ -66,14 +66,14 @@ fn a_drained_nodes_pods_go_as_allowed_and_come_back() -> Result<()> {
     budget_says(&cluster, ["N/A", "1", "1"])?;
     let node = kubectl(&cluster, "get nodes -o jsonpath={.items[0].metadata.name}")?;
 
-    // What a drain would lose has to be named; a trial changes nothing.
+    // A drain must be told explicitly to lose data. A dry run changes nothing.
     let said = refused(&cluster, &format!("drain {node}"))?;
     ensure!(said.contains("--ignore-daemonsets") && said.contains("--delete-emptydir-data"), "{said}");
     let drain = format!("drain {node} --ignore-daemonsets --delete-emptydir-data");
     kubectl(&cluster, &format!("{drain} --dry-run=server"))?;
     budget_says(&cluster, ["N/A", "1", "1"])?;
 
-    // There is nowhere else for the first one, so the second one stays.
+    // The first pod cannot be rescheduled, so the second one is not evicted.
     let said = refused(&cluster, &format!("{drain} --timeout=6s"))?;
     ensure!(said.contains("Cannot evict pod as it would violate the pod's disruption budget."), "{said}");
     budget_says(&cluster, ["N/A", "1", "0"])?;

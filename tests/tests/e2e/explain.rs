@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, UpOptions, binary, capture, output, run, until};
 use serde_json::Value;
 
-/// `cairn explain`: its exit code and what it says.
+/// Runs `cairn explain`, and returns its exit code and output.
 fn explained(command: &mut Command) -> Result<(i32, Value)> {
     for variable in ["KUBECONFIG", "CAIRN_META", "HTTPS_PROXY", "https_proxy"] {
         command.env_remove(variable);
@@ -21,7 +21,7 @@ fn explain(cluster: &Cluster, what: &[&str]) -> Result<(i32, Value)> {
     explained(cluster.cairn(&["explain"]).args(what))
 }
 
-/// Until it is whole, through whatever is still under way.
+/// Waits until the report shows no problem, ignoring transient states.
 fn is_whole(cluster: &Cluster, what: &[&str]) -> Result<Value> {
     until(&format!("{} to be whole", what.join(" ")), 90, || {
         let (code, said) = explain(cluster, what)?;
@@ -53,7 +53,7 @@ fn the_first_broken_link_is_named_with_what_mends_it() -> Result<()> {
     is_whole(&cluster, &["pvc", "stuck"])?;
     run(&mut cluster.kube(&["delete", "-f", "examples/stuck-claim.yaml"]))?;
 
-    // A pod with a claim, all the way down to the disks; and each thing on the way by itself.
+    // Explain a pod with a claim down to the disks, and then each object in that chain.
     run(&mut cluster.kube(&["apply", "-f", "examples/claim.yaml", "-f", "examples/pod.yaml"]))?;
     let said = is_whole(&cluster, &["pod", "shell"])?;
     let links = states(&said, "whole");
@@ -69,7 +69,7 @@ fn the_first_broken_link_is_named_with_what_mends_it() -> Result<()> {
     let missing = output(cluster.cairn(&["explain", "pod", "nobody"]).env_remove("KUBECONFIG"))?;
     ensure!(missing.status.code() == Some(4), "what is not there is not found");
 
-    // Silent layers are named, and the others go on.
+    // Unresponsive components are named, and the others are still reported.
     let blind = ["pvc", "data", "--kubeconfig", "/nowhere"];
     let (code, said) = explain(&cluster, &blind)?;
     ensure!(code == 3 && states(&said, "silent") == ["API server"], "exit code {code}: {said}");
@@ -80,7 +80,7 @@ fn the_first_broken_link_is_named_with_what_mends_it() -> Result<()> {
     ensure!(code == 3 && states(&said, "silent") == ["metadata service"], "exit code {code}: {said}");
     ensure!(states(&said, "whole").contains(&"claim default/data"), "{said}");
 
-    // Without two of three OSDs nothing is written, until their supervisor starts them again.
+    // With two of three OSDs down no write completes, until the supervisor restarts them.
     cluster.kill("osd-1")?;
     cluster.kill("osd-2")?;
     until("the loss to be seen", 10, || {

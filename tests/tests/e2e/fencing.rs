@@ -13,7 +13,7 @@ use cairn_tests::{Cut, Hosts, Signal, capture, run, until};
 
 /// Four objects, and so up to four placement groups.
 const BLOCKS: u64 = 4096;
-/// What is written and read at once where it is about all blocks.
+/// Request size for reading and writing all blocks.
 const PIECE: usize = 16 * BLOCK;
 /// Where the metadata members listen, on each host.
 const META_PORT: u16 = 7400;
@@ -94,7 +94,7 @@ fn holds_only(device: &Path, byte: u8) -> Result<()> {
     Ok(())
 }
 
-/// How many writes the OSDs have refused, by their own word.
+/// The number of writes that the OSDs report as refused.
 fn refused(hosts: &Hosts) -> Result<u64> {
     let mut total = 0;
     for host in 0..3 {
@@ -122,7 +122,7 @@ fn taken_over(silence: impl Fn(&Hosts) -> Result<()>, release: impl Fn(&Hosts) -
     let said = String::from_utf8_lossy(&other.stderr).into_owned();
     assert!(!other.status.success() && said.contains("is attached to node `d`"), "{said}");
 
-    // In the middle of its writes: some are in its memory, some in its sockets, some on the way.
+    // In the middle of its writes: some are in its memory, some in its sockets, some on the network.
     silence(&hosts)?;
     let taken = attach(&hosts, NEW, &["--steal"])?;
     let file = open(&taken)?;
@@ -136,7 +136,7 @@ fn taken_over(silence: impl Fn(&Hosts) -> Result<()>, release: impl Fn(&Hosts) -
     release(&hosts)?;
     until("a late write to be refused by an OSD", 30, || Ok((refused(&hosts)? > before).then_some(())))?;
     hosts.network().heal(OLD)?;
-    until("the old holder to learn that it lost the volume", 30, || {
+    until("the old node to learn that it lost the volume", 30, || {
         Ok(writers.threads.iter().all(std::thread::JoinHandle::is_finished).then_some(()))
     })?;
     let (_, failed) = writers.end()?;
@@ -164,15 +164,15 @@ fn a_holder_that_was_cut_off_is_refused_with_what_its_sockets_still_held() -> Re
     taken_over(|hosts| hosts.network().cut(OLD, Cut::Both, None), |_| Ok(()))
 }
 
-/// The fence is the OSDs' word, not the metadata's opinion: while a group has no reachable in-sync member, a take-over
-/// waits, and goes through once one of them has heard of it.
+/// A fence must be confirmed by the OSDs, not only by the metadata service. While a PG has no reachable in-sync member, a
+/// takeover waits. It completes once one member has learned of it.
 #[test]
 fn a_take_over_waits_for_every_group() -> Result<()> {
     let mut hosts = Hosts::form(4, 3)?;
     run(&mut hosts.cairn(OLD, &["volume", "create", "v", "--size", "4Mi"]))?;
     attach(&hosts, OLD, &[])?;
     hosts.signal(OLD, "attach", Signal::Stop)?;
-    // All OSDs sleep; the metadata service is well, and would be quick to say yes.
+    // All OSDs are stopped. The metadata service is healthy, and could answer at once.
     for host in 0..3 {
         hosts.signal(host, &hosts.osd_role(host)?, Signal::Stop)?;
     }
@@ -182,12 +182,12 @@ fn a_take_over_waits_for_every_group() -> Result<()> {
         let volume = hosts.json(NEW, &["volume", "info", "v"])?.to_string();
         Ok((!volume.contains("\"node\":\"d\"")).then_some(()))
     })?;
-    // It has been decided, and the service answers others; this answer still waits.
+    // The takeover is committed and the service answers other calls, but this reply is still held back.
     for _ in 0..20 {
         hosts.json(NEW, &["status"])?;
         assert!(taking.0.try_wait()?.is_none(), "it returned although no OSD could know");
     }
-    // One member of every group is enough when the others are marked down: without it nothing is committed.
+    // One member per PG is enough once the others are marked down, because nothing commits without it.
     hosts.signal(0, &hosts.osd_role(0)?, Signal::Continue)?;
     assert!(taking.0.wait()?.success());
     for host in 1..3 {
@@ -199,8 +199,8 @@ fn a_take_over_waits_for_every_group() -> Result<()> {
     hosts.reset()
 }
 
-/// An OSD that is thought to be up has to hear of it too, also where the other members of its groups have: a take-over
-/// waits until it has, or is marked down.
+/// Every OSD that is marked up must learn of the fence, even if the other members of its PGs have. A takeover waits until it
+/// has, or until it is marked down.
 #[test]
 fn a_take_over_waits_for_whoever_is_up() -> Result<()> {
     const LATE: usize = 1;
@@ -222,7 +222,7 @@ fn a_take_over_waits_for_whoever_is_up() -> Result<()> {
     hosts.reset()
 }
 
-/// A command under way, which ends with the test.
+/// A running command, which is ended with the test.
 struct Taking(Child);
 
 impl Drop for Taking {

@@ -43,7 +43,7 @@ fn snapshots_and_clones_cost_the_same_at_any_size() -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     let controller = ControllerClient::new(driver::dial(&runtime, &cluster)?);
     let stored = || cluster.counted(["cairn_osd_space_bytes{", "used"]);
-    // New OSDs keep the disk busy for a moment, which is not what is measured: something is written first.
+    // Warm up with a write, because new OSDs keep the disk busy for a moment.
     let mut written = stored()? + f64::from(3 * (256 << 20));
     run(&mut cluster.cairn(&["volume", "create", "first", "--size", "256Mi"]))?;
     fio(&nbd(&cluster, "first")?, "--rw=write --bs=1m --iodepth=4")?;
@@ -77,7 +77,7 @@ fn snapshots_and_clones_cost_the_same_at_any_size() -> Result<()> {
         timed(&format!("restore {mib} MiB"), 30, |name| create(name, of_snapshot.clone()))?;
         let of_volume = Some(Source::Volume(VolumeSource { volume_id: volume }));
         timed(&format!("clone {mib} MiB"), 30, |name| create(name, of_volume.clone()))?;
-        // OSDs count now and then. Once these 8 MiB are counted, so is whatever snapshots and clones took before.
+        // OSDs report usage periodically. Once these 8 MiB are counted, so is any space that snapshots and clones took before.
         fio(&uri, "--rw=write --bs=1m --size=8m")?;
         written += (3 * ((mib << 14) + (8 << 20))) as f64;
     }
@@ -119,7 +119,7 @@ fn writes_that_come_together_share_their_flushes() -> Result<()> {
     run(&mut cluster.cairn(&["volume", "create", "v", "--size", "64Mi"]))?;
     let uri = nbd(&cluster, "v")?;
     let flushes = || cluster.counted(["cairn_osd_disk_operations_total{", "flush"]);
-    // A write alone is flushed by two of three at least, also where one falls out of sync.
+    // A single write is flushed by at least two of three OSDs, even if one falls out of sync.
     for (depth, allowed) in [(1, 0.66..2.0), (32, 0.0..1.0)] {
         let before = flushes()?;
         fio(&uri, &format!("--rw=randwrite --bs=4k --iodepth={depth} --number_ios={WRITES}"))?;

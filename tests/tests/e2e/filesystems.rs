@@ -17,7 +17,7 @@ fn device(cluster: &Cluster, volume: &str, size: &str) -> Result<PathBuf> {
     Ok(PathBuf::from(capture(&mut cluster.cairn(&["volume", "attach", volume]))?.trim()))
 }
 
-/// A mounted filesystem, which is unmounted whatever becomes of the test.
+/// A mounted filesystem, which is unmounted on drop.
 struct Mounted(PathBuf);
 
 impl Mounted {
@@ -38,13 +38,13 @@ impl Drop for Mounted {
     }
 }
 
-/// Exercises on threads until each of these roles has died and come back, one after the other.
+/// Runs exercisers on threads while each of these roles is killed and restarted in turn.
 fn under_deaths(cluster: &Cluster, exercises: Vec<Fsx>, roles: &[&str]) -> Result<()> {
     let enough = exercises.first().map(|fsx| Arc::clone(&fsx.enough)).context("there is an exercise")?;
     let threads: Vec<_> = exercises.into_iter().map(|fsx| std::thread::spawn(move || fsx.run())).collect();
     let died = roles.iter().try_for_each(|role| {
         let old = cluster.kill(role)?;
-        until(&format!("another life of {role}"), 30, || Ok(cluster.pid(role)?.filter(|pid| *pid != old))).map(drop)
+        until(&format!("a restart of {role}"), 30, || Ok(cluster.pid(role)?.filter(|pid| *pid != old))).map(drop)
     });
     enough.store(true, Ordering::SeqCst);
     for thread in threads {

@@ -70,7 +70,7 @@ fn what_cannot_be_joined_is_refused_in_words() -> Result<()> {
     refused(join(1, &token, &["--insecure-listen", "--node", "b"]), 1, "belongs to a cluster already")?;
     refused(hosts.cairn(1, &["token", "create"]), 1, "on the first host")?;
 
-    // A first host that is away is named, and so is one that became another cluster.
+    // The error says if the first host is unreachable, or now belongs to another cluster.
     run(&mut hosts.cairn(0, &["down"]))?;
     refused(join(2, &token, &["--insecure-listen"]), 1, "does not answer on 10.98.0.1:7401")?;
     run(&mut hosts.cairn(0, &["reset", "--yes"]))?;
@@ -88,8 +88,8 @@ fn what_cannot_be_joined_is_refused_in_words() -> Result<()> {
     hosts.reset()
 }
 
-/// A host that was taken away and comes again has forgotten everything, its votes too: the others do not take it for
-/// who it was, it says so, and its place is taken again by one command.
+/// A host that was reset and rejoins has lost all state, including its Raft votes. The others do not accept it as the old
+/// member, it reports that, and one command replaces the member.
 #[test]
 fn a_metadata_host_that_was_reset_takes_its_place_again() -> Result<()> {
     let mut hosts = Hosts::form(3, 3)?;
@@ -104,11 +104,11 @@ fn a_metadata_host_that_was_reset_takes_its_place_again() -> Result<()> {
         let healthy = members.iter().filter(|member| member["healthy"] == true).count();
         Ok((members.len() == 3 && healthy == 3).then_some(()))
     })?;
-    // Its disk is still the OSD that it was.
+    // Its disk is still the same OSD.
     let disk = hosts.disk_folder(2).join("osd.img").display().to_string();
     run(&mut hosts.cairn(2, &["osd", "create", &disk]))?;
     hosts.healthy(0, 60)?;
-    // What it was before stays forgotten.
+    // Its old identity stays removed.
     run(&mut hosts.cairn(2, &["down"]))?;
     hosts.up(2)?;
     hosts.healthy(0, 60)?;

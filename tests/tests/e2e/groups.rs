@@ -14,7 +14,7 @@ fn attached(cluster: &Cluster, volume: &str) -> Result<File> {
     OpenOptions::new().read(true).write(true).open(&device).with_context(|| format!("cannot open {device}"))
 }
 
-/// The number in the first block of what was made of a snapshot.
+/// The number in the first block of a volume that was made from a snapshot.
 fn number_in(cluster: &Cluster, snapshot: &str) -> Result<u64> {
     let clone = format!("of-{snapshot}");
     run(&mut cluster.cairn(&["volume", "create", &clone, "--from", snapshot]))?;
@@ -25,8 +25,8 @@ fn number_in(cluster: &Cluster, snapshot: &str) -> Result<u64> {
     Ok(u64::from_le_bytes(number))
 }
 
-/// Counts: each number goes to one volume after the other, and the next begins when it is durable in all. Gives the last
-/// number, and the longest that a write took.
+/// Writes increasing numbers to each volume in turn, starting the next number once the last is durable on all. Returns the
+/// last number and the longest write latency.
 fn count(devices: &[File], go_on: &AtomicBool) -> Result<(u64, Duration)> {
     let mut block = vec![0; 4096];
     let mut longest = Duration::ZERO;
@@ -83,7 +83,7 @@ fn a_group_is_one_moment_across_volumes() -> Result<()> {
         ensure!(before <= first && first <= last, "group {round} holds {first} after {before}");
         before = first;
     }
-    // None goes alone; the group goes whole.
+    // A member snapshot cannot be deleted alone, only with the whole group.
     let refused = cluster.cairn(&["snapshot", "rm", "g0.a"]).output()?;
     let words = String::from_utf8_lossy(&refused.stderr).into_owned();
     ensure!(!refused.status.success() && words.contains("cairn snapshot-group rm g0"), "{words}");

@@ -55,7 +55,7 @@ fn a_job_does_its_pieces_and_says_when_it_fails(cluster: &Cluster) -> Result<()>
 fn a_cron_job_starts_what_is_due(cluster: &Cluster) -> Result<()> {
     kubectl(cluster, "create job by-hand --from=cronjob/nightly")?;
     kubectl(cluster, "wait --for=condition=complete job/by-hand --timeout=60s")?;
-    // As if it had been asleep for years: only the last of the missed nights is made up for.
+    // As if the controller had been down for years: only the last missed run is started.
     let asleep = r#"{"status":{"lastScheduleTime":"2020-01-01T03:00:00Z"}}"#;
     kubectl(cluster, &format!("patch cronjob nightly --subresource=status --type=merge -p {asleep}"))?;
     let started = until("the job of the last night", 30, || {

@@ -18,7 +18,7 @@ use serde_json::Value;
 const BLOCK: usize = 4096;
 const BLOCKS: u64 = 4096;
 
-/// The members that vote, and who leads.
+/// The voting members and the leader.
 fn voters(cluster: &Cluster) -> Result<(Vec<u64>, Option<u64>)> {
     let members = cluster.cairn_json(&["meta", "ls"])?;
     let members = members.as_array().context("no list of members")?;
@@ -40,7 +40,7 @@ fn volumes(cluster: &Cluster) -> Result<Vec<String>> {
     Ok(names.map(str::to_owned).collect())
 }
 
-/// Clients at work: one writes blocks of a device and flushes them, one makes volumes.
+/// Running clients: one writes and flushes blocks of a device, and one creates volumes.
 struct Clients {
     stop: Arc<AtomicBool>,
     /// How many blocks were written and flushed.
@@ -110,10 +110,10 @@ fn check_pages(cluster: &Cluster, member: u64) -> Result<()> {
             ensure!(text.lines().any(has), "{role} does not tell {name}: {text}");
         }
     }
-    // A client speaks to the primaries of its blocks only.
+    // A client contacts only the primaries of its blocks.
     let served =
         (0..3).any(|osd| cluster.metrics(&format!("osd-{osd}")).is_ok_and(|t| t.contains("cairn_osd_requests_total{")));
-    ensure!(served, "somebody served the writes");
+    ensure!(served, "an OSD served the writes");
     let reachable = cluster
         .metrics(&meta)?
         .lines()
@@ -148,7 +148,7 @@ fn members_are_replaced_added_removed_and_restored_under_writes() -> Result<()> 
     let clients = Clients::start(&cluster, &device)?;
     let meta = |id: u64| cluster.dir().join(format!("meta-{id}"));
 
-    // One loses its directory: its process finds nothing that it could be, and never begins a second cluster.
+    // One member loses its directory. Its process finds no identity, and must not bootstrap a second cluster.
     let leader = become_voters(&cluster, &[1, 2, 3])?;
     until("the host knows that the cluster has begun", 20, || {
         let description = std::fs::read_to_string(cluster.dir().join("cluster.json"))?;
@@ -165,7 +165,7 @@ fn members_are_replaced_added_removed_and_restored_under_writes() -> Result<()> 
     let mut now: Vec<u64> = (1..=4).filter(|id| *id != lost).collect();
     become_voters(&cluster, &now)?;
 
-    // To five and back to three; the one that leads goes too.
+    // Grow to five members and shrink to three, removing the leader too.
     for id in [5, 6] {
         run(&mut cluster.cairn(&["meta", "add"]))?;
         now.push(id);
@@ -214,7 +214,7 @@ fn members_are_replaced_added_removed_and_restored_under_writes() -> Result<()> 
     let device = attach(&cluster)?;
     check_blocks(&device, blocks)?;
 
-    // What is left of the volume that the backup does not know is found, and removed when that is asked for.
+    // The objects of a volume that is not in the backup are found, and removed on request.
     assert_eq!(orphans(&cluster, &[])?, (1, Some(1)));
     assert_eq!(orphans(&cluster, &["--yes"])?, (1, Some(0)));
     until("their removal", 60, || Ok((orphans(&cluster, &["--dry-run"])?.0 == 0).then_some(())))?;
@@ -223,11 +223,11 @@ fn members_are_replaced_added_removed_and_restored_under_writes() -> Result<()> 
     cluster.reset()
 }
 
-/// How many objects in the OSDs belong to no volume, as `cairn gc` says, and its exit code.
+/// The number of orphaned objects that `cairn gc` reports, and its exit code.
 fn orphans(cluster: &Cluster, options: &[&str]) -> Result<(u64, Option<i32>)> {
     until("a look at all objects", 60, || {
         let output = cluster.cairn(&["gc", "-o", "json"]).args(options).output()?;
-        // Some groups have no primary for a moment after a start: then it says nothing.
+        // Right after a start some PGs have no primary, and then the command gives no count.
         let found = serde_json::from_slice::<Value>(&output.stdout).ok();
         Ok(found.and_then(|found| found["orphans"].as_u64()).map(|orphans| (orphans, output.status.code())))
     })
@@ -245,7 +245,7 @@ fn write_round(device: &str, round: usize) -> Result<()> {
     file.sync_all().context("cannot flush")
 }
 
-/// Whether each block is as the last of these rounds left it that wrote it.
+/// Checks that each block has the data of the last of these rounds that wrote it.
 fn check_rounds(device: &str, rounds: &[usize]) -> Result<()> {
     let file = File::open(device)?;
     let mut found = vec![0; ROUNDS[0].1 as usize * BLOCK];
@@ -289,7 +289,7 @@ fn what_was_written_above_snapshots_that_the_backup_does_not_know_is_there() -> 
     let device = attach(&cluster)?;
     check_rounds(&device, &[0, 1, 2])?;
 
-    // What is written now is above all of it, while the layers are joined and when they are.
+    // New writes go above all those layers, both during the merge and after it.
     write_round(&device, 1)?;
     check_rounds(&device, &[0, 2, 1])?;
     let once = 3 * ROUNDS[0].1 * BLOCK as u64;

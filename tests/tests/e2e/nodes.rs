@@ -48,7 +48,7 @@ fn pods_span_hosts_and_outlive_them() -> Result<()> {
     site.hosts.reset()
 }
 
-/// Across nodes and namespaces, under their own addresses, and with more than fits into one packet of the tunnel.
+/// Pods connect across nodes and namespaces with their own addresses, and with payloads larger than the tunnel's MTU.
 fn pods_reach_each_other(site: &mut Site) -> Result<()> {
     site.kubectl("create namespace other")?;
     let run = r#"--overrides={"spec":{"nodeName":"d","terminationGracePeriodSeconds":1}} -- sleep infinity"#;
@@ -80,7 +80,7 @@ fn services_are_on_every_node(site: &mut Site) -> Result<()> {
     all_answer(|| page(network.outside("busybox"), BALANCED))
 }
 
-/// Busybox speaks no TLS of today, so the real kubectl asks: from a pod's network, with what the pod was given.
+/// Busybox lacks modern TLS, so kubectl runs in a pod's network with that pod's credentials.
 fn pods_reach_the_api_and_not_the_storage(site: &mut Site) -> Result<()> {
     let pod = site.server_on("d")?;
     let shell = |line: &str| capture(&mut site.hosts.kubectl(0, &["exec", &pod, "--", "sh", "-c", line]));
@@ -119,7 +119,7 @@ fn pods_are_placed_as_they_ask(site: &mut Site) -> Result<()> {
     site.kubectl("delete -f examples/topology.yaml --cascade=foreground --timeout=120s").map(drop)
 }
 
-/// ReadOnlyMany and raw ReadWriteMany, by two replicas that the scheduler parts unasked.
+/// ReadOnlyMany and raw ReadWriteMany, with two replicas that the scheduler spreads by default.
 fn nodes_share_volumes(site: &mut Site) -> Result<()> {
     let shell = |pod: &str, line: &str| capture(&mut site.hosts.kubectl(0, &["exec", pod, "--", "sh", "-c", line]));
     site.kubectl("apply -f examples/claim.yaml -f examples/pod.yaml")?;
@@ -164,7 +164,7 @@ fn restarts_disturb_no_pod(site: &mut Site) -> Result<()> {
         patiently("a command in a pod", || site.kubectl(&format!("exec {} -- true", site.server_on(node)?)).map(Some))?;
     }
     site.whole()?;
-    ensure!(lives()? == before, "containers were started anew");
+    ensure!(lives()? == before, "containers were restarted");
     Ok(())
 }
 
@@ -191,12 +191,12 @@ fn pods_sit_out_a_lost_majority(site: &mut Site) -> Result<()> {
     Ok(())
 }
 
-/// The worst host to lose: it has the pod, a metadata member, an OSD, and the controllers that would notice.
+/// The worst host to lose: it runs the pod, a metadata member, an OSD, and the controllers that would detect the loss.
 fn the_leaders_host_loses_power(site: &mut Site) -> Result<()> {
     let victim = number(&site.field("-n kube-system lease/cairn-controllers", ".spec.holderIdentity")?)?;
     site.move_writer(victim)?;
     site.lose(victim, Signal::Kill, "failover after a power cut")?;
-    // A kernel that starts has no rules and no tunnel.
+    // A freshly booted kernel has no rules and no tunnel.
     capture(site.hosts.network().enter(victim, "sh").args(["-c", "nft flush ruleset && ip link delete cairn7402v"]))?;
     site.hosts.up(victim)?;
     site.whole()?;
@@ -208,7 +208,7 @@ fn the_leaders_host_loses_power(site: &mut Site) -> Result<()> {
     site.lines().map(drop)
 }
 
-/// The host that answers for the load balancer, and that still believes the volume to be its own when it wakes.
+/// Pauses the host that serves the load balancer address. When it resumes, it still believes that it has the volume.
 fn a_host_freezes_and_thaws(site: &mut Site) -> Result<()> {
     let victim = number(&site.field("service/where", r".metadata.annotations.cairn\.dev/answered-by")?)?;
     site.move_writer(victim)?;
@@ -232,7 +232,7 @@ fn a_host_freezes_and_thaws(site: &mut Site) -> Result<()> {
     site.lines().map(drop)
 }
 
-/// The cluster, and the host at which its administrator sits.
+/// The cluster, and the host on which the administrator runs commands.
 struct Site {
     hosts: Hosts,
     desk: usize,
@@ -251,7 +251,7 @@ impl Site {
         self.kubectl(&format!("get pods -l app=where --field-selector spec.nodeName={node} -o name"))
     }
 
-    /// Waits until every node is there with its pods, and every copy of the data.
+    /// Waits until every node is ready with its pods, and all copies of the data are in sync.
     fn whole(&self) -> Result<()> {
         patiently("every node and pod to be ready", || {
             let ready = self.field("nodes,pods", r#".items[*].status.conditions[?(@.type=="Ready")].status"#)?;
@@ -270,7 +270,7 @@ impl Site {
         })
     }
 
-    /// By draining every other node.
+    /// Moves the writer by draining every other node.
     fn move_writer(&self, host: usize) -> Result<()> {
         let others = format!("-l kubernetes.io/hostname!={}", NAMES[host]);
         self.kubectl(&format!("drain {others} --pod-selector app=diary --timeout=120s"))?;
@@ -278,7 +278,7 @@ impl Site {
         self.kubectl(&format!("uncordon {others}")).map(drop)
     }
 
-    /// What is in the volume, if no line is missing or spoilt.
+    /// Reads the volume's content, and checks that no line is missing or corrupt.
     fn lines(&self) -> Result<String> {
         let lines = self.kubectl("exec diary-0 -- cat /data/lines")?;
         ensure!(lines.lines().enumerate().all(|(at, line)| line.starts_with(&format!("{at} "))), "{lines}");
@@ -312,7 +312,7 @@ fn page(mut busybox: Command, url: &str) -> Result<String> {
     Ok(capture(busybox.args(["timeout", "10", "busybox", "wget", "-Y", "off", "-qO-", url]))?.trim().to_owned())
 }
 
-/// Asks until the pod of each node has answered. No call may fail.
+/// Sends requests until the pod of each node has answered. No call may fail.
 fn all_answer(mut ask: impl FnMut() -> Result<String>) -> Result<()> {
     let mut heard = BTreeSet::new();
     for _ in 0..200 {
@@ -324,7 +324,7 @@ fn all_answer(mut ask: impl FnMut() -> Result<String>) -> Result<()> {
     anyhow::bail!("only {heard:?} answered")
 }
 
-/// For questions that cost a kubectl each, and would take the processors from the cluster.
+/// Slow polling, for checks that each run kubectl and would take CPU time from the cluster.
 fn patiently<T>(what: &str, mut ask: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     until(what, 150, || {
         let answer = ask();

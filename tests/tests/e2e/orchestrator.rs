@@ -12,13 +12,13 @@ fn wrote(cluster: &Cluster) -> Result<usize> {
 }
 
 fn goes_on(cluster: &Cluster, what: &str) -> Result<()> {
-    // What died may be what serves the log: then the count comes later.
+    // The killed process may be the one that serves logs, so the count can be delayed.
     let before = until("the log", 60, || Ok(wrote(cluster).ok()))?;
     until(&format!("20 writes after {what}"), 90, || Ok(wrote(cluster).ok().filter(|now| *now >= before + 20)))?;
     wrote(cluster).map(|_| ())
 }
 
-/// No part of the cluster is between the pod and its data but the OSDs and the attach daemon, and these come back.
+/// Only the OSDs and the attach daemon are in the pod's data path, and they are restarted.
 #[test]
 fn every_part_dies_once_and_the_pod_sees_no_error() -> Result<()> {
     let mut cluster = Cluster::up(UpOptions { without_kubectl: true, ..UpOptions::default() })?;
@@ -37,7 +37,7 @@ fn every_part_dies_once_and_the_pod_sees_no_error() -> Result<()> {
     cluster.reset()
 }
 
-/// Stopped and started again: the claim is still bound, the pod runs again, what it wrote is there.
+/// After a stop and a start, the claim is still bound, the pod runs again, and its data is intact.
 #[test]
 fn down_and_up_keeps_pods_and_their_data() -> Result<()> {
     let mut cluster = Cluster::up(UpOptions { without_kubectl: true, ..UpOptions::default() })?;
@@ -60,7 +60,7 @@ fn down_and_up_keeps_pods_and_their_data() -> Result<()> {
     cluster.reset()
 }
 
-/// A StorageClass that names xfs: the pod gets it, and the next pod finds what the first one wrote.
+/// A StorageClass with xfs gives the pod an xfs filesystem, and the next pod finds the first one's data.
 #[test]
 fn a_class_of_xfs_gives_pods_xfs() -> Result<()> {
     let mut cluster = Cluster::up(UpOptions { without_kubectl: true, ..UpOptions::default() })?;

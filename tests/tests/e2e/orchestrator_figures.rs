@@ -22,7 +22,7 @@ const BURST: usize = 100;
 const OBJECTS: usize = 10_000;
 const WRITERS: usize = 64;
 const WATCHERS: usize = 1000;
-/// A watch that is silent for so long has lost what it is waited for.
+/// Timeout for the next event of a watch.
 const SILENCE: Duration = Duration::from_secs(60);
 
 #[test]
@@ -174,7 +174,7 @@ impl Watch {
         Ok(serde_json::from_str::<Value>(&line)?["object"].take())
     }
 
-    /// Until each of them was seen in this phase.
+    /// Waits until each object was seen in this phase.
     async fn until(&mut self, phase: &str, mut names: BTreeSet<String>) -> Result<()> {
         while !names.is_empty() {
             let object = self.next().await.with_context(|| format!("not {phase}: {names:?}"))?;

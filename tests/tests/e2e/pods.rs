@@ -131,7 +131,7 @@ fn the_kernel_holds_a_container_to_its_limits(cluster: &Cluster) -> Result<()> {
     says(cluster, "logs greedy", "33554432\n50000")
 }
 
-/// The pods' cgroup gets a limit, as an administrator gives it one who keeps memory for the machine. Its file.
+/// Limits the pods' cgroup, as an administrator does to reserve memory for the host. Returns the limit's file.
 fn make_the_node_short(cluster: &Cluster) -> Result<PathBuf> {
     let agent = fs::read_to_string(format!("/proc/{}/cmdline", cluster.pid("agent")?.context("no agent")?))?;
     let cgroup = agent.split('\0').skip_while(|word| *word != "--cgroup-parent").nth(1).context("no cgroup")?;

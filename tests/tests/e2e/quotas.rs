@@ -47,7 +47,7 @@ fn a_namespace_keeps_to_its_budget() -> Result<()> {
     let given = capture(&mut team(&cluster, &["get", "pod", "first", "-o", resources]))?;
     ensure!(given == "64Mi Burstable", "{given}");
 
-    // Two places are left, and six come at once.
+    // The quota has space for two more pods, and six are created at once.
     let mut coming = Vec::new();
     for name in ["a", "b", "c", "d", "e", "f"] {
         coming.push(start(&cluster, name).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
@@ -71,7 +71,7 @@ fn a_namespace_keeps_to_its_budget() -> Result<()> {
     until("a free place", 20, || Ok((used(&cluster, "pods")? == "2").then_some(())))?;
     run(&mut start(&cluster, "late"))?;
 
-    // A claim pays when it grows, too.
+    // Expanding a claim counts against the quota too.
     run(&mut team(&cluster, &["apply", "-f", "examples/claim.yaml"]))?;
     let bound = ["wait", "pvc/data", "--for=jsonpath={.status.phase}=Bound", "--timeout=60s"];
     run(&mut team(&cluster, &bound))?;
@@ -95,7 +95,7 @@ fn names_are_its_own_and_go_with_it(cluster: &Cluster) -> Result<()> {
     run(&mut team(cluster, &["patch", "configmap", "settings", "-p", r#"{"data": {"COLOUR": "red"}}"#]))?;
     run(&mut cluster.kube(&apply))?;
     run(&mut team(cluster, &["delete", "pods", "--all", "--now"]))?;
-    until("room for the pod", 20, || Ok((used(cluster, "pods")? == "0").then_some(())))?;
+    until("the quota to be freed", 20, || Ok((used(cluster, "pods")? == "0").then_some(())))?;
     run(team(cluster, &apply).args(["-l", "tier in (back)"]))?;
     run(&mut cluster.kube(&["wait", "pods", "-A", "-l", "tier=back", "--for=condition=Ready", "--timeout=60s"]))?;
     let told = ["exec", "configured", "--", "sh", "-c", "echo $COLOUR; cat /secret/password"];

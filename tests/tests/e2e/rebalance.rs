@@ -6,7 +6,7 @@ use std::process::Stdio;
 use anyhow::{Context, Result};
 use cairn_tests::{Cluster, Copying, UpOptions, beside_a_client, capture, nbd, nbdcopy, noise, output, run, until};
 
-/// Its exit code, and what it says went wrong.
+/// Runs a command, and returns its exit code and error output.
 fn refused(cluster: &Cluster, args: &[&str]) -> Result<(Option<i32>, String)> {
     let output = output(&mut cluster.cairn(args))?;
     Ok((output.status.code(), String::from_utf8_lossy(&output.stderr).trim().to_owned()))
@@ -18,7 +18,7 @@ fn degraded(cluster: &Cluster) -> Result<u64> {
     Ok(pools.as_array().into_iter().flatten().filter_map(|pool| pool["degraded_pgs"].as_u64()).sum())
 }
 
-/// Moves of groups that are not over.
+/// The number of PG moves in progress.
 fn moves_under_way(cluster: &Cluster) -> Result<usize> {
     let moves = cluster.cairn_json(&["osd", "moves"])?;
     moves["moves"].as_array().map(Vec::len).context("no moves")
@@ -33,7 +33,7 @@ fn osds_are_drained_removed_and_replaced_while_a_client_writes() -> Result<()> {
     run(&mut cluster.cairn(&["volume", "create", "v", "--size", "64Mi"]))?;
     let uri = nbd(&cluster, "v")?;
 
-    // The balancer may have begun to even out what the OSDs got as they came, and would go on.
+    // The balancer may have started to even out the initial placement, and would continue.
     run(&mut cluster.cairn(&["osd", "set", "nobalance"]))?;
     until("nothing to move", 60, || Ok((moves_under_way(&cluster)? == 0).then_some(())))?;
     let plan = cluster.cairn_json(&["osd", "drain", "0", "--dry-run"])?;
@@ -57,7 +57,7 @@ fn osds_are_drained_removed_and_replaced_while_a_client_writes() -> Result<()> {
     copy.finish()?;
     run(&mut cluster.cairn(&["osd", "remove", "0"]))?;
 
-    // The fifth takes the place of the second; then three are left for three copies, and none may go.
+    // The fifth OSD replaces the second. Three then remain for three copies, so none may be removed.
     beside_a_client(&cluster, "data moves", || {
         run(&mut cluster.cairn(&["osd", "drain", "4", "--wait", "--timeout", "240"]))?;
         run(&mut cluster.cairn(&["osd", "replace", "1", "--with", "4", "--wait", "--timeout", "240"]))
@@ -78,7 +78,7 @@ fn osds_are_drained_removed_and_replaced_while_a_client_writes() -> Result<()> {
     cluster.reset()
 }
 
-/// The groups of every pool, and how many there are to be.
+/// The current and target number of PGs of every pool.
 fn groups(cluster: &Cluster) -> Result<Vec<(u64, u64)>> {
     let pools = cluster.cairn_json(&["pool", "ls"])?;
     let of = |pool: &serde_json::Value| Some((pool["pg_count"].as_u64()?, pool["pg_target"].as_u64()?));
@@ -108,7 +108,7 @@ fn placement_groups_split_while_a_client_writes() -> Result<()> {
     assert!(words.contains(&format!("{} more placement groups come", wanted - before)), "{words}");
     assert_eq!(groups(&cluster)?, [(before, before)], "nothing was changed");
     run(&mut cluster.cairn(&["pool", "set", "default", "--pgs", &pgs]))?;
-    // The same bytes again and again, until all have split.
+    // Rewrite the same data until all PGs have split.
     until("all groups to split", 120, || {
         nbdcopy(&written.to_string_lossy(), &uri)?;
         Ok((groups(&cluster)? == [(wanted, wanted)]).then_some(()))

@@ -8,7 +8,7 @@ use cairn_tests::{Cluster, Copying, UpOptions, capture, nbd, nbdcopy, noise, out
 
 const MIB: usize = 1 << 20;
 
-/// All of the volume is in this pool.
+/// Checks that the whole volume is in this pool.
 fn arrived(cluster: &Cluster, pool: &str) -> Result<Option<()>> {
     let info = cluster.cairn_json(&["volume", "info", "v"])?;
     Ok((info["pool"] == pool && info["moves_to"].is_null()).then_some(()))
@@ -37,7 +37,7 @@ fn a_volume_goes_to_another_pool_while_it_is_written() -> Result<()> {
     let dry = capture(&mut cluster.cairn(&[&to("other")[..], &["--dry-run"]].concat()))?;
     ensure!(dry.contains("would copy 48 MiB of volume v from pool default to pool other"), "{dry}");
 
-    // Each block is written once: a copy that came over it would be seen.
+    // Each block is written once, so an overwrite by the copy would be detected.
     let before = cluster.cairn_json(&["volume", "info", "v"])?;
     let writing = Copying::start(&second, &uri)?;
     run(&mut cluster.cairn(&[&to("other")[..], &["--wait"]].concat()))?;
@@ -65,7 +65,7 @@ fn a_volume_goes_to_another_pool_while_it_is_written() -> Result<()> {
     ensure!(arrived(&cluster, "other")?.is_some(), "it is somewhere else");
     same(&nbd(&cluster, "v")?)?;
 
-    // With the volume all of it goes, wherever it ever lay.
+    // Deleting the volume frees its data in every pool that it has been in.
     run(&mut cluster.cairn(&["volume", "detach", "v"]))?;
     run(&mut cluster.cairn(&["volume", "rm", "v"]))?;
     until("no object left", 60, || {

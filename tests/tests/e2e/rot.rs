@@ -12,14 +12,14 @@ use cairn_tests::{Cluster, UpOptions, nbd, nbdcopy, noise, run, until};
 
 const BLOCK: u64 = 4096;
 
-/// What becomes of a process in whose files something rotted.
+/// The outcome for a process whose files were corrupted.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
     Heals,
     IsReplaced,
 }
 
-/// Every byte of one block becomes another one.
+/// Changes every byte of one block.
 fn rot(file: &Path, at: u64) -> Result<()> {
     let file = OpenOptions::new().read(true).write(true).open(file).context("cannot open what is to rot")?;
     let len = (file.metadata()?.len() - at).min(BLOCK);
@@ -34,7 +34,7 @@ fn rot(file: &Path, at: u64) -> Result<()> {
 fn kinds(dir: &Path, found: &mut BTreeMap<String, PathBuf>) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
-        // Some go while they are listed.
+        // Files may be deleted while they are listed.
         let Ok(metadata) = path.metadata() else { continue };
         if metadata.is_dir() {
             kinds(&path, found)?;
@@ -51,7 +51,7 @@ fn kinds(dir: &Path, found: &mut BTreeMap<String, PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// What the log of a process says since it had this many bytes.
+/// A process's log from this byte offset on.
 fn said(cluster: &Cluster, role: &str, since: usize) -> Result<String> {
     let log = std::fs::read(cluster.dir().join(format!("log/{role}.log")))?;
     Ok(String::from_utf8_lossy(log.get(since..).unwrap_or_default()).into_owned())
@@ -61,7 +61,7 @@ fn members(cluster: &Cluster) -> Result<Vec<serde_json::Value>> {
     cluster.cairn_json(&["meta", "ls"])?.as_array().cloned().context("no list of members")
 }
 
-/// A member that votes, is there and does not lead.
+/// Picks a running voter that is not the leader.
 fn follower(cluster: &Cluster) -> Result<u64> {
     until("three members that are there", 60, || {
         let Ok(members) = members(cluster) else { return Ok(None) };
@@ -71,7 +71,7 @@ fn follower(cluster: &Cluster) -> Result<u64> {
     })
 }
 
-/// Ends a process, which is started again, and waits for what becomes of it.
+/// Kills a process, and waits for the outcome of its restart.
 fn end_of(cluster: &Cluster, role: &str, is_well: impl Fn() -> Result<bool>) -> Result<End> {
     let since = said(cluster, role, 0)?.len();
     let killed = cluster.kill(role)?;
@@ -89,7 +89,7 @@ fn end_of(cluster: &Cluster, role: &str, is_well: impl Fn() -> Result<bool>) -> 
     })
 }
 
-/// What was written is what is read.
+/// Checks that the volume still has the data that was written.
 fn holds(cluster: &Cluster, written: &Path) -> Result<()> {
     let read = written.with_extension("read");
     nbdcopy(&nbd(cluster, "v")?, &read.to_string_lossy())?;
@@ -132,7 +132,7 @@ fn rot_members(cluster: &Cluster, written: &Path) -> Result<()> {
         let id = follower(cluster)?;
         let (role, mut files) = (format!("meta-{id}"), BTreeMap::new());
         kinds(&cluster.dir().join(&role), &mut files)?;
-        // A new member has not every file yet.
+        // A new member does not have every file yet.
         let Some(file) = files.get(&kind) else { continue };
         rot(file, file.metadata()?.len() / 2 / BLOCK * BLOCK)?;
         let is_back = || Ok(members(cluster)?.iter().any(|m| m["id"] == id && m["reachable"] == true));
@@ -147,8 +147,8 @@ fn rot_members(cluster: &Cluster, written: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Where the superblocks lie in the file of an OSD, and the newest record of its log. What rots in its index and in data is for
-/// `store` and `scrub.rs` to find.
+/// The offsets of the superblocks and of the newest log record in an OSD's file. Corruption of the index and of data is
+/// tested by `store` and `scrub.rs`.
 fn places(device: &Path) -> Result<BTreeMap<&'static str, u64>> {
     let file = File::open(device)?;
     let mut places = BTreeMap::from([("superblock A", 0), ("superblock B", 64 << 10)]);
@@ -164,13 +164,13 @@ fn places(device: &Path) -> Result<BTreeMap<&'static str, u64>> {
     Ok(places)
 }
 
-/// Every copy is well again.
+/// Checks that every copy is healthy again.
 fn healthy(cluster: &Cluster) -> Result<()> {
     let status = || Ok(cluster.cairn_json(&["health"]).ok().filter(|health| health["status"] == "OK"));
     until("the cluster to be healthy", 120, status).map(|_| ())
 }
 
-/// The process of an OSD, which got its number as it came.
+/// The process of an OSD. OSDs are numbered in the order in which they registered.
 fn role_of(cluster: &Cluster, osd: usize) -> Result<String> {
     let osds = cluster.cairn_json(&["osd", "ls"])?;
     let one = osds.as_array().and_then(|osds| osds.iter().find(|one| one["id"] == osd));

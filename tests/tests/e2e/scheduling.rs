@@ -38,7 +38,7 @@ fn runs(cluster: &Cluster, pod: &str) -> Result<()> {
     kubectl(cluster, &format!("wait --for=condition=ready pod/{pod} --timeout=60s")).map(drop)
 }
 
-/// What events with this reason say, each with its pod.
+/// The messages of events with this reason, each with its pod.
 fn said(cluster: &Cluster, reason: &str) -> Result<Vec<(String, String)>> {
     let events: Value = serde_json::from_str(&kubectl(cluster, "get events -o json")?)?;
     let with_reason = events["items"].as_array().into_iter().flatten().filter(|event| event["reason"] == reason);

@@ -19,7 +19,7 @@ fn device(cluster: &Cluster, osd: usize) -> PathBuf {
     cluster.dir().join(format!("osd-{osd}.img"))
 }
 
-/// Where the volume's blocks lie in an OSD's file: number of the block, byte of the file.
+/// Locates the volume's blocks in an OSD's file, as (block number, file offset).
 fn places(device: &Path, content: &[u8]) -> Result<BTreeMap<usize, u64>> {
     let wanted: BTreeMap<&[u8], usize> =
         content.chunks(BLOCK).enumerate().map(|(number, block)| (&block[..16], number)).collect();
@@ -40,7 +40,7 @@ fn places(device: &Path, content: &[u8]) -> Result<BTreeMap<usize, u64>> {
     Ok(places)
 }
 
-/// Flips a bit of every `step`th block, beginning with the one of this number; how many.
+/// Flips a bit in every `step`th block, starting from the given one. Returns the number of blocks changed.
 fn flip(device: &Path, places: &BTreeMap<usize, u64>, first: usize, step: usize) -> Result<u64> {
     let file = OpenOptions::new().read(true).write(true).open(device)?;
     let mut flipped = 0;
@@ -109,7 +109,7 @@ fn flipped_bits_are_found_and_repaired_while_osds_run_and_die() -> Result<()> {
     nbdcopy(&nbd(&cluster, "v")?, &read.to_string_lossy())?;
     assert!(std::fs::read(&read)? == content, "what was written is what is read");
 
-    // An OSD dies in the middle, and comes back with its own rot: after it nothing is left.
+    // An OSD is killed during the scrub, and returns with corruption of its own. None remains afterwards.
     flip(&devices[1], &places[1], 2, 5)?;
     run(&mut cluster.cairn(&["pool", "scrub", "default", "--deep"]))?;
     cluster.kill("osd-1")?;
@@ -134,7 +134,7 @@ fn flipped_bits_are_found_and_repaired_while_osds_run_and_die() -> Result<()> {
     nbdcopy(&nbd(&cluster, "v")?, &read.to_string_lossy())?;
     assert!(std::fs::read(&read)? == content, "a reader notices nothing");
 
-    // No good copy anywhere, of a block that nothing has touched before: that is said, and nothing is made up.
+    // Corrupt every copy of a so far untouched block. The damage is reported, and no data is invented.
     for (device, places) in devices.iter().zip(&places) {
         assert_eq!(flip(device, places, 4325, all)?, 1);
     }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, find_program, run, until};
 use serde_json::Value;
 
-/// What a web server says to the node itself.
+/// Fetches a page from the node itself.
 fn page(address: &str) -> Result<String> {
     let address: SocketAddr = address.parse()?;
     let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(3))?;
@@ -21,7 +21,7 @@ fn page(address: &str) -> Result<String> {
     Ok(answer.lines().last().unwrap_or_default().to_owned())
 }
 
-/// What a web server says to a pod.
+/// Fetches a page from inside a pod.
 fn page_in(cluster: &Cluster, pod: &str, url: &str) -> Result<String> {
     Ok(capture(&mut cluster.kube(&["exec", pod, "--", "wget", "-q", "-O", "-", url]))?.trim().to_owned())
 }
@@ -59,13 +59,13 @@ fn callers_find_services_by_address_name_and_port() -> Result<()> {
     run(&mut cluster.kube(&pods))?;
     let both = ["hello-1", "hello-2"];
 
-    // From a pod, which is one of those who answer, and from the node.
+    // From a pod that is itself a backend, and from the node.
     until("the Service's name", 10, || page_in(&cluster, "hello-1", "http://hello/").map(Some))?;
     answered_by(&both, || page_in(&cluster, "hello-1", "http://hello/"))?;
     answered_by(&both, || page_in(&cluster, "db-0", "http://hello.default.svc.cluster.local/"))?;
     let address = format!("{}:80", spec(&cluster, "hello")?["clusterIP"].as_str().context("no address")?);
     answered_by(&both, || page(&address))?;
-    // Pods have names of their own, and names may have others.
+    // Pods have their own DNS names, and names can be aliases.
     for url in ["http://db:8080/", "http://db-0.db:8080/", "http://alias:8080/"] {
         let told = until(url, 10, || page_in(&cluster, "hello-1", url).map(Some))?;
         ensure!(told == "db-0", "{url}: {told}");
@@ -78,7 +78,7 @@ fn callers_find_services_by_address_name_and_port() -> Result<()> {
     until("the node's port", 10, || page(&local).map(Some))?;
     answered_by(&both, || page(&local))?;
 
-    // Who is gone is not asked any more, and without anybody the call is refused, not lost.
+    // A deleted backend gets no more calls. With no backends, calls are refused instead of timing out.
     run(&mut cluster.kube(&["delete", "pod", "hello-2"]))?;
     until("ten answers of the one who is left", 20, || {
         let all: Vec<String> = (0..10).map(|_| page(&address)).collect::<Result<_>>()?;
@@ -98,7 +98,7 @@ fn callers_find_services_by_address_name_and_port() -> Result<()> {
 
     no_request_fails_in_a_rolling_update(&cluster)?;
 
-    // The table of rules has the name of the pods' bridge, which has the API server's port in it.
+    // The rule table is named after the pods' bridge, whose name contains the API server's port.
     let kubeconfig = std::fs::read_to_string(cluster.dir().join("kubeconfig"))?;
     let port = kubeconfig.split("https://127.0.0.1:").nth(1).context("no address in the kubeconfig")?;
     let port: String = port.chars().take_while(char::is_ascii_digit).collect();

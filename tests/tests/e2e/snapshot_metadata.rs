@@ -37,7 +37,7 @@ impl Message for csi::GetMetadataDeltaResponse {
     }
 }
 
-/// A stream as it came, held against the rules of the specification.
+/// A received stream, checked against the rules of the specification.
 #[derive(Debug, Default)]
 struct Answer {
     capacity: u64,
@@ -45,7 +45,7 @@ struct Answer {
     ranges: Vec<(u64, u64)>,
     /// Ranges of each message.
     pages: Vec<usize>,
-    /// How it ended, if not well.
+    /// The error that ended the stream, if any.
     error: Option<Status>,
 }
 
@@ -89,7 +89,7 @@ impl Bench {
             async move { tokio::net::UnixStream::connect(socket).await.map(hyper_util::rt::TokioIo::new) }
         });
         let runtime = Runtime::new()?;
-        // What a caller has not taken waits at the driver, and not half way.
+        // Messages that the caller has not read must wait in the driver, not in transport buffers.
         let endpoint = Endpoint::from_static("http://csi.invalid").initial_stream_window_size(65_535);
         let channel = runtime.block_on(endpoint.connect_with_connector(connect))?;
         let metadata = SnapshotMetadataClient::new(channel);
@@ -100,7 +100,7 @@ impl Bench {
         run(&mut self.cluster.cairn(args))
     }
 
-    /// Takes a snapshot; its handle.
+    /// Takes a snapshot and returns its handle.
     fn snapshot(&self, volume: &str, name: &str) -> Result<String> {
         self.run(&["snapshot", "create", name, "--volume", volume])?;
         let info = self.cluster.cairn_json(&["snapshot", "info", name])?;
@@ -113,7 +113,7 @@ impl Bench {
         Ok(Disk { file, rng: Rng::new(7) })
     }
 
-    /// What is read of a snapshot, by an export.
+    /// Reads a snapshot's content through an export.
     fn content(&self, volume: &str, snapshot: &str) -> Result<Vec<u8>> {
         let file = self.folder.path().join("content").to_string_lossy().into_owned();
         self.run(&["volume", "export", volume, &file, "--snapshot", snapshot])?;
@@ -155,7 +155,7 @@ impl Bench {
         Ok(self.runtime.block_on(call)?.into_inner())
     }
 
-    /// Everything that is left of a stream.
+    /// Reads the rest of a stream.
     fn rest(&self, mut stream: Streaming<impl Message>, mut answer: Answer) -> Result<Answer> {
         loop {
             match self.runtime.block_on(stream.message()) {
@@ -203,7 +203,7 @@ impl Disk {
         Ok((first..first + count).collect())
     }
 
-    /// Everything is on the OSDs: what the kernel still had belongs to this side of a snapshot.
+    /// Flushes to the OSDs, so that data in the kernel's cache is written before the next snapshot.
     fn sync(&self) -> Result<()> {
         self.file.sync_all().context("cannot sync")
     }
@@ -225,7 +225,7 @@ fn different(base: &[u8], target: &[u8]) -> Blocks {
     blocks.filter(|at| block(base, *at) != block(target, *at)).collect()
 }
 
-/// Equal, or where not.
+/// Compares two sets of blocks, and reports where they differ.
 fn same(what: &str, found: &Blocks, expected: &Blocks) -> Result<()> {
     let missing = expected.difference(found).take(5).collect::<Vec<_>>();
     let more = found.difference(expected).take(5).collect::<Vec<_>>();
@@ -292,7 +292,7 @@ fn what_is_told_of_snapshots_is_what_was_written() -> Result<()> {
     same("allocated later, and what is read", &allocated.blocks(), &filled(&second))?;
     ensure!(allocated.blocks().is_disjoint(&given_back), "what was given back is not allocated");
 
-    // With an OSD less than there were.
+    // With one OSD down.
     bench.cluster.kill("osd-1")?;
     let delta = bench.delta(&one, &two)?;
     ensure!(delta.capacity == 128 * MIB, "that of the target: {}", delta.capacity);
@@ -345,7 +345,7 @@ fn refusals(bench: &Bench, one: &str, two: &str) -> Result<()> {
 fn clones(bench: &Bench, parent: &[u8]) -> Result<()> {
     bench.run(&["volume", "create", "c", "--from", "one"])?;
     let made = bench.snapshot("c", "made")?;
-    same("a clone that nobody ever attached", &bench.allocated(&made)?.blocks(), &filled(parent))?;
+    same("a clone that was never attached", &bench.allocated(&made)?.blocks(), &filled(parent))?;
     let mut disk = bench.attach("c")?;
     let mut changed = disk.write(3, 1)?;
     changed.extend(disk.write(40 * PER_MIB, 2)?);
@@ -360,7 +360,7 @@ fn clones(bench: &Bench, parent: &[u8]) -> Result<()> {
     let one = bench.cluster.cairn_json(&["snapshot", "info", "one"])?["id"].to_string();
     refused(bench.open_delta((&one, &used), 0, 0), Code::InvalidArgument, "only two of the same volume")?;
 
-    // Free of its parent, what it took over and then gave back has changed.
+    // After flattening, inherited blocks that are then discarded count as changed.
     drop(disk);
     bench.run(&["volume", "detach", "c"])?;
     bench.run(&["volume", "flatten", "c"])?;
@@ -384,15 +384,15 @@ fn a_stream_waits_for_its_caller_goes_on_elsewhere_and_never_ends_short() -> Res
     let mut bench = Bench::new()?;
     bench.run(&["volume", "create", "v", "--size", "1Gi"])?;
     let base = bench.snapshot("v", "base")?;
-    // So many ranges in the first 64 MiB that they do not fit between the driver and a caller who takes none, and some in
-    // what is looked at only when those are taken.
+    // More ranges in the first 64 MiB than fit in the buffers to a caller that reads none, and some in a region that the
+    // driver scans only after those were read.
     let mut disk = bench.attach("v")?;
     write_sparsely(&mut disk)?;
     let target = bench.snapshot("v", "target")?;
     let whole = bench.allocated(&target)?;
     ensure!(whole.ranges.len() == 8001 && whole.pages == [4096, 3905], "{:?}", whole.pages);
     let most = bench.rest(bench.open_allocated(&target, 0, i32::MAX)?, Answer::default())?;
-    ensure!(most.pages == whole.pages, "no page is longer, whoever asks: {:?}", most.pages);
+    ensure!(most.pages == whole.pages, "the page size is capped for every request: {:?}", most.pages);
 
     // A client that disconnects midway can resume where it stopped.
     let mut stream = bench.open_delta((&base, &target), 0, 100)?;
@@ -406,7 +406,7 @@ fn a_stream_waits_for_its_caller_goes_on_elsewhere_and_never_ends_short() -> Res
     let all = bench.rest(bench.open_delta((&base, &target), next, 100)?, begun)?;
     ensure!(all.ranges == whole.ranges && all.error.is_none(), "{:?}", all.error);
 
-    // A caller who waits is waited for: what is far behind has not been looked at when a snapshot goes.
+    // The driver waits for a slow caller, so it has not scanned the far end when the snapshot is deleted.
     deleted_on_the_way(&bench, bench.open_delta((&base, &target), 0, 1)?, "base")?;
     write_sparsely(&mut disk)?;
     bench.snapshot("v", "later")?;
@@ -415,7 +415,7 @@ fn a_stream_waits_for_its_caller_goes_on_elsewhere_and_never_ends_short() -> Res
     bench.cluster.reset()
 }
 
-/// 8001 blocks that do not touch: 8000 at the beginning, one near the end.
+/// 8001 non-adjacent blocks: 8000 at the beginning, and one near the end.
 fn write_sparsely(disk: &mut Disk) -> Result<()> {
     for at in 0..8000 {
         disk.write(at * 2, 1)?;
@@ -424,7 +424,7 @@ fn write_sparsely(disk: &mut Disk) -> Result<()> {
     disk.sync()
 }
 
-/// Takes one message, deletes a snapshot, and takes what is left.
+/// Reads one message, deletes a snapshot, and reads the rest.
 fn deleted_on_the_way(bench: &Bench, mut stream: Streaming<impl Message>, snapshot: &str) -> Result<()> {
     let mut answer = Answer::default();
     answer.take(bench.runtime.block_on(stream.message())?.context("there is a message")?)?;

@@ -23,7 +23,7 @@ fn stored(cluster: &Cluster) -> Result<u64> {
     cluster.cairn_json(&["status"])?["usage"]["used"].as_u64().context("the status says nothing of use")
 }
 
-/// Gives back one object and the blocks at both sides of a border, on the device and in what it should hold.
+/// Discards one object and the blocks on both sides of an object boundary, on the device and in the expected content.
 fn discard(device: &str, content: &mut [u8]) -> Result<()> {
     let device = OpenOptions::new().read(true).write(true).open(device)?;
     for (offset, len) in [(OBJECT, OBJECT), (4 * OBJECT - 8192, 16384)] {
@@ -64,7 +64,7 @@ fn a_clone_of_a_snapshot_outlives_its_source() -> Result<()> {
     };
     same("v", "second")?;
     same("c", "first")?;
-    // Another one gives blocks back, and grows past its source's end: there are zeros in both places, and nowhere else.
+    // Another clone discards blocks and grows past its source's end. Exactly those ranges read as zeros.
     run(&mut cluster.cairn(&["volume", "create", "grown", "--from", "s"]))?;
     let mut content = std::fs::read(file("first"))?;
     discard(capture(&mut cluster.cairn(&["volume", "attach", "grown"]))?.trim(), &mut content)?;
@@ -75,7 +75,7 @@ fn a_clone_of_a_snapshot_outlives_its_source() -> Result<()> {
     ensure!(std::fs::metadata(file("read"))?.len() == 64 << 20, "it has grown");
     run(&mut cluster.cairn(&["volume", "detach", "grown"]))?;
     run(&mut cluster.cairn(&["volume", "rm", "grown"]))?;
-    // The source goes: volume first, then snapshot.
+    // Delete the source: first the volume, then the snapshot.
     run(&mut cluster.cairn(&["volume", "detach", "v"]))?;
     run(&mut cluster.cairn(&["volume", "rm", "v"]))?;
     same("c", "first")?;
@@ -103,7 +103,7 @@ fn a_deleted_snapshot_gives_back_what_only_it_held() -> Result<()> {
         nbdcopy(&file(name), &uri)?;
         run(&mut cluster.cairn(&["snapshot", "create", name, "--volume", "v"]))?;
     }
-    // OSDs say now and then how much they store.
+    // OSDs report their usage periodically.
     let layers = 3 * 3 * (48 << 20);
     until("all three layers to be counted", 60, || Ok((stored(&cluster)? >= layers - (16 << 20)).then_some(())))?;
     run(&mut cluster.cairn(&["snapshot", "rm", "two"]))?;
@@ -117,7 +117,7 @@ fn a_deleted_snapshot_gives_back_what_only_it_held() -> Result<()> {
     cluster.reset()
 }
 
-/// Counts in two objects, one after the other, for as long as it is told to.
+/// Writes an increasing counter to two objects in turn, until it is stopped.
 fn count(device: &File, go_on: &AtomicBool) -> Result<u64> {
     let mut block = vec![0; 4096];
     for number in 1_u64.. {
@@ -176,7 +176,7 @@ fn a_snapshot_is_one_moment_across_objects() -> Result<()> {
     cluster.reset()
 }
 
-/// Where an NBD client is told that data lie: first byte, and length.
+/// The data extents that an NBD client sees, as (offset, length).
 fn mapped(uri: &str) -> Result<Vec<(u64, u64)>> {
     let map: Vec<serde_json::Value> = serde_json::from_str(&capture(tool("nbdinfo")?.args(["--map", "--json", uri]))?)?;
     let data = map.iter().filter(|range| range["type"] == 0);

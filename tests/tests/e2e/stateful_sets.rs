@@ -55,14 +55,14 @@ fn pods_keep_their_names_and_volumes_through_everything() -> Result<()> {
     rolled_out(&cluster)?;
     have_started(&cluster, 3, 3)?;
 
-    // Fewer, and more again: the claim was kept, and so was what is in it.
+    // Scale down and up again. The claim and its data were kept.
     run(&mut cluster.kube(&["scale", SET, "--replicas=1"]))?;
     until("counter-1 to be gone", 30, || Ok(cluster.object("pod", "counter-1")?.is_none().then_some(())))?;
     run(&mut cluster.kube(&["scale", SET, "--replicas=2", "--current-replicas=1"]))?;
     rolled_out(&cluster)?;
     has_started(&cluster, "counter-1", 4)?;
 
-    // What could not work is refused in words.
+    // An invalid spec is refused with an error message.
     let refused = cluster.kube(&["patch", SET, "-p", r#"{"spec":{"serviceName":"other"}}"#]).output()?;
     let said = String::from_utf8_lossy(&refused.stderr);
     ensure!(said.contains("updates to statefulset spec for fields other than"), "{said}");

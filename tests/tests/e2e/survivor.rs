@@ -10,9 +10,9 @@ use cairn_tests::{Cluster, UpOptions, capture, run, until};
 use serde_json::Value;
 
 const GROUPS: u64 = 16;
-/// Its process here; OSDs are numbered in the order in which they joined.
+/// The role of the OSD to lose. OSD ids are assigned in the order of joining, and may differ from it.
 const ROLE: &str = "osd-1";
-/// What is unanswered for so long is lost.
+/// A request that is pending for this long counts as lost.
 const ANSWERS: Duration = Duration::from_secs(120);
 
 fn pool(cluster: &Cluster) -> Result<Value> {
@@ -21,14 +21,14 @@ fn pool(cluster: &Cluster) -> Result<Value> {
     two.with_context(|| format!("there is no pool `two`: {pools}"))
 }
 
-/// The in-sync OSDs of each group of the pool.
+/// The in-sync OSDs of each PG of the pool.
 fn in_sync(cluster: &Cluster) -> Result<Vec<Vec<u64>>> {
     let pgs = cluster.cairn_json(&["pg", "ls", "--pool", "two"])?;
     let osds = |pg: &Value| pg["in_sync"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
     Ok(pgs.as_array().into_iter().flatten().map(osds).collect())
 }
 
-/// The number of the OSD that a process of this host is.
+/// The id of the OSD that a process of this host runs.
 fn number(cluster: &Cluster, role: &str) -> Result<u64> {
     let osds = cluster.cairn_json(&["osd", "ls"])?;
     let it = |osd: &&Value| osd["addresses"].to_string().contains(&format!("{role}."));
@@ -64,7 +64,7 @@ fn a_survivor_goes_on_without_a_lost_disk_and_serves_when_another_has_joined() -
     let lives: Vec<u32> = others.iter().map(|osd| cluster.kill(&format!("osd-{osd}"))).collect::<Result<_>>()?;
     for (osd, before) in others.into_iter().zip(lives) {
         let role = format!("osd-{osd}");
-        until("another life", 60, || Ok(cluster.pid(&role)?.filter(|pid| *pid != before)))?;
+        until("a restart of the OSD", 60, || Ok(cluster.pid(&role)?.filter(|pid| *pid != before)))?;
     }
     until("the groups without the lost OSD to serve", 60, || {
         Ok((pool(&cluster)?["active_pgs"] == GROUPS - stranded).then_some(()))
@@ -82,7 +82,7 @@ fn a_survivor_goes_on_without_a_lost_disk_and_serves_when_another_has_joined() -
         Ok((pool["active_pgs"] == GROUPS && pool["degraded_pgs"] == 0).then_some(()))
     })?;
     assert!(in_sync(&cluster)?.iter().all(|osds| osds.len() == 2 && !osds.contains(&lost)));
-    until("whoever waited to be answered", 60, || {
+    until("the pending requests to complete", 60, || {
         Ok((history.oldest_in_flight() < Duration::from_secs(2)).then_some(()))
     })?;
     let before = history.requests();

@@ -36,7 +36,7 @@ impl Bench {
         run(&mut self.cairn(args))
     }
 
-    /// What a command that must fail says.
+    /// Runs a command that must fail, and returns its error output.
     fn refused(&self, args: &[&str]) -> Result<String> {
         let output = self.cairn(args).output()?;
         ensure!(!output.status.success(), "{args:?} must be refused");
@@ -71,7 +71,7 @@ fn volumes_leave_and_come_as_files_and_diffs() -> Result<()> {
     let (first, second) = (bench.file("first"), bench.file("second"));
     noise(Path::new(&first), 24, 1)?;
     std::fs::copy(&first, &second)?;
-    // A MiB in the middle is other, and one is zeros.
+    // One MiB in the middle changes, and one becomes zeros.
     let file = File::options().write(true).open(&second)?;
     file.write_all_at(&vec![7; MIB as usize], 3 * MIB)?;
     file.write_all_at(&vec![0; MIB as usize], 9 * MIB)?;
@@ -84,7 +84,7 @@ fn volumes_leave_and_come_as_files_and_diffs() -> Result<()> {
     bench.run(&["snapshot", "create", "two", "--volume", "v"])?;
     let (first, second) = (std::fs::read(&first)?, std::fs::read(&second)?);
 
-    // In use, and as it was; a file has holes where the volume has nothing.
+    // Export the attached volume and its snapshot. The file has holes where the volume is unallocated.
     bench.same(&["v"], &second)?;
     bench.same(&["v", "--snapshot", "one"], &first)?;
     let whole = bench.file("whole");
@@ -99,7 +99,7 @@ fn volumes_leave_and_come_as_files_and_diffs() -> Result<()> {
         "none is left"
     );
 
-    // What changed. nbdcopy writes everything, so that all of it was written since.
+    // Export the changes. nbdcopy writes every block, so all of them count as changed.
     let du = bench.cluster.cairn_json(&["volume", "du", "v"])?;
     let used = du.as_array().context("a list")?.iter().map(|row| row["used"].as_u64().unwrap_or(0) / MIB);
     let used = used.collect::<Vec<_>>();
@@ -115,7 +115,7 @@ fn volumes_leave_and_come_as_files_and_diffs() -> Result<()> {
         "a diff has a direction"
     );
 
-    // The same again elsewhere: everything up to one snapshot, then what came after it.
+    // Recreate it elsewhere: a full diff up to one snapshot, then the incremental diff.
     let (base, next) = (bench.file("base"), bench.file("next"));
     bench.run(&["volume", "export", "v", &base, "--snapshot", "one", "--diff"])?;
     bench.run(&["volume", "export", "v", &next, "--from", "one", "--snapshot", "two"])?;
@@ -123,7 +123,7 @@ fn volumes_leave_and_come_as_files_and_diffs() -> Result<()> {
     bench.run(&["volume", "import", &base, "w", "--snapshot", "w-one"])?;
     bench.same(&["w"], &first)?;
 
-    // One that was cut off closes the volume, until it is brought back or a whole one has come.
+    // A truncated import blocks the volume until it is rolled back or a complete import succeeds.
     let cut = bench.file("cut");
     let stream = std::fs::read(&next)?;
     std::fs::write(&cut, &stream[..stream.len() / 2])?;
@@ -140,7 +140,7 @@ fn volumes_leave_and_come_as_files_and_diffs() -> Result<()> {
     let words = bench.refused(&["volume", "import", &next, "w", "--snapshot", "again"])?;
     ensure!(words.contains("was written since snapshot `one`") && words.contains("--force"), "{words}");
 
-    // Raw, through a pipe, and no volume where it fails.
+    // A raw import through a pipe. A failed one leaves no volume.
     let mut export = bench.cairn(&["volume", "export", "v", "-"]).stdout(Stdio::piped()).spawn()?;
     let pipe = export.stdout.take().context("a pipe")?;
     let imported = bench.cairn(&["volume", "import", "-", "x", "--size", "64Mi"]).stdin(pipe).status()?;
@@ -177,7 +177,7 @@ fn a_volume_goes_back_to_a_snapshot_and_a_clone_becomes_independent() -> Result<
     ensure!(dry.contains("as it was in snapshot one"), "{dry}");
     bench.same(&["v"], &[&second[..], &first[second.len()..]].concat())?;
 
-    // A rollback that is killed half way, which a limit makes slow enough for that, leaves the volume closed.
+    // A rollback that is killed midway leaves the volume blocked. An I/O limit makes it slow enough to kill.
     bench.run(&["volume", "set", "v", "--bandwidth", "2Mi"])?;
     let requests = || bench.cluster.counted(["cairn_osd_requests_total{", "write"]);
     let before = requests()?;
@@ -226,7 +226,7 @@ fn a_clone_is_flattened_while_it_is_written_and_goes_on_without_its_source() -> 
     bench.run(&["volume", "create", "c", "--from", "one"])?;
     let uri = nbd(&bench.cluster, "c")?;
     let before = bench.cluster.cairn_json(&["volume", "info", "c"])?;
-    // Each block is written once: a copy that came over it would be seen.
+    // Each block is written once, so an overwrite by the copy would be detected.
     let writing = Copying::start(&second, &uri)?;
     let began = Instant::now();
     bench.run(&["volume", "flatten", "c"])?;
@@ -236,7 +236,7 @@ fn a_clone_is_flattened_while_it_is_written_and_goes_on_without_its_source() -> 
     ensure!(info["parent_snapshot"].is_null(), "{info}");
     ensure!(info["attachments"] == before["attachments"], "it stayed attached: {before}, {info}");
 
-    // The source goes, and the session that read it goes on.
+    // The source is deleted, and the session that read from it continues.
     bench.run(&["volume", "detach", "v"])?;
     bench.run(&["volume", "rm", "v"])?;
     bench.run(&["snapshot", "rm", "one"])?;

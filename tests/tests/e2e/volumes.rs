@@ -18,10 +18,10 @@ fn fio(folder: &Path, socket: &str, args: &[&str]) -> Result<Command> {
     Ok(command)
 }
 
-/// Of one direction: operations and bytes a second.
+/// IOPS and bytes per second in one direction.
 fn rate(command: &mut Command, direction: &str) -> Result<(f64, f64)> {
     let text = capture(command)?;
-    // Before it stands what fio has to remark.
+    // fio may print warnings before the JSON.
     let start = text.find('{').context("fio wrote no report")?;
     let report: Value = serde_json::from_str(&text[start..]).context("fio's report is not JSON")?;
     let of = &report["jobs"][0][direction];
@@ -48,7 +48,7 @@ fn limits_hold_within_five_percent_and_change_under_fio() -> Result<()> {
     let iops = || rate(&mut fio(&folder, &socket, &timed)?, "write").map(|(iops, _)| iops);
     near("operations", iops()?, 100.0);
     run(&mut cluster.cairn(&["volume", "set", "v", "--iops", "300"]))?;
-    near("operations, changed under the holder", iops()?, 300.0);
+    near("operations, changed while attached", iops()?, 300.0);
     run(&mut cluster.cairn(&["volume", "set", "v", "--iops", "none", "--bandwidth", "4Mi"]))?;
     let large = ["--bs=64k", "--rw=randread", "--time_based", "--runtime=10"];
     let (_, bytes) = rate(&mut fio(&folder, &socket, &large)?, "read")?;
@@ -61,7 +61,7 @@ fn limits_hold_within_five_percent_and_change_under_fio() -> Result<()> {
     let mut limited = limited.stdout(Stdio::null()).spawn().context("cannot start fio")?;
     let before = served(&cluster)?;
     until("the first of them", 30, || Ok((served(&cluster)? >= before + 20.0).then_some(())))?;
-    assert!(limited.try_wait()?.is_none(), "1000 writes at 10 a second are under way");
+    assert!(limited.try_wait()?.is_none(), "1000 writes at 10 a second are still running");
     run(&mut cluster.cairn(&["volume", "set", "v", "--iops", "none"]))?;
     assert!(limited.wait()?.success());
     assert!(begun.elapsed() < Duration::from_secs(30), "the limit was lifted: {:?}", begun.elapsed());
@@ -97,7 +97,7 @@ fn what_is_in_the_trash_comes_back_or_goes_for_good() -> Result<()> {
     let refused = cluster.cairn(&["volume", "create", "e", "--size", "16Mi"]).output()?;
     let words = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && words.contains("may have 4 volumes, and has 4, 2 of them"), "{words}");
-    // What is not healthy ends with a code of its own.
+    // An unhealthy cluster gives a distinct exit code.
     let health = cluster.cairn(&["health"]).output()?;
     let words = String::from_utf8_lossy(&health.stdout).into_owned();
     assert!(words.contains("POOL_NEAR_FULL") && health.status.code() == Some(5), "{words}");
@@ -111,7 +111,7 @@ fn what_is_in_the_trash_comes_back_or_goes_for_good() -> Result<()> {
     cluster.reset()
 }
 
-/// A claim of a class that keeps what is deleted: gone with its data's name, and back under another claim with every byte.
+/// A claim of a class with trash retention is deleted, and its volume is restored under another claim with all its data.
 #[test]
 fn a_claim_deleted_by_mistake_comes_back() -> Result<()> {
     let mut cluster = Cluster::up(UpOptions { without_kubectl: true, ..UpOptions::default() })?;

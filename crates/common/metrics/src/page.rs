@@ -213,7 +213,7 @@ mod tests {
     async fn the_page_is_served_on_a_socket_and_the_socket_goes_with_it() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("metrics.sock");
-        std::fs::write(&path, "left by an earlier life").unwrap();
+        std::fs::write(&path, "left by a previous process").unwrap();
         let (metrics, stop) = (Metrics::new("test"), CancellationToken::new());
         let apples = Counter::<u64>::default();
         metrics.add("apples", "Apples seen", apples.clone());

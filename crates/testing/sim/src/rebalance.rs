@@ -110,7 +110,7 @@ mod tests {
     /// Clients notice a move by a hand-over of the lead at most.
     fn unnoticed(report: &Report, seed: u64) {
         let slowest = report.stats.slowest / MS;
-        assert!(slowest <= 500, "seed {seed}: somebody waited for {slowest} ms");
+        assert!(slowest <= 500, "seed {seed}: a client waited for {slowest} ms");
         assert!(report.stats.sometimes.contains_key("a fill from nothing"), "seed {seed}: nothing moved");
     }
 
@@ -142,7 +142,7 @@ mod tests {
         for seed in 1..=6 {
             let plan = [(3 * SECOND, Move::Copies(4, 4)), (10 * SECOND + seed * 90 * MS, Move::Copies(3, 2))];
             let report = scenario(seed, steady(0), moves(&plan));
-            assert!(report.stats.sometimes.contains_key("a fill from nothing"), "seed {seed}: nobody was filled");
+            assert!(report.stats.sometimes.contains_key("a fill from nothing"), "seed {seed}: no OSD was backfilled");
         }
     }
 

@@ -267,7 +267,7 @@ fn bits_flip_under_load_while_osds_die_and_no_reader_notices() {
             let osd = Pick::Index(rng.below(5) as usize);
             let fault = Fault::Kill { osd, power: rng.chance(500), back: 2 * SECOND, exited: Some(5 * MS) };
             world.bus.at(world.bus.now + rng.between(20 * MS, SECOND), Event::Fault(fault));
-            // One that is under way when the member dies; and one after it came back, before more rots.
+            // One scrub is running when the member dies. Another follows its return, before more blocks rot.
             let outcomes = [world.scrub(true), world.scrub(true)].concat();
             repaired += outcomes.iter().map(|outcome| outcome.repaired).sum::<u64>();
             assert_eq!(world.failure, None, "seed {seed}");
