@@ -1,5 +1,5 @@
-//! Which operations of CSI-Addons this process has. Replication and the rotation of keys are not among them: Cairn has
-//! neither.
+//! The CSI-Addons identity service: lists the operations that this process supports. Cairn has no volume replication and no
+//! key rotation.
 
 use cairn_proto::csi_addons::identity::capability::{
     NetworkFence, ReclaimSpace, Service, Type, VolumeGroup, network_fence, reclaim_space, service, volume_group,
@@ -62,7 +62,7 @@ impl Identity for AddonsService {
         Ok(Response::new(GetCapabilitiesResponse { capabilities }))
     }
 
-    /// As CSI's own probe.
+    /// Behaves like the CSI `Probe`.
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
         Ok(Response::new(ProbeResponse { ready: Some(true) }))
     }

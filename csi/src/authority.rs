@@ -16,7 +16,7 @@ const MAX_FRAME_BYTES: usize = 16_384;
 const HEADERS_FRAME: u8 = 0x1;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
-/// Of `:authority` in HPACK's static table (RFC 7541).
+/// Index of `:authority` in HPACK's static table (RFC 7541).
 const AUTHORITY_INDEX: usize = 1;
 
 /// The connection as the server is to see it. A task copies the bytes until either side closes.

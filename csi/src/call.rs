@@ -1,5 +1,5 @@
-//! What every call has: a request id that ties its log lines to those of the services it asks, and a task of its own,
-//! so that a caller who hangs up does not stop it half way.
+//! Common handling of CSI calls. Each has a request id that links its log lines to those of the services it calls, and runs
+//! in its own task, so that a disconnecting caller does not interrupt it.
 
 use std::time::Duration;
 
@@ -34,8 +34,7 @@ pub(crate) fn timeout<T>(request: &Request<T>) -> Option<Duration> {
     unit.checked_mul(count.parse().ok()?)
 }
 
-/// Runs the body of a call. What it is about (`subject`: a volume's id or name) stands on each of its log lines;
-/// secrets and mount flags never do.
+/// Runs the body of a call. Each of its log lines has `subject`, a volume's id or name. Secrets and mount flags are never logged.
 pub(crate) async fn run<T, F>(
     call: &'static str,
     request_id: &str,

@@ -1,4 +1,4 @@
-//! What a volume is asked to be: a filesystem or a raw device, for one node or several; and whether that can be.
+//! Parses and validates volume capabilities: filesystem or raw block device, and the access mode.
 
 use cairn_proto::csi::VolumeCapability;
 use cairn_proto::csi::volume_capability::AccessType;
@@ -7,46 +7,47 @@ use cairn_types::volume::AttachMode;
 
 use crate::filesystem::Filesystem;
 
-/// A capability that was checked: this driver can honour it.
+/// A validated capability that this driver supports.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Capability {
     pub(crate) access: Access,
     pub(crate) mode: Mode,
 }
 
-/// How the volume shows itself.
+/// The access type: block or mount.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Access {
     /// A device node.
     Block,
-    /// A filesystem, of this kind if the request names one, mounted with these options. They may hold secrets.
-    /// Its files are for this group, if one is named.
+    /// A filesystem, of the given type if the request names one. The mount `flags` may contain secrets. If `group` is set,
+    /// that group owns the files.
     Mount { filesystem: Option<Filesystem>, flags: Vec<String>, group: Option<u32> },
 }
 
-/// A capability that cannot be honoured.
+/// Why a capability is not supported.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CapabilityError {
     #[error("the request has no volume capability")]
     Missing,
-    #[error("the volume capability says neither `block` nor `mount`; say one")]
+    #[error("the volume capability has no access type; set `block` or `mount`")]
     NoAccessType,
     #[error("the volume capability has no access mode; use SINGLE_NODE_WRITER (ReadWriteOnce)")]
     NoAccessMode,
     #[error("the filesystem `{}` is not supported; use ext4, xfs or btrfs", .0.escape_debug())]
     Filesystem(String),
     #[error(
-        "a filesystem cannot be written from several nodes ({0}); use ReadWriteOnce, or volumeMode Block where the application coordinates its writers"
+        "a filesystem cannot be written from several nodes ({0}); use ReadWriteOnce, or volumeMode Block where the \
+         application coordinates its writers"
     )]
     SharedFilesystem(&'static str),
     #[error("the access mode MULTI_NODE_SINGLE_WRITER is not supported; use SINGLE_NODE_WRITER (ReadWriteOnce)")]
     OneOfManyWrites,
-    #[error("the volume mount group is `{}`; write the number of a group", .0.escape_debug())]
+    #[error("the volume mount group is `{}`; use a numeric group id", .0.escape_debug())]
     MountGroup(String),
 }
 
 impl Capability {
-    /// Checks one.
+    /// Validates one capability.
     pub(crate) fn parse(given: Option<&VolumeCapability>) -> Result<Self, CapabilityError> {
         let given = given.ok_or(CapabilityError::Missing)?;
         let mode = given.access_mode.as_ref().map_or(Mode::Unknown, |mode| mode.mode());
@@ -79,7 +80,7 @@ impl Capability {
         given.iter().map(|capability| Self::parse(Some(capability))).collect()
     }
 
-    /// The smallest volume for it, in bytes.
+    /// The minimum volume size for this capability, in bytes.
     pub(crate) fn least(&self) -> u64 {
         match self.access {
             Access::Mount { filesystem, .. } => filesystem.unwrap_or(Filesystem::DEFAULT).least(),
@@ -87,7 +88,7 @@ impl Capability {
         }
     }
 
-    /// How the node must hold the volume.
+    /// The mode in which the node attaches the volume.
     pub(crate) fn attach_mode(&self, read_only: bool) -> AttachMode {
         match self.mode {
             _ if read_only => AttachMode::ReadOnly,
@@ -98,7 +99,7 @@ impl Capability {
     }
 }
 
-/// The number of a group; the greatest means no group to the kernel.
+/// Parses a group id. `u32::MAX` is invalid, because the kernel reads it as "no group".
 fn mount_group(text: &str) -> Result<Option<u32>, CapabilityError> {
     if text.is_empty() {
         return Ok(None);

@@ -1,22 +1,23 @@
-//! From a range of bytes to the size of a volume.
+//! Computes a volume's size from a CSI capacity range.
 
 use cairn_proto::csi::CapacityRange;
 use cairn_types::BLOCK_SIZE;
 
-/// Of a volume that nobody gave a size.
+/// Size in bytes of a volume whose request gives none.
 const DEFAULT: u64 = 1 << 30;
 
-/// A range that no volume can have.
+/// Why a capacity range cannot be satisfied.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CapacityError {
     #[error("a capacity cannot be negative ({0} bytes)")]
     Negative(i64),
-    #[error("at least {required} and at most {limit} bytes are asked for: no volume has that")]
+    #[error("no volume size satisfies the requested range of at least {required} and at most {limit} bytes")]
     Empty { required: u64, limit: u64 },
-    #[error("at most {limit} bytes are asked for, and a volume has at least {least}; raise the limit")]
+    #[error("the capacity limit of {limit} bytes is below the minimum volume size of {least}; raise the limit")]
     TooSmall { limit: u64, least: u64 },
     #[error(
-        "the volume has {size} bytes and cannot shrink to {limit}; make a smaller volume and copy the data, or ask for more"
+        "the volume has {size} bytes and cannot shrink to {limit}; create a smaller volume and copy the data, or \
+         request a larger size"
     )]
     Shrink { size: u64, limit: u64 },
 }
@@ -39,7 +40,7 @@ impl Bounds {
         Ok(Self { required, limit: (limit != 0).then_some(limit) })
     }
 
-    /// The size of a new volume: whole blocks, as little as is asked for, and no less than its use needs.
+    /// The size of a new volume: the smallest number of whole blocks that covers the request and the minimum size.
     pub(crate) fn size(self, least: u64) -> Result<u64, CapacityError> {
         let wanted = match self {
             Self { required: 0, limit } => DEFAULT.min(limit.unwrap_or(DEFAULT)) & !u64::from(BLOCK_SIZE - 1),
@@ -67,7 +68,7 @@ impl Bounds {
         Self { limit: self.limit.map(|limit| if limit >= reported { limit.max(size) } else { limit }), ..self }
     }
 
-    /// The part of a volume's size that the caller is told of.
+    /// The size that is reported to the caller.
     pub(crate) fn capped(self, size: u64) -> u64 {
         self.limit.map_or(size, |limit| limit.min(size))
     }
@@ -77,7 +78,7 @@ impl Bounds {
         if self.required == 0 { self.capped(size) } else { self.required }
     }
 
-    /// Whether an existing volume has what is asked for.
+    /// Whether an existing volume's size is within the bounds.
     pub(crate) fn fits(self, size: u64) -> bool {
         size >= self.required && self.limit.is_none_or(|limit| size <= limit)
     }

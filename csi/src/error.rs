@@ -1,4 +1,4 @@
-//! Everything that can come of a call, and the one table of the gRPC codes that CSI wants for it.
+//! Errors of CSI calls, and their mapping to the gRPC codes that CSI specifies.
 
 use cairn_meta_client::MetaError;
 use cairn_types::NotFinalized;
@@ -44,21 +44,21 @@ pub(crate) enum CsiError {
     ForeignKept { foreign: ForeignHandle, remedy: &'static str },
     #[error(transparent)]
     NotFinalized(NotFinalized),
-    #[error("snapshot `{snapshot}` was taken with group `{group}`, and goes with it; delete the group")]
+    #[error("snapshot `{snapshot}` belongs to snapshot group `{group}` and cannot be deleted alone; delete the group")]
     Grouped { snapshot: String, group: String },
-    #[error("there is no group of snapshots with id `{}`", .0.escape_debug())]
+    #[error("there is no snapshot group with id `{}`", .0.escape_debug())]
     NoGroup(String),
-    #[error("there is no group of volumes with id `{}`", .0.escape_debug())]
+    #[error("there is no volume group with id `{}`", .0.escape_debug())]
     NoVolumeGroup(String),
-    #[error("this process is not the driver's {0} half; ask one that is")]
+    #[error("this process does not run the driver's {0} plugin; call one that does")]
     OtherHalf(&'static str),
-    #[error("snapshot_ids are not those of group `{group}`, which are {}; name all of them", theirs.join(", "))]
+    #[error("snapshot_ids do not match the members of group `{group}`, which are {}; list all of them", theirs.join(", "))]
     NotTheGroup { group: String, theirs: Vec<String> },
-    #[error("there is a volume `{name}` already, and {differs}; choose another name, or ask for the same")]
+    #[error("volume `{name}` already exists, and {differs}; choose another name, or request the same settings")]
     Taken { name: String, differs: String },
     #[error("`{}` is not a page token of this driver; start again without one", .0.escape_debug())]
     PageToken(String),
-    /// The metadata service, in its own words.
+    /// An error from the metadata service, with its message unchanged.
     #[error("{0}")]
     Meta(#[from] MetaError),
     #[error("the metadata service answered without a {0}")]
@@ -86,7 +86,7 @@ impl CsiError {
         }
     }
 
-    /// The code that the specification has for it.
+    /// The gRPC code that the CSI specification prescribes.
     pub(crate) fn code(&self) -> Code {
         match self {
             Self::Missing(_) | Self::LongName { .. } | Self::Parameter(_) | Self::Capability(_) => {
@@ -97,7 +97,7 @@ impl CsiError {
             Self::Pool(PoolError::NoPools | PoolError::Ambiguous { .. }) => Code::FailedPrecondition,
             Self::Pool(_) => Code::InvalidArgument,
             Self::Topology(TopologyError::Key(_)) => Code::InvalidArgument,
-            // The code by which a scheduler tries another node.
+            // With this code the scheduler tries another node.
             Self::Topology(TopologyError::Nowhere { .. }) => Code::ResourceExhausted,
             Self::NoVolume(_) | Self::NoSnapshot(_) | Self::NoGroup(_) | Self::NoVolumeGroup(_) => Code::NotFound,
             Self::Foreign(_) => Code::NotFound,
@@ -105,12 +105,12 @@ impl CsiError {
             Self::OtherHalf(_) => Code::Unimplemented,
             Self::Taken { .. } => Code::AlreadyExists,
             Self::PageToken(_) => Code::Aborted,
-            // There is room, and a pool or a node may have no more: elsewhere it may go.
+            // A quota of a pool or node is reached although space is free, so the request may succeed elsewhere.
             Self::Meta(error) if error.is_quota_exceeded() => Code::ResourceExhausted,
             Self::Meta(error) => match error.code() {
-                // Volumes larger than what is free: the code by which a caller tries elsewhere.
+                // The volume is larger than the free space. With this code the caller tries elsewhere.
                 Code::ResourceExhausted => Code::OutOfRange,
-                // "Aborted" would tell a caller that the same operation is under way; here it shall just ask again.
+                // `Aborted` would mean that the same operation is in progress; here the caller should only retry.
                 Code::Aborted => Code::Unavailable,
                 code => code,
             },

@@ -1,7 +1,6 @@
-//! The filesystems that volumes are given, and what each wants. How they are made, checked and grown is the node half's
-//! business.
+//! The supported filesystem types and their constraints. The node plugin creates, checks and grows them.
 
-/// One that works.
+/// A supported filesystem type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Filesystem {
     Ext4,
@@ -10,10 +9,10 @@ pub(crate) enum Filesystem {
 }
 
 impl Filesystem {
-    /// For whoever asks for none.
+    /// Used when the request names no filesystem.
     pub(crate) const DEFAULT: Self = Self::Ext4;
 
-    /// By the name that StorageClasses, volume capabilities and the kernel have for it.
+    /// Parses the name that StorageClasses, volume capabilities and the kernel use.
     pub(crate) fn named(name: &str) -> Option<Self> {
         [Self::Ext4, Self::Xfs, Self::Btrfs].into_iter().find(|filesystem| filesystem.as_str() == name)
     }
@@ -31,8 +30,7 @@ impl Filesystem {
         }
     }
 
-    /// The smallest volume for it, in bytes: ext4 gets a journal from here on, mkfs.xfs refuses less, and the kernel
-    /// resizes no btrfs to less.
+    /// The minimum volume size, in bytes. Below it ext4 gets no journal, mkfs.xfs fails, and the kernel does not resize btrfs.
     pub(crate) fn least(self) -> u64 {
         match self {
             Self::Ext4 => 8 << 20,

@@ -1,4 +1,4 @@
-//! Who the driver is, and which services it has.
+//! The CSI identity service: the driver's name, version and capabilities.
 
 use cairn_proto::csi::identity_server::Identity;
 use cairn_proto::csi::plugin_capability::{Service, Type, VolumeExpansion, service, volume_expansion};
@@ -34,7 +34,7 @@ impl Identity for IdentityService {
         let growth = VolumeExpansion { r#type: volume_expansion::Type::Online.into() };
         let kinds = [
             service(service::Type::ControllerService),
-            // Only who sees this asks nodes where they stand, and lets `allowedTopologies` name it.
+            // Without this capability Kubernetes ignores node topology and `allowedTopologies`.
             service(service::Type::VolumeAccessibilityConstraints),
             service(service::Type::GroupControllerService),
             service(service::Type::SnapshotMetadataService),
@@ -44,8 +44,7 @@ impl Identity for IdentityService {
         Ok(Response::new(GetPluginCapabilitiesResponse { capabilities }))
     }
 
-    /// Serving is ready. Whether the services behind it answer is for their own probes to say: restarting this
-    /// process would not help them.
+    /// Ready whenever it answers. The services behind it have their own probes, and restarting this process would not help them.
     async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
         Ok(Response::new(ProbeResponse { ready: Some(true) }))
     }

@@ -1,10 +1,11 @@
-//! The CSI driver `csi.cairn.dev`: Identity, Controller, SnapshotMetadata and Node services, what CSI-Addons asks for
-//! besides, and the kubelet's plugin registration.
+//! The CSI driver `csi.cairn.dev`: the Identity, Controller, SnapshotMetadata and Node services, the CSI-Addons services, and
+//! the kubelet's plugin registration.
 //!
-//! The controller half asks the metadata service, and looks at what volumes have on the OSDs as one who holds nothing; only
-//! to reclaim, move or flatten a volume does it hold one, for as long as nobody wants it. The node half asks the node's `attach`
-//! daemon over its socket and mounts what that exports. It never links the store, never attaches a volume itself, and has
-//! nothing that a restart could lose: killing it drops no disk. It advertises only what works.
+//! The controller plugin calls the metadata service, and reads block status from the OSDs without attaching. It attaches a
+//! volume only to reclaim, move or flatten it, and only until a node needs it. The node plugin calls the node's `attach`
+//! daemon over its socket and mounts the devices that it exports. It never links the store, never attaches a volume itself,
+//! and has no state that a restart could lose: killing it interrupts no I/O. The driver advertises only capabilities that
+//! work.
 
 #![forbid(unsafe_code)]
 
@@ -35,5 +36,5 @@ pub use run::{Config, Error, Mode, run};
 
 /// The driver's name, as StorageClasses and CSIDriver objects spell it.
 pub const DRIVER: &str = "csi.cairn.dev";
-/// The newest CSI version that is spoken.
+/// The newest supported CSI version.
 pub const CSI_VERSION: &str = "1.12.0";

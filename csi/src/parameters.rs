@@ -1,42 +1,42 @@
-//! The parameters of a StorageClass, and those of a VolumeAttributesClass, parsed strictly: a misspelt one is refused by
-//! name, never ignored.
+//! Parses the parameters of StorageClasses and VolumeAttributesClasses. An unknown parameter is an error that names it, and
+//! is never ignored.
 
 use std::collections::{BTreeMap, HashMap};
 
 use cairn_types::map::{FailureDomain, UnknownFailureDomain};
 use cairn_units::{LargestUnit, parse_seconds, parse_size};
 
-/// What may be written in a StorageClass.
+/// The parameters of a StorageClass.
 const KNOWN: &str = "pool, replicas, failureDomain, deviceClass, deleteRetention, sectorSize, freezeFilesystem";
 /// Whether a mounted filesystem is frozen for a snapshot or clone. All classes that take snapshots have it.
 const FREEZE: &str = "freezeFilesystem";
-/// What may be written in a VolumeAttributesClass.
+/// The parameters of a VolumeAttributesClass.
 const MUTABLE: &str = "iops, bandwidth, burst, pool, replicas, failureDomain, deviceClass";
-/// What lifts a limit.
+/// The value that removes a limit.
 const NONE: &str = "none";
-/// Kubernetes puts these in itself.
+/// Prefix of the parameters that Kubernetes adds.
 const KUBERNETES: &str = "csi.storage.k8s.io/";
 
-/// Where a volume is to lie: demands on its pool. Both kinds of class may make them.
+/// Requirements for a volume's pool. Both kinds of class can set them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Placement {
     /// The pool's name.
     pub(crate) pool: Option<String>,
     /// The pool must keep this many copies.
     pub(crate) replicas: Option<u32>,
-    /// The pool must keep its copies apart like this.
+    /// The pool must have this failure domain.
     pub(crate) failure_domain: Option<FailureDomain>,
-    /// The pool must keep to OSDs of this class.
+    /// The pool must use only OSDs of this class.
     pub(crate) device_class: Option<String>,
 }
 
 impl Placement {
-    /// Whether nothing is demanded.
+    /// Whether no requirement is set.
     pub(crate) fn is_silent(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Takes a parameter in; `false` where it is about something else.
+    /// Parses a placement parameter. Returns `false` for any other parameter.
     fn take(&mut self, name: &str, value: &str) -> Result<bool, ParameterError> {
         match name {
             "pool" | "deviceClass" if value.is_empty() => return Err(ParameterError::Empty(name.to_owned())),
@@ -54,13 +54,13 @@ impl Placement {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Parameters {
     pub(crate) placement: Placement,
-    /// How long the volume is kept once it is deleted, in seconds; the pool's word where none is given.
+    /// How long a deleted volume stays in the trash, in seconds. Default: the pool's retention.
     pub(crate) retention_s: Option<u64>,
     /// Logical sector size in bytes, 512 or 4096. Default: that of the source, or else 4096.
     pub(crate) sector_size: Option<u32>,
     /// A volume is cloned without freezing its filesystem.
     pub(crate) skip_freeze: bool,
-    /// For the volume's own notes: which claim it is for.
+    /// Labels for the volume, which name its claim.
     pub(crate) labels: BTreeMap<String, String>,
 }
 
@@ -110,21 +110,20 @@ pub(crate) enum ParameterError {
     Mutable { name: String, value: String, should: &'static str },
 }
 
-/// What a VolumeAttributesClass asks for. What it leaves out stays as it is.
+/// The changes that a VolumeAttributesClass requests. Omitted settings are unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Changes {
-    /// Reads, writes and discards a second; 0: no limit.
+    /// Reads, writes and discards per second; 0: no limit.
     pub(crate) iops: Option<u64>,
-    /// Bytes a second; 0: no limit.
+    /// Bytes per second; 0: no limit.
     pub(crate) bandwidth: Option<u64>,
-    /// What an idle holder saves up, in seconds.
+    /// Seconds of unused quota that an idle client can accumulate for a burst.
     pub(crate) burst_s: Option<u32>,
     pub(crate) placement: Placement,
 }
 
 impl Changes {
-    /// Parses them; of several errors the alphabetically first is told. How large a limit may be is the metadata
-    /// service's to say.
+    /// Parses the parameters, and reports the alphabetically first error. The metadata service checks the range of each limit.
     pub(crate) fn parse(given: &HashMap<String, String>) -> Result<Self, ParameterError> {
         let mut parsed = Self::default();
         for (name, value) in given.iter().collect::<BTreeMap<_, _>>() {
@@ -134,13 +133,13 @@ impl Changes {
                 _ if lifted && name == "iops" => parsed.iops = Some(0),
                 _ if lifted && name == "bandwidth" => parsed.bandwidth = Some(0),
                 _ if lifted && name == "burst" => parsed.burst_s = Some(0),
-                "iops" => parsed.iops = Some(value.parse().map_err(|_| wrong("a number of operations a second"))?),
+                "iops" => parsed.iops = Some(value.parse().map_err(|_| wrong("a number of operations per second"))?),
                 "bandwidth" => {
-                    parsed.bandwidth = Some(parse_size(value).map_err(|_| wrong("bytes a second (50Mi)"))?);
+                    parsed.bandwidth = Some(parse_size(value).map_err(|_| wrong("bytes per second (50Mi)"))?);
                 }
                 "burst" => parsed.burst_s = Some(value.parse().map_err(|_| wrong("a number of seconds"))?),
                 name if parsed.placement.take(name, value)? => {}
-                // For whom the change is, which external-resizer may say.
+                // external-resizer may add the names of the claim and the PersistentVolume.
                 name if name.starts_with(KUBERNETES) => {}
                 name => return Err(ParameterError::UnknownMutable(name.to_owned())),
             }
@@ -150,7 +149,7 @@ impl Changes {
 }
 
 impl Parameters {
-    /// Parses them; of several errors the alphabetically first is told.
+    /// Parses the parameters, and reports the alphabetically first error.
     pub(crate) fn parse(given: &HashMap<String, String>) -> Result<Self, ParameterError> {
         let mut parsed = Self::default();
         for (name, value) in given.iter().collect::<BTreeMap<_, _>>() {
@@ -171,7 +170,7 @@ impl Parameters {
         Ok(parsed)
     }
 
-    /// A class of CSI-Addons has no parameters of ours. What its own controllers put in has a `/` in its name.
+    /// Cairn defines no parameters for CSI-Addons classes. Those that the CSI-Addons controllers add have a `/` in their name.
     pub(crate) fn check_class(class: &'static str, given: &HashMap<String, String>) -> Result<(), ParameterError> {
         let unknown = given.keys().filter(|name| !name.contains('/')).min();
         unknown.map_or(Ok(()), |name| Err(ParameterError::Class { class, name: name.clone() }))
@@ -289,11 +288,11 @@ mod tests {
         let refused = |name: &str, value: &str, words: &str| assert_eq!(parse(&[(name, value)]).unwrap_err(), words);
         refused("size", "1", &format!("the mutable parameter `size` is unknown; known are: {MUTABLE}"));
         refused("size", "none", &format!("the mutable parameter `size` is unknown; known are: {MUTABLE}"));
-        refused("iops", "1k", "the mutable parameter `iops` is `1k`; write a number of operations a second, or none");
+        refused("iops", "1k", "the mutable parameter `iops` is `1k`; write a number of operations per second, or none");
         refused(
             "bandwidth",
             "fast",
-            "the mutable parameter `bandwidth` is `fast`; write bytes a second (50Mi), or none",
+            "the mutable parameter `bandwidth` is `fast`; write bytes per second (50Mi), or none",
         );
         refused("pool", "", "the parameter `pool` is empty; give a name, or leave it out");
         refused("burst", "-1", "the mutable parameter `burst` is `-1`; write a number of seconds, or none");

@@ -80,7 +80,7 @@ impl registration_server::Registration for Registration {
             tracing::info!("registered with the node's agent");
             self.state.send_replace(State::Accepted);
         } else {
-            tracing::error!(error, "the node's agent refused the driver; it will ask again");
+            tracing::error!(error, "the node's agent refused the driver; it will retry");
             self.state.send_replace(State::Refused(error));
         }
         Ok(Response::new(RegistrationStatusResponse {}))

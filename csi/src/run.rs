@@ -34,9 +34,9 @@ use crate::registration::Registration;
 use crate::snapshot_metadata::SnapshotMetadataService;
 use crate::socket::listen_private;
 
-/// Calls of one connection at once; more wait.
+/// Maximum concurrent calls per connection; more wait.
 const CALLS: usize = 128;
-/// How long calls in progress may take once the driver shall stop.
+/// How long a shutdown waits for calls in progress.
 const STOP_PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Which services are served.
@@ -50,40 +50,40 @@ pub enum Mode {
     Both,
 }
 
-/// Where the driver works.
+/// Configuration of the driver.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The unix socket that it serves: a path, or `unix://` and a path. Mode 0600.
     pub endpoint: PathBuf,
     /// This node's name, as `attach` registered it.
     pub node: String,
-    /// `host:port` of the metadata members; for the controller half. The node half can do without: it then relies on the
-    /// controller's check of handles, takes no safety snapshots, and does not say what volumes take up.
+    /// `host:port` of the metadata members. Required for the controller plugin. Without it the node plugin relies on the
+    /// controller's check of handles, takes no safety snapshots, and reports no space usage of volumes.
     pub meta: Vec<String>,
-    /// The socket of the node's attach daemon; for the node half.
+    /// The socket of the node's attach daemon; for the node plugin.
     pub attach: PathBuf,
-    /// The plugin registry of the agent or kubelet; without one the driver announces itself to nobody.
+    /// The plugin registry of the agent or kubelet. Without it the driver does not register itself.
     pub registration_dir: Option<PathBuf>,
     /// Where `/healthz` and `/readyz` are served over HTTP, if anywhere.
     pub health: Option<SocketAddr>,
-    /// Which halves.
+    /// Which plugins to run.
     pub mode: Mode,
-    /// How often the node half trims each mounted filesystem; zero turns it off.
+    /// How often the node plugin trims each mounted filesystem; zero turns it off.
     pub trim_interval: std::time::Duration,
 }
 
 /// Why the driver ended.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A metadata endpoint is not one.
+    /// A metadata endpoint is invalid.
     #[error(transparent)]
     Meta(#[from] MetaError),
-    /// A socket could not be made.
+    /// A socket could not be created.
     #[error("cannot listen on {}: {source}", path.display())]
     Listen {
         /// The socket.
         path: PathBuf,
-        /// What the machine said.
+        /// The OS error.
         source: std::io::Error,
     },
     /// The port for health probes could not be opened.
@@ -99,12 +99,12 @@ pub enum Error {
     Serve {
         /// The socket.
         path: PathBuf,
-        /// Why.
+        /// The transport error.
         source: tonic::transport::Error,
     },
 }
 
-/// Serves until `shutdown`. No disk notices when it stops.
+/// Serves until `shutdown`. Stopping the driver does not affect attached volumes.
 ///
 /// # Errors
 /// [`Error`].
@@ -158,14 +158,14 @@ async fn register(registration: Registration, node: NodeService, shutdown: Cance
     serving.await
 }
 
-/// The gRPC services, and the halves that this process runs.
+/// The gRPC services, and the plugins that this process runs.
 fn services(config: &Config) -> Result<(Router, Option<ControllerService>, Option<NodeService>), Error> {
     let identity = IdentityService;
     let mut router = Server::builder()
         .concurrency_limit_per_connection(CALLS)
         .add_service(IdentityServer::new(identity))
         .add_service(AddonsServer::new(AddonsService(config.mode)));
-    // The node half can do without.
+    // The node plugin works without the metadata service.
     let meta = match config.mode {
         Mode::Node if config.meta.is_empty() => None,
         _ => Some(MetaClient::new(&config.meta)?),
@@ -210,7 +210,7 @@ fn serve<S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static>(
     })
 }
 
-/// One socket's end is the end of both.
+/// When one socket stops serving, the other is stopped too.
 async fn ends_both(
     serving: impl Future<Output = Result<(), Error>>,
     shutdown: &CancellationToken,

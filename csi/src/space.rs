@@ -1,4 +1,4 @@
-//! What a volume takes up in the cluster, found out without holding it.
+//! Measures the space that a volume uses in the cluster, without attaching it.
 
 use std::time::Duration;
 
@@ -9,24 +9,24 @@ use cairn_proto::meta;
 
 use crate::controller::signed;
 
-/// Of a large volume it takes a while to add up, and callers can do without.
+/// Measuring a large volume is slow, and the result is optional for callers.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The volume's own data, counted once and not per copy. Nothing, where nobody can tell in time.
+/// The size of the volume's own data, before replication. `None` if it cannot be measured in time.
 pub(crate) async fn usage(client: &MetaClient, volume: &meta::Volume) -> Option<StorageConsumption> {
     let why = match tokio::time::timeout(PATIENCE, measured(client, volume)).await {
         Ok(Ok(bytes)) => return Some(StorageConsumption { usage_bytes: signed(bytes) }),
         Ok(Err(why)) => why,
         Err(_) => format!("the OSDs did not answer in full within {} s", PATIENCE.as_secs()),
     };
-    tracing::warn!(why, "cannot tell what the volume takes up");
+    tracing::warn!(why, "cannot measure the volume's space usage");
     None
 }
 
 async fn measured(client: &MetaClient, volume: &meta::Volume) -> Result<u64, String> {
     let map = client.map_once().await.map_err(|error| error.to_string())?;
     if !map.volumes.contains_key(&volume.data_id()) {
-        // Nobody ever held it.
+        // The volume has never been attached.
         return Ok(0);
     }
     let onlooker = Holding::of_onlooker(volume).map_err(|error| error.to_string())?;

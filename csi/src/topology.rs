@@ -1,7 +1,7 @@
-//! Where nodes stand, in the words of CSI: zone, rack and host of the placement hierarchy.
+//! CSI topology of nodes: zone, rack and host from the placement hierarchy.
 //!
-//! A volume is reached over the network, from every node alike. So no volume is ever bound to a segment, and what a
-//! caller demands holds wherever there is a node at all. What can be wrong is a place that there is not.
+//! Every node reaches every volume over the network. So no volume is bound to a segment, and a topology requirement is met if
+//! any node matches it. It fails only if it names a location without nodes.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -15,16 +15,16 @@ const HOST: &str = "topology.cairn.dev/host";
 /// The longest value of a segment; Kubernetes makes a label of it.
 const LONGEST: usize = 63;
 
-/// A place that a volume cannot be asked for.
+/// Why a topology requirement cannot be met.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TopologyError {
     #[error(
-        "`{}` is no topology key of this driver, whose keys are {ZONE}, {RACK} and {HOST}; correct `allowedTopologies` of \
+        "`{}` is not a topology key of this driver, whose keys are {ZONE}, {RACK} and {HOST}; correct `allowedTopologies` of \
          the StorageClass", .0.escape_debug()
     )]
     Key(String),
     #[error(
-        "no node stands in {wanted}; nodes stand in {have}; correct `allowedTopologies` of the StorageClass, or start \
+        "no node is in {wanted}; nodes are in {have}; correct `allowedTopologies` of the StorageClass, or start \
          `cairn attach` there"
     )]
     Nowhere { wanted: String, have: String },
@@ -36,7 +36,7 @@ pub(crate) fn of(place: &Location) -> Topology {
     Topology { segments: segments.map(|(key, value)| (key.to_owned(), worded(value))).into() }
 }
 
-/// A name as a label may have it: letters, digits, `-`, `_` and `.`, the first and the last a letter or a digit.
+/// Converts a name to a valid label value: letters, digits, `-`, `_` and `.`, starting and ending with a letter or digit.
 fn worded(name: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.') { c } else { '-' };
     let text: String = name.chars().map(plain).collect();
@@ -45,7 +45,7 @@ fn worded(name: &str) -> String {
     if text.is_empty() { "default".to_owned() } else { text.to_owned() }
 }
 
-/// Whether a volume can be reached from one of these places: whether a node stands in one. No place is everywhere.
+/// Checks that a node is in one of the `wanted` segments. An empty list allows every location.
 pub(crate) fn check(wanted: &[Topology], nodes: &[meta::Node]) -> Result<(), TopologyError> {
     let keys = wanted.iter().flat_map(|place| place.segments.keys());
     if let Some(key) = keys.filter(|key| ![ZONE, RACK, HOST].contains(&key.as_str())).min() {
@@ -68,7 +68,7 @@ pub(crate) fn check(wanted: &[Topology], nodes: &[meta::Node]) -> Result<(), Top
         places.take(16).collect::<Vec<_>>().join(" or ")
     };
     let keys = wanted.iter().flat_map(|place| place.segments.clone()).collect();
-    let have = if there.is_empty() { "no place yet".to_owned() } else { words(&there, &keys) };
+    let have = if there.is_empty() { "no location yet".to_owned() } else { words(&there, &keys) };
     Err(TopologyError::Nowhere { wanted: words(wanted, &keys), have })
 }
 
@@ -102,13 +102,16 @@ mod tests {
         // A zone that is to come may be named beside one that there is.
         asked(&[place(&[(ZONE, "c")]), place(&[(ZONE, "a")])]).unwrap();
         let error = asked(&[place(&[(ZONE, "mars")])]).unwrap_err();
-        let words = "no node stands in topology.cairn.dev/zone=mars; nodes stand in topology.cairn.dev/zone=a or \
+        let words = "no node is in topology.cairn.dev/zone=mars; nodes are in topology.cairn.dev/zone=a or \
                      topology.cairn.dev/zone=b; correct";
         assert!(error.starts_with(words), "{error}");
         asked(&[place(&[(ZONE, "a"), (HOST, "y")])]).unwrap_err();
         let error = asked(&[place(&[("topology.kubernetes.io/zone", "a")])]).unwrap_err();
-        assert!(error.contains("`topology.kubernetes.io/zone` is no topology key") && error.contains(ZONE), "{error}");
+        assert!(
+            error.contains("`topology.kubernetes.io/zone` is not a topology key") && error.contains(ZONE),
+            "{error}"
+        );
         let error = check(&[place(&[(ZONE, "a")])], &[]).unwrap_err().to_string();
-        assert!(error.contains("nodes stand in no place yet"), "{error}");
+        assert!(error.contains("nodes are in no location yet"), "{error}");
     }
 }

@@ -1,18 +1,18 @@
-//! One thing at a time per volume: a second call about the same volume waits for the first, and then usually finds it
-//! done. Only work that may take hours, and that nobody needs to wait for, answers that it is under way already.
+//! Serializes operations per volume: a second call for the same volume waits for the first, and then usually finds its work
+//! done. Only work that may take hours, and that no caller must wait for, is reported as already in progress.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::{Mutex as TurnMutex, OwnedMutexGuard};
 
-/// Hands out turns by key. Bounded by the calls in progress: a key that nobody waits for is forgotten.
+/// Per-volume operation locks. A key without users is removed, so the size is bounded by the calls in progress.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Turns {
     keys: Arc<Mutex<HashMap<String, Arc<TurnMutex<()>>>>>,
 }
 
-/// Held while something is done to a volume.
+/// Holds the lock of one key until it is dropped.
 pub(crate) struct Turn {
     keys: Arc<Mutex<HashMap<String, Arc<TurnMutex<()>>>>>,
     key: String,
@@ -25,7 +25,7 @@ impl Turns {
         self.take(&number.to_string()).await
     }
 
-    /// Waits for the turn of this key.
+    /// Waits for the lock of this key.
     pub(crate) async fn take(&self, key: &str) -> Turn {
         let turn = {
             let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
@@ -39,7 +39,7 @@ impl Drop for Turn {
     fn drop(&mut self) {
         self.guard = None;
         let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
-        // The map's own is the last one: nobody waits. Taking another happens under the same lock.
+        // Only the map's reference is left, so no call is waiting. New references are taken under the same mutex.
         if keys.get(&self.key).is_some_and(|turn| Arc::strong_count(turn) == 1) {
             keys.remove(&self.key);
         }

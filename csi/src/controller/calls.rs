@@ -1,4 +1,4 @@
-//! What each controller call does.
+//! Implements the controller service's volume calls.
 
 use cairn_meta_client::{MetaClient, MetaError};
 use cairn_proto::csi::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
@@ -28,7 +28,7 @@ const FOREIGN_VOLUME_REMEDY: &str = "nothing was deleted, and the data may still
 /// A clone's label with its source: `snapshot:ID` or `volume:ID`. A repeated call finds the clone by it after flattening.
 const SOURCE_LABEL: &str = "csi.cairn.dev/source";
 
-/// What a `CreateVolume` asks for, parsed.
+/// A parsed `CreateVolume` request.
 struct NewVolume<'a> {
     name: &'a str,
     capabilities: Vec<Capability>,
@@ -38,7 +38,7 @@ struct NewVolume<'a> {
     source: Option<&'a Source>,
 }
 
-/// One call's view: the metadata service under its request id.
+/// Context of one controller call. Its metadata client carries the call's request id.
 pub(super) struct Calls {
     pub(super) meta: MetaClient,
     pub(super) handles: Handles,
@@ -68,7 +68,7 @@ impl Calls {
         let kind = source.as_ref().and_then(|source| source.r#type.as_ref());
         let wanted = NewVolume { name, capabilities, parameters, changes, bounds, source: kind };
         let made = self.make(wanted, content.as_ref()).await;
-        // What was taken for a clone that cannot be made is not wanted either.
+        // If the clone cannot be created, its temporary snapshot is not needed either.
         let released = self.release(name, source.as_ref()).await;
         let volume = made?;
         released?;
@@ -90,7 +90,7 @@ impl Calls {
         Ok(csi::CreateVolumeResponse { volume: Some(volume) })
     }
 
-    /// Where it must be reached from; what is merely preferred binds nobody.
+    /// Checks the requisite topology. The preferred topology is ignored.
     async fn check_reach(&self, wanted: Option<&csi::TopologyRequirement>) -> Outcome<()> {
         let Some(wanted) = wanted.filter(|wanted| !wanted.requisite.is_empty()) else { return Ok(()) };
         let nodes = self.meta.list_nodes(meta::ListNodesRequest {}).await?.nodes;
@@ -114,12 +114,12 @@ impl Calls {
         let limits = limits(&changes);
         let (pools, nodes) = self.pools_and_nodes().await?;
         let of_class = match content {
-            // Where nothing else is said, a clone lies beside its source.
+            // By default a clone is placed in the pool of its source.
             Some(snapshot) if wanted.placement.is_silent() => snapshot.pool_name.as_str(),
             _ if changes.placement.pool.is_some() => "",
             _ => pools::name_of(pools::choose(&pools, &nodes, &wanted.placement)?),
         };
-        // It begins where it would be moved to.
+        // Create it directly in the pool that it would be moved to.
         let pool = pools::name_of(pools::change(&pools, &nodes, of_class, changes.placement)?).to_owned();
         let create = meta::CreateVolumeRequest {
             name: name.to_owned(),
@@ -137,7 +137,7 @@ impl Calls {
             meta::CreateVolumeV2Request { volume: Some(create.clone()), sector_size: explicit, ..Default::default() };
         let volume = match self.meta.create_volume_v2(request).await {
             Ok(reply) => reply.volume.ok_or(CsiError::Unreadable("volume"))?,
-            // The metadata service wants the very same size; a range is met by others too.
+            // The metadata service requires exactly the same size, but other sizes may satisfy the range too.
             Err(error) if error.code() == Code::AlreadyExists => self.existing(&create, bounds).await?,
             Err(error) => return Err(self.explain_depth(error, content).await),
         };
@@ -157,7 +157,7 @@ impl Calls {
         Ok(self.handles.number(handle).await?.map(|id| format!("{kind}:{id}")))
     }
 
-    /// A clone of that name that was made of this source before. The source may be gone by now.
+    /// An existing clone with this name that was created from this source. The source may have been deleted since.
     async fn made_of(&self, name: &str, source: Option<&csi::VolumeContentSource>) -> Outcome<Option<meta::Volume>> {
         let Some(source) = source.and_then(|source| source.r#type.as_ref()) else { return Ok(None) };
         let by = Some(meta::volume_ref::By::Name(name.to_owned()));
@@ -182,7 +182,7 @@ impl Calls {
         Ok(found.filter(|_| same))
     }
 
-    /// Whether clones of a volume know it by this number. One that has moved to another pool got a new one with that.
+    /// Whether clones of the volume refer to it by the data id `data`. A volume gets a new data id when it moves to another pool.
     async fn lies_under(&self, text: &str, data: u64) -> Outcome<bool> {
         let Some(id) = self.handles.number(text).await?.map(VolumeId) else { return Ok(false) };
         match self.meta.volume(id).await {
@@ -198,7 +198,7 @@ impl Calls {
         Ok((pools, nodes))
     }
 
-    /// A volume of that name, if it is what is asked for.
+    /// The existing volume with this name, if it matches the request.
     async fn existing(&self, wanted: &meta::CreateVolumeRequest, bounds: Bounds) -> Outcome<meta::Volume> {
         let by = Some(meta::volume_ref::By::Name(wanted.name.clone()));
         let found = self.meta.get_volume(meta::GetVolumeRequest { volume: Some(meta::VolumeRef { by }) }).await?;
@@ -210,11 +210,11 @@ impl Calls {
         } else if volume.parents.first().map(|parent| parent.snapshot) != source_of(wanted)
             || (wanted.source.is_none() && volume.labels.contains_key(SOURCE_LABEL))
         {
-            "it was made of something else".to_owned()
+            "it was created from a different source".to_owned()
         } else if volume.limits != wanted.limits {
-            "its limits are others".to_owned()
+            "it has different limits".to_owned()
         } else if volume.retention_s != wanted.retention_s {
-            "it is kept for another time once it is deleted".to_owned()
+            "it has a different delete retention".to_owned()
         } else {
             return Ok(volume);
         };
@@ -224,7 +224,7 @@ impl Calls {
     pub(super) async fn delete_volume(&self, request: csi::DeleteVolumeRequest) -> Outcome<csi::DeleteVolumeResponse> {
         let text = present("volume_id", &request.volume_id)?;
         let number = self.handles.number(text).await.map_err(|error| error.with_remedy(FOREIGN_VOLUME_REMEDY))?;
-        // An id that is none was never given out: whatever it meant is gone.
+        // A malformed id was never issued, so the volume counts as deleted.
         if let Some(volume) = number.map(VolumeId) {
             let _turn = self.turns.volume(volume.0).await;
             self.end_reclaim(volume).await?;
@@ -370,7 +370,7 @@ impl Calls {
     pub(super) async fn capacity(&self, request: csi::GetCapacityRequest) -> Outcome<csi::GetCapacityResponse> {
         let wanted = Parameters::parse(&request.parameters)?;
         for capability in &request.volume_capabilities {
-            // For what cannot be had there is no room.
+            // Parameters that cannot be satisfied have no capacity.
             let parsed = Capability::parse(Some(capability));
             if !parsed.is_ok_and(|capability| sectors::choose(wanted.sector_size, None, &[capability]).is_ok()) {
                 return Ok(csi::GetCapacityResponse::default());
@@ -378,7 +378,7 @@ impl Calls {
         }
         let (pools, nodes) = self.pools_and_nodes().await?;
         match topology::check(request.accessible_topology.as_slice(), &nodes) {
-            // Nor is there room where nobody is.
+            // Neither has a topology segment without nodes.
             Err(TopologyError::Nowhere { .. }) => return Ok(csi::GetCapacityResponse::default()),
             checked => checked?,
         }
@@ -409,20 +409,20 @@ impl Calls {
         }
         if let Some(change) = restore_size::relabel(&volume, bounds.required) {
             match self.meta.change_volume(meta::ChangeVolumeRequest { volume: Some(by_id(id)), ..change }).await {
-                // It has the most labels already. Its snapshots then report an inferred size.
+                // The volume has the maximum number of labels. Its snapshots then report an inferred size.
                 Err(error) if error.code() == Code::InvalidArgument => {
                     tracing::warn!(%error, "requested size not recorded")
                 }
                 changed => drop(changed?),
             }
         }
-        // A raw device that is not attached has nothing to be told; one that is learns it from the node too.
+        // A detached block volume needs no node expansion. An attached one gets its new size through the node call.
         let node_expansion_required =
             access.is_none_or(|capability| capability.access != Access::Block) || !volume.published_nodes.is_empty();
         Ok(csi::ControllerExpandVolumeResponse { capacity_bytes: signed(volume.size), node_expansion_required })
     }
 
-    /// Limits reach whoever holds the volume by the map, and so does that it is to lie in another pool: the node is not asked.
+    /// The attached node learns of new limits and of a pool move from the cluster map, so it is not called.
     pub(super) async fn modify(
         &self,
         request: csi::ControllerModifyVolumeRequest,
@@ -431,7 +431,7 @@ impl Calls {
         let Changes { iops, bandwidth, burst_s, placement } = Changes::parse(&request.mutable_parameters)?;
         let id = self.handles.volume(text).await?;
         let turn = self.turns.volume(id.0).await;
-        // Chosen first: a class that no pool fits changes no limit either.
+        // Choose the pool first, so that a class that matches no pool does not change the limits either.
         let mut pool = None;
         if !placement.is_silent() {
             let present = self.volume(id).await?.pool_name;
@@ -459,7 +459,7 @@ impl Calls {
     }
 }
 
-/// The limits of a new volume; none where nothing is asked for.
+/// The limits of a new volume; `None` if none is requested.
 fn limits(changes: &Changes) -> Option<meta::VolumeLimits> {
     let limits = meta::VolumeLimits {
         iops: changes.iops.unwrap_or(0),
@@ -487,7 +487,7 @@ pub(super) fn shown(scope: &HandleScope, volume: &meta::Volume) -> csi::Volume {
         volume_id: scope.volume(volume.id).to_string(),
         volume_context: [pool].into_iter().chain(consistency::context_entry(volume)).collect(),
         content_source: None,
-        // Everywhere.
+        // Accessible from every node.
         accessible_topology: Vec::new(),
     }
 }

@@ -1,5 +1,5 @@
-//! Networks whose nodes are kept off. The metadata service takes from them what they hold, and answers when every OSD
-//! refuses them; a node says itself by which addresses it is known.
+//! Network fencing for CSI-Addons. The metadata service revokes the attachments of nodes in a fenced range, and replies once
+//! every OSD rejects them. Each node reports its own addresses.
 
 use cairn_proto::csi_addons::fence::fence_controller_server::FenceController;
 use cairn_proto::csi_addons::fence::{
@@ -16,7 +16,7 @@ use crate::error::CsiError;
 use crate::node::NodeService;
 use crate::parameters::Parameters;
 
-/// Serves `fence.FenceController`, with the halves that this process has.
+/// Serves `fence.FenceController`, using the controller and node plugins that this process runs.
 pub(crate) struct FenceService {
     pub(crate) controller: Option<ControllerService>,
     pub(crate) node: Option<NodeService>,

@@ -73,7 +73,7 @@ impl FlattenQueue {
 /// Why an attempt did not finish.
 #[derive(Debug, thiserror::Error)]
 enum FlattenError {
-    #[error("another user needed the volume")]
+    #[error("another operation needed the volume")]
     Preempted,
     #[error("an OSD of its pool is {MAX_USED_PERCENT}% full; add OSDs or delete data")]
     NearlyFull,
@@ -215,7 +215,7 @@ impl Flattener {
         let holding = match self.attach(volume).await {
             Ok(holding) => holding,
             Err(error) => {
-                // The driver may hold the volume all the same: the fence took too long, or its last process was killed.
+                // The driver may have the volume attached despite the error: fencing timed out, or its last process was killed.
                 drop(self.calls.end_reclaim(id).await);
                 return Err(error);
             }

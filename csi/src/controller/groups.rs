@@ -1,5 +1,5 @@
-//! Groups of snapshots: what each call of the group controller does, and its service. The metadata service sees to the one
-//! moment; here a group is found again by its name and its volumes.
+//! The group controller service, for volume group snapshots. The metadata service takes all snapshots at one point in time;
+//! this module finds an existing group by its name and volumes.
 
 use cairn_proto::csi::group_controller_server::GroupController;
 use cairn_proto::csi::group_controller_service_capability::{Rpc, Type, rpc};
@@ -22,7 +22,7 @@ use crate::error::CsiError;
 use crate::fields::{checked_name, present};
 use crate::parameters::SnapshotParameters;
 
-/// The longest name that the metadata service takes for a group.
+/// Maximum length of a group name in the metadata service.
 const NAME: usize = 100;
 
 const FOREIGN_GROUP_REMEDY: &str = "nothing was deleted, and the data may still exist in that cluster; to remove only the \
@@ -32,7 +32,7 @@ const FOREIGN_GROUP_REMEDY: &str = "nothing was deleted, and the data may still 
 pub(crate) struct GroupService(ControllerService);
 
 impl GroupService {
-    /// With the controller's connections, and in its turns.
+    /// Shares the controller's connections and locks.
     pub(crate) fn beside(controller: &ControllerService) -> Self {
         Self(controller.clone())
     }
@@ -103,7 +103,7 @@ impl Calls {
         if self.cleared_the_way(taken.as_ref().err(), &sources).await? {
             taken = self.meta.create_snapshot_group_v2(request).await;
         }
-        let group = taken?.group.ok_or(CsiError::Unreadable("group of snapshots"))?;
+        let group = taken?.group.ok_or(CsiError::Unreadable("snapshot group"))?;
         tracing::info!(group = group.id, snapshots = group.snapshots.len(), "taken");
         group.snapshots.iter().for_each(consistency::log);
         let group_snapshot = Some(whole(&self.handles.scope().await?, &group));
@@ -124,7 +124,7 @@ impl Calls {
         request: DeleteVolumeGroupSnapshotRequest,
     ) -> Outcome<DeleteVolumeGroupSnapshotResponse> {
         let text = present("group_snapshot_id", &request.group_snapshot_id)?;
-        // One that is not there is gone, whatever its snapshots were.
+        // A group that does not exist counts as deleted, whichever snapshots the request lists.
         let found = self.group(text, &request.snapshot_ids).await;
         if let Some(group) = found.map_err(|error| error.with_remedy(FOREIGN_GROUP_REMEDY))? {
             let group = Some(by_id(group.id));
@@ -151,7 +151,7 @@ impl Calls {
         let Some(id) = id else { return Ok(None) };
         let request = meta::GetSnapshotGroupRequest { group: Some(by_id(id)) };
         let group = match self.meta.get_snapshot_group(request).await {
-            Ok(reply) => reply.group.ok_or(CsiError::Unreadable("group of snapshots"))?,
+            Ok(reply) => reply.group.ok_or(CsiError::Unreadable("snapshot group"))?,
             Err(error) if error.is_not_found() => return Ok(None),
             Err(error) => return Err(error.into()),
         };
@@ -174,12 +174,12 @@ fn by_id(id: u64) -> meta::SnapshotGroupRef {
     meta::SnapshotGroupRef { by: Some(meta::snapshot_group_ref::By::Id(id)) }
 }
 
-/// The name under which a group is found again.
+/// Shortens a name to the maximum length, deterministically, so that a retry finds the same group.
 fn fitting(name: &str) -> String {
     if name.len() <= NAME {
         return name.to_owned();
     }
-    // Two long names may begin alike.
+    // Two long names may have the same prefix.
     let start = name.floor_char_boundary(NAME - 17);
     let hash = name.bytes().fold(0, |hash, byte| mix(hash ^ u64::from(byte)));
     format!("{}.{hash:016x}", &name[..start])

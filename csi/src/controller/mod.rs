@@ -1,5 +1,5 @@
-//! The controller half: volumes of the cluster, by way of the metadata service. Holds nothing itself; every call may
-//! be repeated, at any time and by any instance.
+//! The controller plugin: manages the cluster's volumes through the metadata service. It has no persistent state, and any
+//! instance can retry any call at any time.
 
 mod calls;
 mod consistency;
@@ -76,7 +76,7 @@ impl ControllerService {
     }
 }
 
-/// The body of a call: its request id, what it is about, and the function in `calls` that does it.
+/// The body of a call: takes its request id and subject, and runs the method of `Calls` that implements it.
 macro_rules! forward {
     ($self:ident, $request:ident, $call:ident, $subject:ident) => {{
         let id = call::request_id(&$request);

@@ -1,6 +1,6 @@
-//! Volumes to another pool, as a VolumeAttributesClass says. Whoever has the volume brings it there, and the driver is asked
-//! again until it is; one that nobody has the driver brings itself. Whoever wants it meanwhile gets it at once, and goes on
-//! with that.
+//! Moves a volume to the pool that a VolumeAttributesClass selects. If the volume is attached, its node copies the data, and
+//! the caller retries until that is done. Otherwise the driver attaches and copies it. A node that needs the volume meanwhile
+//! gets it at once and continues the move.
 
 use std::time::Duration;
 
@@ -16,16 +16,18 @@ use super::reclaim::HOLDER;
 use super::snapshots::of_volume;
 use crate::error::CsiError;
 
-/// How long the OSDs may take for one answer.
+/// Timeout of one OSD request.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Why a volume is not in its new pool yet.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MoveError {
-    #[error("volume {volume} is on its way to pool `{pool}`, while it is in use or not; ask again until it is there")]
+    #[error(
+        "volume {volume} is being moved to pool `{pool}` and can be used meanwhile; retry until the move completes"
+    )]
     UnderWay { volume: VolumeId, pool: String },
     #[error(
-        "volume {volume} is not in pool `{pool}` yet: {why}; it can be used as it is, and goes on when this is asked again"
+        "volume {volume} is not in pool `{pool}` yet: {why}; the volume remains usable; retry to continue the move"
     )]
     Stopped { volume: VolumeId, pool: String, why: String },
 }
@@ -33,7 +35,7 @@ pub(crate) enum MoveError {
 impl MoveError {
     pub(crate) fn code(&self) -> Code {
         match self {
-            // By which external-resizer asks again after longer and longer pauses.
+            // With this code external-resizer retries with backoff.
             Self::UnderWay { .. } => Code::Aborted,
             Self::Stopped { .. } => Code::Unavailable,
         }
@@ -41,7 +43,7 @@ impl MoveError {
 }
 
 impl Calls {
-    /// Done when all of the volume is in this pool.
+    /// Succeeds once all of the volume's data is in `pool`.
     pub(super) async fn bring(&self, id: VolumeId, pool: String) -> Outcome<()> {
         let volume = Some(of_volume(id));
         let request = meta::MoveVolumeRequest { mutation: None, volume, pool: pool.clone(), dry_run: false };
@@ -50,7 +52,7 @@ impl Calls {
             return Ok(());
         }
         let in_use = !volume.published_nodes.is_empty() || volume.attachments.iter().any(|of| of.node != HOLDER);
-        // It may take longer than anybody waits: the volume's turn is not for that.
+        // The move may outlast any caller, so it runs without the volume's lock.
         let pass = if in_use { None } else { Some(self.passes.begin(id)) };
         let Some(Found::Free(_pass)) = pass else {
             return Err(MoveError::UnderWay { volume: id, pool }.into());
@@ -64,11 +66,11 @@ impl Calls {
             Claim { volume: id, node, mode: AttachMode::Exclusive, steal: false, replaces: None, restores: None };
         let held = Holding::attach(&self.meta, &claim).await;
         if held.is_err() {
-            // Where only the fence took too long, the volume is held all the same.
+            // If only the fencing timed out, the volume is attached despite the error.
             drop(self.end_reclaim(id).await);
         }
         let held = held.map_err(|error| error.to_string())?;
-        // There is no session yet, so nothing is under way.
+        // There is no session yet, so no I/O is in flight.
         let copied = match held.enter_pool(&self.meta, id).await {
             Ok(holding) => self.copy_up(&holding).await,
             Err(error) => Err(error.to_string()),
@@ -79,11 +81,11 @@ impl Calls {
         let ended = self.meta.detach(request).await;
         copied?;
         ended.map_err(|error| error.to_string())?;
-        tracing::info!(volume = id.0, "is in its new pool");
+        tracing::info!(volume = id.0, "volume moved to its new pool");
         Ok(())
     }
 
-    /// After an error the volume is only dropped: closing it would wait for what may never be answered.
+    /// After an error the volume is only dropped: closing it would wait for requests that may never be answered.
     async fn copy_up(&self, holding: &Holding) -> Result<(), String> {
         let volume = Volume::open(holding, self.meta.watch_map(), Some(self.meta.clone()), Options::default());
         let copied = cairn_transfer::flatten(&volume.with_deadline(PATIENCE), &mut |_| {}).await;

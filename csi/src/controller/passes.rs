@@ -1,8 +1,8 @@
-//! Which volumes are being gone over for space that they do not need. That may take longer than a caller waits, and goes on
-//! without him. Whoever asks again is told that it is under way, and then what came of it, if nobody has heard that yet.
+//! Tracks the running space reclaim pass of each volume. A pass may outlast its caller's timeout, and continues anyway. A
+//! retry is told that the pass is in progress, or gets its result if no caller has received that yet.
 //!
-//! Elsewhere a call waits for the one before it (`turns`). Here callers who gave up and asked again would stand in a queue
-//! that only grows, and each would go over the whole volume.
+//! Other calls wait for the volume's lock (`locks`). Here, callers that time out and retry would form an ever longer queue,
+//! and each would scan the whole volume.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,10 +12,10 @@ use cairn_proto::csi_addons::reclaimspace::ControllerReclaimSpaceResponse as Ans
 use cairn_types::VolumeId;
 use tokio::time::Instant;
 
-/// How long an answer waits for somebody who asks: as long as CSI-Addons tries the same job again.
+/// How long an uncollected result is kept: as long as CSI-Addons retries one job.
 const KEPT: Duration = Duration::from_secs(600);
 
-/// One pass for each volume at most. Bounded by those under way and the answers of the last minutes.
+/// At most one pass per volume. The size is bounded by the running passes and the recent results.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Passes(Arc<Mutex<HashMap<VolumeId, State>>>);
 
@@ -25,17 +25,17 @@ enum State {
     Done { answer: Answer, at: Instant },
 }
 
-/// What a call finds.
+/// The state of a volume's pass when a call arrives.
 #[derive(Debug)]
 pub(super) enum Found {
-    /// Nothing: the pass is its own.
+    /// No pass exists, and the caller runs this new one.
     Free(Pass),
     UnderWay,
-    /// Done, for a caller who did not wait.
+    /// The result of a pass whose caller did not wait.
     Done(Answer),
 }
 
-/// The right to go over a volume. Dropped before its end, it leaves nothing.
+/// The exclusive right to run a volume's pass. Dropping it before the end leaves no result.
 #[derive(Debug)]
 pub(super) struct Pass {
     passes: Passes,
@@ -56,7 +56,7 @@ impl Passes {
         }
     }
 
-    /// The caller was there until the end: the next one wants a new pass.
+    /// Discards a result that the caller has received, so that the next call starts a new pass.
     pub(super) fn heard(&self, volume: VolumeId) {
         let mut states = self.states();
         if matches!(states.get(&volume), Some(State::Done { .. })) {

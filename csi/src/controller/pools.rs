@@ -1,4 +1,4 @@
-//! Which pool a class means, and what the state of a pool means for its volumes.
+//! Selects the pool for a class, and derives a volume's condition from the state of its pool.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +7,10 @@ use cairn_proto::meta::{Node, Pool, PoolStatus};
 
 use crate::parameters::Placement;
 
-/// No pool fits.
+/// Why no pool can be selected.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PoolError {
-    #[error("there is no pool yet; make one: cairn pool create NAME")]
+    #[error("there is no pool yet; create one: cairn pool create NAME")]
     NoPools,
     #[error("there is no pool `{}`; the pools are: {have}", name.escape_debug())]
     Unknown { name: String, have: String },
@@ -22,7 +22,7 @@ pub(crate) enum PoolError {
     NoneFits { wanted: String, have: String, remedy: String },
 }
 
-/// The pool that the parameters name, or the default one, or the only one that fits what they demand.
+/// The pool that the parameters name, or the default one, or the only one that meets their requirements.
 pub(crate) fn choose<'a>(
     pools: &'a [PoolStatus],
     nodes: &[Node],
@@ -53,8 +53,8 @@ pub(crate) fn choose<'a>(
     }
 }
 
-/// The pool for a volume that lies in the `present` one. What the demands leave out stays: who asks for faster disks does not
-/// get fewer copies with them, nor copies that lie closer together. A pool that is named is taken as it is.
+/// The target pool for a volume in the `present` pool. Unspecified properties are preserved: requesting faster disks does not
+/// reduce the replicas or narrow the failure domain. A pool that is named is used as it is.
 pub(crate) fn change<'a>(
     pools: &'a [PoolStatus],
     nodes: &[Node],
@@ -75,8 +75,8 @@ pub(crate) fn change<'a>(
     choose(pools, nodes, &wanted)
 }
 
-/// How a volume of this pool fares. A volume's objects are spread over all placement groups of its pool, so that one
-/// without I/O concerns them all. Fewer copies than wanted are the administrator's business: the volume serves.
+/// The condition of a volume in this pool. Its objects are spread over all PGs of the pool, so one unavailable PG affects
+/// every volume. A degraded PG is not abnormal, because it still serves I/O.
 pub(crate) fn condition(pools: &[PoolStatus], pool: u32) -> VolumeCondition {
     let of_pool = |status: &&PoolStatus| status.pool.as_ref().is_some_and(|found| found.id == pool);
     let Some((status, pool)) = pools.iter().find(of_pool).and_then(|found| Some((found, found.pool.as_ref()?))) else {
@@ -88,11 +88,11 @@ pub(crate) fn condition(pools: &[PoolStatus], pool: u32) -> VolumeCondition {
     let message = match (silent, status.degraded_pgs) {
         (0, 0) => format!("all {all} placement groups of the pool `{name}` serve I/O"),
         (0, thin) => format!(
-            "all {all} placement groups of the pool `{name}` serve I/O, {thin} of them with fewer copies than wanted; see \
+            "all {all} placement groups of the pool `{name}` serve I/O, {thin} of them with fewer copies than configured; see \
              `cairn health detail`"
         ),
         (silent, _) => format!(
-            "{silent} of {all} placement groups of the pool `{name}` serve no I/O, and what is in them waits; see `cairn \
+            "{silent} of {all} placement groups of the pool `{name}` serve no I/O, so requests to them block; see `cairn \
              health detail`"
         ),
     };
@@ -137,7 +137,7 @@ fn demand(wanted: &Placement) -> String {
     )
 }
 
-/// What to do, by what the cluster has.
+/// The remedy to suggest, given the cluster's nodes.
 fn remedy(nodes: &[Node], wanted: &Placement) -> String {
     let hosts: BTreeSet<_> = nodes
         .iter()
@@ -156,7 +156,7 @@ fn remedy(nodes: &[Node], wanted: &Placement) -> String {
     let class = wanted.device_class.as_ref().filter(|class| !class.is_empty());
     let class = class.map_or_else(String::new, |class| format!(" --device-class {class}"));
     format!(
-        "make such a pool (cairn pool create NAME --size {replicas} --failure-domain {domain}{class}), or change the class"
+        "create such a pool (cairn pool create NAME --size {replicas} --failure-domain {domain}{class}), or change the class"
     )
 }
 

@@ -1,7 +1,7 @@
-//! Space that a volume takes up for nothing, given back while nobody uses it: its zeros are discarded.
+//! Offline space reclaim: discards the zeroed ranges of a volume that is not in use.
 //!
-//! For that the driver holds the volume, alone; so nobody can write what is about to be discarded. Whoever wants the volume
-//! meanwhile gets it at once, and the work ends. What a driver that was killed still holds goes the same way.
+//! The driver attaches the volume exclusively, so that no client can write to a range that is about to be discarded. A node
+//! that needs the volume gets it at once, which ends the reclaim. An attachment left by a killed driver ends the same way.
 
 use std::time::Duration;
 
@@ -24,22 +24,22 @@ use crate::error::CsiError;
 use crate::fields::present;
 use crate::{call, space};
 
-/// As whom the driver holds a volume.
+/// The node name under which the driver attaches a volume.
 pub(super) const HOLDER: &str = "admin:csi-driver";
-/// How long the OSDs may take for one answer.
+/// Timeout of one OSD request.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Why a volume still has what it does not need.
+/// Why space was not reclaimed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReclaimError {
-    #[error("what volume {0} does not need is being given back already; ask again for what comes of it")]
+    #[error("space reclaim of volume {0} is already in progress; retry to get its result")]
     UnderWay(VolumeId),
     #[error(
-        "volume {0} was wanted while its zeros were given back, and that ended; the node that has it can go on, or ask again \
-         once it is unpublished"
+        "space reclaim of volume {0} was interrupted because the volume was needed; reclaim on the node that has it, \
+         or retry once it is unpublished"
     )]
     Wanted(VolumeId),
-    #[error("cannot give back what volume {volume} does not need: {error}; see `cairn health`, then ask again")]
+    #[error("cannot reclaim space of volume {volume}: {error}; see `cairn health`, then retry")]
     Stopped { volume: VolumeId, error: TransferError },
     #[error("the metadata service described volume {volume} without a usable {what}; run the same version everywhere")]
     Unusable { volume: VolumeId, what: &'static str },
@@ -48,7 +48,7 @@ pub(crate) enum ReclaimError {
 impl ReclaimError {
     pub(crate) fn code(&self) -> Code {
         match self {
-            // By which CSI-Addons asks again after longer and longer pauses.
+            // With this code CSI-Addons retries with backoff.
             Self::UnderWay(_) => Code::Aborted,
             Self::Wanted(_) | Self::Stopped { .. } => Code::Unavailable,
             Self::Unusable { .. } => Code::Internal,
@@ -64,7 +64,7 @@ impl ReclaimSpaceController for ControllerService {
     ) -> Result<Response<ControllerReclaimSpaceResponse>, Status> {
         let handle = Handle::parse(&request.get_ref().volume_id);
         let answer = forward!(self, request, reclaim, volume_id);
-        // The future of a caller who hung up ends before this line.
+        // If the caller disconnected, its future is dropped before this line.
         if let (Some(handle), Ok(_)) = (handle, &answer) {
             self.passes.heard(VolumeId(handle.number));
         }
@@ -75,7 +75,7 @@ impl ReclaimSpaceController for ControllerService {
 impl Calls {
     async fn reclaim(&self, request: ControllerReclaimSpaceRequest) -> Outcome<ControllerReclaimSpaceResponse> {
         let id = self.handles.volume(present("volume_id", &request.volume_id)?).await?;
-        // Not the volume's own turn: nobody shall wait for this.
+        // Does not take the volume's lock: no other call should wait for a reclaim.
         let pass = match self.passes.begin(id) {
             Found::Free(pass) => pass,
             Found::UnderWay => return Err(ReclaimError::UnderWay(id).into()),
@@ -91,12 +91,13 @@ impl Calls {
         let pre_usage = space::usage(&self.meta, &volume).await;
         let in_use = !volume.published_nodes.is_empty() || volume.attachments.iter().any(|of| of.node != HOLDER);
         if in_use || pre_usage.is_some_and(|usage| usage.usage_bytes == 0) {
-            // Where it is in use its node gives back what it can. What a pass that was cut off still holds, it holds for nothing.
+            // The node reclaims space on a volume that is in use. An attachment left by an interrupted pass does not count as
+            // use.
             self.end_reclaim(id).await?;
             return Ok(ControllerReclaimSpaceResponse { pre_usage, post_usage: pre_usage });
         }
         let freed = self.discard_zeros(id).await?;
-        tracing::info!(volume = id.0, freed, "given back");
+        tracing::info!(volume = id.0, freed, "space reclaimed");
         let post_usage = space::usage(&self.meta, &volume).await;
         Ok(ControllerReclaimSpaceResponse { pre_usage, post_usage })
     }
@@ -108,7 +109,7 @@ impl Calls {
             Claim { volume: id, node, mode: AttachMode::Exclusive, steal: false, replaces: None, restores: None };
         let held = Holding::attach(&self.meta, &claim).await;
         if held.is_err() {
-            // Where only the fence took too long, the volume is held all the same.
+            // If only the fencing timed out, the volume is attached despite the error.
             drop(self.end_reclaim(id).await);
         }
         let holding = held.map_err(|error| match error {
@@ -126,7 +127,7 @@ impl Calls {
         Ok(freed)
     }
 
-    /// What is older than that cannot be freed.
+    /// Data older than this snapshot cannot be freed.
     async fn newest_snapshot(&self, id: VolumeId) -> Outcome<Option<SnapId>> {
         let mut newest = None;
         let mut page_token = String::new();
@@ -141,7 +142,7 @@ impl Calls {
         }
     }
 
-    /// Who wants a volume need not wait until its zeros are given back. Returns whether the driver held it for that.
+    /// Preempts a reclaim, so that a user of the volume need not wait. Returns whether the driver had the volume attached.
     pub(super) async fn end_reclaim(&self, id: VolumeId) -> Outcome<bool> {
         let volume = match self.meta.volume(id).await {
             Err(error) if error.is_not_found() => return Ok(false),
@@ -155,8 +156,8 @@ impl Calls {
         Ok(held)
     }
 
-    /// A snapshot waits for whoever holds its volume, and in vain for a driver that was killed while it gave zeros back.
-    /// The start or the end of background flattening aborts a snapshot too. Returns whether a second attempt is worthwhile.
+    /// A snapshot waits for the attached node, and times out if that is a driver that was killed during a reclaim. The start
+    /// or the end of background flattening aborts a snapshot too. Returns whether a second attempt is worthwhile.
     pub(super) async fn cleared_the_way(&self, error: Option<&MetaError>, volumes: &[meta::Volume]) -> Outcome<bool> {
         let mut cleared = false;
         if error.is_some_and(|error| error.code() == Code::Aborted) {
@@ -168,8 +169,8 @@ impl Calls {
     }
 }
 
-/// What an OSD has not answered in time it may never answer, and closing the volume would wait for it. So after an error the
-/// volume is only dropped; what is still under way is fenced off with the session.
+/// A request that timed out may never be answered, and closing the volume would wait for it. So after an error the volume is
+/// only dropped; requests still in flight are fenced with the session.
 async fn discard(volume: Volume, newest: Option<SnapId>, patience: Duration) -> Result<u64, TransferError> {
     let freed = cairn_transfer::reclaim(&volume.with_deadline(patience), newest).await?;
     volume.close().await;

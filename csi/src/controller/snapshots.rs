@@ -1,4 +1,4 @@
-//! Snapshots, and volumes made of them: what each controller call about them does.
+//! Implements the controller service's snapshot calls, and finds the source of a restore or clone.
 
 use cairn_meta_client::MetaClient;
 use cairn_proto::csi::volume_content_source::{SnapshotSource, Type as Source, VolumeSource};
@@ -29,8 +29,8 @@ pub(super) fn of_volume(volume: VolumeId) -> meta::VolumeRef {
 }
 
 impl Calls {
-    /// The snapshot that a new volume is to be a clone of. Of a volume that is to be cloned one is taken, under a name that
-    /// a repeated call finds again.
+    /// The snapshot from which a new volume is cloned. If the source is a volume, a temporary snapshot is taken, under a name
+    /// that a retry finds again.
     pub(super) async fn content(
         &self,
         name: &str,
@@ -51,7 +51,7 @@ impl Calls {
         }
     }
 
-    /// What was only taken for a clone loses its name, and goes with the clone; or at once, if there is none.
+    /// Deletes the temporary snapshot of a clone. Its data is freed with the clone, or at once if there is no clone.
     pub(super) async fn release(&self, name: &str, source: Option<&csi::VolumeContentSource>) -> Outcome<()> {
         if let Some(Source::Volume(_)) = source.and_then(|source| source.r#type.as_ref()) {
             let by = Some(meta::snapshot_ref::By::Name(passing_name(name)));
@@ -132,7 +132,7 @@ impl Calls {
     ) -> Outcome<csi::DeleteSnapshotResponse> {
         let text = present("snapshot_id", &request.snapshot_id)?;
         let number = self.handles.number(text).await.map_err(|error| error.with_remedy(FOREIGN_SNAPSHOT_REMEDY))?;
-        // An id that is none was never given out: whatever it meant is gone.
+        // A malformed id was never issued, so the snapshot counts as deleted.
         if let Some(id) = number {
             self.check_alone(text).await?;
             let request = meta::DeleteSnapshotRequest { mutation: None, snapshot: Some(by_id(SnapId(id))) };
@@ -144,7 +144,7 @@ impl Calls {
         Ok(csi::DeleteSnapshotResponse {})
     }
 
-    /// One that was taken with a group goes with it.
+    /// Rejects a member of a snapshot group, which can only be deleted with its group.
     async fn check_alone(&self, text: &str) -> Outcome<()> {
         match self.snapshot(text).await {
             Ok(snapshot) if snapshot.group != 0 => {
@@ -210,11 +210,11 @@ pub(crate) async fn find(meta: &MetaClient, handles: &Handles, text: &str) -> Ou
     meta.get_snapshot(request).await.map_err(|error| if error.is_not_found() { missing() } else { error.into() })
 }
 
-/// The snapshot that is taken for a clone of a volume.
+/// The name of the temporary snapshot from which a volume is cloned.
 fn passing_name(clone: &str) -> String {
     match format!("clone:{clone}") {
         name if name.len() <= 128 => name,
-        // Two long names may begin alike.
+        // Two long names may have the same prefix.
         _ => format!("clone:{:016x}", clone.bytes().fold(0, |hash, byte| mix(hash ^ u64::from(byte)))),
     }
 }
@@ -233,7 +233,7 @@ pub(super) fn shown(scope: &HandleScope, snapshot: &meta::Snapshot) -> csi::Snap
     }
 }
 
-/// A moment, as the specification has it.
+/// Converts Unix seconds to a protobuf timestamp.
 pub(super) fn at(seconds: u64) -> prost_types::Timestamp {
     prost_types::Timestamp { seconds: i64::try_from(seconds).unwrap_or(i64::MAX), nanos: 0 }
 }

@@ -1,4 +1,4 @@
-//! Groups of volumes, as the metadata service has them: a volume is in one at most, and no data ever go with a group.
+//! The CSI-Addons volume group service. A volume is in at most one group, and deleting a group never deletes data.
 
 use cairn_proto::csi_addons::volumegroup::controller_server::Controller;
 use cairn_proto::csi_addons::volumegroup::{
@@ -85,7 +85,7 @@ impl Calls {
 
     async fn delete_volume_group(&self, request: DeleteVolumeGroupRequest) -> Outcome<DeleteVolumeGroupResponse> {
         match self.volume_group(&request.volume_group_id).await {
-            // An id that is none was never given out: whatever it meant is gone.
+            // A malformed id was never issued, so the group counts as deleted.
             Err(CsiError::NoVolumeGroup(_)) => {}
             found => {
                 let group = Some(found.map_err(|error| error.with_remedy(FOREIGN_GROUP_REMEDY))?);
@@ -128,7 +128,7 @@ impl Calls {
     }
 
     async fn reply(&self, group: Option<meta::VolumeGroup>) -> Outcome<VolumeGroup> {
-        let group = group.ok_or(CsiError::Unreadable("group of volumes"))?;
+        let group = group.ok_or(CsiError::Unreadable("volume group"))?;
         Ok(whole(&self.handles.scope().await?, &group))
     }
 }

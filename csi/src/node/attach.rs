@@ -1,4 +1,4 @@
-//! The node's `attach` daemon, as the node service asks it.
+//! Client for the node's `attach` daemon.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tonic::{Code, Request, Response, Status};
 use super::NodeError;
 use crate::socket::lazy_channel;
 
-/// An export waits until every earlier holder is fenced off.
+/// An export waits until every earlier attachment is fenced.
 const EXPORT_PATIENCE: Duration = Duration::from_secs(90);
 /// An unexport flushes first.
 const UNEXPORT_PATIENCE: Duration = Duration::from_secs(60);
@@ -26,7 +26,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Between warnings that it is still awaited.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Dials when it is first asked, and again after the daemon was restarted.
+/// Connects at the first call, and again after the daemon was restarted.
 #[derive(Clone)]
 pub(super) struct Attach {
     socket: PathBuf,
@@ -44,7 +44,7 @@ impl Attach {
         self.socket.with_file_name(name)
     }
 
-    /// Where this node stands, and its addresses. The daemon answers once the metadata service knows them too.
+    /// This node's location and addresses. The daemon answers once it has registered them with the metadata service.
     pub(super) async fn info(&self) -> Result<InfoReply, NodeError> {
         let mut client = self.client.clone();
         self.finish(client.info(within(InfoRequest {}, PATIENCE))).await
@@ -62,7 +62,7 @@ impl Attach {
         }
     }
 
-    /// The volume as a block device of this node.
+    /// Exports the volume as a block device on this node.
     pub(super) async fn export(
         &self,
         volume: VolumeId,
@@ -115,7 +115,7 @@ impl Attach {
         Ok(self.finish(client.list(within(ListRequest {}, PATIENCE))).await?.exports)
     }
 
-    /// The device takes on the volume's present size.
+    /// Resizes the device to the volume's current size.
     pub(super) async fn refresh(&self, volume: VolumeId, request_id: &str) -> Result<Exported, NodeError> {
         let message = RefreshRequest { volume: volume.0, request_id: request_id.to_owned() };
         let mut client = self.client.clone();

@@ -1,4 +1,4 @@
-//! What each node call does. Whatever blocks (mounting, probing, programs) runs on blocking threads.
+//! Implements the node service's calls. Blocking work (mounting, probing, running tools) runs on blocking threads.
 
 use std::path::{Path, PathBuf};
 
@@ -25,14 +25,14 @@ use crate::turns::{Turn, Turns};
 
 pub(super) type Outcome<T> = Result<T, CsiError>;
 
-/// One call's view of the node.
+/// Context of one node call.
 pub(super) struct Calls {
     pub(super) attach: Attach,
     pub(super) turns: Turns,
     pub(super) records: StagingRecords,
     pub(super) growth_failures: GrowthFailures,
     pub(super) request_id: String,
-    /// Where this process knows it.
+    /// `None` if the plugin was started without `--meta`.
     pub(super) meta: Option<MetaClient>,
     pub(super) handles: Option<Handles>,
 }
@@ -117,7 +117,7 @@ impl Calls {
         Ok(csi::NodeUnpublishVolumeResponse {})
     }
 
-    /// Only looks, so it waits for no turn.
+    /// Changes nothing, so it does not take the volume's lock.
     pub(super) async fn stats(
         &self,
         request: csi::NodeGetVolumeStatsRequest,
@@ -157,7 +157,7 @@ impl Calls {
     }
 }
 
-/// As the controller published it; by the capability alone where no controller was asked.
+/// The mode in which the controller published the volume. Without a publish context it follows from the capability.
 pub(super) fn attach_mode(capability: &Capability, published: Option<&String>) -> Result<AttachMode, NodeError> {
     match published.map(String::as_str) {
         None => Ok(capability.attach_mode(false)),

@@ -1,4 +1,4 @@
-//! What can go wrong on a node, each with its code.
+//! Errors of the node service, and their gRPC codes.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,14 +19,15 @@ use crate::filesystem::Filesystem;
 pub(crate) enum NodeError {
     #[error("the attach daemon does not answer at {} ({reason}); is `cairn attach` running on this node?", socket.display())]
     AttachUnreachable { socket: PathBuf, reason: String },
-    /// The daemon, in its own words.
+    /// An error from the attach daemon, with its message unchanged.
     #[error("{message}")]
     Attach { code: Code, message: String },
     #[error("the attach daemon answered without an {0}")]
     Unreadable(&'static str),
     #[error("the volume is exported as {0}, which is not a block device; unexport it first")]
     NotADevice(String),
-    #[error("the volume was published in the unknown mode `{}`; run the same version of both halves", .0.escape_debug())]
+    #[error("the volume was published in the unknown mode `{}`; run the same version of the controller and \
+        node plugins", .0.escape_debug())]
     AttachMode(String),
     #[error(
         "cannot check that handle `{0}` belongs to this cluster: the volume was not published and staged with it, and the node \
@@ -42,7 +43,7 @@ pub(crate) enum NodeError {
     Probe(ProbeError),
     #[error("{} holds {what}; it was not formatted; use another volume, or wipe this one by hand", device.display())]
     Foreign { device: PathBuf, what: String },
-    #[error("{kind} wants at least {} bytes, and the volume has {size}; grow it, or use a smaller filesystem", kind.least())]
+    #[error("{kind} needs at least {} bytes, and the volume has {size}; grow it, or use a smaller filesystem", kind.least())]
     TooSmall { kind: Filesystem, size: u64 },
     #[error("the volume is to be used read-only and holds no filesystem yet; write to it first")]
     NothingToRead,
@@ -55,11 +56,11 @@ pub(crate) enum NodeError {
     #[error("the filesystem on {} is damaged and needs a decision; run {tool} on it by hand ({report})", device.display())]
     Damaged { device: PathBuf, tool: &'static str, report: String },
     #[error(
-        "{} holds {has}, and {asked} is asked for; ask for {has} (`csi.storage.k8s.io/fstype` of the StorageClass), or \
+        "{} holds {has}, but {asked} was requested; request {has} (`csi.storage.k8s.io/fstype` of the StorageClass), or \
          use another volume", device.display()
     )]
     OtherFilesystem { device: PathBuf, has: Filesystem, asked: Filesystem },
-    #[error("nothing can be given back of the volume: {0}")]
+    #[error("cannot reclaim space on the volume: {0}")]
     NothingToReclaim(&'static str),
     #[error(transparent)]
     Tool(#[from] ToolError),
@@ -131,7 +132,8 @@ pub(crate) enum NodeError {
     #[error("{} is still in use; stop what uses it first", .0.display())]
     Busy(PathBuf),
     #[error(
-        "the device has grown, its mounted filesystem cannot: this process lacks CAP_SYS_RESOURCE; it grows when the volume is staged next"
+        "the device has grown, but its mounted filesystem cannot: this process lacks CAP_SYS_RESOURCE; it grows when \
+         the volume is staged next"
     )]
     CannotGrow,
     #[error("{step}, {}: {source}", path.display())]
@@ -143,11 +145,11 @@ fn access(read_only: bool) -> &'static str {
 }
 
 impl NodeError {
-    /// The code that the specification has for it.
+    /// The gRPC code that the CSI specification prescribes.
     pub(crate) fn code(&self) -> Code {
         match self {
             Self::AttachUnreachable { .. } | Self::Probe(_) => Code::Unavailable,
-            // "Aborted" would tell a caller that the same operation is under way; here it shall just ask again.
+            // `Aborted` would mean that the same operation is in progress; here the caller should only retry.
             Self::Attach { code: Code::Aborted, .. } => Code::Unavailable,
             Self::Attach { code, .. } => *code,
             Self::OtherAccess { .. } => Code::AlreadyExists,
@@ -186,7 +188,7 @@ impl NodeError {
         }
     }
 
-    /// For `map_err`: which step the machine refused, where.
+    /// For `map_err`: adds the failed step and its path to an OS error.
     pub(crate) fn system<E: Into<io::Error>>(step: &'static str, path: &std::path::Path) -> impl FnOnce(E) -> Self {
         move |source| Self::System { step, path: path.to_owned(), source: source.into() }
     }

@@ -1,6 +1,6 @@
-//! A filesystem onto a device, in one step as far as anybody can see: it is made in memory, its blocks are copied,
-//! and its superblock comes last. A device that was left half way says so by its mark and is made again; it is never
-//! mistaken for somebody's data, nor somebody's data for it.
+//! Formats a device atomically: the filesystem is built in memory, its blocks are copied, and its superblock is written last.
+//! A marker identifies a half-formatted device, which is formatted again. So it is never mistaken for user data, nor user
+//! data for it.
 
 use std::fs::File;
 use std::io;
@@ -17,7 +17,7 @@ use crate::filesystem::Filesystem;
 
 const BLOCK: u64 = 4096;
 const CHUNK: u64 = 1 << 20;
-/// Of xfs. Unlike the rest of a new filesystem it is written whole, so its own choice of up to 2 GiB is not taken.
+/// Size of the xfs log. Unlike the rest of a new filesystem it is written in full, so the default of up to 2 GiB is not used.
 const XFS_LOG: &str = "size=64m";
 
 /// Formats a device that `probe` finds empty or unfinished; anything else is refused, whatever was found before.
@@ -53,7 +53,7 @@ fn write_durably(target: &File, first: &[u8]) -> io::Result<()> {
     target.sync_all()
 }
 
-/// A new filesystem of so many bytes, as a sparse file in memory: only its metadata takes room.
+/// A new filesystem of `size` bytes, as a sparse file in memory: only its metadata uses memory.
 fn filesystem_of(size: u64, filesystem: Filesystem) -> Result<File, NodeError> {
     let wrong = |step| move |error: io::Error| NodeError::System { step, path: "memory".into(), source: error };
     let image = memfd_create("cairn-filesystem", MemfdFlags::CLOEXEC)
@@ -86,7 +86,7 @@ fn filesystem_of(size: u64, filesystem: Filesystem) -> Result<File, NodeError> {
     Ok(image)
 }
 
-/// Copies what is not a hole, but for the first block.
+/// Copies everything except holes and the first block.
 fn copy(image: &File, target: &File, size: u64) -> io::Result<()> {
     let mut at = BLOCK;
     while at < size {

@@ -43,7 +43,7 @@ pub(super) fn can_grow_mounted_ext() -> bool {
 pub(super) fn mounted(device: &Path, size: u64) -> Result<(), NodeError> {
     let (kind, bytes) = match probe(device)? {
         Found::Filesystem { kind, bytes } => (kind, bytes.next_multiple_of(BLOCK_SIZE.into())),
-        _ => return Err(format::foreign(device, "something else than the mounted filesystem")),
+        _ => return Err(format::foreign(device, "something other than the mounted filesystem")),
     };
     if bytes >= size {
         return Ok(());

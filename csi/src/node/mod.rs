@@ -1,5 +1,5 @@
-//! The node half: devices from `attach`, filesystems on them, and mounts. Holds nothing itself: what is staged and published
-//! is read from the kernel's mount table each time, and each volume's cluster from a file, so that a restart forgets nothing.
+//! The node plugin: gets devices from `attach`, creates filesystems on them, and mounts them. A restart loses no state: each
+//! call reads what is staged and published from the kernel's mount table, and each volume's cluster from a file.
 
 mod attach;
 mod calls;
@@ -62,7 +62,7 @@ pub(crate) struct NodeService {
     turns: Turns,
     records: StagingRecords,
     growth_failures: GrowthFailures,
-    /// Checks handles, takes safety snapshots, and tells what volumes take up.
+    /// Used to check handles, take safety snapshots, and measure the space usage of volumes.
     meta: Option<MetaClient>,
 }
 
@@ -86,7 +86,7 @@ impl NodeService {
         self.attach.wait_until_up().await;
     }
 
-    /// As a network fence knows this node.
+    /// This node's id and addresses for network fencing.
     pub(crate) async fn as_fence_client(&self) -> Result<GetFenceClientsResponse, NodeError> {
         let alone = |address: String| {
             let bits = if address.contains(':') { 128 } else { 32 };
@@ -97,7 +97,7 @@ impl NodeService {
     }
 }
 
-/// The body of a call: its request id, its volume, and the function in `calls` that does it.
+/// The body of a call: takes its request id and volume, and runs the method of `Calls` that implements it.
 macro_rules! forward {
     ($self:ident, $request:ident, $call:ident) => {{
         let id = call::request_id(&$request);
@@ -168,7 +168,7 @@ impl Node for NodeService {
         Ok(Response::new(NodeGetCapabilitiesResponse { capabilities: able.into_iter().map(capability).collect() }))
     }
 
-    /// Fails while nobody knows where the node stands: what is answered becomes labels, which are not taken back.
+    /// Fails while the node's location is unknown, because the reply becomes node labels that are never removed.
     async fn node_get_info(
         &self,
         request: Request<NodeGetInfoRequest>,

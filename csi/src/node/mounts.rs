@@ -1,4 +1,4 @@
-//! What is mounted where, mounting and unmounting. All of it may block: called from blocking threads only.
+//! Mounting, unmounting and mount table lookups. All of it may block: call it from blocking threads only.
 
 use std::ffi::CString;
 use std::fs::File;
@@ -66,8 +66,8 @@ pub(super) fn claim(device: &Path, write: bool) -> io::Result<File> {
     patiently(|| File::options().read(true).write(write).custom_flags(exclusive).open(device))
 }
 
-/// Tries again for a while what finds a device busy: a program that another call is about to start holds, until it
-/// runs, whatever this process had open a moment ago, and so a device that was just formatted.
+/// Retries for a short time while the device is busy. A child process of another call inherits this process's descriptors
+/// until it calls `exec`, which may include a device that was just formatted.
 fn patiently<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let end = Instant::now() + Duration::from_secs(2);
     loop {
@@ -147,12 +147,12 @@ pub(super) fn unmount_all(point: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes a dead filesystem away from a path; whoever has files of it open keeps failing by themselves.
+/// Lazily unmounts a dead filesystem. Processes that have its files open keep getting errors.
 pub(super) fn detach(point: &Path) -> io::Result<()> {
     rustix::mount::unmount(point, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH).map_err(Into::into)
 }
 
-/// Removes the directory or the file that a mount stood on; never anything with something in it.
+/// Removes the directory or file that was a mount point, but only if it is empty.
 pub(super) fn remove_point(point: &Path) -> io::Result<()> {
     let removed = match std::fs::symlink_metadata(point) {
         Err(error) => Err(error),

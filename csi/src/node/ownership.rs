@@ -1,9 +1,9 @@
-//! Gives the files of a volume to a group, as Kubernetes' fsGroup does: everything belongs to the group, which may do what
-//! the owner may; and what is made later in a directory belongs to the group too (the set-group-ID bit).
+//! Sets the group of a volume's files, as Kubernetes' fsGroup does: the group owns everything and gets the owner's access,
+//! and directories get the set-group-ID bit, so that new files inherit the group.
 //!
-//! The root directory is changed last and looked at first: where it is the group's already, so is the rest, and a walk that
-//! was interrupted is begun anew. Other programs may be at work in the volume meanwhile: nothing is reached by a path, and no
-//! symbolic link is followed, so that nothing outside the volume can be touched.
+//! The root directory is checked first and changed last: if it has the group, so does the rest, and an interrupted walk
+//! starts again. Other programs may use the volume meanwhile, so the walk uses only directory descriptors and follows no
+//! symbolic link. It cannot touch anything outside the volume.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -15,29 +15,29 @@ use rustix::thread::CapabilitySet;
 
 use super::NodeError;
 
-/// The group reads and writes what it owns, and enters directories; what is made there is its too.
+/// Mode bits added to files. Directories also get the search and set-group-ID bits.
 const OF_FILES: Mode = Mode::RUSR.union(Mode::WUSR).union(Mode::RGRP).union(Mode::WGRP);
 const OF_DIRECTORIES: Mode = OF_FILES.union(Mode::XUSR).union(Mode::XGRP).union(Mode::SGID);
-/// Directories below each other; each takes two descriptors while what is below it is walked. Deeper ones are refused, and
-/// not left as they are.
+/// Maximum directory depth; each level takes two descriptors during the walk. A deeper tree is an error, and is not silently
+/// skipped.
 const DEEPEST: usize = 256;
 
-/// Whether this process may give files to a group at all.
+/// Whether this process has the privileges to change the group of files.
 pub(super) fn is_possible() -> bool {
     let needed = CapabilitySet::CHOWN | CapabilitySet::FOWNER | CapabilitySet::FSETID | CapabilitySet::DAC_OVERRIDE;
     rustix::thread::capabilities(None).is_ok_and(|sets| sets.effective.contains(needed))
 }
 
-/// Everything below `root`, and `root` itself, belongs to the group afterwards. May block.
+/// Sets the group of `root` and of everything below it. May block.
 pub(super) fn give(root: &Path, group: u32) -> Result<(), NodeError> {
-    let failed = |error: Errno| NodeError::system("giving the files to the volume mount group", root)(error);
+    let failed = |error: Errno| NodeError::system("changing file ownership to the volume mount group", root)(error);
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let opened = rustix::fs::open(root, flags, Mode::empty()).map_err(failed)?;
     let found = fstat(&opened).map_err(failed)?;
     if found.st_gid == group && Mode::from_raw_mode(found.st_mode).contains(OF_DIRECTORIES) {
         return Ok(());
     }
-    tracing::info!(root = %root.display(), group, "giving the files to the group");
+    tracing::info!(root = %root.display(), group, "changing the group of the volume's files");
     give_below(opened.as_fd(), Gid::from_raw(group), found.st_dev, 0).map_err(failed)?;
     give_directory(opened.as_fd(), Gid::from_raw(group)).map_err(failed)
 }
@@ -59,7 +59,7 @@ fn give_below(directory: BorrowedFd<'_>, group: Gid, device: u64, depth: usize) 
             continue;
         }
         match give_one(directory, name, group, device, depth) {
-            // Somebody removed it, or put a link in its place.
+            // Another process removed it, or replaced it with a link.
             Err(Errno::NOENT | Errno::LOOP | Errno::NXIO | Errno::NOTDIR) => {}
             other => other?,
         }
@@ -87,7 +87,7 @@ fn give_one(directory: BorrowedFd<'_>, name: &CStr, group: Gid, device: u64, dep
             let mode = Mode::from_raw_mode(fstat(&file)?.st_mode);
             fchmod(&file, mode | OF_FILES)
         }
-        // Links, sockets, pipes and devices have the group, and no bits that matter.
+        // Links, sockets, pipes and devices get the group, but no mode bits.
         _ => chownat(directory, name, None, Some(group), AtFlags::SYMLINK_NOFOLLOW),
     }
 }

@@ -1,6 +1,6 @@
-//! What is on a device, found by reading it. The rule of this room: a device counts as empty only if every area where
-//! a filesystem, a partition table or a volume manager keeps its signature was READ and is zero. What could not be read
-//! is an error and never "empty", and what is not zero and not known is somebody's data.
+//! Identifies the content of a device by reading it. A device counts as empty only if every area where a filesystem, a
+//! partition table or a volume manager keeps its signature was read successfully and is zero. A read failure is an error,
+//! never "empty". Unknown non-zero content is treated as user data.
 
 use std::fs::File;
 use std::io;
@@ -10,33 +10,34 @@ use std::path::{Path, PathBuf};
 use super::ext::Superblock;
 use crate::filesystem::Filesystem;
 
-/// Signatures stand within this many bytes of either end: ext4, xfs, btrfs, swap, LVM, LUKS, MBR, GPT and md in the
-/// first, backup GPT and old md in the last; ZFS labels in both.
+/// Signatures lie within this many bytes of either end: ext4, xfs, btrfs, swap, LVM, LUKS, MBR, GPT and md at the start,
+/// backup GPT and old md at the end, ZFS labels at both.
 const AREA: u64 = 1 << 20;
 
-/// Written to the first block before formatting and overwritten by the superblock as the very last step: a device
-/// that has it holds nothing but an unfinished filesystem that nobody ever mounted.
+/// Written to the first block before formatting, and overwritten by the superblock in the last step. A device that has it
+/// contains only an unfinished filesystem that was never mounted.
 pub(super) const MARK: &[u8] = b"cairn csi: formatting, version 1\n";
-/// Of any version.
+/// The prefix that the marker has in every version.
 const MARK_STEM: &[u8] = b"cairn csi: formatting, version ";
 
-/// What is there.
+/// The content of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Found {
     /// Nothing: it may be formatted.
     Empty,
     /// A format that was interrupted: it may be formatted.
     Unfinished,
-    /// One that can be mounted, of so many bytes. ext2 and ext3 count as ext4.
+    /// A mountable filesystem of `bytes`. ext2 and ext3 count as ext4.
     Filesystem { kind: Filesystem, bytes: u64 },
-    /// Something else.
+    /// Other data, which must not be overwritten.
     Foreign { what: String },
 }
 
 /// The device could not be read, so nothing is known about it.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "cannot read {} at byte {offset} ({source}); it was NOT formatted; check that the cluster serves I/O (cairn health) and try again",
+    "cannot read {} at byte {offset} ({source}); it was NOT formatted; check that the cluster serves I/O (cairn \
+     health) and try again",
     device.display()
 )]
 pub(crate) struct ProbeError {
@@ -45,7 +46,7 @@ pub(crate) struct ProbeError {
     pub(super) source: io::Error,
 }
 
-/// Looks at a device.
+/// Identifies the content of a device.
 pub(super) fn probe(device: &Path) -> Result<Found, ProbeError> {
     let failed = |offset| move |source| ProbeError { device: device.to_owned(), offset, source };
     let file = File::open(device).map_err(failed(0))?;
@@ -128,7 +129,7 @@ fn btrfs_bytes(head: &[u8]) -> Option<u64> {
     (superblock[0x40..0x48] == *b"_BHRfS_M" && alone).then(|| u64_at(0x70)).filter(|bytes| *bytes != 0)
 }
 
-/// Others, by the signature at their place.
+/// Names other known content by its signature.
 fn known(head: &[u8]) -> Option<&'static str> {
     let signatures: [(usize, &[u8], &str); 10] = [
         (0, b"XFSB", "an unfinished or broken xfs filesystem"),

@@ -1,4 +1,4 @@
-//! Publishing: shows a staged filesystem or device at a pod's path.
+//! Publishing: mounts a staged filesystem or device at a pod's path.
 //!
 //! A kubelet does not stage a volume again while any pod on the node still has it. So a publish first checks that what was
 //! staged still works, and otherwise stages the volume again.

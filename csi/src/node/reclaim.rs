@@ -1,10 +1,10 @@
-//! Space that a mounted filesystem has no use for, given back while it is in use: `fstrim` tells the device what is free.
+//! Online space reclaim: runs `fstrim` on a mounted filesystem to discard its free space.
 //!
-//! What a raw device holds is its user's to discard. Nobody else can: a block that is zero when it is read may have been
-//! written before it is discarded.
+//! Only the user of a raw device can discard its blocks safely: a block that reads as zeros may be written before it is
+//! discarded.
 //!
-//! It may take hours, and holds the filesystem so that nobody can unmount it. So it goes slice by slice, each in a turn
-//! of its own: who stages, publishes or unstages the volume waits for one slice at most.
+//! A trim may take hours, and prevents unmounting. So it runs slice by slice, taking the volume's lock for each: a stage,
+//! publish or unstage waits for at most one slice.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -26,11 +26,11 @@ use crate::filesystem::Filesystem;
 use crate::handles::volume_handle;
 use crate::{call, space};
 
-/// A turn that is not free within so long is that of a call which is still at work.
+/// If the lock is not free within this time, another reclaim is still running.
 const MOMENT: Duration = Duration::from_millis(100);
-/// Of a filesystem, trimmed at once.
+/// Bytes of a filesystem that one `fstrim` covers.
 const SLICE: u64 = 4 << 30;
-/// How long that may take.
+/// Timeout for trimming one slice.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 #[tonic::async_trait]
@@ -42,10 +42,10 @@ impl ReclaimSpaceNode for NodeService {
         let id = call::request_id(&request);
         let (calls, request) = (self.calls(&id), request.into_inner());
         let subject = request.volume_id.clone();
-        // Callers who gave up and ask again would stand in a queue that only grows.
+        // Callers that time out and retry would otherwise form an ever longer queue.
         let key = Handle::parse(&subject).map_or_else(|| subject.clone(), |handle| lock_key(handle.number));
         let Ok(turn) = tokio::time::timeout(MOMENT, self.turns.take(&key)).await else {
-            return Err(Status::aborted("the volume's unused space is being given back already; ask again later"));
+            return Err(Status::aborted("space reclaim of the volume is already in progress; retry later"));
         };
         let reclaim = async move {
             let _turn = turn;
@@ -74,7 +74,7 @@ impl Calls {
         let mut next = Some(0);
         while let Some(start) = next {
             let _turn = self.turns.volume(volume.0).await;
-            // Asked each time: it may have been staged anew, on another device.
+            // Looked up for each slice: the volume may have been staged again, on another device.
             let exported = self.attach.find(volume).await?.ok_or_else(|| NodeError::NotStaged(staged.to_owned()))?;
             if exported.read_only {
                 return Err(NodeError::NothingToReclaim("it is attached read-only"));
@@ -91,11 +91,11 @@ impl Calls {
     }
 }
 
-/// Where the device's filesystem can be written. Which path the caller has it at does not matter: the mount table knows
-/// all.
+/// A writable mount point of the device's filesystem. It comes from the mount table, so the caller's path does not matter.
 fn mounted(device: &Path) -> Result<PathBuf, NodeError> {
     let all = mounts::table().map_err(NodeError::system("reading the mount table", device))?;
-    let raw = "no filesystem of it is mounted for writing; who uses a raw device discards what it does not need";
+    let raw = "it has no filesystem that is mounted for writing; on a raw block volume the application must discard \
+        unused blocks";
     writable_point(&all, device).map(Path::to_owned).ok_or(NodeError::NothingToReclaim(raw))
 }
 
@@ -107,7 +107,7 @@ pub(super) fn writable_point<'a>(table: &'a [Mount], device: &Path) -> Option<&'
 /// Trims a slice of a filesystem. Returns where the next one starts, if there is one.
 fn trim(point: &Path, start: u64) -> Result<Option<u64>, NodeError> {
     let found = statvfs(point).map_err(NodeError::system("measuring the filesystem", point))?;
-    // What a filesystem keeps for itself is not counted: so the last slice has no end.
+    // The size excludes the filesystem's own overhead, so the last slice is open-ended.
     let next = Some(start + SLICE).filter(|next| *next < found.f_blocks * found.f_frsize);
     let mut command = Command::new("fstrim");
     command.arg(point).args(["--offset", &start.to_string()]);
@@ -118,7 +118,7 @@ fn trim(point: &Path, start: u64) -> Result<Option<u64>, NodeError> {
         Ok(_) => Ok(next),
         // fstrim has no exit code for this.
         Err(ToolError::Failed { output, .. }) if output.contains("not supported") => {
-            Err(NodeError::NothingToReclaim("its device takes no discards"))
+            Err(NodeError::NothingToReclaim("its device does not support discard"))
         }
         Err(error) => Err(error.into()),
     }

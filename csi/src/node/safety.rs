@@ -269,7 +269,7 @@ async fn restore(
     }
 }
 
-/// A volume that is written through its device, and otherwise looked at on the OSDs.
+/// A volume that is written through its device. Block status comes from the OSDs.
 struct DeviceBlocks {
     file: Arc<File>,
     index: Volume,

@@ -95,7 +95,7 @@ impl Calls {
         staging.run(move |staging| staging.mount(kind)).await?;
         staging
             .run(|staging| {
-                // Staged is only what has its size: the next call tries again.
+                // A volume counts as staged only at its full size, so the next call tries again.
                 staging.grow_mounted_only().inspect_err(|_| drop(mounts::unmount_all(&staging.request.point)))
             })
             .await

@@ -1,5 +1,5 @@
-//! How a published volume fares: how much of it is used, and whether it can be used at all. Only looked at: nothing is
-//! mounted, checked or repaired here, and whatever is said comes from the kernel and from `attach` at that moment.
+//! Usage and condition of a published volume. Nothing is mounted, checked or repaired here: the results are the current state
+//! in the kernel and in `attach`.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -15,8 +15,8 @@ use cairn_types::VolumeId;
 use super::mounts::{self, Mount};
 use super::{NodeError, read_only_device};
 
-/// Use and condition of the volume that is mounted at `path`. All of it may block.
-/// `not_grown` says why its filesystem is smaller than the volume, if that is known.
+/// Usage and condition of the volume that is mounted at `path`. May block. `not_grown` says why its filesystem is smaller
+/// than the volume, if that is known.
 pub(super) fn of(
     volume: VolumeId,
     path: &Path,
@@ -37,50 +37,48 @@ pub(super) fn of(
         Some(exported) if exported.volume == volume.0 => {
             of_export(&exported.state).or_else(|| of_mount(&mount)).or_else(|| of_path(path)).or(not_grown)
         }
-        // Somebody else's.
+        // The mount is not this volume's.
         Some(_) => return Err(elsewhere()),
         None if !is_dead(device) => return Err(elsewhere()),
-        None => {
-            Some("the device is gone, every access fails; delete the pod, so that the volume is attached anew".into())
-        }
+        None => Some("the device is gone, and all I/O fails; delete the pod to attach the volume again".into()),
     };
     let usage = if raw { of_device(device) } else { of_filesystem(path) };
     Ok(csi::NodeGetVolumeStatsResponse { usage, volume_condition: Some(condition(fault)) })
 }
 
-/// A condition always has words.
+/// A condition always has a message.
 fn condition(fault: Option<String>) -> csi::VolumeCondition {
     csi::VolumeCondition {
         abnormal: fault.is_some(),
-        message: fault.unwrap_or_else(|| "the device serves, and is mounted as it was asked for".to_owned()),
+        message: fault.unwrap_or_else(|| "the device serves I/O and is mounted as requested".to_owned()),
     }
 }
 
-/// By the states of `Exported.state`.
+/// The fault that a value of `Exported.state` indicates, if any.
 fn of_export(state: &str) -> Option<String> {
     Some(match state {
         "serving" => return None,
         "fenced" => {
-            "another node has taken the volume over, every access fails here; delete the pod, so that the volume is attached \
-             anew"
+            "another node has taken the volume over, and all I/O fails here; delete the pod to attach the volume again"
                 .to_owned()
         }
         "failed" => {
-            "the device has stopped serving, every access fails; delete the pod, so that the volume is attached anew".to_owned()
+            "the device has stopped serving, and all I/O fails; delete the pod to attach the volume again".to_owned()
         }
         "reconnecting" => {
-            "the attach daemon is taking the device up again, and accesses wait; if that lasts, see the log of `cairn attach`"
+            "the attach daemon is reconnecting the device, and accesses wait; if this persists, see the log of `cairn attach`"
                 .to_owned()
         }
-        other => format!("the attach daemon calls the device `{other}`; run the same version of it and of this driver"),
+        other => format!("the attach daemon reports the unknown device state `{other}`; run the same version of the \
+            daemon and this driver"),
     })
 }
 
 fn of_mount(mount: &Mount) -> Option<String> {
     mount.forced_read_only.then(|| {
         format!(
-            "the kernel found the {} filesystem damaged and takes no more writes; see the kernel's log, delete the pod, so \
-             that the filesystem is checked when it is mounted next",
+            "the kernel found the {} filesystem damaged and takes no more writes; see the kernel log, then delete the \
+             pod so that the filesystem is checked at its next mount",
             mount.filesystem
         )
     })
@@ -90,8 +88,8 @@ fn of_mount(mount: &Mount) -> Option<String> {
 fn of_path(path: &Path) -> Option<String> {
     let error = std::fs::metadata(path).err()?;
     Some(format!(
-        "the filesystem does not answer ({error}); see the kernel's log, delete the pod, so that the filesystem is \
-         checked when it is mounted next"
+        "the filesystem does not answer ({error}); see the kernel log, then delete the pod so that the filesystem is \
+         checked at its next mount"
     ))
 }
 
@@ -110,23 +108,23 @@ fn is_same(one: &Path, other: &Path) -> bool {
     mounts::block_device_number(one).is_some_and(|found| mounts::block_device_number(other) == Some(found))
 }
 
-/// Whether a device is there and cannot be read. It is asked itself, past the page cache. Only for devices that nobody
-/// exports: there an answer never waits for the cluster.
+/// Whether a device exists and fails a direct read. Only for devices that are no longer exported, whose reads never wait for
+/// the cluster.
 fn is_dead(device: &Path) -> bool {
     let read = || -> io::Result<()> {
         let direct = rustix::fs::OFlags::DIRECT.bits() as i32;
         let file = OpenOptions::new().read(true).custom_flags(direct).open(device)?;
-        // Direct reads want whole blocks at whole blocks of memory.
+        // Direct reads need block-aligned lengths and buffers.
         let block = BLOCK_SIZE as usize;
         let mut room = vec![0; 2 * block];
         let start = room.as_ptr().align_offset(block);
         file.read_exact_at(&mut room[start..start + block], 0)
     };
-    // What may not be opened says nothing about itself.
+    // A device that cannot be opened is not known to be dead.
     read().is_err_and(|error| !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied))
 }
 
-/// The size alone: what a raw device's blocks hold is its user's business.
+/// Only the total size: the usage of a raw device is unknown.
 fn of_device(device: &Path) -> Vec<csi::VolumeUsage> {
     let size = File::open(device).and_then(|file| io::Seek::seek(&mut &file, io::SeekFrom::End(0)));
     size.map(|size| csi::VolumeUsage { total: signed(size), unit: Unit::Bytes.into(), ..Default::default() })
@@ -134,7 +132,7 @@ fn of_device(device: &Path) -> Vec<csi::VolumeUsage> {
         .collect()
 }
 
-/// As df(1) counts. Nothing, where the filesystem does not answer.
+/// Usage as df(1) reports it. Empty if the filesystem does not answer.
 fn of_filesystem(path: &Path) -> Vec<csi::VolumeUsage> {
     let Ok(counted) = rustix::fs::statvfs(path) else { return Vec::new() };
     let usage = |total: u64, free: u64, available: u64, of_one: u64, unit: Unit| csi::VolumeUsage {

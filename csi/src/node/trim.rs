@@ -17,7 +17,7 @@ use super::{NodeError, NodeService, reclaim};
 const SOON: Duration = Duration::from_secs(3600);
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
-/// Volumes in the schedule. Unmounted ones stay in it, so that a volume that is mounted only briefly gets its turn too.
+/// Volumes in the schedule. Unmounted ones stay in it, so that a volume that is mounted only briefly is trimmed too.
 const MAX_ENTRIES: usize = 4096;
 
 impl NodeService {

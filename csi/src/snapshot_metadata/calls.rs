@@ -1,4 +1,4 @@
-//! What the two calls do: find the snapshots, look at them, and send what was found.
+//! Implements `GetMetadataAllocated` and `GetMetadataDelta`: finds the snapshots, reads their block status, and streams it.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,17 +23,17 @@ use crate::handles::Handles;
 
 type Outcome<T> = Result<T, CsiError>;
 
-/// How long the OSDs may take for one answer.
+/// Timeout of one OSD request.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// One call's view: the metadata service under its request id.
+/// Context of one call. Its metadata client carries the call's request id.
 pub(super) struct Calls {
     pub(super) meta: MetaClient,
     pub(super) handles: Handles,
     pub(super) streams: Arc<Semaphore>,
 }
 
-/// A snapshot that can be looked at.
+/// A snapshot that is ready to be read.
 struct Snapshot {
     reply: meta::GetSnapshotReply,
     id: u64,
@@ -41,14 +41,14 @@ struct Snapshot {
     size: u64,
 }
 
-/// What is asked of one snapshot.
+/// Which ranges of a snapshot to report.
 pub(super) struct Question {
     pub(super) since: Since,
     pub(super) window: Window,
     pub(super) capacity: i64,
 }
 
-/// Why sending ended before its end.
+/// Why a stream ended early.
 #[derive(Debug)]
 pub(super) enum Short {
     Failed(MetadataError),
@@ -56,7 +56,7 @@ pub(super) enum Short {
 }
 
 impl Calls {
-    /// Everything that may be other than zeros, what a clone reads from its parents included.
+    /// All ranges that may be non-zero, including those that a clone reads from its parents.
     pub(super) async fn allocated<T>(&self, request: &csi::GetMetadataAllocatedRequest) -> Outcome<Pages<T>> {
         let id = present("snapshot_id", &request.snapshot_id)?;
         let snapshot = self.snapshot(id).await?;
@@ -84,7 +84,7 @@ impl Calls {
         Ok(Snapshot { reply, id, volume, size })
     }
 
-    /// Begins to look, beside the call that asked: the answer is its stream.
+    /// Starts the scan in its own task, and returns the stream of its results.
     fn stream<T>(&self, snapshot: &Snapshot, since: Since, window: Window) -> Outcome<Pages<T>> {
         let busy = MetadataError::TooMany { streams: STREAMS };
         let turn = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| busy)?;
@@ -95,7 +95,7 @@ impl Calls {
         Ok(pages)
     }
 
-    /// The map is followed for as long as the session lasts, and no longer.
+    /// Opens a session on the snapshot. The cluster map is watched only while the session lasts.
     fn open(&self, reply: &meta::GetSnapshotReply) -> Outcome<Volume> {
         let holding = Holding::of_snapshot(reply).map_err(|error| match error {
             AttachError::Meta(error) => CsiError::from(error),
@@ -106,7 +106,7 @@ impl Calls {
     }
 }
 
-/// A delta goes forward, within one volume. Snapshots are numbered in the order in which they are taken.
+/// Checks that the base is an older snapshot of the target's volume. Snapshot ids increase over time.
 fn in_order(base: &Snapshot, target: &Snapshot) -> Result<(), MetadataError> {
     if base.volume != target.volume {
         let (base_volume, target_volume) = (base.volume, target.volume);
@@ -118,7 +118,7 @@ fn in_order(base: &Snapshot, target: &Snapshot) -> Result<(), MetadataError> {
     Ok(())
 }
 
-/// The whole life of a stream. A caller who hangs up ends it, whatever is under way.
+/// Produces one stream. It stops at once if the caller disconnects.
 async fn answer(view: Volume, question: Question, feed: Feed, _turn: OwnedSemaphorePermit) {
     let sent = tokio::select! {
         sent = send(&view, &question, &feed) => sent,
@@ -126,24 +126,24 @@ async fn answer(view: Volume, question: Question, feed: Feed, _turn: OwnedSemaph
     };
     let told = match sent {
         Ok(ranges) => {
-            tracing::info!(ranges, "all sent");
+            tracing::info!(ranges, "snapshot metadata stream complete");
             feed.end(Ok(())).await
         }
         Err(Short::Failed(error)) => {
-            tracing::warn!(code = ?error.code(), %error, "ended early");
+            tracing::warn!(code = ?error.code(), %error, "snapshot metadata stream failed");
             feed.end(Err(error)).await
         }
         Err(Short::Left(left)) => Err(left),
     };
     if let Err(left) = told {
-        tracing::info!(?left, "the caller did not take all of it");
+        tracing::info!(?left, "caller abandoned the snapshot metadata stream");
     }
 }
 
-/// Page after page; how many ranges there were. There is one page at least, which says how large the snapshot is.
+/// Sends all pages, and returns the number of ranges. There is at least one page, which gives the snapshot's size.
 pub(super) async fn send(view: &dyn Blocks, question: &Question, feed: &Feed) -> Result<usize, Short> {
     let page = |ranges| Page { capacity: question.capacity, ranges };
-    // Zeros are a change; in a snapshot by itself they are nothing.
+    // Zeroed ranges count as changes in a delta, but not as allocated.
     let counts = |data| data || matches!(question.since, Since::Snapshot(_));
     let (mut ranges, mut count) = (Ranges::new(question.window.most), 0);
     let mut extents = pin!(extents_from(view, question.since, question.window.start));

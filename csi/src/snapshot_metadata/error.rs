@@ -1,4 +1,4 @@
-//! What can go wrong with the metadata of snapshots, each with its code.
+//! Errors of the SnapshotMetadata service, and their gRPC codes.
 
 use std::time::Duration;
 
@@ -6,40 +6,43 @@ use cairn_client::{IoError, VolumeError};
 use cairn_transfer::TransferError;
 use tonic::Code;
 
-/// Why there is no stream, or why it ended before its end.
+/// Why a stream did not start, or ended early.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum MetadataError {
-    #[error("max_results is {0}, which is no number of ranges; leave it out, or ask for 1 or more")]
+    #[error("max_results is {0}, which is invalid; leave it out, or ask for 1 or more")]
     Count(i32),
     #[error(
-        "starting_offset {offset} is not in the snapshot, which has {size} bytes; begin at 0, or go on behind the last \
-         range that was received"
+        "starting_offset {offset} is not in the snapshot, which has {size} bytes; start at 0, or resume after the \
+         last range that was received"
     )]
     Offset { offset: i64, size: u64 },
     #[error("snapshot {id} is not complete yet; try again in a moment")]
     NotReady { id: u64 },
     #[error(
         "snapshot {base} is of volume {base_volume}, and snapshot {target} of volume {target_volume}: only two of the same \
-         volume have a delta; ask for what is allocated in snapshot {target}"
+         volume have a delta; request the allocated ranges of snapshot {target}"
     )]
     OtherVolume { base: u64, base_volume: u64, target: u64, target_volume: u64 },
-    #[error("snapshot {base} is not older than snapshot {target}: a delta begins at the older one; exchange the two")]
-    NotOlder { base: u64, target: u64 },
     #[error(
-        "{streams} streams of snapshot metadata are under way, and there are no more at once; try again when one has ended"
+        "snapshot {base} is not older than snapshot {target}: the base of a delta must be the older snapshot; swap the two"
     )]
+    NotOlder { base: u64, target: u64 },
+    #[error("{streams} snapshot metadata streams are running, which is the limit; try again when one has ended")]
     TooMany { streams: usize },
-    #[error("the snapshot, or the one the delta begins at, was deleted on the way; what was received is not all of it")]
+    #[error(
+        "the snapshot, or the base of the delta, was deleted during the stream; the ranges received are incomplete"
+    )]
     Gone,
     #[error(
-        "no OSD answered for {} s about what is at byte {at}; see `cairn health`, then go on behind the last range that was \
+        "no OSD answered for {} s about the block status at byte {at}; see `cairn health`, then resume after the last \
+         range that was \
          received", waited.as_secs()
     )]
     Silent { at: u64, waited: Duration },
-    #[error("cannot tell what the snapshot holds at byte {at}: {error}")]
+    #[error("cannot read the snapshot's block status at byte {at}: {error}")]
     Volume { at: u64, error: VolumeError },
     #[error(
-        "the stream was cut off before its end; go on behind the last range that was received, and take each message \
+        "the stream was cut off before its end; resume after the last range that was received, and read each message \
          within {} s", .0.as_secs()
     )]
     CutOff(Duration),
@@ -51,12 +54,12 @@ pub(crate) enum MetadataError {
 }
 
 impl MetadataError {
-    /// The code that the specification has for it.
+    /// The gRPC code that the CSI specification prescribes.
     pub(crate) fn code(&self) -> Code {
         match self {
             Self::Count(_) | Self::OtherVolume { .. } | Self::NotOlder { .. } => Code::InvalidArgument,
             Self::Offset { .. } => Code::OutOfRange,
-            // A failed precondition would tell a caller of a delta that there never will be one.
+            // `FailedPrecondition` would tell the caller that a delta will never be available.
             Self::NotReady { .. } | Self::Silent { .. } => Code::Unavailable,
             Self::TooMany { .. } => Code::ResourceExhausted,
             Self::Gone => Code::NotFound,
@@ -69,7 +72,7 @@ impl MetadataError {
 impl From<TransferError> for MetadataError {
     fn from(error: TransferError) -> Self {
         match error {
-            // Nobody can fence a session without a generation: its volume is gone, and all snapshots with it.
+            // A session without a generation is fenced only when its volume, with all snapshots, has been deleted.
             TransferError::Volume { error: VolumeError::Io(IoError::NoSnapshot | IoError::Fenced), .. } => Self::Gone,
             TransferError::Volume { at, error: VolumeError::Deadline { deadline: waited } } => {
                 Self::Silent { at, waited }

@@ -1,7 +1,7 @@
-//! `csi.v1.SnapshotMetadata`: what of a snapshot has content, and what changed between two of them, as a stream of ranges.
+//! `csi.v1.SnapshotMetadata`: streams the allocated ranges of a snapshot, or the changed ranges between two snapshots.
 //!
-//! The snapshots are looked at where they lie, on the OSDs, in a session that lasts for one call. It has no generation
-//! and holds nothing: what never changes need not be held. A stream ends well only when all of it was sent.
+//! Each call reads block status directly from the OSDs, in its own session. Snapshots are immutable, so the session needs no
+//! attachment and has no generation. A stream ends successfully only after all ranges were sent.
 
 mod calls;
 mod error;
@@ -27,7 +27,7 @@ use crate::handles::Handles;
 use calls::Calls;
 use pages::Pages;
 
-/// Streams at once: each has connections to OSDs of its own.
+/// Maximum concurrent streams. Each has its own connections to the OSDs.
 const STREAMS: usize = 32;
 
 /// Serves `csi.v1.SnapshotMetadata`.

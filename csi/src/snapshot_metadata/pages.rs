@@ -1,7 +1,7 @@
-//! The stream of an answer: a channel with room for few pages, so that nothing is looked up that nobody takes.
+//! The response stream: a channel bounded to a few pages, so that the scan does not run ahead of the caller.
 //!
-//! A channel that closes ends a stream well, as gRPC sees it. So the end is said explicitly here: one that merely
-//! closes, because its task gave up or died, is an error, and never a short answer.
+//! gRPC treats a closed channel as a successful end. So the end is sent explicitly, and a channel that closes without it,
+//! because its task gave up or died, gives an error instead of a truncated result.
 
 use std::marker::PhantomData;
 use std::pin::Pin;
@@ -16,12 +16,12 @@ use tonic::Status;
 use super::MetadataError;
 use crate::error::CsiError;
 
-/// Pages that wait for the caller.
+/// Pages buffered for the caller.
 const ROOM: usize = 2;
-/// How long a caller may leave a page untaken.
+/// How long the caller may take to read a page.
 pub(super) const PATIENCE: Duration = Duration::from_secs(300);
 
-/// Ranges, and what they are ranges of.
+/// One response message: ranges, and the snapshot's size.
 #[derive(Debug, PartialEq)]
 pub(super) struct Page {
     /// Bytes of the snapshot; the same in all pages of a stream.
@@ -46,7 +46,7 @@ impl From<Page> for GetMetadataDeltaResponse {
     }
 }
 
-/// What goes through the channel.
+/// A message on the channel.
 #[derive(Debug)]
 enum Part {
     Page(Page),
@@ -55,29 +55,29 @@ enum Part {
     Failed(MetadataError),
 }
 
-/// The caller is not there any more, or does not take what it asked for.
+/// The caller has disconnected, or has stopped reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Left {
     HungUp,
     Stalled,
 }
 
-/// The task's side.
+/// The sending side of a stream.
 #[derive(Debug)]
 pub(super) struct Feed(mpsc::Sender<Part>);
 
 impl Feed {
-    /// Waits while the caller has enough.
+    /// Sends a page. Waits while the buffer is full.
     pub(super) async fn page(&self, page: Page) -> Result<(), Left> {
         self.send(Part::Page(page)).await
     }
 
-    /// How it went. Nothing follows.
+    /// Ends the stream with its result.
     pub(super) async fn end(self, outcome: Result<(), MetadataError>) -> Result<(), Left> {
         self.send(outcome.map_or_else(Part::Failed, |()| Part::End)).await
     }
 
-    /// Returns when the caller has hung up.
+    /// Returns when the caller has disconnected.
     pub(super) async fn hung_up(&self) {
         self.0.closed().await;
     }
@@ -90,7 +90,7 @@ impl Feed {
     }
 }
 
-/// The caller's side, as messages of one kind.
+/// The receiving side, as a stream of response messages.
 #[derive(Debug)]
 pub(crate) struct Pages<T> {
     parts: mpsc::Receiver<Part>,

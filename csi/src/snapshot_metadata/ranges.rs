@@ -1,4 +1,4 @@
-//! From the extents of a snapshot to the ranges of the answer, page by page.
+//! Merges the extents of a snapshot into ranges, and splits those into pages.
 
 use cairn_proto::csi::BlockMetadata;
 use cairn_transfer::Extent;
@@ -6,20 +6,21 @@ use cairn_types::BLOCK_SIZE;
 
 use super::MetadataError;
 
-/// Ranges in a page at most, whoever asks for more: a message of them has less than 100 KiB.
+/// Upper bound on ranges per page, whatever the caller requests. It keeps a message below 100 KiB.
 const MOST: usize = 4096;
 
-/// What a caller asks for besides snapshots.
+/// The start offset and page size of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Window {
-    /// The first byte that counts; of the block that the caller named.
+    /// Start of the block that contains the requested offset, in bytes.
     pub(super) start: u64,
-    /// Ranges in a page at most.
+    /// Maximum ranges per page.
     pub(super) most: usize,
 }
 
 impl Window {
-    /// As a request for a snapshot of `size` bytes has it. Its very end is where a caller goes on that has everything.
+    /// Validates a request for a snapshot of `size` bytes. An offset of `size` is valid: a caller that has everything resumes
+    /// there.
     pub(super) fn of(starting_offset: i64, max_results: i32, size: u64) -> Result<Self, MetadataError> {
         let most = match usize::try_from(max_results) {
             Err(_) => return Err(MetadataError::Count(max_results)),
@@ -41,11 +42,11 @@ pub(super) struct Ranges {
 
 impl Ranges {
     pub(super) fn new(most: usize) -> Self {
-        assert!(most > 0, "a page has room");
+        assert!(most > 0, "a page holds at least one range");
         Self { most, page: Vec::new() }
     }
 
-    /// One extent more. A full page comes out when the next range begins: until then its last one may grow.
+    /// Adds an extent. A full page is returned only when the next range starts, because its last range may grow until then.
     pub(super) fn push(&mut self, extent: &Extent) -> Option<Vec<BlockMetadata>> {
         let (byte_offset, size_bytes) = (extent.offset.cast_signed(), extent.len.cast_signed());
         match self.page.last_mut() {

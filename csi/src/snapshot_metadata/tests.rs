@@ -1,4 +1,4 @@
-//! What is sent of a snapshot whose blocks are known, without a cluster.
+//! Tests of the ranges that are streamed for a snapshot with known blocks, without a cluster.
 
 use bytes::Bytes;
 use cairn_client::{ABSENT, DATA, IoError, VolumeError, ZERO};
@@ -19,7 +19,7 @@ const STEP: usize = (64 << 20) / BLOCK_SIZE as usize;
 /// A snapshot by the states of its blocks.
 struct States {
     states: Vec<u8>,
-    /// From this block on nobody tells.
+    /// Status requests fail from this block on.
     gone_at: Option<u64>,
 }
 

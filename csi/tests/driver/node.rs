@@ -1,5 +1,5 @@
-//! The node service over its socket, with real mounts. Behind it stands a server of the attach protocol whose volumes
-//! are files on plain loop devices. Needs root, like the node service.
+//! Tests of the node service over its socket, with real mounts. A fake attach daemon serves files on plain loop devices.
+//! Needs root, like the node service.
 
 mod handles;
 mod mounting;
@@ -265,7 +265,7 @@ async fn a_volume_is_formatted_once_and_keeps_its_data_whoever_restarts() {
     refused(machine.publish(7, "pod/a", ext4(), true).await, Code::AlreadyExists, &["for writing"]);
     std::fs::write(target.join("file"), "kept").unwrap();
 
-    // A restart of the driver is noticed by nobody, and the new one goes on where the old one was.
+    // A restart of the driver does not affect the mounts, and the new process continues with them.
     let fresh = Driver::start(&machine.path("second"), Mode::Node, Vec::new()).await;
     std::mem::replace(&mut machine.driver, fresh).stop().await;
     assert_eq!(std::fs::read_to_string(target.join("file")).unwrap(), "kept");
@@ -339,7 +339,11 @@ async fn xfs_is_made_once_grows_under_its_users_and_is_taken_for_nothing_else() 
     let (_, stopped) = counted(machine.stats(7, &staging).await.unwrap());
     assert!(stopped.abnormal && stopped.message.contains("does not answer"), "{}", stopped.message);
     machine.unstage(7).await.unwrap();
-    refused(machine.stage(7, ext4(), "exclusive").await, Code::FailedPrecondition, &["holds xfs", "ext4 is asked for"]);
+    refused(
+        machine.stage(7, ext4(), "exclusive").await,
+        Code::FailedPrecondition,
+        &["holds xfs", "ext4 was requested"],
+    );
     machine.unstage(7).await.unwrap();
     grow(600);
     machine.stage(7, filesystem("", Access::SingleNodeWriter), "exclusive").await.unwrap();
@@ -355,7 +359,7 @@ async fn xfs_is_made_once_grows_under_its_users_and_is_taken_for_nothing_else() 
     machine.unstage(7).await.unwrap();
 
     machine.volume(9, 64 << 20);
-    refused(machine.stage(9, xfs(), "exclusive").await, Code::FailedPrecondition, &["xfs wants", "314572800"]);
+    refused(machine.stage(9, xfs(), "exclusive").await, Code::FailedPrecondition, &["xfs needs", "314572800"]);
     machine.unstage(9).await.unwrap();
 }
 
@@ -416,7 +420,7 @@ async fn btrfs_is_made_once_and_grows_under_its_users() {
     refused(
         machine.stage(7, ext4(), "exclusive").await,
         Code::FailedPrecondition,
-        &["holds btrfs", "ext4 is asked for"],
+        &["holds btrfs", "ext4 was requested"],
     );
     machine.unstage(7).await.unwrap();
     grow(400);
@@ -433,7 +437,7 @@ async fn btrfs_is_made_once_and_grows_under_its_users() {
     machine.unstage(7).await.unwrap();
 
     machine.volume(9, 64 << 20);
-    refused(machine.stage(9, btrfs(), "exclusive").await, Code::FailedPrecondition, &["btrfs wants", "268435456"]);
+    refused(machine.stage(9, btrfs(), "exclusive").await, Code::FailedPrecondition, &["btrfs needs", "268435456"]);
     machine.unstage(9).await.unwrap();
 }
 
@@ -651,7 +655,7 @@ async fn a_mounted_filesystem_gives_back_what_it_does_not_use() {
 
     // Who uses a raw device may write what would be discarded.
     machine.stage(7, block(Access::SingleNodeWriter), "exclusive").await.unwrap();
-    refused(space.node_reclaim_space(reclaim()).await, Code::Unimplemented, &["no filesystem of it is mounted"]);
+    refused(space.node_reclaim_space(reclaim()).await, Code::Unimplemented, &["no filesystem that is mounted"]);
     machine.unstage(7).await.unwrap();
     let missing = NodeReclaimSpaceRequest { volume_id: "x".into(), ..Default::default() };
     refused(space.node_reclaim_space(missing).await, Code::NotFound, &["x"]);

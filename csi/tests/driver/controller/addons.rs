@@ -1,4 +1,4 @@
-//! What CSI-Addons asks of the controller half. Space that is given back needs OSDs: `tests/tests/e2e/csi_addons.rs`.
+//! CSI-Addons calls to the controller plugin. Space reclaim needs OSDs: see `tests/tests/e2e/csi_addons.rs`.
 
 use std::time::{Duration, Instant};
 
@@ -97,7 +97,7 @@ async fn whoever_asks_again_for_space_does_not_stand_in_a_queue() {
         let mut space = space.clone();
         let call = space.controller_reclaim_space(request);
         if let Ok(answer) = tokio::time::timeout(Duration::from_millis(100), call).await {
-            break refused(answer, Code::Aborted, &["already", "ask again"]);
+            break refused(answer, Code::Aborted, &["already", "retry"]);
         }
         assert!(Instant::now() < deadline, "each call waits for the one before it");
     }
@@ -112,7 +112,7 @@ async fn what_a_killed_driver_still_holds_is_in_no_snapshots_way() {
     let (client, osds) = (cluster.client.clone(), cluster.osds.clone());
     let osds = tokio::spawn(async move { acknowledge(&client, &osds).await });
     let volume = cluster.create(wanted("pvc-1", GIB)).await.unwrap().volume_id;
-    // Nobody who would ever say that its writes are finished.
+    // No client exists that would report its writes as drained.
     let hold = async |session: u8| attach(&cluster.client, &volume, "admin:csi-driver", session).await.unwrap();
     // Another one like it ends the wait, which would take seconds.
     let follow = async |session: u8| {
@@ -195,7 +195,7 @@ async fn a_fenced_network_loses_its_volumes_until_the_fence_is_lifted() {
     cluster.publish(&one, "node-1").await.unwrap();
     attach(&cluster.client, &one, "node-1", 4).await.unwrap();
     let here = fences.get_fence_clients(GetFenceClientsRequest::default()).await;
-    refused(here, Code::Unimplemented, &["node half"]);
+    refused(here, Code::Unimplemented, &["node plugin"]);
     osds.abort();
     drop(fences);
     cluster.stop().await;

@@ -1,4 +1,4 @@
-//! A real metadata member with three registered OSDs, and the controller half of the driver before it.
+//! Test fixture: the controller plugin with a real metadata member and three registered OSDs.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -293,7 +293,7 @@ async fn background_flattening_gives_way_and_a_flattened_clone_is_found_again() 
     }
     assert_eq!(cluster.stored(&volumes[0]).await.attachments, []);
     assert_eq!(cluster.create(restore("flattened", GIB, &snapshot)).await.unwrap().volume_id, volumes[2]);
-    refused(cluster.create(wanted("flattened", GIB)).await, Code::AlreadyExists, &["made of something else"]);
+    refused(cluster.create(wanted("flattened", GIB)).await, Code::AlreadyExists, &["created from a different source"]);
 
     cluster.driver.begin_stop();
     until("the driver to release the volume", async || {

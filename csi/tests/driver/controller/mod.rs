@@ -1,4 +1,4 @@
-//! The controller service over its socket, before a real metadata member with three registered OSDs.
+//! Tests of the controller service over its socket, with a real metadata member and three registered OSDs.
 
 mod addons;
 pub(crate) mod cluster;
@@ -171,7 +171,7 @@ async fn a_deleted_volume_with_a_retention_stays_in_the_trash_and_its_name_is_fr
         csi::CreateVolumeRequest { parameters, ..wanted("pvc-1", GIB) }
     };
     let first = cluster.create(kept()).await.unwrap();
-    refused(cluster.create(wanted("pvc-1", GIB)).await, Code::AlreadyExists, &["kept for another time"]);
+    refused(cluster.create(wanted("pvc-1", GIB)).await, Code::AlreadyExists, &["a different delete retention"]);
     for _ in 0..2 {
         cluster.delete(&first.volume_id).await.unwrap();
     }
@@ -243,7 +243,7 @@ async fn limits_are_set_at_the_beginning_and_changed_later() {
     };
     let volume = cluster.create(limited()).await.unwrap();
     assert_eq!(cluster.create(limited()).await.unwrap(), volume);
-    refused(cluster.create(wanted("pvc-1", GIB)).await, Code::AlreadyExists, &["its limits are others"]);
+    refused(cluster.create(wanted("pvc-1", GIB)).await, Code::AlreadyExists, &["it has different limits"]);
     let limits = async || {
         let by = Some(meta::volume_ref::By::Name("pvc-1".into()));
         let request = meta::GetVolumeRequest { volume: Some(meta::VolumeRef { by }) };
@@ -273,7 +273,7 @@ async fn limits_are_set_at_the_beginning_and_changed_later() {
     modify(id, &[("iops", "none"), ("bandwidth", "none"), ("burst", "0")]).await.unwrap();
     assert_eq!(limits().await, (0, 0, 0));
 
-    // It can lie in another pool. Nobody ever had it, so that it is there at once.
+    // It can move to another pool. It was never attached, so the move completes at once.
     let (name, failure_domain) = ("fast".to_owned(), "osd".to_owned());
     let pool = Some(meta::Pool { name, size: 3, min_size: 2, failure_domain, ..Default::default() });
     cluster.client.create_pool(meta::CreatePoolRequest { pool, ..Default::default() }).await.unwrap();
@@ -487,7 +487,7 @@ async fn what_is_asked_of_snapshots_must_make_sense() {
     refused(delta("", two, 0, 0).await, invalid, &["no base_snapshot_id"]);
     refused(delta(one, "", 0, 0).await, invalid, &["no target_snapshot_id"]);
     refused(delta(one, two, 0, i32::MIN).await, invalid, &["max_results is -2147483648"]);
-    refused(delta(two, one, 0, 0).await, invalid, &["is not older than", "exchange the two"]);
+    refused(delta(two, one, 0, 0).await, invalid, &["is not older than", "swap the two"]);
     refused(delta(one, one, 0, 0).await, invalid, &["is not older than"]);
     refused(delta(one, other, 0, 0).await, invalid, &["of volume", "only two of the same volume"]);
     for missing in ["999", "07", "x"] {
@@ -501,7 +501,7 @@ async fn what_is_asked_of_snapshots_must_make_sense() {
         refused(delta(one, two, offset, 0).await, Code::OutOfRange, &words);
     }
 
-    // No OSD answers here. What is under way is bounded, and whoever hangs up makes room.
+    // No OSD answers here. The number of streams is bounded, and a caller that disconnects frees one.
     let mut streams = Vec::new();
     for _ in 0..32 {
         streams.push(allocated(one, 0, 0).await.unwrap());

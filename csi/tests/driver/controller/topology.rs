@@ -1,4 +1,4 @@
-//! Where volumes are asked to be reached from.
+//! Topology requirements of new volumes.
 
 use cairn_proto::{csi, meta};
 use tonic::Code;
@@ -27,7 +27,7 @@ async fn a_volume_is_reached_from_wherever_a_node_stands() {
     // The same volume, asked for from elsewhere.
     assert_eq!(create(&[zone("south"), place("cairn.dev/host", "node-1")]).await.unwrap(), volume);
     assert_eq!(create(&[]).await.unwrap(), volume);
-    let words = ["no node stands in topology.cairn.dev/zone=south", "zone=default or", "allowedTopologies"];
+    let words = ["no node is in topology.cairn.dev/zone=south", "zone=default or", "allowedTopologies"];
     refused(create(&[zone("south")]).await, Code::ResourceExhausted, &words);
     let foreign = place("kubernetes.io/zone", "north");
     refused(

@@ -1,4 +1,4 @@
-//! What the tests stand on: the driver on its socket, dialled as a sidecar or an agent dials it.
+//! Test support: runs the driver on its socket, and connects to it as a sidecar or an agent does.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -57,7 +57,7 @@ impl Driver {
     }
 }
 
-/// Connects, as soon as somebody listens.
+/// Connects as soon as the socket has a listener.
 pub(crate) async fn dial(path: PathBuf) -> Channel {
     let connect = tower::service_fn(move |_: Uri| {
         let path = path.clone();
