@@ -1,6 +1,6 @@
-//! By which addresses a network fence knows this machine: that from which it talks to the metadata members, or what its
-//! administrator says. Never all that it has: docker0, virbr0 and kube-ipvs0 have the same on every machine, and
-//! whoever fenced one node by such an address would fence them all.
+//! The addresses that identify this node for network fencing: its source addresses towards the metadata members, or those
+//! that the administrator sets. Not all of its addresses: docker0, virbr0 and kube-ipvs0 have the same ones on every machine,
+//! so fencing one node by such an address would fence them all.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -8,26 +8,26 @@ use std::sync::{Mutex, PoisonError};
 
 use tokio::net::lookup_host;
 
-/// Of documentation (RFC 5737, RFC 3849): whoever has a way out has one there.
+/// Documentation addresses (RFC 5737, RFC 3849), which any default route covers.
 const OUTSIDE: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
-/// No datagram ever goes there.
+/// The discard port. No datagram is actually sent.
 const DISCARD: u16 = 9;
 
-/// What the metadata service was told last.
+/// The addresses that were last registered with the metadata service.
 static TOLD: Mutex<Vec<IpAddr>> = Mutex::new(Vec::new());
 
-/// As the metadata service knows this machine; nothing before it was told.
+/// This node's registered addresses; empty before registration.
 pub(crate) fn own() -> Vec<IpAddr> {
     TOLD.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-/// From now on it is known by these.
+/// Records the addresses that were registered.
 pub(crate) fn tell(addresses: &[IpAddr]) {
     addresses.clone_into(&mut TOLD.lock().unwrap_or_else(PoisonError::into_inner));
 }
 
-/// From where this machine talks to these members (`host:port`), in order. Nothing while none of them can be found.
+/// This node's source addresses towards these members (`host:port`), in order. Empty if none can be resolved and routed to.
 pub(crate) async fn towards(members: &[String]) -> Vec<IpAddr> {
     let mut ways = Vec::new();
     for member in members {
@@ -38,7 +38,7 @@ pub(crate) async fn towards(members: &[String]) -> Vec<IpAddr> {
     if ways.is_empty() { Vec::new() } else { choose(&ways, outward.collect()) }
 }
 
-/// What the kernel would write as the sender's: connecting a UDP socket asks for that, and sends nothing.
+/// The source address that the kernel would use. Connecting a UDP socket selects it and sends nothing.
 fn source(there: SocketAddr) -> Option<IpAddr> {
     let any = if there.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { IpAddr::from(Ipv6Addr::UNSPECIFIED) };
     let socket = UdpSocket::bind((any, 0)).ok()?;
@@ -46,20 +46,20 @@ fn source(there: SocketAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip().to_canonical())
 }
 
-/// Of the members with the source towards each. Where both are the same, the member is on this very machine, or a
-/// service's address that every machine has (kube-ipvs0): that tells nothing, and the way outward counts, if there is
-/// one.
+/// Chooses from pairs of a member's address and the source address towards it. If both are equal, the member is on this
+/// machine, or has a service address that every machine has (kube-ipvs0). That identifies no node, so the source address of
+/// the default route is used, if there is one.
 fn choose(ways: &[(IpAddr, IpAddr)], outward: Vec<IpAddr>) -> Vec<IpAddr> {
     let elsewhere = ways.iter().filter(|(member, source)| member != source).map(|(_, source)| *source);
     let here = ways.iter().map(|(_, source)| *source);
     let known =
         [elsewhere.collect(), outward, here.clone().collect()].map(|all| all.into_iter().filter(is_one).collect());
     let first = known.into_iter().find(|some: &BTreeSet<IpAddr>| !some.is_empty());
-    // A machine without a network is known by its loopback.
+    // A machine without a network is identified by its loopback address.
     first.unwrap_or_else(|| here.collect()).into_iter().collect()
 }
 
-/// Whether it is one machine's alone.
+/// Whether the address identifies a single machine.
 fn is_one(address: &IpAddr) -> bool {
     let is_link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),

@@ -70,9 +70,9 @@ impl Daemon {
 async fn move_volume(volume: VolumeId, device: Arc<dyn HeldDevice>) -> VolumeId {
     match device.bring(&format!("move-{volume}")).await {
         Ok(false) => {}
-        Ok(true) => tracing::info!(%volume, "is in its new pool"),
+        Ok(true) => tracing::info!(%volume, "volume moved to its new pool"),
         Err(error) => {
-            tracing::warn!(%volume, %error, "is not in its new pool yet");
+            tracing::warn!(%volume, %error, "pool move failed; will retry");
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }

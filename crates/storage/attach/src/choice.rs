@@ -1,28 +1,30 @@
-//! Which exporter shows a volume: the one that is named, or the first that this kernel can do.
+//! Selects the exporter for a volume: the one that is named, or the first that this kernel supports.
 //!
-//! Kernels are asked each time anew, so that a module that was loaded meanwhile counts at once. They may take a while
-//! to answer, which threads that serve I/O cannot wait for.
+//! The kernel is probed each time, so that a newly loaded module is used at once. Probing may be slow, so it does not run on
+//! threads that serve I/O.
 
 use std::sync::Arc;
 
 use crate::exporter::{ExportError, Exporter, blocking};
 
-/// All of them, best first, whether this machine can do them or not.
+/// All exporters in order of preference, including those that this machine does not support.
 pub(crate) struct Exporters(pub(crate) Vec<Arc<dyn Exporter>>);
 
-/// Why there is none to show a volume.
+/// Why no exporter can be selected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ChoiceError {
     #[error("there is no exporter `{name}`; there are: {have}")]
     Unknown { name: String, have: String },
-    #[error("this machine can make no block device of a volume: {why}; without one, `cairn volume attach --nbd` works")]
+    #[error(
+        "this machine cannot export a volume as a block device: {why}; `cairn volume attach --nbd` works without one"
+    )]
     NoBlockDevice { why: String },
     #[error(transparent)]
     Unavailable(#[from] ExportError),
 }
 
 impl Exporters {
-    /// The names of those that this machine can do, best first.
+    /// The names of the exporters that this machine supports, in order of preference.
     pub(crate) async fn usable(&self) -> Vec<&'static str> {
         let mut usable = Vec::new();
         for exporter in &self.0 {
@@ -31,7 +33,7 @@ impl Exporters {
         usable
     }
 
-    /// For what it has made already: whether it can make more is not asked.
+    /// Looks an exporter up without probing it. For exports that exist already.
     pub(crate) fn named(&self, name: &str) -> Result<Arc<dyn Exporter>, ChoiceError> {
         self.0.iter().find(|exporter| exporter.name() == name).cloned().ok_or_else(|| {
             let have: Vec<_> = self.0.iter().map(|exporter| exporter.name()).collect();

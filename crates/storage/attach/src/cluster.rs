@@ -24,7 +24,7 @@ use crate::pacing::{self, Paced};
 use crate::source::{Held, HeldDevice, SourceError, VolumeSource, Want};
 use crate::{Config, addresses};
 
-/// How long a volume that is to go on in another pool may take to finish what it has under way: what comes meanwhile waits.
+/// How long a pool move waits for the volume's in-flight requests. New requests wait meanwhile.
 const QUIET: Duration = Duration::from_secs(2);
 /// How long a failed request is remembered for `cairn health`.
 const ERROR_RETENTION: Duration = Duration::from_secs(60);
@@ -33,7 +33,7 @@ const ERROR_RETENTION: Duration = Duration::from_secs(60);
 pub struct Cluster {
     node: NodeName,
     location: Location,
-    /// By which a network fence knows it; nothing: from where it talks to these members.
+    /// The node's addresses for network fencing. If empty, its source addresses towards the members are used.
     addresses: Vec<IpAddr>,
     members: Vec<String>,
     meta: MetaClient,
@@ -92,7 +92,7 @@ impl Cluster {
         match addresses::towards(&self.members).await {
             none if none.is_empty() => {
                 let members = self.members.join(", ");
-                Err(SourceError::Unreachable(format!("there is no way to any of the metadata members {members}")))
+                Err(SourceError::Unreachable(format!("there is no route to any of the metadata members {members}")))
             }
             found => Ok(found),
         }
@@ -163,13 +163,13 @@ impl VolumeSource for Cluster {
 }
 
 struct ClusterDevice {
-    /// As it was asked for.
+    /// The id by which the volume was requested.
     id: VolumeId,
-    /// Bytes that are shown.
+    /// The exported size in bytes.
     size: AtomicU64,
-    /// Every request has it beside the others until it is answered. Who has it alone can put another one in its place.
+    /// Each request holds the read lock until it completes. The write lock is taken to replace the session.
     session: Arc<RwLock<Session>>,
-    /// Taken by who copies what is read elsewhere, and lets go of it then: nothing else may be read there meanwhile.
+    /// Held while data is copied from the parents and they are released. The parents must not change meanwhile.
     copying: Mutex<()>,
     /// Callers that wait for `copying`.
     copy_waiters: AtomicUsize,
@@ -249,7 +249,7 @@ impl HeldDevice for ClusterDevice {
     async fn refresh(&self, request_id: &str) -> Result<u64, SourceError> {
         let size = self.meta.with_request_id(request_id).volume(self.id).await?.size;
         let session = self.session.read().await;
-        // A closed session has no size to take on; its export says so itself.
+        // A closed session cannot be resized; its export reports that state.
         let _ = session.volume.grow_to(size).await;
         self.size.store(session.volume.size(), Ordering::Relaxed);
         Ok(self.size())
@@ -307,7 +307,7 @@ impl HeldDevice for ClusterDevice {
             return Ok(false);
         }
         if volume.moves_to != volume.pool_name {
-            // What is in the way by now is told before any request has to wait.
+            // Report errors that are already known before any request has to wait.
             let by = Some(meta::VolumeRef { by: Some(meta::volume_ref::By::Id(self.id.0)) });
             let pool = volume.moves_to;
             let request = meta::MoveVolumeRequest { mutation: None, volume: by, pool, dry_run: true };
@@ -323,7 +323,7 @@ impl HeldDevice for ClusterDevice {
     }
 }
 
-/// Whether who has a volume alone is to bring it to another pool.
+/// Whether the node that has the volume attached exclusively must move it to another pool.
 fn is_moving(maps: &MapWatch, volume: VolumeId) -> bool {
     maps.borrow().volumes.get(&volume).is_some_and(|fence| fence.moving)
 }
@@ -380,7 +380,7 @@ impl ClusterDevice {
         error
     }
 
-    /// Makes everything its own that is read from parents, and releases them.
+    /// Copies all data that is read from parents into the volume, and releases the parents.
     async fn copy_up(
         &self,
         request_id: &str,
@@ -393,7 +393,7 @@ impl ClusterDevice {
             let session = self.session.read().await;
             (session.volume.clone(), session.holding.generation.0)
         };
-        // What is let go of is named: the request may arrive late, when the volume has moved and reads something else.
+        // The request names what it releases: it may arrive late, after the volume has moved and has other parents.
         let Some(nearest) = meta.volume(self.id).await?.parents.first().map(|parent| parent.snapshot) else {
             self.parents.store(0, Ordering::Relaxed);
             return Ok(());
@@ -401,7 +401,7 @@ impl ClusterDevice {
         let paced = Paced::new(&opened, &self.copy_waiters);
         let blocks: &dyn cairn_transfer::Blocks = if slowly { &paced } else { &opened };
         cairn_transfer::flatten(blocks, progress).await.map_err(|error| stopped(error.to_string()))?;
-        // A read that is still under way there would find the parents gone.
+        // A read that is still in flight would find the parents deleted.
         opened.let_go_of_parents().await.map_err(|error| stopped(error.to_string()))?;
         let volume = Some(meta::VolumeRef { by: Some(meta::volume_ref::By::Id(self.id.0)) });
         let request = meta::ReleaseParentsRequest { mutation: None, volume, generation, nearest };
@@ -410,21 +410,21 @@ impl ClusterDevice {
         Ok(())
     }
 
-    /// Goes on in the pool that the volume is to lie in. No request fails for that: what comes meanwhile waits.
+    /// Switches to a session in the volume's target pool. No request fails: new requests wait meanwhile.
     async fn enter_pool(&self, request_id: &str) -> Result<(), SourceError> {
         let busy = |_| {
-            let message = format!("{} did not finish what it has under way within {} s", self.id, QUIET.as_secs());
+            let message = format!("{} did not finish its in-flight requests within {} s", self.id, QUIET.as_secs());
             SourceError::Refused { code: Code::Aborted, message }
         };
         let mut session = tokio::time::timeout(QUIET, self.session.clone().write_owned()).await.map_err(busy)?;
-        // What was asked for and then given up may still be written.
+        // A write whose caller has given up may still be in flight.
         let flushed = tokio::time::timeout(QUIET, session.volume.flush()).await.map_err(busy)?;
         flushed.map_err(|error| SourceError::Refused { code: Code::Aborted, message: error.to_string() })?;
         let (id, maps, meta, lane) = (self.id, self.maps.clone(), self.meta.clone(), self.lane.clone());
         let (asking, gates) = (self.meta.with_request_id(request_id), self.gate_sender.clone());
-        // In a task of its own: whoever wanted this may go, and the session that ends here needs one that follows.
+        // In its own task: the caller may be cancelled, and the session that ends here must be replaced.
         let entering = tokio::spawn(async move {
-            // Where this is refused the session goes on: it alone knows what became of size, snapshots and parents since
+            // If this is refused, the old session continues: only it knows how size, snapshots and parents have changed since
             // the volume was attached.
             let entered = session.holding.enter_pool(&asking, id).await?;
             let left = std::mem::replace(&mut *session, Session::open(entered, &maps, &meta, &lane, &gates));

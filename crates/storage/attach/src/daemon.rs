@@ -1,11 +1,11 @@
-//! The daemon's decisions: which volumes are exported here, one turn per volume at a time, and what a restart does.
+//! The daemon's state: which volumes are exported on this node, with one operation per volume at a time.
 //!
-//! Order of an export: attach (a new generation, earlier holders fenced), record, export, record with its endpoint.
-//! Order of its end: remove, end the session, record without endpoint, detach, forget. A crash anywhere between
-//! leaves a record from which the next start, or the same request again, goes on.
+//! Steps of an export: attach (a new generation; earlier attachments are fenced), record, export, record with the endpoint.
+//! Steps of an unexport: remove, close the session, record without the endpoint, detach, delete the record. A crash at any
+//! step leaves a record from which the next start, or a retry of the request, continues.
 //!
-//! Invariants: a volume has at most one export; a record with an endpoint is served, or is about to be; a restart
-//! continues a holding and never begins one.
+//! Invariants: a volume has at most one export; a record with an endpoint is served, or is about to be; a restart continues
+//! an attachment and never starts one.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,13 +26,13 @@ use crate::keeper::KeeperClient;
 use crate::record::{self, Record, RecordError, RecordedEndpoint, Records};
 use crate::source::{Held, HeldDevice, SourceError, VolumeSource, Want};
 
-/// Volumes on one node.
+/// Maximum number of exported volumes per node.
 pub(crate) const MAX_EXPORTS: usize = crate::keeper::MAX_ENTRIES;
 /// The state of an export that a predecessor left and that is not served yet.
 pub const RECONNECTING: &str = "reconnecting";
 /// How long the session of a volume may take to end.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(2);
-/// How long a daemon that stops goes on serving while it cannot leave to others what its successor needs.
+/// How long a stopping daemon keeps serving while it cannot give the keeper the descriptors that its successor needs.
 const KEEP_PATIENCE: Duration = Duration::from_secs(3);
 const KEEP_PAUSE: Duration = Duration::from_millis(250);
 
@@ -56,7 +56,7 @@ struct Slot {
     takeover_error: Mutex<Option<(Instant, String)>>,
 }
 
-/// A volume that is held and shown.
+/// A volume that is attached and exported.
 pub(crate) struct Active {
     pub(crate) device: Arc<dyn HeldDevice>,
     pub(crate) export: Box<dyn Export>,
@@ -93,13 +93,13 @@ impl Active {
     }
 }
 
-/// Taken while something is done to a volume.
+/// Holds a volume's operation lock.
 pub(crate) struct Turn {
     slot: Arc<Slot>,
     _guard: OwnedMutexGuard<()>,
 }
 
-/// How a volume is asked for.
+/// The parameters of an export request.
 #[derive(Clone, Debug)]
 pub(crate) struct Wish {
     pub(crate) volume: VolumeId,
@@ -112,7 +112,7 @@ pub(crate) struct Wish {
     pub(crate) request_id: String,
 }
 
-/// What is shown of an export.
+/// The status of an export, as reported to callers.
 #[derive(Clone, Debug)]
 pub(crate) struct Shown {
     pub(crate) volume: VolumeId,
@@ -120,16 +120,16 @@ pub(crate) struct Shown {
     pub(crate) state: &'static str,
 }
 
-/// Why a request was not done.
+/// Why a request to the daemon failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DaemonError {
     #[error(transparent)]
     Choice(#[from] ChoiceError),
-    #[error("{volume} is exported already, by {exporter} and held {mode:?}; unexport it first")]
+    #[error("{volume} is already exported by {exporter} in mode {mode:?}; unexport it first")]
     OtherWay { volume: VolumeId, exporter: String, mode: AttachMode },
     #[error("{volume} is not exported on this node")]
     NotExported { volume: VolumeId },
-    #[error("{volume} is held {mode:?} and not alone; detach it everywhere, and flatten it then")]
+    #[error("{volume} is attached in mode {mode:?}, not exclusively; detach it from all nodes, then flatten it")]
     NotAlone { volume: VolumeId, mode: AttachMode },
     #[error("this node exports {MAX_EXPORTS} volumes already; unexport one first")]
     TooMany,
@@ -165,12 +165,12 @@ impl Daemon {
         })
     }
 
-    /// Waits for the volume's turn: everything about one volume happens one after the other.
+    /// Takes the volume's lock, which serializes all operations on that volume.
     pub(crate) async fn turn(&self, volume: VolumeId) -> Result<Turn, DaemonError> {
         let slot = {
             let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
             if slots.len() >= MAX_EXPORTS && !slots.contains_key(&volume) {
-                // Slots of volumes that are long gone make room.
+                // Free the slots of volumes that are no longer exported.
                 slots.retain(|_, slot| Arc::strong_count(slot) > 1 || slot.active().is_some());
                 if slots.len() >= MAX_EXPORTS {
                     return Err(DaemonError::TooMany);
@@ -183,7 +183,7 @@ impl Daemon {
     }
 
     pub(crate) async fn export(&self, wish: Wish) -> Result<Shown, DaemonError> {
-        // A device that waits to be taken over may be mounted: it is not made anew.
+        // A device that waits to be taken over may be mounted, so it is not recreated.
         let turn = self.taken_over(self.turn(wish.volume).await?, wish.volume, &wish.request_id).await?;
         let record = self.record(wish.volume).await;
         let present = record.as_ref().map(|record| &*record.exporter);
@@ -249,7 +249,7 @@ impl Daemon {
         self.source.detach(volume, record.generation, request_id).await
     }
 
-    /// Makes an export the volume's own, and from then on freezes its filesystems for snapshots.
+    /// Stores the volume's active export, and from then on freezes its filesystems for snapshots.
     pub(crate) fn activate(&self, turn: &Turn, volume: VolumeId, active: Active) {
         let active = Arc::new(active);
         if let Some(gates) = active.device.take_snapshot_gates() {
@@ -263,13 +263,13 @@ impl Daemon {
         slot.takeover_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Somebody may have taken over what still seems to serve: an idle device learns of it with its next request only,
-    /// and until then its page cache is read as if nothing had changed.
+    /// Another node may have taken over a volume whose export still seems to serve: an idle device notices only at its next
+    /// request, and until then its page cache is read as if nothing had changed.
     async fn still_ours(&self, record: &Record, wish: &Wish) -> Result<bool, DaemonError> {
         Ok(self.source.holds(wish.volume, record.generation, &wish.request_id).await?)
     }
 
-    /// From a held volume to an export that serves and is recorded.
+    /// Exports an attached volume, and records the export.
     async fn show(
         &self,
         turn: &Turn,
@@ -297,7 +297,7 @@ impl Daemon {
         if let Err(error) = detached {
             tracing::warn!(%volume, %error, "could not detach after a failed export");
         } else if let Err(error) = self.write(volume, None).await {
-            tracing::warn!(%volume, %error, "could not forget a failed export");
+            tracing::warn!(%volume, %error, "could not delete the record of a failed export");
         }
     }
 
@@ -308,11 +308,11 @@ impl Daemon {
         request_id: &str,
     ) -> Result<(), DaemonError> {
         let turn = self.turn(volume).await?;
-        // Only a device that is served can be seen to be in use in every way. But what cannot be served can be removed, too.
+        // Every kind of use can be detected only on a device that is served. But one that cannot be served must be removable too.
         if removal == Removal::IfIdle
             && let Err(error) = self.go_on(&turn, volume, request_id).await
         {
-            tracing::warn!(%volume, %error, "is removed without having been taken over");
+            tracing::warn!(%volume, %error, "removing an export that could not be taken over");
         }
         if self.record(volume).await.is_none() {
             return Ok(());
@@ -320,7 +320,7 @@ impl Daemon {
         self.end(&turn, volume, removal, request_id).await
     }
 
-    /// Removes the export if there is one, ends the session and the holding, forgets the record.
+    /// Removes the export if there is one, closes the session, detaches the volume, and deletes the record.
     async fn end(&self, turn: &Turn, volume: VolumeId, removal: Removal, request_id: &str) -> Result<(), DaemonError> {
         let Some(mut record) = self.record(volume).await else { return Ok(()) };
         if let Some(active) = turn.slot.active() {
@@ -337,7 +337,7 @@ impl Daemon {
         self.write(volume, Some(record.clone())).await?;
         match self.detach(volume, &record, request_id).await {
             Err(error) if error.is_transient() => return Err(error.into()),
-            Err(error) => tracing::warn!(%volume, %error, "the holding could not be ended"),
+            Err(error) => tracing::warn!(%volume, %error, "could not detach the volume"),
             Ok(()) => {}
         }
         self.write(volume, None).await?;
@@ -368,7 +368,7 @@ impl Daemon {
         let (Some(record), Some(active)) = (self.record(volume).await, turn.slot.active()) else {
             return Err(DaemonError::NotExported { volume });
         };
-        // What others write could be written over: the copy knows of its own holder's writes only.
+        // The copy could overwrite the writes of other nodes: it is ordered only against this session's writes.
         if record.mode != AttachMode::Exclusive {
             return Err(DaemonError::NotAlone { volume, mode: record.mode });
         }
@@ -446,12 +446,12 @@ impl Turn {
         *last = error.map(|error| (since, error));
     }
 
-    /// Whether the volume is held and shown.
+    /// Whether the volume is attached and exported.
     pub(crate) fn is_served(&self) -> bool {
         self.slot.active().is_some()
     }
 
-    /// Lets others have their turns for so long: who wants the volume removed does not wait until something else succeeds.
+    /// Releases the lock for `pause`, so that an unexport need not wait until a retried operation succeeds.
     pub(crate) async fn give_way(self, pause: Duration) -> Self {
         let Self { slot, _guard: guard } = self;
         drop(guard);
@@ -477,28 +477,28 @@ pub(crate) fn spec(volume: VolumeId, record: &Record) -> ExportSpec {
     ExportSpec { volume, name: record.name.clone(), read_only, shared, sector_size: record.sector_size }
 }
 
-/// Removes an export that could not be recorded, and that nobody was told of: no record would ever have it removed.
+/// Removes an export that could not be recorded and was not reported to the caller. Without a record it would leak.
 pub(crate) async fn take_back(volume: VolumeId, export: &dyn Export) {
     if let Err(error) = export.remove(Removal::Force).await {
-        tracing::warn!(%volume, %error, "could not remove an export that is not recorded; the next start does");
+        tracing::warn!(%volume, %error, "could not remove an unrecorded export; the next start removes it");
     }
 }
 
-/// Has others hold what a successor needs, while there still is somebody who serves: without it the kernel fails the device
-/// when this process ends.
+/// Gives the keeper what a successor needs, while this process still serves. Otherwise the kernel fails the device when this
+/// process exits.
 async fn keep(volume: VolumeId, export: &dyn Export) {
     let kept = async {
         while let Err(error) = export.keep().await {
-            tracing::warn!(%volume, %error, "is served until the keeper has what a successor needs");
+            tracing::warn!(%volume, %error, "delaying shutdown until the keeper has the device's descriptor");
             tokio::time::sleep(KEEP_PAUSE).await;
         }
     };
     if tokio::time::timeout(KEEP_PATIENCE, kept).await.is_err() {
-        tracing::error!(%volume, "left without a keeper: whoever uses the device may see I/O errors");
+        tracing::error!(%volume, "exiting without a keeper; users of the device may see I/O errors");
     }
 }
 
-/// Ends a session. One that cannot finish (the cluster does not answer) is dropped: it is fenced by the next holder.
+/// Closes a session. If the cluster does not answer in time, the session is dropped; the next attachment fences it.
 pub(crate) async fn close(device: &dyn HeldDevice) {
     if tokio::time::timeout(CLOSE_PATIENCE, device.close()).await.is_err() {
         tracing::warn!("a data session did not end in time and was dropped");
@@ -541,7 +541,7 @@ mod tests {
     use crate::keeper::KeeperError;
     use crate::resume::Fenced;
 
-    /// Gives every volume, with nothing in it; but nobody answers who wants to continue a holding.
+    /// Attaches any volume as an empty one, but is unreachable for requests that continue an attachment.
     struct Source;
 
     #[async_trait]

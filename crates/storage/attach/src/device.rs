@@ -1,5 +1,5 @@
-//! What an exporter exports: a block device as a plain trait, so that exporters know neither the cluster nor each
-//! other, and are tested over a file or over memory.
+//! The block device trait that exporters serve. It keeps them independent of the cluster and of each other, so that they can
+//! be tested over a file or memory.
 //!
 //! An acknowledged write is durable; there is no volatile cache behind this trait, so `flush` is only a barrier.
 
@@ -9,38 +9,38 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use tokio::runtime::Handle;
 
-/// A device of bytes. Every call may run concurrently with every other; the implementation orders overlapping
-/// writes in the order in which they were called.
+/// A byte-addressed block device. All calls may run concurrently; the implementation applies overlapping writes in the order
+/// of the calls.
 #[async_trait]
 pub trait BlockDevice: Send + Sync + 'static {
-    /// Bytes, at this moment: it grows when the volume does.
+    /// The current size in bytes. It grows when the volume does.
     fn size(&self) -> u64;
 
-    /// Where an exporter should run: calls from there change no thread. They work from anywhere.
+    /// The runtime on which an exporter should run, to avoid a thread switch per call. Calls work from any thread.
     fn runtime(&self) -> Handle {
         Handle::current()
     }
 
-    /// Exactly `len` bytes from `offset`.
+    /// Reads exactly `len` bytes from `offset`.
     ///
     /// # Errors
     /// [`IoError`]; nothing was returned.
     async fn read(&self, offset: u64, len: u32) -> Result<Bytes, IoError>;
 
-    /// Durable when it returns.
+    /// Writes `data` at `offset`. It is durable when the call returns.
     ///
     /// # Errors
     /// [`IoError`]; any part of the range may or may not have been written.
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError>;
 
-    /// The range reads as zeros afterwards; `unmap` also gives the space back.
+    /// Makes the range read as zeros; `unmap` also frees its space.
     ///
     /// # Errors
     /// [`IoError`]; any part of the range may or may not have been zeroed.
     async fn zero(&self, offset: u64, len: u64, unmap: bool) -> Result<(), IoError>;
 
-    /// Of each of `count` blocks of 4 KiB from block `first` on: whether it may be other than zeros. A device that does
-    /// not know says that all may.
+    /// For each of `count` 4 KiB blocks from block `first`: whether it may be non-zero. A device that does not know returns
+    /// `true` for all.
     ///
     /// # Errors
     /// [`IoError`].
@@ -58,14 +58,14 @@ pub trait BlockDevice: Send + Sync + 'static {
 /// An exporter shares its device with the requests in flight.
 pub type SharedDevice = Arc<dyn BlockDevice>;
 
-/// Why a request to the device failed for good. Weather (a dead OSD, a new leader) is waited out below this trait
-/// and never surfaces here.
+/// Why a request failed permanently. Transient failures (a dead OSD, a leader election) are retried below this trait and
+/// never surface here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum IoError {
-    /// Another holder took the volume over: nothing will succeed under this session again.
-    #[error("another holder took the volume over")]
+    /// Another attachment took the volume over. Every further request of this session fails.
+    #[error("another attachment took the volume over")]
     Fenced,
-    /// The holding may only read.
+    /// The attachment is read-only.
     #[error("the volume is attached read-only")]
     ReadOnly,
     /// No copy with a matching checksum could be found.
@@ -77,16 +77,16 @@ pub enum IoError {
     /// The range ends beyond the device.
     #[error("the range ends beyond the device")]
     OutOfRange,
-    /// The session was closed while the request was on its way.
+    /// The session was closed while the request was in flight.
     #[error("the session was closed")]
     Closed,
-    /// An OSD answered what no OSD may answer.
+    /// An OSD's reply violates the protocol.
     #[error("an OSD broke the data-path protocol")]
     Protocol,
 }
 
 impl IoError {
-    /// The errno that the kernel is told.
+    /// The errno that is returned to the kernel.
     #[must_use]
     pub fn errno(self) -> i32 {
         match self {

@@ -1,8 +1,8 @@
-//! The threads that move data. A volume's client and its exporter run on the same one, so that a request changes no
-//! thread between the kernel and the OSDs' sockets, and what came in one turn of the loop leaves together.
-//! Only ublk has a thread of its own, to which the kernel binds its queue.
+//! The I/O threads, called lanes. A volume's client and its exporter run on the same lane, so a request needs no thread
+//! switch between the kernel and the OSD sockets, and requests from one loop iteration are sent as a batch. Only ublk has its
+//! own thread, to which the kernel binds its queue.
 //!
-//! A lane outlives its volumes: a connection to the metadata service that was made on it may be everybody's.
+//! A lane outlives its volumes, because a metadata connection that was opened on it may be shared by all volumes.
 
 use std::io;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ pub(crate) struct Lane {
 }
 
 impl Lanes {
-    /// At least one.
+    /// Starts `count` lanes, and at least one.
     pub(crate) fn start(count: usize) -> io::Result<Self> {
         (0..count.max(1)).map(|_| Lane::start().map(Arc::new)).collect::<io::Result<_>>().map(Self)
     }
 
-    /// The one with the fewest volumes. It has one more while the answer is held.
+    /// The lane with the fewest volumes. Each returned reference counts as one volume until it is dropped.
     pub(crate) fn emptiest(&self) -> Arc<Lane> {
         self.0.iter().min_by_key(|lane| Arc::strong_count(lane)).expect("there is at least one").clone()
     }
@@ -37,7 +37,7 @@ impl Lane {
     fn start() -> io::Result<Self> {
         let (alive, dropped) = oneshot::channel();
         let (tell, told) = std::sync::mpsc::sync_channel(1);
-        // The runtime is made over there: where no thread can be had, it could not be dropped here, within another.
+        // Build the runtime on the new thread: if spawning fails, dropping a runtime here, inside another one, would panic.
         std::thread::Builder::new().name("lane".into()).spawn(move || {
             process::mark_io_thread();
             match Builder::new_current_thread().enable_all().build() {

@@ -1,10 +1,10 @@
-//! The node's data daemon: shows volumes as block devices (FUSE + loop, or the kernel's nbd or ublk driver) or as NBD
-//! sockets, and survives restarts of everything around it, itself included.
+//! The node's data daemon: exports volumes as block devices (FUSE + loop, or the kernel's nbd or ublk driver) or as NBD
+//! sockets. Exports survive restarts of every component, including this daemon.
 //!
-//! `csi/` asks it over a unix socket. It never decides who may hold a volume (the metadata service does), never
-//! formats and never mounts anything for a user. `unsafe` is confined to the loop device's ioctls, to the rings of ublk,
-//! to the freeze worker's ioctls, to signals and peer credentials, to registering descriptors with the runtime, and to receiving
-//! into memory that was not cleared.
+//! The CSI driver calls it over a unix socket. It never decides which node may attach a volume (the metadata service does),
+//! and never formats or mounts anything for a user. `unsafe` is confined to the loop device's ioctls, the ublk rings, the
+//! freeze worker's ioctls, signals and peer credentials, registering descriptors with the runtime, and receiving into
+//! uninitialized memory.
 
 mod addresses;
 mod background;

@@ -1,10 +1,10 @@
-//! Kernel loop devices: bound to a file with direct I/O, resized, cleared, found again.
+//! Kernel loop devices: binding to a file with direct I/O, resizing, unbinding and listing.
 //!
-//! A number alone says nothing: once a device is free, whoever asks next gets it. So what takes a device from its user
-//! wants the name of the file that it is bound to, and leaves it alone where it is bound to another.
+//! A device number does not identify an export: once a device is free, any process can take it. So each destructive operation
+//! takes the name of the backing file, and does nothing if the device is bound to another file.
 //!
-//! `unsafe` stands here for the driver's ioctls. All of it blocks, some of it (binding, sizing) until the file's
-//! filesystem answers: called from blocking threads only.
+//! `unsafe` is used for the driver's ioctls. All of it blocks, and binding and resizing wait for the backing filesystem: call
+//! it from blocking threads only.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -82,10 +82,10 @@ pub struct LoopDevice {
     pub number: u32,
 }
 
-/// Whether the driver is there.
+/// Checks that the driver is available.
 ///
 /// # Errors
-/// What opening its control device said.
+/// When its control device cannot be opened.
 pub fn probe() -> io::Result<()> {
     open_control().map(drop)
 }
@@ -98,7 +98,7 @@ impl LoopDevice {
     /// When there is no free device or the driver refuses.
     pub fn bind(file: impl AsFd, name: &str, read_only: bool, sector_size: u32) -> Result<Self, ExportError> {
         let control = open_control().map_err(ExportError::system("opening /dev/loop-control"))?;
-        // Between asking for a free one and binding it somebody else may take it.
+        // Another process may take the free device before it is bound here.
         for _ in 0..64 {
             // SAFETY: this request takes no argument.
             let number = check(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE) })
@@ -109,10 +109,10 @@ impl LoopDevice {
             }
         }
         let busy = io::Error::from_raw_os_error(libc::EBUSY);
-        Err(ExportError::system("finding a loop device that nobody else takes")(busy))
+        Err(ExportError::system("finding a loop device that no other process takes")(busy))
     }
 
-    /// Binds this very device to a file; `false` where it is not free.
+    /// Binds this device to a file. Returns `false` if it is not free.
     fn take(self, file: &impl AsFd, name: &str, read_only: bool, sector_size: u32) -> Result<bool, ExportError> {
         let mut configuration = Configuration {
             fd: file.as_fd().as_raw_fd() as u32,
@@ -132,13 +132,13 @@ impl LoopDevice {
         }
     }
 
-    /// Its node.
+    /// The path of the device node.
     #[must_use]
     pub fn path(self) -> PathBuf {
         PathBuf::from(format!("/dev/loop{}", self.number))
     }
 
-    /// The device that a node is of.
+    /// The loop device with this node path.
     #[must_use]
     pub fn of_path(path: &Path) -> Option<Self> {
         let number = path.to_str()?.strip_prefix("/dev/loop")?.parse().ok()?;
@@ -166,22 +166,22 @@ impl LoopDevice {
         format!("loop{}", self.number)
     }
 
-    /// Takes on the present size of the file of this name; blocks until its filesystem answers. Returns the size.
+    /// Resizes the device to the current size of `file`, and returns that size. Blocks until the filesystem answers.
     ///
     /// # Errors
     /// When the driver refuses, or the device is not bound to that file any more.
     pub fn update_size(self, file: &str) -> Result<u64, ExportError> {
         let opened = self.open_of(file).and_then(|device| device.ok_or(io::ErrorKind::NotFound.into()));
         let device = opened.map_err(ExportError::system("opening the loop device"))?;
-        // Asking for the status has kernels before 6.17 look at the file's attributes again.
-        self.info(&device).map_err(ExportError::system("asking for the loop device's status"))?;
+        // On kernels before 6.17, reading the status refreshes the file's attributes.
+        self.info(&device).map_err(ExportError::system("reading the loop device's status"))?;
         // SAFETY: this request takes no argument.
         check(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_SET_CAPACITY) })
             .map_err(ExportError::system("resizing the loop device"))?;
         self.size().map_err(ExportError::system("reading the loop device's size"))
     }
 
-    /// Bytes.
+    /// The size in bytes.
     ///
     /// # Errors
     /// When the kernel does not know the device.
@@ -189,9 +189,8 @@ impl LoopDevice {
         numbered::size(&self.name())
     }
 
-    /// Unbinds it from the file of this name once nobody has it open any more, and waits for that up to `patience`.
-    /// Returns whether it is unbound, or another's meanwhile; otherwise the kernel unbinds it at the last close, unless
-    /// `keep_bound` is called.
+    /// Unbinds the device from `file` at its last close, and waits for that up to `patience`. Returns whether it is no longer
+    /// bound to `file`. If it still is, the kernel unbinds it at the last close, unless `keep_bound` is called.
     ///
     /// # Errors
     /// When the driver refuses.
@@ -211,8 +210,8 @@ impl LoopDevice {
         }
     }
 
-    /// Takes back a `clear` that found the device open. Returns whether it is bound to the file of this name still.
-    /// Blocks until what is under way on the device is answered, but only where there is something to take back.
+    /// Cancels a `clear` that found the device open. Returns whether it is still bound to `file`. If there is a `clear` to
+    /// cancel, it blocks until the device's in-flight requests complete.
     ///
     /// # Errors
     /// When the driver refuses.
@@ -227,7 +226,7 @@ impl LoopDevice {
         check(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_SET_STATUS64, &raw const info) }).map(|_| true)
     }
 
-    /// Whether a `clear` found it open, and nobody has taken that back.
+    /// Whether a `clear` found the device open and has not been cancelled.
     ///
     /// # Errors
     /// When the kernel cannot be asked.
@@ -242,8 +241,7 @@ impl LoopDevice {
         Ok(info)
     }
 
-    /// Opens it if it is bound to the file of this name. First it is opened, then looked at: an open device does not
-    /// change hands.
+    /// Opens the device if it is bound to `file`. The check comes after the open, because an open device cannot be rebound.
     fn open_of(self, file: &str) -> io::Result<Option<File>> {
         match self.open(false) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

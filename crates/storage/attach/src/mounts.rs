@@ -1,5 +1,5 @@
-//! What stands on a block device: whether it is claimed, by whom it is used, and the mounts of this process's
-//! namespace. All of it may block: called from blocking threads only.
+//! Finds the users of a block device: exclusive claims, open descriptors and mounts. All of it may block: call it from
+//! blocking threads only.
 
 use std::collections::HashSet;
 use std::fs::OpenOptions;
@@ -14,13 +14,13 @@ use rustix::mount::{UnmountFlags, unmount};
 use crate::exporter::ExportError;
 use crate::numbered;
 
-/// So many of a device's users are named, to whom it may concern.
+/// Maximum number of a device's users that an error lists.
 const NAMED: usize = 3;
 
 /// Whether something holds the device exclusively: a mounted filesystem, in any namespace, or a device mapped onto it.
 ///
 /// # Errors
-/// When this process may open nothing more, which says nothing about the device.
+/// When this process is out of file descriptors, so that the answer is unknown.
 pub(crate) fn is_claimed(device: &Path) -> io::Result<bool> {
     match OpenOptions::new().read(true).custom_flags(libc::O_EXCL).open(device) {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => Ok(true),
@@ -29,14 +29,14 @@ pub(crate) fn is_claimed(device: &Path) -> io::Result<bool> {
     }
 }
 
-/// Whether something holds the device exclusively, and still does after `patience`. Much does so for a moment only:
-/// udev, and each container that starts, with a copy of all mounts until it has left them.
+/// Whether the device is claimed exclusively, and still is after `patience`. Brief claims are common: udev makes them, and
+/// each starting container has a copy of all mounts for a moment.
 pub(crate) fn stays_claimed(device: &Path, patience: Duration) -> io::Result<bool> {
     numbered::ends_within(patience, || is_claimed(device)).map(|ended| !ended)
 }
 
-/// Who uses the device, for people to read: where it is mounted, in any namespace, and which processes have it open.
-/// Only the first few, and only processes that this one can see.
+/// Describes the device's users for an error message: its mounts in any namespace, and the processes that have it open. Lists
+/// only the first few, and only processes that this one can see.
 pub(crate) fn users(device: &Path) -> Vec<String> {
     let number = std::fs::metadata(device).map(|node| node.rdev()).ok();
     let (mut users, mut namespaces, mut shown) = (Vec::new(), HashSet::new(), HashSet::new());
@@ -51,7 +51,7 @@ pub(crate) fn users(device: &Path) -> Vec<String> {
             && !namespaces.contains(&namespace)
         {
             let table = std::fs::read(process.join("mountinfo")).unwrap_or_default();
-            // Threads of newer kernels are in the first namespace, and see nothing of it.
+            // On newer kernels, kernel threads are in the initial namespace and see none of its mounts.
             namespaces.extend((!table.is_empty()).then_some(namespace));
             let points = points(cairn_mountinfo::parse(&table), device);
             let fresh = points.into_iter().filter(|point| shown.insert(point.clone()));
@@ -65,7 +65,7 @@ pub(crate) fn users(device: &Path) -> Vec<String> {
     users
 }
 
-/// Their numbers, and their folders.
+/// The id and `/proc` directory of each process.
 fn processes() -> impl Iterator<Item = (u32, PathBuf)> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
@@ -74,20 +74,20 @@ fn processes() -> impl Iterator<Item = (u32, PathBuf)> {
 fn has_open(process: &Path, device: u64) -> bool {
     let files = std::fs::read_dir(process.join("fd")).into_iter().flatten().flatten();
     files.map(|file| file.path()).any(|file| {
-        // Only what lies in a /dev is looked at closer: the filesystem of another file may not answer.
+        // Only paths in /dev are examined: the filesystem of another file may hang.
         std::fs::read_link(&file).is_ok_and(|path| path.starts_with("/dev"))
             && std::fs::metadata(&file).is_ok_and(|node| node.file_type().is_block_device() && node.rdev() == device)
     })
 }
 
-/// Unmounts every filesystem that stands on this device; who has a file open there keeps it, and gets errors.
+/// Unmounts every filesystem on this device. Processes keep their open files, and get errors on them.
 ///
 /// # Errors
 /// When the kernel refuses.
 pub(crate) fn unmount_all(device: &Path) -> Result<(), ExportError> {
     let points = mounted_from(device).map_err(ExportError::system("listing mounts"))?;
     points.iter().rev().try_for_each(|point| {
-        tracing::warn!(device = %device.display(), mount = %point.display(), "unmounting what was left mounted");
+        tracing::warn!(device = %device.display(), mount = %point.display(), "unmounting a leftover filesystem");
         unmount(point, UnmountFlags::DETACH).map_err(ExportError::system("unmounting"))
     })
 }

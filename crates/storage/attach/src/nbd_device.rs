@@ -1,12 +1,11 @@
-//! Devices of the kernel's nbd driver: connected to a socket, given another one, resized, disconnected, found again.
+//! Devices of the kernel's nbd driver: connecting, reconnecting, resizing, disconnecting and listing.
 //!
-//! A device has one connection and no limit to how long a request may take. With more connections, or with a limit,
-//! the driver takes a slow answer for a dead server, hangs up and sends the request again, though it is being
-//! executed. So it sends again only what was under way on a connection that has ended, once it has another one; it
-//! looks for such requests every [`LOOKS_EVERY`].
+//! A device has one connection and no request timeout. With more connections or a timeout, the driver would take a slow reply
+//! for a dead server, disconnect, and resend a request that is still executing. As configured, it resends only the requests
+//! of a closed connection, once it has a new one. It checks for such requests every [`LOOKS_EVERY`].
 //!
-//! The driver keeps a text with each device, which tells us ours; numbers are used again. Source:
-//! `include/uapi/linux/nbd-netlink.h`. All of it blocks: called from blocking threads only.
+//! Device numbers are reused, so Cairn identifies its devices by the name that the driver stores with each. Source:
+//! `include/uapi/linux/nbd-netlink.h`. All of it blocks: call it from blocking threads only.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -37,15 +36,15 @@ const SOCKETS: u16 = 7;
 const DEAD_CONNECTION_TIMEOUT: u16 = 8;
 const BACKEND: u16 = 10;
 
-/// Both of a list of sockets and of what one of them is made of.
+/// Attribute type of an item in a socket list. The descriptor inside an item has the same number.
 const SOCKET_ITEM: u16 = 1;
 const SOCKET_FD: u16 = 1;
 const DISCONNECT_ON_CLOSE: u64 = 1 << 1;
 
-/// How often the driver looks for requests whose connection has ended. It writes a line into the kernel's log for each
-/// that takes longer, whatever the reason.
+/// How often the driver checks for requests whose connection has closed. It writes a kernel log line for each request that
+/// takes longer, whatever the reason.
 const LOOKS_EVERY: Duration = Duration::from_secs(5);
-/// How long requests wait for a successor before they fail: after that a machine can be shut down again.
+/// How long requests wait for a successor before they fail. The limit lets a machine shut down eventually.
 const WAITS_FOR_SUCCESSOR: Duration = Duration::from_secs(600);
 
 static HOST_NETWORK: OnceLock<PathBuf> = OnceLock::new();
@@ -57,16 +56,16 @@ pub(crate) struct NbdDevice {
     pub(crate) number: u32,
 }
 
-/// What a device is to be.
+/// The parameters of a new device.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shape<'a> {
-    /// The text by which it is found again.
+    /// The name that identifies the device.
     pub(crate) name: &'a str,
-    /// Bytes.
+    /// Size in bytes.
     pub(crate) size: u64,
     /// Bytes. The driver reports it as both the logical and the physical sector size, and keeps it when it is reconfigured.
     pub(crate) sector_size: u32,
-    /// What the server can do, in the protocol's flags.
+    /// The server's NBD transmission flags.
     pub(crate) flags: u16,
 }
 
@@ -102,8 +101,7 @@ fn driver() -> io::Result<Family> {
 }
 
 impl NbdDevice {
-    /// Has the driver speak to whoever serves the other end of this socket, from a free device. Nothing is read before
-    /// somebody opens it.
+    /// Connects a free device to the server at the other end of `socket`. Nothing is read until the device is opened.
     ///
     /// # Errors
     /// When the driver refuses, or is older than Linux 5.14; no device is left then.
@@ -126,7 +124,7 @@ impl NbdDevice {
     }
 
     fn settle(self, name: &str) -> Result<(), ExportError> {
-        if !self.is_of(name).map_err(ExportError::system("looking at the nbd device"))? {
+        if !self.is_of(name).map_err(ExportError::system("inspecting the nbd device"))? {
             let reason = "the kernel's nbd driver does not keep names of devices; Linux 5.14 or later is needed".into();
             return Err(ExportError::Unavailable { exporter: "kernel-nbd", reason });
         }
@@ -134,21 +132,21 @@ impl NbdDevice {
             .map_err(ExportError::system("creating the nbd device's node"))?;
         let clock = format!("/sys/block/{}/queue/io_timeout", self.node());
         std::fs::write(clock, LOOKS_EVERY.as_millis().to_string())
-            .map_err(ExportError::system("setting how often the nbd driver looks for lost requests"))
+            .map_err(ExportError::system("setting the nbd driver's check interval for lost requests"))
     }
 
-    /// Its node.
+    /// The path of the device node.
     pub(crate) fn path(self) -> PathBuf {
         PathBuf::from(format!("/dev/{}", self.node()))
     }
 
-    /// The device that a node is of.
+    /// The nbd device with this node path.
     pub(crate) fn of_path(path: &Path) -> Option<Self> {
         let number = path.to_str()?.strip_prefix("/dev/nbd")?.parse().ok()?;
         Some(Self { number })
     }
 
-    /// The text it was connected with; none once it is disconnected and nobody has it open any more.
+    /// The name that it was connected with; `None` once it is disconnected and closed.
     ///
     /// # Errors
     /// When the kernel cannot be asked.
@@ -156,7 +154,7 @@ impl NbdDevice {
         numbered::attribute(&self.node(), "backend")
     }
 
-    /// Whether it was connected with this text, and still is.
+    /// Whether it is still connected under this name.
     ///
     /// # Errors
     /// When the kernel cannot be asked.
@@ -164,7 +162,7 @@ impl NbdDevice {
         Ok(self.name()?.as_deref() == Some(name))
     }
 
-    /// Bytes, as whoever has it open sees it.
+    /// The size in bytes, as the device's users see it.
     ///
     /// # Errors
     /// When the kernel does not know the device.
@@ -180,26 +178,26 @@ impl NbdDevice {
         Ok(numbered::attribute(&self.node(), "ro")?.as_deref() == Some("1"))
     }
 
-    /// Gives the device another connection in place of one that has ended: `ours` is the end that we serve, `theirs`
-    /// the driver's. `false` while the old one has not ended for the driver: ask again.
+    /// Replaces the device's closed connection: `ours` is the server's end, `theirs` the driver's. Returns `false` while the
+    /// driver has not noticed that the old one is closed; retry then.
     ///
-    /// The size is not told here, though it may have changed: newer drivers wait with it for the requests under way,
-    /// and these wait for the connection. What a predecessor may have begun, `disconnect_idle`, is taken back.
+    /// The size is not set here, although it may have changed: newer drivers would wait for the in-flight requests, which
+    /// wait for the connection. A predecessor's pending `disconnect_idle` is cancelled.
     ///
     /// # Errors
     /// When the device is not connected under this name any more.
     pub(crate) fn reconnect(self, name: &str, ours: impl AsFd, theirs: OwnedFd) -> io::Result<bool> {
         let wanted = self.named(name).u64(CLIENT_FLAGS, 0).nested(SOCKETS, &sockets(&theirs));
         driver()?.ask(RECONFIGURE, &wanted)?;
-        // The driver does not say whether it had use for a socket. If not, nobody has the other end now.
+        // The driver does not report whether it took the socket. If it did not, the other end is closed now.
         drop(theirs);
         let mut end = [PollFd::new(&ours, PollFlags::empty())];
         poll(&mut end, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))?;
         Ok(!end[0].revents().contains(PollFlags::HUP))
     }
 
-    /// The device has this many bytes from here on. Newer drivers wait until the requests under way are answered, and
-    /// take no other command for any device meanwhile: only for a device that is served, by a cluster that answers.
+    /// Sets the size in bytes. Newer drivers wait for the in-flight requests, and block commands for all devices meanwhile.
+    /// So call it only for a device that is served by a responsive cluster.
     ///
     /// # Errors
     /// When the driver refuses.
@@ -207,13 +205,13 @@ impl NbdDevice {
         driver()?.ask(RECONFIGURE, &self.named(name).u64(SIZE, size)).map(drop)
     }
 
-    /// Ends the connection, and fails whatever is under way. The device is free once nobody has it open. One that is
-    /// not connected under this name any more is left alone.
+    /// Closes the connection, and fails the in-flight requests. The device becomes free at its last close. Does nothing if it
+    /// is no longer connected under this name.
     ///
     /// # Errors
     /// When the driver refuses.
     pub(crate) fn disconnect(self, name: &str) -> io::Result<()> {
-        // The driver itself asks for no name here.
+        // The driver does not check the name for this command.
         if self.is_of(name)? { self.hang_up() } else { Ok(()) }
     }
 
@@ -221,8 +219,8 @@ impl NbdDevice {
         driver()?.ask(DISCONNECT, &Attributes::default().u32(INDEX, self.number)).map(drop)
     }
 
-    /// Disconnects it once nobody has it open any more, and waits for that up to `patience`. Returns whether it is
-    /// disconnected; otherwise that happens at the last close, unless `keep_connected` is called.
+    /// Disconnects the device at its last close, and waits for that up to `patience`. Returns whether it is disconnected;
+    /// otherwise that happens at the last close, unless `keep_connected` is called.
     ///
     /// # Errors
     /// When the driver refuses.
@@ -230,14 +228,14 @@ impl NbdDevice {
         driver()?.ask(RECONFIGURE, &self.named(name).u64(CLIENT_FLAGS, DISCONNECT_ON_CLOSE))?;
         numbered::ends_within(patience, || {
             if self.is_of(name)? {
-                // What counts is a close: here is one.
+                // The driver disconnects only on a close, so cause one.
                 drop(OpenOptions::new().read(true).open(self.path())?);
             }
             self.is_of(name)
         })
     }
 
-    /// Takes back a `disconnect_idle` that found the device open. Returns whether it is connected still.
+    /// Cancels a `disconnect_idle` that found the device open. Returns whether it is still connected.
     ///
     /// # Errors
     /// When the driver refuses.
@@ -249,7 +247,7 @@ impl NbdDevice {
         }
     }
 
-    /// The driver changes a device only for who knows its name.
+    /// The driver reconfigures a device only if the command has its name.
     fn named(self, name: &str) -> Attributes {
         Attributes::default().u32(INDEX, self.number).text(BACKEND, name)
     }

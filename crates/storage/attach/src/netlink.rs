@@ -1,4 +1,4 @@
-//! Generic netlink, as far as one command and its answer need it: how some of the kernel's drivers are spoken to.
+//! A minimal generic netlink client: sends one command to a kernel driver and reads its reply.
 //!
 //! The kernel executes a command while it is being sent, so the answer is there when sending returns: nothing here
 //! waits. Numbers are native-endian. Sources: netlink(7), `include/uapi/linux/genetlink.h`.
@@ -11,7 +11,7 @@ use std::path::Path;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send, socket_with};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-/// The family that knows the others' numbers, and what is asked of it.
+/// The controller family, which resolves family names to ids.
 const CONTROL: u16 = 16;
 const GET_FAMILY: u8 = 3;
 const FAMILY_ID: u16 = 1;
@@ -24,10 +24,10 @@ const REQUEST_AND_ACK: u16 = 1 | 4;
 /// A message that carries an errno, or 0: the end of every answer.
 const ERROR: u16 = 2;
 const NESTED: u16 = 1 << 15;
-/// Answers are far shorter.
+/// Size of the receive buffer. Replies are much shorter.
 const LANDING: usize = 16 << 10;
 
-/// What a command is told, attribute by attribute.
+/// Encoded netlink attributes of a command or reply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Attributes(Vec<u8>);
 
@@ -40,7 +40,7 @@ impl Attributes {
         self.put(kind, &value.to_ne_bytes())
     }
 
-    /// With the zero at its end that the kernel wants.
+    /// Adds a string, with the terminating NUL that the kernel requires.
     pub(crate) fn text(self, kind: u16, value: &str) -> Self {
         self.put(kind, &[value.as_bytes(), b"\0"].concat())
     }
@@ -72,7 +72,7 @@ impl Attributes {
     }
 }
 
-/// One driver's commands.
+/// A socket for the commands of one netlink family.
 #[derive(Debug)]
 pub(crate) struct Family {
     socket: OwnedFd,
@@ -107,7 +107,7 @@ impl Family {
         })
     }
 
-    /// Has a command executed; what it answers may be nothing.
+    /// Executes a command, and returns the reply's attributes, which may be empty.
     ///
     /// # Errors
     /// The driver's errno.
@@ -130,7 +130,7 @@ fn message(family: u16, command: u8, attributes: &Attributes) -> Vec<u8> {
     out.extend_from_slice(&len.to_ne_bytes());
     out.extend_from_slice(&family.to_ne_bytes());
     out.extend_from_slice(&REQUEST_AND_ACK.to_ne_bytes());
-    // Sequence and sender: one command at a time has no need of either.
+    // Sequence number and port id: neither is needed with one command at a time.
     out.extend_from_slice(&[0; 8]);
     out.extend_from_slice(&[command, 1, 0, 0]);
     out.extend_from_slice(&attributes.0);

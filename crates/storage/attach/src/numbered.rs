@@ -1,11 +1,11 @@
-//! What devices of the loop driver and of the nbd driver have in common. Each has a number, which is somebody else's
-//! once the device was free for a moment, and a text by which ours is known. Nobody tells when a device becomes free,
-//! so that it is looked at until it has. All of it blocks: called from blocking threads only.
+//! Helpers shared by loop and nbd devices. Each device has a number, which is reused as soon as the device is free, and a
+//! name that identifies it as Cairn's. The kernel sends no event when a device becomes free, so that is polled. All of it
+//! blocks: call it from blocking threads only.
 
 use std::io;
 use std::time::{Duration, Instant};
 
-/// Every device of a driver whose text satisfies `wanted`: its number, and that text.
+/// The number and name of each device of a driver whose name satisfies `wanted`.
 ///
 /// # Errors
 /// When the kernel's list cannot be read.
@@ -25,21 +25,21 @@ pub(crate) fn known(
     Ok(found)
 }
 
-/// What the kernel says of a device (`loop3`, `nbd0`), if it says anything: a device that is free has not every attribute.
+/// Reads a sysfs attribute of a device (`loop3`, `nbd0`). `None` if it is absent, as some are on a free device.
 ///
 /// # Errors
-/// Any other. A device of ours must not be taken for another's because this process may open nothing more.
+/// Any other error. Running out of file descriptors must not make a device of ours look like a foreign one.
 pub(crate) fn attribute(device: &str, name: &str) -> io::Result<Option<String>> {
     match std::fs::read_to_string(format!("/sys/block/{device}/{name}")) {
         Ok(text) => Ok(Some(text.trim_end().to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        // It was freed while we looked.
+        // The device was freed during the read.
         Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// The bytes of a device: `loop3`, `nbd0`.
+/// The size in bytes of a device (`loop3`, `nbd0`).
 ///
 /// # Errors
 /// When the kernel does not know it.
@@ -49,10 +49,10 @@ pub(crate) fn size(name: &str) -> io::Result<u64> {
     Ok(sectors * 512)
 }
 
-/// Looks whether something still lasts, until it does not or `patience` is over. Returns whether it has ended.
+/// Polls `lasts` until it returns `false` or `patience` has passed. Returns whether it did return `false`.
 ///
 /// # Errors
-/// Those of looking.
+/// The first error of `lasts`.
 pub(crate) fn ends_within(patience: Duration, mut lasts: impl FnMut() -> io::Result<bool>) -> io::Result<bool> {
     let deadline = Instant::now() + patience;
     while lasts()? {

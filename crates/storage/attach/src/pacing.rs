@@ -67,7 +67,7 @@ impl Blocks for Paced<'_> {
     }
 }
 
-/// Why there is no space to flatten into, if so. An unanswered question is no reason to stop.
+/// Why there is no space to flatten into, if so. A failed usage query does not stop the flatten.
 pub(crate) async fn lacks_space(meta: &MetaClient) -> Option<String> {
     let usage = meta.status(StatusRequest::default()).await.ok()?.usage?;
     let full = usage.used > usage.capacity / 100 * MAX_USED_PERCENT;

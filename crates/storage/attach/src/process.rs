@@ -1,5 +1,5 @@
-//! What a process on the block I/O path tells the kernel about itself, so that reclaiming memory never waits for
-//! the very process that must write the memory out.
+//! Kernel settings for a process on the block I/O path, so that memory reclaim never waits for the process that must write
+//! the memory out.
 //!
 //! None of it is required to work: without the privileges a warning says what is missing. The keeper's stop signals are here too.
 
@@ -21,8 +21,8 @@ pub fn mark_io_thread() {
     }
 }
 
-/// Marks the calling thread, keeps the process's pages in memory once they were touched, and has the kernel's
-/// out-of-memory killer choose somebody else.
+/// Marks the calling thread as an I/O thread, locks the process's pages in memory once they are touched, and lowers its score
+/// for the out-of-memory killer.
 pub fn protect(role: &str) {
     use rustix::mm::{MlockAllFlags, mlockall};
     mark_io_thread();

@@ -1,7 +1,7 @@
-//! What this node exports, on its own disk: so that a restart exports exactly these again.
+//! The persistent list of this node's exports, from which a restarted daemon exports the same volumes again.
 //!
-//! One small JSON file with a format version, replaced as a whole (write, sync, rename, sync the directory). It is no
-//! authority: who holds a volume is the metadata service's to say, and what the kernel has is the keeper's.
+//! One small JSON file with a format version, replaced as a whole (write, sync, rename, sync the directory). It is not
+//! authoritative: the metadata service knows the attachments, and the keeper has the kernel's descriptors.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -21,15 +21,15 @@ const FILE: &str = "exports.json";
 pub(crate) struct Record {
     /// The volume's name.
     pub(crate) name: String,
-    /// Which exporter.
+    /// The exporter's name.
     pub(crate) exporter: String,
-    /// How it is held.
+    /// The attach mode.
     pub(crate) mode: AttachMode,
-    /// The generation it is held under.
+    /// The generation of the attachment.
     pub(crate) generation: Generation,
-    /// Bytes.
+    /// Size in bytes.
     pub(crate) size: u64,
-    /// Where it shows itself; absent while it is being made or has been removed.
+    /// The device or socket; absent while the export is being created, or after it was removed.
     pub(crate) endpoint: Option<RecordedEndpoint>,
     /// Logical sector size in bytes. Left out of the file when it is 4096.
     #[serde(default = "default_sector_size", skip_serializing_if = "is_default_sector_size")]
@@ -53,7 +53,7 @@ fn is_default_sector_size(size: &u32) -> bool {
     *size == BLOCK_SIZE
 }
 
-/// Where a volume shows itself.
+/// The device or socket of an export.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum RecordedEndpoint {
@@ -63,7 +63,7 @@ pub(crate) enum RecordedEndpoint {
     Socket(PathBuf),
 }
 
-/// All of them.
+/// The records of all exports, by volume.
 pub(crate) type Records = BTreeMap<VolumeId, Record>;
 
 #[derive(Serialize, Deserialize)]
@@ -88,20 +88,20 @@ pub(crate) struct Versioned {
 /// Why the file could not be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RecordError {
-    /// The machine said no.
+    /// The file cannot be read or written.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// What it said.
+        /// The OS error.
         source: io::Error,
     },
-    /// It is not what was written.
+    /// The file cannot be parsed.
     #[error("{} is corrupt: {reason}; move it away to start without exports", path.display())]
     Corrupt {
         /// The file.
         path: PathBuf,
-        /// Where.
+        /// The parser's message.
         reason: String,
     },
     /// Another release wrote it.
@@ -142,11 +142,10 @@ pub(crate) fn store(dir: &Path, records: &Records) -> Result<(), RecordError> {
     write().map_err(|source| RecordError::Io { path: path.clone(), source })
 }
 
-/// Gives what was written beside a file its name. Whoever reads the file finds all of the old or all of the new, after a power
-/// cut too.
+/// Atomically and durably replaces `file` with `fresh`. A reader sees either the old or the new content, also after a power cut.
 ///
 /// # Errors
-/// The machine's.
+/// The OS error.
 pub fn put_in_place(fresh: &Path, file: &Path) -> io::Result<()> {
     File::open(fresh)?.sync_all()?;
     std::fs::rename(fresh, file)?;

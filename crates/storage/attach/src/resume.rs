@@ -1,7 +1,7 @@
-//! A start after a restart or a kill: what the records name is taken over, what they do not name is cleared away.
+//! Startup after a restart or a kill: takes over the recorded exports, and removes leftovers that have no record.
 //!
-//! Whoever uses a device meanwhile waits. Weather is waited out without limit (giving up would turn a pause into
-//! I/O errors); only a holding that has ended makes the device fail.
+//! I/O to a device waits meanwhile. Transient errors are retried without limit, because giving up would turn a pause into I/O
+//! errors. A device fails only if its attachment has ended.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -22,12 +22,12 @@ use crate::source::{Held, HeldDevice, SourceError, Want};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-/// How often the keeper's holdings are looked at: one packet each way for each of them.
+/// How often the keeper's descriptors are checked, at the cost of one round trip each.
 const KEEP_EVERY: Duration = Duration::from_secs(1);
 
 impl Daemon {
-    /// Clears away what no record names, and takes over the rest in tasks, each of which has its volume's turn
-    /// before this returns.
+    /// Removes unrecorded leftovers, and takes over the recorded exports in tasks. Each task holds its volume's lock before
+    /// this returns.
     pub(crate) async fn start(self: &Arc<Self>) -> Result<(), DaemonError> {
         for (volume, record) in self.records().await {
             if let Some(original) = record.directory.filter(|original| is_in_use(Path::new(original), &self.dir)) {
@@ -39,7 +39,7 @@ impl Daemon {
         for exporter in &self.exporters.0 {
             for volume in exporter.remains().await? {
                 if records.get(&volume).is_none_or(|record| record.endpoint.is_none()) {
-                    tracing::warn!(%volume, exporter = exporter.name(), "clearing away what nobody exports");
+                    tracing::warn!(%volume, exporter = exporter.name(), "removing leftovers of an unrecorded export");
                     exporter.sweep(volume).await?;
                 }
             }
@@ -59,10 +59,10 @@ impl Daemon {
         Ok(())
     }
 
-    /// Waits until everything that a predecessor left of a volume is taken over, or removed by somebody else meanwhile.
+    /// Waits until a predecessor's export of the volume has been taken over, or has been removed by another request.
     ///
     /// # Errors
-    /// What was in the way when the daemon had to stop.
+    /// The last error, if the daemon is stopped first.
     pub(crate) async fn taken_over(
         &self,
         mut turn: Turn,
@@ -71,7 +71,7 @@ impl Daemon {
     ) -> Result<Turn, DaemonError> {
         let mut pause = FIRST_PAUSE;
         while let Err(error) = self.go_on(&turn, volume, request_id).await {
-            tracing::warn!(%volume, %error, "could not go on with it yet");
+            tracing::warn!(%volume, %error, "cannot resume the export yet");
             turn.set_takeover_error(Some(error.to_string()));
             if self.shutdown.is_cancelled() {
                 return Err(error);
@@ -95,7 +95,7 @@ impl Daemon {
         }
     }
 
-    /// An export that was being made or removed: its holding ends.
+    /// Detaches a volume whose export was being created or removed.
     async fn finish(&self, volume: VolumeId, record: &Record, request_id: &str) -> Result<(), DaemonError> {
         match self.detach(volume, record, request_id).await {
             Err(error) if error.is_transient() => Err(error.into()),
@@ -138,13 +138,13 @@ impl Daemon {
         }
         let (export, lost) = match self.show_again(volume, &mut record, exporter.as_ref(), &held).await {
             Err(DaemonError::Choice(why)) => {
-                tracing::error!(%volume, %why, "is not exported any more");
+                tracing::error!(%volume, %why, "volume is no longer exported");
                 crate::daemon::close(held.device.as_ref()).await;
                 return self.finish(volume, &record, request_id).await;
             }
             shown => shown?,
         };
-        // Only a new device makes this another record, and nobody uses that yet.
+        // The record changes only if the device is new, and that has no users yet.
         if let Err(error) = self.write(volume, Some(record.clone())).await {
             take_back(volume, export.as_ref()).await;
             return Err(error);
@@ -168,7 +168,7 @@ impl Daemon {
             Err(why @ ExportError::NothingToResume { .. }) => why,
             Err(other) => return Err(other.into()),
         };
-        tracing::error!(%volume, %why, "cannot be taken over; whoever had it open sees I/O errors, a new device is made");
+        tracing::error!(%volume, %why, "cannot take over the device; its users see I/O errors, and a new device is created");
         exporter.sweep(volume).await?;
         let lost = match &record.endpoint {
             Some(RecordedEndpoint::Device(path)) if exporter.remains().await?.contains(&volume) => LostDevice::at(path),
@@ -183,7 +183,7 @@ impl Daemon {
         Ok((export, lost.filter(|lost| record.endpoint != Some(RecordedEndpoint::Device(lost.path.clone())))))
     }
 
-    /// The holding has ended: the device answers every request with an error, until it is unexported.
+    /// The attachment has ended: the device fails every request until it is unexported.
     async fn fail(
         &self,
         turn: &Turn,
@@ -192,7 +192,7 @@ impl Daemon {
         exporter: &dyn Exporter,
         why: &SourceError,
     ) -> Result<(), DaemonError> {
-        tracing::error!(%volume, %why, "fenced while this daemon was away; I/O fails now");
+        tracing::error!(%volume, %why, "volume was fenced while this daemon was down; I/O fails now");
         let device: Arc<dyn HeldDevice> = Arc::new(Fenced { size: record.size });
         let endpoint = record.endpoint.as_ref().expect("only exports with an endpoint are resumed").into();
         match exporter.resume(&spec(volume, record), &endpoint, device.clone()).await {
@@ -209,7 +209,7 @@ impl Daemon {
         }
     }
 
-    /// Has the keeper hold what it should, for as long as the daemon runs.
+    /// Periodically makes sure that the keeper has every export's descriptor, until the daemon stops.
     pub(crate) async fn keep(self: Arc<Self>) {
         let mut well = true;
         let mut clock = tokio::time::interval(KEEP_EVERY);
@@ -226,7 +226,7 @@ impl Daemon {
                 }
             }
             if let Some((volume, error)) = failure.as_ref().filter(|_| well) {
-                tracing::error!(%volume, %error, "a restart of this daemon would now cost I/O errors");
+                tracing::error!(%volume, %error, "keeper lacks a descriptor; a daemon restart would cause I/O errors");
             }
             well = failure.is_none();
         }
@@ -241,7 +241,7 @@ fn is_in_use(original: &Path, own: &Path) -> bool {
     identity(original) != identity(own) && std::fs::File::open(original.join("lock")).is_ok_and(is_locked)
 }
 
-/// A device that somebody else holds now.
+/// The device of a volume that this node no longer has attached. All I/O fails.
 pub(crate) struct Fenced {
     pub(crate) size: u64,
 }
@@ -279,7 +279,7 @@ impl HeldDevice for Fenced {
         Err(SourceError::Refused { code: Code::FailedPrecondition, message: IoError::Fenced.to_string() })
     }
 
-    /// That is for who holds it now.
+    /// The node that has the volume now moves it.
     async fn bring(&self, _: &str) -> Result<bool, SourceError> {
         Ok(false)
     }

@@ -1,4 +1,4 @@
-//! Starting and stopping the daemon, and clearing away what it left when nobody will start it again.
+//! Starting and stopping the daemon, and removing its devices when it is taken down for good.
 
 use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt;
@@ -33,14 +33,14 @@ use crate::service::Service;
 use crate::source::VolumeSource;
 use crate::{nbd_device, process, socket};
 
-/// How long a predecessor may take to die.
+/// How long to wait for a predecessor to exit.
 const PREDECESSOR_PATIENCE: Duration = Duration::from_secs(30);
-/// How long calls in progress may take once the daemon shall stop.
+/// How long a shutdown waits for calls in progress.
 const STOP_PATIENCE: Duration = Duration::from_secs(5);
-/// Threads that move data, where there are as many cores.
+/// Maximum number of I/O threads. There are no more than cores.
 const MAX_LANES: usize = 16;
 
-/// Where the daemon works.
+/// Configuration of the daemon.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This node's name, as the orchestrator calls it.
@@ -53,9 +53,9 @@ pub struct Config {
     pub keeper_socket: PathBuf,
     /// `host:port` of the metadata members.
     pub meta: Vec<String>,
-    /// Where the node stands.
+    /// The node's location in the placement hierarchy.
     pub location: Location,
-    /// By which a network fence knows the node. Nothing: the one from which it talks to the metadata members.
+    /// The node's addresses for network fencing. If empty, its source addresses towards the metadata members are used.
     pub addresses: Vec<IpAddr>,
     /// Take the devices over from a daemon that runs in the same directory, and hand them over to the next one. After a
     /// handover the process executes itself again with the same arguments.
@@ -69,23 +69,23 @@ pub struct Config {
 /// Why the daemon ended.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A metadata endpoint is not one.
+    /// A metadata endpoint is invalid.
     #[error(transparent)]
     Meta(#[from] MetaError),
-    /// The machine refused a step.
+    /// A system call failed.
     #[error("{step} ({}): {source}", path.display())]
     System {
         /// What was being done.
         step: &'static str,
-        /// Where.
+        /// The path concerned.
         path: PathBuf,
-        /// What it said.
+        /// The OS error.
         source: std::io::Error,
     },
     /// Two daemons cannot share a directory.
-    #[error("another attach daemon works in {}; stop it first", .0.display())]
+    #[error("another attach daemon is running in {}; stop it first", .0.display())]
     AlreadyRunning(PathBuf),
-    /// What an earlier run left cannot be read or cleared away.
+    /// The state that an earlier run left cannot be read or removed.
     #[error("cannot start: {0}")]
     Start(String),
     /// The metadata members were reinstalled.
@@ -96,7 +96,7 @@ pub enum Error {
     Serve {
         /// The socket.
         path: PathBuf,
-        /// Why.
+        /// The transport error.
         source: tonic::transport::Error,
     },
 }
@@ -107,7 +107,7 @@ impl From<DaemonError> for Error {
     }
 }
 
-/// Serves the cluster's volumes until `shutdown`. Devices stay then, for the next run to go on with.
+/// Serves the cluster's volumes until `shutdown`. The devices remain, for the next run to take over.
 ///
 /// # Errors
 /// [`Error`].
@@ -131,7 +131,7 @@ pub async fn run_with(config: Config, source: Arc<dyn VolumeSource>, shutdown: C
     on_own_threads(serve(config, source, shutdown)).await
 }
 
-/// Threads that serve block I/O are marked as such when they start, so they cannot be those of any runtime.
+/// Uses a dedicated runtime, because threads that serve block I/O must be marked as such when they start.
 async fn on_own_threads<T: Send + 'static>(
     work: impl Future<Output = Result<T, Error>> + Send + 'static,
 ) -> Result<T, Error> {
@@ -155,7 +155,7 @@ async fn on_own_threads<T: Send + 'static>(
 }
 
 fn no_threads(source: std::io::Error) -> Error {
-    Error::System { step: "making threads", path: PathBuf::new(), source }
+    Error::System { step: "starting threads", path: PathBuf::new(), source }
 }
 
 async fn serve(config: Config, source: Arc<dyn VolumeSource>, shutdown: CancellationToken) -> Result<(), Error> {
@@ -176,7 +176,7 @@ async fn serve(config: Config, source: Arc<dyn VolumeSource>, shutdown: Cancella
     let lock = std::fs::File::create(dir.join("lock")).map_err(failed("opening the lock file"))?;
     let exporters = exporters(&dir, &config.keeper_socket, Some(&config.node))?;
     if !config.take_over {
-        // A predecessor that was just killed may still be on its way out.
+        // A predecessor that was just killed may not have exited yet.
         let locked = tokio::time::timeout(PREDECESSOR_PATIENCE, handover::wait_for(&lock));
         match shutdown.run_until_cancelled(locked).await {
             Some(Ok(locked)) => locked.map_err(failed("locking the directory"))?,
@@ -213,7 +213,7 @@ async fn serve_locked(
         exporter.check_formats().await.map_err(DaemonError::from)?;
     }
     match daemon.exporters.choose("", None).await {
-        Ok(exporter) => tracing::info!(exporter = exporter.name(), "what makes volumes block devices here"),
+        Ok(exporter) => tracing::info!(exporter = exporter.name(), "selected the default block device exporter"),
         Err(why) => tracing::warn!(%why),
     }
     let failed = |source| Error::System { step: "listing freeze journals", path: config.dir.clone(), source };
@@ -243,7 +243,7 @@ async fn serve_locked(
     served
 }
 
-/// Tells the metadata service of this node, however long that takes; false when told to stop meanwhile.
+/// Registers this node with the metadata service, retrying without limit. Returns `false` if the daemon is stopped first.
 async fn register(daemon: &Daemon, readiness: &Readiness) -> bool {
     let mut pause = Duration::from_millis(100);
     loop {
@@ -254,7 +254,7 @@ async fn register(daemon: &Daemon, readiness: &Readiness) -> bool {
         match registered {
             Ok(()) => return true,
             Err(error) => {
-                tracing::warn!(%error, "the metadata service does not take this node's registration yet");
+                tracing::warn!(%error, "cannot register this node with the metadata service yet");
                 readiness.set(Phase::Waiting(format!("cannot register with the metadata service: {error}")));
             }
         }
@@ -263,7 +263,7 @@ async fn register(daemon: &Daemon, readiness: &Readiness) -> bool {
     }
 }
 
-/// Without a node they take every device that is named after the directory for their own, and make none.
+/// Without a `node`, the exporters claim every device that is named after the directory, and create none.
 fn exporters(dir: &Path, keeper: &Path, node: Option<&NodeName>) -> Result<Exporters, Error> {
     let failed = |source| Error::System { step: "resolving the directory", path: dir.to_owned(), source };
     let shared = node.is_some() && mark::may_share_kernel();

@@ -1,4 +1,4 @@
-//! The gRPC door: requests in, wishes to the daemon, answers out.
+//! The daemon's gRPC service: translates requests into calls of the daemon, and results into replies.
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -27,7 +27,7 @@ use crate::source::SourceError;
 /// Serves `cairn.attach.v1`.
 pub(crate) struct Service {
     pub(crate) daemon: Arc<Daemon>,
-    /// Where the node stands.
+    /// The node's location in the placement hierarchy.
     pub(crate) location: Location,
 }
 
@@ -91,7 +91,7 @@ impl AttachDaemon for Service {
         let (replies, receiver) = mpsc::channel(1);
         let asked = replies.clone();
         let work = async move {
-            // Whoever is slow to read misses some of it.
+            // A slow reader misses some progress updates.
             let mut progress = |through| drop(asked.try_send(Ok(FlattenReply { through, done: false })));
             tokio::select! {
                 flattened = daemon.flatten(VolumeId(volume), &request_id, &mut progress) => flattened.map(|()| true),
@@ -105,7 +105,7 @@ impl AttachDaemon for Service {
                 Ok(true) => Ok(FlattenReply { through: 0, done: true }),
                 Err(status) => Err(status),
             };
-            // Nobody waits for it any more: fine.
+            // The caller may have disconnected.
             let _ = replies.send(last).await;
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
@@ -113,10 +113,11 @@ impl AttachDaemon for Service {
 }
 
 fn stopping() -> DaemonError {
-    SourceError::Unreachable("the attach daemon stops; flatten the volume again when it has started".into()).into()
+    SourceError::Unreachable("the attach daemon is stopping; flatten the volume again after it has restarted".into())
+        .into()
 }
 
-/// Runs it in a task of its own, so that a caller who hangs up does not stop it half way.
+/// Runs the work in its own task, so that a disconnecting caller does not interrupt it.
 async fn finish<T, E>(
     call: &'static str,
     span: Span,
@@ -143,7 +144,7 @@ where
     }
 }
 
-/// What is counted for the metrics page, if the process has one.
+/// The call counters, if the process exports metrics.
 fn calls() -> Option<&'static Outcomes> {
     static CALLS: OnceLock<Option<Outcomes>> = OnceLock::new();
     CALLS.get_or_init(|| Outcomes::on_page("attach_calls", "Exports and unexports of volumes, by outcome")).as_ref()
@@ -153,7 +154,7 @@ fn span(call: &'static str, request_id: &str, volume: u64) -> Span {
     info_span!("attach", call, request_id, volume)
 }
 
-/// As the message says, or else its metadata.
+/// The request id from the message's field, or else from the gRPC metadata.
 fn request_id<T>(request: &Request<T>, field: &str) -> String {
     if !field.is_empty() {
         return field.to_owned();

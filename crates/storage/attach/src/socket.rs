@@ -1,4 +1,4 @@
-//! A unix socket that nobody but its owner can ever have dialled.
+//! Unix listeners that only their owner can connect to.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,11 +7,11 @@ use rustix::fs::{Mode, chmod};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, bind, listen, socket_with};
 use tokio::net::UnixListener;
 
-/// Listens with mode 0600. The mode is set between binding and listening: before that nobody can connect. A socket
-/// file that a dead process left is replaced.
+/// Listens with mode 0600. The mode is set between `bind` and `listen`, before any client can connect. A socket file that a
+/// dead process left is replaced.
 ///
 /// # Errors
-/// What the machine said.
+/// The OS error.
 pub(crate) fn listen_private(path: &Path) -> io::Result<UnixListener> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

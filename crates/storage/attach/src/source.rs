@@ -11,58 +11,58 @@ use tonic::Code;
 
 use crate::device::{BlockDevice, IoError};
 
-/// What a node wants of a volume.
+/// A node's request to attach a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Want {
-    /// Which.
+    /// Volume to attach.
     pub volume: VolumeId,
-    /// How.
+    /// Exclusive, shared or read-only.
     pub mode: AttachMode,
-    /// Take it from whoever holds it; otherwise another holder is an error.
+    /// Take the volume over from other nodes. Without it, a conflicting attachment is an error.
     pub steal: bool,
-    /// The generation under which a predecessor of this process held it. It is continued, never begun anew: if the
-    /// holding was ended meanwhile, the answer is [`SourceError::Ended`].
+    /// The generation of a predecessor's attachment, which is to be continued. If that attachment has ended, no new one is
+    /// started, and the result is [`SourceError::Ended`].
     pub continues: Option<Generation>,
-    /// For the logs of everybody who is asked.
+    /// Links the log lines of all services involved.
     pub request_id: String,
 }
 
-/// A volume that is held, under a generation of its own.
+/// An attached volume.
 pub struct Held {
     /// The volume's name.
     pub name: String,
     /// Logical sector size in bytes: 512 or 4096.
     pub sector_size: u32,
-    /// Ours.
+    /// The generation of this attachment.
     pub generation: Generation,
-    /// Its bytes.
+    /// The device for I/O.
     pub device: Arc<dyn HeldDevice>,
 }
 
-/// The device of a held volume.
+/// The device of an attached volume.
 #[async_trait]
 pub trait HeldDevice: BlockDevice {
-    /// Asks for the volume's present size and takes it on.
+    /// Fetches the volume's current size, and resizes the device to it.
     ///
     /// # Errors
     /// [`SourceError`].
     async fn refresh(&self, request_id: &str) -> Result<u64, SourceError>;
 
-    /// Makes everything that a clone reads from its parents its own, beside whatever else is done to it, and releases them. Only
-    /// for who holds it alone. `progress` is told how many bytes are done.
+    /// Copies all data that a clone reads from its parents into it, and releases the parents. I/O continues meanwhile. Needs
+    /// an exclusive attachment. `progress` gets the number of bytes done.
     ///
     /// # Errors
-    /// [`SourceError`]; some of it may be its own by then, and asking again does the rest.
+    /// [`SourceError`]; some data may have been copied, and a retry copies the rest.
     async fn flatten(&self, request_id: &str, progress: &mut (dyn FnMut(u64) + Send)) -> Result<(), SourceError>;
 
-    /// Brings the volume to the pool that it is to lie in, beside whatever else is done to it. Only for who holds it alone.
-    /// Says whether there was anything to bring.
+    /// Moves the volume to its target pool. I/O continues meanwhile. Needs an exclusive attachment. Returns whether there was
+    /// anything to move.
     ///
     /// # Errors
-    /// [`SourceError`]; the volume is good wherever it is by then, and asking again does the rest.
+    /// [`SourceError`]; the volume remains usable, and a retry continues the move.
     async fn bring(&self, request_id: &str) -> Result<bool, SourceError>;
 
-    /// Ends the data session; the holding stays.
+    /// Closes the data session. The volume stays attached.
     async fn close(&self);
 
     /// How many snapshots a clone reads from.
@@ -99,10 +99,10 @@ pub trait HeldDevice: BlockDevice {
     }
 }
 
-/// Gives volumes to this node.
+/// Attaches volumes to this node.
 #[async_trait]
 pub trait VolumeSource: Send + Sync + 'static {
-    /// Makes this node known.
+    /// Registers this node.
     ///
     /// # Errors
     /// [`SourceError`].
@@ -113,49 +113,49 @@ pub trait VolumeSource: Send + Sync + 'static {
         None
     }
 
-    /// Begins a data session under a new generation. When it returns, every earlier holder is fenced off.
+    /// Starts a data session under a new generation. When it returns, every earlier attachment is fenced.
     ///
     /// # Errors
     /// [`SourceError`].
     async fn attach(&self, want: &Want) -> Result<Held, SourceError>;
 
-    /// Whether the holding of this generation is still ours: no one has taken the volume over.
+    /// Whether the attachment with this generation is still valid, that is, no other node has taken the volume over.
     ///
     /// # Errors
     /// [`SourceError`].
     async fn holds(&self, volume: VolumeId, generation: Generation, request_id: &str) -> Result<bool, SourceError>;
 
-    /// Ends the holding of this generation; one that has ended already is fine.
+    /// Ends the attachment with this generation. Succeeds if it has ended already.
     ///
     /// # Errors
     /// [`SourceError`].
     async fn detach(&self, volume: VolumeId, generation: Generation, request_id: &str) -> Result<(), SourceError>;
 }
 
-/// Why a volume was not given.
+/// Why a request to the volume source failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SourceError {
-    /// The holding that should be continued has ended: another node has the volume, or it was taken away.
-    #[error("the holding of {volume} by this node has ended; unexport it here, and publish it again to use it")]
+    /// The attachment to be continued has ended: another node has the volume, or it was detached.
+    #[error("the attachment of {volume} to this node has ended; unexport it here, and publish it again to use it")]
     Ended {
-        /// Which volume.
+        /// The detached volume.
         volume: VolumeId,
     },
-    /// Nobody answered; whether it happened is unknown. Asking again finds out.
+    /// There was no reply, so the outcome is unknown. A retry resolves it.
     #[error("{0}")]
     Unreachable(String),
-    /// Understood and refused, in the service's words.
+    /// The metadata service rejected the request.
     #[error("{message}")]
     Refused {
-        /// For programs.
+        /// The gRPC status code.
         code: Code,
-        /// For people.
+        /// The service's error message.
         message: String,
     },
 }
 
 impl SourceError {
-    /// Whether asking again may go better.
+    /// Whether a retry may succeed.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {
@@ -167,12 +167,12 @@ impl SourceError {
         }
     }
 
-    /// Whether a holding that was to be continued is surely over: a member with a bug, or of another version, does not say so.
+    /// Whether the attachment has certainly ended. An error from a buggy member, or one of another version, does not prove that.
     #[must_use]
     pub fn ends_holding(&self) -> bool {
         match self {
             Self::Ended { .. } => true,
-            // The volume is gone; or it is another's, or this node is fenced off.
+            // The volume is deleted, another node has it, or this node is fenced.
             Self::Refused { code, .. } => matches!(code, Code::NotFound | Code::FailedPrecondition),
             Self::Unreachable(_) => false,
         }

@@ -1,4 +1,4 @@
-//! What went wrong, as gRPC says it: the one table of codes of this door.
+//! Maps the daemon's errors to gRPC status codes.
 
 use tonic::{Code, Status};
 

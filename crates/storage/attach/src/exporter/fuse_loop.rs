@@ -30,15 +30,15 @@ use crate::loop_device::{self, LoopDevice};
 use crate::mounts;
 use crate::record::Versioned;
 
-/// As requests name it.
+/// The exporter's name in requests and records.
 pub const NAME: &str = "fuse-loop";
 
-/// How long users are waited for where a device is removed whoever has it open.
+/// How long a forced removal waits for the device's users to close it.
 const FORCE_PATIENCE: Duration = Duration::from_millis(200);
-/// How long requests in flight are waited for when the process leaves.
+/// How long a shutdown waits for in-flight requests.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Shows volumes as `/dev/loopN`.
+/// Exports volumes as `/dev/loopN`.
 #[derive(Clone, Debug)]
 pub struct FuseLoop {
     mark: Mark,
@@ -69,7 +69,7 @@ struct FuseLoopExport {
     session: Session,
     device: LoopDevice,
     served: SharedDevice,
-    /// Nothing of it is left; held while it is being removed.
+    /// Whether the export has been removed. Locked during the removal.
     removed: Mutex<bool>,
 }
 
@@ -134,10 +134,13 @@ impl FuseLoop {
         let device = note.loop_number.map(|number| LoopDevice { number });
         let device = device.ok_or_else(|| nothing("its export was never finished".into()))?;
         if *endpoint != Endpoint::Device(device.path()) || note.read_only != spec.read_only {
-            return Err(nothing(format!("the keeper knows it as {} in another way", device.path().display())));
+            return Err(nothing(format!(
+                "the keeper's note names {}, which does not match the export",
+                device.path().display()
+            )));
         }
         // In any folder: release 0.1.0 made none, and the node may have had another name.
-        let file = device.backing_file().map_err(ExportError::system("looking at the loop device"))?;
+        let file = device.backing_file().map_err(ExportError::system("inspecting the loop device"))?;
         let Some(file) = file.filter(|file| self.volume_of_file(file) == Some(spec.volume)) else {
             return Err(nothing(format!("{} is not bound to it any more", device.path().display())));
         };
@@ -200,7 +203,7 @@ impl Exporter for FuseLoop {
             Err(error) => {
                 session.end();
                 if let Err(error) = self.sweep(spec.volume).await {
-                    tracing::warn!(volume = %spec.volume, %error, "could not clear away a failed export");
+                    tracing::warn!(volume = %spec.volume, %error, "could not clean up a failed export");
                 }
                 return Err(error);
             }
@@ -242,12 +245,13 @@ impl Exporter for FuseLoop {
     async fn sweep(&self, volume: VolumeId) -> Result<(), ExportError> {
         let (this, names) = (self.clone(), self.names(volume));
         blocking(move || {
-            // The last descriptor of a connection that nobody serves: closing it fails whatever waits in it.
+            // This is the last descriptor of an unserved connection: closing it fails the waiting requests.
             present(this.keeper.release(&names.kept))?;
             for (device, file) in this.loops_of(volume)? {
                 drop(loop_device::clear_views(&device.path())?);
                 if !device.clear(&file, CLOSE_PATIENCE)? {
-                    tracing::warn!(%volume, device = %device.path().display(), "dead, and cleared at its last close");
+                    tracing::warn!(%volume, device = %device.path().display(), "dead loop device is still open; it is \
+                        unbound at its last close");
                 }
             }
             Ok(())
@@ -258,7 +262,7 @@ impl Exporter for FuseLoop {
     async fn tear_down(&self, volume: VolumeId) -> Result<(), ExportError> {
         let (this, names) = (self.clone(), self.names(volume));
         blocking(move || {
-            // First the connection: a filesystem whose device fails lets itself be unmounted at once.
+            // Close the connection first: a filesystem on a failed device unmounts without waiting.
             present(this.keeper.release(&names.kept))?;
             this.loops_of(volume)?.iter().try_for_each(|(device, _)| mounts::unmount_all(&device.path()))
         })
@@ -281,7 +285,7 @@ impl Exporter for FuseLoop {
 }
 
 impl FuseLoop {
-    /// From a connection that is served to a bound loop device.
+    /// Binds a loop device to the file of a connection that is being served.
     async fn bind(
         &self,
         mut connection: Connection,
@@ -311,14 +315,14 @@ impl FuseLoop {
 }
 
 impl FuseLoopExport {
-    /// A predecessor may have been killed while it removed the device: then it would go at its last close. To take that
-    /// back the kernel waits for the requests under way, so it can only be done once they are served.
+    /// A predecessor that was killed during a removal leaves the device set to unbind at its last close. Cancelling that
+    /// waits for the in-flight requests, so it can be done only once they are served.
     async fn keep_bound(&self) -> Result<(), ExportError> {
         let (device, file, volume) = (self.device, self.names.file.clone(), self.names.volume);
         let keeping = async move {
-            if device.goes_at_last_close().map_err(ExportError::system("looking at the loop device"))? {
-                // A process cannot be ended while it waits in the kernel for requests that it answers itself: first it
-                // must be seen that the cluster answers. An error is an answer too.
+            if device.goes_at_last_close().map_err(ExportError::system("inspecting the loop device"))? {
+                // A process cannot be killed while it waits in the kernel for requests that it serves itself. So first check
+                // that the cluster answers, even if with an error.
                 let _ = self.served.flush().await;
             }
             blocking(move || device.keep_bound(&file).map_err(ExportError::system("keeping the loop device"))).await
@@ -329,7 +333,9 @@ impl FuseLoopExport {
                 let reason = format!("{} was closed by its last user", device.path().display());
                 return Err(ExportError::NothingToResume { volume, reason });
             }
-            Err(error) => tracing::warn!(%volume, %error, "the device may go when it is closed next"),
+            Err(error) => {
+                tracing::warn!(%volume, %error, "cannot keep the loop device bound; it may disappear at its next close")
+            }
         }
         Ok(())
     }
@@ -344,12 +350,11 @@ impl FuseLoopExport {
         Ok(())
     }
 
-    /// What the keeper still has of a connection that has ended costs nothing but its place, until the next start of
-    /// this daemon.
+    /// If this fails, the stale entry only occupies a slot in the keeper until the next start of this daemon.
     async fn release(&self) {
         let (keeper, name) = (self.keeper.clone(), self.names.kept.clone());
         if let Err(error) = blocking(move || Ok(present(keeper.release(&name))?)).await {
-            tracing::warn!(volume = %self.names.volume, %error, "removed, but for what the keeper has of it");
+            tracing::warn!(volume = %self.names.volume, %error, "export removed, but the keeper did not release its descriptor");
         }
     }
 }
@@ -384,7 +389,7 @@ impl KernelDevice for FuseLoopExport {
         .await
     }
 
-    /// The connection first, so that nothing waits for us.
+    /// Ends the connection first, so that no request waits for this process.
     async fn free_by_force(&self) -> Result<(), ExportError> {
         let (connection, device, file) = (self.connection.clone(), self.device, self.names.file.clone());
         let freed = blocking(move || {
@@ -393,7 +398,7 @@ impl KernelDevice for FuseLoopExport {
             device.clear(&file, FORCE_PATIENCE)
         });
         if !freed.await? {
-            tracing::warn!(device = %device.path().display(), "aborted, and cleared at its last close");
+            tracing::warn!(device = %device.path().display(), "connection aborted; the loop device is unbound at its last close");
         }
         Ok(())
     }

@@ -1,9 +1,7 @@
-//! A device of the kernel's nbd driver, which speaks NBD to us over a socket pair: for kernels that cannot resend FUSE
-//! requests.
+//! Exports a volume through the kernel's nbd driver, served over a socket pair. For kernels that cannot resend FUSE requests.
 //!
-//! Nothing of it is kept by a keeper. When this process ends, so does its end of the connection; requests wait in the
-//! driver, and a successor finds the device by its name and gives it another socket pair. See [`crate::nbd_device`]
-//! for what the driver does then.
+//! It needs no keeper. When this process exits, its end of the connection closes and requests wait in the driver. A successor
+//! finds the device by its name and gives it a new socket pair. See [`crate::nbd_device`] for what the driver does then.
 
 use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
@@ -30,15 +28,15 @@ use crate::device::SharedDevice;
 use crate::nbd_device::{self, NbdDevice, Shape};
 use crate::{loop_device, mounts};
 
-/// As requests name it.
+/// The exporter's name in requests and records.
 pub const NAME: &str = "kernel-nbd";
 
-/// How long requests in flight are waited for when the process leaves.
+/// How long a shutdown waits for in-flight requests.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
 /// How long the driver may take to notice that a predecessor's connection has ended.
 const NOTICE_PATIENCE: Duration = Duration::from_secs(10);
 
-/// Shows volumes as `/dev/nbdN`.
+/// Exports volumes as `/dev/nbdN`.
 #[derive(Clone, Debug)]
 pub struct KernelNbd {
     mark: Mark,
@@ -76,9 +74,9 @@ impl KernelNbd {
             match device.reconnect(&name, &ours, theirs.into()) {
                 Ok(true) => return Ok((device, ours)),
                 Ok(false) => {}
-                // So the driver refuses, and so the kernel says that it has none. Anything else passes.
+                // These errors mean that the driver refuses, or that the device does not exist. Others are transient.
                 Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::NotFound) => {
-                    return Err(nothing(spec, format!("the nbd driver takes no connection for it ({error})")));
+                    return Err(nothing(spec, format!("the nbd driver rejects a new connection for it ({error})")));
                 }
                 Err(error) => return Err(ExportError::system("reconnecting the nbd device")(error)),
             }
@@ -90,17 +88,17 @@ impl KernelNbd {
         }
     }
 
-    /// The device that a predecessor showed the volume as, or why there is none.
+    /// The device on which a predecessor exported the volume, or why there is none.
     fn left(&self, spec: &ExportSpec, endpoint: &Endpoint) -> Result<NbdDevice, ExportError> {
-        let looking = "looking at the nbd device";
+        let looking = "inspecting the nbd device";
         let Endpoint::Device(path) = endpoint else { return Err(nothing(spec, "it was a socket".into())) };
         let device = NbdDevice::of_path(path);
-        let device = device.ok_or_else(|| nothing(spec, format!("{} is no nbd device", path.display())))?;
+        let device = device.ok_or_else(|| nothing(spec, format!("{} is not an nbd device", path.display())))?;
         if !device.is_of(&self.mark.of(spec.volume)).map_err(ExportError::system(looking))? {
             return Err(nothing(spec, format!("{} is not connected to it any more", path.display())));
         }
         if device.is_read_only().map_err(ExportError::system(looking))? != spec.read_only {
-            return Err(nothing(spec, format!("{} was made in another way", path.display())));
+            return Err(nothing(spec, format!("{} was created with different settings", path.display())));
         }
         Ok(device)
     }
@@ -124,7 +122,7 @@ impl Exporter for KernelNbd {
                      the host's network namespace or give --host-netns"
                         .to_owned()
                 }
-                _ => format!("the kernel's nbd driver cannot be asked ({error}); run as root"),
+                _ => format!("the kernel's nbd driver is not accessible ({error}); run as root"),
             };
             ExportError::Unavailable { exporter: NAME, reason }
         })
@@ -137,7 +135,7 @@ impl Exporter for KernelNbd {
     async fn export(&self, spec: &ExportSpec, device: SharedDevice) -> Result<Box<dyn Export>, ExportError> {
         let (name, described, sector_size) = (self.mark.of(spec.volume), described(spec, &device), spec.sector_size);
         let (ours, theirs) = socket_pair()?;
-        // Served before there is a device: none is left behind where that fails.
+        // Start the server before the device exists, so that a failure leaves no device behind.
         let server = Server::start(spec, ours, Arc::clone(&device))?;
         let made = blocking(move || {
             let shape = Shape { name: &name, size: described.size, sector_size, flags: described.flags() };
@@ -158,7 +156,8 @@ impl Exporter for KernelNbd {
         let server = Server::start(spec, ours, Arc::clone(&device))?;
         let export = self.shown(spec.volume, left, server, device);
         if let Err(error) = export.resize().await {
-            tracing::warn!(volume = %spec.volume, %error, "the device keeps its size until the volume grows again");
+            tracing::warn!(volume = %spec.volume, %error, "cannot resize the device; it keeps its size until the \
+                volume grows again");
         }
         Ok(Box::new(export))
     }
@@ -178,7 +177,7 @@ impl Exporter for KernelNbd {
         let (this, name) = (self.clone(), self.mark.of(volume));
         blocking(move || {
             this.devices_of(volume)?.into_iter().try_for_each(|device| {
-                // First the connection: a filesystem whose device fails lets itself be unmounted at once.
+                // Close the connection first: a filesystem on a failed device unmounts without waiting.
                 disconnect(device, &name)?;
                 mounts::unmount_all(&device.path())
             })
@@ -220,9 +219,9 @@ fn described(spec: &ExportSpec, device: &SharedDevice) -> cairn_nbd::Export {
 /// Our end of the device's connection, and the task that serves it.
 struct Server {
     health: Arc<Health>,
-    /// Take no request any more, answer what is in flight.
+    /// Stops taking requests, and completes those in flight.
     stop: CancellationToken,
-    /// Hang up at once.
+    /// Closes the connection at once.
     abort: CancellationToken,
     task: TaskTracker,
     _abort_on_drop: DropGuard,
@@ -265,7 +264,7 @@ impl Server {
 
 struct KernelNbdExport {
     volume: VolumeId,
-    /// As the driver knows it.
+    /// The device's name in the driver.
     name: String,
     device: NbdDevice,
     served: SharedDevice,
@@ -301,7 +300,7 @@ impl KernelDevice for KernelNbdExport {
         .await
     }
 
-    /// Hangs up first, so that nothing waits for us.
+    /// Closes the connection first, so that no request waits for this process.
     async fn free_by_force(&self) -> Result<(), ExportError> {
         self.server.hang_up().await;
         let (device, name) = (self.device, self.name.clone());
@@ -327,8 +326,8 @@ impl Export for KernelNbdExport {
         let (device, name, size) = (self.device, self.name.clone(), self.served.size());
         let step = "resizing the nbd device";
         if device.size().map_err(ExportError::system(step))? != size {
-            // The driver may let no other device be changed until this one's requests are answered: first it must be
-            // seen that the cluster answers.
+            // The driver may block changes to all other devices until this one's requests complete. So first check that the
+            // cluster answers.
             in_time(self.served.flush().map(|_| Ok(()))).await?;
             in_time(blocking(move || device.resize(&name, size).map_err(ExportError::system(step)))).await?;
         }
@@ -347,7 +346,7 @@ impl Export for KernelNbdExport {
         Ok(())
     }
 
-    /// Nobody else holds anything of it.
+    /// The keeper has nothing of this export.
     async fn keep(&self) -> Result<(), ExportError> {
         Ok(())
     }
@@ -355,7 +354,7 @@ impl Export for KernelNbdExport {
     async fn leave(&self) {
         self.server.stop.cancel();
         if tokio::time::timeout(LEAVE_PATIENCE, self.server.task.wait()).await.is_err() {
-            tracing::warn!(volume = %self.volume, "left with requests in flight; the successor gets them again");
+            tracing::warn!(volume = %self.volume, "stopping with requests in flight; the kernel resends them to the successor");
         }
         self.server.hang_up().await;
     }

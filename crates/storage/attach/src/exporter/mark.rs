@@ -13,7 +13,7 @@ use cairn_types::VolumeId;
 use super::ExportError;
 use crate::record::{self, RecordedEndpoint};
 
-/// Bits of a label that are the volume's; the others are the daemon's.
+/// Bits of a label that hold the volume id; the others identify the daemon.
 const VOLUME_BITS: u32 = 40;
 /// `PROC_PID_INIT_INO`: the inode of the kernel's first PID namespace.
 const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;
@@ -65,10 +65,10 @@ impl Mark {
         rest.parse().ok().map(VolumeId)
     }
 
-    /// The same as a number, for a driver that keeps no text; none where the volume's does not fit.
+    /// The name as a number, for a driver that stores no text. `None` if the volume id does not fit.
     pub(super) fn label(&self, volume: VolumeId) -> Option<u64> {
         let instance = self.instance.bytes().fold(0_u64, |hash, byte| hash.wrapping_mul(131).wrapping_add(byte.into()));
-        // The highest bit: others' devices have 0, or a few small flags.
+        // Set the highest bit: devices of other programs have 0, or a few low flags.
         (volume.0 >> VOLUME_BITS == 0).then_some(1 << 63 | instance << VOLUME_BITS | volume.0)
     }
 

@@ -1,4 +1,4 @@
-//! The trait of ways in which a volume shows itself on a node, and what all of them share.
+//! The `Exporter` and `Export` traits, and the code that all exporters share.
 //!
 //! An exporter turns a [`BlockDevice`](crate::device::BlockDevice) into a kernel block device or a socket. It knows
 //! nothing of the cluster and keeps no list of its exports: the daemon does.
@@ -22,15 +22,15 @@ use crate::device::SharedDevice;
 use crate::keeper::KeeperError;
 use crate::mounts;
 
-/// How long what waits for the cluster may take before it is given up.
+/// Timeout for a device operation that waits for the cluster.
 const CLUSTER_PATIENCE: Duration = Duration::from_secs(30);
-/// How long users that come and go (udev's probes, containers that start) are waited for.
+/// How long to wait for transient users of a device, such as udev probes and starting containers.
 const CLOSE_PATIENCE: Duration = Duration::from_secs(3);
 
-/// What is to be exported.
+/// The parameters of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportSpec {
-    /// Which volume; one exporter shows a volume at most once.
+    /// The volume. An exporter exports each volume at most once.
     pub volume: VolumeId,
     /// Its name, for logs and for clients that ask.
     pub name: String,
@@ -44,14 +44,14 @@ pub struct ExportSpec {
 }
 
 impl ExportSpec {
-    /// What a client of the NBD protocol may write at once, in bytes. A part of a block is read, changed and written whole, and
-    /// two nodes that did so would undo each other's writes.
+    /// The minimum write size for an NBD client, in bytes. A partial block write is a read-modify-write, so two nodes that
+    /// did it would undo each other's writes.
     pub(crate) fn min_block(&self) -> u32 {
         if self.shared { BLOCK_SIZE } else { 1 }
     }
 }
 
-/// Where the volume shows itself.
+/// The device or socket of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Endpoint {
     /// A block device, `/dev/loopN`, `/dev/nbdN` or `/dev/ublkbN`.
@@ -60,12 +60,12 @@ pub enum Endpoint {
     Socket(PathBuf),
 }
 
-/// How an export fares.
+/// The state of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExportState {
     /// Requests are answered.
     Serving,
-    /// Another holder took the volume over; every request fails at once.
+    /// Another attachment took the volume over; every request fails at once.
     Fenced,
     /// The kernel or the socket is gone; only removing and exporting again helps.
     Failed,
@@ -80,7 +80,7 @@ impl ExportState {
         }
     }
 
-    /// The word in `Exported.state`.
+    /// The value of `Exported.state`.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -100,16 +100,16 @@ pub enum Removal {
     Force,
 }
 
-/// One way to show volumes.
+/// One method of exporting volumes.
 #[async_trait]
 pub trait Exporter: Send + Sync + 'static {
-    /// As `ExportRequest.exporter` names it.
+    /// The exporter's name, as in `ExportRequest.exporter`.
     fn name(&self) -> &'static str;
 
-    /// Whether what it makes is a kernel block device.
+    /// Whether it creates kernel block devices.
     fn makes_block_device(&self) -> bool;
 
-    /// Whether this machine can do it.
+    /// Checks that this machine supports the exporter.
     ///
     /// # Errors
     /// [`ExportError::Unavailable`], with what is missing.
@@ -118,14 +118,14 @@ pub trait Exporter: Send + Sync + 'static {
     /// Has the kernel load its driver. Called only when no exporter can make a block device. Blocks.
     fn load_driver(&self) {}
 
-    /// Shows the volume. When it fails nothing of it is left.
+    /// Exports the volume. A failure leaves nothing behind.
     ///
     /// # Errors
     /// [`ExportError`].
     async fn export(&self, spec: &ExportSpec, device: SharedDevice) -> Result<Box<dyn Export>, ExportError>;
 
-    /// Takes over what a predecessor of this process left, so that whoever uses the endpoint sees a pause and no
-    /// error. Requests that the predecessor did not answer are executed again.
+    /// Takes over a predecessor's export, so that its users see a pause and no error. Requests that the predecessor did not
+    /// answer are executed again.
     ///
     /// # Errors
     /// [`ExportError::NothingToResume`] when it cannot be taken over; then `sweep` and `export`.
@@ -144,7 +144,7 @@ pub trait Exporter: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Refuses while something stands on a device that a predecessor left of a volume, and that nobody serves.
+    /// Fails if an unserved device that a predecessor left of the volume is mounted or otherwise claimed.
     ///
     /// # Errors
     /// [`ExportError::InUse`].
@@ -152,13 +152,13 @@ pub trait Exporter: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Removes whatever a predecessor left of a volume that nobody serves, also from the middle of an export.
+    /// Removes the unserved leftovers of a predecessor's export of the volume, even of an unfinished one.
     ///
     /// # Errors
     /// [`ExportError`].
     async fn sweep(&self, volume: VolumeId) -> Result<(), ExportError>;
 
-    /// Like `sweep`, and also unmounts what stands on the volume's devices. For taking everything down.
+    /// Like `sweep`, and also unmounts the filesystems on the volume's devices. For tearing the node down.
     ///
     /// # Errors
     /// [`ExportError`].
@@ -173,19 +173,19 @@ pub trait Exporter: Send + Sync + 'static {
     async fn remains(&self) -> Result<Vec<VolumeId>, ExportError>;
 }
 
-/// One volume that is shown.
+/// One exported volume.
 #[async_trait]
 pub trait Export: Send + Sync + 'static {
-    /// Where.
+    /// Its device or socket.
     fn endpoint(&self) -> Endpoint;
 
-    /// How it fares.
+    /// Its current state.
     fn state(&self) -> ExportState;
 
-    /// Fails everything from now on: another holder has the volume.
+    /// Fails all requests from now on, because another attachment has the volume.
     fn fence(&self);
 
-    /// The endpoint takes on the device's present size, which it returns.
+    /// Resizes the endpoint to the device's current size, and returns that size.
     ///
     /// # Errors
     /// [`ExportError`].
@@ -194,10 +194,10 @@ pub trait Export: Send + Sync + 'static {
     /// Flushes and removes the endpoint; the second call finds nothing to do.
     ///
     /// # Errors
-    /// [`ExportError::InUse`] where that was asked for; the export goes on.
+    /// [`ExportError::InUse`] with [`Removal::IfIdle`]; the export keeps serving then.
     async fn remove(&self, removal: Removal) -> Result<(), ExportError>;
 
-    /// Makes sure that what a successor needs is held by somebody else; called now and then.
+    /// Makes sure that the keeper has what a successor needs. Called periodically.
     ///
     /// # Errors
     /// [`ExportError::Keeper`].
@@ -207,34 +207,34 @@ pub trait Export: Send + Sync + 'static {
     async fn leave(&self);
 }
 
-/// Why a volume could not be shown, or not be removed.
+/// Why an export could not be created, changed or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
-    /// This machine cannot do it.
+    /// This machine does not support the exporter.
     #[error("exporter {exporter} cannot work here: {reason}")]
     Unavailable {
-        /// Which.
+        /// The exporter's name.
         exporter: &'static str,
         /// What is missing and how to get it.
         reason: String,
     },
-    /// Somebody has the endpoint open.
+    /// The endpoint is mounted or open.
     #[error("{endpoint} is still in use{}; unmount or close it first", in_brackets(users))]
     InUse {
         /// Device or socket.
         endpoint: String,
-        /// The first few, each in words; none where they cannot be seen.
+        /// Descriptions of the first few users; empty if none is visible.
         users: Vec<String>,
     },
     /// The volume has grown, and this device cannot.
     #[error("{} cannot grow while it exists; detach the volume and attach it again", .0.display())]
     FixedSize(PathBuf),
     /// The predecessor's connection is gone.
-    #[error("nothing is left to take over of {volume}: {reason}")]
+    #[error("cannot take over the export of {volume}: {reason}")]
     NothingToResume {
-        /// Which volume.
+        /// The volume of the export.
         volume: VolumeId,
-        /// Why.
+        /// What is missing or different.
         reason: String,
     },
     /// The process that holds descriptors does not answer.
@@ -243,18 +243,18 @@ pub enum ExportError {
     /// A predecessor of another release left the device. It is intact, and is left to a build that can take it over.
     #[error(transparent)]
     Format(#[from] UnsupportedFormat),
-    /// The machine refused a step.
+    /// A system call failed.
     #[error("{step}: {source}")]
     System {
         /// What was being done.
         step: &'static str,
-        /// The machine's answer.
+        /// The OS error.
         source: std::io::Error,
     },
 }
 
 impl ExportError {
-    /// For `map_err`: which step the machine refused.
+    /// For `map_err`: adds the failed step to an OS error.
     pub(crate) fn system<E: Into<std::io::Error>>(step: &'static str) -> impl FnOnce(E) -> Self {
         move |source| Self::System { step, source: source.into() }
     }
@@ -268,32 +268,32 @@ fn in_brackets(words: &[String]) -> String {
     if words.is_empty() { String::new() } else { format!(" ({})", words.join(", ")) }
 }
 
-/// A device of one of the kernel's drivers, as the decision to remove it sees it.
+/// What the shared removal logic needs from a kernel device.
 #[async_trait]
 trait KernelDevice: Sync {
-    /// Its node.
+    /// The path of the device node.
     fn path(&self) -> PathBuf;
 
-    /// Whether the driver still knows it as this export's. Its number is another's once it was free.
+    /// Whether the device still belongs to this export. Its number is reused once it is free.
     fn is_ours(&self) -> std::io::Result<bool>;
 
-    /// How its export fares.
+    /// The state of its export.
     fn state(&self) -> ExportState;
 
-    /// What it shows.
+    /// The volume's device that it serves.
     fn served(&self) -> &SharedDevice;
 
-    /// Frees it while it is served, once nobody has it open. `false` where somebody keeps it open: it stays then.
+    /// Frees it while it is served, at its last close. Returns `false`, and keeps the device, if it stays open.
     async fn free_idle(&self) -> Result<bool, ExportError>;
 
-    /// Fails whatever is under way, and frees it; who has it open gets errors.
+    /// Fails the in-flight requests, and frees it. Processes that have it open get errors.
     async fn free_by_force(&self) -> Result<(), ExportError>;
 }
 
-/// Frees a device, or refuses with the names of who uses it.
+/// Frees a device, or fails with a list of its users.
 async fn free(device: &dyn KernelDevice, removal: Removal) -> Result<(), ExportError> {
-    // An earlier attempt may have come so far before something else failed.
-    if !device.is_ours().map_err(ExportError::system("looking whose the device is"))? {
+    // An earlier attempt may have freed it before a later step failed.
+    if !device.is_ours().map_err(ExportError::system("checking the device's owner"))? {
         return Ok(());
     }
     if removal == Removal::Force {
@@ -301,13 +301,13 @@ async fn free(device: &dyn KernelDevice, removal: Removal) -> Result<(), ExportE
     }
     let serving = device.state() == ExportState::Serving;
     if serving {
-        // Opening it may read from it: first it must be seen that the cluster answers. An error is an answer too.
+        // Opening it may read from it, so first check that the cluster answers, even if with an error.
         in_time(device.served().flush().map(|_| Ok(()))).await?;
     }
     let path = device.path();
     let claimed = blocking(move || {
         mounts::stays_claimed(&path, CLOSE_PATIENCE)
-            .map_err(ExportError::system("looking whether the device is in use"))
+            .map_err(ExportError::system("checking whether the device is in use"))
     });
     match (in_time(claimed).await?, serving) {
         (false, false) => return device.free_by_force().await,
@@ -317,14 +317,14 @@ async fn free(device: &dyn KernelDevice, removal: Removal) -> Result<(), ExportE
     Err(in_use(device.path()).await)
 }
 
-/// Refuses while something stands on one of these devices, which nobody serves. Opening one may therefore never end, and is given
-/// up: whoever has claimed a device is seen before anything is read from it.
+/// Fails if one of these unserved devices is claimed. Opening one may hang, so the check has a timeout; a claim is detected
+/// before anything is read.
 async fn check_unclaimed(devices: Vec<PathBuf>) -> Result<(), ExportError> {
     for path in devices {
         let device = path.clone();
         let claimed = blocking(move || {
             mounts::stays_claimed(&device, CLOSE_PATIENCE)
-                .map_err(ExportError::system("looking whether the device is in use"))
+                .map_err(ExportError::system("checking whether the device is in use"))
         });
         if tokio::time::timeout(CLOSE_PATIENCE * 2, claimed).await.unwrap_or(Ok(false))? {
             return Err(in_use(path).await);
@@ -333,14 +333,14 @@ async fn check_unclaimed(devices: Vec<PathBuf>) -> Result<(), ExportError> {
     Ok(())
 }
 
-/// The refusal, with the names of who uses the device.
+/// The error for a busy device, with a list of its users.
 async fn in_use(path: PathBuf) -> ExportError {
     let endpoint = path.display().to_string();
     let users = blocking(move || Ok(mounts::users(&path))).await.unwrap_or_default();
     ExportError::InUse { endpoint, users }
 }
 
-/// Runs what waits for the kernel on a thread that may.
+/// Runs work that waits for the kernel on a blocking thread.
 pub(crate) async fn blocking<T, F>(work: F) -> Result<T, ExportError>
 where
     T: Send + 'static,
@@ -349,7 +349,7 @@ where
     tokio::task::spawn_blocking(work).await.expect("blocking work does not panic")
 }
 
-/// What waits for the cluster: too long is an error, and the export goes on.
+/// Applies the timeout for work that waits for the cluster. The export keeps serving after a timeout.
 async fn in_time<T>(work: impl Future<Output = Result<T, ExportError>>) -> Result<T, ExportError> {
     let late = |_| {
         let late = std::io::Error::from(std::io::ErrorKind::TimedOut);
@@ -365,7 +365,7 @@ mod tests {
     use super::*;
     use crate::resume::Fenced;
 
-    /// Its node is one that nobody ever claims.
+    /// A fake device, whose node is never claimed.
     struct Device {
         ours: bool,
         state: ExportState,

@@ -1,7 +1,7 @@
-//! One client: many requests in flight, answered as they end.
+//! Serves one NBD connection: many requests are in flight, and each is answered when it completes.
 //!
-//! One task does it all. Requests are futures of that task, first polled in the order in which they came; answers
-//! that are ready together leave together.
+//! One task does all the work. Requests are futures of that task, first polled in order of arrival. Replies that are ready
+//! together are sent as a batch.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -19,13 +19,13 @@ use tokio_util::sync::CancellationToken;
 use super::nbd_stream::Stream;
 use crate::device::{BlockDevice, IoError, SharedDevice};
 
-/// Requests of one client in flight.
+/// Maximum in-flight requests per connection.
 const MAX_REQUESTS: usize = 128;
-/// Bytes that requests and unsent answers of one client hold; one more whole request is taken below it.
+/// Maximum bytes in requests and unsent replies per connection. One request may exceed it.
 const MAX_BYTES: usize = 64 << 20;
 /// Blocks that one answer about block status covers; the client asks again for the rest.
 const MAX_STATUS_BLOCKS: u32 = 16 << 10;
-/// The most pieces handed to one system call.
+/// Maximum buffers per system call.
 const MAX_SLICES: usize = 128;
 
 /// What all connections of an export know of its device.
@@ -44,7 +44,7 @@ impl Health {
     }
 }
 
-/// Why a client was hung up on.
+/// Why the server closed a connection.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectionEnd {
     #[error("the client broke the protocol: {0}")]
@@ -60,16 +60,16 @@ pub(super) struct Connection {
     health: Arc<Health>,
     input: BytesMut,
     outbox: VecDeque<Bytes>,
-    /// Of requests in flight and of unsent answers.
+    /// Bytes in in-flight requests and unsent replies.
     held_bytes: usize,
-    /// The client is done, or we are: no request is taken any more.
+    /// One side is closing the connection, so no more requests are taken.
     ending: bool,
-    /// Nothing more is taken until answers were written and there is room. Who is too busy to read does not see that the
-    /// client is gone: what it had sent must not be carried out after the writes of its successor.
+    /// No request is taken until replies were written and the limits allow it. While not reading, the server cannot see a
+    /// disconnect, and a dead client's requests must not be executed after the writes of its successor.
     full: bool,
 }
 
-/// A request that has ended.
+/// A completed request.
 struct Ended {
     ticket: Ticket,
     held_bytes: usize,
@@ -88,7 +88,7 @@ impl Connection {
         let mut stopped = pin!(stop.cancelled());
         let mut running = FuturesUnordered::new();
         loop {
-            // Others on this thread get their turn here, and not amid the first polls, whose order is that of the writes.
+            // Yield to other tasks here and not between the first polls, whose order is the order of the writes.
             consume_budget().await;
             self.session.resize(self.device.size());
             let mut hungry = false;
@@ -128,7 +128,7 @@ impl Connection {
         }
     }
 
-    /// Until all is sent, or the socket has no room.
+    /// Writes replies until all are sent or the socket buffer is full.
     fn write_out(&mut self, stream: &Stream, running: usize) -> io::Result<()> {
         while !self.outbox.is_empty() {
             let mut slices = [IoSlice::new(&[]); MAX_SLICES];
@@ -217,7 +217,7 @@ impl From<IoError> for Failure {
     }
 }
 
-/// Every change is durable when its call returns, so that what asks for that especially gets what all get.
+/// Every change is durable when its call returns, so the FUA flag needs no handling.
 async fn execute(command: Command, device: &dyn BlockDevice) -> Result<Bytes, Failure> {
     match command {
         Command::Read { len: 0, .. } | Command::Cache { .. } => {}
@@ -252,7 +252,7 @@ async fn block_status(device: &dyn BlockDevice, offset: u64, len: u32) -> Result
     Ok(cairn_nbd::descriptors(runs(&device.allocated(first, count).await?, skipped as u32, len)))
 }
 
-/// Blocks of one state, joined: their bytes, without the first `skipped` and at most `len` together.
+/// Merges blocks of equal state into runs of bytes, omitting the first `skipped` bytes, up to `len` in total.
 fn runs(blocks: &[bool], mut skipped: u32, mut len: u32) -> impl Iterator<Item = (u32, bool)> {
     blocks.chunk_by(PartialEq::eq).map(move |run| {
         let bytes = (run.len() as u32 * PREFERRED_BLOCK - std::mem::take(&mut skipped)).min(len);
@@ -261,7 +261,7 @@ fn runs(blocks: &[bool], mut skipped: u32, mut len: u32) -> impl Iterator<Item =
     })
 }
 
-/// The whole blocks within a range: what a discard may give back without reading first.
+/// The whole blocks within a range, which a discard can free without reading first.
 fn whole_blocks(offset: u64, len: u64) -> (u64, u64) {
     let block = u64::from(PREFERRED_BLOCK);
     let start = offset.next_multiple_of(block);
@@ -269,7 +269,7 @@ fn whole_blocks(offset: u64, len: u64) -> (u64, u64) {
     (start, end.saturating_sub(start))
 }
 
-/// What a client is told of a failure of the device.
+/// The NBD error for a device failure.
 fn errno(error: IoError) -> Errno {
     match error {
         IoError::Fenced | IoError::Corrupt | IoError::Protocol => Errno::Io,

@@ -1,8 +1,8 @@
-//! An NBD server on a unix socket: for qemu, libnbd, fio, and for machines without any kernel block driver of use.
+//! An NBD server on a unix socket: for qemu, libnbd and fio, and for machines without a usable kernel block driver.
 //!
-//! One socket for each volume, in a directory that only its owner may enter, readable by the owner only. The socket
-//! appears under its name when it is ready. There is nothing to take over from a predecessor: a connection dies with
-//! the process that served it, and clients dial again.
+//! Each volume has one socket, and only the owner can access the socket and its directory. The socket appears under its name
+//! when it is ready. There is nothing to take over from a predecessor: a connection ends with the process that served it, and
+//! clients reconnect.
 
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -21,17 +21,17 @@ use super::nbd_stream::Stream;
 use super::{Endpoint, Export, ExportError, ExportSpec, ExportState, Exporter, Removal};
 use crate::device::SharedDevice;
 
-/// As requests name it.
+/// The exporter's name in requests and records.
 pub const NAME: &str = "nbd-socket";
 
 /// How sockets are named: `vol-7.nbd`.
 const SUFFIX: &str = ".nbd";
 /// Connections to one export at once; more wait to be accepted.
 const MAX_CONNECTIONS: usize = 64;
-/// How long requests in flight are waited for when the process leaves.
+/// How long a shutdown waits for in-flight requests.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
 
-/// Shows volumes as NBD sockets in one directory.
+/// Exports volumes as NBD sockets in one directory.
 #[derive(Clone, Debug)]
 pub struct NbdSocket {
     directory: PathBuf,
@@ -52,7 +52,7 @@ impl NbdSocket {
         file.strip_suffix(SUFFIX)?.strip_prefix("vol-")?.parse().ok().map(VolumeId)
     }
 
-    /// A listener under the volume's name that nobody but its owner can ever have connected to.
+    /// Creates the volume's listener. At no time can anyone but its owner connect to it.
     fn bind(&self, path: &Path) -> Result<UnixListener, ExportError> {
         let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.directory);
         made.map_err(ExportError::system("making the directory of NBD sockets"))?;
@@ -139,7 +139,7 @@ impl Exporter for NbdSocket {
     }
 }
 
-/// Who is inside, and whether anybody may still come.
+/// The number of connected clients, and whether new ones are accepted.
 #[derive(Debug)]
 struct Doors {
     open: usize,
@@ -153,9 +153,9 @@ struct Server {
     device: SharedDevice,
     health: Arc<Health>,
     doors: Arc<Mutex<Doors>>,
-    /// Accept nobody, finish what is in flight.
+    /// Stops accepting clients, and completes the in-flight requests.
     stop: CancellationToken,
-    /// Hang up at once.
+    /// Closes all connections at once.
     abort: CancellationToken,
     tasks: TaskTracker,
 }
@@ -171,8 +171,8 @@ impl Server {
                 accepted = listener.accept() => match accepted.and_then(|(stream, _)| Stream::new(stream.into_std()?)) {
                     Ok(stream) => stream,
                     Err(error) => {
-                        // Out of descriptors, most likely: it passes, and waiting is all that helps.
-                        tracing::warn!(volume = %self.spec.volume, %error, "cannot accept");
+                        // Most likely out of file descriptors, which is transient.
+                        tracing::warn!(volume = %self.spec.volume, %error, "cannot accept an nbd connection");
                         tokio::time::sleep(Duration::from_millis(100)).await;
                         continue;
                     }
@@ -202,8 +202,8 @@ impl Server {
             ended = connection.serve(stream, &self.stop) => ended,
         };
         match ended {
-            Ok(()) => tracing::debug!(volume = %self.spec.volume, "a client has gone"),
-            Err(error) => tracing::info!(volume = %self.spec.volume, %error, "hung up on a client"),
+            Ok(()) => tracing::debug!(volume = %self.spec.volume, "nbd client disconnected"),
+            Err(error) => tracing::info!(volume = %self.spec.volume, %error, "closed an nbd connection after an error"),
         }
     }
 
@@ -221,7 +221,7 @@ impl Server {
         self.doors().open -= 1;
     }
 
-    /// Lets nobody in any more, unless somebody is inside.
+    /// Stops admitting clients, unless one is connected.
     fn shut_if_empty(&self) -> bool {
         let mut doors = self.doors();
         doors.shut |= doors.open == 0;
@@ -283,7 +283,7 @@ impl Export for NbdExport {
     async fn leave(&self) {
         self.server.stop.cancel();
         if tokio::time::timeout(LEAVE_PATIENCE, self.server.ended()).await.is_err() {
-            tracing::warn!(volume = %self.server.spec.volume, "left with requests in flight");
+            tracing::warn!(volume = %self.server.spec.volume, "stopping with requests in flight");
         }
     }
 }

@@ -1,7 +1,7 @@
-//! The socket of an NBD connection, watched for room only while it has none.
+//! The socket of an NBD connection, polled for writability only while its send buffer is full.
 //!
-//! tokio's own stream is always watched both ways, and a unix socket reports room whenever its peer has read: each
-//! answer would wake our thread once more, for nothing.
+//! tokio's own stream is always polled in both directions, and a unix socket reports writability whenever its peer has read.
+//! So each reply would cause a needless wakeup.
 
 use std::io::{self, IoSlice, Write};
 use std::os::unix::net::UnixStream;
@@ -27,7 +27,7 @@ impl Stream {
         Self::watched(socket, false)
     }
 
-    /// The same socket, watched for room or not.
+    /// The same socket, with or without interest in writability.
     pub(super) fn awaiting_room(self, awaits_room: bool) -> io::Result<Self> {
         if awaits_room == self.awaits_room { Ok(self) } else { Self::watched(self.socket.into_inner(), awaits_room) }
     }
@@ -45,7 +45,7 @@ impl Stream {
         self.socket.writable().await.map(|mut ready| ready.clear_ready())
     }
 
-    /// Appends to `input`, which must have room; 0 at the end of the stream. Loses nothing when it is cancelled.
+    /// Appends to `input`, which must have spare capacity. Returns 0 at the end of the stream. Cancel-safe.
     pub(super) async fn receive(&self, input: &mut BytesMut) -> io::Result<usize> {
         loop {
             let mut ready = self.socket.readable().await?;
@@ -54,7 +54,7 @@ impl Stream {
             let len = read?;
             // SAFETY: the kernel has filled that many bytes at the start of the spare capacity.
             unsafe { input.set_len(input.len() + len) };
-            // It had no more: asking again would only say so.
+            // The socket is drained, so another read would only block.
             if input.len() < input.capacity() {
                 ready.clear_ready();
             }

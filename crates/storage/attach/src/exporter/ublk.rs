@@ -1,7 +1,7 @@
-//! A device of the kernel's ublk driver: the shortest way from the block layer to this process.
+//! Exports a volume through the kernel's ublk driver, the shortest path from the block layer to this process.
 //!
-//! Nothing of it is kept by a keeper: when this process ends requests wait in the driver, and a successor finds the
-//! device by its label. A device keeps the size that it was made with, which is why the other exporters come first.
+//! It needs no keeper: when this process exits, requests wait in the driver, and a successor finds the device by its label. A
+//! device cannot be resized, which is why the other exporters are preferred.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,10 +19,10 @@ use crate::device::SharedDevice;
 use crate::ublk::{self, Queue, Shape, UblkDevice};
 use crate::{loop_device, mounts, numbered};
 
-/// As requests name it.
+/// The exporter's name in requests and records.
 pub const NAME: &str = "ublk";
 
-/// Shows volumes as `/dev/ublkbN`.
+/// Exports volumes as `/dev/ublkbN`.
 #[derive(Clone, Debug)]
 pub struct Ublk(Mark);
 
@@ -67,7 +67,8 @@ impl Exporter for Ublk {
     }
 
     async fn export(&self, spec: &ExportSpec, served: SharedDevice) -> Result<Box<dyn Export>, ExportError> {
-        let too_large = || unavailable(format!("the number of {} fits no label; name another exporter", spec.volume));
+        let too_large =
+            || unavailable(format!("the id of {} is too large for a ublk label; choose another exporter", spec.volume));
         let label = self.0.label(spec.volume).ok_or_else(too_large)?;
         let shape = Shape { size: served.size(), sector_size: spec.sector_size, read_only: spec.read_only };
         let made = ask("making a ublk device", move || {
@@ -89,9 +90,10 @@ impl Exporter for Ublk {
         let mut left = self.devices_of(spec.volume).await?.into_iter();
         let left = left.find(|(device, _)| Endpoint::Device(device.path()) == *at);
         let (device, label) = left.ok_or_else(|| nothing("its ublk device is gone"))?;
-        let shape = ask("looking at the ublk device", move || device.shape()).await?;
+        let shape = ask("inspecting the ublk device", move || device.shape()).await?;
         let shape = shape.filter(|shape| shape.read_only == spec.read_only);
-        let size = shape.ok_or_else(|| nothing("its ublk device was stopped, or made in another way"))?.size;
+        let size =
+            shape.ok_or_else(|| nothing("its ublk device was stopped, or created with different settings"))?.size;
         let recovered = ask("recovering the ublk device", move || {
             device.begin_recovery()?;
             let queue = Queue::serve(device, Arc::clone(&served))?;
@@ -121,7 +123,7 @@ impl Exporter for Ublk {
     }
 
     async fn remains(&self) -> Result<Vec<VolumeId>, ExportError> {
-        // Where the driver cannot be asked its devices are other people's, and no reason not to start.
+        // If the driver is not accessible, its devices are not ours, and must not prevent a start.
         if blocking(|| Ok(ublk::probe().is_err())).await? {
             return Ok(Vec::new());
         }
@@ -175,10 +177,10 @@ impl KernelDevice for UblkExport {
         &self.served
     }
 
-    /// The driver does not say who has a device open. For those that cannot be seen from here, what they wrote is written out.
+    /// The driver does not report who has a device open. The writes of users that are not visible from here are flushed.
     async fn free_idle(&self) -> Result<bool, ExportError> {
         let path = self.device.path();
-        let idle = in_time(ask("looking whether the device is in use", move || {
+        let idle = in_time(ask("checking whether the device is in use", move || {
             let idle = numbered::ends_within(CLOSE_PATIENCE, || Ok(!mounts::users(&path).is_empty()))?;
             std::fs::File::open(&path)?.sync_all().map(|()| idle)
         }));
@@ -215,12 +217,12 @@ impl Export for UblkExport {
         Ok(())
     }
 
-    /// Nobody else holds anything of it.
+    /// The keeper has nothing of this export.
     async fn keep(&self) -> Result<(), ExportError> {
         Ok(())
     }
 
-    /// The successor gets again what is in flight.
+    /// The driver resends the in-flight requests to the successor.
     async fn leave(&self) {
         self.queue.stop().await;
     }

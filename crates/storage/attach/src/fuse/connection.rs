@@ -1,4 +1,4 @@
-//! A FUSE connection as the kernel sees it: made, opened, aborted. Serving it is `session`'s.
+//! Creates, opens and aborts FUSE connections. `session` serves them.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use rustix::mount::{
 use super::abi;
 use crate::exporter::ExportError;
 
-/// The device end of a connection and, as long as the maker has it, its detached mount.
+/// The `/dev/fuse` descriptor of a connection and, until the file is opened, its detached mount.
 #[derive(Debug)]
 pub struct Connection {
     device: Arc<OwnedFd>,
@@ -21,19 +21,19 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Opens `/dev/fuse` and makes a mount of it that has no place in any mount table. The kernel sends its first
-    /// request, which somebody has to serve before the mount can be used.
+    /// Opens `/dev/fuse` and creates a detached mount, which is in no mount table. The kernel sends its first request, which
+    /// must be served before the mount can be used.
     ///
     /// # Errors
-    /// When the machine refuses a step; nothing is left then.
+    /// When a system call fails; nothing is left behind then.
     pub fn make(source: &str) -> Result<Self, ExportError> {
         let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK;
         let device =
             rustix::fs::open("/dev/fuse", flags, Mode::empty()).map_err(ExportError::system("opening /dev/fuse"))?;
         let mount = detached_mount(&device, source).map_err(ExportError::system("making the FUSE mount"))?;
-        // Without asking the filesystem, which nobody serves yet.
+        // Without a request to the filesystem, which is not served yet.
         let root = statx(&mount, c"", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::empty())
-            .map_err(ExportError::system("looking at the FUSE mount"))?;
+            .map_err(ExportError::system("inspecting the FUSE mount"))?;
         Ok(Self { device: Arc::new(device), number: root.stx_dev_minor, mount: Some(mount) })
     }
 
@@ -43,7 +43,7 @@ impl Connection {
         Self { device: Arc::new(device), number, mount: None }
     }
 
-    /// The device end, shared with who serves it.
+    /// The `/dev/fuse` descriptor, shared with the session.
     #[must_use]
     pub fn device(&self) -> &Arc<OwnedFd> {
         &self.device
@@ -59,7 +59,7 @@ impl Connection {
     /// is served.
     ///
     /// # Errors
-    /// When the machine or the server refuses.
+    /// When the kernel or the server rejects the open.
     pub fn open_file(&mut self, name: &str, read_only: bool) -> Result<OwnedFd, ExportError> {
         let mount = self.mount.take().expect("the file is opened once, by the maker");
         let access = if read_only { OFlags::RDONLY } else { OFlags::RDWR };
@@ -70,7 +70,7 @@ impl Connection {
     /// Whether the kernel has ended it.
     ///
     /// # Errors
-    /// When the kernel does not say.
+    /// When the descriptor cannot be polled.
     pub fn has_ended(&self) -> rustix::io::Result<bool> {
         let mut device = [PollFd::new(&self.device, PollFlags::empty())];
         poll(&mut device, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }))?;
@@ -100,11 +100,11 @@ impl Connection {
     }
 }
 
-/// Whether this kernel sends requests again that were read and never answered. It says so in its first request, for
-/// which a connection is made and let go again.
+/// Whether this kernel can resend requests that were read and never answered. Creates a temporary connection, because the
+/// kernel reports this in its first request.
 ///
 /// # Errors
-/// When the machine refuses a step.
+/// When a system call fails.
 pub fn can_resend() -> Result<bool, ExportError> {
     let connection = Connection::make("cairn-probe")?;
     let mut landing = vec![0; abi::READ_BUFFER];

@@ -1,8 +1,8 @@
-//! Where the kernel puts a request. A large write takes the whole buffer along and is not copied again.
+//! Receive buffers for FUSE requests. A large write takes ownership of its buffer, which avoids a copy.
 //!
-//! A process that is killed must not fail a request. The kernel's copy into a page that is absent fails once the
-//! process is dying, and the request with it. So a buffer is touched before it is used (and locked, see
-//! [`crate::process`]), which makes a new one dearer than a copy: they are used again.
+//! Killing the process must not fail a request. But the kernel's copy into a non-resident page fails once the process is
+//! dying, and so does the request. So a buffer is touched before use (and locked, see [`crate::process`]). That makes a new
+//! buffer more expensive than a copy, so buffers are reused.
 
 use std::ops::Range;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::abi::READ_BUFFER;
 
-/// Bytes from which on a write is worth a buffer.
+/// A write of at least this many bytes takes its buffer instead of being copied.
 const LARGE: usize = 256 << 10;
 /// Buffers of the process beyond one for each connection. While all are lent, writes are copied.
 const MAX_SPARES: usize = 16;
@@ -19,7 +19,7 @@ const MAX_SPARES: usize = 16;
 /// One connection's buffer.
 pub(super) struct Landing(pub(super) Vec<u8>);
 
-/// Goes back among the spares when it is dropped.
+/// A buffer that returns to the spares when it is dropped.
 struct Lent(Vec<u8>);
 
 struct Spares {
@@ -32,7 +32,7 @@ impl Landing {
         Self(touched())
     }
 
-    /// These bytes, safe from the next request.
+    /// Returns the bytes in `range` so that the next request does not overwrite them.
     pub(super) fn keep(&mut self, range: Range<usize>) -> Bytes {
         match (range.len() >= LARGE).then(spare).flatten() {
             Some(next) => Bytes::from_owner(Lent(std::mem::replace(&mut self.0, next))).slice(range),

@@ -1,9 +1,7 @@
-//! A FUSE filesystem of one file, served by ourselves over a `/dev/fuse` descriptor that other processes may hold
-//! and take over.
+//! A FUSE filesystem with one file, served over a `/dev/fuse` descriptor that other processes can hold and take over.
 //!
-//! Never mounted anywhere: the mount is detached, and lives as long as something has the file open. So nothing of
-//! it can be left behind in anybody's mount table. One connection per volume, so that handing one over, failing one
-//! or killing one concerns no other.
+//! The mount is detached, and exists as long as the file is open. So it can never be left behind in a mount table. Each
+//! volume has its own connection, so that a handover, failure or abort affects no other volume.
 
 mod abi;
 mod connection;
@@ -13,7 +11,7 @@ mod session;
 pub use connection::{Connection, can_resend};
 pub use session::Session;
 
-/// What to say of a kernel that cannot resend.
+/// The error message for a kernel that cannot resend.
 pub(crate) const TOO_OLD: &str = "the kernel cannot resend FUSE requests; Linux 6.9 or later is needed";
 
 #[cfg(test)]

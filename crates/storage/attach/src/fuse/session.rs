@@ -25,9 +25,10 @@ use super::landing::Landing;
 use crate::device::{IoError, SharedDevice};
 use crate::exporter::{ExportError, ExportState};
 
-/// Requests that are answered at once; the kernel keeps the rest.
+/// Maximum concurrent requests; the kernel queues the rest.
 const IN_FLIGHT: usize = 256;
-/// Of these, reads and writes: the rest is left to flushes and questions, which must not wait behind stuck I/O.
+/// How many of these may be reads and writes. The rest is for flushes and metadata requests, which must not wait behind stuck
+/// I/O.
 const KERNEL_BACKGROUND: u16 = 192;
 
 /// A connection that the kernel ended is in error, and not readable.
@@ -37,7 +38,7 @@ const SERVING: u8 = 0;
 const FENCED: u8 = 1;
 const GONE: u8 = 2;
 
-/// How far the connection has come.
+/// The state of the `FUSE_INIT` handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Greeting {
     Awaited,
@@ -89,13 +90,13 @@ impl Session {
         Self::serve(fd, file, read_only, device, Greeting::Awaited)
     }
 
-    /// Serves on after a predecessor. What it read and did not answer comes again, and comes first: nothing is read
-    /// before, so that no old write can overtake a newer one.
+    /// Takes over a predecessor's connection. Its unanswered requests are resent before anything else is read, so that no old
+    /// write can overtake a newer one.
     ///
     /// # Errors
     /// When the connection is dead.
     pub fn resume(fd: Arc<OwnedFd>, file: &str, read_only: bool, device: SharedDevice) -> Result<Self, ExportError> {
-        rustix::io::write(&fd, &abi::resend()).map_err(ExportError::system("having the kernel resend"))?;
+        rustix::io::write(&fd, &abi::resend()).map_err(ExportError::system("asking the kernel to resend requests"))?;
         Self::serve(fd, file, read_only, device, Greeting::Done)
     }
 
@@ -147,7 +148,7 @@ impl Session {
         }
     }
 
-    /// How it fares.
+    /// The current state of the connection.
     #[must_use]
     pub fn state(&self) -> ExportState {
         match self.server.state.load(Ordering::Acquire) {
@@ -162,7 +163,7 @@ impl Session {
         self.server.fence();
     }
 
-    /// Waits until the kernel has ended the connection, or for `patience`; whether it has.
+    /// Waits up to `patience` until the kernel has ended the connection. Returns whether it has.
     pub async fn ended_within(&self, patience: Duration) -> bool {
         let mut ended = self.ended.clone();
         tokio::time::timeout(patience, ended.wait_for(|ended| *ended)).await.is_ok()
@@ -175,7 +176,10 @@ impl Session {
         let drained = self.ended_within(patience).await;
         self.end();
         if !drained {
-            tracing::warn!(file = self.server.file, "left with requests in flight; the successor gets them again");
+            tracing::warn!(
+                file = self.server.file,
+                "stopping with requests in flight; the kernel resends them to the successor"
+            );
         }
     }
 
@@ -198,7 +202,7 @@ impl Server {
         let (mut landing, mut running) = (Landing::new(), FuturesUnordered::new());
         let mut stopped = pin!(self.stop.cancelled());
         loop {
-            // Others on this thread get their turn here, and not amid the first polls, whose order is that of the writes.
+            // Yield to other tasks here and not between the first polls, whose order is the order of the writes.
             consume_budget().await;
             tokio::select! {
                 biased;
@@ -245,7 +249,7 @@ impl Server {
         }
     }
 
-    /// Answers what has landed, or returns its number and what there is to do.
+    /// Answers the received request at once, or returns its id and the work to do.
     fn accept(&self, landing: &mut Landing, len: usize, greet: &watch::Sender<Greeting>) -> Option<(u64, Work)> {
         let request = Request::decode(&landing.0[..len])
             .inspect_err(|error| tracing::error!(file = self.file, %error, "ignored a FUSE request"))
@@ -273,7 +277,7 @@ impl Server {
             },
             Op::Sync => return Some((unique, Work::Flush)),
             Op::Other { opcode } => {
-                tracing::trace!(file = self.file, opcode, "not served");
+                tracing::trace!(file = self.file, opcode, "unsupported FUSE request");
                 self.answer(unique, Err(libc::ENOSYS));
             }
         }
@@ -327,7 +331,7 @@ impl Server {
 
     fn fence(&self) {
         if self.state.swap(FENCED, Ordering::AcqRel) != FENCED {
-            tracing::error!(file = self.file, "fenced: another holder took the volume over; I/O fails now");
+            tracing::error!(file = self.file, "fenced: another attachment took the volume over; I/O fails now");
         }
     }
 
@@ -347,7 +351,7 @@ impl Server {
     }
 }
 
-/// A request that takes its time.
+/// A request that needs device I/O.
 enum Work {
     Read { offset: u64, len: u32 },
     Write { offset: u64, data: Bytes },

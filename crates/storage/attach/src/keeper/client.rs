@@ -1,4 +1,4 @@
-//! What `attach` asks of the keeper. Blocking, a few microseconds each: called from blocking threads only.
+//! Client for the keeper. Calls block for a few microseconds: call them from blocking threads only.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -37,7 +37,7 @@ pub fn keeper_readiness(socket: &Path) -> Result<(), String> {
 }
 
 impl KeeperClient {
-    /// Nothing is dialled yet.
+    /// Does not connect yet.
     #[must_use]
     pub fn new(socket: &Path) -> Self {
         Self { socket: socket.to_owned(), timeout: TIMEOUT, falls_back: true }

@@ -1,9 +1,9 @@
 //! The keeper: a process that does nothing but hold descriptors, so that a killed `attach` finds its devices again.
 //!
-//! A FUSE connection lives as long as anybody has its descriptor open. `attach` gives the keeper a duplicate of each,
-//! under a name and with a few bytes of metadata; its successor fetches them and has the kernel send again what was
-//! in flight. The keeper never looks into descriptors or metadata, never reads from a descriptor, and keeps nothing
-//! on disk. A keeper that starts beside a running one takes its descriptors and its socket over; see [`takeover`].
+//! A FUSE connection exists as long as any process has its descriptor open. `attach` gives the keeper a duplicate of each,
+//! with a name and a few bytes of metadata. Its successor fetches them and has the kernel resend the in-flight requests. The
+//! keeper never interprets descriptors or metadata, never reads from a descriptor, and keeps nothing on disk. A keeper that
+//! starts beside a running one takes over its descriptors and its socket; see [`takeover`].
 //!
 //! It also starts the freeze workers, which must not share the container of `attach`.
 //!
@@ -19,23 +19,23 @@ pub use client::{KeeperClient, keeper_readiness};
 pub use server::{KeeperConfig, run_keeper};
 pub(crate) use server::{receive, send};
 
-/// Descriptors kept at once: volumes on one node.
+/// Maximum number of descriptors, and so of volumes on one node.
 pub const MAX_ENTRIES: usize = 512;
-/// Bytes of a name.
+/// Maximum length of a name, in bytes.
 pub const MAX_NAME: usize = 64;
-/// Bytes of metadata of one entry.
+/// Maximum length of an entry's metadata, in bytes.
 pub const MAX_METADATA: usize = 192;
 
 /// A descriptor's name with the metadata that its owner left beside it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kept {
-    /// As given.
+    /// Unique name of the entry, at most [`MAX_NAME`] bytes.
     pub name: String,
-    /// As given.
+    /// Opaque to the keeper, at most [`MAX_METADATA`] bytes.
     pub metadata: Vec<u8>,
 }
 
-/// Why the keeper did not do what it was asked.
+/// Why a request to the keeper failed.
 #[derive(Debug, thiserror::Error)]
 pub enum KeeperError {
     /// The socket does not answer.
@@ -43,10 +43,10 @@ pub enum KeeperError {
     Unreachable {
         /// The socket's path.
         socket: String,
-        /// What the machine said.
+        /// The OS error.
         source: std::io::Error,
     },
-    /// It answered something that is not an answer.
+    /// A packet is malformed, or is not a valid reply to the request.
     #[error("the keeper's packet is corrupt: {0}")]
     Corrupt(&'static str),
     /// The other side speaks another version. Restarting the keeper alone would fail every device that it holds.
@@ -55,12 +55,12 @@ pub enum KeeperError {
          `cairn attach` of the release that started the keeper, or detach every volume of this node and then restart both"
     )]
     Version {
-        /// The peer's.
+        /// The peer's version.
         found: u16,
-        /// Ours.
+        /// This build's version.
         expected: u16,
     },
-    /// All places are taken.
+    /// The keeper has [`MAX_ENTRIES`] descriptors.
     #[error("the keeper holds {MAX_ENTRIES} descriptors already; unexport a volume first")]
     Full,
     /// The keeper is of release 0.1.0, or cannot start a process.
@@ -70,14 +70,14 @@ pub enum KeeperError {
     #[error("cannot take over from the running keeper, which stays in charge: {0}")]
     Takeover(Box<Self>),
     /// Name or metadata exceed their bounds.
-    #[error("name or metadata are longer than the keeper takes")]
+    #[error("name or metadata exceed the keeper's length limit")]
     TooLong,
-    /// The keeper itself could not work.
+    /// A system call failed.
     #[error("{step}: {source}")]
     System {
         /// What was being done.
         step: &'static str,
-        /// The machine's answer.
+        /// The OS error.
         source: std::io::Error,
     },
 }
@@ -88,7 +88,7 @@ impl KeeperError {
         move |source| Self::System { step, source: source.into() }
     }
 
-    /// Whether it says that no keeper runs at all.
+    /// Whether the error means that no keeper is running.
     #[must_use]
     pub fn is_absence(&self) -> bool {
         use std::io::ErrorKind;

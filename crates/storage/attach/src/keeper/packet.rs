@@ -1,15 +1,15 @@
-//! The keeper's packets <-> bytes. A descriptor travels beside its packet as SCM_RIGHTS.
+//! Encoding of the keeper's packets. A descriptor is sent with its packet as SCM_RIGHTS.
 //!
 //! Layout, little-endian: version u16, kind u8, then per kind: strings as length u16 and bytes.
 
 use super::{KeeperError, Kept, MAX_ENTRIES, MAX_METADATA, MAX_NAME};
 
-/// Written into every packet; a packet of another version is refused in words.
+/// Written into every packet. A packet of another version is rejected with an error message.
 pub(super) const VERSION: u16 = 1;
 /// The longest packet: a full list.
 pub(super) const MAX_PACKET: usize = 16 + MAX_ENTRIES * (4 + MAX_NAME + MAX_METADATA);
 
-/// What `attach` asks.
+/// A request from `attach`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Request {
     /// Keep the descriptor that comes with this packet; an entry of that name is replaced.
@@ -24,18 +24,18 @@ pub(super) enum Request {
     StartFreezeWorker,
 }
 
-/// What the keeper answers.
+/// The keeper's reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Reply {
-    /// It is done.
+    /// The request succeeded.
     Done,
     /// The entry; its descriptor comes with this packet.
     Entry(Kept),
     /// No entry has that name.
     Absent,
-    /// All of them, in order of their names.
+    /// All entries, sorted by name.
     Entries(Vec<Kept>),
-    /// All places are taken.
+    /// The keeper has the maximum number of entries.
     Full,
     /// The request could not be understood.
     Refused,

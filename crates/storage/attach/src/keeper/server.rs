@@ -27,8 +27,8 @@ pub struct KeeperConfig {
     pub handover_timeout: Duration,
 }
 
-/// Takes over from a running keeper, if there is one, and holds descriptors until it is told to stop. Whatever it holds is
-/// closed when it returns, which ends the connections that nobody else has open.
+/// Takes over from a running keeper, if there is one, and holds descriptors until it is told to stop. It closes them when it
+/// returns, which ends the connections that no other process has open.
 ///
 /// # Errors
 /// When the socket cannot be made, or a running keeper does not answer.
@@ -89,11 +89,11 @@ fn wait(listener: &OwnedFd, stop: Option<&OwnedFd>) -> Result<bool, KeeperError>
 }
 
 fn serve(peer: &OwnedFd, instance: &Instance, entries: &mut Entries) -> Result<(), KeeperError> {
-    // A peer that connects and says nothing must not hold up the others.
+    // A silent peer must not block the others.
     let patience = Some(Duration::from_secs(2));
     for side in [rustix::net::sockopt::Timeout::Recv, rustix::net::sockopt::Timeout::Send] {
         rustix::net::sockopt::set_socket_timeout(peer, side, patience)
-            .map_err(|error| KeeperError::System { step: "a socket timeout", source: error.into() })?;
+            .map_err(|error| KeeperError::System { step: "setting a socket timeout", source: error.into() })?;
     }
     let Some((packet, descriptor)) = receive(peer)? else { return Ok(()) };
     let (reply, descriptor) = match Request::decode(&packet) {
@@ -151,7 +151,7 @@ fn answer<'a>(
 /// A packet and the descriptor that came with it.
 pub(crate) type Received = (Vec<u8>, Option<OwnedFd>);
 
-/// Waits for one packet. `None`: the peer closed without a word.
+/// Waits for one packet. `None`: the peer closed the connection without sending one.
 pub(crate) fn receive(peer: &OwnedFd) -> Result<Option<Received>, KeeperError> {
     let mut packet = vec![0; MAX_PACKET];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -177,13 +177,13 @@ pub(crate) fn receive(peer: &OwnedFd) -> Result<Option<Received>, KeeperError> {
     Ok(Some((packet, descriptor)))
 }
 
-/// One packet, with a descriptor beside it or not.
+/// Sends one packet, optionally with a descriptor.
 pub(crate) fn send(peer: &OwnedFd, packet: &[u8], descriptor: Option<BorrowedFd<'_>>) -> Result<(), KeeperError> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let rights: Vec<BorrowedFd<'_>> = descriptor.into_iter().collect();
     if !rights.is_empty() {
-        assert!(control.push(SendAncillaryMessage::ScmRights(&rights)), "there is room for one descriptor");
+        assert!(control.push(SendAncillaryMessage::ScmRights(&rights)), "the buffer fits one descriptor");
     }
     loop {
         match sendmsg(peer, &[IoSlice::new(packet)], &mut control, SendFlags::NOSIGNAL) {

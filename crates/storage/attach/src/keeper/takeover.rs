@@ -158,7 +158,7 @@ fn listen_on(path: &Path) -> Result<OwnedFd, KeeperError> {
     let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
         .map_err(KeeperError::system("making a socket"))?;
     let address = SocketAddrUnix::new(path).map_err(KeeperError::system("the socket's path"))?;
-    // The mode is set before anybody can connect: connecting needs a listener.
+    // Set the mode before `listen`, while no client can connect.
     bind(&socket, &address).map_err(KeeperError::system("binding the socket"))?;
     let mode = rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR;
     rustix::fs::chmod(path, mode).map_err(KeeperError::system("restricting the socket"))?;

@@ -1,5 +1,5 @@
-//! Devices of the ublk driver: added, started, recovered, deleted, found again. All of it blocks: called from blocking
-//! threads only.
+//! Control commands of the ublk driver: adding, starting, recovering, deleting and listing devices. All of it blocks: call it
+//! from blocking threads only.
 
 use std::fs::File;
 use std::io;
@@ -19,7 +19,7 @@ const CONTROL: &str = "ublk-control";
 /// The oldest Linux that this was seen working with. Before 6.11 a device that is open cannot be deleted without waiting.
 const OLDEST: [u32; 2] = [6, 12];
 
-/// `struct ublksrv_ctrl_cmd`, of which a command's number has the size.
+/// `struct ublksrv_ctrl_cmd`. Its size is encoded in each command's number.
 type Header = [u8; 32];
 const GET_INFO: u32 = read::<Header>(b'u', 0x02);
 const ADD: u32 = read_write::<Header>(b'u', 0x04);
@@ -34,10 +34,10 @@ const RECOVERY: u64 = 1 << 3;
 const REISSUE: u64 = 1 << 4;
 const USER_COPY: u64 = 1 << 7;
 
-/// Bytes of one read or write, and of one discard, at most.
+/// Maximum bytes of one read or write, and of one discard.
 const MAX_DATA: u32 = 1 << 20;
 const MAX_ZERO: u32 = 1 << 30;
-/// A server that dies with all [`DEPTH`] requests in its hands is missed only by the clock of a request.
+/// If a server dies while it has all [`DEPTH`] requests, the driver notices only when a request times out.
 const LOOKS_EVERY: Duration = Duration::from_secs(5);
 
 /// `struct ublksrv_ctrl_dev_info`: its bytes, and where its fields begin.
@@ -75,10 +75,10 @@ pub(crate) struct UblkDevice {
     number: u32,
 }
 
-/// What a device is to be.
+/// The parameters of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Shape {
-    /// Bytes.
+    /// Size in bytes.
     pub(crate) size: u64,
     /// Logical sector size in bytes. The physical one is always a block.
     pub(crate) sector_size: u32,
@@ -115,8 +115,10 @@ pub(crate) fn probe() -> Result<(), String> {
         return Err(format!("Linux {}.{} or later is needed", OLDEST[0], OLDEST[1]));
     }
     UblkDevice::ANY.command(GET_FEATURES, &mut [0; 8]).map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => "the kernel's ublk driver is not there; load it with `modprobe ublk_drv`".to_owned(),
-        _ => format!("the kernel's ublk driver cannot be asked ({error}); run as root, and allow io_uring"),
+        io::ErrorKind::NotFound => {
+            "the kernel's ublk driver is not loaded; load it with `modprobe ublk_drv`".to_owned()
+        }
+        _ => format!("the kernel's ublk driver is not accessible ({error}); run as root, and allow io_uring"),
     })
 }
 
@@ -137,7 +139,7 @@ pub(crate) fn devices() -> io::Result<Vec<(UblkDevice, u64)>> {
 }
 
 impl UblkDevice {
-    /// The driver chooses.
+    /// Lets the driver choose the number.
     const ANY: Self = Self { number: u32::MAX };
 
     /// A new device, which is no block device before it is started. The driver keeps the label and does not look at it.
@@ -162,28 +164,28 @@ impl UblkDevice {
         std::fs::write(format!("/sys/block/{}/queue/io_timeout", self.node()), LOOKS_EVERY.as_millis().to_string())
     }
 
-    /// Makes room for another server, once the driver has noticed that the last one is gone.
+    /// Prepares for a new server, once the driver has noticed that the previous one has exited.
     pub(crate) fn begin_recovery(self) -> io::Result<()> {
         let busy = || match self.command(BEGIN_RECOVERY, &mut []) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => Ok(true),
-            // A predecessor has come so far.
+            // A predecessor has begun the recovery already.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
             begun => begun.map(|()| false),
         };
         if numbered::ends_within(LOOKS_EVERY * 3, busy)? { Ok(()) } else { Err(io::ErrorKind::ResourceBusy.into()) }
     }
 
-    /// Lets requests come again. The queue must be served already.
+    /// Resumes requests. The queue must be served already.
     pub(crate) fn end_recovery(self) -> io::Result<()> {
         self.command(END_RECOVERY, &mut [])
     }
 
-    /// Takes it away if it still has this label; who has it open gets errors. Waits for requests that a server has.
+    /// Deletes the device if it still has this label; its users get errors. Waits for requests that a server has fetched.
     pub(crate) fn delete(self, label: u64) -> io::Result<()> {
         if self.label()? == Some(label) { self.command(DELETE_WITHOUT_WAITING, &mut []) } else { Ok(()) }
     }
 
-    /// What it was added with; none once it is gone.
+    /// The label that it was added with; `None` once it is deleted.
     pub(crate) fn label(self) -> io::Result<Option<u64>> {
         let mut told = [0; info::LEN];
         match self.command(GET_INFO, &mut told) {
@@ -193,7 +195,7 @@ impl UblkDevice {
         }
     }
 
-    /// As whoever has it open sees it; none where it was not started.
+    /// Its parameters as its users see them; `None` if it was not started.
     pub(crate) fn shape(self) -> io::Result<Option<Shape>> {
         let Some(read_only) = numbered::attribute(&self.node(), "ro")? else { return Ok(None) };
         let Some(sector_size) = numbered::attribute(&self.node(), "queue/logical_block_size")? else { return Ok(None) };
@@ -221,7 +223,7 @@ impl UblkDevice {
         let mut ring = IoUring::<squeue::Entry128>::builder().build(1)?;
         let mut lent = argument.to_vec();
         let address = if lent.is_empty() { 0 } else { lent.as_mut_ptr() as u64 };
-        // Device, no queue in particular, the argument, and who serves.
+        // Fields: device, no specific queue, the argument, and the server's process id.
         let header = laid_out(&[
             (0, &self.number.to_ne_bytes()),
             (4, &u16::MAX.to_ne_bytes()),
@@ -231,7 +233,7 @@ impl UblkDevice {
         ]);
         let entry = opcode::UringCmd80::new(types::Fd(control.as_raw_fd()), command).cmd(header).build();
         // SAFETY: the entry points at `lent` alone, which is neither touched nor freed before the command has completed.
-        unsafe { ring.submission().push(&entry) }.expect("a new ring has room");
+        unsafe { ring.submission().push(&entry) }.expect("a new ring is not full");
         let result = loop {
             if let Some(completed) = ring.completion().next() {
                 break completed.result();
@@ -250,7 +252,7 @@ impl UblkDevice {
     }
 }
 
-/// A structure of the kernel's: these fields at these offsets, and zeros.
+/// Builds a kernel structure with these fields at these offsets, and zeros elsewhere.
 pub(super) fn laid_out<const LEN: usize>(fields: &[(usize, &[u8])]) -> [u8; LEN] {
     let mut bytes = [0; LEN];
     for (at, value) in fields {

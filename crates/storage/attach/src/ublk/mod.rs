@@ -10,7 +10,7 @@ mod queue;
 pub(crate) use control::{Shape, UblkDevice, devices, probe};
 pub(crate) use queue::Queue;
 
-/// Requests of one device under way at once.
+/// Maximum in-flight requests per device.
 const DEPTH: u16 = 128;
-/// Offsets and lengths are counted in these.
+/// The unit of offsets and lengths, in bytes.
 const SECTOR: u64 = 512;

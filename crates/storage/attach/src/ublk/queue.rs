@@ -1,7 +1,7 @@
-//! The server of one ublk device: a thread of its own, because the driver takes answers only from the thread that asked
-//! for the requests, and takes that thread's end for the server's.
+//! The server of one ublk device. It has its own thread, because the driver accepts completions only from the thread that
+//! fetched the requests, and treats that thread's exit as the server's.
 //!
-//! Requests are futures of that thread. It sleeps in its ring, where an event counter wakes it when one of them can go on.
+//! Requests are futures of that thread. It sleeps in its ring, and an eventfd wakes it when one of them can make progress.
 
 use std::fs::File;
 use std::io;
@@ -38,15 +38,15 @@ const NO_UNMAP: u32 = 1 << 15;
 /// Where in the character node the data of the requests begin, and how far apart they lie.
 const DATA_AT: u64 = 1 << 31;
 const DATA_STRIDE: u64 = 1 << 25;
-/// In the place of a request's tag: the bell has rung.
+/// The `user_data` of a wakeup, in place of a request's tag.
 const BELL: u64 = u64::MAX;
 
-/// A device that is served. Dropping it ends that; what is not answered by then waits in the driver.
+/// A device that is being served. Dropping it stops the server; unanswered requests wait in the driver.
 pub(crate) struct Queue(Signals);
 
 #[derive(Clone, Default)]
 struct Signals {
-    /// Every request fails, also those under way.
+    /// Fails every request, including those in flight.
     fenced: CancellationToken,
     stop: CancellationToken,
     ended: CancellationToken,
@@ -66,14 +66,14 @@ impl Queue {
             };
             drop(ready.send(Ok(())));
             if let Err(error) = server.run(served.as_ref(), &signals) {
-                tracing::error!(device = %device.path().display(), %error, "is not served any more");
+                tracing::error!(device = %device.path().display(), %error, "ublk device server failed");
             }
         })?;
         is_ready.recv().map_err(io::Error::other)??;
         Ok(queue)
     }
 
-    /// Fails what is under way, and everything from now on.
+    /// Fails the in-flight requests and all later ones.
     pub(crate) fn fence(&self) {
         self.0.fenced.cancel();
     }
@@ -86,7 +86,7 @@ impl Queue {
         self.0.ended.is_cancelled()
     }
 
-    /// Answers nothing any more.
+    /// Stops answering requests.
     pub(crate) async fn stop(&self) {
         self.0.stop.cancel();
         self.0.ended.cancelled().await;
@@ -109,8 +109,8 @@ impl Server {
     fn open(device: UblkDevice) -> io::Result<Self> {
         crate::process::mark_io_thread();
         let (mut ring, node) = (IoUring::new(u32::from(DEPTH) * 2)?, device.open()?);
-        // The driver looks for partitions only where the server has this right. What is on a volume is its user's business,
-        // and a server that died during that look would leave the device locked.
+        // The driver scans for partitions only if the server has this capability. A volume's content is its user's concern,
+        // and a server that died during the scan would leave the device locked.
         let mut rights = capabilities(None)?;
         rights.effective.remove(CapabilitySet::SYS_ADMIN);
         set_capabilities(None, rights)?;
@@ -119,7 +119,7 @@ impl Server {
         if let Some(refused) = ring.completion().next() {
             return Err(io::Error::from_raw_os_error(-refused.result()));
         }
-        // Only now: the driver forgets who has mapped them only for a server that had fetched.
+        // Not earlier: the driver forgets which process mapped them only if that server had fetched requests.
         Ok(Self { requests: Requests::map(&node)?, ring, node })
     }
 
@@ -160,7 +160,7 @@ impl Server {
     }
 }
 
-/// For the only queue: a request's tag, and what came of it.
+/// A command for the only queue, with a request's tag and result.
 fn command(node: &File, command: u32, tag: u16, result: i32) -> squeue::Entry {
     let body: Command = laid_out(&[(2, &tag.to_ne_bytes()), (4, &result.to_ne_bytes())]);
     opcode::UringCmd16::new(types::Fd(node.as_raw_fd()), command).cmd(body).build().user_data(tag.into())
@@ -168,7 +168,7 @@ fn command(node: &File, command: u32, tag: u16, result: i32) -> squeue::Entry {
 
 fn push(ring: &mut IoUring, entry: &squeue::Entry) {
     // SAFETY: no entry that is made in this file points at memory.
-    unsafe { ring.submission().push(entry) }.expect("the ring has room for every request and the bell");
+    unsafe { ring.submission().push(entry) }.expect("the ring fits every request and the wakeup");
 }
 
 /// Executes a request, and returns the command that tells the driver.
@@ -261,7 +261,7 @@ impl Drop for Requests {
     }
 }
 
-/// An event counter that wakes the thread. Reading fails only where it is silent, writing only where it rings already.
+/// An eventfd that wakes the thread. A read fails only if it is not signalled, a write only if it is signalled already.
 struct Bell(OwnedFd);
 
 impl Bell {

@@ -1,5 +1,5 @@
-//! The device of a volume across the life and death of the daemon, with real processes, a real kernel and ext4.
-//! Needs root, like the daemon.
+//! A volume's device across restarts and kills of the daemon, with real processes, a real kernel and ext4. Needs root, like
+//! the daemon.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -208,7 +208,7 @@ async fn a_fenced_device_fails_at_once_and_says_so() {
     assert_eq!(holder(&place.path("volumes"), 7), 99);
     assert!(File::open(&device).unwrap().read_exact(&mut [0; 4096]).is_err());
 
-    // Asked to export it again, it begins a new holding on a new device.
+    // A new export request starts a new attachment on a new device.
     let again = exported(&place, 7).await;
     assert_eq!((again.state.as_str(), again.generation), ("serving", 100));
     File::open(&again.device).unwrap().read_exact(&mut [0; 4096]).unwrap();
@@ -246,7 +246,7 @@ async fn without_the_keeper_a_new_device_is_made_and_the_teardown_leaves_nothing
     sh(&format!("sync -f {}", mounted.0.display()));
     place.kill("attach");
     place.kill("keeper");
-    // Nobody holds the connection any more: the kernel failed it, and nothing hangs.
+    // No process has the connection open any more: the kernel failed it, and nothing hangs.
     assert!(File::create(mounted.0.join("lost")).and_then(|file| file.sync_all()).is_err());
 
     place.start("keeper");

@@ -1,4 +1,4 @@
-//! What the tests stand on: volumes that are files, with generations and fences like the cluster's.
+//! Test support: file-backed volumes, with generations and fences like the cluster's.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -36,7 +36,7 @@ pub(crate) fn holder(dir: &Path, volume: u64) -> u64 {
     std::fs::read_to_string(dir.join(format!("{volume}.holder"))).unwrap().parse().unwrap()
 }
 
-/// Another holder takes over: what the cluster does to a fenced node.
+/// Simulates a takeover by another node, which fences this one.
 pub(crate) fn set_holder(dir: &Path, volume: u64, generation: u64) {
     let fresh = dir.join(format!("{volume}.holder.new"));
     std::fs::write(&fresh, generation.to_string()).unwrap();
