@@ -1,4 +1,4 @@
-//! The errors of the protocol. They are numbers of its own, whatever the machine calls them.
+//! The NBD protocol's error numbers, which are independent of the platform's errno values.
 
 /// Why a request failed, as clients are told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
@@ -9,19 +9,19 @@ pub enum Errno {
     /// EIO.
     #[error("input/output error")]
     Io,
-    /// EINVAL: the request makes no sense.
+    /// EINVAL: the request is invalid.
     #[error("invalid argument")]
     Invalid,
-    /// ENOSPC: beyond the end, or no room.
+    /// ENOSPC: beyond the end of the export, or out of space.
     #[error("no space left on device")]
     NoSpace,
-    /// EOVERFLOW: more than may be asked for at once.
+    /// EOVERFLOW: the request is too large.
     #[error("value too large")]
     Overflow,
     /// ENOTSUP: cannot be done fast, or at all.
     #[error("operation not supported")]
     NotSupported,
-    /// ESHUTDOWN: the server is going away.
+    /// ESHUTDOWN: the server is shutting down.
     #[error("the server is shutting down")]
     Shutdown,
 }

@@ -2,11 +2,11 @@
 //! structured replies and block status, as the protocol's document describes them
 //! (<https://github.com/NetworkBlockDevice/nbd/blob/master/doc/proto.md>).
 //!
-//! A [`Session`] is one connection. Bytes that were received are put before it, and it says what they mean: something
-//! to send, a [`Request`] to execute, or the end. Requests are answered in any order.
+//! A [`Session`] is one connection. It parses received bytes into events: something to send, a [`Request`] to execute, or the
+//! end. Requests are answered in any order.
 //!
-//! It never executes anything, and holds nothing but what the last bytes left unfinished. Every length that a client
-//! declares is checked before it is waited for.
+//! It never executes anything, and keeps only the state of an incomplete message. Every length that a client declares is
+//! checked before its data is awaited.
 
 #![forbid(unsafe_code)]
 
@@ -20,7 +20,7 @@ pub use errno::Errno;
 pub use session::{Event, Export, Session, Violation};
 pub use transmission::{Command, MAX_DATA, Reply, Request, Ticket, descriptors};
 
-/// What clients should align to, bytes: what the storage underneath is made of.
+/// The preferred alignment for clients, in bytes: the block size of the underlying storage.
 pub const PREFERRED_BLOCK: u32 = 4096;
 
 #[cfg(test)]

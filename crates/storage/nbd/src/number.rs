@@ -1,4 +1,4 @@
-//! The protocol's numbers, under names of our own.
+//! Constants of the NBD protocol.
 
 /// "NBDMAGIC", first in the greeting.
 pub(crate) const GREETING: u64 = u64::from_be_bytes(*b"NBDMAGIC");
@@ -18,7 +18,7 @@ pub(crate) mod allocation {
     pub(crate) const NAME: &[u8] = b"base:allocation";
     /// In a list it stands for every context of the namespace.
     pub(crate) const NAMESPACE: &[u8] = b"base:";
-    /// The server's to choose.
+    /// The context id, which the server chooses.
     pub(crate) const ID: u32 = 1;
     pub(crate) const HOLE: u32 = 1;
     pub(crate) const ZERO: u32 = 1 << 1;
@@ -62,7 +62,7 @@ pub(crate) mod info {
     pub(crate) const BLOCK_SIZE: u16 = 3;
 }
 
-/// What an export can do.
+/// Transmission flags: the capabilities of an export.
 pub(crate) mod can {
     pub(crate) const HAS_FLAGS: u16 = 1;
     pub(crate) const READ_ONLY: u16 = 1 << 1;

@@ -1,4 +1,4 @@
-//! The negotiation: the client asks for this and that, and in the end to begin.
+//! Option negotiation: the phase before transmission.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -8,23 +8,23 @@ use crate::{MAX_DATA, PREFERRED_BLOCK};
 
 /// Options longer than this are answered with "too big" and skipped.
 const MAX_OPTION: usize = 8 << 10;
-/// Options longer than this are no options.
+/// An option longer than this is a protocol violation.
 const MAX_SKIPPED: usize = 1 << 20;
 
-/// What came of the bytes at hand.
+/// The result of parsing the available input.
 #[derive(Debug)]
 pub(crate) enum Haggled {
-    /// More are needed.
+    /// More input is needed.
     Hungry,
-    /// Send this and go on.
+    /// Send this and continue.
     Answer(Bytes),
     /// Send this, and transmission begins.
     Begin(Bytes),
-    /// Send this and hang up.
+    /// Send this and close the connection.
     Abort(Bytes),
 }
 
-/// What the client has asked for, and gets during transmission.
+/// The features that were negotiated for transmission.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Agreed {
     pub(crate) structured: bool,
@@ -124,7 +124,7 @@ impl Haggling {
         }
     }
 
-    /// The answer to EXPORT_NAME, from before there were answers.
+    /// The reply to the legacy option EXPORT_NAME, which has no option reply header.
     fn old_fashioned(&self, export: &Export, structured: bool) -> Bytes {
         let mut out = BytesMut::with_capacity(134);
         out.put_u64(export.size);
@@ -157,7 +157,7 @@ impl Export {
     }
 }
 
-/// What INFO and GO ask.
+/// The arguments of INFO and GO.
 struct Query {
     name: Bytes,
     wants_name: bool,

@@ -1,4 +1,4 @@
-//! One connection: what came, what it means, what comes next.
+//! The state machine of one NBD connection: parses input into events.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -6,30 +6,30 @@ use crate::number;
 use crate::option::{Agreed, Haggled, Haggling};
 use crate::transmission::{HEADER, Reply, Request, Ticket, Transmission, Transmitted};
 
-/// Bytes of room beyond what is awaited, so that many small requests are received at once.
+/// Buffer space reserved beyond the expected bytes, so that many small requests are received at once.
 const READ_AHEAD: usize = 64 << 10;
 
-/// What a connection is for.
+/// The export that a connection serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Export {
     /// Clients ask for it by this name, or by none.
     pub name: String,
-    /// Bytes.
+    /// Size in bytes.
     pub size: u64,
     /// Writes are refused.
     pub read_only: bool,
-    /// Bytes: writes come in whole blocks of this size. More than 1 where somebody else may write to the same block.
+    /// Writes must be whole blocks of this many bytes. More than 1 if another node may write to the same block.
     pub min_block: u32,
 }
 
 impl Export {
-    /// What it can do, for clients that do not negotiate: the kernel's driver is told by whoever connects it.
+    /// The transmission flags for a client that does not negotiate, such as the kernel's driver.
     #[must_use]
     pub fn flags(&self) -> u16 {
         self.abilities(false)
     }
 
-    /// What it can do, as clients are told. There is no cache, so a flush on one connection covers all.
+    /// The transmission flags. There is no cache, so a flush on one connection covers all.
     pub(crate) fn abilities(&self, structured: bool) -> u16 {
         use number::can;
         let mut flags = can::HAS_FLAGS | can::FLUSH | can::FUA | can::MULTI_CONN | can::CACHE;
@@ -41,18 +41,18 @@ impl Export {
     }
 }
 
-/// What received bytes mean.
+/// The result of parsing input.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// Send this.
     Send(Bytes),
     /// Execute this and answer it with [`Session::reply`].
     Request(Request),
-    /// The client is done: answer what is in flight and hang up.
+    /// The client is done: answer the in-flight requests and close the connection.
     End,
 }
 
-/// Bytes that no client of this protocol sends. The connection is of no further use.
+/// A protocol violation by the client. The connection must be closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     /// A magic number is wrong.
@@ -60,7 +60,7 @@ pub enum Violation {
     Magic {
         /// Option or request.
         what: &'static str,
-        /// What stood there.
+        /// The magic number that was received.
         found: u64,
     },
     /// The client does not negotiate in the fixed newstyle.
@@ -69,16 +69,16 @@ pub enum Violation {
         /// What it sent.
         flags: u32,
     },
-    /// A name that this server does not export, asked for in a way that has no answer.
+    /// The client requested an unknown export with an option that has no error reply.
     #[error("there is no export `{name}` here")]
     NoSuchExport {
-        /// As asked.
+        /// The requested name.
         name: String,
     },
-    /// A declared length above every bound.
+    /// An option's declared length exceeds the limit.
     #[error("an option of {len} bytes")]
     TooLong {
-        /// As declared.
+        /// The declared length in bytes.
         len: u32,
     },
 }
@@ -113,7 +113,7 @@ impl Session {
         Self { export, agreed: Agreed::default(), phase: Phase::Transmission(Transmission::new()) }
     }
 
-    /// The export has this many bytes from here on.
+    /// Sets the export's size in bytes.
     pub fn resize(&mut self, size: u64) {
         self.export.size = size;
     }
@@ -124,11 +124,11 @@ impl Session {
         matches!(self.phase, Phase::Transmission(_))
     }
 
-    /// Takes what it can from the front of `input` and says what comes of it; `None` when more bytes are needed, for
-    /// which `input` then has room. Call it once before anything was received: the server speaks first.
+    /// Consumes input and returns the next event. Returns `None` when more bytes are needed, and reserves space for them in
+    /// `input`. Call it once before anything was received: the server speaks first.
     ///
     /// # Errors
-    /// When the client breaks the protocol: hang up.
+    /// When the client violates the protocol; close the connection then.
     pub fn handle_input(&mut self, input: &mut BytesMut) -> Result<Option<Event>, Violation> {
         loop {
             match &mut self.phase {
@@ -193,7 +193,7 @@ fn greeting() -> Bytes {
     out.freeze()
 }
 
-/// Whether the client spares itself the zeroes behind an old-fashioned answer.
+/// Whether the client asked to omit the zero padding after the EXPORT_NAME reply.
 fn client_flags(flags: u32) -> Result<bool, Violation> {
     let (fixed, no_zeroes) = (u32::from(number::greeting::FIXED_NEWSTYLE), u32::from(number::greeting::NO_ZEROES));
     if flags & fixed == 0 || flags & !(fixed | no_zeroes) != 0 {
@@ -202,7 +202,7 @@ fn client_flags(flags: u32) -> Result<bool, Violation> {
     Ok(flags & no_zeroes != 0)
 }
 
-/// The first `len` bytes, once they are there; until then there is room for them.
+/// Takes the first `len` bytes if they are available; otherwise reserves space for them.
 pub(crate) fn take(input: &mut BytesMut, len: usize) -> Option<Bytes> {
     if input.len() < len {
         if input.capacity() < len {

@@ -7,7 +7,7 @@ use crate::option::Agreed;
 use crate::session::{Export, Violation, take};
 use crate::{Errno, PREFERRED_BLOCK};
 
-/// The most data in one request or reply, bytes; clients are told.
+/// Maximum bytes of data in one request or reply, as advertised to clients.
 pub const MAX_DATA: u32 = 32 << 20;
 
 /// Bytes of a request's header.
@@ -22,7 +22,7 @@ pub struct Ticket {
     awaits: Awaits,
 }
 
-/// What a good answer carries.
+/// The payload of a successful reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Awaits {
     Nothing,
@@ -30,16 +30,16 @@ enum Awaits {
     Descriptors { only_one: bool },
 }
 
-/// A request whose form and range are good.
+/// A validated request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// For the answer.
+    /// Pass it to [`crate::Session::reply`].
     pub ticket: Ticket,
     /// What to do.
     pub command: Command,
 }
 
-/// What clients ask. Where it says `durable`, the answer must not come before the change is durable.
+/// A client's command. If `durable` is set, the reply must not be sent before the change is durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Answer with these bytes.
@@ -55,7 +55,7 @@ pub enum Command {
         offset: u64,
         /// At most [`MAX_DATA`].
         data: Bytes,
-        /// See above.
+        /// Reply only once the change is durable (FUA).
         durable: bool,
     },
     /// Everything that was answered before is durable.
@@ -64,22 +64,22 @@ pub enum Command {
     Trim {
         /// First byte.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
-        /// See above.
+        /// Reply only once the change is durable (FUA).
         durable: bool,
     },
     /// The range reads as zeros afterwards.
     WriteZeroes {
         /// First byte.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
-        /// Its space may be given back.
+        /// The range's space may be freed.
         may_unmap: bool,
         /// Refuse with [`Errno::NotSupported`] unless it costs less than writing zeros.
         only_if_fast: bool,
-        /// See above.
+        /// Reply only once the change is durable (FUA).
         durable: bool,
     },
     /// Answer with the [`descriptors`] of the range, or of a beginning of it.
@@ -93,13 +93,13 @@ pub enum Command {
     Cache {
         /// First byte.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u32,
     },
 }
 
-/// The answer to [`Command::BlockStatus`], of ranges that follow each other: the bytes of each, and whether it has data.
-/// One without is a hole, and reads as zeros.
+/// Encodes the reply to [`Command::BlockStatus`] from consecutive ranges: the length of each, and whether it has data. A
+/// range without data is a hole, and reads as zeros.
 pub fn descriptors(ranges: impl IntoIterator<Item = (u32, bool)>) -> Bytes {
     let mut out = BytesMut::new();
     for (len, data) in ranges {
@@ -109,10 +109,10 @@ pub fn descriptors(ranges: impl IntoIterator<Item = (u32, bool)>) -> Bytes {
     out.freeze()
 }
 
-/// What came of the bytes at hand.
+/// The result of parsing the available input.
 #[derive(Debug)]
 pub(crate) enum Transmitted {
-    /// More are needed.
+    /// More input is needed.
     Hungry,
     /// Execute this.
     Request(Request),
@@ -126,9 +126,9 @@ pub(crate) enum Transmitted {
 #[derive(Debug)]
 pub(crate) enum Transmission {
     Idle,
-    /// The data of a write is on its way.
+    /// Waiting for the data of a write.
     AwaitData(Header),
-    /// The data of a refused write is on its way, and is not kept.
+    /// Skipping the data of a refused write.
     Discard {
         left: u32,
         ticket: Ticket,

@@ -257,7 +257,7 @@ fn what_makes_no_sense_is_refused_and_the_next_request_is_found() {
     for kind in [1, 4, 6] {
         assert_eq!(reader.error(0, kind, 0, 4096), Errno::NotPermitted.number());
     }
-    // Where others write too, a part of a block is nobody's to change.
+    // On a shared export, partial block writes are not allowed.
     let mut sharer = Client::begun(Export { min_block: 4096, ..export() }, false);
     for (offset, len) in [(512, 4096), (0, 512)] {
         assert_eq!(sharer.error(0, 6, offset, len), Errno::Invalid.number());
