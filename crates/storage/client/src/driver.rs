@@ -1,5 +1,5 @@
-//! The task that owns one volume's core and its connections: waits for the next fact, tells the core, and does what
-//! the core orders. It decides nothing.
+//! The task that owns one volume's core and its connections. It waits for the next event, passes it to the core, and executes
+//! the core's outputs. It decides nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -26,7 +26,7 @@ use crate::Options;
 use crate::gate::GateDriver;
 use crate::volume::{Shared, Stall};
 
-/// What a handle asks of the task.
+/// A request from a handle to the task.
 #[derive(Debug)]
 pub(crate) enum Command {
     /// An operation.
@@ -48,7 +48,7 @@ pub(crate) enum Control {
     Stall { done: oneshot::Sender<Option<Stall>> },
 }
 
-/// The next fact.
+/// An event that wakes the task.
 enum Fact {
     Control(Control),
     Command(Option<Command>),
@@ -81,7 +81,7 @@ pub(crate) struct Driver {
     meta: Option<MetaClient>,
     maps_live: bool,
     links: BTreeMap<OsdId, Link>,
-    /// The log has it that this process may open no more sockets; until a link is up again.
+    /// Running out of file descriptors has been logged. Reset when a link comes up.
     starved: bool,
     /// The OSDs whose last handshake failed for their version.
     incompatible: BTreeSet<OsdId>,
@@ -157,18 +157,18 @@ impl Driver {
         })
         .await;
         for done in self.closing.drain(..) {
-            // Nobody waits for it any more: fine.
+            // The caller may have gone.
             let _ = done.send(());
         }
-        // Dropping the rest tells whoever still waits that the volume is closed.
+        // Dropping the remaining senders tells their callers that the volume is closed.
     }
 
     fn now(&self) -> Duration {
         self.start.elapsed()
     }
 
-    /// The map comes first, because it may limit what is let in; commands come before links, so that what is asked for at
-    /// the same time leaves in the same frame.
+    /// The map comes first, because it may change the limits. Commands come before links, so that operations that are
+    /// submitted together are sent in one frame.
     async fn next_fact(&mut self) -> Fact {
         self.set_timer();
         let takes_commands = self.core.has_room() && self.closing.is_empty() && self.may_come();
@@ -185,12 +185,12 @@ impl Driver {
         }
     }
 
-    /// Whether the volume's limits let the next command in. A session that is over answers at once.
+    /// Whether the volume's limits admit the next command. A failed session answers at once.
     fn may_come(&self) -> bool {
         self.core.fatal().is_some() || self.throttle.is_open(self.now())
     }
 
-    /// Moves the timer only when it would ring too late, or has rung: most requests end long before theirs.
+    /// Resets the timer only if it would fire too late, or has fired: most requests complete long before their deadline.
     fn set_timer(&mut self) {
         let opens = Some(self.throttle.opens_at()).filter(|_| !self.may_come());
         let next = [self.core.poll_timeout(), opens].into_iter().flatten().min();
@@ -220,7 +220,7 @@ impl Driver {
             Command::Grow { size, done } => {
                 self.core.handle_size(size);
                 self.shared.size.store(self.core.size(), Ordering::Relaxed);
-                // Nobody waits for it any more: fine.
+                // The caller may have gone.
                 let _ = done.send(());
             }
             Command::Close { done } => self.closing.push(done),
@@ -269,7 +269,7 @@ impl Driver {
             }
             LinkEvent::Message(Message::Reply(reply)) => self.core.handle_reply(now, osd, reply),
             LinkEvent::Message(Message::Request(_) | Message::Peer(_)) => {
-                tracing::warn!(%osd, "sent a client what only OSDs are sent");
+                tracing::warn!(%osd, "received a message that is only valid between OSDs");
             }
             LinkEvent::Down(error) => {
                 if let Some(mismatch) = error.mismatch() {
@@ -279,7 +279,7 @@ impl Driver {
                 if starved && !self.starved {
                     tracing::warn!(volume = %self.config.volume, %osd, %error, "I/O waits for a higher limit of open files");
                 } else {
-                    tracing::debug!(%osd, %error, "not connected");
+                    tracing::debug!(%osd, %error, "not connected to the OSD");
                 }
                 self.starved |= starved;
                 self.core.handle_link_down(now, osd);
@@ -315,7 +315,7 @@ impl Driver {
                 Output::Drained { snapshot } => self.tell_drained(snapshot),
                 Output::Done { op, result } => {
                     if let Some(done) = self.waiting.remove(&op) {
-                        // Whoever asked may have gone; the operation is done all the same.
+                        // The caller may have gone; the operation is complete regardless.
                         let _ = done.send(result);
                     }
                 }
@@ -328,7 +328,7 @@ impl Driver {
         if let Some(error) = self.core.fatal()
             && self.shared.fatal.set(error).is_ok()
         {
-            tracing::warn!(volume = %self.config.volume, generation = %self.config.generation, %error, "session over");
+            tracing::warn!(volume = %self.config.volume, generation = %self.config.generation, %error, "data session failed");
         }
     }
 
@@ -361,17 +361,17 @@ impl Driver {
             }
             let request = meta::ReportDrainedRequest { mutation: None, volume, generation, snapshot };
             if let Err(error) = meta.report_drained(request).await {
-                tracing::warn!(volume, snapshot, %error, "the snapshot will not be taken: nobody could be told");
+                tracing::warn!(volume, snapshot, %error, "cannot report drained writes; the snapshot will not be taken");
             }
         }));
     }
 
-    /// What is lost here counts as lost on the wire: the core sends it again.
+    /// A message that is dropped here is treated as lost on the wire: the core resends it.
     fn send(&mut self, to: OsdId, message: &Message) {
         if let Some(link) = self.links.get_mut(&to)
             && let Err(error) = link.send(message)
         {
-            tracing::debug!(osd = %to, %error, "not sent");
+            tracing::debug!(osd = %to, %error, "cannot send a request to the OSD");
         }
     }
 
@@ -406,7 +406,7 @@ impl Driver {
     }
 }
 
-/// The next event of any link; flushes what is queued on all of them on its way.
+/// Polls all links for their next event, and flushes their send queues.
 fn poll_links(links: &mut BTreeMap<OsdId, Link>, cx: &mut Context<'_>) -> Poll<(OsdId, LinkEvent)> {
     let mut first = Poll::Pending;
     for (osd, link) in links {

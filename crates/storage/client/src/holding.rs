@@ -1,4 +1,4 @@
-//! What entitles a client to a volume: the outcome of an attach.
+//! Attaching a volume: the request ([`Claim`]) and the resulting attachment ([`Holding`]).
 
 use std::time::Duration;
 
@@ -10,36 +10,36 @@ use cairn_types::volume::AttachMode;
 use cairn_types::{BLOCK_SIZE, Epoch, Generation, PoolId, SessionId, SnapId, VolumeId};
 use uuid::Uuid;
 
-/// Between attempts to hear where a volume is.
+/// Delay between attempts to learn which pool a volume is in.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
-/// Who wants a volume, and how.
+/// A request to attach a volume.
 #[derive(Clone, Debug)]
 pub struct Claim {
-    /// Which.
+    /// Volume to attach.
     pub volume: VolumeId,
-    /// The node that will hold it.
+    /// The node that attaches it.
     pub node: String,
-    /// How.
+    /// Exclusive, shared or read-only.
     pub mode: AttachMode,
-    /// Take it from whoever holds it.
+    /// Take the volume over from the nodes that have it attached.
     pub steal: bool,
     /// The generation this session takes over from, on the same node.
     pub replaces: Option<Generation>,
-    /// To roll the volume back to this snapshot of it.
+    /// Set when the volume is attached to roll it back to this snapshot.
     pub restores: Option<SnapId>,
 }
 
-/// A valid generation of a volume, and what is needed to use it.
+/// An attachment: a valid generation of a volume, and everything needed to open it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holding {
     /// The volume, as OSDs know it.
     pub volume: VolumeId,
     /// The pool that stores it.
     pub pool: PoolId,
-    /// Bytes when it was attached.
+    /// The volume's size in bytes when it was attached.
     pub size: u64,
-    /// Bytes of its objects.
+    /// The object size in bytes.
     pub object_size: u32,
     /// The newest snapshot when it was attached.
     pub snap_context: SnapId,
@@ -47,29 +47,29 @@ pub struct Holding {
     pub session: SessionId,
     /// The generation it may write under.
     pub generation: Generation,
-    /// The fence holds from this epoch on.
+    /// The fence is in effect from this epoch on.
     pub epoch: Epoch,
     /// Writes are not allowed.
     pub read_only: bool,
-    /// What is read: the volume as it is now, or one of its snapshots.
+    /// What is read: the volume's current content, or one of its snapshots.
     pub view: SnapId,
-    /// Of a clone: where what it does not know is read, the nearest first.
+    /// The parents of a clone, nearest first. Blocks that the clone lacks are read from them.
     pub parents: Vec<Parent>,
 }
 
 /// Why a volume could not be attached.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
-    /// The metadata service said no, or nothing.
+    /// The metadata service refused the request, or did not answer.
     #[error(transparent)]
     Meta(#[from] MetaError),
-    /// Its answer makes no sense.
+    /// The reply lacks a valid value for this field.
     #[error("the metadata service answered an attach without a usable {0}")]
     Unusable(&'static str),
 }
 
 impl Holding {
-    /// Attaches a volume under a fresh session. Returns when every earlier holder is fenced off.
+    /// Attaches a volume under a new session. Returns when every earlier attachment is fenced.
     ///
     /// # Errors
     /// [`AttachError`].
@@ -104,14 +104,14 @@ impl Holding {
         Ok((holding, reply.volume.unwrap_or_default()))
     }
 
-    /// To go on in the pool that the volume is to lie in, with this generation and a new session. Only for who has the volume
-    /// alone and has nothing under way, which would be lost. `volume` is what it was attached by.
+    /// Switches to the volume's target pool, with this generation and a new session. The attachment must be exclusive and
+    /// have no I/O in flight, which would be lost. `volume` is the id by which it was attached.
     ///
-    /// It takes until the metadata service has said where the volume is, however long: what is written before may go to the
-    /// wrong place. Dropped half way, nothing may be done under this generation any more but to ask again.
+    /// Retries without limit until the metadata service says which pool the volume is in, because a write before that could
+    /// go to the wrong pool. If the future is dropped, the generation must not be used except to call this again.
     ///
     /// # Errors
-    /// [`AttachError`]: the volume is where it was, and its session goes on there.
+    /// [`AttachError`]: the volume stays in its pool, and its session continues there.
     pub async fn enter_pool(&self, meta: &MetaClient, volume: VolumeId) -> Result<Self, AttachError> {
         let meta = meta.with_own_session();
         let by = Some(meta::volume_ref::By::Id(volume.0));
@@ -120,7 +120,7 @@ impl Holding {
         let meta::EnterPoolReply { volume, epoch } = loop {
             match meta.enter_pool(request.clone()).await {
                 Err(error) if !error.is_decided() => {
-                    tracing::warn!(%error, "nobody says yet in which pool the volume is; its I/O waits");
+                    tracing::warn!(%error, "cannot confirm the volume's pool yet; its I/O waits");
                     tokio::time::sleep(ASK_EVERY).await;
                 }
                 answer => break answer?,
@@ -129,21 +129,21 @@ impl Holding {
         Self::from_reply(&meta::AttachReply { volume, generation, epoch }, new_session(), self.read_only)
     }
 
-    /// To look at what of a volume has content, and at nothing else. It may be attached anywhere, and must have been once:
-    /// what never was has no content.
+    /// For reading a volume's block status only, without attaching it. The volume may be attached elsewhere. It must have
+    /// been attached once; otherwise it has no content.
     ///
     /// # Errors
-    /// When the metadata service's answer lacks what it must say.
+    /// When the metadata service's reply lacks a required field.
     pub fn of_onlooker(volume: &meta::Volume) -> Result<Self, AttachError> {
         let session = new_session();
         let reply = meta::AttachReply { volume: Some(volume.clone()), generation: 1, epoch: 0 };
         Ok(Self { generation: Generation(0), ..Self::from_reply(&reply, session, true)? })
     }
 
-    /// To read a snapshot: nobody need be asked, it never changes.
+    /// For reading a snapshot. That needs no attachment, because a snapshot never changes.
     ///
     /// # Errors
-    /// When the metadata service's answer lacks what it must say.
+    /// When the metadata service's reply lacks a required field.
     pub fn of_snapshot(reply: &meta::GetSnapshotReply) -> Result<Self, AttachError> {
         let snapshot = reply.snapshot.as_ref().ok_or(AttachError::Unusable("snapshot"))?;
         let volume = meta::Volume {
@@ -159,10 +159,10 @@ impl Holding {
         Ok(Self { view: SnapId(snapshot.id), epoch: Epoch(reply.epoch), ..holding })
     }
 
-    /// The holding that the answer to an attach describes.
+    /// The attachment that an attach reply describes.
     ///
     /// # Errors
-    /// When the answer lacks what it must say.
+    /// When the reply lacks a required field.
     pub fn from_reply(reply: &meta::AttachReply, session: SessionId, read_only: bool) -> Result<Self, AttachError> {
         let volume = reply.volume.as_ref().ok_or(AttachError::Unusable("volume"))?;
         if !volume.object_size.is_power_of_two() || volume.object_size < BLOCK_SIZE {

@@ -1,11 +1,11 @@
-//! A volume as an async object: open it under a holding, read, write, zero and flush it, close it.
+//! The async client for a volume: attach it, open it, read, write, zero and flush it, and close it.
 //!
-//! One task owns the state machine of `client-core` and the connections to the OSDs; handles talk to that task. An
-//! operation waits through failover: it returns when its outcome is certain, unless the caller set a deadline. A
-//! future that is dropped does not take its operation back; the volume finishes it in its place in the order.
+//! One task owns the state machine of `client-core` and the connections to the OSDs; handles talk to that task. An operation
+//! waits through failover: it returns when its outcome is certain, unless the caller set a deadline. Dropping a future does
+//! not cancel its operation; the volume still executes it in order.
 //!
-//! This room decides nothing about requests (the core does) and nothing about who may hold a volume (the metadata
-//! service does).
+//! This crate makes no decisions about requests (the core does) or about which node may attach a volume (the metadata service
+//! does).
 
 #![forbid(unsafe_code)]
 

@@ -15,18 +15,18 @@ use crate::Holding;
 use crate::driver::{Command, Control, Driver};
 use crate::gate::{self, SnapshotGate};
 
-/// Bounds and patience of an open volume.
+/// Limits and timeouts of an open volume.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Operations at once; more wait for their turn.
+    /// Maximum concurrent operations; more wait.
     pub max_ops: usize,
-    /// Bytes that operations hold in memory at once; more wait for their turn.
+    /// Maximum bytes that operations hold in memory; more operations wait.
     pub max_bytes: u64,
-    /// Requests to OSDs at once.
+    /// Maximum in-flight requests to OSDs.
     pub max_requests: usize,
     /// When requests are sent again.
     pub timing: Timing,
-    /// The time one address of an OSD has for connecting.
+    /// Timeout for connecting to one address of an OSD.
     pub dial_deadline: Duration,
     /// Pauses between attempts to connect.
     pub backoff: Backoff,
@@ -48,13 +48,13 @@ impl Default for Options {
 /// Why an operation returned no result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeError {
-    /// It failed, for good.
+    /// The operation failed permanently.
     #[error(transparent)]
     Io(#[from] IoError),
-    /// The caller's deadline passed. The volume goes on with the operation: its outcome is open.
-    #[error("the operation did not end within {} ms; it goes on", deadline.as_millis())]
+    /// The caller's deadline passed. The operation continues, and its outcome is unknown.
+    #[error("the operation did not end within {} ms; it is still running", deadline.as_millis())]
     Deadline {
-        /// The caller's.
+        /// The deadline that the caller set.
         deadline: Duration,
     },
     /// The volume was closed.
@@ -84,7 +84,7 @@ pub(crate) struct Shared {
 }
 
 /// An open volume. Clones are handles to the same session. When the last is dropped the session ends at once; use
-/// [`Volume::close`] to let operations finish that nobody waits for.
+/// [`Volume::close`] to complete operations that no caller awaits.
 #[derive(Clone, Debug)]
 pub struct Volume {
     commands: mpsc::Sender<Command>,
@@ -94,9 +94,9 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Opens a volume under a holding. Must be called within a tokio runtime; returns at once, and operations wait
-    /// for maps and connections. Without `meta` no snapshot of it can be taken. The session fails when a request needs
-    /// an OSD whose protocol version is incompatible.
+    /// Opens an attached volume. Must be called within a tokio runtime; returns at once, and operations wait for maps and
+    /// connections. Without `meta` no snapshot of it can be taken. The session fails when a request needs an OSD whose
+    /// protocol version is incompatible.
     #[must_use]
     pub fn open(holding: &Holding, maps: MapWatch, meta: Option<MetaClient>, options: Options) -> Self {
         let (volume, driver) = Self::new(holding, maps, meta, options, false);
@@ -167,7 +167,7 @@ impl Volume {
         Self { deadline: Some(deadline), ..self.clone() }
     }
 
-    /// Bytes.
+    /// The volume's size in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.shared.size.load(Ordering::Relaxed)
@@ -206,7 +206,7 @@ impl Volume {
         self.run(Op::Write { offset, data }).await.map(|_| ())
     }
 
-    /// Makes a range of any length and alignment read as zeros; `unmap` also gives the space back.
+    /// Makes a range of any length and alignment read as zeros; `unmap` also frees its space.
     ///
     /// # Errors
     /// [`VolumeError`]; any part of the range may or may not have been zeroed.
@@ -221,9 +221,9 @@ impl Volume {
         Ok(())
     }
 
-    /// What each block of a range is: a byte for each, [`crate::ABSENT`], [`crate::ZERO`] or [`crate::DATA`].
-    /// `since`: only what was written after this snapshot; `parents`: what a clone reads there counts, too. At most
-    /// [`MAX_ZERO`] bytes.
+    /// The status of a range of at most [`MAX_ZERO`] bytes, as one byte per block: [`crate::ABSENT`], [`crate::ZERO`] or
+    /// [`crate::DATA`]. `since`: only blocks written after this snapshot. `parents`: include the blocks that a clone reads
+    /// from its parents.
     ///
     /// # Errors
     /// [`VolumeError`].
@@ -231,16 +231,16 @@ impl Volume {
         self.run(Op::Status { offset, len, since, parents }).await
     }
 
-    /// Makes what a clone reads from its parents its own, in a range of at most [`cairn_client_core::MAX_DATA`].
+    /// Copies the blocks that a clone reads from its parents into it, in a range of at most [`cairn_client_core::MAX_DATA`].
     ///
     /// # Errors
-    /// [`VolumeError`]; any part of the range may or may not be its own.
+    /// [`VolumeError`]; any part of the range may or may not have been copied.
     pub async fn copy_up_at(&self, offset: u64, len: u64) -> Result<(), VolumeError> {
         self.run(Op::CopyUp { offset, len }).await.map(|_| ())
     }
 
-    /// For a clone that has everything of its own: returns when nothing in this session reads its parents any more, and nothing
-    /// will. They may be released then.
+    /// For a clone that has been copied up completely: returns when this session has stopped reading its parents for good.
+    /// They may be released then.
     ///
     /// # Errors
     /// [`VolumeError`].
@@ -248,7 +248,7 @@ impl Volume {
         self.run(Op::LetGo).await.map(|_| ())
     }
 
-    /// Returns when every write that was asked for before it is durable.
+    /// Returns when every earlier write is durable.
     ///
     /// # Errors
     /// [`VolumeError`].
@@ -256,7 +256,7 @@ impl Volume {
         self.run(Op::Flush).await.map(|_| ())
     }
 
-    /// Takes note that the volume has grown.
+    /// Tells the session that the volume has grown.
     ///
     /// # Errors
     /// When it is closed.
@@ -266,8 +266,8 @@ impl Volume {
         answer.await.map_err(|_| VolumeError::Closed)
     }
 
-    /// Waits for the operations in flight and ends the session; no handle works any more after that. The holding
-    /// stays: ending it is the metadata service's business.
+    /// Waits for the operations in flight and ends the session; no handle works after that. The volume stays attached: detach
+    /// it through the metadata service.
     pub async fn close(&self) {
         let (done, answer) = oneshot::channel();
         if self.tell(Command::Close { done }).await.is_ok() {

@@ -1,4 +1,4 @@
-//! A volume over real sockets against OSDs that share one store in memory, die, hang up and lose the primary role.
+//! A volume over real sockets, against fake OSDs that share an in-memory store, die, disconnect and lose the primary role.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -434,7 +434,7 @@ async fn limits_come_with_the_map_and_go_with_it() {
     cluster.change(|map| limited(map, 1));
     let waiting = tokio::time::timeout(Duration::from_millis(300), ten_reads()).await;
     assert!(waiting.is_err(), "one read a second");
-    // Nobody who waits has to wait on.
+    // No waiting operation has to keep waiting.
     let reading = volume.read_at(0, 4096);
     cluster.change(|map| limited(map, 0));
     tokio::time::timeout(Duration::from_secs(5), reading).await.expect("the limit is gone").expect("reads");
