@@ -1,9 +1,10 @@
-//! What holds writes back while snapshots are taken. The map says which are; this room knows what the session owes each.
+//! Holds writes back while snapshots are taken. The map lists the snapshots; this module tracks the session's part in each.
 //!
-//! Before a snapshot every write that is on its way is waited for, for a while: then the session says that it has none, or
-//! lets the snapshot go by. Of a snapshot with one holder it goes on at once, above it. Of one that is *halting* others
-//! must stop too, here or on other volumes: a session that said that it has nothing under way sends no write until the map
-//! shows the snapshot complete, or gone. That it would rather go on it can no longer say: the others may be told already.
+//! Before a snapshot the session waits a limited time for its in-flight writes. Then it either reports that it has drained,
+//! or skips the snapshot. If it is the only writer, it resumes at once under the new snapshot context. A snapshot in phase
+//! `Halting` needs other sessions to quiesce too, on this volume or on others. Then a session that has reported sends no
+//! write until the map shows the snapshot complete or gone. It cannot withdraw its report, because the others may already
+//! rely on it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,38 +15,38 @@ use cairn_types::map::{SnapPhase, VolumeFence};
 use crate::op::Timing;
 use crate::planted::{Bug, planted};
 
-/// See the file's head.
+/// The snapshots for which this session holds writes back.
 #[derive(Debug, Default)]
 pub(crate) struct Barriers {
-    /// The newest snapshot that is being taken, and until when writes wait for it. Those before it are taken with it.
+    /// The newest snapshot that is being taken, and how long writes wait for it. Earlier ones are taken with it.
     taking: Option<(SnapId, Duration)>,
-    /// One that came too late to be taken.
+    /// The newest snapshot that was skipped because draining took too long.
     given_up: SnapId,
     halting: BTreeMap<SnapId, Halt>,
 }
 
-/// What a session owes a snapshot that is halting.
+/// The session's progress in quiescing for a snapshot in phase `Halting`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Halt {
-    /// Writes are on their way, and are waited for until then.
+    /// Waiting for in-flight writes until this deadline.
     Draining(Duration),
-    /// It has said that it has none.
+    /// The session has reported that it has drained.
     Halted,
-    /// They took too long: it goes on, and this snapshot will not be taken.
+    /// Draining timed out: writes continue, and this snapshot will not be taken.
     Declined,
 }
 
-/// What follows when nothing is on its way.
+/// The effects of passing the barriers.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Passed {
-    /// What writes carry from now on.
+    /// The snapshot context of writes from now on.
     pub(crate) context: Option<SnapId>,
-    /// The metadata service is to be told of these.
+    /// Snapshots to report to the metadata service as drained.
     pub(crate) drained: Vec<SnapId>,
 }
 
 impl Barriers {
-    /// A map has come. Snapshots after `through` are ignored for now. `context` is what writes carry now.
+    /// Applies a new map. Snapshots after `through` are ignored for now. `context` is the current snapshot context of writes.
     pub(crate) fn follow(
         &mut self,
         now: Duration,
@@ -84,7 +85,7 @@ impl Barriers {
         self.taking.is_some() || self.halting.values().any(holds)
     }
 
-    /// What is owed is paid if nothing is on its way, or let go if that took too long.
+    /// Passes the barriers if no write is in flight, or gives up those whose deadline has passed.
     pub(crate) fn pass(&mut self, now: Duration, drained: bool) -> Passed {
         let mut passed = Passed::default();
         if let Some((snapshot, until)) = self.taking {
@@ -112,7 +113,7 @@ impl Barriers {
         passed
     }
 
-    /// When the first of them loses patience.
+    /// The earliest drain deadline.
     pub(crate) fn next_timer(&self) -> Option<Duration> {
         let draining = self.halting.values().filter_map(|halt| match halt {
             Halt::Draining(until) => Some(*until),

@@ -1,4 +1,4 @@
-//! The state machine: operations, their requests, the map and the links, and what follows from each event.
+//! The client's state machine: its operations, requests, map and links, and the handlers of each event.
 
 mod routing;
 mod snapshots;
@@ -21,42 +21,41 @@ use crate::order::{Access, Order};
 use crate::request::{Requests, State, Unusable, verify};
 use crate::running::{Running, Step};
 
-/// An answer whose data does not match is asked for again this often before the operation fails.
+/// How often a read with a checksum mismatch is retried before the operation fails.
 const MAX_MISMATCHES: u32 = 3;
 
-/// What the driver is to do.
+/// An action for the driver.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Output {
-    /// Hang up if there is a connection, and dial; then go on dialling until told otherwise.
+    /// Close any existing connection and connect; keep reconnecting until told otherwise.
     Connect {
-        /// Whom.
+        /// The OSD to connect to.
         osd: OsdId,
         /// `unix:/path` or `tcp:host:port`, in order of preference.
         addresses: Vec<String>,
     },
-    /// The OSD is gone for good: hang up.
+    /// The OSD has been removed: close its connection.
     Disconnect {
-        /// Whom.
+        /// The removed OSD.
         osd: OsdId,
     },
-    /// Send this on the connection to `to`; if there is none, forget it.
+    /// Send a request on the connection to `to`; drop it if there is none.
     Send {
-        /// Whom to.
+        /// The destination OSD.
         to: OsdId,
-        /// What.
+        /// The request to send.
         request: ClientRequest,
     },
-    /// Everything that was acknowledged so far is in this snapshot, and nothing that comes will be: tell the metadata
-    /// service.
+    /// Report to the metadata service that every write acknowledged so far is in this snapshot, and that no later one will be.
     Drained {
         /// The snapshot.
         snapshot: SnapId,
     },
-    /// An operation has ended: with its bytes if it was a read, otherwise with none.
+    /// An operation has completed. The result has the data of a read, and is empty for a write.
     Done {
-        /// Which.
+        /// The completed operation.
         op: OpId,
-        /// How.
+        /// Its data or its error.
         result: Result<Bytes, IoError>,
     },
 }
@@ -67,11 +66,11 @@ struct LinkState {
     addresses: Vec<String>,
     incarnation: Incarnation,
     up: bool,
-    /// When something came from it last.
+    /// When the last reply from the OSD arrived.
     heard_at: Option<Duration>,
 }
 
-/// A state for whoever asked.
+/// Encodes a block's state for the result of a status operation.
 fn state_byte(state: &BlockState) -> u8 {
     match state {
         BlockState::Absent => ABSENT,
@@ -80,11 +79,11 @@ fn state_byte(state: &BlockState) -> u8 {
     }
 }
 
-/// One volume, one session.
+/// The sans-io state machine of one data session on one volume.
 #[derive(Debug)]
 pub struct Core {
     config: Config,
-    /// What writes carry: the newest snapshot that they are not in.
+    /// The snapshot context of writes: the newest snapshot that does not contain them.
     context: SnapId,
     gate: Option<Gate>,
     barriers: Barriers,
@@ -94,10 +93,10 @@ pub struct Core {
     ops: BTreeMap<OpId, Running>,
     order: Order,
     last_op: u64,
-    /// What came after this operation does without the parents.
+    /// Operations after this one do not read the parents.
     let_go: Option<OpId>,
     held_bytes: u64,
-    /// Pieces whose turn has not come: as many requests are in flight as may be.
+    /// Pieces that wait because the maximum number of requests is in flight.
     queued: VecDeque<(OpId, usize, ClientOp)>,
     requests: Requests,
     outputs: VecDeque<Output>,
@@ -106,10 +105,10 @@ pub struct Core {
 }
 
 impl Core {
-    /// A core without a map: operations are taken and wait for one.
+    /// Creates a core without a map. Operations are accepted, and wait for one.
     ///
     /// # Panics
-    /// When size or object size are not what [`Config`] says they are.
+    /// When the size or the object size violates the constraints in [`Config`].
     #[must_use]
     pub fn new(config: Config, seed: u64) -> Self {
         assert!(config.object_size.is_power_of_two() && config.object_size >= BLOCK_SIZE);
@@ -137,7 +136,7 @@ impl Core {
 
     // ------------------------------------------------------------------------------------------------- getters
 
-    /// Whether another operation may come now.
+    /// Whether the limits allow another operation now.
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.ops.len() < self.config.max_ops && self.held_bytes < self.config.max_bytes
@@ -149,7 +148,7 @@ impl Core {
         self.ops.is_empty()
     }
 
-    /// Bytes of the volume.
+    /// The volume's size in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.size
@@ -163,10 +162,10 @@ impl Core {
 
     // -------------------------------------------------------------------------------------------------- events
 
-    /// An operation comes. It ends with an [`Output::Done`].
+    /// Starts an operation. It completes with an [`Output::Done`].
     ///
     /// # Panics
-    /// When there is no room: ask [`Core::has_room`] first.
+    /// When the limits are reached: check [`Core::has_room`] first.
     pub fn handle_op(&mut self, now: Duration, op: Op, trace: TraceId) -> OpId {
         assert!(self.has_room(), "more operations than may be taken");
         self.last_op += 1;
@@ -194,7 +193,7 @@ impl Core {
         id
     }
 
-    /// A map comes; one older than the one that is known is ignored (I7).
+    /// Applies a cluster map. One that is older than the current map is ignored (I7).
     pub fn handle_map(&mut self, now: Duration, map: Arc<ClusterMap>) {
         if self.fatal.is_some() || self.map.as_ref().is_some_and(|known| map.epoch <= known.epoch) {
             return;
@@ -207,7 +206,7 @@ impl Core {
         let view = self.config.view;
         let fence = map.volumes.get(&self.config.volume).filter(|fence| !fence.purging);
         let valid = match view {
-            // Who only looks at what has content holds nothing.
+            // A session that only reads block status has no attachment.
             SnapId::HEAD if self.config.generation == Generation(0) => fence.is_some(),
             SnapId::HEAD => fence.is_some_and(|fence| fence.generations.contains(&self.config.generation)),
             snapshot => fence.is_some_and(|fence| fence.snapshots.get(&snapshot) == Some(&SnapPhase::Ready)),
@@ -233,7 +232,7 @@ impl Core {
         }
     }
 
-    /// A connection is lost, or could not be made; the driver goes on dialling.
+    /// A connection was lost, or could not be opened; the driver keeps reconnecting.
     pub fn handle_link_down(&mut self, _now: Duration, osd: OsdId) {
         if let Some(link) = self.links.get_mut(&osd) {
             link.up = false;
@@ -250,7 +249,7 @@ impl Core {
         }
     }
 
-    /// An answer comes. What is not awaited, or not any more, is ignored.
+    /// Handles an OSD's reply. A reply that is not awaited is ignored.
     pub fn handle_reply(&mut self, now: Duration, from: OsdId, reply: ClientReply) {
         if let Some(link) = self.links.get_mut(&from) {
             link.heard_at = Some(now);
@@ -276,14 +275,14 @@ impl Core {
         self.size = self.size.max(size);
     }
 
-    /// When [`Core::handle_timeout`] wants to be called.
+    /// When to call [`Core::handle_timeout`] next.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Duration> {
         let gate = self.gate.as_ref().and_then(Gate::next_timer);
         [self.requests.next_timer(), self.barriers.next_timer(), gate].into_iter().flatten().min()
     }
 
-    /// Time has passed.
+    /// Handles the timers that have expired.
     pub fn handle_timeout(&mut self, now: Duration) {
         if self.gated_snapshots().any(|(_, until)| until <= now) {
             self.follow_snapshots(now);
@@ -299,19 +298,19 @@ impl Core {
                 continue;
             };
             if self.links.get(&to).is_some_and(|link| link.heard_at.is_none_or(|heard| heard < at)) {
-                // Nothing at all came since it was sent: the connection may be dead without knowing it.
+                // The OSD has sent nothing since this request: the connection may be silently dead.
                 self.redial(to);
             } else if request.patience.ends() {
                 self.send(now, seq);
             } else {
-                // It is not sent again yet, but a connection that dies is noticed as soon as ever.
+                // It is not resent yet, but the timer keeps its interval, to detect a dead connection just as quickly.
                 let until = now + self.config.timing.resend;
                 self.requests.wait(seq, State::Sent { to, interval, at: now }, Some(until));
             }
         }
     }
 
-    /// The next thing to do.
+    /// The next action for the driver.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -351,7 +350,7 @@ impl Core {
     fn handle_refusal(&mut self, now: Duration, seq: u64, from: OsdId, refusal: Refusal) {
         let request = self.requests.get_mut(seq).expect("looked up before");
         if !matches!(request.state, State::Sent { to, .. } if to == from) {
-            // Of an earlier sending; the present one decides.
+            // It refuses an earlier transmission; only the reply to the latest one counts.
             return;
         }
         request.last_refusal = Some(refusal);
@@ -375,8 +374,7 @@ impl Core {
         }
     }
 
-    /// A piece that was read, if nothing is left to be asked of the parents; otherwise those are asked, as a request of its
-    /// own.
+    /// Returns a piece that was read, unless some of its blocks must come from a parent. Those are fetched with a new request.
     fn look_above(&mut self, now: Duration, seq: u64, read: ReadData) -> Option<ReadData> {
         let request = self.requests.get_mut(seq).expect("looked up before");
         let alone = self.config.parents.is_empty() || self.let_go.is_some_and(|last| request.op > last);
@@ -410,7 +408,7 @@ impl Core {
         None
     }
 
-    /// A request has its final answer.
+    /// Completes a request with its final result.
     fn settle(&mut self, now: Duration, seq: u64, result: Result<Bytes, IoError>) {
         let request = self.requests.remove(seq).expect("looked up before");
         self.end_piece(request.op, request.slot, result);
@@ -448,7 +446,7 @@ impl Core {
         }
     }
 
-    /// Sends what is queued, as far as there is room in flight.
+    /// Sends queued pieces, up to the limit of in-flight requests.
     fn issue(&mut self, now: Duration) {
         while self.requests.len() < self.config.max_requests
             && let Some((id, slot, what)) = self.next_queued()
@@ -463,7 +461,7 @@ impl Core {
         }
     }
 
-    /// The next piece; before a snapshot only what reads.
+    /// The next queued piece; only reads while a snapshot holds writes back.
     fn next_queued(&mut self) -> Option<(OpId, usize, ClientOp)> {
         if !self.barriers.hold() {
             return self.queued.pop_front();
@@ -472,7 +470,7 @@ impl Core {
         self.queued.remove(next)
     }
 
-    /// Nothing works any more. What is in flight has no known outcome, and there is no session left to learn it in.
+    /// Fails the session permanently. The outcome of in-flight requests stays unknown.
     fn fail_session(&mut self, error: IoError) {
         self.fatal = Some(error);
         self.gate = None;

@@ -12,7 +12,7 @@ use cairn_types::{Feature, SnapId};
 
 /// The longest delay. The metadata service gives a snapshot up after 7 s or more, and draining needs some of that.
 const MAX_DELAY: Duration = Duration::from_secs(4);
-/// The longest delay of a halting snapshot while members of release 0.1.0 may run, which give it up after 3 s.
+/// The longest delay in phase `Halting` while members of release 0.1.0 may run, which give the snapshot up after 3 s.
 const MAX_DELAY_BEFORE_UPGRADE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]

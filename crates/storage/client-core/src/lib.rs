@@ -1,17 +1,17 @@
-//! One volume as its holder sees it: reads, writes, zeroes and flushes of any alignment go in, requests to the
-//! primaries of placement groups come out, and each operation ends once, with a result that is certain.
+//! The client side of one volume as a sans-io state machine. It turns reads, writes, zeroes and flushes of any alignment into
+//! requests to PG primaries, and completes each operation once, with a definite result.
 //!
-//! What this room decides: where an operation is cut (objects, whole blocks, sub-block edges by read-modify-write
-//! under the operation's own range), what waits for what, whom a request goes to by the map, and when it is sent
-//! again. A request keeps its id for life, so that however often it is sent it is executed once (I6).
+//! It decides how an operation is split (by object, into whole blocks, with read-modify-write of partial blocks at the
+//! edges), how operations are ordered, which OSD gets a request, and when it is resent. A request never changes its id, so it
+//! is executed once however often it is sent (I6).
 //!
-//! What it never does: no I/O, no clock (`now` is an argument: time since any fixed moment), no randomness but the
-//! seed, no answer that leaves open what happened. An operation waits through failover for as long as it takes;
-//! only fencing or an incompatible OSD ends the session, for good.
+//! It does no I/O, reads no clock (`now` is an argument: the time since any fixed moment), and has no randomness except the
+//! seed. An operation waits through failover for as long as it takes; only fencing or an incompatible OSD ends the session,
+//! permanently.
 //!
-//! Invariants, asserted: no two writes that overlap are in flight at once, and those that wait go in the order in
-//! which they came; a read follows every write to its range that came before it; a flush ends after every write
-//! that came before it; requests in flight and bytes held are bounded.
+//! Asserted invariants: overlapping writes are never in flight together, and run in order of arrival; a read follows every
+//! earlier write to its range; a flush completes after every earlier write; in-flight requests and buffered bytes are
+//! bounded.
 
 #![forbid(unsafe_code)]
 

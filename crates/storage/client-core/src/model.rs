@@ -1,5 +1,5 @@
-//! A model of a cluster that loses, repeats, reorders and refuses, and a run of the core against it: every write is
-//! executed once and in order, every read returns what it may, and in the end everything has ended.
+//! Runs the core against a model cluster that loses, duplicates, reorders and refuses messages. Checks that every write is
+//! executed once and in order, that every read returns an allowed value, and that all operations complete.
 
 mod sectors;
 
@@ -141,7 +141,7 @@ impl Store {
     }
 }
 
-/// What the volume was asked, and when it said it was done.
+/// A submitted operation, and whether it has completed.
 struct Asked {
     op: Op,
     at_step: usize,
@@ -251,7 +251,7 @@ impl World {
         before == byte || during.filter_map(|asked| written(&asked.op, at)).any(|value| value == byte)
     }
 
-    /// One thing happens.
+    /// Performs one random event.
     fn happen(&mut self) {
         self.step += 1;
         match self.below(if self.calm { 6 } else { 14 }) {
@@ -367,7 +367,7 @@ impl World {
         }
     }
 
-    /// The weather clears: everything ends.
+    /// Stops injecting faults, and runs until every operation has completed.
     fn heal(&mut self) {
         self.calm = true;
         self.truth.epoch = self.truth.epoch.next();
@@ -395,7 +395,7 @@ impl World {
     }
 }
 
-/// What an operation makes of a byte, if it touches it.
+/// The value that an operation gives a byte, if it writes it.
 fn written(op: &Op, at: u64) -> Option<u8> {
     let (offset, len) = op.range();
     if !(offset..offset + len).contains(&at) {
@@ -408,7 +408,7 @@ fn written(op: &Op, at: u64) -> Option<u8> {
     }
 }
 
-/// A byte after operations one after the other.
+/// The value of a byte after a sequence of operations.
 fn content<'a>(ops: impl DoubleEndedIterator<Item = &'a Op>, at: u64) -> u8 {
     ops.rev().find_map(|op| written(op, at)).unwrap_or(0)
 }

@@ -1,4 +1,4 @@
-//! What is asked of a volume, under which limits, and how it can fail.
+//! The operations on a volume, their limits and errors, and the configuration of a core.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use cairn_types::{BLOCK_SIZE, Bytes4k, Epoch, Generation, PoolId, SessionId, Sna
 
 use crate::stripe::cover;
 
-/// The most data one operation reads or writes, bytes.
+/// Maximum bytes that one operation reads or writes.
 pub const MAX_DATA: u64 = 32 << 20;
-/// The longest range one operation zeroes, or tells the states of, bytes.
+/// Maximum bytes that one zero or status operation covers.
 pub const MAX_ZERO: u64 = 4 << 30;
 
 /// A block that was never written, or discarded: it reads as zeros.
@@ -20,21 +20,21 @@ pub const ZERO: u8 = 1;
 /// A block with data.
 pub const DATA: u8 = 2;
 
-/// One operation's number within its core, rising from 1 in the order in which operations came.
+/// An operation's id within its core. Ids start at 1 and increase in order of arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
 /// One operation. Offsets and lengths are bytes of the volume, of any alignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Ends with the bytes.
+    /// Returns the data of the range.
     Read {
         /// First byte.
         offset: u64,
         /// At most [`MAX_DATA`].
         len: u64,
     },
-    /// Ends when the bytes are durable on every in-sync replica.
+    /// Completes when the data is durable on every in-sync replica.
     Write {
         /// First byte.
         offset: u64,
@@ -47,10 +47,10 @@ pub enum Op {
         offset: u64,
         /// At most [`MAX_ZERO`].
         len: u64,
-        /// Gives the space back, too.
+        /// Also frees the space.
         unmap: bool,
     },
-    /// Ends with one byte for each block of the range: [`ABSENT`], [`ZERO`] or [`DATA`].
+    /// Returns one byte for each block of the range: [`ABSENT`], [`ZERO`] or [`DATA`].
     Status {
         /// First byte.
         offset: u64,
@@ -58,27 +58,25 @@ pub enum Op {
         len: u64,
         /// Only what was written after this snapshot. 0: everything.
         since: SnapId,
-        /// Of a clone: what it reads from its parents counts, too.
+        /// For a clone: include the blocks that it reads from its parents.
         parents: bool,
     },
-    /// Of a clone: makes what it reads from its parents its own, so that it does without them. Nothing that is read
-    /// changes.
+    /// Copies the blocks that a clone reads from its parents into the clone. Its content does not change.
     CopyUp {
         /// First byte.
         offset: u64,
         /// At most [`MAX_DATA`].
         len: u64,
     },
-    /// Of a clone that has everything of its own, see [`Op::CopyUp`]: what comes later reads its parents no more. Ends when
-    /// everything that came before has ended: then nobody in this session does.
+    /// Stops reading from the parents, once [`Op::CopyUp`] has copied everything. Completes when all earlier operations have
+    /// completed; from then on this session does not read the parents.
     LetGo,
-    /// Ends when every write that came before it has ended. A write that has ended is durable, so this is all
-    /// there is to do.
+    /// Completes when every earlier write has completed. A completed write is durable, so nothing else is needed.
     Flush,
 }
 
 impl Op {
-    /// The bytes it is about, as (offset, length).
+    /// The affected byte range, as (offset, length).
     #[must_use]
     pub fn range(&self) -> (u64, u64) {
         match self {
@@ -114,7 +112,7 @@ impl Op {
         cover(offset, len)
     }
 
-    /// Why it can never succeed on a volume of this size.
+    /// Rejects an operation that can never succeed on a volume of this size.
     pub(crate) fn check(&self, config: &Config, size: u64) -> Result<(), IoError> {
         let (offset, len) = self.range();
         let limit = if matches!(self, Self::Zero { .. } | Self::Status { .. }) { MAX_ZERO } else { MAX_DATA };
@@ -131,7 +129,7 @@ impl Op {
     }
 }
 
-/// What a core is made for.
+/// The session, the volume and the limits of a core.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The data session, fresh for this core.
@@ -140,57 +138,57 @@ pub struct Config {
     pub volume: VolumeId,
     /// The pool that stores it.
     pub pool: PoolId,
-    /// The holding. 0: none, only to ask for states, or to read a snapshot.
+    /// The attachment's generation. 0: no attachment, only for reading block status or a snapshot.
     pub generation: Generation,
-    /// No request leaves under a map older than this: the fence holds from this epoch on.
+    /// No request is sent under an older map: the fence is in effect from this epoch on.
     pub min_epoch: Epoch,
-    /// Bytes of the volume, a multiple of the block size.
+    /// The volume's size in bytes, a multiple of the block size.
     pub size: u64,
-    /// Bytes of its objects, a power of two of at least one block.
+    /// The object size in bytes: a power of two, and at least one block.
     pub object_size: u32,
     /// The newest snapshot when the volume was attached.
     pub snap_context: SnapId,
-    /// What is read: [`SnapId::HEAD`], or one of the volume's snapshots, which is then all that this core is for.
+    /// What is read: [`SnapId::HEAD`], or a snapshot of the volume, in which case the core only reads.
     pub view: SnapId,
-    /// Of a clone: where what it does not know is read, the nearest first.
+    /// The parents of a clone, nearest first. Blocks that the clone lacks are read from them.
     pub parents: Vec<Parent>,
-    /// Writes are refused here already.
+    /// Rejects writes without sending them.
     pub read_only: bool,
-    /// Operations taken at once.
+    /// Maximum concurrent operations.
     pub max_ops: usize,
-    /// Bytes held by operations; one more whole operation is taken below it.
+    /// Maximum bytes buffered by operations. One operation may exceed it.
     pub max_bytes: u64,
-    /// Requests in flight at once.
+    /// Maximum in-flight requests.
     pub max_requests: usize,
-    /// When to lose patience.
+    /// Timeouts and retry delays.
     pub timing: Timing,
 }
 
-/// A snapshot that a clone was made of.
+/// A snapshot from which a clone was created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Parent {
     /// Its volume.
     pub volume: VolumeId,
-    /// The pool that stores that one, in objects of the same size.
+    /// The pool of that volume. The object size is the same as the clone's.
     pub pool: PoolId,
     /// The snapshot.
     pub snapshot: SnapId,
-    /// Bytes that the child has of it; beyond there is nothing.
+    /// Bytes of it that are visible in the clone; the rest counts as absent.
     pub size: u64,
 }
 
-/// How long things may take before they are tried again.
+/// Timeouts and retry delays of a session.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// A request without an answer is sent again after this; where the OSD answers others, after twice as long each time.
+    /// An unanswered request is resent after this time. While the OSD answers other requests, the delay doubles each time.
     pub resend: Duration,
-    /// The pause after the first transient refusal; doubles from one to the next.
+    /// The pause after the first transient refusal. It doubles with each further refusal.
     pub first_pause: Duration,
     /// The longest pause.
     pub longest_pause: Duration,
-    /// For a snapshot, writes are held back so long at most until those before them are done; then it is not taken.
+    /// How long a snapshot holds new writes back while earlier ones complete. After that the snapshot is not taken.
     pub drain: Duration,
-    /// The same where other holders stand still until this one has finished.
+    /// Like `drain`, for a snapshot that also quiesces other sessions until this one has drained.
     pub halt: Duration,
 }
 
@@ -206,32 +204,32 @@ impl Default for Timing {
     }
 }
 
-/// Why an operation failed. None of these comes from weather: they do not go away by trying again.
+/// Why an operation failed. None of these errors is transient: a retry does not help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum IoError {
-    /// It reaches beyond the end.
+    /// The range extends beyond the end of the volume.
     #[error("{offset}+{len} reaches beyond the end of the volume at {size}")]
     OutOfRange {
         /// First byte.
         offset: u64,
-        /// Bytes.
+        /// Length in bytes.
         len: u64,
-        /// Of the volume.
+        /// The volume's size in bytes.
         size: u64,
     },
     /// It is longer than one operation may be.
     #[error("{len} bytes in one operation, at most {limit} are allowed")]
     TooLong {
-        /// Bytes.
+        /// The requested length in bytes.
         len: u64,
-        /// At most.
+        /// The maximum length in bytes.
         limit: u64,
     },
-    /// The volume is held for reading only.
+    /// The volume is attached read-only.
     #[error("the volume is attached read-only")]
     ReadOnly,
-    /// Another holder took the volume over, or it was deleted. Every operation of this session fails from now on.
-    #[error("another holder took the volume over")]
+    /// Another attachment took the volume over, or it was deleted. Every operation of this session fails from now on.
+    #[error("another attachment took the volume over")]
     Fenced,
     /// The snapshot that is read is deleted. Every operation of this session fails from now on.
     #[error("the snapshot does not exist any more")]
@@ -239,15 +237,15 @@ pub enum IoError {
     /// The data cannot be read anywhere with a matching checksum.
     #[error("no copy of the data has a matching checksum")]
     Corrupt,
-    /// The OSD answered what no OSD may answer, or speaks another protocol version.
+    /// The OSD's reply violates the protocol, or the OSD speaks another protocol version.
     #[error("{0}")]
     BadAnswer(BadAnswer),
 }
 
-/// How an answer was wrong.
+/// What is wrong with an OSD's reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadAnswer {
-    /// A refusal that this request cannot earn.
+    /// A refusal that is not valid for this request.
     #[error("an OSD broke the protocol: {0}")]
     Refusal(Refusal),
     /// Data for a write, or none for a read, or of the wrong length.

@@ -1,6 +1,6 @@
-//! What waits for what. A write waits for every earlier write that shares a block with it, a read likewise, and a
-//! flush for every earlier write. A write does not wait for earlier reads: a read that is still under way may return
-//! either. Whoever lets go of a clone's parents waits for everything.
+//! Ordering of operations. A read or write waits for every earlier write that shares a block with it, and a flush for every
+//! earlier write. A write does not wait for earlier reads: a read in flight may return the old or the new data. Releasing a
+//! clone's parents waits for all earlier operations.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub(crate) enum Access {
     Write(Bytes4k),
     /// Waits for all earlier writes.
     Barrier,
-    /// Waits for all that came earlier.
+    /// Waits for all earlier operations.
     Last,
 }
 
@@ -37,14 +37,14 @@ struct Entry {
     waited_for_by: Vec<OpId>,
 }
 
-/// The operations that have come and not ended.
+/// The pending operations and their dependencies.
 #[derive(Debug, Default)]
 pub(crate) struct Order {
     entries: BTreeMap<OpId, Entry>,
 }
 
 impl Order {
-    /// Adds an operation behind all others. True: it waits for none of them.
+    /// Appends an operation. Returns `true` if it can start at once.
     pub(crate) fn enter(&mut self, id: OpId, access: Access) -> bool {
         let mut waits_for = 0;
         for earlier in self.entries.values_mut() {
@@ -58,7 +58,7 @@ impl Order {
         waits_for == 0
     }
 
-    /// Takes an operation out that has ended; returns those that wait for nothing any more, in order.
+    /// Removes a completed operation, and returns those that can start now, in order.
     pub(crate) fn leave(&mut self, id: OpId) -> Vec<OpId> {
         let entry = self.entries.remove(&id).expect("only what entered leaves");
         assert_eq!(entry.waits_for, 0, "{id:?} ended before what it waits for");
@@ -73,7 +73,7 @@ impl Order {
         free
     }
 
-    /// Nothing is left.
+    /// Removes all operations.
     pub(crate) fn clear(&mut self) {
         self.entries.clear();
     }

@@ -1,10 +1,10 @@
-//! The planted bugs of the client core, which the simulation must find. How that works: `cairn_types::planted_bugs`.
+//! Injected bugs of the client core, which the simulation must find. See `cairn_types::planted_bugs` for the mechanism.
 
 cairn_types::planted_bugs! {
-    /// A request says that everything before it was answered, whether it was or not.
+    /// A request acknowledges all earlier replies, even those that have not arrived.
     AckedTooFar, "acked-too-far";
-    /// A snapshot is said to hold what was acknowledged while writes before it are still on their way.
+    /// The session reports that it has drained for a snapshot while earlier writes are still in flight.
     NoDrain, "no-drain";
-    /// One of several holders goes on as soon as it has stopped, whatever the others do.
+    /// One of several writers resumes as soon as it has drained, without waiting for the others.
     ResumeEarly, "resume-early";
 }

@@ -1,4 +1,4 @@
-//! Requests in flight: each has one id for life, one place it was last sent to, and at most one timer.
+//! In-flight requests. Each has a permanent id, the destination of its last transmission, and at most one timer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use cairn_types::{BLOCK_SIZE, ConfVersion, Epoch, OsdId, TraceId, block_checksum
 
 use crate::OpId;
 
-/// However often a request was sent, it is sent again after so many intervals.
+/// Upper bound of the resend backoff, in resend intervals.
 const LONGEST_PATIENCE: u32 = 8;
 
 /// What a request is waiting for.
@@ -26,20 +26,20 @@ pub(crate) enum State {
     Sent {
         /// The primary.
         to: OsdId,
-        /// Its interval: in a later one it knows nothing of this request.
+        /// The PG's interval. In a later interval the primary does not know this request.
         interval: ConfVersion,
-        /// When, or when it was last seen that the OSD lives.
+        /// When it was sent, or when the OSD was last seen to be alive.
         at: Duration,
     },
 }
 
-/// How long an answer is waited for from an OSD that lives: twice as long each time. Whoever is slow would else get the same
-/// requests faster than it answers them.
+/// Exponential backoff for resending to an OSD that is alive. Without it a slow OSD would receive the same requests faster
+/// than it answers them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Patience {
-    /// Intervals from one sending to the next.
+    /// Intervals between two transmissions.
     whole: u32,
-    /// What is left of them.
+    /// Intervals until the next transmission.
     left: u32,
 }
 
@@ -50,7 +50,7 @@ impl Default for Patience {
 }
 
 impl Patience {
-    /// An interval has passed without an answer. `true`: it was the last one, and longer ones begin.
+    /// Counts an interval without a reply. Returns `true` if it is time to resend, and then lengthens the backoff.
     pub(crate) fn ends(&mut self) -> bool {
         self.left -= 1;
         if self.left > 0 {
@@ -66,12 +66,13 @@ impl Patience {
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) op: OpId,
-    /// Which piece of it.
+    /// The piece's index within the operation.
     pub(crate) slot: usize,
     pub(crate) trace: TraceId,
     pub(crate) what: ClientOp,
-    /// How many generations up it asks; what those below it said of the whole piece, and where that begins.
+    /// How far up the chain of parents the request reads.
     pub(crate) level: usize,
+    /// What the lower levels returned for the whole piece, and the piece's offset.
     pub(crate) below: Option<(ReadData, u32)>,
     pub(crate) state: State,
     /// Transient refusals in a row.
@@ -94,7 +95,7 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    /// Takes a request in and gives it its number.
+    /// Adds a request, and returns its sequence number.
     pub(crate) fn add(&mut self, op: OpId, slot: usize, trace: TraceId, what: ClientOp) -> u64 {
         self.last_seq += 1;
         let request = Request {
@@ -116,7 +117,7 @@ impl Requests {
         self.last_seq
     }
 
-    /// Takes a request out: it has its answer, and is never sent again.
+    /// Removes an answered request, which is never sent again.
     pub(crate) fn remove(&mut self, seq: u64) -> Option<Request> {
         self.wait(seq, State::Unrouted, None);
         self.table.remove(&seq)
@@ -130,7 +131,7 @@ impl Requests {
         self.table.values().next()
     }
 
-    /// Whether no write is under way.
+    /// Whether no write is in flight.
     pub(crate) fn is_drained(&self) -> bool {
         self.table.values().all(|request| !request.what.is_write())
     }
@@ -144,7 +145,7 @@ impl Requests {
         self.timers.clear();
     }
 
-    /// The sequences of those that wait in a way that `pick` accepts.
+    /// The sequence numbers of the requests whose state satisfies `pick`.
     pub(crate) fn matching(&self, pick: impl Fn(&State) -> bool) -> Vec<u64> {
         self.table.iter().filter(|(_, request)| pick(&request.state)).map(|(seq, _)| *seq).collect()
     }
@@ -162,12 +163,12 @@ impl Requests {
         }
     }
 
-    /// When the next of them loses patience.
+    /// The earliest deadline of any request.
     pub(crate) fn next_timer(&self) -> Option<Duration> {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// One whose time has come.
+    /// A request whose deadline has passed.
     pub(crate) fn due(&self, now: Duration) -> Option<u64> {
         self.timers.first().filter(|(at, _)| *at <= now).map(|(_, seq)| *seq)
     }
@@ -177,12 +178,12 @@ impl Requests {
         self.table.keys().next().map_or(self.last_seq, |first| first - 1)
     }
 
-    /// Whom the requests belong to, once for each.
+    /// The operation of each request.
     pub(crate) fn owners(&self) -> impl Iterator<Item = OpId> + '_ {
         self.table.values().map(|request| request.op)
     }
 
-    /// The timers are those of the requests.
+    /// Asserts that the timers match the requests.
     pub(crate) fn check(&self) {
         let own: BTreeSet<_> = self.table.iter().filter_map(|(seq, r)| r.timer.map(|at| (at, *seq))).collect();
         assert_eq!(own, self.timers, "a timer without its request, or the reverse");

@@ -1,8 +1,8 @@
-//! One operation on its way: which pieces it needs next, and what they add up to.
+//! The progress of one operation: which pieces it needs next, and how their results are combined.
 //!
-//! An operation runs in one or two passes. A write that covers only a part of a block first reads the blocks at its
-//! edges, and then writes whole blocks; nobody can come between, because the operation holds its range. So does a
-//! copy-up, which asks first what the clone has of its own, then reads, and writes what is only its parents'.
+//! An operation runs in passes. A write that covers only a part of a block first reads the blocks at its edges, and then
+//! writes whole blocks; no other write can intervene, because the operation holds its range. A copy-up holds its range too:
+//! it finds which blocks the clone has, then reads, and then writes the blocks that came from the parents.
 
 use bytes::{Bytes, BytesMut};
 use cairn_types::io::ClientOp;
@@ -14,7 +14,7 @@ use crate::stripe::{Piece, cover, cut, edges};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pass {
     Waiting,
-    /// What the clone has of its own.
+    /// Finds which blocks the clone has itself.
     Own,
     Edges,
     Main,
@@ -23,13 +23,13 @@ enum Pass {
 /// What an operation needs next.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// These, in any order.
+    /// Requests to send, in any order.
     Pieces(Vec<ClientOp>),
-    /// Nothing: it has ended.
+    /// The operation has completed.
     End(Result<Bytes, IoError>),
 }
 
-/// An operation that has come and not ended.
+/// A pending operation.
 #[derive(Debug)]
 pub(crate) struct Running {
     op: Op,
@@ -39,7 +39,7 @@ pub(crate) struct Running {
     left: usize,
     /// What the pieces of this pass read.
     parts: Vec<Bytes>,
-    /// A byte for each block: what the clone has of its own.
+    /// One status byte per block, for the clone without its parents.
     own: Vec<Bytes>,
     failed: Option<IoError>,
 }
@@ -57,17 +57,17 @@ impl Running {
         self.trace
     }
 
-    /// Whether what its pieces read now is the parents' where the clone knows nothing.
+    /// Whether the current pass reads the parents for blocks that the clone lacks.
     pub(crate) fn looks_above(&self) -> bool {
         !matches!((&self.op, self.pass), (Op::Status { parents: false, .. }, _) | (Op::CopyUp { .. }, Pass::Own))
     }
 
-    /// Its first failure: what has not been sent need not be.
+    /// Its first failure. Pieces that were not sent yet can then be skipped.
     pub(crate) fn failed(&self) -> Option<IoError> {
         self.failed
     }
 
-    /// Nothing holds it up any more.
+    /// Starts the operation, once it waits for no earlier one.
     pub(crate) fn begin(&mut self, config: &Config) -> Step {
         assert_eq!(self.pass, Pass::Waiting, "an operation begins once");
         let (offset, len) = self.op.range();
@@ -83,7 +83,7 @@ impl Running {
         self.pieces(partial.into_iter().flat_map(|edge| reads(edge, config)).collect())
     }
 
-    /// One piece has its final answer.
+    /// Records the final result of one piece.
     pub(crate) fn end_piece(&mut self, slot: usize, result: Result<Bytes, IoError>, config: &Config) -> Option<Step> {
         self.left -= 1;
         match result {
@@ -98,7 +98,7 @@ impl Running {
             (None, Pass::Own) => {
                 self.own = std::mem::take(&mut self.parts);
                 self.pass = Pass::Edges;
-                // What is all its own is not read.
+                // Pieces that the clone has completely are not read.
                 let wanted = self.own.iter().any(|part| part.contains(&ABSENT));
                 let pieces = if wanted { reads(self.op.blocks(), config) } else { Vec::new() };
                 self.pieces(pieces)
@@ -129,7 +129,7 @@ impl Running {
         self.pieces(pieces)
     }
 
-    /// What a read has read: the bytes asked for, out of the blocks.
+    /// Extracts the requested bytes from the blocks that were read.
     fn assemble(&mut self) -> Bytes {
         let (skip, len) = match self.op {
             Op::Read { offset, len } => ((offset % u64::from(BLOCK_SIZE)) as usize, len as usize),
@@ -163,7 +163,7 @@ fn states(range: Bytes4k, since: SnapId, config: &Config) -> Vec<ClientOp> {
     cut(range, config.object_size).map(status).collect()
 }
 
-/// What was read of blocks that the clone did not have, as writes; zeros need not be had.
+/// Writes for the blocks that were read from the parents. Blocks of zeros are skipped.
 fn copies(range: Bytes4k, own: &[Bytes], read: &[Bytes], config: &Config) -> Vec<ClientOp> {
     let block = BLOCK_SIZE as usize;
     let mut pieces = Vec::new();
@@ -215,8 +215,8 @@ fn zeroes(offset: u64, len: u64, unmap: bool, edges: &[Bytes], config: &Config) 
         pieces.extend(edge(start, end));
         middle = Bytes4k::new(middle.offset(), start - middle.offset()).expect("whole blocks");
     }
-    // What a clone discards must not let its parent be seen again. One that has let go of them may still have them where its
-    // next holder looks: whether they were released is not known here.
+    // A discard in a clone must not expose the parent's data again. That holds even after this session stopped reading the
+    // parents: the next attachment may still have them, since it is not known here whether they were released.
     let unmap = unmap && config.parents.is_empty();
     let zero = |p: Piece| ClientOp::Zero { object: object(&p, config), offset: p.offset, len: p.len, unmap };
     pieces.extend(cut(middle, config.object_size).map(zero));

@@ -1,4 +1,4 @@
-//! Short stories of one core, told event by event.
+//! Scenario tests of one core, event by event.
 
 mod clones;
 mod gate;
@@ -22,7 +22,7 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// A core with a clock, and everything it said so far that was not looked at.
+/// A core with a clock, and the outputs that the test has not consumed yet.
 struct Story {
     core: Core,
     now: Duration,

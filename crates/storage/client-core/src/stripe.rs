@@ -1,4 +1,4 @@
-//! Where a range of a volume lies: whole blocks, cut at object boundaries.
+//! Maps a byte range of a volume to whole blocks, split at object boundaries.
 
 use cairn_types::{BLOCK_SIZE, Bytes4k, MAX_PAYLOAD};
 
@@ -11,7 +11,7 @@ pub(crate) struct Piece {
     pub(crate) index: u64,
     /// Bytes from the object's start.
     pub(crate) offset: u32,
-    /// Bytes.
+    /// Length in bytes.
     pub(crate) len: u32,
     /// Bytes from the start of the range that was cut.
     pub(crate) at: u64,

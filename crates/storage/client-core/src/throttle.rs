@@ -1,9 +1,8 @@
-//! How often, and how much, a holder may read and write: a volume's limits, kept by whoever holds it.
+//! Enforces a volume's IOPS and bandwidth limits in the client.
 //!
-//! Each limit is a bucket that fills with time and from which an operation takes what it costs. An operation is let in
-//! when no bucket is overdrawn, and may then overdraw one: so nothing has to be known of an operation before it comes,
-//! a large one is never stuck, and what comes after it pays. Over any time the sum is at most what the limit gives, and
-//! what was saved up, and one operation.
+//! Each limit is a token bucket. An operation is admitted when no bucket is overdrawn, and may then overdraw one. So its cost
+//! need not be known in advance, a large operation is never stuck, and later operations pay for it. Over any period the total
+//! is at most the limit, plus the saved burst, plus one operation.
 //!
 //! No clock: `now` is an argument, as everywhere in this crate.
 
@@ -13,16 +12,16 @@ use cairn_types::volume::VolumeLimits;
 
 use crate::op::Op;
 
-/// What a bucket holds beside the burst that was asked for. Timers ring late, by a millisecond and more; without this
-/// each would cost a share of the limit.
+/// Capacity of a bucket in addition to the configured burst. Timers fire late, by a millisecond or more; without this each
+/// delay would lower the achieved rate.
 const SLACK: Duration = Duration::from_millis(100);
 
-/// One limit, in units a second.
+/// One limit, in units per second.
 #[derive(Clone, Copy, Debug)]
 struct Bucket {
     /// 0: no limit.
     rate: u64,
-    /// When the bucket is no longer overdrawn. In the past: so long has been saved up.
+    /// When the bucket is no longer overdrawn. If that is in the past, the time since then is saved up.
     paid_at: Duration,
 }
 
@@ -38,8 +37,7 @@ impl Bucket {
         }
     }
 
-    /// What is overdrawn stays so many units, and is paid off at the new rate. What was saved up under another limit, or
-    /// under none, counts no more.
+    /// Changes the rate. A debt keeps its number of units, and is paid off at the new rate. Savings are discarded.
     fn set_rate(&mut self, now: Duration, rate: u64) {
         if rate == self.rate {
             return;
@@ -61,7 +59,7 @@ fn lasting(units: u64, rate: u64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-/// The limits of one holding.
+/// The rate limiter of one attachment.
 #[derive(Debug)]
 pub struct Throttle {
     operations: Bucket,
@@ -76,33 +74,33 @@ impl Default for Throttle {
 }
 
 impl Throttle {
-    /// One that lets everything in.
+    /// A throttle without limits.
     #[must_use]
     pub fn new() -> Self {
         Self { operations: Bucket::full(), bytes: Bucket::full(), burst: Duration::ZERO }
     }
 
-    /// These are the limits from now on.
+    /// Applies new limits from `now` on.
     pub fn set_limits(&mut self, now: Duration, limits: VolumeLimits) {
         self.burst = Duration::from_secs(limits.burst_s.into());
         self.operations.set_rate(now, limits.iops);
         self.bytes.set_rate(now, limits.bandwidth);
     }
 
-    /// When an operation may come: at once, where this is not later than now.
+    /// The earliest time at which an operation is admitted. It may be in the past.
     #[must_use]
     pub fn opens_at(&self) -> Duration {
         self.operations.paid_at.max(self.bytes.paid_at)
     }
 
-    /// Whether an operation may come now.
+    /// Whether an operation is admitted now.
     #[must_use]
     pub fn is_open(&self, now: Duration) -> bool {
         self.opens_at() <= now
     }
 
-    /// An operation has come. Reads and writes cost one and their bytes; zeroing costs one, because no data is moved for
-    /// it; a flush costs nothing, because it stores nothing.
+    /// Charges an admitted operation. A read or write costs one operation and its bytes; zeroing costs one operation, because
+    /// it moves no data; a flush costs nothing, because it stores nothing.
     pub fn count(&mut self, now: Duration, op: &Op) {
         let (operations, bytes) = match op {
             Op::Flush | Op::LetGo | Op::Status { .. } => return,
@@ -135,7 +133,7 @@ mod tests {
         Op::Read { offset: 0, len }
     }
 
-    /// How many of these are let in from `from` on for so long, by a driver that looks every `tick` only.
+    /// How many operations are admitted in the given period, by a driver that polls only every `tick`.
     fn admitted(throttle: &mut Throttle, op: &Op, from: Duration, lasting: Duration, tick: Duration) -> u64 {
         let (mut now, mut count) = (from, 0);
         while now < from + lasting {

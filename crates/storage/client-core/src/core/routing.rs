@@ -1,4 +1,4 @@
-//! Whom a request goes to by the map, over which connection, and when it goes again.
+//! Routes requests to OSDs by the map, manages the connections, and decides when to resend.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ impl Core {
         self.send(now, seq);
     }
 
-    /// The same for one that was sent there already, and whose patience has grown.
+    /// Like `route`, but keeps the request's resend backoff.
     pub(super) fn send(&mut self, now: Duration, seq: u64) {
         let Some(request) = self.requests.get_mut(seq) else { return };
         let (trace, what) = (request.trace, request.what.clone());
@@ -88,7 +88,7 @@ impl Core {
         }
     }
 
-    /// After a transient refusal: again after a while, with some spread between clients.
+    /// Retries after a transient refusal, with backoff and jitter.
     pub(super) fn pause(&mut self, now: Duration, seq: u64) {
         let Some(request) = self.requests.get_mut(seq) else { return };
         let timing = &self.config.timing;
@@ -115,7 +115,7 @@ impl Core {
         false
     }
 
-    /// Follows the map: OSDs that moved or began a new life are dialled afresh, those that are gone are let go.
+    /// Applies the map to the links: reconnects to OSDs that moved or restarted, and disconnects from removed ones.
     pub(super) fn update_links(&mut self) {
         let map = self.map.clone().expect("it was just set");
         let known: Vec<OsdId> = self.links.keys().copied().collect();
@@ -143,7 +143,7 @@ impl Core {
         self.await_link(osd);
     }
 
-    /// What was sent over this connection waits for the next.
+    /// Makes the requests that were sent on this connection wait for the next one.
     pub(super) fn await_link(&mut self, osd: OsdId) {
         for seq in self.requests.matching(|state| matches!(state, State::Sent { to, .. } if *to == osd)) {
             self.requests.wait(seq, State::AwaitLink(osd), None);

@@ -36,7 +36,7 @@ impl Core {
         self.barriers.oldest_open().or_else(|| self.gated_snapshots().next().map(|(id, _)| id))
     }
 
-    /// What the map says of snapshots may hold writes back, or let them go on above a snapshot that is complete.
+    /// Applies the map's snapshots, which may hold writes back, or resume them after a completed snapshot.
     pub(super) fn follow_snapshots(&mut self, now: Duration) {
         let Some(map) = self.map.as_ref().filter(|_| self.config.view == SnapId::HEAD && self.fatal.is_none()) else {
             return;
@@ -44,14 +44,14 @@ impl Core {
         let fence = map.volumes.get(&self.config.volume);
         let through = self.gate.as_mut().map_or(SnapId::HEAD, |gate| gate.follow(now, map, fence));
         self.barriers.follow(now, fence, through, self.context, &self.config.timing);
-        // One of several holders hears from here that all have stopped. It has nothing under way itself.
+        // One of several writers learns here that all have quiesced. It has no write in flight itself.
         let complete = fence.map_or(SnapId(0), VolumeFence::oldest_context);
         self.context = self.context.max(complete);
         self.pass_barriers(now);
         self.issue(now);
     }
 
-    /// Nothing is on its way: what comes from now on is not in the snapshots that are being taken.
+    /// Once no write is in flight, switches the context, so that later writes are not in the snapshots being taken.
     pub(super) fn pass_barriers(&mut self, now: Duration) {
         let passed = self.barriers.pass(now, self.requests.is_drained() || planted(Bug::NoDrain));
         self.context = passed.context.unwrap_or_default().max(self.context);

@@ -1,4 +1,4 @@
-//! Clones: where what they do not know is read, what they have of their own, and how they come to do without parents.
+//! Clones: reads from parents, block status, copy-up and releasing the parents.
 
 use super::*;
 use crate::{ABSENT, DATA, ZERO};
@@ -108,7 +108,7 @@ fn a_copy_up_writes_what_only_the_parents_have_and_nobody_comes_between() {
     let Some(Output::Send { to, request: last }) = outputs.iter().find(|one| matches!(one, Output::Send { .. })) else {
         panic!("nothing follows: {outputs:?}")
     };
-    assert!(matches!(&last.op, ClientOp::Write { data, .. } if data[0] == 9), "whoever came later comes later");
+    assert!(matches!(&last.op, ClientOp::Write { data, .. } if data[0] == 9), "the later write is sent later");
     story.reply(*to, last, DONE);
     assert_eq!(story.done(), vec![(late, Ok(Bytes::new()))]);
 }
@@ -148,7 +148,7 @@ fn a_clone_that_let_go_asks_no_parent_and_waits_for_whoever_still_does() {
     assert_eq!(above.op.object().volume, VolumeId(7));
     story.reply(osd, &above, data(6, 1));
     assert_eq!(story.done(), vec![(early, Ok(Bytes::from(vec![6; 4096]))), (let_go, Ok(Bytes::new()))]);
-    // The next holder may have the parents again.
+    // The next attachment may have the parents again.
     story.op(Op::Zero { offset: 0, len: 4096, unmap: true });
     let (_, zero) = story.one_sent();
     assert!(matches!(zero.op, ClientOp::Zero { unmap: false, .. }), "{zero:?}");

@@ -1,8 +1,8 @@
-//! An OSD that lives and is slow: how often it is sent the same.
+//! Resend backoff for an OSD that is alive but slow.
 
 use super::*;
 
-/// The OSD answers something else.
+/// The OSD answers another request, which shows that it is alive.
 fn sign_of_life(story: &mut Story, osd: OsdId, request: &ClientRequest) {
     let mut other = request.clone();
     other.id.session = SessionId(1);
@@ -21,7 +21,7 @@ fn who_is_slow_is_sent_the_same_less_and_less_often() {
         sign_of_life(&mut story, to, &request);
     }
     assert_eq!(again, [5, 15, 35, 75, 115].map(|second| (second, to, request.id)));
-    // Whoever knows nothing of it gets it at once, and again as soon as the first time.
+    // A primary that does not know the request gets it at once, and the backoff starts over.
     story.map(moved(3, to.0));
     assert_eq!(story.one_sent().1.id, request.id);
     sign_of_life(&mut story, to, &request);
@@ -41,7 +41,7 @@ fn a_connection_that_dies_is_noticed_however_often_was_sent_over_it() {
         story.sent();
         sign_of_life(&mut story, to, &request);
     }
-    // Sent at 35 s for the last time, and patient until 75 s.
+    // Last sent at 35 s, and not due again until 75 s.
     story.wait(ms(40_000));
     assert_eq!(story.outputs(), []);
     story.wait(ms(45_000));
