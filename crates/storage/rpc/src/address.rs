@@ -19,7 +19,7 @@ pub enum Address {
     },
 }
 
-/// Text that is no address.
+/// A string that is not a valid address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not an address; write unix:/path or tcp:host:port")]
 pub struct AddressError(String);

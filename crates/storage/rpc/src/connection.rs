@@ -13,21 +13,21 @@ use uuid::Uuid;
 use crate::mismatch::Mismatch;
 use crate::outbox::{Outbox, QueueError};
 
-/// Payload of which at least this much is missing is received straight into its place.
+/// If at least this many bytes of a payload are missing, they are received directly into its buffer.
 const DIRECT_MIN: usize = 16 << 10;
-/// The most received by one system call.
+/// Maximum bytes received by one system call.
 const RECEIVE_MAX: usize = 1 << 20;
 
-/// Bounds of one connection.
+/// Limits of one connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Bytes that may wait to be sent; one more whole message is taken below it.
+    /// Maximum bytes queued for sending. One message may exceed it.
     pub queue_bytes: usize,
-    /// Bytes received in one turn before others get theirs.
+    /// Maximum bytes received in one loop iteration, so that other connections are served too.
     pub turn_bytes: usize,
     /// Bytes received ahead of decoding.
     pub staging_bytes: usize,
-    /// Who compares data with its checksums.
+    /// Where payload checksums are verified.
     pub payload_check: PayloadCheck,
 }
 
@@ -42,16 +42,16 @@ impl Default for Limits {
     }
 }
 
-/// What the accepting side says of itself.
+/// The identity that the accepting OSD sends in the handshake.
 #[derive(Clone, Copy, Debug)]
 pub struct Local {
-    /// Its cluster.
+    /// The cluster's id.
     pub cluster: Uuid,
-    /// Its number.
+    /// The OSD's id.
     pub osd: OsdId,
-    /// Its life.
+    /// The OSD's current incarnation.
     pub incarnation: Incarnation,
-    /// Its shards.
+    /// Its number of shards.
     pub shards: u16,
     /// The map epoch it knows.
     pub epoch: Epoch,
@@ -60,11 +60,10 @@ pub struct Local {
 }
 
 impl Local {
-    /// Whether this hello can be answered, and how. Whether the dialler's incarnation still lives is for the
-    /// caller to know.
+    /// Validates a hello, and builds the welcome. The caller checks whether the dialler's incarnation is current.
     ///
     /// # Errors
-    /// The reason to hang up.
+    /// The reason to close the connection.
     pub fn answer(&self, hello: &Hello) -> Result<Welcome, CloseReason> {
         // Identity first: a dialler gives up on a mismatch, so only the OSD that it meant may report one.
         if hello.cluster != self.cluster {
@@ -91,10 +90,10 @@ impl Local {
     }
 }
 
-/// What came in.
+/// An event received on a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// Accepting side: who dialled. The welcome is queued; [`Connection::close`] takes it back.
+    /// Accepting side: the peer's hello. The welcome is queued; [`Connection::close`] withdraws it.
     Hello(Hello),
     /// Dialling side: the connection is open.
     Welcome(Welcome),
@@ -113,31 +112,31 @@ impl Event {
     }
 }
 
-/// Whether a turn of reading emptied the stream.
+/// Whether a read call emptied the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reading {
     /// Yes: wait for readiness.
     Drained,
-    /// No: the turn's share is used up; call again without waiting for readiness.
+    /// No: the byte budget is used up; call again without waiting for readiness.
     More,
 }
 
-/// Why a connection is over.
+/// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectionError {
     /// The stream ended.
     #[error("the connection was closed")]
     Ended,
-    /// The other side said why.
+    /// The peer closed it, with a reason.
     #[error("the connection was closed: {0}")]
     ClosedByPeer(CloseReason),
-    /// This side hung up.
-    #[error("hung up: {0}")]
+    /// This side closed it.
+    #[error("this side closed the connection: {0}")]
     HungUp(CloseReason),
     /// The two builds cannot talk to each other.
     #[error("{0}")]
     Incompatible(Mismatch),
-    /// What came is no valid frame.
+    /// The received bytes are not a valid frame.
     #[error("bad bytes on the connection: {0}")]
     Wire(#[from] WireError),
     /// The stream failed.
@@ -191,7 +190,7 @@ impl Connection {
         }
     }
 
-    /// Whether the handshake is done and nobody hung up.
+    /// Whether the handshake is done and neither side has closed the connection.
     #[must_use]
     pub fn is_open(&self) -> bool {
         matches!(self.state, State::Open { .. })
@@ -207,7 +206,7 @@ impl Connection {
         self.outbox.push(version, self.shard, message)
     }
 
-    /// Changes [`Limits::payload_check`], once it is known who speaks.
+    /// Changes [`Limits::payload_check`], once the kind of peer is known.
     pub fn set_payload_check(&mut self, check: PayloadCheck) {
         self.decoder.set_payload_check(check);
     }
@@ -224,8 +223,8 @@ impl Connection {
         !self.outbox.is_empty()
     }
 
-    /// Hangs up: what waits is dropped, and the reason is queued as the last frame. Write it, then drop the
-    /// connection.
+    /// Closes the connection: queued messages are dropped, and the reason is queued as the last frame. Write it, then drop
+    /// the connection.
     pub fn close(&mut self, reason: CloseReason) {
         self.outbox.clear();
         self.outbox.push_frame(encode_close(reason));
@@ -240,7 +239,7 @@ impl Connection {
         Ok(self.outbox.write(to)?)
     }
 
-    /// Reads what is there and appends what it means to `events`, of which those before an error count.
+    /// Reads the available input and appends its events to `events`. Events before an error are valid.
     ///
     /// # Errors
     /// When the connection is over.

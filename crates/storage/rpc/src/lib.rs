@@ -1,11 +1,10 @@
-//! Framed data-path connections: handshake, batching, bounded queues, and for clients dialling with a deadline and
-//! again after a failure.
+//! Framed data-path connections: handshake, batching, bounded queues and, for clients, connect timeouts and reconnection.
 //!
 //! Two layers. [`Connection`] is a state machine over anything that reads and writes without blocking: an OSD's
 //! loop drives it from readiness events. [`Link`] drives one from a tokio task and keeps dialling; it is polled by
 //! its owner and spawns nothing, so that no operation passes from task to task.
 //!
-//! This room knows frames, not what they mean: it never retries an operation and never looks at the map.
+//! This crate handles frames, not their meaning: it never retries an operation and never reads the cluster map.
 
 #![forbid(unsafe_code)]
 

@@ -1,8 +1,8 @@
-//! The dialling side under tokio: a connection that comes back.
+//! The dialling side under tokio: a connection that reconnects automatically.
 //!
-//! A [`Link`] is polled by the task that owns it. It dials, reports that it is up, delivers what comes, reports that
-//! it is down, and dials again after a pause that doubles from failure to failure. What was queued on a connection
-//! that failed is lost; whoever queued it decides what to send again.
+//! A [`Link`] is polled by the task that owns it. It dials, reports that it is up, delivers messages, reports that it is
+//! down, and dials again with exponential backoff. Messages queued on a failed connection are lost; the owner decides what to
+//! resend.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -32,7 +32,7 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// The pause after so many failures in a row, of which at least one.
+    /// The pause after `failures` consecutive failures, which must be at least one.
     #[must_use]
     pub fn pause(&self, failures: u32) -> Duration {
         let doubled = self.first.saturating_mul(1 << failures.saturating_sub(1).min(16));
@@ -40,18 +40,18 @@ impl Backoff {
     }
 }
 
-/// Whom to dial, and how.
+/// The addresses and settings of a link.
 #[derive(Clone, Debug)]
 pub struct LinkConfig {
     /// Tried in this order.
     pub addresses: Vec<Address>,
-    /// Who dials.
+    /// The handshake message that identifies this side.
     pub hello: Hello,
-    /// The time one address has for connecting and the handshake.
+    /// Timeout for connecting and the handshake, per address.
     pub deadline: Duration,
     /// Pauses between attempts.
     pub backoff: Backoff,
-    /// Bounds of the connection.
+    /// Limits of the connection.
     pub limits: Limits,
 }
 
@@ -60,9 +60,9 @@ pub struct LinkConfig {
 pub enum LinkEvent {
     /// A connection is open: messages can be sent.
     Up(Welcome),
-    /// An operation came.
+    /// A message arrived.
     Message(Message),
-    /// No connection any more, or none could be made. Dialling goes on.
+    /// The connection was lost, or could not be opened. The link keeps dialling.
     Down(LinkError),
 }
 
@@ -75,21 +75,21 @@ pub enum LinkError {
     /// Nothing listens there, or it cannot be reached.
     #[error("cannot connect to {address}: {source}")]
     Connect {
-        /// Where.
+        /// The address that was dialled.
         address: Address,
-        /// What the system says.
+        /// The OS error.
         source: std::io::Error,
     },
     /// The deadline passed before the handshake was done.
     #[error("no answer from {address} within {} ms", deadline.as_millis())]
     Deadline {
-        /// Who was silent.
+        /// The address that did not answer.
         address: Address,
-        /// How long.
+        /// The timeout that expired.
         deadline: Duration,
     },
     /// The owner asked for a fresh connection.
-    #[error("hung up, to dial again")]
+    #[error("closed the connection to reconnect")]
     Reset,
     /// There is no address to dial.
     #[error("no address is known")]
@@ -112,18 +112,18 @@ impl LinkError {
 pub struct Dialled {
     /// The socket.
     pub stream: Stream,
-    /// Open.
+    /// The open connection.
     pub connection: Connection,
-    /// What the other side said of itself.
+    /// The peer's handshake reply.
     pub welcome: Welcome,
-    /// What came right behind the welcome.
+    /// Messages that arrived together with the welcome.
     pub early: Vec<Message>,
 }
 
 /// Connects and shakes hands within a deadline.
 ///
 /// # Errors
-/// Why not.
+/// When connecting or the handshake fails or times out.
 pub async fn dial(address: &Address, hello: Hello, limits: Limits, deadline: Duration) -> Result<Dialled, LinkError> {
     let attempt = async {
         let connected = Stream::connect(address).await;
@@ -148,7 +148,7 @@ fn poll_welcome(
         return Poll::Ready(Ok((welcome, events.filter_map(Event::into_message).collect())));
     }
     if read.is_err() {
-        // Tells the other side why, if it still listens; that it does not is no news.
+        // Sends the reason to the peer. A failure is expected if the peer has gone.
         let _ = connection.on_writable(&mut stream.polled(cx));
     }
     read?;
@@ -164,7 +164,7 @@ enum State {
     Open { stream: Stream, connection: Box<Connection> },
 }
 
-/// A connection that comes back. Poll it with [`Link::poll_event`] from one task.
+/// A connection that reconnects automatically. Poll it with [`Link::poll_event`] from one task.
 pub struct Link {
     config: LinkConfig,
     state: State,
@@ -208,7 +208,7 @@ impl Link {
         }
     }
 
-    /// Hangs up and dials again at once, perhaps elsewhere.
+    /// Closes the connection and dials `addresses` at once.
     pub fn reset(&mut self, addresses: Vec<Address>) {
         self.config.addresses = addresses;
         self.failures = 0;
@@ -268,7 +268,7 @@ impl Link {
         LinkEvent::Down(error)
     }
 
-    /// Says goodbye and drops the connection, if one is open.
+    /// Sends a close frame and drops the connection, if one is open.
     pub fn shut_down(&mut self, cx: &mut Context<'_>) {
         if let State::Open { stream, connection } = &mut self.state {
             connection.close(CloseReason::ShuttingDown);

@@ -1,4 +1,4 @@
-//! What waits to be written on one connection: bounded, batched, and never copied.
+//! The send queue of one connection: bounded, batched and zero-copy.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, Write};
@@ -9,7 +9,7 @@ use cairn_wire::{EncodedFrame, FrameBuilder, Message};
 /// The most pieces handed to one system call; well below IOV_MAX.
 const MAX_SLICES: usize = 64;
 
-/// A frame of this many bytes takes no further message: nothing in it is worked on before all of it has come.
+/// A frame of this many bytes takes no further message, because the peer processes a frame only when it has all of it.
 const FRAME_BYTES: usize = 256 << 10;
 
 /// A message that was not queued.
@@ -18,12 +18,12 @@ pub enum QueueError {
     /// The handshake is not done, or the connection is over.
     #[error("the connection is not open")]
     NotOpen,
-    /// As much is waiting as may wait.
+    /// The queue has reached its limit.
     #[error("the connection's send queue is full")]
     Full,
 }
 
-/// Frames to be written. Messages are gathered into one frame until somebody writes.
+/// Frames to be written. Messages are batched into one frame until the next write.
 #[derive(Debug)]
 pub(crate) struct Outbox {
     pieces: VecDeque<Bytes>,
@@ -53,7 +53,7 @@ impl Outbox {
         self.open = None;
     }
 
-    /// Adds a message to the frame in the making. A queue that is within its bound takes one whole message more.
+    /// Adds a message to the open frame. A queue that is below its limit accepts one more whole message.
     pub(crate) fn push(&mut self, version: u16, shard: u16, message: &Message) -> Result<(), QueueError> {
         if self.len() >= self.limit {
             return Err(QueueError::Full);

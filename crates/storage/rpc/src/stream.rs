@@ -14,24 +14,23 @@ use tokio::net::{TcpStream, UnixStream};
 
 use crate::Address;
 
-/// What was sent and is not acknowledged after this long ends a TCP connection. Longer than the silence after which an
-/// OSD is held to be gone; without it, a cut of some seconds would last as long again after its end, until TCP, whose
-/// pauses double, tries its luck once more.
+/// A TCP connection ends when sent data stays unacknowledged this long. It is longer than the silence after which an OSD
+/// counts as down. Without it, TCP's exponential retransmission backoff could double the length of a network outage.
 const UNACKNOWLEDGED_MS: u32 = 3000;
 
-/// A connection over which nothing was said for this long is asked whether anybody is there: a host that lost its power says
-/// no goodbye, and an OSD has only so many connections.
+/// Idle time before TCP keepalive probes start. A host that loses power does not close its connections, and an OSD has a
+/// limited number of them.
 const QUIET: Duration = Duration::from_secs(10);
-/// Between two such questions.
+/// Interval between keepalive probes.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
-/// After a send of no more bytes than these a unix socket is not expected to fill up.
+/// A send of at most this many bytes is not expected to fill a unix socket's buffer.
 const SMALL_SEND: usize = 16 << 10;
 
-/// What every TCP socket of the data path is set to.
+/// Sets the options of a data-path TCP socket.
 ///
 /// # Errors
-/// What the system says.
+/// The OS error.
 pub fn tune(socket: &impl AsFd) -> io::Result<()> {
     rustix::net::sockopt::set_tcp_nodelay(socket, true)?;
     rustix::net::sockopt::set_tcp_user_timeout(socket, UNACKNOWLEDGED_MS)?;
@@ -41,15 +40,15 @@ pub fn tune(socket: &impl AsFd) -> io::Result<()> {
     Ok(())
 }
 
-/// What every unix socket of the data path is set to: its buffer does not grow by itself, as that of TCP does.
+/// Sets the buffer size of a data-path unix socket, which unlike that of TCP does not grow automatically.
 ///
 /// # Errors
-/// What the system says. It gives less than is asked for without saying so (`net.core.wmem_max`).
+/// The OS error. The kernel silently caps the size at `net.core.wmem_max`.
 pub fn tune_unix(socket: &impl AsFd) -> io::Result<()> {
     Ok(rustix::net::sockopt::set_socket_send_buffer_size(socket, 1 << 20)?)
 }
 
-/// Whether this process, or the machine, may open nothing more: that says nothing of the other side.
+/// Whether this process or the machine is out of file descriptors, which says nothing about the peer.
 #[must_use]
 pub fn is_out_of_files(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
@@ -58,20 +57,21 @@ pub fn is_out_of_files(error: &io::Error) -> bool {
 /// A connected socket.
 #[derive(Debug)]
 pub enum Stream {
-    /// Unix.
+    /// A unix socket.
     Unix(UnixSocket),
-    /// TCP, without delay.
+    /// A TCP socket with `TCP_NODELAY`.
     Tcp(TcpStream),
 }
 
-/// Watched for room only while it is short of it. tokio's own stream is always watched both ways, and a unix socket reports room
-/// whenever its peer has read: each request would wake its sender once more.
+/// A unix socket that is polled for writability only when its buffer may be full. tokio's own stream is always polled in both
+/// directions, and a unix socket reports writability whenever its peer has read, so each request would cause a needless
+/// wakeup.
 #[derive(Debug)]
 pub struct UnixSocket(Watched);
 
 #[derive(Debug)]
 enum Watched {
-    /// tokio takes any descriptor for the end of a pipe, and watches that one way.
+    /// tokio accepts any descriptor as the end of a pipe, and polls it in one direction only.
     ForInput(pipe::Receiver),
     BothWays(UnixStream),
     /// Changing from one to the other failed.
@@ -103,7 +103,7 @@ impl UnixSocket {
         };
         if change {
             self.watch_otherwise()?;
-            // What the task waited for is forgotten: it asks again.
+            // The task's waker registration is lost, so the task polls again.
             cx.waker().wake_by_ref();
         }
         sent
@@ -121,7 +121,7 @@ impl UnixSocket {
     }
 }
 
-/// Without SIGPIPE, by which a command would end when an OSD does.
+/// Sends without SIGPIPE, which would kill a CLI command when an OSD exits.
 fn send(socket: &impl AsFd, slices: &[IoSlice<'_>]) -> io::Result<usize> {
     Ok(sendmsg(socket, slices, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL)?)
 }
@@ -148,7 +148,7 @@ impl Stream {
     /// Connects.
     ///
     /// # Errors
-    /// What the system says.
+    /// The OS error.
     pub async fn connect(address: &Address) -> io::Result<Self> {
         Ok(match address {
             Address::Unix(path) => {

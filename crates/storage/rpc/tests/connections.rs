@@ -1,5 +1,5 @@
-//! Connections over an in-memory pipe that gives and takes what it likes, and links over real sockets against an
-//! event loop of the shape an OSD has.
+//! Connections over an in-memory pipe with short reads and writes, and links over real sockets against an event loop like an
+//! OSD's.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
