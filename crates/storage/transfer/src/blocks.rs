@@ -1,24 +1,24 @@
-//! What a volume, or a snapshot, is here: bytes with states. The cluster's volumes are one; tests have another.
+//! The trait through which transfers access a volume or snapshot. Cluster volumes implement it, and so do test doubles.
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use cairn_client::{Volume, VolumeError};
 use cairn_types::SnapId;
 
-/// A volume or a snapshot. Ranges lie within it, and are of at most 32 MiB; of states, 4 GiB.
+/// A volume or a snapshot. Ranges must lie within it, and be at most 32 MiB, or 4 GiB for status.
 #[async_trait]
 pub trait Blocks: Send + Sync {
-    /// Bytes.
+    /// Size in bytes.
     fn size(&self) -> u64;
-    /// Exactly these bytes.
+    /// Reads exactly this range.
     async fn read(&self, offset: u64, len: u64) -> Result<Bytes, VolumeError>;
-    /// Durable when it returns.
+    /// Writes `data`, which is durable when the call returns.
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), VolumeError>;
-    /// Reads as zeros from then on, and takes no space where that can be.
+    /// Makes the range read as zeros, and frees its space where possible.
     async fn discard(&self, offset: u64, len: u64) -> Result<(), VolumeError>;
     /// A byte for each block: [`cairn_client::ABSENT`], [`cairn_client::ZERO`] or [`cairn_client::DATA`].
     async fn status(&self, offset: u64, len: u64, since: SnapId, parents: bool) -> Result<Bytes, VolumeError>;
-    /// Makes what it reads from parents its own.
+    /// Copies the blocks that a clone reads from its parents into the clone.
     async fn copy_up(&self, offset: u64, len: u64) -> Result<(), VolumeError>;
 }
 

@@ -1,4 +1,4 @@
-//! Out of a volume, into a file or a pipe: raw, or as a diff.
+//! Exports a volume to a file or a pipe, raw or as a diff.
 
 use std::pin::pin;
 
@@ -13,9 +13,9 @@ use crate::{Blocks, PIECE, Progress, TransferError, WINDOW};
 /// Where exported bytes go, in order.
 #[async_trait]
 pub trait Sink: Send {
-    /// The next bytes.
+    /// Appends `data`.
     async fn write(&mut self, data: Bytes) -> std::io::Result<()>;
-    /// As many zeros: a file gets a hole.
+    /// Appends `len` zeros, as a hole in a file.
     async fn zeros(&mut self, len: u64) -> std::io::Result<()>;
 }
 
@@ -42,7 +42,7 @@ fn content<'a>(
         .try_buffered(WINDOW)
 }
 
-/// Every byte of the volume, in order.
+/// Exports every byte of the volume, in order.
 ///
 /// # Errors
 /// [`TransferError`].
@@ -63,7 +63,7 @@ pub async fn export_raw(volume: &dyn Blocks, out: &mut dyn Sink, progress: Progr
     Ok(())
 }
 
-/// What was written since, as a diff.
+/// Exports the volume's content, or its changes since a snapshot, as a diff.
 ///
 /// # Errors
 /// [`TransferError`].
@@ -78,7 +78,7 @@ pub async fn export_diff(
     let mut pieces = pin!(content(volume, extents(volume, since)));
     let everything = matches!(since, Since::Ever { .. });
     while let Some((extent, data)) = pieces.try_next().await? {
-        // Of everything, what is not named is zero.
+        // In a full export, omitted ranges are zero.
         if extent.data || !everything {
             let head = encode_extent(extent.offset, extent.len, extent.data);
             out.write(head).await.map_err(TransferError::Output)?;

@@ -1,4 +1,4 @@
-//! What of a volume has content, or has changed since a snapshot: ranges of blocks in the same state.
+//! Lists the extents of a volume that are allocated, or have changed since a snapshot.
 
 use cairn_client::{ABSENT, DATA};
 use cairn_types::{BLOCK_SIZE, SnapId};
@@ -6,15 +6,15 @@ use futures::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
 
 use crate::{Blocks, TransferError, WINDOW};
 
-/// Bytes asked about at once.
+/// Bytes covered by one status request.
 const STEP: u64 = 64 << 20;
 
-/// Since when content counts.
+/// Which content to list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Since {
-    /// All of the volume's own. What a clone has from its parents counts only if asked for.
+    /// All of the volume's own content.
     Ever {
-        /// It counts.
+        /// Include what a clone reads from its parents.
         parents: bool,
     },
     /// What was written after this snapshot.
@@ -40,7 +40,7 @@ pub fn extents<'a>(
     extents_from(volume, since, 0)
 }
 
-/// The same from the block at `start` on. What lies before it is not asked about; an extent that reaches across begins there.
+/// Like [`extents`], from the block at `start` on. An extent that crosses `start` is cut there.
 ///
 /// # Panics
 /// When no block begins at `start`.
@@ -66,7 +66,7 @@ pub fn extents_from<'a>(
         .try_flatten()
 }
 
-/// Blocks in the same state, joined; those that are absent left out.
+/// Merges blocks of equal state into extents, and omits absent blocks.
 pub(crate) fn runs(offset: u64, len: u64, states: &[u8]) -> Vec<Extent> {
     let mut runs: Vec<Extent> = Vec::new();
     for (index, state) in states.iter().enumerate().filter(|(_, state)| **state != ABSENT) {

@@ -13,7 +13,7 @@ use crate::{Blocks, PIECE, Progress, Since, TransferError, WINDOW, extents_from}
 
 const BLOCK: u64 = BLOCK_SIZE as u64;
 
-/// Writes under way, a few at once.
+/// A bounded set of in-flight writes.
 struct Writes<'a> {
     volume: &'a dyn Blocks,
     under_way: FuturesUnordered<futures::future::BoxFuture<'a, Result<(), TransferError>>>,

@@ -1,8 +1,7 @@
-//! Whole volumes: what of them has content, in and out of files and pipes, back to a snapshot, free of their parents.
+//! Operations on whole volumes: listing extents, import, export, rollback to a snapshot, flattening and space reclaim.
 //!
-//! Everything here goes through a volume piece by piece, with a few pieces under way at once, and says how far it is. It
-//! decides nothing about who may hold a volume, and nothing is done behind the volume's back: what it writes are
-//! ordinary writes. What is interrupted can be begun again.
+//! Each works through the volume in pieces, with a few in flight, and reports its progress. All changes are ordinary writes
+//! through the client, and attaching is the caller's job. An interrupted operation can be started again.
 
 #![forbid(unsafe_code)]
 
@@ -38,35 +37,35 @@ pub use reclaim::{reclaim, usage};
 pub use renew::{flatten, is_as, restore};
 pub use start::{Content, Start, start};
 
-/// Pieces under way at once.
+/// Maximum pieces in flight.
 const WINDOW: usize = 8;
 /// Bytes of one piece.
 const PIECE: u64 = 1 << 20;
 
-/// Told how many bytes are done.
+/// Called with the number of bytes that are done.
 pub type Progress<'a> = &'a mut (dyn FnMut(u64) + Send);
 
-/// Why a transfer ended before its end.
+/// Why a transfer failed.
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {
-    /// The volume.
-    #[error("the volume, at byte {at}: {error}")]
+    /// I/O on the volume failed.
+    #[error("volume I/O failed at byte {at}: {error}")]
     Volume {
-        /// Where.
+        /// Byte offset in the volume.
         at: u64,
-        /// How.
+        /// The volume's error.
         error: VolumeError,
     },
-    /// The file or pipe that is read.
-    #[error("cannot read what is to be imported: {0}")]
+    /// Reading the input file or pipe failed.
+    #[error("cannot read the input: {0}")]
     Input(std::io::Error),
-    /// The file or pipe that is written.
-    #[error("cannot write what is exported: {0}")]
+    /// Writing the output file or pipe failed.
+    #[error("cannot write the export: {0}")]
     Output(std::io::Error),
-    /// What is read is no such stream, or not all of one.
+    /// The input stream is malformed or truncated.
     #[error("at byte {at} of the stream: {what}")]
     Stream {
-        /// Where.
+        /// Byte offset in the stream.
         at: u64,
         /// What is wrong.
         what: String,
@@ -83,12 +82,12 @@ pub enum TransferError {
     /// The input wraps a disk's bytes in a format that is not read.
     #[error("the input is {}, not a raw disk image", .0.name)]
     Container(Container),
-    /// It holds more than the volume can.
-    #[error("it reaches to byte {end}, beyond the volume's end at {size}; make the volume larger first")]
+    /// The input is larger than the volume.
+    #[error("the input extends to byte {end}, beyond the volume's end at {size}; make the volume larger first")]
     TooLarge {
-        /// Where it ends.
+        /// The byte offset that the input reaches.
         end: u64,
-        /// Of the volume.
+        /// The volume's size in bytes.
         size: u64,
     },
 }

@@ -1,4 +1,4 @@
-//! What a volume takes up, and what of that it does not need: zeros that were written as data.
+//! Measures a volume's space usage, and reclaims zeros that were written as data.
 
 use std::future::ready;
 
@@ -10,7 +10,7 @@ use crate::{Blocks, PIECE, Since, TransferError, WINDOW, extents};
 /// The shortest run of zeros that is worth a discard, in bytes.
 const WORTH: usize = 64 << 10;
 
-/// Bytes of the volume's own data, counted once and not per copy. What a clone reads from its parents is theirs.
+/// Bytes of the volume's own data, before replication. Data that a clone reads from its parents is not counted.
 ///
 /// # Errors
 /// [`TransferError`].
@@ -19,8 +19,8 @@ pub async fn usage(volume: &dyn Blocks) -> Result<u64, TransferError> {
     data.try_fold(0, |sum, extent| ready(Ok(sum + extent.len))).await
 }
 
-/// Discards long runs of zeros, which read as before, and says how many bytes those were. What is older than the newest
-/// snapshot stays for the snapshot's sake, and is not looked at. Nobody else may write meanwhile.
+/// Discards long runs of zeros, which does not change the content, and returns the number of bytes. Data older than the
+/// newest snapshot is skipped, because the snapshot needs it. No other client may write meanwhile.
 ///
 /// # Errors
 /// [`TransferError`]; some of it may be discarded by then.
@@ -47,7 +47,7 @@ async fn free(volume: &dyn Blocks, offset: u64, len: u64) -> Result<u64, Transfe
     Ok(freed)
 }
 
-/// Where there are zeros for long enough: first byte and length, both of whole blocks.
+/// Block-aligned runs of zeros that are long enough to discard, as (offset, length).
 fn zeros(data: &[u8]) -> Vec<(u64, u64)> {
     let blocks = data.chunks(BLOCK_SIZE as usize).map(|block| block.iter().all(|byte| *byte == 0));
     let (mut runs, mut begun, mut at) = (Vec::new(), 0, 0);

@@ -1,5 +1,5 @@
-//! A volume made as it was in a snapshot, or free of its parents. Both only write what differs, and both can be begun again
-//! where they were interrupted.
+//! Rolls a volume back to a snapshot, and flattens a clone. Both write only what differs, and both can be restarted after an
+//! interruption.
 
 use std::pin::pin;
 
@@ -9,8 +9,8 @@ use futures::stream::{self, TryStreamExt as _};
 use crate::extents::{Extent, Since, extents};
 use crate::{Blocks, PIECE, Progress, TransferError, WINDOW};
 
-/// Writes into `volume` what `view`, its snapshot `snapshot`, has wherever something was written since. What the volume
-/// has grown by reads as zeros afterwards.
+/// Rolls `volume` back to its snapshot `snapshot`, which `view` reads, by rewriting every range that changed since. The range
+/// by which the volume has grown reads as zeros afterwards.
 ///
 /// # Errors
 /// [`TransferError`]; some of it may have been written.
@@ -54,7 +54,7 @@ pub async fn restore(
     Ok(())
 }
 
-/// Whether a volume reads as `view`, its snapshot `snapshot`, does; what it has grown by counts as zeros.
+/// Whether a volume has the content of its snapshot `snapshot`, which `view` reads. Beyond the snapshot's size it must be zeros.
 ///
 /// # Errors
 /// [`TransferError`].
@@ -89,10 +89,10 @@ async fn part_of(view: &dyn Blocks, offset: u64, len: u64) -> Result<Vec<Extent>
     Ok(crate::extents::runs(offset, len, &states).into_iter().filter(|extent| extent.data).collect())
 }
 
-/// Makes everything that a clone reads from its parents its own.
+/// Copies everything that a clone reads from its parents into the clone.
 ///
 /// # Errors
-/// [`TransferError`]; some of it may be its own by then.
+/// [`TransferError`]; some of it may have been copied.
 pub async fn flatten(volume: &dyn Blocks, progress: Progress<'_>) -> Result<(), TransferError> {
     let inherited = extents(volume, Since::Ever { parents: true }).map_ok(|extent| {
         let end = extent.offset + extent.len;

@@ -1,4 +1,4 @@
-//! Over a volume in memory with layers as the cluster's have them: what goes out comes in again, and nothing else.
+//! Export and import round trips on an in-memory volume with snapshot layers like the cluster's.
 
 mod containers;
 mod layouts;
