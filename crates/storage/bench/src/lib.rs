@@ -1,6 +1,6 @@
-//! Load on a volume through the client library, and what it took: what fio's plugins are to other block stores.
+//! A load generator that drives a volume through the client library, like fio's plugins for other block stores.
 //!
-//! The loop is closed: each answer lets the next request go. A latency runs from the call to its answer, checksums included.
+//! The loop is closed: each completion starts the next request. Latency is measured from call to result, checksums included.
 
 #![forbid(unsafe_code)]
 
@@ -15,57 +15,57 @@ use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde::Serialize;
 
-/// Writes take their bytes from so many places of one noise, so that a block seldom gets what it had.
+/// Writes take their data from this many offsets in one random buffer, so that a block is rarely rewritten unchanged.
 const PLACES: usize = 256;
 const PAGE: usize = 4096;
 
-/// What is asked of a volume.
+/// The workload to run on a volume.
 #[derive(Clone, Copy, Debug)]
 pub struct Job {
     /// Bytes of each request: at least one, and no more than the volume has.
     pub block: u64,
-    /// Requests at once, at least one.
+    /// Concurrent requests, at least one.
     pub depth: usize,
-    /// Of a hundred requests so many read; the others write.
+    /// Percentage of requests that read; the others write.
     pub read_percent: u32,
-    /// At random places, or else one after the other and round again.
+    /// Random offsets; otherwise sequential ones, wrapping around at the end.
     pub random: bool,
-    /// How long; `None`: for as many requests as the volume has blocks.
+    /// Run time; `None`: as many requests as the volume has blocks.
     pub time: Option<Duration>,
-    /// Of places and bytes.
+    /// Seed for offsets and data.
     pub seed: u64,
 }
 
-/// What it took. Percentiles are right to half a percent.
+/// The measurements of a run. Percentiles are accurate to 0.5 %.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Figures {
-    /// That were answered.
+    /// Completed requests.
     pub requests: u64,
-    /// Requests a second.
+    /// Requests per second.
     pub iops: f64,
-    /// Millions of bytes a second.
+    /// Throughput in MB (10^6 bytes) per second.
     pub mb_s: f64,
-    /// The mean latency.
+    /// Mean latency in microseconds.
     pub mean_us: f64,
-    /// The median.
+    /// Median latency in microseconds.
     pub p50_us: u64,
-    /// The 99th percentile.
+    /// 99th percentile latency in microseconds.
     pub p99_us: u64,
-    /// The 99.9th.
+    /// 99.9th percentile latency in microseconds.
     pub p999_us: u64,
-    /// The longest.
+    /// Maximum latency in microseconds.
     pub max_us: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Request {
     offset: u64,
-    /// Where in the noise its bytes begin; `None` reads.
+    /// Offset of the write's data in the random buffer; `None` for a read.
     from: Option<usize>,
 }
 
 impl Job {
-    /// Runs it, until the first request that fails. What the volume had is overwritten.
+    /// Runs the job, and stops at the first failed request. Overwrites the volume's data.
     ///
     /// Boxed, so that the loop is compiled here, and optimised with the data path.
     pub fn run(self, volume: &Volume) -> BoxFuture<'_, Result<Figures, VolumeError>> {
@@ -107,7 +107,7 @@ impl Job {
     }
 }
 
-/// How often each latency was seen, in microseconds cut to their first nine bits: a few thousand entries at most.
+/// A histogram of latencies in microseconds, truncated to nine significant bits: a few thousand entries at most.
 #[derive(Default)]
 struct Latencies {
     seen: BTreeMap<u64, u64>,
@@ -124,7 +124,7 @@ impl Latencies {
         self.sum += took;
     }
 
-    /// What so many of a thousand did not exceed.
+    /// The latency that `per_mille` of a thousand requests did not exceed.
     fn at(&self, per_mille: u64) -> u64 {
         let mut so_far = 0;
         let reached = self.seen.iter().find(|(_, count)| {
