@@ -36,7 +36,7 @@ pub enum Error {
 }
 
 /// Maximum number of concurrent reconciles.
-const LOOKS: usize = 32;
+const MAX_CONCURRENT_RECONCILES: usize = 32;
 
 /// Runs the controllers until `shutdown`.
 ///
@@ -49,23 +49,23 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let queue = Arc::new(Queue::new());
     let mut watches = JoinSet::new();
     watches.spawn(crate::cluster::accounts::run(client.clone(), authority));
-    let world = crate::watch::start(&client, &queue, &mut watches);
+    let cache = crate::watch::start(&client, &queue, &mut watches);
     tokio::select! {
-        () = world.complete() => {}
+        () = cache.complete() => {}
         () = shutdown.cancelled() => return Ok(()),
     }
-    let context = Arc::new(Context::new(client, world, Csi::new(config.csi_socket), config.load_balancer_pool));
+    let context = Arc::new(Context::new(client, cache, Csi::new(config.csi_socket), config.load_balancer_pool));
     watches.spawn(crate::cluster::garbage::run(context.client.clone()));
     watches.spawn(crate::cluster::quota::run(context.client.clone()));
     if !context.csi.is_external() {
         watches.spawn(crate::storage::group::run(Arc::clone(&context)));
     }
     tracing::info!("controller caches synced");
-    let mut looks: JoinSet<()> = JoinSet::new();
+    let mut reconciles: JoinSet<()> = JoinSet::new();
     loop {
         let key = tokio::select! {
-            key = queue.next(), if looks.len() < LOOKS => key,
-            Some(ended) = looks.join_next(), if !looks.is_empty() => {
+            key = queue.next(), if reconciles.len() < MAX_CONCURRENT_RECONCILES => key,
+            Some(ended) = reconciles.join_next(), if !reconciles.is_empty() => {
                 if let Err(error) = ended && error.is_panic() {
                     std::panic::resume_unwind(error.into_panic());
                 }
@@ -74,13 +74,13 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
             () = shutdown.cancelled() => break,
         };
         let (context, queue) = (Arc::clone(&context), Arc::clone(&queue));
-        looks.spawn(async move {
-            let verdict = crate::dispatch::look(&context, &key).await;
+        reconciles.spawn(async move {
+            let verdict = crate::dispatch::reconcile(&context, &key).await;
             queue.done(&key, verdict);
         });
     }
     // Reconciles in progress finish or are dropped at their next await. Every step is safe to repeat.
-    looks.shutdown().await;
+    reconciles.shutdown().await;
     Ok(())
 }
 

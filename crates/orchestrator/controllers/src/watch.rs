@@ -1,4 +1,4 @@
-//! The watches that fill the stores of `World` and add the keys that each change affects to the work queue.
+//! The watches that fill the stores of `Cache` and add the keys that each change affects to the work queue.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 
+use crate::base::cache::{Cache, NODE_LEASES};
 use crate::base::key::{Key, Routed};
 use crate::base::queue::Queue;
-use crate::base::world::{NODE_LEASES, World};
 
 /// Starts the watches; each change adds what it concerns to the queue.
-pub(crate) fn start(client: &Client, queue: &Arc<Queue<Key>>, tasks: &mut JoinSet<()>) -> World {
+pub(crate) fn start(client: &Client, queue: &Arc<Queue<Key>>, tasks: &mut JoinSet<()>) -> Cache {
     let (claims, claims_writer) = reflector::store();
     let (volumes, volumes_writer) = reflector::store();
     let (classes, classes_writer) = reflector::store();
@@ -38,7 +38,7 @@ pub(crate) fn start(client: &Client, queue: &Arc<Queue<Key>>, tasks: &mut JoinSe
     let (daemon_sets, daemon_sets_writer) = reflector::store();
     let (stateful_sets, stateful_sets_writer) = reflector::store();
     let (budgets, budgets_writer) = reflector::store();
-    let world = World {
+    let cache = Cache {
         claims,
         volumes,
         classes,
@@ -62,35 +62,35 @@ pub(crate) fn start(client: &Client, queue: &Arc<Queue<Key>>, tasks: &mut JoinSe
         stateful_sets,
         budgets,
     };
-    follow(Api::all(client.clone()), claims_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), volumes_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), classes_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), attachments_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), pods_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), nodes_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), namespaces_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), drivers_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), csi_nodes_writer, &world, queue, tasks);
-    follow(Api::namespaced(client.clone(), NODE_LEASES), leases_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), replica_sets_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), deployments_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), services_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), slices_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), snapshots_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), contents_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), snapshot_classes_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), jobs_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), cron_jobs_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), daemon_sets_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), stateful_sets_writer, &world, queue, tasks);
-    follow(Api::all(client.clone()), budgets_writer, &world, queue, tasks);
-    world
+    follow(Api::all(client.clone()), claims_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), volumes_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), classes_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), attachments_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), pods_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), nodes_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), namespaces_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), drivers_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), csi_nodes_writer, &cache, queue, tasks);
+    follow(Api::namespaced(client.clone(), NODE_LEASES), leases_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), replica_sets_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), deployments_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), services_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), slices_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), snapshots_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), contents_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), snapshot_classes_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), jobs_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), cron_jobs_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), daemon_sets_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), stateful_sets_writer, &cache, queue, tasks);
+    follow(Api::all(client.clone()), budgets_writer, &cache, queue, tasks);
+    cache
 }
 
 fn follow<K>(
     api: Api<K>,
     mut writer: reflector::store::Writer<K>,
-    world: &World,
+    cache: &Cache,
     queue: &Arc<Queue<Key>>,
     tasks: &mut JoinSet<()>,
 ) where
@@ -104,7 +104,7 @@ fn follow<K>(
         + Sync
         + 'static,
 {
-    let (world, queue) = (world.clone(), Arc::clone(queue));
+    let (cache, queue) = (cache.clone(), Arc::clone(queue));
     tasks.spawn(async move {
         let stream = watch(api, watcher::Config::default()).backoff(WatchBackoff::default());
         let mut stream = std::pin::pin!(stream);
@@ -121,11 +121,11 @@ fn follow<K>(
             writer.apply_watcher_event(&event);
             match &event {
                 Event::Apply(object) | Event::InitApply(object) | Event::Delete(object) => {
-                    object.concerns(&world).into_iter().for_each(|key| queue.add(key));
+                    object.concerns(&cache).into_iter().for_each(|key| queue.add(key));
                 }
                 Event::Init => {}
                 // Objects deleted during a gap in the watch produce no event.
-                Event::InitDone => K::all(&world).into_iter().for_each(|key| queue.add(key)),
+                Event::InitDone => K::all(&cache).into_iter().for_each(|key| queue.add(key)),
             }
         }
     });

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 /// Maximum number of addresses in a range. A larger range is probably a typo.
-const MOST: u32 = 1 << 16;
+const MAX_ADDRESSES: u32 = 1 << 16;
 
 /// IPv4 addresses that Services may have: `192.168.1.240-192.168.1.250,10.0.9.16/28`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,8 +63,8 @@ impl FromStr for Range {
         if range.0 > range.1 {
             return Err(format!("`{text}` ends before it begins"));
         }
-        if u32::from(range.1) - u32::from(range.0) >= MOST {
-            return Err(format!("`{text}` has more than {MOST} addresses"));
+        if u32::from(range.1) - u32::from(range.0) >= MAX_ADDRESSES {
+            return Err(format!("`{text}` has more than {MAX_ADDRESSES} addresses"));
         }
         Ok(range)
     }

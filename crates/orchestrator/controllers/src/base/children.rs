@@ -18,7 +18,7 @@ use sha2::{Digest, Sha256};
 
 use crate::base::key::Key;
 use crate::base::owned;
-use crate::base::reconcile::{Context, Obstacle};
+use crate::base::reconcile::{Context, ReconcileError};
 
 /// The key of the owner to reconcile when this object changes.
 pub(crate) fn owner_key(meta: &ObjectMeta) -> Option<Key> {
@@ -60,7 +60,7 @@ pub(crate) fn pod<O: Resource<DynamicType = ()>>(owner: &O, template: &PodTempla
 }
 
 /// Creates a child of `owner` and records an event. Returns false if the name is taken.
-pub(crate) async fn make<O, K>(context: &Context, owner: &O, new: &K) -> Result<bool, Obstacle>
+pub(crate) async fn make<O, K>(context: &Context, owner: &O, new: &K) -> Result<bool, ReconcileError>
 where
     O: Resource<DynamicType = ()>,
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + Serialize + DeserializeOwned,
@@ -69,7 +69,7 @@ where
     let api = context.within::<K>(new.meta().namespace.as_deref().unwrap_or_default());
     match api.create(&PostParams::default(), new).await {
         Ok(_) => {
-            context.say(owner, Severity::Normal, "SuccessfulCreate", &format!("Created {what}")).await;
+            context.record_event(owner, Severity::Normal, "SuccessfulCreate", &format!("Created {what}")).await;
             Ok(true)
         }
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(false),
@@ -78,7 +78,9 @@ where
                 kube::Error::Api(status) => status.message.clone(),
                 other => other.to_string(),
             };
-            context.say(owner, Severity::Warning, "FailedCreate", &format!("Error creating {what}: {why}")).await;
+            context
+                .record_event(owner, Severity::Warning, "FailedCreate", &format!("Error creating {what}: {why}"))
+                .await;
             Err(error.into())
         }
     }
@@ -86,7 +88,7 @@ where
 
 /// Deletes this exact object (by UID). `grace` overrides its grace period; 0 does not wait for a pod's node. Returns false if
 /// the object is already gone, even if another one now has its name.
-pub(crate) async fn remove<K>(context: &Context, old: &K, grace: Option<u32>) -> Result<bool, Obstacle>
+pub(crate) async fn remove<K>(context: &Context, old: &K, grace: Option<u32>) -> Result<bool, ReconcileError>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
 {
@@ -102,7 +104,7 @@ where
 }
 
 /// Deletes children of `owner` and records events.
-pub(crate) async fn remove_all<O, K>(context: &Context, owner: &O, old: &[Arc<K>]) -> Result<(), Obstacle>
+pub(crate) async fn remove_all<O, K>(context: &Context, owner: &O, old: &[Arc<K>]) -> Result<(), ReconcileError>
 where
     O: Resource<DynamicType = ()>,
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
@@ -110,14 +112,14 @@ where
     for one in old {
         if remove(context, one.as_ref(), None).await? {
             let message = format!("Deleted {} {}", K::kind(&()).to_lowercase(), one.name_any());
-            context.say(owner, Severity::Normal, "SuccessfulDelete", &message).await;
+            context.record_event(owner, Severity::Normal, "SuccessfulDelete", &message).await;
         }
     }
     Ok(())
 }
 
 /// Writes an object's status. Fails with a conflict if the object changed since it was read.
-pub(crate) async fn tell<K>(context: &Context, object: &K) -> Result<(), Obstacle>
+pub(crate) async fn write_status<K>(context: &Context, object: &K) -> Result<(), ReconcileError>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + Serialize + DeserializeOwned,
 {
@@ -127,7 +129,7 @@ where
 }
 
 /// Whether the object is unchanged on the API server. Check this before an irreversible action.
-pub(crate) async fn is_current<K>(context: &Context, object: &K) -> Result<bool, Obstacle>
+pub(crate) async fn is_current<K>(context: &Context, object: &K) -> Result<bool, ReconcileError>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
 {

@@ -21,7 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
 /// Timeout of one call. The operation continues in the driver, and a retry picks up its result.
-const DEADLINE: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The metadata key under which a request id travels between services.
 const REQUEST_ID: &str = "x-request-id";
 /// The response metadata in which Cairn's driver says why a snapshot is only crash-consistent.
@@ -294,13 +294,13 @@ async fn respond<M>(
     call: &'static str,
     reply: impl Future<Output = Result<Response<M>, Status>>,
 ) -> Result<Response<M>, CsiError> {
-    match tokio::time::timeout(DEADLINE, reply).await {
+    match tokio::time::timeout(CALL_TIMEOUT, reply).await {
         Ok(Ok(reply)) => Ok(reply),
         Ok(Err(status)) => Err(CsiError::of(call, &status)),
         Err(_) => Err(CsiError {
             call,
             code: Code::DeadlineExceeded,
-            message: format!("the CSI driver did not finish {call} within {} s; retrying", DEADLINE.as_secs()),
+            message: format!("the CSI driver did not finish {call} within {} s; retrying", CALL_TIMEOUT.as_secs()),
         }),
     }
 }

@@ -1,6 +1,6 @@
 //! The keys of the work queue, and the trait that maps a changed object to the keys to reconcile.
 
-use crate::base::world::World;
+use crate::base::cache::Cache;
 
 /// Identifies an object to reconcile.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,8 +69,8 @@ impl Key {
 /// Maps changes of one kind of object to work queue keys.
 pub(crate) trait Routed {
     /// The keys to reconcile when this object is created, changed or deleted.
-    fn concerns(&self, world: &World) -> Vec<Key>;
+    fn concerns(&self, cache: &Cache) -> Vec<Key>;
 
     /// Every key that may depend on this kind. These are reconciled after a gap in the watch.
-    fn all(world: &World) -> Vec<Key>;
+    fn all(cache: &Cache) -> Vec<Key>;
 }

@@ -10,7 +10,7 @@ use kube::{Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::base::reconcile::{Context, Obstacle, patch};
+use crate::base::reconcile::{Context, ReconcileError, patch};
 
 /// The object's controlling owner reference.
 pub(crate) fn controller(meta: &ObjectMeta) -> Option<&OwnerReference> {
@@ -49,24 +49,26 @@ pub(crate) fn matches(selector: &Selector, meta: &ObjectMeta) -> bool {
 
 /// How an object relates to a controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Tie {
+enum Relation {
     Ours,
     /// Has no controller and matches the selector.
-    TakeIn,
+    Adopt,
     /// Owned, but no longer matches the selector.
-    LetGo,
+    Release,
     /// Unrelated to this controller.
     None,
 }
 
-fn tie(owner: &ObjectMeta, selector: &Selector, object: &ObjectMeta) -> Tie {
+fn relation(owner: &ObjectMeta, selector: &Selector, object: &ObjectMeta) -> Relation {
     let ending = owner.deletion_timestamp.is_some();
     match (is_of(object, owner), matches(selector, object)) {
-        (true, true) => Tie::Ours,
-        (true, false) if ending => Tie::Ours,
-        (true, false) => Tie::LetGo,
-        (false, true) if !ending && controller(object).is_none() && object.deletion_timestamp.is_none() => Tie::TakeIn,
-        (false, _) => Tie::None,
+        (true, true) => Relation::Ours,
+        (true, false) if ending => Relation::Ours,
+        (true, false) => Relation::Release,
+        (false, true) if !ending && controller(object).is_none() && object.deletion_timestamp.is_none() => {
+            Relation::Adopt
+        }
+        (false, _) => Relation::None,
     }
 }
 
@@ -76,7 +78,7 @@ pub(crate) async fn claim<O, K>(
     owner: &O,
     selector: &Selector,
     all: Vec<Arc<K>>,
-) -> Result<Vec<Arc<K>>, Obstacle>
+) -> Result<Vec<Arc<K>>, ReconcileError>
 where
     O: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + std::fmt::Debug,
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + std::fmt::Debug,
@@ -85,16 +87,16 @@ where
     let mut ours = Vec::new();
     let mut is_there = None;
     for object in all.into_iter().filter(|object| object.meta().namespace == owner.meta().namespace) {
-        match tie(owner.meta(), selector, object.meta()) {
-            Tie::Ours => ours.push(object),
-            Tie::None => {}
-            Tie::LetGo => {
+        match relation(owner.meta(), selector, object.meta()) {
+            Relation::Ours => ours.push(object),
+            Relation::None => {}
+            Relation::Release => {
                 let others = object.owner_references().iter().filter(|one| Some(&one.uid) != owner.meta().uid.as_ref());
                 let others: Vec<&OwnerReference> = others.collect();
                 let change = json!({"metadata": {"ownerReferences": others}});
                 patch(&context.within::<K>(&namespace), object.as_ref(), change).await?;
             }
-            Tie::TakeIn => {
+            Relation::Adopt => {
                 // An owner that was just deleted must not adopt anything.
                 if is_there.is_none() {
                     let live = context.within::<O>(&namespace).get_opt(&owner.name_any()).await?;
@@ -132,14 +134,14 @@ mod tests {
         let owner = |uid: &str| json!([{"apiVersion": "v1", "kind": "K", "name": "n", "uid": uid, "controller": true}]);
         let (label, other) = (json!({"app": "web"}), json!({"app": "db"}));
         let us = meta(json!({"uid": "1"}));
-        let tie = |object: Value| tie(&us, &web, &meta(object));
-        assert_eq!(tie(json!({"labels": label, "ownerReferences": owner("1")})), Tie::Ours);
-        assert_eq!(tie(json!({"labels": other, "ownerReferences": owner("1")})), Tie::LetGo);
-        assert_eq!(tie(json!({"labels": label, "ownerReferences": owner("2")})), Tie::None);
-        assert_eq!(tie(json!({"labels": label})), Tie::TakeIn);
-        assert_eq!(tie(json!({"labels": label, "deletionTimestamp": "2026-01-01T00:00:00Z"})), Tie::None);
-        assert_eq!(tie(json!({"labels": other})), Tie::None);
+        let relation = |object: Value| relation(&us, &web, &meta(object));
+        assert_eq!(relation(json!({"labels": label, "ownerReferences": owner("1")})), Relation::Ours);
+        assert_eq!(relation(json!({"labels": other, "ownerReferences": owner("1")})), Relation::Release);
+        assert_eq!(relation(json!({"labels": label, "ownerReferences": owner("2")})), Relation::None);
+        assert_eq!(relation(json!({"labels": label})), Relation::Adopt);
+        assert_eq!(relation(json!({"labels": label, "deletionTimestamp": "2026-01-01T00:00:00Z"})), Relation::None);
+        assert_eq!(relation(json!({"labels": other})), Relation::None);
         let ending = meta(json!({"uid": "1", "deletionTimestamp": "2026-01-01T00:00:00Z"}));
-        assert_eq!(super::tie(&ending, &web, &meta(json!({"labels": label}))), Tie::None);
+        assert_eq!(super::relation(&ending, &web, &meta(json!({"labels": label}))), Relation::None);
     }
 }

@@ -11,8 +11,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// Initial and maximum retry delay.
-const FIRST_DELAY: Duration = Duration::from_millis(250);
-const LONGEST_DELAY: Duration = Duration::from_secs(30);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(250);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// What the queue does with a key after a reconcile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl<K: Clone + Ord> Queue<K> {
             Verdict::After(delay) => Some(delay),
             Verdict::Failed => {
                 let failures = state.failures.entry(key.clone()).or_insert(0);
-                let delay = FIRST_DELAY.saturating_mul(1 << (*failures).min(10)).min(LONGEST_DELAY);
+                let delay = INITIAL_RETRY_DELAY.saturating_mul(1 << (*failures).min(10)).min(MAX_RETRY_DELAY);
                 *failures += 1;
                 Some(delay)
             }

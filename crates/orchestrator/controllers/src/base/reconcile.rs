@@ -14,17 +14,17 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::base::address_pool::Pool;
+use crate::base::cache::Cache;
 use crate::base::csi::{Csi, CsiError};
 use crate::base::queue::Verdict;
-use crate::base::world::World;
 
 /// Minimum interval between two identical events.
-const SAY_AGAIN: Duration = Duration::from_secs(30);
+const EVENT_REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Clients and state shared by all controllers.
 pub(crate) struct Context {
     pub(crate) client: Client,
-    pub(crate) world: World,
+    pub(crate) cache: Cache,
     pub(crate) csi: Csi,
     /// Addresses for load balancers.
     pub(crate) pool: Option<Pool>,
@@ -38,7 +38,7 @@ pub(crate) struct Context {
 
 /// Why a reconcile failed. It is retried later.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Obstacle {
+pub(crate) enum ReconcileError {
     /// The API server refused or could not be reached.
     #[error(transparent)]
     Api(#[from] kube::Error),
@@ -47,7 +47,7 @@ pub(crate) enum Obstacle {
     Csi(#[from] CsiError),
 }
 
-impl Obstacle {
+impl ReconcileError {
     /// Whether a concurrent write came first. The reconcile is then retried promptly.
     pub(crate) fn is_conflict(&self) -> bool {
         matches!(self, Self::Api(kube::Error::Api(status)) if status.code == 409)
@@ -60,14 +60,14 @@ impl Obstacle {
 }
 
 /// The result of reconciling one object.
-pub(crate) type Look = Result<Verdict, Obstacle>;
+pub(crate) type ReconcileResult = Result<Verdict, ReconcileError>;
 
 impl Context {
-    pub(crate) fn new(client: Client, world: World, csi: Csi, pool: Option<Pool>) -> Self {
+    pub(crate) fn new(client: Client, cache: Cache, csi: Csi, pool: Option<Pool>) -> Self {
         let recorder = Recorder::new(client.clone(), "cairn-controllers", None);
         Self {
             client,
-            world,
+            cache,
             csi,
             pool,
             heartbeats: Mutex::default(),
@@ -78,21 +78,27 @@ impl Context {
     }
 
     /// Records an event about an object. Repeats of the same event are rate limited.
-    pub(crate) async fn say<K>(&self, about: &K, severity: Severity, reason: &str, message: &str)
+    pub(crate) async fn record_event<K>(&self, about: &K, severity: Severity, reason: &str, message: &str)
     where
         K: Resource<DynamicType = ()>,
     {
-        self.say_about(&reference(about), severity, reason, message).await;
+        self.record_event_for(&reference(about), severity, reason, message).await;
     }
 
-    /// Like [`Self::say`], for an object that has no Rust type.
-    pub(crate) async fn say_about(&self, about: &ObjectReference, severity: Severity, reason: &str, message: &str) {
+    /// Like [`Self::record_event`], for an object that has no Rust type.
+    pub(crate) async fn record_event_for(
+        &self,
+        about: &ObjectReference,
+        severity: Severity,
+        reason: &str,
+        message: &str,
+    ) {
         let cause = format!("{reason}: {message}");
         {
             let mut said = self.said.lock().expect("event lock is not poisoned");
             let object = format!("{:?}/{:?}/{reason}", about.kind, about.uid);
             let now = Instant::now();
-            said.retain(|_, (_, at)| now.duration_since(*at) < SAY_AGAIN);
+            said.retain(|_, (_, at)| now.duration_since(*at) < EVENT_REPEAT_INTERVAL);
             if said.get(&object).is_some_and(|(last, _)| *last == cause) {
                 return;
             }
@@ -116,7 +122,7 @@ impl Context {
 }
 
 /// Applies a merge patch. Fails with a conflict if the object changed since it was read.
-pub(crate) async fn patch<K>(api: &Api<K>, object: &K, change: Value) -> Result<K, Obstacle>
+pub(crate) async fn patch<K>(api: &Api<K>, object: &K, change: Value) -> Result<K, ReconcileError>
 where
     K: Resource + Clone + DeserializeOwned + std::fmt::Debug,
 {
@@ -125,7 +131,7 @@ where
 }
 
 /// Like [`patch`], for the status subresource.
-pub(crate) async fn patch_status<K>(api: &Api<K>, object: &K, change: Value) -> Result<K, Obstacle>
+pub(crate) async fn patch_status<K>(api: &Api<K>, object: &K, change: Value) -> Result<K, ReconcileError>
 where
     K: Resource + Clone + DeserializeOwned + std::fmt::Debug,
 {

@@ -32,12 +32,12 @@ pub(crate) async fn run(client: Client, authority: String) {
     let (accounts, accounts_writer) = reflector::store();
     let (maps, maps_writer) = reflector::store();
     let changed = Notify::new();
-    let keeper = Keeper { client: client.clone(), authority, namespaces, accounts, maps };
+    let reconciler = Reconciler { client: client.clone(), authority, namespaces, accounts, maps };
     tokio::join!(
         follow::<Namespace>(Api::all(client.clone()), "", namespaces_writer, &changed),
         follow::<ServiceAccount>(Api::all(client.clone()), ACCOUNT, accounts_writer, &changed),
         follow::<ConfigMap>(Api::all(client), AUTHORITY, maps_writer, &changed),
-        keeper.keep(&changed),
+        reconciler.keep(&changed),
     );
 }
 
@@ -83,7 +83,7 @@ where
     }
 }
 
-struct Keeper {
+struct Reconciler {
     client: Client,
     authority: String,
     namespaces: Store<Namespace>,
@@ -91,7 +91,7 @@ struct Keeper {
     maps: Store<ConfigMap>,
 }
 
-impl Keeper {
+impl Reconciler {
     async fn keep(&self, changed: &Notify) {
         let _ = tokio::join!(
             self.namespaces.wait_until_ready(),
@@ -122,7 +122,7 @@ impl Keeper {
             .filter_map(|map| map.metadata.namespace.clone())
             .collect();
         let mut failed = Ok(());
-        for namespace in living(&self.namespaces.state()) {
+        for namespace in active(&self.namespaces.state()) {
             if !accounts.contains(&namespace) {
                 let made = self.apply::<ServiceAccount>(&namespace, ACCOUNT, json!({})).await;
                 failed = failed.and(made);
@@ -152,14 +152,14 @@ impl Keeper {
 }
 
 /// The namespaces that are not terminating.
-fn living(namespaces: &[Arc<Namespace>]) -> Vec<String> {
+fn active(namespaces: &[Arc<Namespace>]) -> Vec<String> {
     let stays = |namespace: &&Arc<Namespace>| namespace.metadata.deletion_timestamp.is_none();
     namespaces.iter().filter(stays).map(|namespace| namespace.name_any()).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Arc, Namespace, living, pem};
+    use super::{Arc, Namespace, active, pem};
     use crate::base::reconcile::given;
     use serde_json::json;
 
@@ -169,7 +169,7 @@ mod tests {
             given::object(json!({"metadata": {"name": "a"}})),
             given::object(json!({"metadata": {"name": "b", "deletionTimestamp": "2026-11-23T00:00:00Z"}})),
         ];
-        assert_eq!(living(&namespaces), ["a"]);
+        assert_eq!(active(&namespaces), ["a"]);
     }
 
     #[test]

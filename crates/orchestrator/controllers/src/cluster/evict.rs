@@ -14,20 +14,20 @@ use kube::ResourceExt;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
+use crate::base::cache::has_ended;
 use crate::base::children;
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look};
-use crate::base::world::has_ended;
+use crate::base::reconcile::{Context, ReconcileResult};
 
 /// Requeue delay while no node is ready.
-const NOBODY_READY: Duration = Duration::from_secs(30);
+const NO_READY_NODE_DELAY: Duration = Duration::from_secs(30);
 
 /// After an outage of all nodes, how long the others may take to return once the first has.
-const STRAGGLERS: SignedDuration = SignedDuration::from_secs(30);
+const OUTAGE_RECOVERY_GRACE: SignedDuration = SignedDuration::from_secs(30);
 
 /// The eviction decision for a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Decision {
     Stays,
     /// Check again after this delay.
     Waits(Duration),
@@ -38,7 +38,7 @@ enum Fate {
 }
 
 /// Reconciles a pod whose node exists.
-pub(crate) async fn look(context: &Context, pod: &Pod, node: &Node) -> Look {
+pub(crate) async fn reconcile(context: &Context, pod: &Pod, node: &Node) -> ReconcileResult {
     let pods = context.within::<Pod>(&pod.namespace().unwrap_or_default());
     let name = pod.name_any();
     if readiness(node).0 == "Unknown" {
@@ -48,7 +48,7 @@ pub(crate) async fn look(context: &Context, pod: &Pod, node: &Node) -> Look {
             return Ok(Verdict::After(left));
         }
     }
-    if says_ready_in_vain(pod, node) {
+    if has_stale_ready(pod, node) {
         let now = Timestamp::now();
         let condition = json!({"type": "Ready", "status": "False", "reason": "NodeStatusUnknown",
             "message": "the node's agent stopped renewing its lease", "lastTransitionTime": now});
@@ -57,45 +57,46 @@ pub(crate) async fn look(context: &Context, pod: &Pod, node: &Node) -> Look {
         pods.patch_status(&name, &PatchParams::default(), &Patch::Strategic(change)).await?;
     }
     // If no node is ready, the control plane is probably the one cut off, and the pod could not be placed anyway.
-    let elsewhere = context.world.nodes.state().iter().any(|other| is_refuge(other, node, Timestamp::now()));
-    let seen = fate(pod, node, elsewhere, Timestamp::now());
+    let elsewhere = context.cache.nodes.state().iter().any(|other| is_healthy_peer(other, node, Timestamp::now()));
+    let seen = decide(pod, node, elsewhere, Timestamp::now());
     let grace = match seen {
-        Fate::Stays => return Ok(Verdict::Settled),
-        Fate::Waits(time) => return Ok(Verdict::After(time)),
-        Fate::Leaves => None,
-        Fate::IsLost => Some(0),
+        Decision::Stays => return Ok(Verdict::Settled),
+        Decision::Waits(time) => return Ok(Verdict::After(time)),
+        Decision::Leaves => None,
+        Decision::IsLost => Some(0),
     };
     let live = context.cluster::<Node>().get(&node.name_any()).await?;
-    if fate(pod, &live, elsewhere, Timestamp::now()) != seen {
+    if decide(pod, &live, elsewhere, Timestamp::now()) != seen {
         return Ok(Verdict::After(Duration::from_secs(1)));
     }
     let message = match seen {
-        Fate::Leaves => format!("evicting pod: it no longer tolerates the taints of node {}", node.name_any()),
+        Decision::Leaves => format!("evicting pod: it no longer tolerates the taints of node {}", node.name_any()),
         _ => format!("force-deleting pod: node {} is unreachable and cannot confirm that it stopped", node.name_any()),
     };
     tracing::info!(pod = name, "{message}");
-    context.say(pod, Severity::Warning, "Evicted", &message).await;
+    context.record_event(pod, Severity::Warning, "Evicted", &message).await;
     children::remove(context, pod, grace).await?;
     Ok(Verdict::Settled)
 }
 
 /// Whether a change of this node requires reconciling its pods.
-pub(crate) fn drives_out(node: &Node) -> bool {
-    readiness(node).0 == "Unknown" || expelling(node).next().is_some()
+pub(crate) fn evicts_pods(node: &Node) -> bool {
+    readiness(node).0 == "Unknown" || no_execute_taints(node).next().is_some()
 }
 
 /// Whether `other` is healthy enough to show that the fault is with `node`. A node just back from the same outage is not.
-fn is_refuge(other: &Node, node: &Node, now: Timestamp) -> bool {
+fn is_healthy_peer(other: &Node, node: &Node, now: Timestamp) -> bool {
     let (status, since) = readiness(other);
-    let outage = expelling(node).filter(|taint| taint.key.starts_with("node.kubernetes.io/"));
+    let outage = no_execute_taints(node).filter(|taint| taint.key.starts_with("node.kubernetes.io/"));
     let began = outage.filter_map(|taint| Some(taint.time_added.as_ref()?.0)).min();
-    let just_back =
-        since.zip(began).is_some_and(|(since, began)| since > began && now.duration_since(since) < STRAGGLERS);
+    let just_back = since
+        .zip(began)
+        .is_some_and(|(since, began)| since > began && now.duration_since(since) < OUTAGE_RECOVERY_GRACE);
     status == "True" && !just_back
 }
 
 /// The node's NoExecute taints.
-fn expelling(node: &Node) -> impl Iterator<Item = &Taint> {
+fn no_execute_taints(node: &Node) -> impl Iterator<Item = &Taint> {
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     taints.filter(|taint| taint.effect == "NoExecute")
 }
@@ -108,27 +109,27 @@ fn readiness(node: &Node) -> (&str, Option<Timestamp>) {
 }
 
 /// Whether the pod's Ready condition is left over from before its node became unreachable.
-fn says_ready_in_vain(pod: &Pod, node: &Node) -> bool {
+fn has_stale_ready(pod: &Pod, node: &Node) -> bool {
     let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let ready = conditions.into_iter().find(|one| one.type_ == "Ready" && one.status == "True");
     readiness(node).0 == "Unknown" && ready.is_some()
 }
 
-fn fate(pod: &Pod, node: &Node, elsewhere: bool, now: Timestamp) -> Fate {
+fn decide(pod: &Pod, node: &Node, elsewhere: bool, now: Timestamp) -> Decision {
     let silent = readiness(node).0 == "Unknown";
     let (at, then) = match &pod.metadata.deletion_timestamp {
-        Some(_) if !silent => return Fate::Stays,
-        Some(end) => (deadline(pod, node).map_or(end.0, |at| at.min(end.0)), Fate::IsLost),
-        None if has_ended(pod) => return Fate::Stays,
+        Some(_) if !silent => return Decision::Stays,
+        Some(end) => (deadline(pod, node).map_or(end.0, |at| at.min(end.0)), Decision::IsLost),
+        None if has_ended(pod) => return Decision::Stays,
         None => match deadline(pod, node) {
-            None => return Fate::Stays,
-            Some(at) => (at, Fate::Leaves),
+            None => return Decision::Stays,
+            Some(at) => (at, Decision::Leaves),
         },
     };
     let left = Duration::try_from(at.duration_since(now)).unwrap_or_default();
     match (left.is_zero(), elsewhere) {
-        (false, _) => Fate::Waits(left),
-        (true, false) => Fate::Waits(NOBODY_READY),
+        (false, _) => Decision::Waits(left),
+        (true, false) => Decision::Waits(NO_READY_NODE_DELAY),
         (true, true) => then,
     }
 }
@@ -136,7 +137,7 @@ fn fate(pod: &Pod, node: &Node, elsewhere: bool, now: Timestamp) -> Fate {
 /// When the pod must be evicted; `None` means never.
 fn deadline(pod: &Pod, node: &Node) -> Option<Timestamp> {
     let tolerations: Vec<&Toleration> = pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten()).collect();
-    let ends = expelling(node).filter_map(|taint| {
+    let ends = no_execute_taints(node).filter_map(|taint| {
         // The node controller fills it in at once, and then this is decided.
         let since = taint.time_added.as_ref()?.0;
         match tolerations.iter().find(|one| tolerates(one, taint)) {
@@ -199,34 +200,41 @@ mod tests {
                 "tolerationSeconds": seconds}])
         };
         let usual = pod(for_long(json!(300)), json!({}));
-        assert_eq!(fate(&usual, &node("Unknown"), true, after(100)), Fate::Waits(Duration::from_secs(200)));
-        assert_eq!(fate(&usual, &node("Unknown"), true, after(301)), Fate::Leaves);
-        assert_eq!(fate(&usual, &node("Unknown"), false, after(301)), Fate::Waits(NOBODY_READY));
-        assert_eq!(fate(&pod(for_long(json!(null)), json!({})), &node("Unknown"), true, after(9999)), Fate::Stays);
-        assert_eq!(fate(&pod(json!([]), json!({})), &node("Unknown"), true, after(1)), Fate::Leaves);
+        assert_eq!(decide(&usual, &node("Unknown"), true, after(100)), Decision::Waits(Duration::from_secs(200)));
+        assert_eq!(decide(&usual, &node("Unknown"), true, after(301)), Decision::Leaves);
+        assert_eq!(decide(&usual, &node("Unknown"), false, after(301)), Decision::Waits(NO_READY_NODE_DELAY));
+        assert_eq!(
+            decide(&pod(for_long(json!(null)), json!({})), &node("Unknown"), true, after(9999)),
+            Decision::Stays
+        );
+        assert_eq!(decide(&pod(json!([]), json!({})), &node("Unknown"), true, after(1)), Decision::Leaves);
     }
 
     #[test]
     fn the_first_node_that_is_back_drives_nobody_from_the_second() {
         let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": after(600)});
         let first: Arc<Node> = object(json!({"metadata": {"name": "m"}, "status": {"conditions": [ready]}}));
-        assert!(!is_refuge(&first, &node("Unknown"), after(601)));
-        assert!(is_refuge(&first, &node("Unknown"), after(631)));
+        assert!(!is_healthy_peer(&first, &node("Unknown"), after(601)));
+        assert!(is_healthy_peer(&first, &node("Unknown"), after(631)));
     }
 
     #[test]
     fn nobody_waits_for_the_word_of_a_silent_node() {
         let deleted = pod(json!([]), json!({"deletionTimestamp": "2026-01-01T00:05:30Z"}));
-        assert_eq!(fate(&deleted, &node("Unknown"), true, after(300)), Fate::IsLost);
+        assert_eq!(decide(&deleted, &node("Unknown"), true, after(300)), Decision::IsLost);
         let patient = pod(json!([{"operator": "Exists"}]), json!({"deletionTimestamp": "2026-01-01T00:05:30Z"}));
-        assert_eq!(fate(&patient, &node("Unknown"), true, after(300)), Fate::Waits(Duration::from_secs(30)));
-        assert_eq!(fate(&patient, &node("Unknown"), true, after(331)), Fate::IsLost);
-        assert_eq!(fate(&deleted, &node("False"), true, after(331)), Fate::Stays, "its agent lives and ends it");
+        assert_eq!(decide(&patient, &node("Unknown"), true, after(300)), Decision::Waits(Duration::from_secs(30)));
+        assert_eq!(decide(&patient, &node("Unknown"), true, after(331)), Decision::IsLost);
+        assert_eq!(decide(&deleted, &node("False"), true, after(331)), Decision::Stays, "its agent lives and ends it");
         let mut failed = Pod::clone(&deleted);
         failed.status = Some(PodStatus { phase: Some("Failed".to_owned()), ..PodStatus::default() });
-        assert_eq!(fate(&failed, &node("Unknown"), true, after(331)), Fate::IsLost, "its successor may need its name");
+        assert_eq!(
+            decide(&failed, &node("Unknown"), true, after(331)),
+            Decision::IsLost,
+            "its successor may need its name"
+        );
         failed.metadata.deletion_timestamp = None;
-        assert_eq!(fate(&failed, &node("Unknown"), true, after(331)), Fate::Stays);
+        assert_eq!(decide(&failed, &node("Unknown"), true, after(331)), Decision::Stays);
     }
 
     #[test]
@@ -237,12 +245,12 @@ mod tests {
                 "status": {"conditions": [{"type": "Ready", "status": "True"}]}}))
         };
         let plain = pod(json!([]), json!({}));
-        assert_eq!(fate(&plain, &broken(json!(SILENT)), true, after(0)), Fate::Leaves);
-        assert_eq!(fate(&plain, &broken(json!(null)), true, after(0)), Fate::Stays, "nobody has said since when");
+        assert_eq!(decide(&plain, &broken(json!(SILENT)), true, after(0)), Decision::Leaves);
+        assert_eq!(decide(&plain, &broken(json!(null)), true, after(0)), Decision::Stays, "nobody has said since when");
         let hardy = pod(json!([{"operator": "Exists"}]), json!({}));
-        assert_eq!(fate(&hardy, &broken(json!(SILENT)), true, after(9999)), Fate::Stays);
-        assert!(drives_out(&broken(json!(SILENT))) && drives_out(&node("Unknown")));
-        assert!(!drives_out(&object::<Node>(json!({"metadata": {"name": "n"}}))));
+        assert_eq!(decide(&hardy, &broken(json!(SILENT)), true, after(9999)), Decision::Stays);
+        assert!(evicts_pods(&broken(json!(SILENT))) && evicts_pods(&node("Unknown")));
+        assert!(!evicts_pods(&object::<Node>(json!({"metadata": {"name": "n"}}))));
     }
 
     #[test]
@@ -252,12 +260,9 @@ mod tests {
             object(json!({"metadata": {"name": "p"}, "status": {"conditions": [condition]}}))
         };
         let before = with("True", "2025-12-31T23:00:00Z");
-        assert!(says_ready_in_vain(&before, &node("Unknown")));
-        assert!(!says_ready_in_vain(&before, &node("True")));
-        assert!(!says_ready_in_vain(&with("False", SILENT), &node("Unknown")));
-        assert!(
-            says_ready_in_vain(&with("True", "2026-01-01T00:00:09Z"), &node("Unknown")),
-            "its node's clock was ahead"
-        );
+        assert!(has_stale_ready(&before, &node("Unknown")));
+        assert!(!has_stale_ready(&before, &node("True")));
+        assert!(!has_stale_ready(&with("False", SILENT), &node("Unknown")));
+        assert!(has_stale_ready(&with("True", "2026-01-01T00:00:09Z"), &node("Unknown")), "its node's clock was ahead");
     }
 }

@@ -10,18 +10,18 @@ use kube::{Api, ResourceExt};
 use serde_json::json;
 
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle, patch_status};
+use crate::base::reconcile::{Context, ReconcileError, ReconcileResult, patch_status};
 
 /// The finalizer that keeps a namespace until it is empty.
-const HOLD: &str = "kubernetes";
+const FINALIZER: &str = "kubernetes";
 /// Requeue delay while objects remain: pods have a grace period, and claims wait for their pods.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Reconciles a namespace.
-pub(crate) async fn look(context: &Context, name: &str) -> Look {
-    let Some(namespace) = context.world.namespaces.get(&ObjectRef::new(name)) else { return Ok(Verdict::Settled) };
+pub(crate) async fn reconcile(context: &Context, name: &str) -> ReconcileResult {
+    let Some(namespace) = context.cache.namespaces.get(&ObjectRef::new(name)) else { return Ok(Verdict::Settled) };
     let held = namespace.spec.as_ref().and_then(|spec| spec.finalizers.as_ref());
-    let held = held.is_some_and(|held| held.iter().any(|one| one == HOLD));
+    let held = held.is_some_and(|held| held.iter().any(|one| one == FINALIZER));
     if namespace.metadata.deletion_timestamp.is_none() || !held {
         return Ok(Verdict::Settled);
     }
@@ -30,12 +30,12 @@ pub(crate) async fn look(context: &Context, name: &str) -> Look {
         finalize(context, &namespace).await?;
         return Ok(Verdict::Settled);
     }
-    say_what_is_left(context, &namespace, &left).await?;
+    report_remaining(context, &namespace, &left).await?;
     Ok(Verdict::After(PAUSE))
 }
 
 /// Deletes everything in a namespace. Returns the number of remaining objects by kind.
-async fn empty(context: &Context, namespace: &str) -> Result<Vec<(String, usize)>, Obstacle> {
+async fn empty(context: &Context, namespace: &str) -> Result<Vec<(String, usize)>, ReconcileError> {
     let discovery = Discovery::new(context.client.clone()).run().await?;
     let mut left = Vec::new();
     for (kind, capabilities) in discovery.groups().flat_map(|group| group.resources_by_stability()) {
@@ -61,7 +61,11 @@ async fn empty(context: &Context, namespace: &str) -> Result<Vec<(String, usize)
     Ok(left)
 }
 
-async fn say_what_is_left(context: &Context, namespace: &Namespace, left: &[(String, usize)]) -> Result<(), Obstacle> {
+async fn report_remaining(
+    context: &Context,
+    namespace: &Namespace,
+    left: &[(String, usize)],
+) -> Result<(), ReconcileError> {
     let list: Vec<String> = left.iter().map(|(plural, count)| format!("{count} {plural}")).collect();
     let message = format!("remaining resources: {}", list.join(", "));
     let conditions = namespace.status.as_ref().and_then(|status| status.conditions.as_ref());
@@ -75,10 +79,10 @@ async fn say_what_is_left(context: &Context, namespace: &Namespace, left: &[(Str
     Ok(())
 }
 
-async fn finalize(context: &Context, namespace: &Namespace) -> Result<(), Obstacle> {
+async fn finalize(context: &Context, namespace: &Namespace) -> Result<(), ReconcileError> {
     let mut freed = namespace.clone();
     if let Some(held) = freed.spec.as_mut().and_then(|spec| spec.finalizers.as_mut()) {
-        held.retain(|one| one != HOLD);
+        held.retain(|one| one != FINALIZER);
     }
     let namespaces: Api<Namespace> = context.cluster();
     namespaces.replace_subresource("finalize", &namespace.name_any(), &PostParams::default(), &freed).await?;

@@ -13,9 +13,9 @@ use kube::api::{Patch, PatchParams};
 use kube::runtime::reflector::ObjectRef;
 use serde_json::{Value, json};
 
+use crate::base::cache::NODE_LEASES;
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, patch};
-use crate::base::world::NODE_LEASES;
+use crate::base::reconcile::{Context, ReconcileResult, patch};
 
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -33,8 +33,8 @@ struct Step {
 }
 
 /// Reconciles a node.
-pub(crate) async fn look(context: &Context, name: &str) -> Look {
-    let Some(node) = context.world.node(name) else {
+pub(crate) async fn reconcile(context: &Context, name: &str) -> ReconcileResult {
+    let Some(node) = context.cache.node(name) else {
         context.heartbeats.lock().expect("heartbeat lock is not poisoned").remove(name);
         return Ok(Verdict::Settled);
     };
@@ -46,7 +46,7 @@ pub(crate) async fn look(context: &Context, name: &str) -> Look {
         nodes.patch_status(name, &PatchParams::default(), &change).await?;
         let message =
             format!("Node {name} status is now: NodeNotReady; its agent stopped renewing its lease, start it again");
-        context.say(node.as_ref(), Severity::Warning, "NodeNotReady", &message).await;
+        context.record_event(node.as_ref(), Severity::Warning, "NodeNotReady", &message).await;
     } else if let Some(taints) = step.taints {
         patch(&nodes, node.as_ref(), json!({"spec": {"taints": taints}})).await?;
     }
@@ -59,7 +59,7 @@ pub(crate) async fn term_left(context: &Context, name: &str) -> Result<Duration,
         let mut heartbeats = context.heartbeats.lock().expect("heartbeat lock is not poisoned");
         heartbeats.entry(name.to_owned()).or_default().left(lease, Instant::now())
     };
-    match left(context.world.leases.get(&ObjectRef::new(name).within(NODE_LEASES)).as_deref()) {
+    match left(context.cache.leases.get(&ObjectRef::new(name).within(NODE_LEASES)).as_deref()) {
         // Our watch may be stale, or the API server down. In the latter case the node could not renew, so its timer restarts.
         Duration::ZERO => match context.within::<Lease>(NODE_LEASES).get_opt(name).await {
             Ok(lease) => Ok(left(lease.as_ref())),

@@ -14,5 +14,5 @@ pub(super) async fn warn(context: &Context, about: &ObjectReference, cause: &str
         "the copy is crash-consistent, because the source's filesystem could not be frozen ({cause}); it may lack data that \
          the application had not synced; for a complete copy, take another when the source is less busy or unused"
     );
-    context.say_about(about, Severity::Warning, "CrashConsistent", &message).await;
+    context.record_event_for(about, Severity::Warning, "CrashConsistent", &message).await;
 }

@@ -6,21 +6,21 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 use kube::runtime::reflector::ObjectRef;
 
+use crate::base::cache::has_ended;
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look};
-use crate::base::world::has_ended;
+use crate::base::reconcile::{Context, ReconcileResult};
 use crate::base::{children, owned};
 
 /// Makes the claims that a pod lacks.
-pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
-    let pod = context.world.pods.get(&ObjectRef::new(name).within(namespace));
+pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> ReconcileResult {
+    let pod = context.cache.pods.get(&ObjectRef::new(name).within(namespace));
     let Some(pod) = pod.filter(|pod| pod.metadata.deletion_timestamp.is_none() && !has_ended(pod)) else {
         return Ok(Verdict::Settled);
     };
     for volume in pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default() {
         let Some(claim) = claim(&pod, volume) else { continue };
         let name = claim.name_any();
-        match context.world.claim(namespace, &name) {
+        match context.cache.claim(namespace, &name) {
             None => {
                 children::make(context, &*pod, &claim).await?;
             }
@@ -28,7 +28,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
             Some(_) => {
                 let message =
                     format!("PVC {name} was not created for this pod; delete it, or give the volume another name");
-                context.say(&*pod, Severity::Warning, "FailedBinding", &message).await;
+                context.record_event(&*pod, Severity::Warning, "FailedBinding", &message).await;
             }
         }
     }

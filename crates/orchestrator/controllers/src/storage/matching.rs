@@ -31,7 +31,11 @@ pub(crate) fn is_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -
 }
 
 /// Why a volume cannot serve a claim; `None` when it can. `node` is where it must be reachable, if that is settled.
-pub(crate) fn misfit(claim: &PersistentVolumeClaim, volume: &PersistentVolume, node: Option<&Node>) -> Option<String> {
+pub(crate) fn mismatch(
+    claim: &PersistentVolumeClaim,
+    volume: &PersistentVolume,
+    node: Option<&Node>,
+) -> Option<String> {
     let (Some(wants), Some(has)) = (claim.spec.as_ref(), volume.spec.as_ref()) else {
         return Some("it has no specification".to_owned());
     };
@@ -77,9 +81,9 @@ pub(crate) fn best<'a>(
     volumes: &'a [Arc<PersistentVolume>],
     node: Option<&Node>,
 ) -> Option<&'a Arc<PersistentVolume>> {
-    let reserved = volumes.iter().find(|volume| is_for(volume, claim) && misfit(claim, volume, node).is_none());
+    let reserved = volumes.iter().find(|volume| is_for(volume, claim) && mismatch(claim, volume, node).is_none());
     let free = |volume: &&Arc<PersistentVolume>| {
-        volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none()) && misfit(claim, volume, node).is_none()
+        volume.spec.as_ref().is_some_and(|spec| spec.claim_ref.is_none()) && mismatch(claim, volume, node).is_none()
     };
     reserved.or_else(|| volumes.iter().filter(free).min_by_key(|volume| (capacity(volume), volume.name_any())))
 }
@@ -130,7 +134,7 @@ mod tests {
             ),
             (json!({}), elsewhere, Some("it cannot be reached from node n1")),
         ] {
-            assert_eq!(misfit(&claim(wants), &volume("v", has), Some(&node)).as_deref(), why);
+            assert_eq!(mismatch(&claim(wants), &volume("v", has), Some(&node)).as_deref(), why);
         }
     }
 

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::base::children::digest;
 use crate::base::owned;
-use crate::base::reconcile::{Context, Obstacle, patch};
+use crate::base::reconcile::{Context, ReconcileError, patch};
 
 /// Why a template was changed, as `kubectl rollout history` shows it.
 const CAUSE: &str = "kubernetes.io/change-cause";
@@ -58,7 +58,7 @@ pub(crate) async fn history(
     set: &impl Resource<DynamicType = ()>,
     now: &PodTemplateSpec,
     said: &str,
-) -> Result<Option<History>, Obstacle> {
+) -> Result<Option<History>, ReconcileError> {
     let api: Api<ControllerRevision> = context.within(&set.namespace().unwrap_or_default());
     let mut kept = api.list(&ListParams::default()).await?.items;
     kept.retain(|one| owned::is_of(&one.metadata, set.meta()));
@@ -94,7 +94,7 @@ async fn create(
     set: &impl Resource<DynamicType = ()>,
     template: &PodTemplateSpec,
     number: i64,
-) -> Result<Option<ControllerRevision>, Obstacle> {
+) -> Result<Option<ControllerRevision>, ReconcileError> {
     let data = data(template);
     let name = format!("{}-{}", set.name_any(), digest(&data.to_string()));
     let labels = template.metadata.as_ref().and_then(|meta| meta.labels.clone());
@@ -133,7 +133,7 @@ impl History {
         namespace: &str,
         limit: Option<i32>,
         in_use: &BTreeSet<&str>,
-    ) -> Result<(), Obstacle> {
+    ) -> Result<(), ReconcileError> {
         let limit = limit.unwrap_or(10);
         let api: Api<ControllerRevision> = context.within(namespace);
         let names: Vec<String> = self.kept.iter().map(ResourceExt::name_any).collect();

@@ -18,7 +18,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 pub(crate) const NAME: &str = "test.cairn.dev";
-const ROOM: i64 = 100 << 30;
+const CAPACITY: i64 = 100 << 30;
 
 /// A volume as the driver knows it.
 #[derive(Clone, Debug, Default)]
@@ -122,7 +122,7 @@ impl Controller for Driver {
         assert!(request.metadata().contains_key("x-request-id"), "every call carries a request id");
         let request = request.into_inner();
         let size = request.capacity_range.map_or(0, |range| range.required_bytes);
-        if size > ROOM {
+        if size > CAPACITY {
             return Err(Status::resource_exhausted("volume asks for more than the pool has free; ask for less"));
         }
         let mut volumes = self.volumes.lock().unwrap();

@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use driver::Driver;
-use stand::{PATIENCE, Stand};
+use stand::{Stand, TIMEOUT};
 
 /// A cluster without nodes: API server, controllers, scheduler, driver.
 pub(crate) struct Cluster {
@@ -62,7 +62,7 @@ impl Cluster {
     pub(crate) async fn stop(self) {
         self.shutdown.cancel();
         for task in self.tasks {
-            tokio::time::timeout(PATIENCE, task).await.expect("it ends in time").expect("it ends well");
+            tokio::time::timeout(TIMEOUT, task).await.expect("it ends in time").expect("it ends well");
         }
         self.stand.stop().await;
     }
@@ -105,7 +105,7 @@ where
 
 /// Asks again and again until there is an answer.
 pub(crate) async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
         if let Some(answer) = ask().await {
             return answer;

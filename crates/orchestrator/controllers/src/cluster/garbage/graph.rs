@@ -150,7 +150,7 @@ pub(super) enum Owner {
 
 /// What to do with an object, given the state of its owners.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Fate {
+pub(super) enum Decision {
     Stays,
     /// Keep it, with only these owner references.
     Keeps(Vec<OwnerReference>),
@@ -158,13 +158,13 @@ pub(super) enum Fate {
 }
 
 /// An object lives as long as one of its owners does.
-pub(super) fn fate(owners: &[(OwnerReference, Owner)]) -> Fate {
+pub(super) fn decide(owners: &[(OwnerReference, Owner)]) -> Decision {
     let there: Vec<OwnerReference> =
         owners.iter().filter(|(_, state)| *state == Owner::There).map(|(owner, _)| owner.clone()).collect();
     match there.len() {
-        0 if !owners.is_empty() => Fate::Goes,
-        count if count == owners.len() => Fate::Stays,
-        _ => Fate::Keeps(there),
+        0 if !owners.is_empty() => Decision::Goes,
+        count if count == owners.len() => Decision::Stays,
+        _ => Decision::Keeps(there),
     }
 }
 
@@ -212,10 +212,10 @@ mod tests {
     fn one_owner_is_enough_to_live() {
         let owner = |uid: &str| OwnerReference { uid: uid.to_owned(), ..OwnerReference::default() };
         let (a, b) = (owner("a"), owner("b"));
-        assert_eq!(fate(&[]), Fate::Stays);
-        assert_eq!(fate(&[(a.clone(), Owner::There)]), Fate::Stays);
-        assert_eq!(fate(&[(a.clone(), Owner::There), (b.clone(), Owner::Gone)]), Fate::Keeps(vec![a.clone()]));
-        assert_eq!(fate(&[(a, Owner::Gone), (b, Owner::Waiting)]), Fate::Goes);
+        assert_eq!(decide(&[]), Decision::Stays);
+        assert_eq!(decide(&[(a.clone(), Owner::There)]), Decision::Stays);
+        assert_eq!(decide(&[(a.clone(), Owner::There), (b.clone(), Owner::Gone)]), Decision::Keeps(vec![a.clone()]));
+        assert_eq!(decide(&[(a, Owner::Gone), (b, Owner::Waiting)]), Decision::Goes);
     }
 
     #[test]

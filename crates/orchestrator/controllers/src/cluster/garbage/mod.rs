@@ -23,10 +23,10 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::base::queue::{Queue, Verdict};
-use graph::{Deletion, Entry, FOREGROUND, Fate, Graph, ORPHAN, Owner, deletion, fate};
+use graph::{Decision, Deletion, Entry, FOREGROUND, Graph, ORPHAN, Owner, decide, deletion};
 
 /// Maximum number of concurrent reconciles.
-const LOOKS: usize = 8;
+const MAX_CONCURRENT_RECONCILES: usize = 8;
 /// Retry delay after API discovery fails.
 const RETRY: Duration = Duration::from_secs(1);
 /// Requeue delay while the watches have not yet shown all dependents.
@@ -92,7 +92,7 @@ async fn collect(client: Client, kinds: Vec<Kind>) {
     for kind in 0..collector.kinds.len() {
         tasks.spawn(follow(Arc::clone(&collector), Arc::clone(&queue), kind));
     }
-    for _ in 0..LOOKS {
+    for _ in 0..MAX_CONCURRENT_RECONCILES {
         tasks.spawn(work(Arc::clone(&collector), Arc::clone(&queue)));
     }
     while tasks.join_next().await.is_some() {}
@@ -153,7 +153,7 @@ async fn follow(collector: Arc<Collector>, queue: Arc<Queue<String>>, kind: usiz
 async fn work(collector: Arc<Collector>, queue: Arc<Queue<String>>) {
     loop {
         let uid = queue.next().await;
-        let verdict = match collector.look(&uid).await {
+        let verdict = match collector.reconcile(&uid).await {
             Ok(verdict) => verdict,
             Err(kube::Error::Api(status)) if is_gone(&status) => Verdict::Settled,
             Err(kube::Error::Api(status)) if status.code == 409 => Verdict::After(Duration::from_millis(20)),
@@ -185,13 +185,13 @@ impl Collector {
         }
     }
 
-    async fn look(&self, uid: &str) -> Result<Verdict, kube::Error> {
+    async fn reconcile(&self, uid: &str) -> Result<Verdict, kube::Error> {
         let Some(entry) = self.graph().entry(uid).cloned() else { return Ok(Verdict::Settled) };
         match entry.deletion {
             Deletion::None if entry.owners.is_empty() => Ok(Verdict::Settled),
             Deletion::None => self.judge(uid, &entry).await,
             Deletion::Foreground => self.end_after_dependents(uid, &entry).await,
-            Deletion::Orphan => self.let_dependents_go(uid, &entry).await,
+            Deletion::Orphan => self.orphan_dependents(uid, &entry).await,
             Deletion::Other => Ok(Verdict::Settled),
         }
     }
@@ -202,7 +202,7 @@ impl Collector {
         for owner in &entry.owners {
             known.push((owner.clone(), self.state(owner, entry).await?));
         }
-        if fate(&known) == Fate::Stays {
+        if decide(&known) == Decision::Stays {
             return Ok(Verdict::Settled);
         }
         // It may have got another owner meanwhile: then the watch brings it again.
@@ -214,10 +214,10 @@ impl Collector {
         if !unchanged {
             return Ok(Verdict::Settled);
         }
-        match fate(&known) {
-            Fate::Stays => {}
-            Fate::Keeps(owners) => self.set_owners(entry.kind, &live.metadata, &owners).await?,
-            Fate::Goes => {
+        match decide(&known) {
+            Decision::Stays => {}
+            Decision::Keeps(owners) => self.set_owners(entry.kind, &live.metadata, &owners).await?,
+            Decision::Goes => {
                 let first = known.iter().any(|(_, state)| *state == Owner::Waiting)
                     && self.graph().may_be_blocked(uid, self.kinds.len());
                 let params = if first { DeleteParams::foreground() } else { DeleteParams::background() };
@@ -272,7 +272,7 @@ impl Collector {
     }
 
     /// Orphan deletion: removes the owner reference from the dependents, then the finalizer.
-    async fn let_dependents_go(&self, uid: &str, entry: &Entry) -> Result<Verdict, kube::Error> {
+    async fn orphan_dependents(&self, uid: &str, entry: &Entry) -> Result<Verdict, kube::Error> {
         for (kind, meta) in self.dependents(uid, entry).await? {
             let owners = meta.owner_references.iter().flatten().filter(|owner| owner.uid != uid);
             let others: Vec<OwnerReference> = owners.cloned().collect();

@@ -15,7 +15,7 @@ use crate::network::endpoints::service_of;
 pub(super) const ANSWERED_BY: &str = "cairn.dev/answered-by";
 
 /// The cluster state that the decision is based on.
-pub(super) struct Scene<'a> {
+pub(super) struct ClusterState<'a> {
     pub(super) pool: Option<&'a Pool>,
     pub(super) nodes: &'a [Arc<Node>],
     pub(super) slices: &'a [Arc<EndpointSlice>],
@@ -48,13 +48,13 @@ pub(super) fn place(service: &Service) -> Place {
 }
 
 /// What is to be done, the oldest Service first.
-pub(super) fn steps(services: &[Arc<Service>], scene: &Scene<'_>) -> Vec<Step> {
-    let mut ours: Vec<&Arc<Service>> = services.iter().filter(|service| !is_of_others(service)).collect();
+pub(super) fn steps(services: &[Arc<Service>], cluster_state: &ClusterState<'_>) -> Vec<Step> {
+    let mut ours: Vec<&Arc<Service>> = services.iter().filter(|service| !has_other_controller(service)).collect();
     ours.sort_by_cached_key(|service| (service.creation_timestamp(), service.namespace(), service.name_any()));
     let mut taken: BTreeMap<Ipv4Addr, &Service> = BTreeMap::new();
     // A Service keeps its address. If two have the same one, the older keeps it.
     for service in ours.iter().copied().filter(|service| is_balanced(service)) {
-        if let Some(address) = place(service).address.filter(|address| keeps(service, *address, scene.pool)) {
+        if let Some(address) = place(service).address.filter(|address| keeps(service, *address, cluster_state.pool)) {
             taken.entry(address).or_insert(service);
         }
     }
@@ -64,10 +64,10 @@ pub(super) fn steps(services: &[Arc<Service>], scene: &Scene<'_>) -> Vec<Step> {
         let (mut should, mut lacks) = (Place::default(), None);
         if is_balanced(service) {
             let kept = now.address.filter(|address| taken.get(address).is_some_and(|holder| same(holder, service)));
-            match kept.map_or_else(|| choose(service, scene.pool, &taken), Ok) {
+            match kept.map_or_else(|| choose(service, cluster_state.pool, &taken), Ok) {
                 Ok(address) => {
                     taken.insert(address, service);
-                    should = Place { address: Some(address), node: answering(service, address, &now, scene) };
+                    should = Place { address: Some(address), node: answering(service, address, &now, cluster_state) };
                 }
                 Err(why) => lacks = Some(why),
             }
@@ -80,7 +80,7 @@ pub(super) fn steps(services: &[Arc<Service>], scene: &Scene<'_>) -> Vec<Step> {
 }
 
 /// Whether another load balancer controller is responsible for the Service.
-fn is_of_others(service: &Service) -> bool {
+fn has_other_controller(service: &Service) -> bool {
     spec(service).is_some_and(|spec| spec.load_balancer_class.is_some())
 }
 
@@ -135,12 +135,13 @@ fn choose(service: &Service, pool: Option<&Pool>, taken: &BTreeMap<Ipv4Addr, &Se
 
 /// The node that announces an address: the current one while it is eligible, otherwise one derived from the address, to
 /// spread the load. With `externalTrafficPolicy: Local` the node must have endpoints.
-fn answering(service: &Service, address: Ipv4Addr, now: &Place, scene: &Scene<'_>) -> Option<String> {
-    let mut ready: Vec<String> = scene.nodes.iter().filter(|node| is_ready(node)).map(|node| node.name_any()).collect();
+fn answering(service: &Service, address: Ipv4Addr, now: &Place, cluster_state: &ClusterState<'_>) -> Option<String> {
+    let mut ready: Vec<String> =
+        cluster_state.nodes.iter().filter(|node| is_ready(node)).map(|node| node.name_any()).collect();
     ready.sort();
     if spec(service).is_some_and(|spec| spec.external_traffic_policy.as_deref() == Some("Local")) {
         let name = service.name_any();
-        let own = scene.slices.iter().filter(|slice| {
+        let own = cluster_state.slices.iter().filter(|slice| {
             slice.metadata.namespace == service.metadata.namespace && service_of(slice) == Some(name.as_str())
         });
         let endpoints = own
@@ -195,9 +196,9 @@ mod tests {
     }
 
     /// `service address node`, or `service: why not`.
-    fn story(services: &[Arc<Service>], pool: Option<&str>, all: &[(&str, &str)]) -> Vec<String> {
+    fn scenario(services: &[Arc<Service>], pool: Option<&str>, all: &[(&str, &str)]) -> Vec<String> {
         let pool = pool.map(|text| text.parse::<Pool>().unwrap());
-        let scene = Scene { pool: pool.as_ref(), nodes: &nodes(all), slices: &[] };
+        let cluster_state = ClusterState { pool: pool.as_ref(), nodes: &nodes(all), slices: &[] };
         let told = |step: Step| match step.lacks {
             Some(why) => format!("{}: {why}", step.service.name_any()),
             None => {
@@ -205,7 +206,7 @@ mod tests {
                 format!("{} {address} {}", step.service.name_any(), step.should.node.as_deref().unwrap_or("-"))
             }
         };
-        steps(services, &scene).into_iter().map(told).collect()
+        steps(services, &cluster_state).into_iter().map(told).collect()
     }
 
     #[test]
@@ -213,17 +214,17 @@ mod tests {
         let one = [("k", "True")];
         let pool = Some("192.0.2.8-192.0.2.9");
         let new = [service(2, balanced(), "", ""), service(1, balanced(), "192.0.2.8", "k")];
-        assert_eq!(story(&new, pool, &one), ["s2 192.0.2.9 k"]);
+        assert_eq!(scenario(&new, pool, &one), ["s2 192.0.2.9 k"]);
         let twice = [service(2, balanced(), "192.0.2.9", "k"), service(1, balanced(), "192.0.2.9", "k")];
-        assert_eq!(story(&twice, pool, &one), ["s2 192.0.2.8 k"], "the older one keeps it");
+        assert_eq!(scenario(&twice, pool, &one), ["s2 192.0.2.8 k"], "the older one keeps it");
         let full = [
             service(1, balanced(), "192.0.2.8", "k"),
             service(2, balanced(), "192.0.2.9", "k"),
             service(3, balanced(), "", ""),
         ];
-        let told = story(&full, pool, &one);
+        let told = scenario(&full, pool, &one);
         assert!(told.len() == 1 && told[0].starts_with("s3: every address of 192.0.2.8-192.0.2.9"), "{told:?}");
-        let told = story(&new[..1], None, &one);
+        let told = scenario(&new[..1], None, &one);
         assert!(told[0].contains("--load-balancer-pool"), "{told:?}");
     }
 
@@ -231,11 +232,11 @@ mod tests {
     fn an_address_is_given_back() {
         let one = [("k", "True")];
         let inside = [service(1, json!({"type": "ClusterIP"}), "192.0.2.8", "k")];
-        assert_eq!(story(&inside, Some("192.0.2.8/31"), &one), ["s1 - -"]);
+        assert_eq!(scenario(&inside, Some("192.0.2.8/31"), &one), ["s1 - -"]);
         let moved = [service(1, balanced(), "192.0.2.8", "k")];
-        assert_eq!(story(&moved, Some("198.51.100.0/31"), &one), ["s1 198.51.100.0 k"], "the pool is another one");
+        assert_eq!(scenario(&moved, Some("198.51.100.0/31"), &one), ["s1 198.51.100.0 k"], "the pool is another one");
         let foreign = json!({"type": "LoadBalancer", "loadBalancerClass": "example.org/other"});
-        assert!(story(&[service(1, foreign, "203.0.113.1", "")], None, &one).is_empty());
+        assert!(scenario(&[service(1, foreign, "203.0.113.1", "")], None, &one).is_empty());
     }
 
     #[test]
@@ -247,7 +248,7 @@ mod tests {
             service(3, asks("192.0.2.8"), "", ""),
             service(4, asks("192.0.2.1"), "", ""),
         ];
-        let told = story(&all, Some("192.0.2.8/31"), &[("k", "True")]);
+        let told = scenario(&all, Some("192.0.2.8/31"), &[("k", "True")]);
         assert_eq!(told[0], "s2 192.0.2.9 k");
         assert!(told[1].contains("192.0.2.8 belongs to Service n/s1"), "{told:?}");
         assert!(told[2].contains("192.0.2.1 is not one of this cluster's addresses"), "{told:?}");
@@ -257,9 +258,9 @@ mod tests {
     fn a_node_answers_until_it_is_silent() {
         let here = [service(1, balanced(), "192.0.2.8", "b")];
         let pool = Some("192.0.2.8/31");
-        assert!(story(&here, pool, &[("a", "True"), ("b", "True")]).is_empty());
-        assert_eq!(story(&here, pool, &[("a", "True"), ("b", "Unknown")]), ["s1 192.0.2.8 a"]);
-        assert!(story(&here, pool, &[("b", "Unknown")]).is_empty(), "nobody is better");
+        assert!(scenario(&here, pool, &[("a", "True"), ("b", "True")]).is_empty());
+        assert_eq!(scenario(&here, pool, &[("a", "True"), ("b", "Unknown")]), ["s1 192.0.2.8 a"]);
+        assert!(scenario(&here, pool, &[("b", "Unknown")]).is_empty(), "nobody is better");
     }
 
     #[test]
@@ -275,7 +276,7 @@ mod tests {
         let service = [service(1, spec, "192.0.2.8", "a")];
         for (node, expected) in [("a", None), ("b", Some("b")), ("gone", None)] {
             let slices = [slice(node)];
-            let steps = steps(&service, &Scene { pool: Some(&pool), nodes: &nodes, slices: &slices });
+            let steps = steps(&service, &ClusterState { pool: Some(&pool), nodes: &nodes, slices: &slices });
             assert_eq!(steps.first().and_then(|step| step.should.node.as_deref()), expected, "{node}");
         }
     }

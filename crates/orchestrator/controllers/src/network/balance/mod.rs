@@ -14,27 +14,27 @@ use kube::api::ListParams;
 use serde_json::json;
 
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle, patch_status};
-use decide::{ANSWERED_BY, Scene, Step, place, steps};
+use crate::base::reconcile::{Context, ReconcileError, ReconcileResult, patch_status};
+use decide::{ANSWERED_BY, ClusterState, Step, place, steps};
 
 /// Reconciles all Services.
-pub(crate) async fn look(context: &Context) -> Look {
-    let world = &context.world;
-    let (nodes, slices) = (world.nodes.state(), world.slices.state());
-    let scene = Scene { pool: context.pool.as_ref(), nodes: &nodes, slices: &slices };
-    if steps(&world.services.state(), &scene).is_empty() {
+pub(crate) async fn reconcile(context: &Context) -> ReconcileResult {
+    let cache = &context.cache;
+    let (nodes, slices) = (cache.nodes.state(), cache.slices.state());
+    let cluster_state = ClusterState { pool: context.pool.as_ref(), nodes: &nodes, slices: &slices };
+    if steps(&cache.services.state(), &cluster_state).is_empty() {
         return Ok(Verdict::Settled);
     }
     // The cache may not yet show the addresses that the last reconcile assigned.
     let listed = context.cluster::<Service>().list(&ListParams::default()).await?;
     let services: Vec<Arc<Service>> = listed.items.into_iter().map(Arc::new).collect();
-    for step in steps(&services, &scene) {
+    for step in steps(&services, &cluster_state) {
         take(context, &step).await?;
     }
     Ok(Verdict::Settled)
 }
 
-async fn take(context: &Context, step: &Step) -> Result<(), Obstacle> {
+async fn take(context: &Context, step: &Step) -> Result<(), ReconcileError> {
     let Step { service, should, lacks } = step;
     if *should != place(service) {
         let ingress = should.address.map(|address| json!([{"ip": address, "ipMode": "VIP"}]));
@@ -46,7 +46,7 @@ async fn take(context: &Context, step: &Step) -> Result<(), Obstacle> {
         patch_status(&api, service.as_ref(), change).await?;
     }
     if let Some(why) = lacks {
-        context.say(service.as_ref(), Severity::Warning, "AllocationFailed", why).await;
+        context.record_event(service.as_ref(), Severity::Warning, "AllocationFailed", why).await;
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt;
 use sha2::{Digest, Sha256};
 
-use crate::base::world::{has_ended, node_of};
+use crate::base::cache::{has_ended, node_of};
 
 /// The label that names the Service of a slice.
 pub(super) const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -20,7 +20,7 @@ pub(super) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 pub(super) const MANAGER: &str = "endpoints.cairn.dev";
 
 /// The API's limit on endpoints per slice.
-const LARGEST: usize = 1000;
+const MAX_ENDPOINTS_PER_SLICE: usize = 1000;
 
 /// A port as a slice has it: name, protocol, number, application protocol.
 type Port = (String, String, i32, Option<String>);
@@ -51,7 +51,7 @@ pub(super) fn slices(service: &Service, pods: &[Arc<Pod>]) -> Option<Vec<Endpoin
     }
     let mut slices = Vec::new();
     for (ports, endpoints) in groups {
-        for (part, endpoints) in endpoints.chunks(LARGEST).enumerate() {
+        for (part, endpoints) in endpoints.chunks(MAX_ENDPOINTS_PER_SLICE).enumerate() {
             slices.push(slice(service, &ports, part, endpoints.to_vec()));
         }
     }
@@ -156,7 +156,7 @@ mod tests {
     }
 
     /// `port: address[!]..` of each slice; `!` where it is not ready.
-    fn story(service: &Service, pods: &[Arc<Pod>]) -> Vec<String> {
+    fn scenario(service: &Service, pods: &[Arc<Pod>]) -> Vec<String> {
         let told = |slice: &EndpointSlice| {
             let ports = slice.ports.iter().flatten().map(|port| port.port.unwrap_or(0).to_string());
             let endpoints = slice.endpoints.iter().map(|endpoint| {
@@ -174,9 +174,9 @@ mod tests {
         let stranger = object(json!({"metadata": {"name": "x", "namespace": "n"}, "status": {"podIP": "10.0.0.9"}}));
         let pods =
             [pod("b", "10.0.0.2", "False", 1), pod("a", "10.0.0.1", "True", 1), pod("c", "", "True", 1), stranger];
-        assert_eq!(story(&hello, &pods), ["8080: 10.0.0.1 10.0.0.2!"]);
+        assert_eq!(scenario(&hello, &pods), ["8080: 10.0.0.1 10.0.0.2!"]);
         let all = json!({"selector": {"app": "hello"}, "publishNotReadyAddresses": true, "ports": [{"port": 80}]});
-        assert_eq!(story(&service(all), &pods), ["80: 10.0.0.1 10.0.0.2"]);
+        assert_eq!(scenario(&service(all), &pods), ["80: 10.0.0.1 10.0.0.2"]);
         let endpoint = slices(&hello, &pods).unwrap().remove(0).endpoints.remove(0);
         assert_eq!((endpoint.hostname.as_deref(), endpoint.node_name.as_deref()), (Some("a"), Some("k")));
     }
@@ -190,14 +190,14 @@ mod tests {
         Arc::make_mut(&mut going).metadata.deletion_timestamp = Some(time);
         let mut ended = pod("b", "10.0.0.2", "True", 1);
         Arc::make_mut(&mut ended).status.as_mut().unwrap().phase = Some("Succeeded".into());
-        assert_eq!(story(&hello, &[going, ended]), ["80: 10.0.0.1!"]);
+        assert_eq!(scenario(&hello, &[going, ended]), ["80: 10.0.0.1!"]);
     }
 
     #[test]
     fn ports_known_by_name_may_differ_between_pods() {
         let hello = service(json!({"selector": {"app": "hello"}, "ports": [{"port": 80, "targetPort": "http"}]}));
         let pods = [pod("a", "10.0.0.1", "True", 8080), pod("b", "10.0.0.2", "True", 9090)];
-        assert_eq!(story(&hello, &pods), ["8080: 10.0.0.1", "9090: 10.0.0.2"]);
+        assert_eq!(scenario(&hello, &pods), ["8080: 10.0.0.1", "9090: 10.0.0.2"]);
         let names: Vec<String> = slices(&hello, &pods).unwrap().iter().map(ResourceExt::name_any).collect();
         assert!(names[0] != names[1] && names.iter().all(|name| name.starts_with("hello-")), "{names:?}");
     }

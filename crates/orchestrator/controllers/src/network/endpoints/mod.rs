@@ -11,25 +11,25 @@ use kube::ResourceExt;
 use kube::api::{DeleteParams, PostParams};
 use kube::runtime::reflector::ObjectRef;
 
+use crate::base::cache::Cache;
 use crate::base::key::{Key, Routed};
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle};
-use crate::base::world::World;
+use crate::base::reconcile::{Context, ReconcileError, ReconcileResult};
 use decide::{MANAGED_BY, MANAGER, SERVICE_NAME, selects, slices};
 
 /// Reconciles a Service's slices, or cleans up after a deleted Service.
-pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
-    let world = &context.world;
-    let service = world.services.get(&ObjectRef::new(name).within(namespace));
+pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> ReconcileResult {
+    let cache = &context.cache;
+    let service = cache.services.get(&ObjectRef::new(name).within(namespace));
     let wanted = match &service {
         Some(service) => {
-            let mut pods = world.pods.state();
+            let mut pods = cache.pods.state();
             pods.retain(|pod| pod.metadata.namespace.as_deref() == Some(namespace));
             slices(service, &pods).unwrap_or_default()
         }
         None => Vec::new(),
     };
-    let mut present = world.slices.state();
+    let mut present = cache.slices.state();
     present.retain(|slice| {
         let ours = slice.labels().get(MANAGED_BY).is_some_and(|manager| manager == MANAGER);
         ours && slice.metadata.namespace.as_deref() == Some(namespace) && service_of(slice) == Some(name)
@@ -48,8 +48,8 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
         }
     }
     for old in present.iter().filter(|old| wanted.iter().all(|slice| slice.metadata.name != old.metadata.name)) {
-        match api.delete(&old.name_any(), &DeleteParams::default()).await.map_err(Obstacle::Api) {
-            Err(obstacle) if !obstacle.is_gone() => return Err(obstacle),
+        match api.delete(&old.name_any(), &DeleteParams::default()).await.map_err(ReconcileError::Api) {
+            Err(error) if !error.is_gone() => return Err(error),
             _ => {}
         }
     }
@@ -66,10 +66,10 @@ fn key_of(slice: &EndpointSlice) -> Option<Key> {
 }
 
 /// The Services that a pod belongs to, or belonged to before it changed.
-pub(crate) fn services_of(world: &World, pod: &Pod) -> Vec<Key> {
+pub(crate) fn services_of(cache: &Cache, pod: &Pod) -> Vec<Key> {
     let namespace = pod.namespace().unwrap_or_default();
     let selecting =
-        world.services.state().into_iter().filter(|service| {
+        cache.services.state().into_iter().filter(|service| {
             service.metadata.namespace.as_deref() == Some(namespace.as_str()) && selects(service, pod)
         });
     let mut keys: Vec<Key> = selecting.map(|service| Key::Service(namespace.clone(), service.name_any())).collect();
@@ -77,38 +77,38 @@ pub(crate) fn services_of(world: &World, pod: &Pod) -> Vec<Key> {
         let mut targets = slice.endpoints.iter().filter_map(|endpoint| endpoint.target_ref.as_ref());
         targets.any(|target| target.uid.is_some() && target.uid == pod.metadata.uid)
     };
-    keys.extend(world.slices.state().iter().filter(|slice| names(slice)).filter_map(|slice| key_of(slice)));
+    keys.extend(cache.slices.state().iter().filter(|slice| names(slice)).filter_map(|slice| key_of(slice)));
     keys
 }
 
 /// Every Service there is, and every one whose slices are still there.
-pub(crate) fn all_services(world: &World) -> Vec<Key> {
-    let services = world.services.state();
+pub(crate) fn all_services(cache: &Cache) -> Vec<Key> {
+    let services = cache.services.state();
     let mut keys: Vec<Key> = services
         .iter()
         .map(|service| Key::Service(service.namespace().unwrap_or_default(), service.name_any()))
         .collect();
-    keys.extend(world.slices.state().iter().filter_map(|slice| key_of(slice)));
+    keys.extend(cache.slices.state().iter().filter_map(|slice| key_of(slice)));
     keys.push(Key::Balancers);
     keys
 }
 
 impl Routed for Service {
-    fn concerns(&self, _: &World) -> Vec<Key> {
+    fn concerns(&self, _: &Cache) -> Vec<Key> {
         vec![Key::Service(self.namespace().unwrap_or_default(), self.name_any()), Key::Balancers]
     }
 
-    fn all(world: &World) -> Vec<Key> {
-        all_services(world)
+    fn all(cache: &Cache) -> Vec<Key> {
+        all_services(cache)
     }
 }
 
 impl Routed for EndpointSlice {
-    fn concerns(&self, _: &World) -> Vec<Key> {
+    fn concerns(&self, _: &Cache) -> Vec<Key> {
         key_of(self).into_iter().chain([Key::Balancers]).collect()
     }
 
-    fn all(world: &World) -> Vec<Key> {
-        all_services(world)
+    fn all(cache: &Cache) -> Vec<Key> {
+        all_services(cache)
     }
 }

@@ -14,11 +14,11 @@ use kube::{Api, ResourceExt};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
+use crate::base::cache::{claims_of, has_ended, node_of};
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle};
-use crate::base::world::{claims_of, has_ended, node_of};
+use crate::base::reconcile::{Context, ReconcileError, ReconcileResult};
 
-pub(crate) use publish::look;
+pub(crate) use publish::reconcile;
 
 /// The name of the attachment of one volume to one node; agents compute the same.
 fn attachment_name(handle: &str, driver: &str, node: &str) -> String {
@@ -28,11 +28,11 @@ fn attachment_name(handle: &str, driver: &str, node: &str) -> String {
 }
 
 /// Reconciles a node's attachments with the volumes that its pods need.
-pub(crate) async fn look_at_node(context: &Context, name: &str) -> Look {
-    let world = &context.world;
-    let node = world.node(name);
-    let attachments = world.attachments.state();
-    let optional: BTreeSet<String> = world
+pub(crate) async fn reconcile_node(context: &Context, name: &str) -> ReconcileResult {
+    let cache = &context.cache;
+    let node = cache.node(name);
+    let attachments = cache.attachments.state();
+    let optional: BTreeSet<String> = cache
         .drivers
         .state()
         .iter()
@@ -40,16 +40,16 @@ pub(crate) async fn look_at_node(context: &Context, name: &str) -> Look {
         .map(|driver| driver.name_any())
         .collect();
     let mut wanted = Vec::new();
-    for pod in world.pods.state() {
+    for pod in cache.pods.state() {
         if node_of(&pod) != Some(name) || has_ended(&pod) {
             continue;
         }
         let namespace = pod.namespace().unwrap_or_default();
-        let volumes = claims_of(&pod).filter_map(|claim| world.volume_of(&namespace, &claim));
-        wanted.extend(volumes.map(|volume| plan::Want { pod: Arc::clone(&pod), volume }));
+        let volumes = claims_of(&pod).filter_map(|claim| cache.volume_of(&namespace, &claim));
+        wanted.extend(volumes.map(|volume| plan::VolumeRequest { pod: Arc::clone(&pod), volume }));
     }
-    let volumes = world.volumes.state();
-    let facts = plan::Facts {
+    let volumes = cache.volumes.state();
+    let inputs = plan::Inputs {
         name,
         node: node.as_deref(),
         wanted: &wanted,
@@ -57,20 +57,20 @@ pub(crate) async fn look_at_node(context: &Context, name: &str) -> Look {
         volumes: &volumes,
         optional: &optional,
     };
-    let seen = plan::plan(&facts);
+    let seen = plan::plan(&inputs);
     if seen.attach.is_empty() && seen.detach.is_empty() {
         return carry_out(context, name, node.as_deref(), seen).await;
     }
     // The cache may not yet show a new attachment to another node, or that this node has started to use a volume.
-    let _turn = context.attaching.lock().await;
+    let _guard = context.attaching.lock().await;
     let node = context.cluster::<Node>().get_opt(name).await?;
     let listed = context.cluster::<VolumeAttachment>().list(&ListParams::default()).await?;
     let attachments: Vec<_> = listed.items.into_iter().map(Arc::new).collect();
-    let facts = plan::Facts { node: node.as_ref(), attachments: &attachments, ..facts };
-    carry_out(context, name, node.as_ref(), plan::plan(&facts)).await
+    let inputs = plan::Inputs { node: node.as_ref(), attachments: &attachments, ..inputs };
+    carry_out(context, name, node.as_ref(), plan::plan(&inputs)).await
 }
 
-async fn carry_out(context: &Context, name: &str, node: Option<&Node>, plan: plan::Plan) -> Look {
+async fn carry_out(context: &Context, name: &str, node: Option<&Node>, plan: plan::Plan) -> ReconcileResult {
     let api: Api<VolumeAttachment> = context.cluster();
     for new in plan.attach {
         let attachment = serde_json::from_value(json!({
@@ -91,16 +91,16 @@ async fn carry_out(context: &Context, name: &str, node: Option<&Node>, plan: pla
         }
     }
     for (pod, message) in plan.blocked {
-        context.say(pod.as_ref(), Severity::Warning, "FailedAttachVolume", &message).await;
+        context.record_event(pod.as_ref(), Severity::Warning, "FailedAttachVolume", &message).await;
     }
     if let (Some(node), Some(attached)) = (node, plan.report) {
         report(context, node, &attached).await?;
     }
-    Ok(plan.look_again.map_or(Verdict::Settled, Verdict::After))
+    Ok(plan.requeue_after.map_or(Verdict::Settled, Verdict::After))
 }
 
 /// Writes `status.volumesAttached`. Only this controller writes that field, so node heartbeats cause no conflict.
-async fn report(context: &Context, node: &Node, attached: &[String]) -> Result<(), Obstacle> {
+async fn report(context: &Context, node: &Node, attached: &[String]) -> Result<(), ReconcileError> {
     let list: Vec<_> = attached.iter().map(|name| json!({"name": name, "devicePath": ""})).collect();
     let nodes: Api<Node> = context.cluster();
     let change = json!({"status": {"volumesAttached": list}});

@@ -19,16 +19,16 @@ const IN_USE: Duration = Duration::from_secs(5);
 
 /// A pod on the node and a volume it needs.
 #[derive(Clone, Debug)]
-pub(super) struct Want {
+pub(super) struct VolumeRequest {
     pub(super) pod: Arc<Pod>,
     pub(super) volume: Arc<PersistentVolume>,
 }
 
 /// The input state for the plan.
-pub(super) struct Facts<'a> {
+pub(super) struct Inputs<'a> {
     pub(super) name: &'a str,
     pub(super) node: Option<&'a Node>,
-    pub(super) wanted: &'a [Want],
+    pub(super) wanted: &'a [VolumeRequest],
     /// The attachments of all nodes.
     pub(super) attachments: &'a [Arc<VolumeAttachment>],
     pub(super) volumes: &'a [Arc<PersistentVolume>],
@@ -54,7 +54,7 @@ pub(super) struct Plan {
     pub(super) blocked: Vec<(Arc<Pod>, String)>,
     /// What the node's status should list, if it lists something else.
     pub(super) report: Option<Vec<String>>,
-    pub(super) look_again: Option<Duration>,
+    pub(super) requeue_after: Option<Duration>,
 }
 
 fn volume_name(attachment: &VolumeAttachment) -> &str {
@@ -69,24 +69,24 @@ fn is_responsive(node: Option<&Node>) -> bool {
 }
 
 /// Makes the plan.
-pub(super) fn plan(facts: &Facts<'_>) -> Plan {
+pub(super) fn plan(inputs: &Inputs<'_>) -> Plan {
     let mut plan = Plan::default();
     let mut seen = BTreeSet::new();
-    let leaving = facts.node.is_none_or(|node| node.metadata.deletion_timestamp.is_some());
-    for want in facts.wanted.iter().filter(|_| !leaving) {
-        let Some(csi) = want.volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()) else { continue };
-        let volume = want.volume.name_any();
-        if facts.optional.contains(&csi.driver) || !seen.insert(volume.clone()) {
+    let leaving = inputs.node.is_none_or(|node| node.metadata.deletion_timestamp.is_some());
+    for request in inputs.wanted.iter().filter(|_| !leaving) {
+        let Some(csi) = request.volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()) else { continue };
+        let volume = request.volume.name_any();
+        if inputs.optional.contains(&csi.driver) || !seen.insert(volume.clone()) {
             continue;
         }
-        let mut holders = facts.attachments.iter().filter(|one| volume_name(one) == volume);
-        if holders.clone().any(|one| one.spec.node_name == facts.name) {
+        let mut holders = inputs.attachments.iter().filter(|one| volume_name(one) == volume);
+        if holders.clone().any(|one| one.spec.node_name == inputs.name) {
             continue;
         }
-        let modes = want.volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
+        let modes = request.volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
         match holders.next().filter(|_| !is_shared(modes)) {
             Some(holder) => plan.blocked.push((
-                Arc::clone(&want.pod),
+                Arc::clone(&request.pod),
                 format!(
                     "Multi-Attach error for volume \"{volume}\": it is attached to node {} and can be attached to one node at \
                      a time; it will move once no pod uses it there",
@@ -100,23 +100,23 @@ pub(super) fn plan(facts: &Facts<'_>) -> Plan {
             }),
         }
     }
-    detach(facts, &seen, &mut plan);
-    plan.report = report(facts);
+    detach(inputs, &seen, &mut plan);
+    plan.report = report(inputs);
     plan
 }
 
-fn detach(facts: &Facts<'_>, wanted: &BTreeSet<String>, plan: &mut Plan) {
+fn detach(inputs: &Inputs<'_>, wanted: &BTreeSet<String>, plan: &mut Plan) {
     let handles: BTreeMap<String, String> =
-        facts.volumes.iter().filter_map(|v| Some((v.name_any(), unique(v)?))).collect();
-    let in_use = facts.node.and_then(|node| node.status.as_ref()?.volumes_in_use.clone()).unwrap_or_default();
-    for attachment in facts.attachments.iter().filter(|one| one.spec.node_name == facts.name) {
+        inputs.volumes.iter().filter_map(|v| Some((v.name_any(), unique(v)?))).collect();
+    let in_use = inputs.node.and_then(|node| node.status.as_ref()?.volumes_in_use.clone()).unwrap_or_default();
+    for attachment in inputs.attachments.iter().filter(|one| one.spec.node_name == inputs.name) {
         let unwanted = !wanted.contains(volume_name(attachment));
         if !unwanted || attachment.metadata.deletion_timestamp.is_some() {
             continue;
         }
         let used = handles.get(volume_name(attachment)).is_some_and(|name| in_use.contains(name));
-        if used && is_responsive(facts.node) {
-            plan.look_again = Some(IN_USE);
+        if used && is_responsive(inputs.node) {
+            plan.requeue_after = Some(IN_USE);
         } else {
             plan.detach.push(attachment.name_any());
         }
@@ -129,16 +129,16 @@ fn unique(volume: &PersistentVolume) -> Option<String> {
 }
 
 /// The volumes attached to the node, if its status differs.
-fn report(facts: &Facts<'_>) -> Option<Vec<String>> {
+fn report(inputs: &Inputs<'_>) -> Option<Vec<String>> {
     let attached = |one: &&Arc<VolumeAttachment>| {
-        one.spec.node_name == facts.name && one.status.as_ref().is_some_and(|status| status.attached)
+        one.spec.node_name == inputs.name && one.status.as_ref().is_some_and(|status| status.attached)
     };
     let volume = |one: &Arc<VolumeAttachment>| {
-        facts.volumes.iter().find(|volume| volume.name_any() == volume_name(one)).and_then(|volume| unique(volume))
+        inputs.volumes.iter().find(|volume| volume.name_any() == volume_name(one)).and_then(|volume| unique(volume))
     };
-    let mut is: Vec<String> = facts.attachments.iter().filter(attached).filter_map(volume).collect();
+    let mut is: Vec<String> = inputs.attachments.iter().filter(attached).filter_map(volume).collect();
     is.sort();
-    let status = facts.node?.status.as_ref();
+    let status = inputs.node?.status.as_ref();
     let mut says: Vec<String> =
         status.and_then(|s| s.volumes_attached.as_ref()).into_iter().flatten().map(|one| one.name.clone()).collect();
     says.sort();
@@ -173,7 +173,7 @@ mod tests {
 
     struct Case {
         node: Option<Arc<Node>>,
-        wanted: Vec<Want>,
+        wanted: Vec<VolumeRequest>,
         attachments: Vec<Arc<VolumeAttachment>>,
         volumes: Vec<Arc<PersistentVolume>>,
         optional: BTreeSet<String>,
@@ -183,7 +183,8 @@ mod tests {
         fn new(modes: &[(&str, &str)]) -> Self {
             let pod: Arc<Pod> = object(json!({"metadata": {"name": "p", "namespace": "ns"}}));
             let volumes: Vec<_> = modes.iter().map(|(name, mode)| volume(name, mode)).collect();
-            let wanted = volumes.iter().map(|volume| Want { pod: Arc::clone(&pod), volume: Arc::clone(volume) });
+            let wanted =
+                volumes.iter().map(|volume| VolumeRequest { pod: Arc::clone(&pod), volume: Arc::clone(volume) });
             Self {
                 node: Some(node(json!({}))),
                 wanted: wanted.collect(),
@@ -194,7 +195,7 @@ mod tests {
         }
 
         fn plan(&self) -> Plan {
-            plan(&Facts {
+            plan(&Inputs {
                 name: "n1",
                 node: self.node.as_deref(),
                 wanted: &self.wanted,
@@ -235,7 +236,7 @@ mod tests {
         let in_use = json!({"volumesInUse": ["kubernetes.io/csi/d^h-a"]});
         case.node = Some(node(in_use.clone()));
         let plan = case.plan();
-        assert!(plan.detach.is_empty() && plan.look_again.is_some());
+        assert!(plan.detach.is_empty() && plan.requeue_after.is_some());
         let mut silent = in_use;
         silent["conditions"] = json!([{"type": "Ready", "status": "Unknown"}]);
         case.node = Some(node(silent));

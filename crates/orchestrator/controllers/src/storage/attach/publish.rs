@@ -11,12 +11,12 @@ use kube::runtime::reflector::ObjectRef;
 use kube::{Api, ResourceExt};
 use serde_json::{Value, json};
 
+use crate::base::cache::node_of;
 use crate::base::csi::{CsiError, Driver};
 use crate::base::queue::Verdict;
 use crate::base::reconcile::{
-    Context, Look, Obstacle, has_finalizer, patch, patch_status, with_finalizer, without_finalizers,
+    Context, ReconcileError, ReconcileResult, has_finalizer, patch, patch_status, with_finalizer, without_finalizers,
 };
-use crate::base::world::node_of;
 use crate::storage::access::shape_of;
 
 /// Annotation with the CSI node ID that the volume was published to.
@@ -27,8 +27,8 @@ fn finalizer(driver: &str) -> String {
 }
 
 /// Reconciles an attachment.
-pub(crate) async fn look(context: &Context, name: &str) -> Look {
-    let Some(attachment) = context.world.attachments.get(&ObjectRef::new(name)) else { return Ok(Verdict::Settled) };
+pub(crate) async fn reconcile(context: &Context, name: &str) -> ReconcileResult {
+    let Some(attachment) = context.cache.attachments.get(&ObjectRef::new(name)) else { return Ok(Verdict::Settled) };
     let driver = context.csi.driver().await?;
     if attachment.spec.attacher != driver.name {
         return Ok(Verdict::Settled);
@@ -46,17 +46,17 @@ fn volume_of(context: &Context, attachment: &VolumeAttachment) -> Result<Arc<Per
     let refuse = |message: String| CsiError { call: "attach", code: tonic::Code::FailedPrecondition, message };
     let name = attachment.spec.source.persistent_volume_name.as_deref();
     let name = name.ok_or_else(|| refuse("only persistent volumes can be attached here".to_owned()))?;
-    let volume = context.world.volume(name);
+    let volume = context.cache.volume(name);
     volume.ok_or_else(|| refuse(format!("persistentvolume \"{name}\" not found")))
 }
 
 /// The node's CSI node ID, as registered by its agent.
 fn node_id(context: &Context, attachment: &VolumeAttachment, driver: &Driver) -> Option<String> {
-    let node = context.world.csi_nodes.get(&ObjectRef::<CSINode>::new(&attachment.spec.node_name))?;
+    let node = context.cache.csi_nodes.get(&ObjectRef::<CSINode>::new(&attachment.spec.node_name))?;
     node.spec.drivers.iter().find(|one| one.name == driver.name).map(|one| one.node_id.clone())
 }
 
-async fn publish(context: &Context, attachment: &VolumeAttachment, driver: &Driver) -> Result<(), Obstacle> {
+async fn publish(context: &Context, attachment: &VolumeAttachment, driver: &Driver) -> Result<(), ReconcileError> {
     let api: Api<VolumeAttachment> = context.cluster();
     let result = async {
         let volume = volume_of(context, attachment)?;
@@ -107,7 +107,7 @@ fn request(volume: &PersistentVolume, node: &str, driver: &Driver) -> csi::Contr
     }
 }
 
-async fn unpublish(context: &Context, attachment: &VolumeAttachment, driver: &Driver) -> Result<(), Obstacle> {
+async fn unpublish(context: &Context, attachment: &VolumeAttachment, driver: &Driver) -> Result<(), ReconcileError> {
     let finalizer = finalizer(&driver.name);
     if !has_finalizer(attachment, &finalizer) {
         return Ok(());
@@ -132,7 +132,12 @@ async fn unpublish(context: &Context, attachment: &VolumeAttachment, driver: &Dr
 }
 
 /// Records the error in the attachment's status and as an event on the waiting pods.
-async fn fail(context: &Context, attachment: &VolumeAttachment, field: &str, error: CsiError) -> Result<(), Obstacle> {
+async fn fail(
+    context: &Context,
+    attachment: &VolumeAttachment,
+    field: &str,
+    error: CsiError,
+) -> Result<(), ReconcileError> {
     let message = format!("{}: {}", error.call, error.message);
     let status = attachment.status.clone().unwrap_or_default();
     let known = if field == "attachError" { status.attach_error } else { status.detach_error };
@@ -146,7 +151,7 @@ async fn fail(context: &Context, attachment: &VolumeAttachment, field: &str, err
     for pod in waiting(context, attachment).iter().filter(|_| field == "attachError") {
         let volume = attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default();
         let message = format!("AttachVolume.Attach failed for volume \"{volume}\": {}", error.message);
-        context.say(pod.as_ref(), Severity::Warning, "FailedAttachVolume", &message).await;
+        context.record_event(pod.as_ref(), Severity::Warning, "FailedAttachVolume", &message).await;
     }
     Err(error.into())
 }
@@ -154,12 +159,12 @@ async fn fail(context: &Context, attachment: &VolumeAttachment, field: &str, err
 /// Pods on the attachment's node that use its volume.
 fn waiting(context: &Context, attachment: &VolumeAttachment) -> Vec<Arc<k8s_openapi::api::core::v1::Pod>> {
     let name = attachment.spec.source.persistent_volume_name.as_deref().unwrap_or_default();
-    let volume = context.world.volume(name);
+    let volume = context.cache.volume(name);
     let Some(reference) = volume.as_ref().and_then(|volume| volume.spec.as_ref()?.claim_ref.as_ref()) else {
         return Vec::new();
     };
     let (namespace, claim) = (reference.namespace.as_deref(), reference.name.as_deref());
-    let mut users = context.world.users(namespace.unwrap_or_default(), claim.unwrap_or_default());
+    let mut users = context.cache.users(namespace.unwrap_or_default(), claim.unwrap_or_default());
     users.retain(|pod| node_of(pod) == Some(attachment.spec.node_name.as_str()));
     users
 }

@@ -12,14 +12,16 @@ use super::decide::Step;
 use super::names::{BIND_COMPLETED, PROTECTION, PROVISIONER, PROVISIONER_BETA, SELECTED_NODE};
 use super::{attributes, expand, provision};
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle, patch, patch_status, with_finalizer, without_finalizers};
+use crate::base::reconcile::{
+    Context, ReconcileError, ReconcileResult, patch, patch_status, with_finalizer, without_finalizers,
+};
 use crate::storage::volume::names::{BOUND_BY_CONTROLLER, PROVISIONED_BY};
 
 /// Requeue delay for a claim that waits for something that no watch reports.
-const SECOND_LOOK: Duration = Duration::from_secs(60);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Executes a step. A step that modifies the claim requeues it through the watch.
-pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, step: Step<'_>) -> Look {
+pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, step: Step<'_>) -> ReconcileResult {
     let claims = context.within::<PersistentVolumeClaim>(&claim.namespace().unwrap_or_default());
     match step {
         Step::Rest => {}
@@ -27,7 +29,7 @@ pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, 
             let change = json!({"metadata": {"finalizers": with_finalizer(claim.as_ref(), PROTECTION)}});
             patch(&claims, claim.as_ref(), change).await?;
         }
-        Step::LetGo => let_go(context, claim).await?,
+        Step::LetGo => remove_finalizers(context, claim).await?,
         Step::SetClass(name) => {
             patch(&claims, claim.as_ref(), json!({"spec": {"storageClassName": name}})).await?;
         }
@@ -35,7 +37,7 @@ pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, 
         Step::Lose(_) if has_its_volume(context, claim).await? => {}
         Step::Lose(message) => {
             patch_status(&claims, claim.as_ref(), json!({"status": {"phase": "Lost"}})).await?;
-            context.say(claim.as_ref(), Severity::Warning, "ClaimLost", &message).await;
+            context.record_event(claim.as_ref(), Severity::Warning, "ClaimLost", &message).await;
         }
         Step::Unselect => {
             patch(&claims, claim.as_ref(), json!({"metadata": {"annotations": {SELECTED_NODE: null}}})).await?;
@@ -43,7 +45,7 @@ pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, 
         Step::MeetDriver => match context.csi.driver().await {
             Ok(_) => return Ok(Verdict::After(Duration::ZERO)),
             Err(error) => {
-                context.say(claim.as_ref(), Severity::Warning, "ProvisioningFailed", &error.message).await;
+                context.record_event(claim.as_ref(), Severity::Warning, "ProvisioningFailed", &error.message).await;
                 return Err(error.into());
             }
         },
@@ -54,21 +56,21 @@ pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, 
         Step::Provision(class) => {
             let volume = provision::provision(context, claim, class).await?;
             let message = format!("Successfully provisioned volume {}", volume.name_any());
-            let told = context.say(claim.as_ref(), Severity::Normal, "ProvisioningSucceeded", &message);
+            let told = context.record_event(claim.as_ref(), Severity::Normal, "ProvisioningSucceeded", &message);
             tokio::join!(bind(context, claim, &volume), told).0?;
         }
         Step::Expand(volume, to) => expand::expand(context, claim, volume, to).await?,
         Step::Modify(volume) => attributes::modify(context, claim, volume).await?,
         Step::Wait { severity, reason, message } => {
-            context.say(claim.as_ref(), severity, reason, &message).await;
-            return Ok(Verdict::After(SECOND_LOOK));
+            context.record_event(claim.as_ref(), severity, reason, &message).await;
+            return Ok(Verdict::After(RESYNC_INTERVAL));
         }
     }
     Ok(Verdict::Settled)
 }
 
 /// The volume cache may lag behind the claim cache. When it catches up, the claim is requeued.
-async fn has_its_volume(context: &Context, claim: &PersistentVolumeClaim) -> Result<bool, Obstacle> {
+async fn has_its_volume(context: &Context, claim: &PersistentVolumeClaim) -> Result<bool, ReconcileError> {
     let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
     let Some(name) = named.filter(|name| !name.is_empty()) else { return Ok(false) };
     let volume = context.cluster::<PersistentVolume>().get_opt(name).await?;
@@ -76,13 +78,13 @@ async fn has_its_volume(context: &Context, claim: &PersistentVolumeClaim) -> Res
 }
 
 /// Removes the protection finalizer. Checks with the API server first, because the cache may miss a new pod.
-async fn let_go(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), Obstacle> {
+async fn remove_finalizers(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), ReconcileError> {
     let namespace = claim.namespace().unwrap_or_default();
     let pods = context.within::<k8s_openapi::api::core::v1::Pod>(&namespace).list(&Default::default()).await?;
     let name = claim.name_any();
     let used =
         pods.items.iter().filter(|pod| !crate::storage::ephemeral::is_in_the_way(claim, pod)).any(|pod| {
-            !crate::base::world::has_ended(pod) && crate::base::world::claims_of(pod).any(|used| used == name)
+            !crate::base::cache::has_ended(pod) && crate::base::cache::claims_of(pod).any(|used| used == name)
         });
     if !used {
         provision::abandon(context, claim).await?;
@@ -99,7 +101,7 @@ pub(crate) async fn bind(
     context: &Context,
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReconcileError> {
     let volumes = context.cluster::<PersistentVolume>();
     let mut volume = volume.clone();
     if let Some(change) = volume_side(claim, &volume) {

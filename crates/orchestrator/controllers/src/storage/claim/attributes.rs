@@ -11,7 +11,7 @@ use serde_json::json;
 use tonic::Code;
 
 use crate::base::csi::CsiError;
-use crate::base::reconcile::{Context, Obstacle, patch, patch_status};
+use crate::base::reconcile::{Context, ReconcileError, patch, patch_status};
 
 /// The class that a claim asks for.
 fn asked(claim: &PersistentVolumeClaim) -> Option<&str> {
@@ -52,7 +52,7 @@ pub(super) async fn modify(
     context: &Context,
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReconcileError> {
     let claims = context.within::<PersistentVolumeClaim>(&claim.namespace().unwrap_or_default());
     let class = asked(claim);
     if let Err(error) = tell_driver(context, claim, volume).await {
@@ -62,7 +62,7 @@ pub(super) async fn modify(
             _ if error.is_final() => ("Infeasible", Severity::Warning, "VolumeModifyFailed"),
             _ => ("InProgress", Severity::Warning, "VolumeModifyFailed"),
         };
-        context.say(claim, severity, reason, &error.message).await;
+        context.record_event(claim, severity, reason, &error.message).await;
         let state = json!({"targetVolumeAttributesClassName": class, "status": status});
         patch_status(&claims, claim, json!({"status": {"modifyVolumeStatus": state}})).await?;
         return Err(error.into());

@@ -60,7 +60,7 @@ pub(crate) fn names(classes: &[Arc<StorageClass>]) -> String {
 }
 
 /// The claim's class, if provisioning may be in progress: the claim has no volume and is not waiting for a node.
-pub(super) fn at_work<'a>(
+pub(super) fn provisioning_class<'a>(
     claim: &'a PersistentVolumeClaim,
     classes: &'a [Arc<StorageClass>],
 ) -> Option<&'a StorageClass> {

@@ -12,19 +12,19 @@ use super::class::{self, Class};
 use super::names::{BIND_COMPLETED, PROTECTION, PROVISIONER};
 use super::source::{self, Origin};
 use crate::base::csi::NO_DRIVER;
-use crate::storage::matching::{best, capacity, is_for, misfit, requested};
+use crate::storage::matching::{best, capacity, is_for, mismatch, requested};
 use crate::storage::quantity;
 
 /// The input state for the decision.
 #[derive(Clone, Copy)]
-pub(crate) struct Facts<'a> {
+pub(crate) struct Inputs<'a> {
     pub(crate) claim: &'a Arc<PersistentVolumeClaim>,
     pub(crate) volumes: &'a [Arc<PersistentVolume>],
     pub(crate) classes: &'a [Arc<StorageClass>],
     /// Pods that use the claim and have not ended.
     pub(crate) users: &'a [Arc<Pod>],
     /// Snapshots and clones of its volume that are in progress. Computed only while the claim is being deleted.
-    pub(crate) takers: &'a [String],
+    pub(crate) copies_in_progress: &'a [String],
     /// The node that the scheduler chose: none chosen, chosen and gone, or there.
     pub(crate) selected: Option<Option<&'a Node>>,
     /// The CSI driver's name, once known.
@@ -78,11 +78,11 @@ fn note<'a>(reason: &'static str, message: String) -> Step<'a> {
 }
 
 /// Chooses the next step.
-pub(crate) fn decide<'a>(facts: &Facts<'a>) -> Step<'a> {
-    let claim = facts.claim;
+pub(crate) fn decide<'a>(inputs: &Inputs<'a>) -> Step<'a> {
+    let claim = inputs.claim;
     let protected = claim.finalizers().iter().any(|one| one == PROTECTION);
     if claim.metadata.deletion_timestamp.is_some() {
-        return match (protected, facts.users.first(), facts.takers.first()) {
+        return match (protected, inputs.users.first(), inputs.copies_in_progress.first()) {
             (true, None, None) => Step::LetGo,
             (true, Some(pod), _) => {
                 let message = format!("the claim will be deleted when pod {} no longer uses it", pod.name_any());
@@ -100,8 +100,8 @@ pub(crate) fn decide<'a>(facts: &Facts<'a>) -> Step<'a> {
     }
     let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).filter(|name| !name.is_empty());
     match named {
-        Some(name) => with_volume(facts, name),
-        None => without_volume(facts),
+        Some(name) => with_volume(inputs, name),
+        None => without_volume(inputs),
     }
 }
 
@@ -114,10 +114,10 @@ fn phase(claim: &PersistentVolumeClaim) -> &str {
 }
 
 /// The claim names its volume: the user did, or we bound the two.
-fn with_volume<'a>(facts: &Facts<'a>, name: &str) -> Step<'a> {
-    let claim = facts.claim;
+fn with_volume<'a>(inputs: &Inputs<'a>, name: &str) -> Step<'a> {
+    let claim = inputs.claim;
     let completed = is_marked(claim, BIND_COMPLETED);
-    let Some(volume) = facts.volumes.iter().find(|volume| volume.metadata.name.as_deref() == Some(name)) else {
+    let Some(volume) = inputs.volumes.iter().find(|volume| volume.metadata.name.as_deref() == Some(name)) else {
         return match (completed, phase(claim)) {
             (true, "Lost") => Step::Rest,
             (true, _) => Step::Lose(format!("Bound claim has lost its PersistentVolume: \"{name}\" does not exist")),
@@ -141,7 +141,7 @@ fn with_volume<'a>(facts: &Facts<'a>, name: &str) -> Step<'a> {
             (false, _) => warn("FailedBinding", format!("volume \"{name}\" already belongs to claim {other}")),
         };
     }
-    if !completed && let Some(why) = misfit(claim, volume, None) {
+    if !completed && let Some(why) = mismatch(claim, volume, None) {
         return warn("FailedBinding", format!("volume \"{name}\" does not fit the claim: {why}"));
     }
     let agreed = reference.is_some_and(|reference| reference.uid == claim.metadata.uid);
@@ -150,18 +150,18 @@ fn with_volume<'a>(facts: &Facts<'a>, name: &str) -> Step<'a> {
         return Step::Bind(volume);
     }
     let driver = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map(|csi| csi.driver.as_str());
-    match (grown(facts, volume), driver.filter(|_| attributes::is_due(claim)), facts.driver) {
+    match (grown(inputs, volume), driver.filter(|_| attributes::is_due(claim)), inputs.driver) {
         (Step::Rest, Some(_), None) => Step::MeetDriver,
         (Step::Rest, Some(theirs), Some(ours)) if theirs == ours => Step::Modify(volume),
-        (Step::Rest, ..) => unretained(facts, volume).unwrap_or(Step::Rest),
+        (Step::Rest, ..) => unretained(inputs, volume).unwrap_or(Step::Rest),
         (step, ..) => step,
     }
 }
 
 /// Release 0.1.0 gave the default class to a claim that names its class by annotation. Its volume may still be set to be
 /// deleted with it.
-fn unretained<'a>(facts: &Facts<'a>, volume: &PersistentVolume) -> Option<Step<'a>> {
-    let Class::Known(class) = class::of(facts.claim, facts.classes) else { return None };
+fn unretained<'a>(inputs: &Inputs<'a>, volume: &PersistentVolume) -> Option<Step<'a>> {
+    let Class::Known(class) = class::of(inputs.claim, inputs.classes) else { return None };
     let policy = volume.spec.as_ref()?.persistent_volume_reclaim_policy.as_deref();
     let (asked, has, name) = (class.name_any(), volume_class(volume), volume.name_any());
     if asked == has || class.reclaim_policy.as_deref() != Some("Retain") || policy != Some("Delete") {
@@ -176,8 +176,8 @@ fn unretained<'a>(facts: &Facts<'a>, volume: &PersistentVolume) -> Option<Step<'
 }
 
 /// For a bound claim: expands the volume if the claim requests more than it has.
-fn grown<'a>(facts: &Facts<'a>, volume: &'a Arc<PersistentVolume>) -> Step<'a> {
-    let claim = facts.claim;
+fn grown<'a>(inputs: &Inputs<'a>, volume: &'a Arc<PersistentVolume>) -> Step<'a> {
+    let claim = inputs.claim;
     let (asked, status) = (requested(claim), claim.status.as_ref());
     let has = status.and_then(|s| s.capacity.as_ref()?.get("storage")).and_then(quantity::bytes).unwrap_or(0);
     if asked <= has {
@@ -190,7 +190,7 @@ fn grown<'a>(facts: &Facts<'a>, volume: &'a Arc<PersistentVolume>) -> Step<'a> {
         return Step::Rest;
     }
     let driver = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map(|csi| csi.driver.as_str());
-    match (driver, facts.driver) {
+    match (driver, inputs.driver) {
         (None, _) => {
             return warn(
                 "VolumeResizeFailed",
@@ -201,7 +201,7 @@ fn grown<'a>(facts: &Facts<'a>, volume: &'a Arc<PersistentVolume>) -> Step<'a> {
         (Some(theirs), Some(ours)) if theirs != ours => return Step::Rest,
         _ => {}
     }
-    match class::of(claim, facts.classes) {
+    match class::of(claim, inputs.classes) {
         Class::Known(class) if class.allow_volume_expansion == Some(true) => Step::Expand(volume, asked),
         Class::Known(class) => {
             let name = class.name_any();
@@ -220,9 +220,9 @@ fn grown<'a>(facts: &Facts<'a>, volume: &'a Arc<PersistentVolume>) -> Step<'a> {
 }
 
 /// For a claim without a volume: binds an existing one or provisions a new one.
-fn without_volume<'a>(facts: &Facts<'a>) -> Step<'a> {
-    let claim = facts.claim;
-    let class = match class::of(claim, facts.classes) {
+fn without_volume<'a>(inputs: &Inputs<'a>) -> Step<'a> {
+    let claim = inputs.claim;
+    let class = match class::of(claim, inputs.classes) {
         Class::Default(name) => return Step::SetClass(name),
         class => class,
     };
@@ -234,31 +234,32 @@ fn without_volume<'a>(facts: &Facts<'a>) -> Step<'a> {
     }
     let late = matches!(&class, Class::Known(class) if is_late(class));
     // A volume that is reserved for the claim is bound at once; free ones wait for the node as new ones do.
-    let reserved = || facts.volumes.iter().find(|v| is_for(v, claim) && misfit(claim, v, None).is_none());
-    if late && facts.selected.is_none() {
+    let reserved = || inputs.volumes.iter().find(|v| is_for(v, claim) && mismatch(claim, v, None).is_none());
+    if late && inputs.selected.is_none() {
         if let Some(volume) = reserved() {
             return Step::Bind(volume);
         }
-        return match facts.users.first() {
+        return match inputs.users.first() {
             None => note("WaitForFirstConsumer", "waiting for first consumer to be created before binding".to_owned()),
             Some(pod) => note("WaitForPodScheduled", format!("waiting for pod {} to be scheduled", pod.name_any())),
         };
     }
-    if late && facts.selected == Some(None) {
+    if late && inputs.selected == Some(None) {
         return Step::Unselect;
     }
     // An existing free volume does not contain the data source's contents.
     let filled = !matches!(source::origin(claim), Ok(None));
-    if let Some(volume) = best(claim, facts.volumes, facts.selected.flatten()).filter(|v| !filled || is_for(v, claim)) {
+    if let Some(volume) = best(claim, inputs.volumes, inputs.selected.flatten()).filter(|v| !filled || is_for(v, claim))
+    {
         return Step::Bind(volume);
     }
     match class {
-        Class::Known(class) => make(facts, class),
+        Class::Known(class) => make(inputs, class),
         Class::Unknown(name) => warn(
             "ProvisioningFailed",
             format!(
                 "storageclass.storage.k8s.io \"{name}\" not found; available classes: {}. Create it, or name another class",
-                class::names(facts.classes)
+                class::names(inputs.classes)
             ),
         ),
         Class::Refused => warn(
@@ -272,7 +273,7 @@ fn without_volume<'a>(facts: &Facts<'a>) -> Step<'a> {
             format!(
                 "no persistent volumes available for this claim and no storage class is set; name one (available: {}) \
                  or mark one as the default",
-                class::names(facts.classes)
+                class::names(inputs.classes)
             ),
         ),
     }
@@ -283,7 +284,7 @@ fn is_late(class: &StorageClass) -> bool {
 }
 
 /// Provisions from the class, if its provisioner is our driver.
-fn make<'a>(facts: &Facts<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
+fn make<'a>(inputs: &Inputs<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
     if class.provisioner == "kubernetes.io/no-provisioner" {
         let message = format!(
             "no persistent volume fits this claim, and storage class \"{}\" does not provision volumes; create one manually",
@@ -291,8 +292,8 @@ fn make<'a>(facts: &Facts<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
         );
         return warn("FailedBinding", message);
     }
-    let Some(ours) = facts.driver else { return Step::MeetDriver };
-    if class.provisioner != ours && facts.claim.annotations().get(PROVISIONER) != Some(&class.provisioner) {
+    let Some(ours) = inputs.driver else { return Step::MeetDriver };
+    if class.provisioner != ours && inputs.claim.annotations().get(PROVISIONER) != Some(&class.provisioner) {
         return Step::Announce(class.provisioner.clone());
     }
     if ours == NO_DRIVER {
@@ -310,7 +311,7 @@ fn make<'a>(facts: &Facts<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
         );
         return note("ExternalProvisioning", message);
     }
-    match source::origin(facts.claim) {
+    match source::origin(inputs.claim) {
         Ok(Some(Origin::Foreign(kind))) => {
             let message = format!(
                 "Assuming an external populator will provision the volume; this cluster populates volumes only from a PersistentVolumeClaim \
@@ -321,7 +322,7 @@ fn make<'a>(facts: &Facts<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
         Ok(_) => {}
         Err(message) => return warn("ProvisioningFailed", message),
     }
-    let spec = facts.claim.spec.as_ref();
+    let spec = inputs.claim.spec.as_ref();
     if spec.is_some_and(|spec| spec.selector.is_some()) {
         let message = "no existing volume fits the claim and its selector; create one, or remove spec.selector";
         return warn("ProvisioningFailed", message.to_owned());

@@ -10,7 +10,7 @@ struct Case {
     volumes: Vec<Value>,
     classes: Vec<Value>,
     users: Vec<&'static str>,
-    takers: Vec<String>,
+    copies_in_progress: Vec<String>,
     selected: Option<Option<&'static str>>,
     driver: Option<&'static str>,
 }
@@ -28,7 +28,7 @@ impl Case {
             volumes: vec![],
             classes: vec![json!({"metadata": {"name": "fast"}, "provisioner": "d"})],
             users: vec![],
-            takers: vec![],
+            copies_in_progress: vec![],
             selected: None,
             driver: Some("d"),
         }
@@ -80,16 +80,16 @@ impl Case {
         let users: Vec<_> = self.users.iter().map(user).collect();
         let node: Option<Option<Arc<Node>>> =
             self.selected.map(|node| node.map(|name| object(json!({"metadata": {"name": name}}))));
-        let facts = Facts {
+        let inputs = Inputs {
             claim: &claim,
             volumes: &volumes,
             classes: &classes,
             users: &users,
-            takers: &self.takers,
+            copies_in_progress: &self.copies_in_progress,
             selected: node.as_ref().map(Option::as_deref),
             driver: self.driver,
         };
-        match decide(&facts) {
+        match decide(&inputs) {
             Step::Bind(volume) => format!("bind {}", volume.name_any()),
             Step::Provision(class) => format!("provision {}", class.name_any()),
             Step::Modify(volume) => format!("modify {}", volume.name_any()),
@@ -260,7 +260,7 @@ fn a_deleted_claim_waits_for_its_pods_and_copies() {
     assert_eq!(deleted().step(), "LetGo");
     let used = Case { users: vec!["p"], ..deleted() };
     assert_eq!(used.step(), "Normal InUse: the claim will be deleted when pod p no longer uses it");
-    let copied = Case { takers: vec!["VolumeSnapshot s".to_owned()], ..deleted() };
+    let copied = Case { copies_in_progress: vec!["VolumeSnapshot s".to_owned()], ..deleted() };
     assert_eq!(
         copied.step(),
         "Normal InUse: the claim will be deleted when VolumeSnapshot s has been created from it, or is deleted"

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use crate::base::reconcile::{Context, Obstacle, patch, patch_status};
+use crate::base::reconcile::{Context, ReconcileError, patch, patch_status};
 use crate::storage::access::shape_of;
 use crate::storage::matching::capacity;
 use crate::storage::quantity;
@@ -19,11 +19,11 @@ pub(crate) async fn expand(
     claim: &Arc<PersistentVolumeClaim>,
     volume: &Arc<PersistentVolume>,
     to: u64,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReconcileError> {
     let driver = context.csi.driver().await?;
     if !driver.expands {
         let message = format!("the driver {} does not support volume expansion", driver.name);
-        context.say(claim.as_ref(), Severity::Warning, "VolumeResizeFailed", &message).await;
+        context.record_event(claim.as_ref(), Severity::Warning, "VolumeResizeFailed", &message).await;
         return Ok(());
     }
     let wanted = csi::ControllerExpandVolumeRequest {
@@ -39,7 +39,7 @@ pub(crate) async fn expand(
         Ok(grown) => grown,
         Err(error) => {
             let message = format!("resize volume {} failed: {}", volume.name_any(), error.message);
-            context.say(claim.as_ref(), Severity::Warning, "VolumeResizeFailed", &message).await;
+            context.record_event(claim.as_ref(), Severity::Warning, "VolumeResizeFailed", &message).await;
             return Err(error.into());
         }
     };
@@ -55,7 +55,7 @@ pub(crate) async fn expand(
         true => ("FileSystemResizeRequired", "the filesystem will be resized on the node that uses the volume"),
         false => ("VolumeResizeSuccessful", "Resize volume succeeded"),
     };
-    context.say(claim.as_ref(), Severity::Normal, reason, message).await;
+    context.record_event(claim.as_ref(), Severity::Normal, reason, message).await;
     Ok(())
 }
 

@@ -19,7 +19,7 @@ use tonic::Code;
 use super::names::SELECTED_NODE;
 use super::{attributes, class, source};
 use crate::base::csi::{CsiError, Driver};
-use crate::base::reconcile::{Context, Obstacle, patch};
+use crate::base::reconcile::{Context, ReconcileError, patch};
 use crate::storage::access::{Shape, is_block};
 use crate::storage::consistency::{self, CRASH_CONSISTENT};
 use crate::storage::matching::requested;
@@ -36,7 +36,7 @@ pub(crate) async fn provision(
     context: &Context,
     claim: &Arc<PersistentVolumeClaim>,
     class: &StorageClass,
-) -> Result<PersistentVolume, Obstacle> {
+) -> Result<PersistentVolume, ReconcileError> {
     let driver = context.csi.driver().await?;
     let filled = request(context, claim, class, driver).await?;
     let result = match filled {
@@ -67,9 +67,9 @@ pub(crate) async fn provision(
 
 /// Cleans up for a deleted claim whose volume may exist without a PersistentVolume. Repeats `CreateVolume` to get the ID,
 /// then deletes the volume. If the class is gone the call cannot be repeated, and the volume is left to the administrator.
-pub(super) async fn abandon(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), Obstacle> {
-    let classes = context.world.classes.state();
-    let Some(class) = class::at_work(claim, &classes) else { return Ok(()) };
+pub(super) async fn abandon(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), ReconcileError> {
+    let classes = context.cache.classes.state();
+    let Some(class) = class::provisioning_class(claim, &classes) else { return Ok(()) };
     let driver = context.csi.driver().await?;
     let volumes = context.cluster::<PersistentVolume>();
     if class.provisioner != driver.name || volumes.get_opt(&name_of(claim)).await?.is_some() {
@@ -92,8 +92,9 @@ async fn request(
     driver: &Driver,
 ) -> Result<Result<csi::CreateVolumeRequest, String>, CsiError> {
     let restore_size = source::current_restore_size(context, claim, driver).await?;
-    let fill = |wanted| source::fill(&context.world, claim, class, driver, restore_size, wanted);
-    Ok(wanted(claim, class, driver).and_then(fill))
+    let with_content_source =
+        |wanted| source::with_content_source(&context.cache, claim, class, driver, restore_size, wanted);
+    Ok(wanted(claim, class, driver).and_then(with_content_source))
 }
 
 /// Calls `CreateVolume` and checks the content source: a driver that ignores it would return an empty volume.
@@ -118,9 +119,9 @@ async fn complain(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     error: &CsiError,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReconcileError> {
     let message = format!("failed to provision volume with StorageClass \"{}\": {}", class.name_any(), error.message);
-    context.say(claim, Severity::Warning, "ProvisioningFailed", &message).await;
+    context.record_event(claim, Severity::Warning, "ProvisioningFailed", &message).await;
     // No capacity where the pod would run: let the scheduler try another node.
     if error.code == Code::ResourceExhausted && claim.annotations().contains_key(SELECTED_NODE) {
         let claims = context.within::<PersistentVolumeClaim>(&claim.namespace().unwrap_or_default());
@@ -182,10 +183,10 @@ fn reach(
     }
     let allowed = allowed(class);
     let Some(name) = claim.annotations().get(SELECTED_NODE) else { return requirement(allowed, None) };
-    let (node, csi_node) = (context.world.node(name)?, context.world.csi_nodes.get(&ObjectRef::<CSINode>::new(name))?);
+    let (node, csi_node) = (context.cache.node(name)?, context.cache.csi_nodes.get(&ObjectRef::<CSINode>::new(name))?);
     let own = csi_node.spec.drivers.iter().find(|one| one.name == driver.name)?;
     let keys = own.topology_keys.as_deref().unwrap_or_default();
-    let places = if allowed.is_empty() { places(&context.world.nodes.state(), keys) } else { allowed };
+    let places = if allowed.is_empty() { places(&context.cache.nodes.state(), keys) } else { allowed };
     requirement(places, Some(&node))
 }
 

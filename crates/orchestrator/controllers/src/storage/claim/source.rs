@@ -12,11 +12,11 @@ use kube::ResourceExt;
 
 use super::class;
 use super::names::PROTECTION;
+use crate::base::cache::Cache;
 use crate::base::csi::{CsiError, Driver};
 use crate::base::key::Key;
 use crate::base::reconcile::{Context, has_finalizer};
 use crate::base::snapshot_kinds::{GROUP, VolumeSnapshot, VolumeSnapshotContent};
-use crate::base::world::World;
 use crate::storage::access::is_block;
 use crate::storage::matching::requested;
 use crate::storage::quantity;
@@ -61,30 +61,30 @@ pub(crate) fn origin(claim: &PersistentVolumeClaim) -> Result<Option<Origin>, St
 }
 
 /// Claims that have this source and no volume yet.
-fn open(world: &World, namespace: &str, source: &Origin) -> Vec<Arc<PersistentVolumeClaim>> {
+fn open(cache: &Cache, namespace: &str, source: &Origin) -> Vec<Arc<PersistentVolumeClaim>> {
     let waits = |claim: &Arc<PersistentVolumeClaim>| {
         claim.metadata.namespace.as_deref() == Some(namespace)
             && claim.spec.as_ref().is_some_and(|spec| spec.volume_name.as_deref().unwrap_or_default().is_empty())
             && origin(claim).ok().flatten().as_ref() == Some(source)
     };
-    world.claims.state().into_iter().filter(waits).collect()
+    cache.claims.state().into_iter().filter(waits).collect()
 }
 
 /// The keys of the claims to reconcile when this source changes.
-pub(crate) fn waiting_for(world: &World, namespace: &str, source: &Origin) -> Vec<Key> {
-    let claims = open(world, namespace, source);
+pub(crate) fn waiting_for(cache: &Cache, namespace: &str, source: &Origin) -> Vec<Key> {
+    let claims = open(cache, namespace, source);
     claims.iter().map(|claim| Key::Claim(namespace.to_owned(), claim.name_any())).collect()
 }
 
 /// The claims whose provisioning may have started before the source's deletion at `deleted`. They keep the source alive until
 /// they have a volume.
-pub(crate) fn made_of(world: &World, namespace: &str, source: &Origin, deleted: &Time) -> Vec<String> {
+pub(crate) fn made_of(cache: &Cache, namespace: &str, source: &Origin, deleted: &Time) -> Vec<String> {
     let begun = |claim: &PersistentVolumeClaim| {
         (claim.metadata.deletion_timestamp.is_none() || has_finalizer(claim, PROTECTION))
-            && class::at_work(claim, &world.classes.state()).is_some()
+            && class::provisioning_class(claim, &cache.classes.state()).is_some()
             && came_before(claim, deleted)
     };
-    open(world, namespace, source).iter().filter(|claim| begun(claim)).map(|claim| claim.name_any()).collect()
+    open(cache, namespace, source).iter().filter(|claim| begun(claim)).map(|claim| claim.name_any()).collect()
 }
 
 /// Whether the claim predates its source's deletion. Later claims are not provisioned: they could keep the source forever.
@@ -93,7 +93,7 @@ fn came_before(claim: &PersistentVolumeClaim, deleted: &Time) -> bool {
 }
 
 /// Snapshots of a claim's volume that are in progress.
-fn taken_of(world: &World, namespace: &str, claim: &str) -> Vec<String> {
+fn taken_of(cache: &Cache, namespace: &str, claim: &str) -> Vec<String> {
     let begun = |snapshot: &Arc<VolumeSnapshot>| {
         snapshot.metadata.namespace.as_deref() == Some(namespace)
             && snapshot.spec.source.persistent_volume_claim_name.as_deref() == Some(claim)
@@ -101,19 +101,19 @@ fn taken_of(world: &World, namespace: &str, claim: &str) -> Vec<String> {
             && snapshot.bound_to().is_some()
             && !snapshot.is_taken()
     };
-    world.snapshots.state().iter().filter(|snapshot| begun(snapshot)).map(|snapshot| snapshot.name_any()).collect()
+    cache.snapshots.state().iter().filter(|snapshot| begun(snapshot)).map(|snapshot| snapshot.name_any()).collect()
 }
 
 /// The snapshots and clones in progress from a claim that is being deleted.
-pub(super) fn takers(world: &World, claim: &PersistentVolumeClaim) -> Vec<String> {
+pub(super) fn copies_in_progress(cache: &Cache, claim: &PersistentVolumeClaim) -> Vec<String> {
     let Some(deleted) = &claim.metadata.deletion_timestamp else { return Vec::new() };
     let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
     // A claim without a volume cannot be a source yet. Otherwise such claims could block each other's deletion, or their own.
     if claim.spec.as_ref().is_none_or(|spec| spec.volume_name.as_deref().unwrap_or_default().is_empty()) {
         return Vec::new();
     }
-    let snapshots = taken_of(world, &namespace, &name);
-    let clones = made_of(world, &namespace, &Origin::Claim(name), deleted);
+    let snapshots = taken_of(cache, &namespace, &name);
+    let clones = made_of(cache, &namespace, &Origin::Claim(name), deleted);
     let snapshots = snapshots.into_iter().map(|name| format!("VolumeSnapshot {name}"));
     snapshots.chain(clones.into_iter().map(|name| format!("PVC {name}"))).collect()
 }
@@ -130,9 +130,9 @@ pub(super) async fn current_restore_size(
     driver: &Driver,
 ) -> Result<Option<u64>, CsiError> {
     let Ok(Some(Origin::Snapshot(name))) = origin(claim) else { return Ok(None) };
-    let snapshot = context.world.snapshot(&claim.namespace().unwrap_or_default(), &name);
+    let snapshot = context.cache.snapshot(&claim.namespace().unwrap_or_default(), &name);
     let larger = snapshot.filter(|snapshot| recorded_restore_size(snapshot) > Some(requested(claim)));
-    let content = larger.and_then(|snapshot| context.world.content(snapshot.bound_to()?));
+    let content = larger.and_then(|snapshot| context.cache.content(snapshot.bound_to()?));
     let content = content.filter(|content| driver.lists_snapshots && content.spec.driver == driver.name);
     let Some(handle) = content.as_ref().and_then(|content| content.handle()) else { return Ok(None) };
     match context.csi.find_snapshot(handle).await {
@@ -143,8 +143,8 @@ pub(super) async fn current_restore_size(
 }
 
 /// Adds the content source to a `CreateVolume` request. `restore_size` overrides the size that a snapshot records.
-pub(super) fn fill(
-    world: &World,
+pub(super) fn with_content_source(
+    cache: &Cache,
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     driver: &Driver,
@@ -165,13 +165,13 @@ pub(super) fn fill(
             return Err(why.to_owned());
         }
         Some(Origin::Claim(name)) => {
-            let (source, volume) = (world.claim(&namespace, &name), world.volume_of(&namespace, &name));
+            let (source, volume) = (cache.claim(&namespace, &name), cache.volume_of(&namespace, &name));
             let found = clone_of(claim, class, &name, source.as_deref(), volume.as_deref());
             ("PersistentVolumeClaim", name, found.map(|volume_id| Type::Volume(VolumeSource { volume_id })))
         }
         Some(Origin::Snapshot(name)) => {
-            let snapshot = world.snapshot(&namespace, &name);
-            let content = snapshot.as_ref().and_then(|snapshot| world.content(snapshot.bound_to()?));
+            let snapshot = cache.snapshot(&namespace, &name);
+            let content = snapshot.as_ref().and_then(|snapshot| cache.content(snapshot.bound_to()?));
             let found = restored_from(claim, class, &name, snapshot.as_deref(), content.as_deref(), restore_size);
             ("VolumeSnapshot", name, found.map(|snapshot_id| Type::Snapshot(SnapshotSource { snapshot_id })))
         }

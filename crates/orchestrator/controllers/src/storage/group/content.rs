@@ -5,17 +5,17 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::DynamicObject;
 use serde_json::{Value, json};
 
-use super::objects::{CLASS, CONTENT, GROUP, LATER, WISH, api, fail, hold, is_of, text, whose};
+use super::objects::{CLASS, CONTENT, GROUP, GROUP_SNAPSHOT_KIND, LATER, api, fail, hold, is_of, text, whose};
 use crate::base::queue::Verdict;
 use crate::base::reconcile::{
-    Context, Look, Obstacle, has_finalizer, patch_status, with_finalizer, without_finalizers,
+    Context, ReconcileError, ReconcileResult, has_finalizer, patch_status, with_finalizer, without_finalizers,
 };
 use crate::storage::consistency;
 
 const FINALIZER: &str = "groupsnapshot.storage.kubernetes.io/volumegroupsnapshotcontent-bound-protection";
 
 /// Reconciles a content.
-pub(super) async fn look(context: &Context, name: &str) -> Look {
+pub(super) async fn reconcile(context: &Context, name: &str) -> ReconcileResult {
     let contents = api(context, GROUP, CONTENT, "");
     let Some(content) = contents.get_opt(name).await? else { return Ok(Verdict::Settled) };
     if content.data["spec"]["driver"] != context.csi.driver().await?.name {
@@ -33,19 +33,22 @@ pub(super) async fn look(context: &Context, name: &str) -> Look {
         (false, false) => hold(&contents, &content, with_finalizer(&content, FINALIZER)).await,
         (false, true) if content.data["status"]["readyToUse"] == true => Ok(Verdict::Settled),
         (false, true) => match ask(context, &content).await {
-            Err(Obstacle::Csi(error)) => fail(&contents, &content, &error.message).await,
+            Err(ReconcileError::Csi(error)) => fail(&contents, &content, &error.message).await,
             status => patch_status(&contents, &content, json!({"status": status?})).await.map(|_| LATER),
         },
     }
 }
 
-async fn is_wanted(context: &Context, content: &DynamicObject) -> Result<bool, Obstacle> {
-    let wish = api(context, GROUP, WISH, whose(content, "namespace")).get_opt(whose(content, "name")).await?;
-    Ok(wish.is_some_and(|wish| is_of(content, &wish) && wish.metadata.deletion_timestamp.is_none()))
+async fn is_wanted(context: &Context, content: &DynamicObject) -> Result<bool, ReconcileError> {
+    let group_snapshot =
+        api(context, GROUP, GROUP_SNAPSHOT_KIND, whose(content, "namespace")).get_opt(whose(content, "name")).await?;
+    Ok(group_snapshot.is_some_and(|group_snapshot| {
+        is_of(content, &group_snapshot) && group_snapshot.metadata.deletion_timestamp.is_none()
+    }))
 }
 
 /// Gets the content's status from the driver. The name contains the group's UID, which makes retries idempotent.
-async fn ask(context: &Context, content: &DynamicObject) -> Result<Value, Obstacle> {
+async fn ask(context: &Context, content: &DynamicObject) -> Result<Value, ReconcileError> {
     let spec = &content.data["spec"];
     let ids = |list: &Value| serde_json::from_value::<Vec<String>>(list.clone()).unwrap_or_default();
     if let Some(known) = spec["source"].get("groupSnapshotHandles") {
@@ -87,11 +90,11 @@ fn status(taken: &csi::VolumeGroupSnapshot) -> Value {
 }
 
 /// Deletes the group snapshot. If the response to its creation was lost, repeats that call to get the IDs.
-async fn delete(context: &Context, content: &DynamicObject) -> Result<(), Obstacle> {
+async fn delete(context: &Context, content: &DynamicObject) -> Result<(), ReconcileError> {
     let mut known = content.data["status"].clone();
     if known["volumeGroupSnapshotHandle"].is_null() {
         known = match ask(context, content).await {
-            Err(Obstacle::Csi(error)) if error.is_final() => return Ok(()),
+            Err(ReconcileError::Csi(error)) if error.is_final() => return Ok(()),
             status => status?,
         };
     }

@@ -4,9 +4,9 @@
 //! VolumeSnapshot per volume. These objects are few, so each reconcile reads them from the API server.
 
 mod content;
+mod group_snapshot;
 mod members;
 mod objects;
-mod wish;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +19,12 @@ use kube::runtime::{WatchStreamExt, watcher};
 use crate::base::queue::{Queue, Verdict};
 use crate::base::reconcile::Context;
 use crate::cluster::garbage::{self, Kind};
-use objects::{CLASS, CONTENT, GROUP, WISH, api, resource, whose};
+use objects::{CLASS, CONTENT, GROUP, GROUP_SNAPSHOT_KIND, api, resource, whose};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Key {
     /// Namespace and name.
-    Wish(String, String),
+    GroupSnapshot(String, String),
     Content(String),
 }
 
@@ -35,11 +35,11 @@ pub(crate) async fn run(context: Arc<Context>) {
 
 async fn serve(context: &Context, kinds: Vec<Kind>) {
     let is_served = |name: &str| kinds.iter().any(|kind| kind.resource == resource(GROUP, name));
-    if !(is_served(WISH) && is_served(CONTENT) && is_served(CLASS)) {
+    if !(is_served(GROUP_SNAPSHOT_KIND) && is_served(CONTENT) && is_served(CLASS)) {
         return std::future::pending().await;
     }
     let queue = Queue::new();
-    tokio::join!(follow(context, &queue, WISH), follow(context, &queue, CONTENT), work(context, &queue));
+    tokio::join!(follow(context, &queue, GROUP_SNAPSHOT_KIND), follow(context, &queue, CONTENT), work(context, &queue));
 }
 
 async fn follow(context: &Context, queue: &Queue<Key>, kind: &str) {
@@ -47,10 +47,15 @@ async fn follow(context: &Context, queue: &Queue<Key>, kind: &str) {
     let mut objects = std::pin::pin!(events.touched_objects());
     while let Some(object) = objects.next().await {
         match object {
-            Ok(wish) if kind == WISH => queue.add(Key::Wish(wish.namespace().unwrap_or_default(), wish.name_any())),
+            Ok(group_snapshot) if kind == GROUP_SNAPSHOT_KIND => {
+                queue.add(Key::GroupSnapshot(group_snapshot.namespace().unwrap_or_default(), group_snapshot.name_any()))
+            }
             Ok(content) => {
                 queue.add(Key::Content(content.name_any()));
-                queue.add(Key::Wish(whose(&content, "namespace").to_owned(), whose(&content, "name").to_owned()));
+                queue.add(Key::GroupSnapshot(
+                    whose(&content, "namespace").to_owned(),
+                    whose(&content, "name").to_owned(),
+                ));
             }
             Err(error) => tracing::debug!(%error, kind, "watch failed; retrying"),
         }
@@ -61,12 +66,12 @@ async fn work(context: &Context, queue: &Queue<Key>) {
     loop {
         let key = queue.next().await;
         let result = match &key {
-            Key::Wish(namespace, name) => wish::look(context, namespace, name).await,
-            Key::Content(name) => content::look(context, name).await,
+            Key::GroupSnapshot(namespace, name) => group_snapshot::reconcile(context, namespace, name).await,
+            Key::Content(name) => content::reconcile(context, name).await,
         };
-        let verdict = result.unwrap_or_else(|obstacle| {
-            tracing::info!(?key, error = %obstacle, "reconcile failed; retrying");
-            if obstacle.is_conflict() { Verdict::After(Duration::from_millis(20)) } else { Verdict::Failed }
+        let verdict = result.unwrap_or_else(|error| {
+            tracing::info!(?key, %error, "reconcile failed; retrying");
+            if error.is_conflict() { Verdict::After(Duration::from_millis(20)) } else { Verdict::Failed }
         });
         queue.done(&key, verdict);
     }

@@ -11,12 +11,12 @@ use serde_json::{Value, json};
 use super::decide::Step;
 use super::names::{BEING_DELETED, CONTENT_FINALIZER, FINALIZERS};
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle, patch, patch_status, without_finalizers};
+use crate::base::reconcile::{Context, ReconcileError, ReconcileResult, patch, patch_status, without_finalizers};
 use crate::base::snapshot_kinds::{VolumeSnapshot, VolumeSnapshotContent};
 use crate::storage::consistency::{self, CRASH_CONSISTENT};
 
 /// Fallback requeue delay for changes that a watch should report.
-const SECOND_LOOK: Duration = Duration::from_secs(60);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Requeue delay while the cache catches up.
 const SOON: Duration = Duration::from_millis(50);
 
@@ -26,7 +26,7 @@ pub(super) async fn take(
     snapshot: &VolumeSnapshot,
     content: Option<&VolumeSnapshotContent>,
     step: Step,
-) -> Look {
+) -> ReconcileResult {
     let snapshots = context.within::<VolumeSnapshot>(&snapshot.namespace().unwrap_or_default());
     let contents = context.cluster::<VolumeSnapshotContent>();
     match (step, content) {
@@ -44,7 +44,7 @@ pub(super) async fn take(
             if let Some(cause) = cause.filter(|_| status["readyToUse"] == true && !snapshot.is_ready()) {
                 consistency::warn(context, &reference(snapshot), cause).await;
             }
-            tell(context, &snapshots, snapshot, status).await?;
+            write_status(context, &snapshots, snapshot, status).await?;
         }
         (Step::Lose(name), _) => {
             if contents.get_opt(&name).await?.is_some() {
@@ -52,15 +52,15 @@ pub(super) async fn take(
             }
             let message = format!("VolumeSnapshotContent is missing: there is none named {name}");
             fail(context, &snapshots, snapshot, "SnapshotContentMissing", &message).await?;
-            return Ok(Verdict::After(SECOND_LOOK));
+            return Ok(Verdict::After(RESYNC_INTERVAL));
         }
         (Step::Fail { reason, message }, _) => {
             fail(context, &snapshots, snapshot, reason, &message).await?;
-            return Ok(Verdict::After(SECOND_LOOK));
+            return Ok(Verdict::After(RESYNC_INTERVAL));
         }
         (Step::Hold(message), _) => {
-            context.say(snapshot, Severity::Warning, "SnapshotDeletePending", &message).await;
-            return Ok(Verdict::After(SECOND_LOOK));
+            context.record_event(snapshot, Severity::Warning, "SnapshotDeletePending", &message).await;
+            return Ok(Verdict::After(RESYNC_INTERVAL));
         }
         (Step::Tie, Some(content)) => {
             let mut spec = json!({"volumeSnapshotRef": {"uid": snapshot.metadata.uid}});
@@ -75,14 +75,14 @@ pub(super) async fn take(
         (Step::DeleteContent, Some(content)) => {
             contents.delete(&content.name_any(), &DeleteParams::default()).await?;
         }
-        (Step::LetGo, _) => return let_go(&snapshots, &contents, snapshot).await,
+        (Step::LetGo, _) => return remove_finalizers(&snapshots, &contents, snapshot).await,
         (Step::Rest | Step::Tie | Step::Mark | Step::DeleteContent, _) => {}
     }
     Ok(Verdict::Settled)
 }
 
 /// Creates the content. Its name contains the snapshot's UID, which makes retries idempotent.
-async fn make(context: &Context, snapshot: &VolumeSnapshot, spec: Value) -> Result<(), Obstacle> {
+async fn make(context: &Context, snapshot: &VolumeSnapshot, spec: Value) -> Result<(), ReconcileError> {
     let kind = ApiResource::erase::<VolumeSnapshotContent>(&());
     let mut content = DynamicObject::new(&snapshot.content_name(), &kind).data(json!({"spec": spec}));
     content.metadata.finalizers = Some(vec![CONTENT_FINALIZER.to_owned()]);
@@ -92,7 +92,7 @@ async fn make(context: &Context, snapshot: &VolumeSnapshot, spec: Value) -> Resu
         other => drop(other?),
     }
     let message = format!("Waiting for a snapshot {} to be created by the CSI driver.", shown(snapshot));
-    context.say(snapshot, Severity::Normal, "CreatingSnapshot", &message).await;
+    context.record_event(snapshot, Severity::Normal, "CreatingSnapshot", &message).await;
     let status = json!({"boundVolumeSnapshotContentName": snapshot.content_name(), "readyToUse": false, "error": null});
     let snapshots = context.within::<VolumeSnapshot>(&snapshot.namespace().unwrap_or_default());
     patch_status(&snapshots, snapshot, json!({"status": status})).await.map(drop)
@@ -102,23 +102,23 @@ fn shown(snapshot: &VolumeSnapshot) -> String {
     format!("{}/{}", snapshot.namespace().unwrap_or_default(), snapshot.name_any())
 }
 
-async fn tell(
+async fn write_status(
     context: &Context,
     snapshots: &Api<VolumeSnapshot>,
     snapshot: &VolumeSnapshot,
     status: Value,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReconcileError> {
     if let Some(error) = status["error"]["message"].as_str() {
-        context.say(snapshot, Severity::Warning, "SnapshotCreationFailed", error).await;
+        context.record_event(snapshot, Severity::Warning, "SnapshotCreationFailed", error).await;
     }
     let now = patch_status(snapshots, snapshot, json!({"status": status})).await?;
     if now.is_taken() && !snapshot.is_taken() {
         let message = format!("Snapshot {} was successfully created by the CSI driver.", shown(snapshot));
-        context.say(snapshot, Severity::Normal, "SnapshotCreated", &message).await;
+        context.record_event(snapshot, Severity::Normal, "SnapshotCreated", &message).await;
     }
     if now.is_ready() && !snapshot.is_ready() {
         let message = format!("Snapshot {} is ready to use.", shown(snapshot));
-        context.say(snapshot, Severity::Normal, "SnapshotReady", &message).await;
+        context.record_event(snapshot, Severity::Normal, "SnapshotReady", &message).await;
     }
     Ok(())
 }
@@ -130,23 +130,23 @@ async fn fail(
     snapshot: &VolumeSnapshot,
     reason: &str,
     message: &str,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReconcileError> {
     let said = snapshot.status.as_ref().and_then(|status| status.error.as_ref()?.message.as_deref());
     if said != Some(message) {
         let error = json!({"message": message, "time": Timestamp::now()});
         let change = json!({"status": {"readyToUse": false, "error": error}});
         patch_status(snapshots, snapshot, change).await?;
     }
-    context.say(snapshot, Severity::Warning, reason, message).await;
+    context.record_event(snapshot, Severity::Warning, reason, message).await;
     Ok(())
 }
 
 /// Removes the finalizers. Checks with the API server first, because the cache may miss a new content.
-async fn let_go(
+async fn remove_finalizers(
     snapshots: &Api<VolumeSnapshot>,
     contents: &Api<VolumeSnapshotContent>,
     snapshot: &VolumeSnapshot,
-) -> Look {
+) -> ReconcileResult {
     let content = contents.get_opt(&snapshot.content_name()).await?;
     let unseen = content.filter(|content| content.is_of(snapshot)).is_some_and(|content| {
         content.spec.deletion_policy == "Delete" || !content.annotations().contains_key(BEING_DELETED)

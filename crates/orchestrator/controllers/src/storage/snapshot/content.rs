@@ -14,7 +14,7 @@ use super::names::CONTENT_FINALIZER;
 use crate::base::csi::{Driver, Taken};
 use crate::base::queue::Verdict;
 use crate::base::reconcile::{
-    Context, Look, Obstacle, has_finalizer, patch, patch_status, with_finalizer, without_finalizers,
+    Context, ReconcileError, ReconcileResult, has_finalizer, patch, patch_status, with_finalizer, without_finalizers,
 };
 use crate::base::snapshot_kinds::{VolumeSnapshot, VolumeSnapshotContent};
 use crate::storage::consistency::CRASH_CONSISTENT;
@@ -22,7 +22,7 @@ use crate::storage::consistency::CRASH_CONSISTENT;
 /// Poll interval while a snapshot is not ready.
 const NOT_READY: Duration = Duration::from_secs(1);
 /// Fallback requeue delay for changes that a watch should report.
-const SECOND_LOOK: Duration = Duration::from_secs(60);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Parameters with this prefix are for the controllers and not for the driver.
 const RESERVED: &str = "csi.storage.k8s.io/";
 
@@ -86,12 +86,12 @@ fn decide(content: &VolumeSnapshotContent, snapshot: Option<&VolumeSnapshot>, dr
 }
 
 /// Reconciles a content.
-pub(crate) async fn look(context: &Context, name: &str) -> Look {
-    let Some(content) = context.world.content(name) else { return Ok(Verdict::Settled) };
+pub(crate) async fn reconcile(context: &Context, name: &str) -> ReconcileResult {
+    let Some(content) = context.cache.content(name) else { return Ok(Verdict::Settled) };
     let content = content.as_ref();
     let reference = &content.spec.volume_snapshot_ref;
     let (namespace, named) = (reference.namespace.clone().unwrap_or_default(), reference.name.clone());
-    let snapshot = context.world.snapshot(&namespace, &named.unwrap_or_default());
+    let snapshot = context.cache.snapshot(&namespace, &named.unwrap_or_default());
     let snapshot = snapshot.filter(|snapshot| content.is_of(snapshot));
     let contents = context.cluster::<VolumeSnapshotContent>();
     match decide(content, snapshot.as_deref(), context.csi.known_driver()) {
@@ -107,11 +107,11 @@ pub(crate) async fn look(context: &Context, name: &str) -> Look {
         Step::Take => return take(context, &contents, content).await,
         Step::Check => return check(context, &contents, content).await,
         Step::Wait(reason, message) => {
-            context.say(content, Severity::Normal, reason, &message).await;
-            return Ok(Verdict::After(SECOND_LOOK));
+            context.record_event(content, Severity::Normal, reason, &message).await;
+            return Ok(Verdict::After(RESYNC_INTERVAL));
         }
         Step::Delete => return delete(context, &contents, content).await,
-        Step::LetGo => let_go(&contents, content).await?,
+        Step::LetGo => remove_finalizers(&contents, content).await?,
     }
     Ok(Verdict::Settled)
 }
@@ -136,11 +136,15 @@ fn wanted(
 /// The parameters of its class, or none if the class has been deleted since.
 fn parameters(context: &Context, content: &VolumeSnapshotContent) -> BTreeMap<String, String> {
     let class = content.spec.volume_snapshot_class_name.as_deref();
-    let class = class.and_then(|name| context.world.snapshot_classes.get(&ObjectRef::new(name)));
+    let class = class.and_then(|name| context.cache.snapshot_classes.get(&ObjectRef::new(name)));
     class.and_then(|class| class.parameters.clone()).unwrap_or_default()
 }
 
-async fn take(context: &Context, contents: &Api<VolumeSnapshotContent>, content: &VolumeSnapshotContent) -> Look {
+async fn take(
+    context: &Context,
+    contents: &Api<VolumeSnapshotContent>,
+    content: &VolumeSnapshotContent,
+) -> ReconcileResult {
     const REASON: &str = "SnapshotCreationFailed";
     let able = context.csi.known_driver().is_some_and(|driver| driver.snapshots);
     let asked = match able {
@@ -151,11 +155,11 @@ async fn take(context: &Context, contents: &Api<VolumeSnapshotContent>, content:
         Ok(asked) => asked,
         Err(why) => {
             fail(context, contents, content, REASON, &format!("Failed to create snapshot: {why}")).await?;
-            return Ok(Verdict::After(SECOND_LOOK));
+            return Ok(Verdict::After(RESYNC_INTERVAL));
         }
     };
     match context.csi.take_snapshot(asked).await {
-        Ok(taken) => tell(contents, content, &taken).await,
+        Ok(taken) => write_status(contents, content, &taken).await,
         Err(error) => {
             let volume = content.spec.source.volume_handle.as_deref().unwrap_or_default();
             let message =
@@ -167,22 +171,26 @@ async fn take(context: &Context, contents: &Api<VolumeSnapshotContent>, content:
 }
 
 /// Checks a pre-provisioned snapshot. It counts as ready if the driver cannot list snapshots.
-async fn check(context: &Context, contents: &Api<VolumeSnapshotContent>, content: &VolumeSnapshotContent) -> Look {
+async fn check(
+    context: &Context,
+    contents: &Api<VolumeSnapshotContent>,
+    content: &VolumeSnapshotContent,
+) -> ReconcileResult {
     const REASON: &str = "SnapshotContentCheckandUpdateFailed";
     let handle = content.handle().unwrap_or_default();
     if !context.csi.driver().await?.lists_snapshots {
         let snapshot = csi::Snapshot { snapshot_id: handle.to_owned(), ready_to_use: true, ..csi::Snapshot::default() };
-        return tell(contents, content, &Taken { snapshot, freeze_error: None }).await;
+        return write_status(contents, content, &Taken { snapshot, freeze_error: None }).await;
     }
     match context.csi.find_snapshot(handle).await {
-        Ok(Some(found)) => tell(contents, content, &found).await,
+        Ok(Some(found)) => write_status(contents, content, &found).await,
         Ok(None) => {
             let message = format!(
                 "Failed to check and update snapshot content: the driver has no snapshot with id {handle}, or it is not \
                  ready yet"
             );
             fail(context, contents, content, REASON, &message).await?;
-            Ok(Verdict::After(SECOND_LOOK))
+            Ok(Verdict::After(RESYNC_INTERVAL))
         }
         Err(error) => {
             let message = format!("Failed to check and update snapshot content: {}", error.message);
@@ -192,11 +200,11 @@ async fn check(context: &Context, contents: &Api<VolumeSnapshotContent>, content
     }
 }
 
-async fn tell(
+async fn write_status(
     contents: &Api<VolumeSnapshotContent>,
     content: &VolumeSnapshotContent,
     taken: &Taken<csi::Snapshot>,
-) -> Look {
+) -> ReconcileResult {
     let Taken { snapshot: taken, freeze_error } = taken;
     // Before the status, so that the VolumeSnapshot finds it when it becomes ready. It may not exist yet.
     let annotated = match freeze_error {
@@ -237,25 +245,29 @@ async fn fail(
     content: &VolumeSnapshotContent,
     reason: &str,
     message: &str,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReconcileError> {
     let said = content.status.as_ref().and_then(|status| status.error.as_ref()?.message.as_deref());
     if said != Some(message) {
         let error = json!({"message": message, "time": Timestamp::now()});
         patch_status(contents, content, json!({"status": {"readyToUse": false, "error": error}})).await?;
     }
-    context.say(content, Severity::Warning, reason, message).await;
+    context.record_event(content, Severity::Warning, reason, message).await;
     Ok(())
 }
 
 /// Whether the API server, unlike the cache, still has a snapshot bound to this content.
-async fn is_wanted(context: &Context, content: &VolumeSnapshotContent) -> Result<bool, Obstacle> {
+async fn is_wanted(context: &Context, content: &VolumeSnapshotContent) -> Result<bool, ReconcileError> {
     let reference = &content.spec.volume_snapshot_ref;
     let snapshots = context.within::<VolumeSnapshot>(reference.namespace.as_deref().unwrap_or_default());
     let snapshot = snapshots.get_opt(reference.name.as_deref().unwrap_or_default()).await?;
     Ok(snapshot.is_some_and(|snapshot| content.is_of(&snapshot) && snapshot.metadata.deletion_timestamp.is_none()))
 }
 
-async fn delete(context: &Context, contents: &Api<VolumeSnapshotContent>, content: &VolumeSnapshotContent) -> Look {
+async fn delete(
+    context: &Context,
+    contents: &Api<VolumeSnapshotContent>,
+    content: &VolumeSnapshotContent,
+) -> ReconcileResult {
     if is_wanted(context, content).await? {
         return Ok(Verdict::After(NOT_READY));
     }
@@ -265,10 +277,10 @@ async fn delete(context: &Context, contents: &Api<VolumeSnapshotContent>, conten
     };
     if let Err(error) = deleted {
         let message = format!("Failed to delete snapshot: {}", error.message);
-        context.say(content, Severity::Warning, "SnapshotDeleteError", &message).await;
+        context.record_event(content, Severity::Warning, "SnapshotDeleteError", &message).await;
         return Err(error.into());
     }
-    let_go(contents, content).await?;
+    remove_finalizers(contents, content).await?;
     Ok(Verdict::Settled)
 }
 
@@ -282,7 +294,10 @@ async fn delete_unseen(context: &Context, content: &VolumeSnapshotContent) -> Re
     }
 }
 
-async fn let_go(contents: &Api<VolumeSnapshotContent>, content: &VolumeSnapshotContent) -> Result<(), Obstacle> {
+async fn remove_finalizers(
+    contents: &Api<VolumeSnapshotContent>,
+    content: &VolumeSnapshotContent,
+) -> Result<(), ReconcileError> {
     let finalizers = without_finalizers(content, &[CONTENT_FINALIZER]);
     patch(contents, content, json!({"metadata": {"finalizers": finalizers}})).await.map(drop)
 }

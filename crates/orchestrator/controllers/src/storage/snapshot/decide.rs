@@ -13,7 +13,7 @@ use crate::storage::quantity;
 
 /// The input state for the decision.
 #[derive(Clone, Copy)]
-pub(super) struct Facts<'a> {
+pub(super) struct Inputs<'a> {
     pub(super) snapshot: &'a VolumeSnapshot,
     /// The content with the expected name, which may be bound to another snapshot.
     pub(super) content: Option<&'a VolumeSnapshotContent>,
@@ -65,27 +65,27 @@ fn fail(reason: &'static str, message: String) -> Step {
 }
 
 /// Chooses the next step.
-pub(super) fn decide(facts: &Facts<'_>) -> Step {
-    let snapshot = facts.snapshot;
+pub(super) fn decide(inputs: &Inputs<'_>) -> Step {
+    let snapshot = inputs.snapshot;
     if snapshot.metadata.deletion_timestamp.is_some() {
-        return deleting(facts);
+        return deleting(inputs);
     }
     if !FINALIZERS.iter().all(|one| snapshot.finalizers().iter().any(|held| held == one)) {
         return Step::Protect;
     }
     let named = snapshot.spec.source.volume_snapshot_content_name.as_deref();
-    match facts.content {
+    match inputs.content {
         Some(content) => with_content(snapshot, content, named.is_some()),
         None if named.is_some() || snapshot.bound_to().is_some() => Step::Lose(snapshot.content_name()),
-        None => make(facts),
+        None => make(inputs),
     }
 }
 
-fn deleting(facts: &Facts<'_>) -> Step {
-    let held = facts.snapshot.finalizers().iter().any(|held| FINALIZERS.contains(&held.as_str()));
-    match facts.content.filter(|content| content.is_of(facts.snapshot)) {
-        Some(_) if !facts.restores.is_empty() => {
-            let claims = facts.restores.join(", ");
+fn deleting(inputs: &Inputs<'_>) -> Step {
+    let held = inputs.snapshot.finalizers().iter().any(|held| FINALIZERS.contains(&held.as_str()));
+    match inputs.content.filter(|content| content.is_of(inputs.snapshot)) {
+        Some(_) if !inputs.restores.is_empty() => {
+            let claims = inputs.restores.join(", ");
             Step::Hold(format!(
                 "Snapshot is being used to restore a PVC ({claims}); it will be deleted once that PVC has its volume or is deleted"
             ))
@@ -161,35 +161,35 @@ fn told(snapshot: &VolumeSnapshot, content: &VolumeSnapshotContent) -> Option<Va
 }
 
 /// Starts a new snapshot. Needs a bound volume and a class for its driver.
-fn make(facts: &Facts<'_>) -> Step {
-    let made = content_for(facts);
+fn make(inputs: &Inputs<'_>) -> Step {
+    let made = content_for(inputs);
     made.unwrap_or_else(|error| {
         fail("SnapshotContentCreationFailed", format!("Failed to create snapshot content with error {error}"))
     })
 }
 
-fn content_for(facts: &Facts<'_>) -> Result<Step, String> {
-    let snapshot = facts.snapshot;
+fn content_for(inputs: &Inputs<'_>) -> Result<Step, String> {
+    let snapshot = inputs.snapshot;
     let source = snapshot.spec.source.persistent_volume_claim_name.as_deref().unwrap_or_default();
-    let claim = facts.claim.ok_or_else(|| format!("there is no PVC {source} in this namespace"))?;
+    let claim = inputs.claim.ok_or_else(|| format!("there is no PVC {source} in this namespace"))?;
     if claim.metadata.deletion_timestamp.is_some() {
         return Err(format!("the PVC {source} is being deleted"));
     }
     if claim.status.as_ref().and_then(|status| status.phase.as_deref()) != Some("Bound") {
         return Err(format!("the PVC {source} is not yet bound to a PV, will not attempt to take a snapshot"));
     }
-    let volume = facts.volume.and_then(|volume| volume.spec.as_ref());
+    let volume = inputs.volume.and_then(|volume| volume.spec.as_ref());
     let volume = volume.ok_or_else(|| format!("the PV of PVC {source} is missing, or bound to another claim"))?;
     let csi = volume.csi.as_ref();
     let csi = csi.ok_or_else(|| {
         format!("snapshotting non-CSI volumes is not supported, and PVC {source} has a non-CSI volume")
     })?;
     let Some(name) = snapshot.spec.volume_snapshot_class_name.as_deref() else {
-        return default_class(facts.classes, &csi.driver).map(Step::SetClass);
+        return default_class(inputs.classes, &csi.driver).map(Step::SetClass);
     };
-    let class = facts.classes.iter().find(|class| class.metadata.name.as_deref() == Some(name));
+    let class = inputs.classes.iter().find(|class| class.metadata.name.as_deref() == Some(name));
     let class = class.ok_or_else(|| {
-        let names = names(facts.classes);
+        let names = names(inputs.classes);
         format!("volumesnapshotclass.snapshot.storage.k8s.io \"{name}\" not found; available classes: {names}")
     })?;
     if class.driver != csi.driver {

@@ -54,7 +54,7 @@ impl Case {
         let claim: Option<Arc<PersistentVolumeClaim>> = self.claim.clone().map(object);
         let volume: Arc<PersistentVolume> =
             object(json!({"metadata": {"name": "v"}, "spec": {"csi": {"driver": "d", "volumeHandle": "7"}}}));
-        decide(&Facts {
+        decide(&Inputs {
             snapshot: &snapshot,
             content: content.as_deref(),
             classes: &classes,

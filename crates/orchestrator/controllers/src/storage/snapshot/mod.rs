@@ -12,26 +12,26 @@ mod content;
 mod decide;
 mod names;
 
-pub(crate) use content::look as look_at_content;
+pub(crate) use content::reconcile as reconcile_content;
 
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look};
+use crate::base::reconcile::{Context, ReconcileResult};
 use crate::storage::claim::source::{Origin, made_of};
 
 /// Reconciles a snapshot.
-pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
-    let world = &context.world;
-    let Some(snapshot) = world.snapshot(namespace, name) else { return Ok(Verdict::Settled) };
-    let content = world.content(&snapshot.content_name());
+pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> ReconcileResult {
+    let cache = &context.cache;
+    let Some(snapshot) = cache.snapshot(namespace, name) else { return Ok(Verdict::Settled) };
+    let content = cache.content(&snapshot.content_name());
     let source = snapshot.spec.source.persistent_volume_claim_name.as_deref();
-    let claim = source.and_then(|source| world.claim(namespace, source));
-    let volume = source.and_then(|source| world.volume_of(namespace, source));
+    let claim = source.and_then(|source| cache.claim(namespace, source));
+    let volume = source.and_then(|source| cache.volume_of(namespace, source));
     let restores = match &snapshot.metadata.deletion_timestamp {
-        Some(deleted) => made_of(world, namespace, &Origin::Snapshot(name.to_owned()), deleted),
+        Some(deleted) => made_of(cache, namespace, &Origin::Snapshot(name.to_owned()), deleted),
         None => Vec::new(),
     };
-    let classes = world.snapshot_classes.state();
-    let facts = decide::Facts {
+    let classes = cache.snapshot_classes.state();
+    let inputs = decide::Inputs {
         snapshot: &snapshot,
         content: content.as_deref(),
         classes: &classes,
@@ -39,5 +39,5 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
         volume: volume.as_deref(),
         restores: &restores,
     };
-    act::take(context, &snapshot, content.as_deref(), decide::decide(&facts)).await
+    act::take(context, &snapshot, content.as_deref(), decide::decide(&inputs)).await
 }

@@ -7,7 +7,7 @@ use super::names::{BOUND_BY_CONTROLLER, PROTECTION, PROVISIONED_BY, PROVISIONER_
 
 /// The input state for the decision.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Facts<'a> {
+pub(crate) struct Inputs<'a> {
     pub(crate) volume: &'a PersistentVolume,
     /// The claim that `claimRef` names, regardless of its UID.
     pub(crate) claim: Option<&'a PersistentVolumeClaim>,
@@ -44,30 +44,30 @@ pub(crate) enum Step {
 }
 
 /// Chooses the next step.
-pub(crate) fn decide(facts: &Facts<'_>) -> Step {
-    let volume = facts.volume;
+pub(crate) fn decide(inputs: &Inputs<'_>) -> Step {
+    let volume = inputs.volume;
     let Some(spec) = volume.spec.as_ref() else { return Step::Rest };
-    let bond = bond(facts);
+    let binding = binding(inputs);
     if volume.metadata.deletion_timestamp.is_some() {
-        return deleting(facts, bond);
+        return deleting(inputs, binding);
     }
     if !volume.finalizers().iter().any(|one| one == PROTECTION) {
         return Step::Protect;
     }
     let phase = phase(volume);
-    match bond {
-        Bond::None | Bond::Reserved => if phase == "Available" { Step::Rest } else { Step::Offer },
-        Bond::Claim => Step::Rest,
-        Bond::Elsewhere => {
-            if is_made_by_driver(volume) && policy(facts) == "Delete" {
-                return destroy(facts);
+    match binding {
+        Binding::None | Binding::Reserved => if phase == "Available" { Step::Rest } else { Step::Offer },
+        Binding::Claim => Step::Rest,
+        Binding::Elsewhere => {
+            if is_made_by_driver(volume) && policy(inputs) == "Delete" {
+                return destroy(inputs);
             }
             Step::Untie { whole: volume.annotations().contains_key(BOUND_BY_CONTROLLER) }
         }
-        Bond::Gone if phase != "Released" && phase != "Failed" => Step::Release,
-        Bond::Gone => match policy(facts) {
+        Binding::Gone if phase != "Released" && phase != "Failed" => Step::Release,
+        Binding::Gone => match policy(inputs) {
             "Retain" => Step::Rest,
-            "Delete" if spec.csi.is_some() => destroy(facts),
+            "Delete" if spec.csi.is_some() => destroy(inputs),
             "Delete" => Step::Complain(
                 "the volume was created manually and has no driver to delete it; delete its storage, then this PersistentVolume"
                     .to_owned(),
@@ -79,7 +79,7 @@ pub(crate) fn decide(facts: &Facts<'_>) -> Step {
 
 /// The binding state between a volume and the claim that it refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Bond {
+enum Binding {
     /// It refers to none.
     None,
     /// It is reserved for a claim by name.
@@ -92,18 +92,18 @@ enum Bond {
     Gone,
 }
 
-fn bond(facts: &Facts<'_>) -> Bond {
-    let Some(reference) = facts.volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else {
-        return Bond::None;
+fn binding(inputs: &Inputs<'_>) -> Binding {
+    let Some(reference) = inputs.volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else {
+        return Binding::None;
     };
-    let Some(uid) = reference.uid.as_deref().filter(|uid| !uid.is_empty()) else { return Bond::Reserved };
-    match facts.claim.filter(|claim| claim.metadata.uid.as_deref() == Some(uid)) {
-        None => Bond::Gone,
+    let Some(uid) = reference.uid.as_deref().filter(|uid| !uid.is_empty()) else { return Binding::Reserved };
+    match inputs.claim.filter(|claim| claim.metadata.uid.as_deref() == Some(uid)) {
+        None => Binding::Gone,
         Some(claim) => {
             let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
-            match named.is_empty() || Some(named) == facts.volume.metadata.name.as_deref() {
-                true => Bond::Claim,
-                false => Bond::Elsewhere,
+            match named.is_empty() || Some(named) == inputs.volume.metadata.name.as_deref() {
+                true => Binding::Claim,
+                false => Binding::Elsewhere,
             }
         }
     }
@@ -113,8 +113,8 @@ fn phase(volume: &PersistentVolume) -> &str {
     volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
 }
 
-fn policy<'a>(facts: &Facts<'a>) -> &'a str {
-    let spec = facts.volume.spec.as_ref();
+fn policy<'a>(inputs: &Inputs<'a>) -> &'a str {
+    let spec = inputs.volume.spec.as_ref();
     spec.and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()).unwrap_or("Retain")
 }
 
@@ -123,26 +123,26 @@ fn is_made_by_driver(volume: &PersistentVolume) -> bool {
 }
 
 /// A volume is deleted only when it is detached, and only by its own driver.
-fn destroy(facts: &Facts<'_>) -> Step {
-    let theirs = facts.volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map(|csi| csi.driver.as_str());
-    match facts.driver {
-        _ if facts.attached_to.is_some() => Step::Rest,
+fn destroy(inputs: &Inputs<'_>) -> Step {
+    let theirs = inputs.volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map(|csi| csi.driver.as_str());
+    match inputs.driver {
+        _ if inputs.attached_to.is_some() => Step::Rest,
         None => Step::MeetDriver,
         ours if ours == theirs => Step::Destroy,
         // An external provisioner deletes only what is released.
-        _ if phase(facts.volume) == "Released" => Step::Rest,
+        _ if phase(inputs.volume) == "Released" => Step::Rest,
         _ => Step::Release,
     }
 }
 
-fn deleting(facts: &Facts<'_>, bond: Bond) -> Step {
-    let volume = facts.volume;
-    if bond == Bond::Claim || facts.attached_to.is_some() {
+fn deleting(inputs: &Inputs<'_>, binding: Binding) -> Step {
+    let volume = inputs.volume;
+    if binding == Binding::Claim || inputs.attached_to.is_some() {
         return Step::Rest;
     }
     let ours_to_delete = volume.finalizers().iter().any(|one| one == PROVISIONER_FINALIZER);
-    if ours_to_delete && policy(facts) == "Delete" {
-        return destroy(facts);
+    if ours_to_delete && policy(inputs) == "Delete" {
+        return destroy(inputs);
     }
     match volume.finalizers().iter().any(|one| one == PROTECTION || one == PROVISIONER_FINALIZER) {
         true => Step::LetGo,
@@ -184,7 +184,7 @@ mod tests {
     }
 
     fn step(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>, attached_to: Option<&str>) -> Step {
-        decide(&Facts { volume, claim, attached_to, driver: Some("d") })
+        decide(&Inputs { volume, claim, attached_to, driver: Some("d") })
     }
 
     #[test]
@@ -245,7 +245,10 @@ mod tests {
         assert_eq!(step(&volume_, Some(&claim("u", "v")), None), Step::Rest);
         assert_eq!(step(&volume_, None, Some("n1")), Step::Rest);
         assert_eq!(step(&volume_, None, None), Step::Destroy);
-        assert_eq!(decide(&Facts { volume: &volume_, claim: None, attached_to: None, driver: None }), Step::MeetDriver);
+        assert_eq!(
+            decide(&Inputs { volume: &volume_, claim: None, attached_to: None, driver: None }),
+            Step::MeetDriver
+        );
         let mut kept = deleted;
         kept["spec"] = json!({"persistentVolumeReclaimPolicy": "Retain"});
         assert_eq!(step(&volume(kept), None, None), Step::LetGo);

@@ -9,21 +9,21 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look};
+use crate::base::reconcile::{Context, ReconcileResult};
 
 /// Reconciles a volume.
-pub(crate) async fn look(context: &Context, name: &str) -> Look {
-    let Some(volume) = context.world.volume(name) else { return Ok(Verdict::Settled) };
+pub(crate) async fn reconcile(context: &Context, name: &str) -> ReconcileResult {
+    let Some(volume) = context.cache.volume(name) else { return Ok(Verdict::Settled) };
     let reference = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     let claim: Option<Arc<PersistentVolumeClaim>> = reference
-        .and_then(|reference| context.world.claim(reference.namespace.as_deref()?, reference.name.as_deref()?));
-    let attachments = context.world.attachments.state();
+        .and_then(|reference| context.cache.claim(reference.namespace.as_deref()?, reference.name.as_deref()?));
+    let attachments = context.cache.attachments.state();
     let attached = attachments.iter().find(|one| one.spec.source.persistent_volume_name.as_deref() == Some(name));
-    let facts = decide::Facts {
+    let inputs = decide::Inputs {
         volume: &volume,
         claim: claim.as_deref(),
         attached_to: attached.map(|one| one.spec.node_name.as_str()),
         driver: context.csi.known_driver().map(|driver| driver.name.as_str()),
     };
-    act::take(context, &volume, decide::decide(&facts)).await
+    act::take(context, &volume, decide::decide(&inputs)).await
 }

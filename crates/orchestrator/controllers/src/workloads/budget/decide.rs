@@ -11,14 +11,14 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
+use crate::base::cache::has_ended;
 use crate::base::owned;
-use crate::base::world::has_ended;
 use crate::workloads::percent::resolve;
 
 /// An evicted pod that shows no deletion within this time is assumed not to have been deleted.
-const PATIENCE: Duration = Duration::from_secs(120);
+const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Requeue delay when a pod's controller is not in the cache yet.
-const KEEPER_UNSEEN: Duration = Duration::from_secs(10);
+const CONTROLLER_UNSEEN_DELAY: Duration = Duration::from_secs(10);
 /// The condition that says whether any pod may be evicted.
 const ALLOWED: &str = "DisruptionAllowed";
 
@@ -53,7 +53,7 @@ pub(super) fn decide(
         let evicted = old.disrupted_pods.as_ref().and_then(|pods| pods.get(&name));
         if let Some(at) = evicted.filter(|at| born.is_none_or(|born| born.0 <= at.0)) {
             let waited = Duration::try_from(now.duration_since(at.0)).unwrap_or_default();
-            let left = PATIENCE.saturating_sub(waited);
+            let left = DELETION_TIMEOUT.saturating_sub(waited);
             if !left.is_zero() {
                 outcome.again = Some(outcome.again.map_or(left, |sooner| sooner.min(left)));
                 disrupted.insert(name, at.clone());
@@ -66,7 +66,8 @@ pub(super) fn decide(
     let counted = count(budget, pods, size);
     let failure = counted.as_ref().err().cloned();
     if failure.is_some() {
-        outcome.again = Some(outcome.again.map_or(KEEPER_UNSEEN, |sooner| sooner.min(KEEPER_UNSEEN)));
+        outcome.again =
+            Some(outcome.again.map_or(CONTROLLER_UNSEEN_DELAY, |sooner| sooner.min(CONTROLLER_UNSEEN_DELAY)));
     }
     // While the expected number is unknown, every pod is needed.
     let (expected, desired) = counted.unwrap_or_else(|_| (present(pods), present(pods)));
@@ -122,10 +123,10 @@ fn wanted(pods: &[Arc<Pod>], size: impl Fn(&OwnerReference) -> Option<Size>) -> 
     };
     let mut sizes = BTreeMap::new();
     for pod in pods {
-        let Some(keeper) = owned::controller(&pod.metadata) else {
+        let Some(workload) = owned::controller(&pod.metadata) else {
             return Err(unknown(&format!("pod {}, which has no controller,", pod.name_any())));
         };
-        let (uid, replicas) = size(keeper).ok_or_else(|| unknown(&format!("{} {}", keeper.kind, keeper.name)))?;
+        let (uid, replicas) = size(workload).ok_or_else(|| unknown(&format!("{} {}", workload.kind, workload.name)))?;
         sizes.insert(uid, replicas);
     }
     Ok(sizes.into_values().sum())
@@ -163,8 +164,9 @@ mod tests {
 
     const NOW: &str = "2026-01-01T00:10:00Z";
 
-    fn pod(name: &str, ready: &str, keeper: &str) -> Arc<Pod> {
-        let owner = json!({"apiVersion": "apps/v1", "kind": keeper, "name": "web", "uid": keeper, "controller": true});
+    fn pod(name: &str, ready: &str, workload: &str) -> Arc<Pod> {
+        let owner =
+            json!({"apiVersion": "apps/v1", "kind": workload, "name": "web", "uid": workload, "controller": true});
         object(
             json!({"metadata": {"name": name, "creationTimestamp": "2026-01-01T00:00:00Z", "ownerReferences": [owner]},
             "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": ready}]}}),
@@ -177,9 +179,9 @@ mod tests {
             "expectedPods": 0}}))
     }
 
-    fn look(budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Outcome {
+    fn reconcile(budget: &PodDisruptionBudget, pods: &[Arc<Pod>]) -> Outcome {
         // A DaemonSet says no number.
-        let size = |keeper: &OwnerReference| (keeper.kind == "StatefulSet").then(|| (keeper.uid.clone(), 5));
+        let size = |workload: &OwnerReference| (workload.kind == "StatefulSet").then(|| (workload.uid.clone(), 5));
         decide(budget, pods, size, NOW.parse().unwrap())
     }
 
@@ -203,44 +205,46 @@ mod tests {
             (json!({"maxUnavailable": 9}), "4: 4 of 5, 0"),
             (json!({}), "0: 4 of 0, 0"),
         ] {
-            let outcome = look(&budget(spec.clone(), json!({})), &pods);
+            let outcome = reconcile(&budget(spec.clone(), json!({})), &pods);
             assert_eq!(numbers(&outcome), expect, "{spec}");
             assert_eq!((outcome.status.observed_generation, outcome.again), (Some(3), None));
         }
-        assert_eq!(numbers(&look(&budget(json!({"minAvailable": 0}), json!({})), &[])), "0: 0 of 0, 0");
+        assert_eq!(numbers(&reconcile(&budget(json!({"minAvailable": 0}), json!({})), &[])), "0: 0 of 0, 0");
     }
 
     #[test]
     fn who_was_evicted_is_gone_until_its_time_is_over() {
         let pods = ["a", "b", "c"].map(|name| pod(name, "True", "StatefulSet"));
         let spec = json!({"minAvailable": 1});
-        let just =
-            look(&budget(spec.clone(), json!({"a": "2026-01-01T00:09:00Z", "gone": "2026-01-01T00:09:00Z"})), &pods);
+        let just = reconcile(
+            &budget(spec.clone(), json!({"a": "2026-01-01T00:09:00Z", "gone": "2026-01-01T00:09:00Z"})),
+            &pods,
+        );
         assert_eq!((numbers(&just).as_str(), just.again), ("1: 2 of 3, 1", Some(Duration::from_secs(60))));
         let left: Vec<&String> = just.status.disrupted_pods.iter().flat_map(BTreeMap::keys).collect();
         assert_eq!(left, ["a"]);
-        let long_ago = look(&budget(spec.clone(), json!({"a": "2026-01-01T00:07:00Z"})), &pods);
+        let long_ago = reconcile(&budget(spec.clone(), json!({"a": "2026-01-01T00:07:00Z"})), &pods);
         assert_eq!((numbers(&long_ago).as_str(), long_ago.stayed), ("2: 3 of 3, 1", vec!["a".to_owned()]));
-        let successor = look(&budget(spec, json!({"a": "2025-12-31T23:59:59Z"})), &pods);
+        let successor = reconcile(&budget(spec, json!({"a": "2025-12-31T23:59:59Z"})), &pods);
         assert_eq!((numbers(&successor).as_str(), successor.stayed.len()), ("2: 3 of 3, 1", 0));
     }
 
     #[test]
     fn where_nobody_says_a_number_nobody_goes() {
         let pods = ["a", "b"].map(|name| pod(name, "True", "DaemonSet"));
-        let outcome = look(&budget(json!({"maxUnavailable": 1}), json!({})), &pods);
-        assert_eq!((numbers(&outcome).as_str(), outcome.again), ("0: 2 of 2, 2", Some(KEEPER_UNSEEN)));
+        let outcome = reconcile(&budget(json!({"maxUnavailable": 1}), json!({})), &pods);
+        assert_eq!((numbers(&outcome).as_str(), outcome.again), ("0: 2 of 2, 2", Some(CONTROLLER_UNSEEN_DELAY)));
         let condition = &outcome.status.conditions.as_ref().unwrap()[0];
         assert_eq!((condition.status.as_str(), condition.reason.as_str()), ("False", "SyncFailed"));
         assert!(condition.message.starts_with("DaemonSet web has no desired replica count"), "{}", condition.message);
-        assert_eq!(numbers(&look(&budget(json!({"minAvailable": 1}), json!({})), &pods)), "1: 2 of 2, 1");
+        assert_eq!(numbers(&reconcile(&budget(json!({"minAvailable": 1}), json!({})), &pods)), "1: 2 of 2, 1");
     }
 
     #[test]
     fn what_was_said_is_not_said_again() {
         let pods = ["a", "b"].map(|name| pod(name, "True", "StatefulSet"));
         let mut budget = PodDisruptionBudget::clone(&budget(json!({"minAvailable": 1}), json!({})));
-        let first = look(&budget, &pods).status;
+        let first = reconcile(&budget, &pods).status;
         assert_eq!(first.conditions.as_ref().unwrap()[0].reason, "SufficientPods");
         budget.status = Some(first.clone());
         let later = decide(&budget, &pods, |_| None, "2026-01-01T01:00:00Z".parse().unwrap());

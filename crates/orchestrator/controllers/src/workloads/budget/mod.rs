@@ -13,55 +13,57 @@ use kube::ResourceExt;
 use kube::core::Selector;
 use kube::runtime::reflector::ObjectRef;
 
+use crate::base::cache::Cache;
 use crate::base::key::{Key, Routed};
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look};
-use crate::base::world::World;
+use crate::base::reconcile::{Context, ReconcileResult};
 use crate::base::{children, owned};
 use decide::{Size, decide};
 
 /// Reconciles a budget's status.
-pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
-    let world = &context.world;
-    let Some(budget) = world.budgets.get(&ObjectRef::new(name).within(namespace)) else {
+pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> ReconcileResult {
+    let cache = &context.cache;
+    let Some(budget) = cache.budgets.get(&ObjectRef::new(name).within(namespace)) else {
         return Ok(Verdict::Settled);
     };
     // An empty selector matches every pod in the namespace; a missing one matches none.
     let selector = budget.spec.as_ref().and_then(|spec| Selector::try_from(spec.selector.clone()?).ok());
-    let mut pods = world.pods.state();
+    let mut pods = cache.pods.state();
     pods.retain(|pod| {
         let selected = selector.as_ref().is_some_and(|selector| owned::matches(selector, &pod.metadata));
         selected && pod.metadata.namespace.as_deref() == Some(namespace)
     });
-    let outcome = decide(&budget, &pods, |keeper| size(world, namespace, keeper), Timestamp::now());
+    let outcome = decide(&budget, &pods, |workload| size(cache, namespace, workload), Timestamp::now());
     if !outcome.stayed.is_empty() {
         let message = format!("pods evicted but not deleted within two minutes: {}", outcome.stayed.join(", "));
-        context.say(budget.as_ref(), Severity::Warning, "NotDeleted", &message).await;
+        context.record_event(budget.as_ref(), Severity::Warning, "NotDeleted", &message).await;
     }
     if budget.status.as_ref() != Some(&outcome.status) {
         let told = PodDisruptionBudget { status: Some(outcome.status), ..PodDisruptionBudget::clone(&budget) };
-        children::tell(context, &told).await?;
+        children::write_status(context, &told).await?;
     }
     Ok(outcome.again.map_or(Verdict::Settled, Verdict::After))
 }
 
 /// A controller's desired replica count. For a ReplicaSet of a Deployment, the Deployment's count.
-fn size(world: &World, namespace: &str, keeper: &OwnerReference) -> Option<Size> {
-    let replicas = match keeper.kind.as_str() {
+fn size(cache: &Cache, namespace: &str, workload: &OwnerReference) -> Option<Size> {
+    let replicas = match workload.kind.as_str() {
         "ReplicaSet" => {
-            let set = world.replica_sets.get(&ObjectRef::new(&keeper.name).within(namespace))?;
+            let set = cache.replica_sets.get(&ObjectRef::new(&workload.name).within(namespace))?;
             if let Some(owner) = owned::controller(&set.metadata) {
-                return size(world, namespace, owner);
+                return size(cache, namespace, owner);
             }
             set.spec.as_ref()?.replicas
         }
-        "Deployment" => world.deployments.get(&ObjectRef::new(&keeper.name).within(namespace))?.spec.as_ref()?.replicas,
+        "Deployment" => {
+            cache.deployments.get(&ObjectRef::new(&workload.name).within(namespace))?.spec.as_ref()?.replicas
+        }
         "StatefulSet" => {
-            world.stateful_sets.get(&ObjectRef::new(&keeper.name).within(namespace))?.spec.as_ref()?.replicas
+            cache.stateful_sets.get(&ObjectRef::new(&workload.name).within(namespace))?.spec.as_ref()?.replicas
         }
         _ => return None,
     };
-    Some((keeper.uid.clone(), replicas.unwrap_or(1)))
+    Some((workload.uid.clone(), replicas.unwrap_or(1)))
 }
 
 fn key_of(budget: &PodDisruptionBudget) -> Key {
@@ -69,22 +71,22 @@ fn key_of(budget: &PodDisruptionBudget) -> Key {
 }
 
 /// The budgets of a namespace: what changed there may have counted for any of them.
-pub(crate) fn within(world: &World, namespace: &str) -> Vec<Key> {
-    let budgets = world.budgets.state().into_iter();
+pub(crate) fn within(cache: &Cache, namespace: &str) -> Vec<Key> {
+    let budgets = cache.budgets.state().into_iter();
     budgets.filter(|one| one.metadata.namespace.as_deref() == Some(namespace)).map(|one| key_of(&one)).collect()
 }
 
 /// Every budget.
-pub(crate) fn all_budgets(world: &World) -> Vec<Key> {
-    world.budgets.state().iter().map(|budget| key_of(budget)).collect()
+pub(crate) fn all_budgets(cache: &Cache) -> Vec<Key> {
+    cache.budgets.state().iter().map(|budget| key_of(budget)).collect()
 }
 
 impl Routed for PodDisruptionBudget {
-    fn concerns(&self, _: &World) -> Vec<Key> {
+    fn concerns(&self, _: &Cache) -> Vec<Key> {
         vec![key_of(self)]
     }
 
-    fn all(world: &World) -> Vec<Key> {
-        all_budgets(world)
+    fn all(cache: &Cache) -> Vec<Key> {
+        all_budgets(cache)
     }
 }

@@ -12,29 +12,29 @@ use kube::runtime::reflector::ObjectRef;
 use kube::{Resource, ResourceExt};
 
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look};
+use crate::base::reconcile::{Context, ReconcileResult};
 use crate::base::{children, owned};
 use decide::{STARTED_FOR, Step, decide};
 
 /// Reconciles a CronJob.
-pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
-    let world = &context.world;
-    let Some(cron_job) = world.cron_jobs.get(&ObjectRef::new(name).within(namespace)) else {
+pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> ReconcileResult {
+    let cache = &context.cache;
+    let Some(cron_job) = cache.cron_jobs.get(&ObjectRef::new(name).within(namespace)) else {
         return Ok(Verdict::Settled);
     };
-    let jobs = children::of(&cron_job.metadata, world.jobs.state());
+    let jobs = children::of(&cron_job.metadata, cache.jobs.state());
     let plan = decide(&cron_job, &jobs, Timestamp::now());
     match plan.step {
         Step::Rest => {}
         Step::Tell(status) => {
-            children::tell(context, &CronJob { status: Some(status), ..CronJob::clone(&cron_job) }).await?;
+            children::write_status(context, &CronJob { status: Some(status), ..CronJob::clone(&cron_job) }).await?;
         }
         Step::Remove(jobs) => children::remove_all(context, cron_job.as_ref(), &jobs).await?,
         Step::Start(at) => {
             children::make(context, cron_job.as_ref(), &job(&cron_job, at)).await?;
         }
         Step::Say(reason, message) => {
-            context.say(cron_job.as_ref(), Severity::Warning, reason, &message).await;
+            context.record_event(cron_job.as_ref(), Severity::Warning, reason, &message).await;
         }
     }
     Ok(plan.again.map_or(Verdict::Settled, Verdict::After))

@@ -7,7 +7,7 @@ use crate::base::selector::reaches;
 use crate::cluster::evict::tolerates;
 
 /// Taints that every DaemonSet pod tolerates, as in Kubernetes: such pods serve the node and stay while it is unhealthy.
-const TROUBLE: [(&str, &str); 6] = [
+const DEFAULT_TOLERATIONS: [(&str, &str); 6] = [
     ("node.kubernetes.io/not-ready", "NoExecute"),
     ("node.kubernetes.io/unreachable", "NoExecute"),
     ("node.kubernetes.io/disk-pressure", "NoSchedule"),
@@ -39,7 +39,7 @@ pub(super) fn tolerant(mut spec: PodSpec) -> PodSpec {
         effect: Some(effect.to_owned()),
         ..Toleration::default()
     };
-    let mut all: Vec<Toleration> = TROUBLE.into_iter().chain(network).map(toleration).collect();
+    let mut all: Vec<Toleration> = DEFAULT_TOLERATIONS.into_iter().chain(network).map(toleration).collect();
     for own in spec.tolerations.take().unwrap_or_default() {
         if !all.contains(&own) {
             all.push(own);

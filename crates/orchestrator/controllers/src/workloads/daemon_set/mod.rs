@@ -11,20 +11,20 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::runtime::reflector::ObjectRef;
 
+use crate::base::cache::Cache;
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look};
-use crate::base::world::World;
+use crate::base::reconcile::{Context, ReconcileResult};
 use crate::base::{children, owned};
 use crate::workloads::history::history;
 use plan::{REVISION, plan, revision, surges};
 
 /// Reconciles a DaemonSet.
-pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
-    let world = &context.world;
-    let Some(set) = world.daemon_sets.get(&ObjectRef::new(name).within(namespace)) else {
+pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> ReconcileResult {
+    let cache = &context.cache;
+    let Some(set) = cache.daemon_sets.get(&ObjectRef::new(name).within(namespace)) else {
         return Ok(Verdict::Settled);
     };
-    let stays = set.metadata.deletion_timestamp.is_none() && !world.is_ending(namespace);
+    let stays = set.metadata.deletion_timestamp.is_none() && !cache.is_namespace_terminating(namespace);
     let Some(spec) = set.spec.as_ref().filter(|_| stays) else { return Ok(Verdict::Settled) };
     let Some(selector) = owned::selector(&spec.selector) else { return Ok(Verdict::Settled) };
     // The status is written last: a generation that it names is in the history.
@@ -32,22 +32,22 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
         let Some(history) = history(context, &*set, &spec.template, "").await? else { return Ok(Verdict::Failed) };
         history.forget(context, namespace, spec.revision_history_limit, &BTreeSet::new()).await?;
     }
-    let mut pods = owned::claim(context, &*set, &selector, world.pods.state()).await?;
+    let mut pods = owned::claim(context, &*set, &selector, cache.pods.state()).await?;
     pods.sort_by_key(|pod| pod.name_any());
-    let Some(plan) = plan(&set, &world.nodes.state(), &pods, Timestamp::now()) else { return Ok(Verdict::Settled) };
+    let Some(plan) = plan(&set, &cache.nodes.state(), &pods, Timestamp::now()) else { return Ok(Verdict::Settled) };
     children::remove_all(context, set.as_ref(), &plan.remove).await?;
     for node in &plan.make {
-        children::make(context, set.as_ref(), &pod(&set, node, name_for(world, &set, node))).await?;
+        children::make(context, set.as_ref(), &pod(&set, node, name_for(cache, &set, node))).await?;
     }
     if set.status.as_ref() != Some(&plan.status) {
-        children::tell(context, &DaemonSet { status: Some(plan.status), ..DaemonSet::clone(&set) }).await?;
+        children::write_status(context, &DaemonSet { status: Some(plan.status), ..DaemonSet::clone(&set) }).await?;
     }
     Ok(plan.again.map_or(Verdict::Settled, Verdict::After))
 }
 
 /// A pod's name is derived from set and node, which prevents duplicates. A released pod keeps its name.
 /// With `maxSurge`, the name of a pod that is being replaced is skipped too.
-fn name_for(world: &World, set: &DaemonSet, node: &str) -> String {
+fn name_for(cache: &Cache, set: &DaemonSet, node: &str) -> String {
     let mut own = format!("{}/{node}", set.uid().unwrap_or_default());
     let surging = set.spec.as_ref().filter(|spec| surges(spec)).map(|spec| revision(&spec.template));
     let is_replaced = |pod: &Pod| {
@@ -57,7 +57,7 @@ fn name_for(world: &World, set: &DaemonSet, node: &str) -> String {
     loop {
         own = children::digest(&own);
         let name = format!("{}-{own}", set.name_any());
-        let there = world.pods.get(&ObjectRef::new(&name).within(&set.namespace().unwrap_or_default()));
+        let there = cache.pods.get(&ObjectRef::new(&name).within(&set.namespace().unwrap_or_default()));
         if there.is_none_or(|pod| owned::is_of(&pod.metadata, &set.metadata) && !is_replaced(&pod)) {
             return name;
         }

@@ -11,8 +11,8 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 use super::fit::{Place, place, tolerant};
+use crate::base::cache::{has_ended, node_of};
 use crate::base::children::digest;
-use crate::base::world::{has_ended, node_of};
 
 /// The label with the hash of a pod's template.
 pub(super) const REVISION: &str = "controller-revision-hash";

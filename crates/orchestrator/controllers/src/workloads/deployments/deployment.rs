@@ -17,26 +17,26 @@ use serde_json::json;
 use super::progress;
 use super::revision::{self, DESIRED, REVISION};
 use super::rollout::{self, Limits, Set};
+use crate::base::cache::has_ended;
 use crate::base::owned;
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle, patch, patch_status};
-use crate::base::world::has_ended;
+use crate::base::reconcile::{Context, ReconcileError, ReconcileResult, patch, patch_status};
 
 /// Requeue delay while the cache catches up with a write.
 const SOON: Duration = Duration::from_millis(20);
 
 /// Reconciles a Deployment.
-pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
-    let world = &context.world;
-    let Some(deployment) = world.deployments.get(&ObjectRef::new(name).within(namespace)) else {
+pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> ReconcileResult {
+    let cache = &context.cache;
+    let Some(deployment) = cache.deployments.get(&ObjectRef::new(name).within(namespace)) else {
         return Ok(Verdict::Settled);
     };
     let Some(spec) = deployment.spec.as_ref() else { return Ok(Verdict::Settled) };
     let Some(selector) = owned::selector(&spec.selector) else { return Ok(Verdict::Settled) };
-    if deployment.metadata.deletion_timestamp.is_some() || world.is_ending(namespace) {
+    if deployment.metadata.deletion_timestamp.is_some() || cache.is_namespace_terminating(namespace) {
         return Ok(Verdict::Settled);
     }
-    let mut sets = owned::claim(context, &*deployment, &selector, world.replica_sets.state()).await?;
+    let mut sets = owned::claim(context, &*deployment, &selector, cache.replica_sets.state()).await?;
     sets.sort_by_cached_key(|set| (set.creation_timestamp().map(|time| time.0), set.name_any()));
     let current = revision::current(&deployment, &sets);
     if current.is_none() && spec.paused != Some(true) {
@@ -84,7 +84,7 @@ fn sizes(context: &Context, spec: &DeploymentSpec, sets: &[Arc<ReplicaSet>], cur
             let old =
                 |owner: &str| sets.iter().enumerate().any(|(at, set)| at != new && set.uid().as_deref() == Some(owner));
             let runs =
-                context.world.pods.state().iter().any(|pod| {
+                context.cache.pods.state().iter().any(|pod| {
                     !has_ended(pod) && owned::controller(&pod.metadata).is_some_and(|owner| old(&owner.uid))
                 });
             rollout::recreate(limits, &numbers, new, runs)
@@ -108,7 +108,7 @@ async fn resize(
     deployment: &Deployment,
     set: &mut Arc<ReplicaSet>,
     to: i32,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReconcileError> {
     let replicas = deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
     let from = size(set);
     if from == to && (to == 0 || desired(set) == Some(replicas)) {
@@ -121,20 +121,20 @@ async fn resize(
     if from != to {
         let way = if to > from { "up" } else { "down" };
         let message = format!("Scaled {way} replica set {} from {from} to {to}", set.name_any());
-        context.say(deployment, Severity::Normal, "ScalingReplicaSet", &message).await;
+        context.record_event(deployment, Severity::Normal, "ScalingReplicaSet", &message).await;
     }
     Ok(())
 }
 
 /// Creates the ReplicaSet for the current template.
-async fn create(context: &Context, deployment: &Deployment) -> Result<(), Obstacle> {
+async fn create(context: &Context, deployment: &Deployment) -> Result<(), ReconcileError> {
     let set = revision::new_set(deployment);
     let sets = context.within::<ReplicaSet>(&deployment.namespace().unwrap_or_default());
     match sets.create(&PostParams::default(), &set).await {
         Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => {}
         Err(error) => {
             let message = format!("Failed to create new replica set \"{}\": {error}", set.name_any());
-            context.say(deployment, Severity::Warning, "ReplicaSetCreateError", &message).await;
+            context.record_event(deployment, Severity::Warning, "ReplicaSetCreateError", &message).await;
             return Err(error.into());
         }
         Ok(_) => return Ok(()),
@@ -157,7 +157,7 @@ async fn number(
     deployment: &Arc<Deployment>,
     sets: &mut [Arc<ReplicaSet>],
     at: usize,
-) -> Result<Arc<Deployment>, Obstacle> {
+) -> Result<Arc<Deployment>, ReconcileError> {
     let namespace = deployment.namespace().unwrap_or_default();
     let set = Arc::clone(&sets[at]);
     let annotations = revision::annotations(deployment, sets, at);
@@ -185,7 +185,7 @@ async fn report(
     deployment: &Deployment,
     sets: &[Arc<ReplicaSet>],
     current: Option<usize>,
-) -> Result<Option<Duration>, Obstacle> {
+) -> Result<Option<Duration>, ReconcileError> {
     let new = current.map(|at| &*sets[at]);
     let (status, again) = progress::status(deployment, sets, new, Timestamp::now());
     if deployment.status.as_ref() != Some(&status) {
@@ -201,7 +201,7 @@ async fn forget(
     deployment: &Deployment,
     sets: &[Arc<ReplicaSet>],
     at: usize,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReconcileError> {
     let api = context.within::<ReplicaSet>(&deployment.namespace().unwrap_or_default());
     for set in revision::forgotten(deployment, sets, at) {
         let exactly = Preconditions { uid: set.uid(), resource_version: set.resource_version() };

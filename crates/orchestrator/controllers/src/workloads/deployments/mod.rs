@@ -21,12 +21,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
 use kube::runtime::reflector::ObjectRef;
 
+use crate::base::cache::Cache;
 use crate::base::key::{Key, Routed};
 use crate::base::owned;
-use crate::base::world::World;
 
-pub(crate) use deployment::look as look_at_deployment;
-pub(crate) use replica_set::look as look_at_replica_set;
+pub(crate) use deployment::reconcile as reconcile_deployment;
+pub(crate) use replica_set::reconcile as reconcile_replica_set;
 
 fn set_key(set: &ReplicaSet) -> Key {
     Key::ReplicaSet(set.namespace().unwrap_or_default(), set.name_any())
@@ -37,11 +37,11 @@ fn deployment_key(deployment: &Deployment) -> Key {
 }
 
 /// The keys affected by a pod: its ReplicaSet, or those that may adopt it.
-pub(crate) fn sets_of(pod: &Pod, world: &World) -> Vec<Key> {
+pub(crate) fn sets_of(pod: &Pod, cache: &Cache) -> Vec<Key> {
     match owned::controller(&pod.metadata) {
         Some(owner) if owner.kind == "ReplicaSet" => {
             let namespace = pod.namespace().unwrap_or_default();
-            let set = world.replica_sets.get(&ObjectRef::new(&owner.name).within(&namespace));
+            let set = cache.replica_sets.get(&ObjectRef::new(&owner.name).within(&namespace));
             let mut keys = vec![Key::ReplicaSet(namespace.clone(), owner.name.clone())];
             // A Deployment may wait for its old pods to end, which no longer count for their set.
             if let Some(deployment) = set.as_ref().and_then(|set| owned::controller(&set.metadata))
@@ -53,7 +53,7 @@ pub(crate) fn sets_of(pod: &Pod, world: &World) -> Vec<Key> {
         }
         Some(_) => Vec::new(),
         None => {
-            let sets = world.replica_sets.state().into_iter();
+            let sets = cache.replica_sets.state().into_iter();
             let takes = |set: &ReplicaSet| {
                 let selector = set.spec.as_ref().and_then(|spec| owned::selector(&spec.selector));
                 may_take(&set.metadata, selector.as_ref(), &pod.metadata)
@@ -68,16 +68,16 @@ fn may_take(owner: &ObjectMeta, selector: Option<&kube::core::Selector>, object:
 }
 
 /// Every ReplicaSet, for a gap in the watch of pods.
-pub(crate) fn all_sets(world: &World) -> Vec<Key> {
-    world.replica_sets.state().iter().map(|set| set_key(set)).collect()
+pub(crate) fn all_sets(cache: &Cache) -> Vec<Key> {
+    cache.replica_sets.state().iter().map(|set| set_key(set)).collect()
 }
 
-fn all_deployments(world: &World) -> Vec<Key> {
-    world.deployments.state().iter().map(|deployment| deployment_key(deployment)).collect()
+fn all_deployments(cache: &Cache) -> Vec<Key> {
+    cache.deployments.state().iter().map(|deployment| deployment_key(deployment)).collect()
 }
 
 impl Routed for ReplicaSet {
-    fn concerns(&self, world: &World) -> Vec<Key> {
+    fn concerns(&self, cache: &Cache) -> Vec<Key> {
         let mut keys = vec![set_key(self)];
         match owned::controller(&self.metadata) {
             Some(owner) if owner.kind == "Deployment" => {
@@ -89,26 +89,26 @@ impl Routed for ReplicaSet {
                     let selector = deployment.spec.as_ref().and_then(|spec| owned::selector(&spec.selector));
                     may_take(&deployment.metadata, selector.as_ref(), &self.metadata)
                 };
-                let all = world.deployments.state().into_iter();
+                let all = cache.deployments.state().into_iter();
                 keys.extend(all.filter(|one| takes(one)).map(|one| deployment_key(&one)));
             }
         }
         keys
     }
 
-    fn all(world: &World) -> Vec<Key> {
-        [all_sets(world), all_deployments(world)].concat()
+    fn all(cache: &Cache) -> Vec<Key> {
+        [all_sets(cache), all_deployments(cache)].concat()
     }
 }
 
 impl Routed for Deployment {
-    fn concerns(&self, world: &World) -> Vec<Key> {
-        let mut keys = crate::workloads::budget::within(world, &self.namespace().unwrap_or_default());
+    fn concerns(&self, cache: &Cache) -> Vec<Key> {
+        let mut keys = crate::workloads::budget::within(cache, &self.namespace().unwrap_or_default());
         keys.push(deployment_key(self));
         keys
     }
 
-    fn all(world: &World) -> Vec<Key> {
-        all_deployments(world)
+    fn all(cache: &Cache) -> Vec<Key> {
+        all_deployments(cache)
     }
 }

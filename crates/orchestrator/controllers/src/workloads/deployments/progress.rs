@@ -19,7 +19,7 @@ const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 const PAUSED: &str = "DeploymentPaused";
 
 /// A condition's status, reason and message.
-type Said = (&'static str, String, String);
+type ConditionState = (&'static str, String, String);
 
 /// The status derived from the sets, and when it will change through time alone. `new` is the current template's set.
 pub(super) fn status(
@@ -71,7 +71,7 @@ fn running(set: &ReplicaSet) -> i32 {
     set.status.as_ref().map_or(0, |status| status.replicas)
 }
 
-fn available_said(enough: bool) -> Said {
+fn available_said(enough: bool) -> ConditionState {
     let (status, reason, message) = if enough {
         ("True", "MinimumReplicasAvailable", "Deployment has minimum availability.")
     } else {
@@ -88,7 +88,7 @@ fn known<'a>(before: &'a DeploymentStatus, kind: &str) -> Option<&'a DeploymentC
 fn condition(
     before: &DeploymentStatus,
     kind: &str,
-    (status, reason, message): Said,
+    (status, reason, message): ConditionState,
     now: Timestamp,
 ) -> DeploymentCondition {
     let there = known(before, kind);
@@ -124,23 +124,23 @@ fn progress(
 ) -> DeploymentCondition {
     let there = known(before, PROGRESSING);
     let reason = there.and_then(|one| one.reason.as_deref()).unwrap_or_default();
-    let say = |status, reason: &str, message: String| {
+    let make_condition = |status, reason: &str, message: String| {
         condition(before, PROGRESSING, (status, reason.to_owned(), message), now)
     };
     let spec = deployment.spec.as_ref();
     let paused = spec.and_then(|spec| spec.paused) == Some(true);
     // Only a paused Deployment can lack a set for its template.
     let (Some(set), false) = (new.map(ResourceExt::name_any), paused) else {
-        return say("Unknown", PAUSED, "Deployment is paused".to_owned());
+        return make_condition("Unknown", PAUSED, "Deployment is paused".to_owned());
     };
     let wanted = Some(spec.and_then(|spec| spec.replicas).unwrap_or(1));
     if [status.replicas, status.updated_replicas, status.available_replicas].iter().all(|count| *count == wanted) {
-        return say("True", COMPLETE, format!("ReplicaSet \"{set}\" has successfully progressed."));
+        return make_condition("True", COMPLETE, format!("ReplicaSet \"{set}\" has successfully progressed."));
     }
     let named = format!("\"{set}\"");
     let ours = there.filter(|one| one.message.as_ref().is_some_and(|message| message.contains(&named)));
     let Some(there) = ours else {
-        return say("True", "NewReplicaSetCreated", format!("Created new replica set \"{set}\""));
+        return make_condition("True", "NewReplicaSetCreated", format!("Created new replica set \"{set}\""));
     };
     // A pod that fails after the rollout has completed does not restart it.
     if reason == COMPLETE && status.replicas == status.updated_replicas {
@@ -152,12 +152,12 @@ fn progress(
         || status.available_replicas > before.available_replicas
         || old(status) < old(before);
     if moved || reason == COMPLETE {
-        let mut moving = say("True", "ReplicaSetUpdated", format!("ReplicaSet \"{set}\" is progressing."));
+        let mut moving = make_condition("True", "ReplicaSetUpdated", format!("ReplicaSet \"{set}\" is progressing."));
         moving.last_update_time = Some(Time(now));
         return moving;
     }
     if reason != TIMED_OUT && ends(there, deadline) <= now {
-        return say("False", TIMED_OUT, format!("ReplicaSet \"{set}\" has timed out progressing."));
+        return make_condition("False", TIMED_OUT, format!("ReplicaSet \"{set}\" has timed out progressing."));
     }
     there.clone()
 }
@@ -180,9 +180,9 @@ mod tests {
     }
 
     /// A Deployment of two pods that must move within a minute.
-    struct Story(Deployment);
+    struct Scenario(Deployment);
 
-    impl Story {
+    impl Scenario {
         fn new() -> Self {
             let spec = json!({"replicas": 2, "progressDeadlineSeconds": 60, "selector": {}, "template": {}});
             Self(serde_json::from_value(json!({"metadata": {"name": "web", "generation": 1}, "spec": spec})).unwrap())
@@ -201,35 +201,35 @@ mod tests {
 
     #[test]
     fn a_rollout_that_moves_and_one_that_does_not() {
-        let mut story = Story::new();
+        let mut scenario = Scenario::new();
         let one = |available| set("one", 2, available);
-        assert_eq!(story.says(0, &[one(0)]), "NewReplicaSetCreated");
-        assert_eq!(story.says(50, &[one(1)]), "ReplicaSetUpdated");
-        assert_eq!(story.says(100, &[one(1)]), "ReplicaSetUpdated", "the minute counts from the last step");
-        assert_eq!(story.says(105, &[one(2)]), COMPLETE);
-        assert_eq!(story.says(999, &[one(1)]), COMPLETE, "a pod that fails later is no rollout");
-        assert_eq!(story.says(999, &[one(2)]), COMPLETE);
+        assert_eq!(scenario.says(0, &[one(0)]), "NewReplicaSetCreated");
+        assert_eq!(scenario.says(50, &[one(1)]), "ReplicaSetUpdated");
+        assert_eq!(scenario.says(100, &[one(1)]), "ReplicaSetUpdated", "the minute counts from the last step");
+        assert_eq!(scenario.says(105, &[one(2)]), COMPLETE);
+        assert_eq!(scenario.says(999, &[one(1)]), COMPLETE, "a pod that fails later is no rollout");
+        assert_eq!(scenario.says(999, &[one(2)]), COMPLETE);
         let broken = [one(2), set("two", 1, 0)];
-        assert_eq!(story.says(1000, &broken), "NewReplicaSetCreated");
-        assert_eq!(story.says(1059, &broken), "NewReplicaSetCreated");
-        assert_eq!(story.says(1061, &broken), TIMED_OUT);
-        assert_eq!(story.says(1062, &broken), TIMED_OUT);
-        assert_eq!(story.says(1070, &[set("two", 0, 0), one(2)]), COMPLETE, "taken back");
+        assert_eq!(scenario.says(1000, &broken), "NewReplicaSetCreated");
+        assert_eq!(scenario.says(1059, &broken), "NewReplicaSetCreated");
+        assert_eq!(scenario.says(1061, &broken), TIMED_OUT);
+        assert_eq!(scenario.says(1062, &broken), TIMED_OUT);
+        assert_eq!(scenario.says(1070, &[set("two", 0, 0), one(2)]), COMPLETE, "taken back");
     }
 
     #[test]
     fn a_paused_one_has_no_deadline() {
-        let mut story = Story::new();
-        assert_eq!(story.says(0, &[set("one", 2, 0)]), "NewReplicaSetCreated");
-        story.0.spec.as_mut().unwrap().paused = Some(true);
-        assert_eq!(story.says(999, &[set("one", 2, 0)]), PAUSED);
-        story.0.spec.as_mut().unwrap().paused = None;
-        assert_eq!(story.says(1000, &[set("one", 2, 0)]), "NewReplicaSetCreated", "the minute begins again");
+        let mut scenario = Scenario::new();
+        assert_eq!(scenario.says(0, &[set("one", 2, 0)]), "NewReplicaSetCreated");
+        scenario.0.spec.as_mut().unwrap().paused = Some(true);
+        assert_eq!(scenario.says(999, &[set("one", 2, 0)]), PAUSED);
+        scenario.0.spec.as_mut().unwrap().paused = None;
+        assert_eq!(scenario.says(1000, &[set("one", 2, 0)]), "NewReplicaSetCreated", "the minute begins again");
     }
 
     #[test]
     fn numbers_and_availability() {
-        let deployment = Story::new().0;
+        let deployment = Scenario::new().0;
         let sets = [set("one", 2, 1), set("two", 1, 0)];
         let (status, _) = status(&deployment, &sets, Some(&sets[1]), at(0));
         let numbers = json!({"replicas": status.replicas, "updated": status.updated_replicas,

@@ -17,27 +17,27 @@ use serde_json::json;
 
 use super::replicas::{self, Counts};
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle, patch_status};
+use crate::base::reconcile::{Context, ReconcileError, ReconcileResult, patch_status};
 use crate::base::{children, owned};
 
 /// The condition of a set whose pods cannot be made.
 pub(super) const FAILURE: &str = "ReplicaFailure";
 /// Maximum pods created or deleted per reconcile. The resulting watch events trigger the next one.
-const AT_ONCE: usize = 500;
+const MAX_PODS_PER_RECONCILE: usize = 500;
 /// How many names to try when a name is taken.
 const NAMES: u32 = 8;
 
 /// Reconciles a ReplicaSet.
-pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
-    let Some(set) = context.world.replica_sets.get(&ObjectRef::new(name).within(namespace)) else {
+pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> ReconcileResult {
+    let Some(set) = context.cache.replica_sets.get(&ObjectRef::new(name).within(namespace)) else {
         return Ok(Verdict::Settled);
     };
     let Some(selector) = set.spec.as_ref().and_then(|spec| owned::selector(&spec.selector)) else {
         return Ok(Verdict::Settled);
     };
-    let pods = owned::claim(context, &*set, &selector, context.world.pods.state()).await?;
+    let pods = owned::claim(context, &*set, &selector, context.cache.pods.state()).await?;
     let fits = replicas::active(pods.iter().map(Arc::as_ref)) == replicas::wanted(&set);
-    if fits || set.metadata.deletion_timestamp.is_some() || context.world.is_ending(namespace) {
+    if fits || set.metadata.deletion_timestamp.is_some() || context.cache.is_namespace_terminating(namespace) {
         let counts = replicas::count(&set, pods.iter().map(Arc::as_ref), Timestamp::now());
         return report(context, &set, counts, None).await;
     }
@@ -48,13 +48,13 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
         return Ok(Verdict::Settled);
     }
     let outcome = keep(context, &live, &mut pods).await;
-    let failure = outcome.as_ref().err().filter(|obstacle| !obstacle.is_gone()).map(ToString::to_string);
+    let failure = outcome.as_ref().err().filter(|error| !error.is_gone()).map(ToString::to_string);
     let verdict = report(context, &live, replicas::count(&live, &pods, Timestamp::now()), failure).await?;
     outcome.map(|()| verdict)
 }
 
 /// Lists a set's pods from the API server.
-async fn newest(context: &Context, set: &ReplicaSet, selector: &Selector) -> Result<Vec<Pod>, Obstacle> {
+async fn newest(context: &Context, set: &ReplicaSet, selector: &Selector) -> Result<Vec<Pod>, ReconcileError> {
     let pods = context.within::<Pod>(&set.namespace().unwrap_or_default());
     let selected = pods.list(&ListParams::default().labels_from(selector)).await?;
     Ok(selected.items.into_iter().filter(|pod| owned::is_of(&pod.metadata, &set.metadata)).collect())
@@ -62,22 +62,22 @@ async fn newest(context: &Context, set: &ReplicaSet, selector: &Selector) -> Res
 
 /// Creates missing pods and deletes surplus ones, one at a time. After a crash, the successor's first request then repeats
 /// this controller's last one.
-async fn keep(context: &Context, set: &ReplicaSet, pods: &mut Vec<Pod>) -> Result<(), Obstacle> {
+async fn keep(context: &Context, set: &ReplicaSet, pods: &mut Vec<Pod>) -> Result<(), ReconcileError> {
     let api = context.within::<Pod>(&set.namespace().unwrap_or_default());
     let wanted = replicas::wanted(set);
-    for _ in 0..AT_ONCE {
+    for _ in 0..MAX_PODS_PER_RECONCILE {
         if replicas::active(&*pods) >= wanted {
             break;
         }
         let pod = make(context, &api, set, pods).await?;
         pods.push(pod);
     }
-    let surplus = replicas::active(&*pods).saturating_sub(wanted).min(AT_ONCE);
+    let surplus = replicas::active(&*pods).saturating_sub(wanted).min(MAX_PODS_PER_RECONCILE);
     let mut gone = Vec::new();
     for pod in replicas::victims(pods, surplus) {
         let name = pod.name_any();
         if children::remove(context, pod, None).await? {
-            context.say(set, Severity::Normal, "SuccessfulDelete", &format!("Deleted pod: {name}")).await;
+            context.record_event(set, Severity::Normal, "SuccessfulDelete", &format!("Deleted pod: {name}")).await;
         }
         gone.push(name);
     }
@@ -85,14 +85,14 @@ async fn keep(context: &Context, set: &ReplicaSet, pods: &mut Vec<Pod>) -> Resul
     Ok(())
 }
 
-async fn make(context: &Context, api: &Api<Pod>, set: &ReplicaSet, pods: &[Pod]) -> Result<Pod, Obstacle> {
+async fn make(context: &Context, api: &Api<Pod>, set: &ReplicaSet, pods: &[Pod]) -> Result<Pod, ReconcileError> {
     let mut attempt = 0;
     loop {
         let pod = replicas::next(set, pods, attempt);
         let name = pod.name_any();
         match api.create(&PostParams::default(), &pod).await {
             Ok(pod) => {
-                context.say(set, Severity::Normal, "SuccessfulCreate", &format!("Created pod: {name}")).await;
+                context.record_event(set, Severity::Normal, "SuccessfulCreate", &format!("Created pod: {name}")).await;
                 return Ok(pod);
             }
             Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" && attempt < NAMES => {
@@ -105,7 +105,7 @@ async fn make(context: &Context, api: &Api<Pod>, set: &ReplicaSet, pods: &[Pod])
             }
             Err(error) => {
                 let message = format!("Error creating: {error}");
-                context.say(set, Severity::Warning, "FailedCreate", &message).await;
+                context.record_event(set, Severity::Warning, "FailedCreate", &message).await;
                 return Err(error.into());
             }
         }
@@ -113,7 +113,7 @@ async fn make(context: &Context, api: &Api<Pod>, set: &ReplicaSet, pods: &[Pod])
 }
 
 /// Writes the status if it changed.
-async fn report(context: &Context, set: &ReplicaSet, counts: Counts, failure: Option<String>) -> Look {
+async fn report(context: &Context, set: &ReplicaSet, counts: Counts, failure: Option<String>) -> ReconcileResult {
     let before = set.status.clone().unwrap_or_default();
     let status = ReplicaSetStatus {
         replicas: counts.active,

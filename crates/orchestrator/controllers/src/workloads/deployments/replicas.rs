@@ -9,8 +9,8 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 use super::suffix::letters;
+use crate::base::cache::{has_ended, node_of};
 use crate::base::children;
-use crate::base::world::{has_ended, node_of};
 
 /// The annotation with which a user ranks pods for deletion.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
@@ -102,10 +102,10 @@ pub(super) fn victims(pods: &[Pod], surplus: usize) -> Vec<&Pod> {
 /// and decides from the same state therefore requests the same pod, not a second one. `attempt` varies the name if it is
 /// taken.
 pub(super) fn next(set: &ReplicaSet, pods: &[Pod], attempt: u32) -> Pod {
-    let mut picture: Vec<String> = pods.iter().filter_map(ResourceExt::uid).collect();
-    picture.sort();
+    let mut uids: Vec<String> = pods.iter().filter_map(ResourceExt::uid).collect();
+    uids.sort();
     let of = (set.uid().unwrap_or_default(), set.metadata.generation.unwrap_or(0), attempt);
-    let suffix = letters(&format!("{of:?} {picture:?}"), 5);
+    let suffix = letters(&format!("{of:?} {uids:?}"), 5);
     // A pod's name is its host's name too, which has at most 63 characters.
     let prefix: String = format!("{}-", set.name_any()).chars().take(58).collect();
     let template = set.spec.as_ref().and_then(|spec| spec.template.clone()).unwrap_or_default();

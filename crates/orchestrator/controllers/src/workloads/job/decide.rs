@@ -12,14 +12,14 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 use super::tally::{Tally, ended_at, has_failed, has_phase, index_of, is_leaving, is_ready};
+use crate::base::cache::has_ended;
 use crate::base::children::digest;
-use crate::base::world::has_ended;
 
 /// After a failure the next pod waits this long, then twice as long, and so on (Kubernetes: pod back-off of jobs).
-const FIRST_WAIT: Duration = Duration::from_secs(10);
-const LONGEST_WAIT: Duration = Duration::from_secs(600);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// Pods made in one step; the next step makes more.
-const AT_ONCE: usize = 100;
+const MAX_PODS_PER_RECONCILE: usize = 100;
 
 /// The next step, and when to reconcile again.
 #[derive(Debug, PartialEq)]
@@ -76,7 +76,7 @@ pub(super) fn decide(job: &Job, pods: &[Arc<Pod>], now: Timestamp) -> Plan {
     let (remove, missing) = balance(spec, &mut tally);
     let wait = if missing == 0 { Duration::ZERO } else { wait(pods, now) };
     if wait.is_zero() {
-        let make = new_pods(job, spec, &tally, pods, missing.min(AT_ONCE));
+        let make = new_pods(job, spec, &tally, pods, missing.min(MAX_PODS_PER_RECONCILE));
         return Plan { step: work(remove, make), again: deadline };
     }
     Plan { step: work(remove, Vec::new()), again: Some(deadline.map_or(wait, |deadline| deadline.min(wait))) }
@@ -221,7 +221,7 @@ fn wait(pods: &[Arc<Pod>], now: Timestamp) -> Duration {
         .collect();
     let Some(last) = failures.iter().max() else { return Duration::ZERO };
     let doublings = (failures.len() - 1).min(16) as u32;
-    let whole = FIRST_WAIT.saturating_mul(1 << doublings).min(LONGEST_WAIT);
+    let whole = INITIAL_BACKOFF.saturating_mul(1 << doublings).min(MAX_BACKOFF);
     whole.saturating_sub(Duration::try_from(now.duration_since(*last)).unwrap_or_default())
 }
 

@@ -18,7 +18,7 @@ use serde_json::json;
 
 use crate::base::children;
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle};
+use crate::base::reconcile::{Context, ReconcileError, ReconcileResult};
 use decide::{New, Step, decide};
 use tally::{COUNTED, INDEX};
 
@@ -28,14 +28,14 @@ pub(crate) use decide::end_of;
 const LAG: Duration = Duration::from_millis(20);
 
 /// Reconciles a Job.
-pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
-    let world = &context.world;
-    let Some(job) = world.jobs.get(&ObjectRef::new(name).within(namespace)) else { return Ok(Verdict::Settled) };
-    let pods = children::of(&job.metadata, world.pods.state());
+pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> ReconcileResult {
+    let cache = &context.cache;
+    let Some(job) = cache.jobs.get(&ObjectRef::new(name).within(namespace)) else { return Ok(Verdict::Settled) };
+    let pods = children::of(&job.metadata, cache.pods.state());
     let plan = decide(&job, &pods, Timestamp::now());
     match plan.step {
         Step::Rest => {}
-        Step::Tell(status) => tell(context, &job, *status).await?,
+        Step::Tell(status) => write_status(context, &job, *status).await?,
         Step::Mark(pods) => {
             for pod in pods {
                 mark(context, &pod).await?;
@@ -60,20 +60,20 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
 }
 
 /// Writes the status; each condition that is new in it is an event too.
-async fn tell(context: &Context, job: &Job, status: JobStatus) -> Result<(), Obstacle> {
+async fn write_status(context: &Context, job: &Job, status: JobStatus) -> Result<(), ReconcileError> {
     let had = job.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
     let new: Vec<_> = status.conditions.iter().flatten().filter(|one| !had.contains(one)).cloned().collect();
-    children::tell(context, &Job { status: Some(status), ..job.clone() }).await?;
+    children::write_status(context, &Job { status: Some(status), ..job.clone() }).await?;
     for condition in new {
         let severity = if condition.type_ == "Failed" { Severity::Warning } else { Severity::Normal };
         let (reason, message) = (condition.reason.unwrap_or_default(), condition.message.unwrap_or_default());
-        context.say(job, severity, &reason, &message).await;
+        context.record_event(job, severity, &reason, &message).await;
     }
     Ok(())
 }
 
 /// Marks a pod as counted; one that is gone needs no mark.
-async fn mark(context: &Context, pod: &Pod) -> Result<(), Obstacle> {
+async fn mark(context: &Context, pod: &Pod) -> Result<(), ReconcileError> {
     let change = json!({"metadata": {"uid": pod.uid(), "annotations": {COUNTED: "true"}}});
     let pods = context.within::<Pod>(&pod.namespace().unwrap_or_default());
     match pods.patch(&pod.name_any(), &PatchParams::default(), &Patch::Merge(change)).await {

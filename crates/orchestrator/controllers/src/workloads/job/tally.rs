@@ -14,7 +14,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 use super::indexes;
-use crate::base::world::has_ended;
+use crate::base::cache::has_ended;
 
 /// The mark of a pod that its job has counted.
 pub(super) const COUNTED: &str = "cairn.dev/counted";

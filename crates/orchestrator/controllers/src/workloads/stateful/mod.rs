@@ -21,7 +21,7 @@ use kube::{Api, Resource, ResourceExt};
 use serde_json::json;
 
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle, patch, patch_status};
+use crate::base::reconcile::{Context, ReconcileError, ReconcileResult, patch, patch_status};
 use crate::base::{children, owned};
 
 use crate::workloads::history::{History, history};
@@ -31,33 +31,33 @@ pub(crate) use template::split;
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Reconciles a StatefulSet.
-pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
-    let world = &context.world;
-    let Some(set) = world.stateful_sets.get(&ObjectRef::new(name).within(namespace)) else {
+pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> ReconcileResult {
+    let cache = &context.cache;
+    let Some(set) = cache.stateful_sets.get(&ObjectRef::new(name).within(namespace)) else {
         return Ok(Verdict::Settled);
     };
     let Some(spec) = &set.spec else { return Ok(Verdict::Settled) };
     let Some(selector) = owned::selector(&spec.selector) else {
         return Ok(Verdict::Settled);
     };
-    if set.metadata.deletion_timestamp.is_some() || world.is_ending(namespace) {
+    if set.metadata.deletion_timestamp.is_some() || cache.is_namespace_terminating(namespace) {
         return Ok(Verdict::Settled);
     }
     // Match pods by name, whatever created them: possibly an earlier set that was deleted without its pods.
-    let mut pods = world.pods.state();
+    let mut pods = cache.pods.state();
     pods.retain(|pod| split(&pod.name_any()).is_some_and(|(of, _)| of == name));
     let pods = owned::claim(context, &*set, &selector, pods).await?;
     let said = set.status.as_ref().and_then(|status| status.current_revision.as_deref()).unwrap_or_default();
     let Some(history) = history(context, &*set, &spec.template, said).await? else { return Ok(Verdict::After(PAUSE)) };
-    let facts = plan::Facts {
+    let inputs = plan::Inputs {
         set: &set,
         pods: &pods,
         current: &history.current.name,
         update: &history.update.name,
         now: Timestamp::now(),
     };
-    let plan = plan::plan(&facts);
-    let mut again = plan.look_again;
+    let plan = plan::plan(&inputs);
+    let mut again = plan.requeue_after;
     let numbered = plan::numbered(&pods);
     for (ordinal, pod) in &numbered {
         keep_claims(context, &set, pod, *ordinal).await?;
@@ -70,7 +70,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
             again = Some(again.map_or(PAUSE, |other| other.min(PAUSE)));
         }
     }
-    let status = plan::status(&facts);
+    let status = plan::status(&inputs);
     if set.status.as_ref() != Some(&status) {
         patch_status(&context.within::<StatefulSet>(namespace), set.as_ref(), json!({"status": status})).await?;
     }
@@ -87,7 +87,7 @@ async fn create(
     history: &History,
     ordinal: i32,
     newest: bool,
-) -> Result<bool, Obstacle> {
+) -> Result<bool, ReconcileError> {
     if !make_claims(context, set, ordinal).await? {
         return Ok(false);
     }
@@ -105,17 +105,17 @@ async fn create(
         let message = format!(
             "pod {name} exists and does not belong to this StatefulSet; delete it, or give the set another name"
         );
-        context.say(set, Severity::Warning, "FailedCreate", &message).await;
+        context.record_event(set, Severity::Warning, "FailedCreate", &message).await;
     }
     Ok(false)
 }
 
 /// Creates an ordinal's missing claims. Returns false if one is terminating or about to be garbage collected.
-async fn make_claims(context: &Context, set: &StatefulSet, ordinal: i32) -> Result<bool, Obstacle> {
+async fn make_claims(context: &Context, set: &StatefulSet, ordinal: i32) -> Result<bool, ReconcileError> {
     let namespace = set.namespace().unwrap_or_default();
     let mut ready = true;
     for (_, claim) in template::claims(set, ordinal) {
-        match context.world.claim(&namespace, &claim.name_any()) {
+        match context.cache.claim(&namespace, &claim.name_any()) {
             Some(there) => ready &= there.metadata.deletion_timestamp.is_none() && !is_abandoned(context, &there),
             None => {
                 children::make(context, set, &claim).await?;
@@ -129,21 +129,21 @@ async fn make_claims(context: &Context, set: &StatefulSet, ordinal: i32) -> Resu
 fn is_abandoned(context: &Context, claim: &PersistentVolumeClaim) -> bool {
     let namespace = claim.namespace().unwrap_or_default();
     claim.owner_references().iter().filter(|owner| owner.kind == "Pod").any(|owner| {
-        let pod = context.world.pods.get(&ObjectRef::new(&owner.name).within(&namespace));
+        let pod = context.cache.pods.get(&ObjectRef::new(&owner.name).within(&namespace));
         pod.is_none_or(|pod| pod.metadata.uid.as_ref() != Some(&owner.uid))
     })
 }
 
 /// Maintains an existing pod's claims: recreates one that was deleted while the pod waits for it, and sets the owners that
 /// the retention policy requires.
-async fn keep_claims(context: &Context, set: &StatefulSet, pod: &Pod, ordinal: i32) -> Result<(), Obstacle> {
+async fn keep_claims(context: &Context, set: &StatefulSet, pod: &Pod, ordinal: i32) -> Result<(), ReconcileError> {
     let waits = pod.status.as_ref().is_none_or(|status| status.phase.as_deref() == Some("Pending"));
     if waits && pod.metadata.deletion_timestamp.is_none() {
         make_claims(context, set, ordinal).await?;
     }
     let namespace = set.namespace().unwrap_or_default();
     for (_, claim) in template::claims(set, ordinal) {
-        let Some(claim) = context.world.claim(&namespace, &claim.name_any()) else { continue };
+        let Some(claim) = context.cache.claim(&namespace, &claim.name_any()) else { continue };
         if let Some(owners) = owners(set, pod, ordinal, claim.owner_references()) {
             let api: Api<PersistentVolumeClaim> = context.within(&namespace);
             patch(&api, claim.as_ref(), json!({"metadata": {"ownerReferences": owners}})).await?;

@@ -15,10 +15,10 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 
 use super::template::{REVISION, split};
-use crate::base::world::has_ended;
+use crate::base::cache::has_ended;
 
 /// The input state for the plan.
-pub(super) struct Facts<'a> {
+pub(super) struct Inputs<'a> {
     pub(super) set: &'a StatefulSet,
     /// The pods that the set owns.
     pub(super) pods: &'a [Arc<Pod>],
@@ -37,7 +37,7 @@ pub(super) struct Plan {
     /// Ordinals.
     pub(super) delete: Vec<i32>,
     /// When a pod becomes available by time alone.
-    pub(super) look_again: Option<Duration>,
+    pub(super) requeue_after: Option<Duration>,
 }
 
 /// The parts of a set's spec that the plan uses.
@@ -65,7 +65,7 @@ impl Shape {
     }
 }
 
-fn is_going(pod: &Pod) -> bool {
+fn is_terminating(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
 
@@ -82,7 +82,7 @@ fn ready_since(pod: &Pod) -> Option<Timestamp> {
 
 /// How long until a ready pod counts as available; `None` for one that is not ready.
 fn available_in(pod: &Pod, min_ready: Duration, now: Timestamp) -> Option<Duration> {
-    let since = ready_since(pod).filter(|_| !is_going(pod))?;
+    let since = ready_since(pod).filter(|_| !is_terminating(pod))?;
     Some(min_ready.saturating_sub(Duration::try_from(now.duration_since(since)).unwrap_or_default()))
 }
 
@@ -92,16 +92,16 @@ pub(super) fn numbered(pods: &[Arc<Pod>]) -> BTreeMap<i32, &Arc<Pod>> {
 }
 
 /// Makes the plan.
-pub(super) fn plan(facts: &Facts<'_>) -> Plan {
-    let (shape, pods) = (Shape::of(facts.set), numbered(facts.pods));
+pub(super) fn plan(inputs: &Inputs<'_>) -> Plan {
+    let (shape, pods) = (Shape::of(inputs.set), numbered(inputs.pods));
     let mut plan = Plan::default();
     for ordinal in shape.ordinals.clone() {
-        if !fill(facts, &shape, &pods, ordinal, &mut plan) && shape.ordered {
+        if !plan_ordinal(inputs, &shape, &pods, ordinal, &mut plan) && shape.ordered {
             return plan;
         }
     }
     for (ordinal, pod) in pods.iter().rev().filter(|(ordinal, _)| !shape.ordinals.contains(*ordinal)) {
-        if !is_going(pod) {
+        if !is_terminating(pod) {
             plan.delete.push(*ordinal);
         }
         if shape.ordered {
@@ -109,25 +109,31 @@ pub(super) fn plan(facts: &Facts<'_>) -> Plan {
         }
     }
     if shape.rolling {
-        update(facts, &shape, &pods, &mut plan);
+        update(inputs, &shape, &pods, &mut plan);
     }
     plan
 }
 
 /// Plans one ordinal. Returns true if its pod is available.
-fn fill(facts: &Facts<'_>, shape: &Shape, pods: &BTreeMap<i32, &Arc<Pod>>, ordinal: i32, plan: &mut Plan) -> bool {
+fn plan_ordinal(
+    inputs: &Inputs<'_>,
+    shape: &Shape,
+    pods: &BTreeMap<i32, &Arc<Pod>>,
+    ordinal: i32,
+    plan: &mut Plan,
+) -> bool {
     let Some(pod) = pods.get(&ordinal) else {
         plan.create.push((ordinal, !shape.rolling || ordinal >= shape.partition));
         return false;
     };
-    if is_going(pod) {
+    if is_terminating(pod) {
         return false;
     }
-    match available_in(pod, shape.min_ready, facts.now) {
+    match available_in(pod, shape.min_ready, inputs.now) {
         _ if has_ended(pod) => plan.delete.push(ordinal),
         Some(wait) if wait.is_zero() => return true,
-        Some(wait) => plan.look_again = Some(plan.look_again.map_or(wait, |other| other.min(wait))),
-        None if shape.ordered && is_stuck(facts, shape, pods, ordinal) => plan.delete.push(ordinal),
+        Some(wait) => plan.requeue_after = Some(plan.requeue_after.map_or(wait, |other| other.min(wait))),
+        None if shape.ordered && is_stuck(inputs, shape, pods, ordinal) => plan.delete.push(ordinal),
         None => {}
     }
     false
@@ -135,50 +141,50 @@ fn fill(facts: &Facts<'_>, shape: &Shape, pods: &BTreeMap<i32, &Arc<Pod>>, ordin
 
 /// Whether an outdated pod blocks an ordered set forever: it is the only unavailable pod, and the update that could fix it
 /// would wait for it. (In Kubernetes, a user must delete such a pod.)
-fn is_stuck(facts: &Facts<'_>, shape: &Shape, pods: &BTreeMap<i32, &Arc<Pod>>, ordinal: i32) -> bool {
-    let outdated = shape.rolling && ordinal >= shape.partition && revision(pods[&ordinal]) != facts.update;
-    let well = |pod: &Pod| available_in(pod, shape.min_ready, facts.now) == Some(Duration::ZERO);
+fn is_stuck(inputs: &Inputs<'_>, shape: &Shape, pods: &BTreeMap<i32, &Arc<Pod>>, ordinal: i32) -> bool {
+    let outdated = shape.rolling && ordinal >= shape.partition && revision(pods[&ordinal]) != inputs.update;
+    let well = |pod: &Pod| available_in(pod, shape.min_ready, inputs.now) == Some(Duration::ZERO);
     outdated && pods.iter().all(|(other, pod)| *other == ordinal || well(pod))
 }
 
 /// Replaces the last pod that has an old revision, if all after it are available.
-fn update(facts: &Facts<'_>, shape: &Shape, pods: &BTreeMap<i32, &Arc<Pod>>, plan: &mut Plan) {
+fn update(inputs: &Inputs<'_>, shape: &Shape, pods: &BTreeMap<i32, &Arc<Pod>>, plan: &mut Plan) {
     for ordinal in shape.ordinals.clone().rev().take_while(|ordinal| *ordinal >= shape.partition) {
-        let Some(pod) = pods.get(&ordinal).filter(|pod| !is_going(pod)) else { return };
-        if revision(pod) != facts.update {
+        let Some(pod) = pods.get(&ordinal).filter(|pod| !is_terminating(pod)) else { return };
+        if revision(pod) != inputs.update {
             if !plan.delete.contains(&ordinal) {
                 plan.delete.push(ordinal);
             }
             return;
         }
-        if available_in(pod, shape.min_ready, facts.now) != Some(Duration::ZERO) {
+        if available_in(pod, shape.min_ready, inputs.now) != Some(Duration::ZERO) {
             return;
         }
     }
 }
 
 /// What the set's status should say.
-pub(super) fn status(facts: &Facts<'_>) -> StatefulSetStatus {
-    let shape = Shape::of(facts.set);
+pub(super) fn status(inputs: &Inputs<'_>) -> StatefulSetStatus {
+    let shape = Shape::of(inputs.set);
     let count = |wanted: &dyn Fn(&Pod) -> bool| {
-        i32::try_from(facts.pods.iter().filter(|pod| wanted(pod)).count()).unwrap_or(i32::MAX)
+        i32::try_from(inputs.pods.iter().filter(|pod| wanted(pod)).count()).unwrap_or(i32::MAX)
     };
-    let before = facts.set.status.clone().unwrap_or_default();
+    let before = inputs.set.status.clone().unwrap_or_default();
     let replicas = count(&|_| true);
     let ready = count(&|pod| ready_since(pod).is_some());
-    let updated = count(&|pod| !is_going(pod) && revision(pod) == facts.update);
+    let updated = count(&|pod| !is_terminating(pod) && revision(pod) == inputs.update);
     let wanted = i32::try_from(shape.ordinals.len()).unwrap_or(i32::MAX);
     let complete = [replicas, ready, updated] == [wanted; 3];
-    let current = if complete { facts.update } else { facts.current };
+    let current = if complete { inputs.update } else { inputs.current };
     StatefulSetStatus {
-        observed_generation: facts.set.metadata.generation,
+        observed_generation: inputs.set.metadata.generation,
         replicas,
         ready_replicas: Some(ready),
-        available_replicas: Some(count(&|pod| available_in(pod, shape.min_ready, facts.now) == Some(Duration::ZERO))),
-        current_replicas: Some(count(&|pod| !is_going(pod) && revision(pod) == current)),
+        available_replicas: Some(count(&|pod| available_in(pod, shape.min_ready, inputs.now) == Some(Duration::ZERO))),
+        current_replicas: Some(count(&|pod| !is_terminating(pod) && revision(pod) == current)),
         updated_replicas: Some(updated),
         current_revision: Some(current.to_owned()),
-        update_revision: Some(facts.update.to_owned()),
+        update_revision: Some(inputs.update.to_owned()),
         collision_count: Some(0),
         conditions: before.conditions,
     }

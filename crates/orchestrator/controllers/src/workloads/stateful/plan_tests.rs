@@ -32,16 +32,16 @@ fn pods(line: &str) -> Vec<Arc<Pod>> {
     line.split(',').filter(|words| !words.is_empty()).map(pod).collect()
 }
 
-fn facts<'a>(set: &'a StatefulSet, pods: &'a [Arc<Pod>]) -> Facts<'a> {
-    Facts { set, pods, current: "old", update: "new", now: "2026-01-01T00:00:05Z".parse().unwrap() }
+fn inputs<'a>(set: &'a StatefulSet, pods: &'a [Arc<Pod>]) -> Inputs<'a> {
+    Inputs { set, pods, current: "old", update: "new", now: "2026-01-01T00:00:05Z".parse().unwrap() }
 }
 
 fn next(spec: &Value, line: &str) -> String {
     let (set, pods) = (set(spec.clone()), pods(line));
-    let plan = plan(&facts(&set, &pods));
+    let plan = plan(&inputs(&set, &pods));
     let made = plan.create.iter().map(|(ordinal, newest)| format!("+{ordinal}{}", if *newest { "" } else { " old" }));
     let gone = plan.delete.iter().map(|ordinal| format!("-{ordinal}"));
-    let wait = plan.look_again.iter().map(|wait| format!("{}s", wait.as_secs()));
+    let wait = plan.requeue_after.iter().map(|wait| format!("{}s", wait.as_secs()));
     made.chain(gone).chain(wait).collect::<Vec<_>>().join(" ")
 }
 
@@ -102,7 +102,7 @@ fn the_status_is_what_kubectl_waits_for() {
     let set = set(json!({}));
     let told = |line: &str| {
         let pods = pods(line);
-        let status = status(&facts(&set, &pods));
+        let status = status(&inputs(&set, &pods));
         assert_eq!((status.observed_generation, status.update_revision.as_deref()), (Some(4), Some("new")));
         let counts = [status.replicas, status.ready_replicas.unwrap(), status.updated_replicas.unwrap()];
         (counts, status.current_replicas.unwrap(), status.current_revision.unwrap())

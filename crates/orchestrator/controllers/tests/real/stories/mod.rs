@@ -20,22 +20,22 @@ use tokio_util::sync::CancellationToken;
 use crate::driver::{self, Driver};
 use crate::stand::Stand;
 use stage::Stage;
-use weather::{Between, Weather};
+use weather::{Between, Fault};
 
 /// How long other scenarios get to reach a write of their own, so that one restart serves many.
 const DYING: Duration = Duration::from_millis(150);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_write_meets_a_conflict() {
-    tell_all(Weather::Conflicts).await;
+    tell_all(Fault::Conflicts).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_follows_every_write() {
-    tell_all(Weather::Restarts).await;
+    tell_all(Fault::Restarts).await;
 }
 
-async fn tell_all(weather: Weather) {
+async fn tell_all(weather: Fault) {
     let stand = Stand::start().await;
     let (driver, socket) = (Arc::new(Driver::default()), stand.dir.path().join("csi.sock"));
     let serving = driver::serve(Arc::clone(&driver), &socket, CancellationToken::new());
@@ -43,13 +43,13 @@ async fn tell_all(weather: Weather) {
     let stage = Stage::set(&stand, driver, &mut tasks).await;
     storage::classes(&stage).await;
 
-    let (kubeconfig, controllers) = door(&stand, weather, &mut tasks).await;
+    let (kubeconfig, controllers) = proxy(&stand, weather, &mut tasks).await;
     let load_balancer_pool = "192.0.2.1".parse().ok();
     let config = cairn_controllers::Config { kubeconfig, csi_socket: Some(socket), load_balancer_pool };
     tasks.spawn(keep(Arc::clone(&controllers), move || {
         cairn_controllers::run(config.clone(), CancellationToken::new())
     }));
-    let (kubeconfig, scheduler) = door(&stand, weather, &mut tasks).await;
+    let (kubeconfig, scheduler) = proxy(&stand, weather, &mut tasks).await;
     let config = cairn_scheduler::Config { kubeconfig };
     tasks.spawn(keep(Arc::clone(&scheduler), move || cairn_scheduler::run(config.clone(), CancellationToken::new())));
 
@@ -78,7 +78,7 @@ async fn tell_all(weather: Weather) {
 }
 
 /// A kubeconfig that routes through the fault-injecting proxy.
-async fn door(stand: &Stand, weather: Weather, tasks: &mut JoinSet<()>) -> (PathBuf, Arc<Between>) {
+async fn proxy(stand: &Stand, weather: Fault, tasks: &mut JoinSet<()>) -> (PathBuf, Arc<Between>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let direct = std::fs::read_to_string(stand.kubeconfig()).unwrap();
@@ -91,7 +91,7 @@ async fn door(stand: &Stand, weather: Weather, tasks: &mut JoinSet<()>) -> (Path
 }
 
 /// Runs a part; drops it where it stands, with all that it remembers, whenever an answer was withheld.
-async fn keep<Life: Future<Output: std::fmt::Debug>>(between: Arc<Between>, start: impl Fn() -> Life) {
+async fn keep<Run: Future<Output: std::fmt::Debug>>(between: Arc<Between>, start: impl Fn() -> Run) {
     loop {
         tokio::select! {
             ended = start() => panic!("it ended by itself: {ended:?}"),

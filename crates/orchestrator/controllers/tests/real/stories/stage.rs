@@ -20,7 +20,7 @@ use crate::stand::Stand;
 
 /// Fails the test if no scenario progresses for this long. A single one may wait longer, because the others' writes keep
 /// restarting a controller that starts slowly.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const DEFINITIONS: &str = include_str!("../../../../../../tests/tests/group_kinds.yaml");
 
 /// The cluster as one scenario sees it. Objects are `KIND/NAME`; `KIND` alone is all of them, `KIND?LABELS` some.
@@ -29,7 +29,7 @@ pub(super) struct Stage {
     client: Client,
     kinds: Arc<Vec<(ApiResource, ApiCapabilities)>>,
     /// The uids of all pods that there have been, by namespace.
-    lives: Arc<Mutex<BTreeMap<String, BTreeSet<String>>>>,
+    pods_seen: Arc<Mutex<BTreeMap<String, BTreeSet<String>>>>,
     /// When any scenario last made progress.
     moved: Arc<Mutex<Instant>>,
     pub(super) namespace: String,
@@ -46,7 +46,7 @@ impl Stage {
         let kinds =
             Arc::new(discovery.groups_alphabetical().iter().flat_map(|group| group.recommended_resources()).collect());
         let moved = Arc::new(Mutex::new(Instant::now()));
-        let stage = Self { client, kinds, moved, lives: Arc::default(), namespace: "default".into(), driver };
+        let stage = Self { client, kinds, moved, pods_seen: Arc::default(), namespace: "default".into(), driver };
         stage.node("a", json!([])).await;
         stage.node("b", json!([])).await;
         tasks.spawn(stage.clone().run_pods());
@@ -133,7 +133,7 @@ impl Stage {
                 return;
             }
             let still = self.moved.lock().unwrap().elapsed();
-            assert!(still < PATIENCE, "{}: {what} {path} is {found:?}, not {expect:?}", self.namespace);
+            assert!(still < TIMEOUT, "{}: {what} {path} is {found:?}, not {expect:?}", self.namespace);
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -147,8 +147,8 @@ impl Stage {
     }
 
     /// How many distinct pods the scenario has had. Used to check that none is created twice.
-    pub(super) fn lives(&self) -> usize {
-        self.lives.lock().unwrap().get(&self.namespace).map_or(0, BTreeSet::len)
+    pub(super) fn pods_seen(&self) -> usize {
+        self.pods_seen.lock().unwrap().get(&self.namespace).map_or(0, BTreeSet::len)
     }
 
     async fn renew_leases(self) {
@@ -168,7 +168,7 @@ impl Stage {
             let Ok(pod) = pod else { continue };
             let (namespace, name, spec) = (pod.namespace().unwrap(), pod.name_any(), pod.spec.as_ref().unwrap());
             let pods = Api::<Pod>::namespaced(self.client.clone(), &namespace);
-            self.lives.lock().unwrap().entry(namespace).or_default().extend(pod.uid());
+            self.pods_seen.lock().unwrap().entry(namespace).or_default().extend(pod.uid());
             if pod.metadata.deletion_timestamp.is_some() {
                 let exactly = Preconditions { uid: pod.uid(), resource_version: None };
                 let _ = pods.delete(&name, &DeleteParams::default().grace_period(0).preconditions(exactly)).await;

@@ -20,7 +20,7 @@ use tokio::sync::Notify;
 pub(super) const NEVER_WRITTEN: &str = "never-written";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Weather {
+pub(super) enum Fault {
     /// A competing writer changes, creates or deletes the same object first. The watches of volumes lag.
     Conflicts,
     /// The write happens, and who asked for it dies before the answer.
@@ -31,7 +31,7 @@ type Answer = Result<Response<Body>, Box<dyn std::error::Error + Send + Sync>>;
 
 pub(super) struct Between {
     client: kube::Client,
-    weather: Weather,
+    weather: Fault,
     /// Writes that have had a fault injected, and pass next time.
     met: Mutex<BTreeSet<String>>,
     /// How many did.
@@ -41,7 +41,7 @@ pub(super) struct Between {
 }
 
 impl Between {
-    pub(super) fn new(client: kube::Client, weather: Weather) -> Arc<Self> {
+    pub(super) fn new(client: kube::Client, weather: Fault) -> Arc<Self> {
         Arc::new(Self { client, weather, met: Mutex::default(), troubled: AtomicU32::new(0), cut: Notify::new() })
     }
 
@@ -53,8 +53,7 @@ impl Between {
                 let between = Arc::clone(&between);
                 let slow =
                     ["/persistentvolumes", "/volumeattachments"].iter().any(|end| request.uri().path().ends_with(end));
-                let lags =
-                    slow && between.weather == Weather::Conflicts && request.uri().to_string().contains("watch=");
+                let lags = slow && between.weather == Fault::Conflicts && request.uri().to_string().contains("watch=");
                 let late = move |frame| async move {
                     if lags {
                         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -81,8 +80,8 @@ impl Between {
             _ if head.method == Method::GET || path.contains("/events") || path.contains("/leases") => {
                 self.send(&head, &body).await
             }
-            Weather::Conflicts => self.contest(&head, &body).await,
-            Weather::Restarts => self.withhold(&head, &body).await,
+            Fault::Conflicts => self.contest(&head, &body).await,
+            Fault::Restarts => self.withhold(&head, &body).await,
         }
     }
 

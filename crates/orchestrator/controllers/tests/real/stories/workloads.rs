@@ -23,7 +23,7 @@ pub(super) async fn deployment(s: Stage) {
     roll(&s, "Deployment/x", "2").await;
     s.sees("ReplicaSet", "status.availableReplicas", "0 2").await;
     s.delete_by("Deployment/x", DeleteParams::foreground()).await;
-    assert_eq!((s.read("Pod", "metadata.name").await.as_str(), s.lives()), ("", 4));
+    assert_eq!((s.read("Pod", "metadata.name").await.as_str(), s.pods_seen()), ("", 4));
 }
 
 pub(super) async fn replica_set(s: Stage) {
@@ -37,7 +37,7 @@ pub(super) async fn replica_set(s: Stage) {
     s.sees("Pod", "metadata.ownerReferences.name", "y").await;
     s.delete("ReplicaSet/y").await;
     s.sees_none("Pod").await;
-    assert_eq!(s.lives(), 3);
+    assert_eq!(s.pods_seen(), 3);
 }
 
 pub(super) async fn stateful_set(s: Stage) {
@@ -54,7 +54,7 @@ pub(super) async fn stateful_set(s: Stage) {
     for kind in ["Pod", "ControllerRevision", "PersistentVolumeClaim"] {
         s.sees_none(kind).await;
     }
-    assert_eq!(s.lives(), 4);
+    assert_eq!(s.pods_seen(), 4);
 }
 
 pub(super) async fn daemon_set(s: Stage) {
@@ -73,7 +73,7 @@ pub(super) async fn daemon_set(s: Stage) {
     s.delete("DaemonSet/x").await;
     s.sees("Pod", "metadata.name", name).await;
     s.sees_none("ControllerRevision").await;
-    assert_eq!(s.lives(), 5);
+    assert_eq!(s.pods_seen(), 5);
 }
 
 pub(super) async fn job(s: Stage) {
@@ -82,7 +82,7 @@ pub(super) async fn job(s: Stage) {
     s.sees("Job/x", "status.conditions.type", "Suspended").await;
     s.change("Job/x", "spec.suspend", json!(false)).await;
     s.sees("Job/x", "status.conditions.type", "Complete Suspended").await;
-    assert_eq!((s.read("Job/x", "status.succeeded").await.as_str(), s.lives()), ("3", 3));
+    assert_eq!((s.read("Job/x", "status.succeeded").await.as_str(), s.pods_seen()), ("3", 3));
     s.change("Job/x", "spec.ttlSecondsAfterFinished", json!(0)).await;
     s.sees_none("Pod").await;
 }
@@ -96,5 +96,5 @@ pub(super) async fn cron_job(s: Stage) {
     s.delete("CronJob/x").await;
     s.sees_none("Job").await;
     s.sees_none("Pod").await;
-    assert_eq!(s.lives(), 1);
+    assert_eq!(s.pods_seen(), 1);
 }

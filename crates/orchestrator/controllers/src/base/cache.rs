@@ -22,7 +22,7 @@ pub(crate) const NODE_LEASES: &str = "kube-node-lease";
 
 /// One store for each kind.
 #[derive(Clone)]
-pub(crate) struct World {
+pub(crate) struct Cache {
     pub(crate) claims: Store<PersistentVolumeClaim>,
     pub(crate) volumes: Store<PersistentVolume>,
     pub(crate) classes: Store<StorageClass>,
@@ -47,7 +47,7 @@ pub(crate) struct World {
     pub(crate) budgets: Store<PodDisruptionBudget>,
 }
 
-impl World {
+impl Cache {
     /// Waits for the initial sync of every store. With a partial cache, a controller could delete objects that are in use.
     pub(crate) async fn complete(&self) {
         let stores = (
@@ -97,7 +97,7 @@ impl World {
     }
 
     /// Whether a namespace is terminating. Nothing new is created in it.
-    pub(crate) fn is_ending(&self, namespace: &str) -> bool {
+    pub(crate) fn is_namespace_terminating(&self, namespace: &str) -> bool {
         let found = self.namespaces.get(&ObjectRef::new(namespace));
         found.is_some_and(|namespace| namespace.metadata.deletion_timestamp.is_some())
     }
