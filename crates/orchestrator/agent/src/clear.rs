@@ -10,7 +10,7 @@ use crate::cri::{Runtime, own};
 use crate::drivers::Drivers;
 use crate::mounts;
 use crate::plugins;
-use crate::volumes::Kept;
+use crate::volumes::VolumeState;
 
 /// How long a driver is waited for.
 const DRIVER_LIMIT: Duration = Duration::from_secs(5);
@@ -39,7 +39,7 @@ impl Clear {
         }
         let Ok(root) = std::fs::canonicalize(&self.root) else { return left };
         let drivers = Drivers::default();
-        match Kept::open(&root, &self.node_name, drivers.clone()) {
+        match VolumeState::open(&root, &self.node_name, drivers.clone()) {
             Ok(kept) => {
                 // Without volumes no driver is needed, and none may be running.
                 if kept.drivers().is_ok_and(|names| !names.is_empty()) {

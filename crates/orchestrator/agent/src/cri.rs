@@ -17,11 +17,11 @@ use tonic::transport::{Channel, Endpoint};
 use crate::names::label;
 
 /// Timeout for queries.
-const ASK: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for an operation on one sandbox or container.
-const WORK: Duration = Duration::from_secs(120);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for a pull: enough for several gigabytes over a slow link.
-const PULL: Duration = Duration::from_secs(1800);
+const PULL_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Large enough to list a thousand containers in one message.
 const MESSAGE_MAX: usize = 32 << 20;
 
@@ -56,7 +56,7 @@ pub enum CriError {
     },
     /// The response lacks a required field.
     #[error("the response to {call} lacks {missing}")]
-    Hollow {
+    Incomplete {
         /// The CRI method.
         call: &'static str,
         /// The missing field.
@@ -117,12 +117,13 @@ impl Runtime {
     /// Name and version of the runtime.
     pub async fn version(&self) -> Result<cri::VersionResponse, CriError> {
         let request = cri::VersionRequest { version: "v1".into() };
-        self.call("Version", ASK, self.runtime.clone().version(request)).await
+        self.call("Version", QUERY_TIMEOUT, self.runtime.clone().version(request)).await
     }
 
     /// The runtime's own conditions.
     pub async fn conditions(&self) -> Result<Vec<cri::RuntimeCondition>, CriError> {
-        let reply = self.call("Status", ASK, self.runtime.clone().status(cri::StatusRequest::default())).await?;
+        let reply =
+            self.call("Status", QUERY_TIMEOUT, self.runtime.clone().status(cri::StatusRequest::default())).await?;
         Ok(reply.status.unwrap_or_default().conditions)
     }
 
@@ -130,46 +131,54 @@ impl Runtime {
     pub async fn sandboxes(&self, labels: &[(&str, &str)]) -> Result<Vec<cri::PodSandbox>, CriError> {
         let filter = cri::PodSandboxFilter { label_selector: selector(labels), ..Default::default() };
         let request = cri::ListPodSandboxRequest { filter: Some(filter) };
-        Ok(self.call("ListPodSandbox", ASK, self.runtime.clone().list_pod_sandbox(request)).await?.items)
+        Ok(self.call("ListPodSandbox", QUERY_TIMEOUT, self.runtime.clone().list_pod_sandbox(request)).await?.items)
     }
 
     /// One sandbox with its addresses.
     pub async fn sandbox_status(&self, id: &str) -> Result<cri::PodSandboxStatus, CriError> {
         let request = cri::PodSandboxStatusRequest { pod_sandbox_id: id.into(), verbose: false };
-        let reply = self.call("PodSandboxStatus", ASK, self.runtime.clone().pod_sandbox_status(request)).await?;
-        reply.status.ok_or(CriError::Hollow { call: "PodSandboxStatus", missing: "a status" })
+        let reply =
+            self.call("PodSandboxStatus", QUERY_TIMEOUT, self.runtime.clone().pod_sandbox_status(request)).await?;
+        reply.status.ok_or(CriError::Incomplete { call: "PodSandboxStatus", missing: "a status" })
     }
 
     /// Creates and starts a sandbox. Returns its ID.
     pub async fn run_sandbox(&self, config: cri::PodSandboxConfig) -> Result<String, CriError> {
         let request = cri::RunPodSandboxRequest { config: Some(config), runtime_handler: String::new() };
-        Ok(self.call("RunPodSandbox", WORK, self.runtime.clone().run_pod_sandbox(request)).await?.pod_sandbox_id)
+        Ok(self
+            .call("RunPodSandbox", OPERATION_TIMEOUT, self.runtime.clone().run_pod_sandbox(request))
+            .await?
+            .pod_sandbox_id)
     }
 
     /// Stops a sandbox and everything in it. Fine when it is gone.
     pub async fn stop_sandbox(&self, id: &str) -> Result<(), CriError> {
         let request = cri::StopPodSandboxRequest { pod_sandbox_id: id.into() };
-        absent_is_fine(self.call("StopPodSandbox", WORK, self.runtime.clone().stop_pod_sandbox(request)).await)
+        absent_is_fine(
+            self.call("StopPodSandbox", OPERATION_TIMEOUT, self.runtime.clone().stop_pod_sandbox(request)).await,
+        )
     }
 
     /// Removes a sandbox with its containers. Fine when it is gone.
     pub async fn remove_sandbox(&self, id: &str) -> Result<(), CriError> {
         let request = cri::RemovePodSandboxRequest { pod_sandbox_id: id.into() };
-        absent_is_fine(self.call("RemovePodSandbox", WORK, self.runtime.clone().remove_pod_sandbox(request)).await)
+        absent_is_fine(
+            self.call("RemovePodSandbox", OPERATION_TIMEOUT, self.runtime.clone().remove_pod_sandbox(request)).await,
+        )
     }
 
     /// Containers that carry all these labels.
     pub async fn containers(&self, labels: &[(&str, &str)]) -> Result<Vec<cri::Container>, CriError> {
         let filter = cri::ContainerFilter { label_selector: selector(labels), ..Default::default() };
         let request = cri::ListContainersRequest { filter: Some(filter) };
-        Ok(self.call("ListContainers", ASK, self.runtime.clone().list_containers(request)).await?.containers)
+        Ok(self.call("ListContainers", QUERY_TIMEOUT, self.runtime.clone().list_containers(request)).await?.containers)
     }
 
     /// One container with its times, exit code and log.
     pub async fn container_status(&self, id: &str) -> Result<cri::ContainerStatus, CriError> {
         let request = cri::ContainerStatusRequest { container_id: id.into(), verbose: false };
-        let reply = self.call("ContainerStatus", ASK, self.runtime.clone().container_status(request)).await?;
-        reply.status.ok_or(CriError::Hollow { call: "ContainerStatus", missing: "a status" })
+        let reply = self.call("ContainerStatus", QUERY_TIMEOUT, self.runtime.clone().container_status(request)).await?;
+        reply.status.ok_or(CriError::Incomplete { call: "ContainerStatus", missing: "a status" })
     }
 
     /// Creates a container without starting it. Returns its ID.
@@ -184,32 +193,39 @@ impl Runtime {
             config: Some(config),
             sandbox_config: Some(sandbox_config),
         };
-        Ok(self.call("CreateContainer", WORK, self.runtime.clone().create_container(request)).await?.container_id)
+        Ok(self
+            .call("CreateContainer", OPERATION_TIMEOUT, self.runtime.clone().create_container(request))
+            .await?
+            .container_id)
     }
 
     /// Starts a created container.
     pub async fn start_container(&self, id: &str) -> Result<(), CriError> {
         let request = cri::StartContainerRequest { container_id: id.into() };
-        self.call("StartContainer", WORK, self.runtime.clone().start_container(request)).await.map(|_| ())
+        self.call("StartContainer", OPERATION_TIMEOUT, self.runtime.clone().start_container(request)).await.map(|_| ())
     }
 
     /// The stop signal, `grace_s` seconds, then SIGKILL. Fine when it is gone.
     pub async fn stop_container(&self, id: &str, grace_s: i64) -> Result<(), CriError> {
         let request = cri::StopContainerRequest { container_id: id.into(), timeout: grace_s };
-        let limit = WORK + Duration::from_secs(grace_s.max(0).unsigned_abs());
+        let limit = OPERATION_TIMEOUT + Duration::from_secs(grace_s.max(0).unsigned_abs());
         absent_is_fine(self.call("StopContainer", limit, self.runtime.clone().stop_container(request)).await)
     }
 
     /// Removes a stopped container. Fine when it is gone.
     pub async fn remove_container(&self, id: &str) -> Result<(), CriError> {
         let request = cri::RemoveContainerRequest { container_id: id.into() };
-        absent_is_fine(self.call("RemoveContainer", WORK, self.runtime.clone().remove_container(request)).await)
+        absent_is_fine(
+            self.call("RemoveContainer", OPERATION_TIMEOUT, self.runtime.clone().remove_container(request)).await,
+        )
     }
 
     /// Tells the runtime that a container's log file was moved away.
     pub async fn reopen_log(&self, id: &str) -> Result<(), CriError> {
         let request = cri::ReopenContainerLogRequest { container_id: id.into() };
-        self.call("ReopenContainerLog", ASK, self.runtime.clone().reopen_container_log(request)).await.map(|_| ())
+        self.call("ReopenContainerLog", QUERY_TIMEOUT, self.runtime.clone().reopen_container_log(request))
+            .await
+            .map(|_| ())
     }
 
     /// CPU, memory and disk of a container; `None` for one that does not run.
@@ -225,7 +241,10 @@ impl Runtime {
 
     async fn list_stats(&self, filter: cri::ContainerStatsFilter) -> Result<Vec<cri::ContainerStats>, CriError> {
         let request = cri::ListContainerStatsRequest { filter: Some(filter) };
-        Ok(self.call("ListContainerStats", ASK, self.runtime.clone().list_container_stats(request)).await?.stats)
+        Ok(self
+            .call("ListContainerStats", QUERY_TIMEOUT, self.runtime.clone().list_container_stats(request))
+            .await?
+            .stats)
     }
 
     /// Runs a command to completion and collects its output.
@@ -237,35 +256,35 @@ impl Runtime {
     ) -> Result<cri::ExecSyncResponse, CriError> {
         let timeout = i64::try_from(limit.as_secs().max(1)).unwrap_or(i64::MAX);
         let request = cri::ExecSyncRequest { container_id: id.into(), cmd: command, timeout };
-        self.call("ExecSync", limit + ASK, self.runtime.clone().exec_sync(request)).await
+        self.call("ExecSync", limit + QUERY_TIMEOUT, self.runtime.clone().exec_sync(request)).await
     }
 
     /// The URL of a streaming session that runs a command.
     pub async fn exec_url(&self, request: cri::ExecRequest) -> Result<String, CriError> {
-        Ok(self.call("Exec", ASK, self.runtime.clone().exec(request)).await?.url)
+        Ok(self.call("Exec", QUERY_TIMEOUT, self.runtime.clone().exec(request)).await?.url)
     }
 
     /// The URL of a streaming session with a container's first process.
     pub async fn attach_url(&self, request: cri::AttachRequest) -> Result<String, CriError> {
-        Ok(self.call("Attach", ASK, self.runtime.clone().attach(request)).await?.url)
+        Ok(self.call("Attach", QUERY_TIMEOUT, self.runtime.clone().attach(request)).await?.url)
     }
 
     /// The URL of a streaming session whose streams are connections to ports of a sandbox.
     pub async fn port_forward_url(&self, sandbox: &str) -> Result<String, CriError> {
         let request = cri::PortForwardRequest { pod_sandbox_id: sandbox.into(), port: Vec::new() };
-        Ok(self.call("PortForward", ASK, self.runtime.clone().port_forward(request)).await?.url)
+        Ok(self.call("PortForward", QUERY_TIMEOUT, self.runtime.clone().port_forward(request)).await?.url)
     }
 
     /// The image under this reference, if it is on this node.
     pub async fn image(&self, reference: &str) -> Result<Option<cri::Image>, CriError> {
         let request = cri::ImageStatusRequest { image: Some(image_spec(reference)), verbose: false };
-        Ok(self.call("ImageStatus", ASK, self.images.clone().image_status(request)).await?.image)
+        Ok(self.call("ImageStatus", QUERY_TIMEOUT, self.images.clone().image_status(request)).await?.image)
     }
 
     /// All images on this node.
     pub async fn image_list(&self) -> Result<Vec<cri::Image>, CriError> {
         Ok(self
-            .call("ListImages", ASK, self.images.clone().list_images(cri::ListImagesRequest::default()))
+            .call("ListImages", QUERY_TIMEOUT, self.images.clone().list_images(cri::ListImagesRequest::default()))
             .await?
             .images)
     }
@@ -273,7 +292,7 @@ impl Runtime {
     /// Fetches an image from its registry.
     pub async fn pull(&self, reference: &str, auth: Option<cri::AuthConfig>) -> Result<String, CriError> {
         let request = cri::PullImageRequest { image: Some(image_spec(reference)), auth, sandbox_config: None };
-        Ok(self.call("PullImage", PULL, self.images.clone().pull_image(request)).await?.image_ref)
+        Ok(self.call("PullImage", PULL_TIMEOUT, self.images.clone().pull_image(request)).await?.image_ref)
     }
 }
 

@@ -14,8 +14,8 @@ use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
 /// Timeout for volume operations. Creating or checking the filesystem of a large volume is slow.
-const WORK: Duration = Duration::from_secs(120);
-const ASK: Duration = Duration::from_secs(10);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(120);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The metadata key under which a request id travels between services.
 const REQUEST_ID: &str = "x-request-id";
 
@@ -72,9 +72,10 @@ impl CsiNode {
     /// Identity, limits, topology and abilities in one.
     pub(crate) async fn info(&self) -> Result<DriverInfo, CsiError> {
         let request = request(csi::NodeGetInfoRequest {}, &new_request_id());
-        let info = finish("NodeGetInfo", ASK, self.client.clone().node_get_info(request)).await?;
+        let info = finish("NodeGetInfo", QUERY_TIMEOUT, self.client.clone().node_get_info(request)).await?;
         let request = self::request(csi::NodeGetCapabilitiesRequest {}, &new_request_id());
-        let reply = finish("NodeGetCapabilities", ASK, self.client.clone().node_get_capabilities(request)).await?;
+        let reply =
+            finish("NodeGetCapabilities", QUERY_TIMEOUT, self.client.clone().node_get_capabilities(request)).await?;
         let able = |ability: Ability| {
             reply.capabilities.iter().any(|capability| match &capability.r#type {
                 Some(csi::node_service_capability::Type::Rpc(rpc)) => rpc.r#type() == ability,
@@ -101,7 +102,9 @@ impl CsiNode {
             volume_context: volume.volume_context,
         };
         let mut client = self.client.clone();
-        finish("NodeStageVolume", WORK, client.node_stage_volume(request(message, request_id))).await.map(drop)
+        finish("NodeStageVolume", OPERATION_TIMEOUT, client.node_stage_volume(request(message, request_id)))
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn publish(
@@ -122,7 +125,9 @@ impl CsiNode {
             volume_context: volume.volume_context,
         };
         let mut client = self.client.clone();
-        finish("NodePublishVolume", WORK, client.node_publish_volume(request(message, request_id))).await.map(drop)
+        finish("NodePublishVolume", OPERATION_TIMEOUT, client.node_publish_volume(request(message, request_id)))
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn expand(&self, volume: VolumeArgs, target: &Path, bytes: i64) -> Result<(), CsiError> {
@@ -135,7 +140,9 @@ impl CsiNode {
             secrets: volume.secrets,
         };
         let mut client = self.client.clone();
-        finish("NodeExpandVolume", WORK, client.node_expand_volume(request(message, &new_request_id()))).await.map(drop)
+        finish("NodeExpandVolume", OPERATION_TIMEOUT, client.node_expand_volume(request(message, &new_request_id())))
+            .await
+            .map(drop)
     }
 
     /// How full a published volume is.
@@ -146,9 +153,13 @@ impl CsiNode {
             ..Default::default()
         };
         let mut client = self.client.clone();
-        Ok(finish("NodeGetVolumeStats", ASK, client.node_get_volume_stats(request(message, &new_request_id())))
-            .await?
-            .usage)
+        Ok(finish(
+            "NodeGetVolumeStats",
+            QUERY_TIMEOUT,
+            client.node_get_volume_stats(request(message, &new_request_id())),
+        )
+        .await?
+        .usage)
     }
 
     pub(crate) async fn unpublish(&self, volume_id: &str, target: &Path, request_id: &str) -> Result<(), CsiError> {
@@ -156,7 +167,7 @@ impl CsiNode {
         let message = csi::NodeUnpublishVolumeRequest { volume_id: volume_id.to_owned(), target_path };
         let mut client = self.client.clone();
         let answer = client.node_unpublish_volume(request(message, request_id));
-        absent_is_fine(finish("NodeUnpublishVolume", WORK, answer).await.map(drop))
+        absent_is_fine(finish("NodeUnpublishVolume", OPERATION_TIMEOUT, answer).await.map(drop))
     }
 
     pub(crate) async fn unstage(&self, volume_id: &str, staging: &Path, request_id: &str) -> Result<(), CsiError> {
@@ -164,7 +175,7 @@ impl CsiNode {
         let message = csi::NodeUnstageVolumeRequest { volume_id: volume_id.to_owned(), staging_target_path };
         let mut client = self.client.clone();
         let answer = client.node_unstage_volume(request(message, request_id));
-        absent_is_fine(finish("NodeUnstageVolume", WORK, answer).await.map(drop))
+        absent_is_fine(finish("NodeUnstageVolume", OPERATION_TIMEOUT, answer).await.map(drop))
     }
 }
 

@@ -12,7 +12,7 @@ use crate::pod::PodKey;
 type Pods = BTreeMap<(String, String), Arc<Pod>>;
 
 /// How long a lookup waits: a client may know of a pod before the watch does, especially just after startup.
-const PATIENCE: Duration = Duration::from_secs(3);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Shared by clones.
 #[derive(Clone, Debug, Default)]
@@ -51,7 +51,7 @@ impl Directory {
     pub(crate) async fn find(&self, namespace: &str, name: &str) -> Option<Arc<Pod>> {
         let key = (namespace.to_owned(), name.to_owned());
         let mut pods = self.0.subscribe();
-        let found = tokio::time::timeout(PATIENCE, pods.wait_for(|pods| pods.contains_key(&key))).await;
+        let found = tokio::time::timeout(LOOKUP_TIMEOUT, pods.wait_for(|pods| pods.contains_key(&key))).await;
         found.ok()?.ok()?.get(&key).cloned()
     }
 

@@ -44,10 +44,10 @@ use tokio_util::sync::CancellationToken;
 use cri::Runtime;
 use directory::Directory;
 use drivers::Drivers;
-use node::facts::{self, Machine};
+use node::machine::{self, Machine};
 use node::object::Identity;
-use pod::{ClusterDns, Context, Images, NodeFacts};
-use volumes::{Kept, Volumes};
+use pod::{ClusterDns, Context, Images, NodeInfo};
+use volumes::{VolumeState, Volumes};
 
 /// Poll interval while waiting for the container runtime.
 const RUNTIME_RETRY: Duration = Duration::from_millis(200);
@@ -69,15 +69,15 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         "connected to the container runtime"
     );
 
-    let machine = Machine::look(&root);
+    let machine = Machine::measure(&root);
     let drivers = Drivers::default();
     let directory = Directory::default();
-    let kept = Kept::open(&root, &config.node_name, drivers.clone())
+    let kept = VolumeState::open(&root, &config.node_name, drivers.clone())
         .map_err(|source| Error::Root { path: root.clone(), source })?;
     let volumes = Volumes::new(kept.clone(), &config.node_name, client.clone());
     let recorder = Recorder::new(client.clone(), "cairn-agent", Some(&config.node_name));
     let events = report::Events::start(recorder);
-    let host_address = config.node_address.unwrap_or_else(facts::address).to_string();
+    let host_address = config.node_address.unwrap_or_else(machine::address).to_string();
     let identity = Identity {
         name: config.node_name.clone(),
         address: host_address.clone(),
@@ -88,7 +88,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         runtime: format!("{}://{}", version.runtime_name, version.runtime_version.trim_start_matches('v')),
     };
     let context = Arc::new(Context {
-        node: NodeFacts {
+        node: NodeInfo {
             name: config.node_name.clone(),
             hostname: machine.hostname.clone(),
             cgroup_parent: config.cgroup_parent.clone(),
@@ -97,7 +97,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
                 servers: config.cluster_dns.iter().map(ToString::to_string).collect(),
                 domain: config.cluster_domain.clone(),
             },
-            resolv_conf: facts::resolv_conf(),
+            resolv_conf: machine::resolv_conf(),
         },
         client: client.clone(),
         runtime: runtime.clone(),
@@ -127,7 +127,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let manifests = statics::Manifests::new(root.join("manifests"), config.node_name.clone());
     let mirrors =
         mirrors::Mirrors { context: Arc::clone(&context), seen: Directory::default(), node_uid: node_uid.clone() };
-    let relief = node::relief::Relief { context: Arc::clone(&context), pods: directory.clone(), root };
+    let eviction = node::eviction::Evictor { context: Arc::clone(&context), pods: directory.clone(), root };
     let services = services::run(
         config.services.clone(),
         config.node_name.clone(),
@@ -151,7 +151,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     tokio::join!(
         server::serve(listener, tls, endpoint, shutdown.clone()),
         registrar.run(shutdown.clone()),
-        relief.run(shutdown.clone()),
+        eviction.run(shutdown.clone()),
         registry.run(shutdown.clone()),
         shutdown.run_until_cancelled(mirrors.keep()),
         kept.tidy(shutdown.clone()),

@@ -37,7 +37,7 @@ const CALL_LIMIT: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 enum PluginError {
     #[error("{socket} does not answer: {message}")]
-    Mute { socket: PathBuf, message: String },
+    StartTimeout { socket: PathBuf, message: String },
     #[error("unsupported plugin type {0}; only CSIPlugin is supported")]
     Kind(String),
     #[error("the plugin supports CSI versions {0}, but 1.x is required")]
@@ -128,7 +128,7 @@ impl Registry {
 
     async fn register(&self, socket: &Path) -> Result<String, PluginError> {
         let mut plugin = client(socket);
-        let mute = |message: String| PluginError::Mute { socket: socket.to_owned(), message };
+        let mute = |message: String| PluginError::StartTimeout { socket: socket.to_owned(), message };
         let info = tokio::time::timeout(CALL_LIMIT, plugin.get_info(InfoRequest {}))
             .await
             .map_err(|_| mute(format!("timed out after {CALL_LIMIT:?}")))?

@@ -199,11 +199,11 @@ impl Pods {
                     handle.stop.cancel();
                 }
             }
-            None => self.hire(key, desired),
+            None => self.spawn_worker(key, desired),
         }
     }
 
-    fn hire(&mut self, key: PodKey, desired: Desired) {
+    fn spawn_worker(&mut self, key: PodKey, desired: Desired) {
         let stop = CancellationToken::new();
         if desired.must_stop() {
             stop.cancel();
@@ -229,7 +229,7 @@ impl Pods {
         };
         let pod = Arc::new(Pod { metadata, spec: Some(Default::default()), status: None });
         if let Some(key) = PodKey::of(&pod) {
-            self.hire(key, Desired::Gone(pod));
+            self.spawn_worker(key, Desired::Gone(pod));
         }
     }
 
@@ -286,7 +286,7 @@ impl Pods {
             let desired = handle.desired.borrow().clone();
             if matches!(desired, Desired::Present(_)) {
                 tracing::error!(pod = %handle.key, "pod worker exited unexpectedly; restarting it");
-                self.hire(handle.key, desired);
+                self.spawn_worker(handle.key, desired);
             }
         }
     }

@@ -26,7 +26,7 @@ pub(crate) fn original(pod: &Pod) -> Option<&String> {
 
 /// Why a file is not a valid static pod.
 #[derive(Debug, thiserror::Error)]
-enum Unfit {
+enum ManifestError {
     #[error("the file is not a single Pod in YAML or JSON: {0}")]
     Syntax(#[from] serde_yaml_ng::Error),
     #[error("the pod needs containers, and names that consist of lower-case letters, digits and '-'")]
@@ -76,21 +76,21 @@ fn is_manifest(path: &Path) -> bool {
     path.is_file() && path.extension().is_some_and(|ending| ending == "yaml" || ending == "yml" || ending == "json")
 }
 
-fn parse(text: &str, node: &str) -> Result<Pod, Unfit> {
+fn parse(text: &str, node: &str) -> Result<Pod, ManifestError> {
     let Pod { metadata, spec, .. } = serde_yaml_ng::from_str(text)?;
-    let mut spec = spec.filter(|spec| !spec.containers.is_empty()).ok_or(Unfit::Incomplete)?;
+    let mut spec = spec.filter(|spec| !spec.containers.is_empty()).ok_or(ManifestError::Incomplete)?;
     let (name, namespace) = (metadata.name.unwrap_or_default(), metadata.namespace.unwrap_or_else(|| "default".into()));
     let containers =
         spec.containers.iter().chain(spec.init_containers.iter().flatten()).map(|container| &container.name);
     let volumes = spec.volumes.as_deref().unwrap_or_default();
     if !containers.chain(volumes.iter().map(|volume| &volume.name)).chain([&name, &namespace]).all(|name| is_name(name))
     {
-        return Err(Unfit::Incomplete);
+        return Err(ManifestError::Incomplete);
     }
     let is_local =
         |volume: &Volume| volume.empty_dir.is_some() || volume.host_path.is_some() || volume.downward_api.is_some();
     if let Some(volume) = volumes.iter().find(|volume| !is_local(volume)) {
-        return Err(Unfit::Volume(volume.name.clone()));
+        return Err(ManifestError::Volume(volume.name.clone()));
     }
     spec.node_name = Some(node.to_owned());
     // It stays whatever taints its node gets, and an evicted mirror would only be made again.

@@ -46,7 +46,7 @@ pub enum DaemonError {
     },
     /// containerd is running, but its socket does not respond.
     #[error("containerd is not ready after {limit:?}; see {log}")]
-    Mute {
+    StartTimeout {
         /// The timeout that expired.
         limit: Duration,
         /// Where its output is.
@@ -96,7 +96,7 @@ impl Daemon {
             }
             if Instant::now() > deadline {
                 let _ = child.kill().await;
-                return Err(DaemonError::Mute { limit: START_LIMIT, log: settings.log_file() });
+                return Err(DaemonError::StartTimeout { limit: START_LIMIT, log: settings.log_file() });
             }
             sleep(ASK_EVERY).await;
         }

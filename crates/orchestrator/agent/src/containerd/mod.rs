@@ -5,8 +5,8 @@
 
 mod archive;
 mod daemon;
-mod farewell;
 mod image;
+mod shutdown;
 mod teardown;
 
 use std::net::Ipv4Addr;

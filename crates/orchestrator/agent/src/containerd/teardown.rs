@@ -19,7 +19,7 @@ use crate::services::{answered_label, overlay_device};
 /// Stops and removes every sandbox of this containerd, which gives back addresses, rules and namespaces.
 pub async fn remove_pods(settings: &Settings) -> Result<(), CriError> {
     let runtime = Runtime::new(&settings.socket());
-    super::farewell::stop_containers(&runtime).await;
+    super::shutdown::stop_containers(&runtime).await;
     drop_table(settings);
     for sandbox in runtime.sandboxes(&[]).await? {
         runtime.stop_sandbox(&sandbox.id).await?;

@@ -3,10 +3,10 @@
 //! The Lease is the only heartbeat. The Node object is not rewritten while nothing changes, so healthy nodes put little load
 //! on a large cluster.
 
-pub(crate) mod facts;
+pub(crate) mod eviction;
+pub(crate) mod machine;
 pub(crate) mod object;
 mod pressure;
-pub(crate) mod relief;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -26,17 +26,17 @@ use tokio_util::sync::CancellationToken;
 use crate::cri::Runtime;
 use crate::pod::merge_patch;
 use crate::volumes::InUse;
-use facts::Machine;
+use machine::Machine;
 use object::{Identity, Readiness};
-use pressure::Room;
+use pressure::FreeResources;
 
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// Lease renewal interval.
-const BEAT: Duration = Duration::from_secs(4);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 /// A node is unreachable when its lease is older than this.
 const LEASE_SECONDS: i32 = 20;
 /// Maximum interval between status writes, even if nothing changes.
-const STATUS_LONGEST: Duration = Duration::from_secs(300);
+const MAX_STATUS_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Keeps the Node object.
@@ -68,7 +68,7 @@ impl Registrar {
     async fn keep(&self) {
         let (mut wanted, mut network) = (self.in_use.wanted(), self.network.clone());
         // A restarted agent must not report NotReady just because its first rules are still loading.
-        let _ = tokio::time::timeout(BEAT, network.wait_for(Result::is_ok)).await;
+        let _ = tokio::time::timeout(HEARTBEAT_INTERVAL, network.wait_for(Result::is_ok)).await;
         let (mut lease_due, mut status_written) = (Instant::now(), None::<Instant>);
         loop {
             let names = wanted.borrow_and_update().clone();
@@ -105,13 +105,14 @@ impl Registrar {
         };
         if Instant::now() >= *lease_due {
             self.renew(node.metadata.uid.as_deref().unwrap_or_default()).await?;
-            *lease_due = Instant::now() + BEAT;
+            *lease_due = Instant::now() + HEARTBEAT_INTERVAL;
         }
         let old = node.status.clone().unwrap_or_default();
         let in_use = names.iter().cloned().collect();
-        let (readiness, room) = (self.readiness().await, Room::look(&self.root, &self.cgroup));
-        let new = object::status(&old, &self.identity, &self.machine, &readiness, &room, in_use, Timestamp::now());
-        let stale = status_written.is_none_or(|at| at.elapsed() >= STATUS_LONGEST);
+        let (readiness, resources_left) = (self.readiness().await, FreeResources::measure(&self.root, &self.cgroup));
+        let new =
+            object::status(&old, &self.identity, &self.machine, &readiness, &resources_left, in_use, Timestamp::now());
+        let stale = status_written.is_none_or(|at| at.elapsed() >= MAX_STATUS_INTERVAL);
         if stale || object::differs(&old, &new) {
             if let Some(change) = merge_patch(&json!(old), &json!(new)) {
                 let patch = Patch::Merge(json!({"status": change}));

@@ -9,8 +9,8 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
-use super::facts::Machine;
-use super::pressure::{Room, Supply};
+use super::machine::Machine;
+use super::pressure::{FreeResources, PressureResource};
 use crate::containerd::architecture;
 use crate::names::annotation;
 
@@ -73,7 +73,7 @@ pub(crate) fn status(
     identity: &Identity,
     machine: &Machine,
     readiness: &Readiness,
-    room: &Room,
+    resources_left: &FreeResources,
     in_use: Vec<String>,
     now: Timestamp,
 ) -> NodeStatus {
@@ -99,8 +99,8 @@ pub(crate) fn status(
     });
     status.volumes_in_use = (!in_use.is_empty()).then_some(in_use);
     let mut conditions = status.conditions.take().unwrap_or_default();
-    for supply in Supply::ALL {
-        let short = room.is_short(supply, has_condition(old, supply.condition()));
+    for supply in PressureResource::ALL {
+        let short = resources_left.is_short(supply, has_condition(old, supply.condition()));
         set(&mut conditions, supply.condition(), short, supply.words(short), now);
     }
     let pids = ("KubeletHasSufficientPID", "the node has sufficient PIDs available");
@@ -159,8 +159,8 @@ pub(crate) fn differs(old: &NodeStatus, new: &NodeStatus) -> bool {
 #[cfg(test)]
 mod tests {
     use super::{Identity, Readiness, differs, has_condition, node, status};
-    use crate::node::facts::Machine;
-    use crate::node::pressure::Room;
+    use crate::node::machine::Machine;
+    use crate::node::pressure::FreeResources;
     use jiff::Timestamp;
     use k8s_openapi::api::core::v1::NodeStatus;
 
@@ -177,31 +177,31 @@ mod tests {
     }
 
     fn machine() -> Machine {
-        Machine { cpus: 2, memory_bytes: 4 << 30, ..Machine::look(std::path::Path::new("/tmp")) }
+        Machine { cpus: 2, memory_bytes: 4 << 30, ..Machine::measure(std::path::Path::new("/tmp")) }
     }
 
-    const ROOM: Room = Room { memory_bytes: 1 << 30, disk_bytes: 1 << 40, disk_size: 1 << 40 };
+    const FREE: FreeResources = FreeResources { memory_bytes: 1 << 30, disk_bytes: 1 << 40, disk_size: 1 << 40 };
 
     #[test]
     fn heartbeats_change_nothing_that_counts() {
         let at = |second| Timestamp::from_second(second).expect("in range");
         let ready = Readiness { ready: true, reason: "KubeletReady".into(), message: "m".into() };
-        let first = status(&NodeStatus::default(), &identity(), &machine(), &ready, &ROOM, vec![], at(10));
-        let second = status(&first, &identity(), &machine(), &ready, &ROOM, vec![], at(20));
+        let first = status(&NodeStatus::default(), &identity(), &machine(), &ready, &FREE, vec![], at(10));
+        let second = status(&first, &identity(), &machine(), &ready, &FREE, vec![], at(20));
         assert!(!differs(&first, &second));
         let conditions = second.conditions.as_ref().expect("set");
         let condition = conditions.iter().find(|condition| condition.type_ == "Ready").expect("set");
         assert_eq!(condition.last_transition_time.as_ref().expect("set").0, at(10));
         assert_eq!(condition.last_heartbeat_time.as_ref().expect("set").0, at(20));
         let not = Readiness { ready: false, ..ready.clone() };
-        assert!(differs(&second, &status(&second, &identity(), &machine(), &not, &ROOM, vec![], at(30))));
-        let used = status(&second, &identity(), &machine(), &ready, &ROOM, vec!["v".into()], at(30));
+        assert!(differs(&second, &status(&second, &identity(), &machine(), &not, &FREE, vec![], at(30))));
+        let used = status(&second, &identity(), &machine(), &ready, &FREE, vec!["v".into()], at(30));
         assert!(differs(&second, &used));
         assert_eq!(used.capacity.expect("set")["memory"].0, "4194304Ki");
-        let scarce = Room { memory_bytes: 50 << 20, ..ROOM };
+        let scarce = FreeResources { memory_bytes: 50 << 20, ..FREE };
         let pressed = status(&second, &identity(), &machine(), &ready, &scarce, vec![], at(40));
         assert!(has_condition(&pressed, "MemoryPressure") && !has_condition(&pressed, "DiskPressure"));
-        let better = Room { memory_bytes: 150 << 20, ..ROOM };
+        let better = FreeResources { memory_bytes: 150 << 20, ..FREE };
         let still = status(&pressed, &identity(), &machine(), &ready, &better, vec![], at(50));
         assert!(has_condition(&still, "MemoryPressure"), "it is not over yet");
     }

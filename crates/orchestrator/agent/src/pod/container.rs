@@ -6,14 +6,14 @@ use cairn_proto::cri;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, SecurityContext};
 
 use super::env::expand;
-use super::sandbox::{self, NodeFacts};
+use super::sandbox::{self, NodeInfo};
 use super::spec::PodKey;
 use crate::names::{annotation, label};
 use crate::quantity;
 
 /// The resolved inputs for a container's configuration.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ingredients {
+pub(crate) struct ContainerInputs {
     /// The reference under which the runtime knows the image.
     pub(crate) image: String,
     /// The image's user: a number, a name, or empty for root.
@@ -62,8 +62,8 @@ pub(crate) fn container_config(
     pod: &Pod,
     key: &PodKey,
     container: &Container,
-    node: &NodeFacts,
-    with: Ingredients,
+    node: &NodeInfo,
+    with: ContainerInputs,
 ) -> cri::ContainerConfig {
     let empty = PodSpec::default();
     let pod_spec = pod.spec.as_ref().unwrap_or(&empty);
@@ -185,16 +185,16 @@ pub(crate) fn non_root(pod_spec: &PodSpec, container: &Container) -> (bool, Opti
 
 #[cfg(test)]
 mod tests {
-    use super::{Ingredients, container_config};
+    use super::{ContainerInputs, container_config};
     use crate::pod::dns::ClusterDns;
-    use crate::pod::sandbox::{NodeFacts, sandbox_config};
+    use crate::pod::sandbox::{NodeInfo, sandbox_config};
     use crate::pod::spec::PodKey;
     use cairn_proto::cri;
     use k8s_openapi::api::core::v1::Pod;
     use serde_json::json;
 
-    fn node() -> NodeFacts {
-        NodeFacts {
+    fn node() -> NodeInfo {
+        NodeInfo {
             name: "k1".into(),
             hostname: "host".into(),
             cgroup_parent: "/cairn".into(),
@@ -212,7 +212,7 @@ mod tests {
         .expect("a pod");
         let key = PodKey::of(&pod).expect("complete");
         let container = pod.spec.as_ref().expect("a spec").containers[0].clone();
-        let with = Ingredients {
+        let with = ContainerInputs {
             image: "i".into(),
             environment: vec![("A".into(), "1".into())],
             attempt: 2,

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use kube::Client;
 
-use super::env::Surroundings;
+use super::env::PodEnvironment;
 use super::image::Images;
-use super::observe::{Contained, Observed, Sandbox};
-use super::sandbox::NodeFacts;
+use super::observe::{Observed, ObservedContainer, Sandbox};
+use super::sandbox::NodeInfo;
 use super::spec::PodKey;
 use crate::cri::{CriError, Runtime};
 use crate::directory::Directory;
@@ -17,7 +17,7 @@ use crate::volumes::Volumes;
 
 /// One for the whole agent.
 pub(crate) struct Context {
-    pub(crate) node: NodeFacts,
+    pub(crate) node: NodeInfo,
     pub(crate) client: Client,
     pub(crate) runtime: Runtime,
     /// `containerd` or `cri-o`: the scheme of container ids.
@@ -49,7 +49,7 @@ impl Context {
         for container in containers {
             match self.runtime.container_status(&container.id).await {
                 Ok(status) => {
-                    observed.containers.push(Contained { sandbox: container.pod_sandbox_id, ..status.into() });
+                    observed.containers.push(ObservedContainer { sandbox: container.pod_sandbox_id, ..status.into() });
                 }
                 Err(error) if error.is_absent() => {}
                 Err(error) => return Err(error),
@@ -60,9 +60,9 @@ impl Context {
     }
 
     /// The node and network values for a pod's environment and downward API files.
-    pub(crate) fn surroundings(&self, observed: &Observed, host_network: bool) -> Surroundings {
+    pub(crate) fn surroundings(&self, observed: &Observed, host_network: bool) -> PodEnvironment {
         let own = observed.ready_sandbox().map(|sandbox| sandbox.addresses.clone()).unwrap_or_default();
-        Surroundings {
+        PodEnvironment {
             pod_addresses: if host_network { vec![self.host_address.clone()] } else { own },
             host_address: self.host_address.clone(),
             api_service: self.api_service.clone(),

@@ -20,7 +20,7 @@ pub(crate) struct Sources {
 
 /// Values that come from the node or the runtime, not from the pod.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Surroundings {
+pub(crate) struct PodEnvironment {
     pub(crate) pod_addresses: Vec<String>,
     pub(crate) host_address: String,
     /// The address of the `kubernetes` Service, if this node routes Services.
@@ -64,7 +64,7 @@ pub(crate) fn environment(
     pod: &Pod,
     container: &Container,
     sources: &Sources,
-    around: &Surroundings,
+    around: &PodEnvironment,
 ) -> Result<Vec<(String, String)>, ConfigError> {
     let mut variables: Vec<(String, String)> = Vec::new();
     if let Some(address) = &around.api_service {
@@ -124,7 +124,7 @@ fn lookup(
     container: &Container,
     source: &EnvVarSource,
     sources: &Sources,
-    around: &Surroundings,
+    around: &PodEnvironment,
 ) -> Result<Option<String>, ConfigError> {
     if let Some(reference) = &source.field_ref {
         return field(pod, reference, around).map(Some);
@@ -175,7 +175,11 @@ fn missing(pod: &Pod, kind: &'static str, name: &str) -> ConfigError {
 }
 
 /// A field of the pod, for environment variables and downward files.
-pub(crate) fn field(pod: &Pod, reference: &ObjectFieldSelector, around: &Surroundings) -> Result<String, ConfigError> {
+pub(crate) fn field(
+    pod: &Pod,
+    reference: &ObjectFieldSelector,
+    around: &PodEnvironment,
+) -> Result<String, ConfigError> {
     let meta = &pod.metadata;
     let pod_spec = pod.spec.as_ref();
     let text = |value: Option<&String>| Ok(value.cloned().unwrap_or_default());
@@ -217,7 +221,7 @@ pub(crate) fn resource(
     pod: &Pod,
     container: &Container,
     reference: &ResourceFieldSelector,
-    around: &Surroundings,
+    around: &PodEnvironment,
 ) -> Result<String, ConfigError> {
     let named = reference.container_name.as_deref().and_then(|name| {
         let pod_spec = pod.spec.as_ref()?;
@@ -272,7 +276,7 @@ pub(crate) fn expand(text: &str, variables: &[(String, String)]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{ConfigError, Sources, Surroundings, environment, expand};
+    use super::{ConfigError, PodEnvironment, Sources, environment, expand};
     use k8s_openapi::api::core::v1::Pod;
     use serde_json::json;
 
@@ -291,7 +295,7 @@ mod tests {
         sources.config_maps.insert("cm".into(), serde_json::from_value(map).expect("a config map"));
         let secret = json!({"data": {"token": "aHVudGVyMg=="}});
         sources.secrets.insert("s".into(), serde_json::from_value(secret).expect("a secret"));
-        let around = Surroundings {
+        let around = PodEnvironment {
             api_service: None,
             pod_addresses: vec!["10.88.0.9".into()],
             host_address: "192.0.2.1".into(),

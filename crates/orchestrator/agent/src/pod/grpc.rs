@@ -7,13 +7,13 @@ const CHECK: &str = "/grpc.health.v1.Health/Check";
 const SERVING: i32 = 1;
 
 #[derive(prost::Message)]
-struct Question {
+struct CheckRequest {
     #[prost(string, tag = "1")]
     service: String,
 }
 
 #[derive(prost::Message)]
-struct Answer {
+struct CheckResponse {
     #[prost(int32, tag = "1")]
     status: i32,
 }
@@ -24,11 +24,11 @@ pub(super) async fn check(address: &str, service: &str) -> Result<(), String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(unreachable)?;
     let mut client = tonic::client::Grpc::new(endpoint.connect().await.map_err(unreachable)?);
     client.ready().await.map_err(unreachable)?;
-    let question = tonic::Request::new(Question { service: service.to_owned() });
+    let question = tonic::Request::new(CheckRequest { service: service.to_owned() });
     let answer = client.unary(question, PathAndQuery::from_static(CHECK), tonic_prost::ProstCodec::default()).await;
     match answer.map(tonic::Response::into_inner) {
-        Ok(Answer { status: SERVING }) => Ok(()),
-        Ok(Answer { status }) => Err(format!("service {service:?} is not serving: its status is {status}")),
+        Ok(CheckResponse { status: SERVING }) => Ok(()),
+        Ok(CheckResponse { status }) => Err(format!("service {service:?} is not serving: its status is {status}")),
         Err(status) => Err(format!("{CHECK}: {:?}: {}", status.code(), status.message())),
     }
 }

@@ -26,9 +26,9 @@ mod worker;
 
 pub(crate) use context::{Context, Shared};
 pub(crate) use dns::ClusterDns;
-pub(crate) use env::{ConfigError, Surroundings, field, resource};
+pub(crate) use env::{ConfigError, PodEnvironment, field, resource};
 pub(crate) use image::Images;
 pub(crate) use patch::merge_patch;
-pub(crate) use sandbox::{NodeFacts, log_owner};
+pub(crate) use sandbox::{NodeInfo, log_owner};
 pub(crate) use spec::{EVICTED, PodKey, container, is_evicted};
 pub(crate) use worker::{Desired, Worker};

@@ -9,7 +9,7 @@ use crate::names::annotation;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Observed {
     pub(crate) sandboxes: Vec<Sandbox>,
-    pub(crate) containers: Vec<Contained>,
+    pub(crate) containers: Vec<ObservedContainer>,
 }
 
 /// One sandbox.
@@ -24,7 +24,7 @@ pub(crate) struct Sandbox {
 
 /// One container, running or not.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Contained {
+pub(crate) struct ObservedContainer {
     pub(crate) id: String,
     pub(crate) name: String,
     pub(crate) sandbox: String,
@@ -67,17 +67,17 @@ impl Observed {
     }
 
     /// The newest container of this name, in any sandbox.
-    pub(crate) fn newest(&self, name: &str) -> Option<&Contained> {
+    pub(crate) fn newest(&self, name: &str) -> Option<&ObservedContainer> {
         self.containers.iter().find(|container| container.name == name)
     }
 
     /// The newest container of this name in this sandbox.
-    pub(crate) fn newest_in(&self, sandbox: &str, name: &str) -> Option<&Contained> {
+    pub(crate) fn newest_in(&self, sandbox: &str, name: &str) -> Option<&ObservedContainer> {
         self.containers.iter().find(|container| container.name == name && container.sandbox == sandbox)
     }
 
     /// The container of this name before the newest.
-    pub(crate) fn previous(&self, name: &str) -> Option<&Contained> {
+    pub(crate) fn previous(&self, name: &str) -> Option<&ObservedContainer> {
         self.containers.iter().filter(|container| container.name == name).nth(1)
     }
 
@@ -88,7 +88,7 @@ impl Observed {
     }
 }
 
-impl Contained {
+impl ObservedContainer {
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.state, State::Running { .. })
     }
@@ -116,8 +116,8 @@ impl From<cri::PodSandboxStatus> for Sandbox {
     }
 }
 
-impl From<cri::ContainerStatus> for Contained {
-    fn from(status: cri::ContainerStatus) -> Contained {
+impl From<cri::ContainerStatus> for ObservedContainer {
+    fn from(status: cri::ContainerStatus) -> ObservedContainer {
         let state = match status.state() {
             cri::ContainerState::ContainerCreated => State::Created,
             cri::ContainerState::ContainerRunning => State::Running { started: timestamp(status.started_at) },
@@ -132,7 +132,7 @@ impl From<cri::ContainerStatus> for Contained {
         };
         let metadata = status.metadata.unwrap_or_default();
         let restarts = status.annotations.get(annotation::RESTART_COUNT).and_then(|count| count.parse().ok());
-        Contained {
+        ObservedContainer {
             id: status.id,
             name: metadata.name,
             sandbox: String::new(),

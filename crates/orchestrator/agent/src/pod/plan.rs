@@ -9,11 +9,11 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
 use super::backoff::{Hold, RECOVERED, crash_delay};
-use super::observe::{Contained, Observed, Sandbox, State};
+use super::observe::{Observed, ObservedContainer, Sandbox, State};
 use super::spec::{self, Restart, Role};
 
 /// The input state for the plan.
-pub(crate) struct Facts<'a> {
+pub(crate) struct Inputs<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) now: Timestamp,
     pub(crate) observed: &'a Observed,
@@ -116,33 +116,33 @@ impl Plan {
 }
 
 /// Decides the next steps.
-pub(crate) fn plan(facts: &Facts<'_>) -> Plan {
+pub(crate) fn plan(inputs: &Inputs<'_>) -> Plan {
     let mut plan = Plan::default();
-    let Some(pod_spec) = facts.pod.spec.as_ref() else { return plan };
-    if let Some(hold) = facts.held(&Gate::Teardown) {
+    let Some(pod_spec) = inputs.pod.spec.as_ref() else { return plan };
+    if let Some(hold) = inputs.held(&Gate::Teardown) {
         plan.wake(hold.until);
         return plan;
     }
-    match facts.stop {
-        Some(grace_s) => wind_down(facts, pod_spec, grace_s, &mut plan),
-        None if is_over(facts.pod, pod_spec, facts.observed) || spec::is_overdue(facts.pod, facts.now) => {
-            rest(facts, &mut plan)
+    match inputs.stop {
+        Some(grace_s) => terminate(inputs, pod_spec, grace_s, &mut plan),
+        None if is_over(inputs.pod, pod_spec, inputs.observed) || spec::is_overdue(inputs.pod, inputs.now) => {
+            rest(inputs, &mut plan)
         }
         None => {
-            plan.wake_at = spec::deadline(facts.pod).filter(|deadline| *deadline > facts.now);
-            keep_running(facts, pod_spec, &mut plan);
+            plan.wake_at = spec::deadline(inputs.pod).filter(|deadline| *deadline > inputs.now);
+            keep_running(inputs, pod_spec, &mut plan);
         }
     }
     plan
 }
 
-impl Facts<'_> {
+impl Inputs<'_> {
     /// The hold on a gate, while it lasts.
     fn held(&self, gate: &Gate) -> Option<&Hold> {
         self.holds.get(gate).filter(|hold| hold.until > self.now)
     }
 
-    fn streak(&self, container: &Contained) -> u32 {
+    fn streak(&self, container: &ObservedContainer) -> u32 {
         let ran = container.exit().and_then(|exit| Some(exit.finished?.duration_since(exit.started?)));
         if ran.is_some_and(|ran| ran >= RECOVERED) {
             return 0;
@@ -178,35 +178,37 @@ pub(crate) fn is_over(pod: &Pod, pod_spec: &PodSpec, observed: &Observed) -> boo
 }
 
 /// A finished pod keeps its containers for their logs, but no process, no network and no volume.
-fn rest(facts: &Facts<'_>, plan: &mut Plan) {
-    let running = running_ids(facts, |_| true);
+fn rest(inputs: &Inputs<'_>, plan: &mut Plan) {
+    let running = running_ids(inputs, |_| true);
     if !running.is_empty() {
-        plan.steps.push(Step::StopContainers { ids: running, grace_s: spec::grace_s(facts.pod) });
+        plan.steps.push(Step::StopContainers { ids: running, grace_s: spec::grace_s(inputs.pod) });
         return;
     }
-    stop_sandboxes(facts, None, plan);
-    if facts.volumes != Volumes::Gone {
+    stop_sandboxes(inputs, None, plan);
+    if inputs.volumes != Volumes::Gone {
         plan.steps.push(Step::UnmountVolumes);
     }
     // Removing an evicted pod's containers frees the disk space that the node needs.
-    if plan.steps.is_empty() && spec::is_evicted(facts.pod) {
-        plan.steps.extend(facts.observed.containers.iter().map(|life| Step::RemoveContainer { id: life.id.clone() }));
+    if plan.steps.is_empty() && spec::is_evicted(inputs.pod) {
+        plan.steps.extend(
+            inputs.observed.containers.iter().map(|instance| Step::RemoveContainer { id: instance.id.clone() }),
+        );
     }
 }
 
 /// Terminates a pod: main containers, sidecars, network, volumes, leftovers, and last the API object.
-fn wind_down(facts: &Facts<'_>, pod_spec: &PodSpec, grace_s: i64, plan: &mut Plan) {
+fn terminate(inputs: &Inputs<'_>, pod_spec: &PodSpec, grace_s: i64, plan: &mut Plan) {
     let is_sidecar = |name: &str| matches!(spec::container(pod_spec, name), Some((Role::Sidecar, _)));
-    let mut running = running_ids(facts, |container| !is_sidecar(&container.name));
+    let mut running = running_ids(inputs, |container| !is_sidecar(&container.name));
     if running.is_empty() {
-        running = running_ids(facts, |_| true);
+        running = running_ids(inputs, |_| true);
     }
     if !running.is_empty() {
         plan.steps.push(Step::StopContainers { ids: running, grace_s });
         return;
     }
-    stop_sandboxes(facts, None, plan);
-    if facts.volumes != Volumes::Gone {
+    stop_sandboxes(inputs, None, plan);
+    if inputs.volumes != Volumes::Gone {
         plan.steps.push(Step::UnmountVolumes);
     }
     // Final states are reported between two plans, so leftovers are removed only when nothing else remains to do.
@@ -214,42 +216,42 @@ fn wind_down(facts: &Facts<'_>, pod_spec: &PodSpec, grace_s: i64, plan: &mut Pla
         return;
     }
     plan.steps
-        .extend(facts.observed.containers.iter().map(|container| Step::RemoveContainer { id: container.id.clone() }));
-    plan.steps.extend(facts.observed.sandboxes.iter().map(|sandbox| Step::RemoveSandbox { id: sandbox.id.clone() }));
+        .extend(inputs.observed.containers.iter().map(|container| Step::RemoveContainer { id: container.id.clone() }));
+    plan.steps.extend(inputs.observed.sandboxes.iter().map(|sandbox| Step::RemoveSandbox { id: sandbox.id.clone() }));
     if plan.steps.is_empty() {
         plan.steps.push(Step::Forget);
     }
 }
 
-fn keep_running(facts: &Facts<'_>, pod_spec: &PodSpec, plan: &mut Plan) {
-    collect_garbage(facts, plan);
-    if facts.volumes != Volumes::Mounted {
-        match facts.held(&Gate::Volumes) {
+fn keep_running(inputs: &Inputs<'_>, pod_spec: &PodSpec, plan: &mut Plan) {
+    collect_garbage(inputs, plan);
+    if inputs.volumes != Volumes::Mounted {
+        match inputs.held(&Gate::Volumes) {
             Some(hold) => plan.wake(hold.until),
             None => plan.steps.push(Step::MountVolumes),
         }
         return;
     }
-    let Some(sandbox) = facts.observed.ready_sandbox() else {
-        if let Some(hold) = facts.held(&Gate::Sandbox) {
+    let Some(sandbox) = inputs.observed.ready_sandbox() else {
+        if let Some(hold) = inputs.held(&Gate::Sandbox) {
             plan.wake(hold.until);
             return;
         }
         // The network of a dead sandbox is given back before a new one asks for it.
-        plan.steps.extend(facts.observed.sandboxes.iter().map(|sandbox| Step::StopSandbox { id: sandbox.id.clone() }));
-        let attempt = facts.observed.sandboxes.first().map_or(0, |sandbox| sandbox.attempt + 1);
+        plan.steps.extend(inputs.observed.sandboxes.iter().map(|sandbox| Step::StopSandbox { id: sandbox.id.clone() }));
+        let attempt = inputs.observed.sandboxes.first().map_or(0, |sandbox| sandbox.attempt + 1);
         plan.steps.push(Step::RunSandbox { attempt });
         return;
     };
-    stop_sandboxes(facts, Some(sandbox), plan);
+    stop_sandboxes(inputs, Some(sandbox), plan);
     let main_started = spec::containers(pod_spec).any(|(role, container)| {
-        role == Role::Main && facts.observed.newest_in(&sandbox.id, &container.name).is_some()
+        role == Role::Main && inputs.observed.newest_in(&sandbox.id, &container.name).is_some()
     });
     for (role, container) in spec::containers(pod_spec) {
         if role == Role::Init && main_started {
             continue;
         }
-        let settled = tend(facts, pod_spec, sandbox, (role, &container.name), plan);
+        let settled = advance(inputs, pod_spec, sandbox, (role, &container.name), plan);
         if !settled && role != Role::Main && !main_started {
             return;
         }
@@ -257,20 +259,20 @@ fn keep_running(facts: &Facts<'_>, pod_spec: &PodSpec, plan: &mut Plan) {
 }
 
 /// Brings one container closer to running (or, for an init container, to its end). True when the next may start.
-fn tend(facts: &Facts<'_>, pod_spec: &PodSpec, sandbox: &Sandbox, who: (Role, &str), plan: &mut Plan) -> bool {
+fn advance(inputs: &Inputs<'_>, pod_spec: &PodSpec, sandbox: &Sandbox, who: (Role, &str), plan: &mut Plan) -> bool {
     let (role, name) = who;
-    let Some(container) = facts.observed.newest_in(&sandbox.id, name) else {
+    let Some(container) = inputs.observed.newest_in(&sandbox.id, name) else {
         // A container that ended in an earlier sandbox counts: its policy says whether there is another.
-        let before = facts.observed.newest(name);
+        let before = inputs.observed.newest(name);
         let finished = match before {
             Some(container) => container.exit().map(|exit| exit.code),
-            None => spec::recorded_exit(facts.pod, name),
+            None => spec::recorded_exit(inputs.pod, name),
         };
         if role == Role::Main && finished.is_some_and(|code| !spec::restart_of(pod_spec, role).wants(code)) {
             return true;
         }
-        let attempt = before.map_or_else(|| spec::next_attempt(facts.pod, name), |container| container.attempt + 1);
-        start(facts, sandbox, name, attempt, plan);
+        let attempt = before.map_or_else(|| spec::next_attempt(inputs.pod, name), |container| container.attempt + 1);
+        start(inputs, sandbox, name, attempt, plan);
         return false;
     };
     let wanted = spec::container(pod_spec, name).map(|(_, wanted)| wanted);
@@ -279,23 +281,23 @@ fn tend(facts: &Facts<'_>, pod_spec: &PodSpec, sandbox: &Sandbox, who: (Role, &s
         && container.made_of.is_some()
         && wanted.is_some_and(|wanted| wanted.image != container.made_of);
     match &container.state {
-        State::Running { .. } if outdated || facts.unhealthy.contains(&container.id) => {
-            let starting = facts.starting.contains(&container.id);
+        State::Running { .. } if outdated || inputs.unhealthy.contains(&container.id) => {
+            let starting = inputs.starting.contains(&container.id);
             let probe = wanted
                 .and_then(|wanted| if starting { &wanted.startup_probe } else { &wanted.liveness_probe }.as_ref());
             let own = probe.filter(|_| !outdated).and_then(|probe| probe.termination_grace_period_seconds);
-            let grace_s = own.unwrap_or_else(|| spec::grace_s(facts.pod));
+            let grace_s = own.unwrap_or_else(|| spec::grace_s(inputs.pod));
             plan.steps.push(Step::StopContainers { ids: vec![container.id.clone()], grace_s });
             false
         }
-        State::Running { .. } => role == Role::Sidecar && !facts.starting.contains(&container.id),
+        State::Running { .. } => role == Role::Sidecar && !inputs.starting.contains(&container.id),
         // The agent died between making and starting it.
         State::Created => {
             plan.steps.push(Step::RemoveContainer { id: container.id.clone() });
             false
         }
         State::Unknown => {
-            let grace_s = spec::grace_s(facts.pod);
+            let grace_s = spec::grace_s(inputs.pod);
             plan.steps.push(Step::StopContainers { ids: vec![container.id.clone()], grace_s });
             false
         }
@@ -303,21 +305,21 @@ fn tend(facts: &Facts<'_>, pod_spec: &PodSpec, sandbox: &Sandbox, who: (Role, &s
             if !spec::restart_of(pod_spec, role).wants(exit.code) {
                 return true;
             }
-            let delay = crash_delay(facts.streak(container));
-            let ready = exit.finished.and_then(|at| at.saturating_add(delay).ok()).unwrap_or(facts.now);
-            if ready <= facts.now || outdated {
-                start(facts, sandbox, name, container.attempt + 1, plan);
+            let delay = crash_delay(inputs.streak(container));
+            let ready = exit.finished.and_then(|at| at.saturating_add(delay).ok()).unwrap_or(inputs.now);
+            if ready <= inputs.now || outdated {
+                start(inputs, sandbox, name, container.attempt + 1, plan);
             } else {
                 plan.wake(ready);
-                plan.waiting.insert(name.to_owned(), crash_loop(facts.pod, name, delay));
+                plan.waiting.insert(name.to_owned(), crash_loop(inputs.pod, name, delay));
             }
             false
         }
     }
 }
 
-fn start(facts: &Facts<'_>, sandbox: &Sandbox, name: &str, attempt: u32, plan: &mut Plan) {
-    match facts.held(&Gate::Container(name.to_owned())) {
+fn start(inputs: &Inputs<'_>, sandbox: &Sandbox, name: &str, attempt: u32, plan: &mut Plan) {
+    match inputs.held(&Gate::Container(name.to_owned())) {
         Some(hold) => {
             plan.wake(hold.until);
             let waiting = Waiting { reason: hold.reason.to_owned(), message: Some(hold.message.clone()) };
@@ -335,28 +337,28 @@ fn crash_loop(pod: &Pod, name: &str, delay: SignedDuration) -> Waiting {
     Waiting { reason: "CrashLoopBackOff".into(), message: Some(message) }
 }
 
-fn running_ids(facts: &Facts<'_>, mut wanted: impl FnMut(&Contained) -> bool) -> Vec<String> {
-    let running = facts.observed.containers.iter().filter(|container| container.may_run() && wanted(container));
+fn running_ids(inputs: &Inputs<'_>, mut wanted: impl FnMut(&ObservedContainer) -> bool) -> Vec<String> {
+    let running = inputs.observed.containers.iter().filter(|container| container.may_run() && wanted(container));
     running.map(|container| container.id.clone()).collect()
 }
 
-fn stop_sandboxes(facts: &Facts<'_>, but: Option<&Sandbox>, plan: &mut Plan) {
-    let ready = facts.observed.sandboxes.iter().filter(|sandbox| sandbox.ready);
+fn stop_sandboxes(inputs: &Inputs<'_>, but: Option<&Sandbox>, plan: &mut Plan) {
+    let ready = inputs.observed.sandboxes.iter().filter(|sandbox| sandbox.ready);
     let others = ready.filter(|sandbox| but.is_none_or(|keep| keep.id != sandbox.id));
     plan.steps.extend(others.map(|sandbox| Step::StopSandbox { id: sandbox.id.clone() }));
 }
 
 /// Keeps the newest two of each container (for `logs --previous`) and the newest two sandboxes.
-fn collect_garbage(facts: &Facts<'_>, plan: &mut Plan) {
+fn collect_garbage(inputs: &Inputs<'_>, plan: &mut Plan) {
     let mut seen: BTreeMap<&str, u32> = BTreeMap::new();
-    for container in &facts.observed.containers {
+    for container in &inputs.observed.containers {
         let count = seen.entry(&container.name).or_default();
         *count += 1;
         if *count > 2 && !container.may_run() {
             plan.steps.push(Step::RemoveContainer { id: container.id.clone() });
         }
     }
-    for sandbox in facts.observed.sandboxes.iter().skip(2).filter(|sandbox| !sandbox.ready) {
+    for sandbox in inputs.observed.sandboxes.iter().skip(2).filter(|sandbox| !sandbox.ready) {
         plan.steps.push(Step::RemoveSandbox { id: sandbox.id.clone() });
     }
 }

@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
 use super::backoff::Hold;
-use super::observe::{Contained, Exit, Observed, Sandbox, State};
-use super::plan::{Facts, Gate, Plan, Step, Volumes, plan};
+use super::observe::{Exit, Observed, ObservedContainer, Sandbox, State};
+use super::plan::{Gate, Inputs, Plan, Step, Volumes, plan};
 
 /// A test fixture. Each test changes the part that it is about.
 struct Stage {
@@ -55,7 +55,7 @@ impl Stage {
     /// A container in the newest sandbox.
     fn container(mut self, name: &str, attempt: u32, state: State) -> Stage {
         let sandbox = self.observed.sandboxes.first().map(|sandbox| sandbox.id.clone()).unwrap_or_default();
-        self.observed.containers.push(Contained {
+        self.observed.containers.push(ObservedContainer {
             id: format!("{name}{attempt}"),
             name: name.into(),
             sandbox,
@@ -71,7 +71,7 @@ impl Stage {
     }
 
     fn at(&self, now: Timestamp) -> Plan {
-        plan(&Facts {
+        plan(&Inputs {
             pod: &self.pod,
             now,
             observed: &self.observed,

@@ -20,7 +20,7 @@ use crate::cri::Runtime;
 use crate::report::{Events, about};
 
 /// Minimum interval between events for a probe that keeps failing in the same way.
-const SAY_AGAIN: Duration = Duration::from_secs(10);
+const EVENT_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the probes of one container say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,18 +57,22 @@ impl Probes {
 
     /// Starts probing what runs, stops probing what does not.
     pub(crate) fn follow(&mut self, pod: &Arc<Pod>, observed: &Observed, address: &str) {
-        let running: BTreeSet<&str> =
-            observed.containers.iter().filter(|life| life.is_running()).map(|life| life.id.as_str()).collect();
+        let running: BTreeSet<&str> = observed
+            .containers
+            .iter()
+            .filter(|instance| instance.is_running())
+            .map(|instance| instance.id.as_str())
+            .collect();
         self.watched.retain(|id, _| running.contains(id.as_str()));
         let Some(pod_spec) = pod.spec.as_ref() else { return };
-        for life in observed.containers.iter().filter(|life| life.is_running()) {
-            let Some((_, container)) = spec::container(pod_spec, &life.name) else { continue };
+        for instance in observed.containers.iter().filter(|instance| instance.is_running()) {
+            let Some((_, container)) = spec::container(pod_spec, &instance.name) else { continue };
             let any = [&container.liveness_probe, &container.readiness_probe, &container.startup_probe];
-            if any.iter().all(|probe| probe.is_none()) || self.watched.contains_key(&life.id) {
+            if any.iter().all(|probe| probe.is_none()) || self.watched.contains_key(&instance.id) {
                 continue;
             }
             // Start from the results that a previous agent recorded, so that an agent restart does not take a pod out of service.
-            let (was_started, was_ready) = recorded(pod, &life.id);
+            let (was_started, was_ready) = recorded(pod, &instance.id);
             let started = container.startup_probe.is_none() || was_started;
             let ready = container.readiness_probe.is_none() || was_ready;
             let health = Arc::new(Mutex::new(Health { started, ready, dead: false }));
@@ -78,12 +82,12 @@ impl Probes {
                 nudge: Arc::clone(&self.nudge),
                 pod: Arc::clone(pod),
                 container: container.clone(),
-                id: life.id.clone(),
+                id: instance.id.clone(),
                 address: address.to_owned(),
                 health: Arc::clone(&health),
             };
             let task = tokio::spawn(prober.run()).abort_handle();
-            self.watched.insert(life.id.clone(), Watched { health, task });
+            self.watched.insert(instance.id.clone(), Watched { health, task });
         }
     }
 
@@ -210,7 +214,7 @@ impl Prober {
             let answer = action.run(&self.runtime, &self.id, limit).await;
             if let Err(message) = answer.as_ref().map_err(String::clone) {
                 // Rate limit identical events.
-                if said.as_ref().is_none_or(|(words, at)| *words != message || at.elapsed() >= SAY_AGAIN) {
+                if said.as_ref().is_none_or(|(words, at)| *words != message || at.elapsed() >= EVENT_REPEAT_INTERVAL) {
                     let event = format!("{name} probe failed: {message}");
                     self.events.warning(about(&self.pod, Some(&self.container.name)), "Unhealthy", event);
                     said = Some((message, Instant::now()));

@@ -11,7 +11,7 @@ use crate::names::label;
 
 /// What the node adds to a pod.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeFacts {
+pub(crate) struct NodeInfo {
     pub(crate) name: String,
     pub(crate) hostname: String,
     pub(crate) cgroup_parent: String,
@@ -24,7 +24,7 @@ pub(crate) struct NodeFacts {
 const HOSTNAME_MAX: usize = 63;
 
 /// The sandbox of this pod.
-pub(crate) fn sandbox_config(pod: &Pod, key: &PodKey, attempt: u32, node: &NodeFacts) -> cri::PodSandboxConfig {
+pub(crate) fn sandbox_config(pod: &Pod, key: &PodKey, attempt: u32, node: &NodeInfo) -> cri::PodSandboxConfig {
     let empty = PodSpec::default();
     let pod_spec = pod.spec.as_ref().unwrap_or(&empty);
     let mut labels: std::collections::HashMap<String, String> =
@@ -49,7 +49,7 @@ pub(crate) fn sandbox_config(pod: &Pod, key: &PodKey, attempt: u32, node: &NodeF
 }
 
 /// The labels by which everything of this pod is found again.
-pub(crate) fn identity(key: &PodKey, node: &NodeFacts) -> [(String, String); 4] {
+pub(crate) fn identity(key: &PodKey, node: &NodeInfo) -> [(String, String); 4] {
     [
         (label::POD_NAME.into(), key.name.clone()),
         (label::POD_NAMESPACE.into(), key.namespace.clone()),
@@ -75,7 +75,7 @@ pub(crate) fn log_owner(path: &Path) -> Option<&str> {
 }
 
 /// The pod's host name.
-pub(crate) fn hostname(pod: &Pod, node: &NodeFacts) -> String {
+pub(crate) fn hostname(pod: &Pod, node: &NodeInfo) -> String {
     if spec::host_network(pod) {
         return node.hostname.clone();
     }
@@ -104,7 +104,7 @@ fn port_mappings(pod_spec: &PodSpec) -> Vec<cri::PortMapping> {
     mapped.collect()
 }
 
-fn linux(pod_spec: &PodSpec, key: &PodKey, node: &NodeFacts) -> cri::LinuxPodSandboxConfig {
+fn linux(pod_spec: &PodSpec, key: &PodKey, node: &NodeInfo) -> cri::LinuxPodSandboxConfig {
     let context = pod_spec.security_context.as_ref();
     let privileged = spec::containers(pod_spec).any(|(_, container)| {
         container.security_context.as_ref().and_then(|context| context.privileged).unwrap_or(false)

@@ -8,7 +8,7 @@ use cairn_proto::cri;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret, VolumeDevice, VolumeMount};
 use kube::Api;
 
-use super::container::{self, Ingredients};
+use super::container::{self, ContainerInputs};
 use super::context::Context;
 use super::env::{self, Sources};
 use super::handler::Action;
@@ -59,7 +59,7 @@ impl Context {
     /// Creates and starts the container.
     pub(crate) async fn start(&self, start: &Start<'_>, image_user: String) -> Result<(), StartProblem> {
         let Start { pod, key, container, attempt, .. } = *start;
-        let with = Ingredients {
+        let with = ContainerInputs {
             image: container.image.clone().unwrap_or_default(),
             image_user,
             environment: self.environment(start).await?,

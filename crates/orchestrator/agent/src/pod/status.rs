@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-use super::observe::{Contained, Exit, Observed, State};
+use super::observe::{Exit, Observed, ObservedContainer, State};
 use super::plan::Waiting;
 use super::spec::{self, Restart, Role};
 
@@ -82,7 +82,7 @@ fn container_status(report: &Report<'_>, role: Role, container: &Container) -> C
     };
     // A waiting container shows how its last attempt ended; any other shows the attempt before.
     let last = if waiting.is_some() { Some(newest) } else { report.observed.previous(name) };
-    let last = last.filter(|life| life.exit().is_some()).map(|life| ended_or_running(report, life));
+    let last = last.filter(|instance| instance.exit().is_some()).map(|instance| ended_or_running(report, instance));
     let started = newest.is_running() && waiting.is_none() && !report.starting.contains(&newest.id);
     let ready = match role {
         Role::Init => newest.exit().is_some_and(|exit| exit.code == 0),
@@ -154,32 +154,32 @@ fn waiting_state(waiting: Waiting) -> ContainerState {
     ContainerState { waiting: Some(waiting), ..Default::default() }
 }
 
-fn ended_or_running(report: &Report<'_>, life: &Contained) -> ContainerState {
-    match &life.state {
+fn ended_or_running(report: &Report<'_>, instance: &ObservedContainer) -> ContainerState {
+    match &instance.state {
         State::Exited(exit) => {
-            ContainerState { terminated: Some(terminated(report, life, exit)), ..Default::default() }
+            ContainerState { terminated: Some(terminated(report, instance, exit)), ..Default::default() }
         }
         State::Running { started } => {
-            let running = ContainerStateRunning { started_at: started.or(life.created).map(Time) };
+            let running = ContainerStateRunning { started_at: started.or(instance.created).map(Time) };
             ContainerState { running: Some(running), ..Default::default() }
         }
         State::Created | State::Unknown => waiting_state(creating(report)),
     }
 }
 
-fn terminated(report: &Report<'_>, life: &Contained, exit: &Exit) -> ContainerStateTerminated {
+fn terminated(report: &Report<'_>, instance: &ObservedContainer, exit: &Exit) -> ContainerStateTerminated {
     let reason = match (exit.reason.as_str(), exit.code) {
         ("", 0) => "Completed",
         ("", _) => "Error",
         (reason, _) => reason,
     };
-    let id = format!("{}://{}", report.runtime, life.id);
-    let said = report.messages.get(&life.id).cloned().or_else(|| said_before(report.pod, &life.name, &id));
+    let id = format!("{}://{}", report.runtime, instance.id);
+    let said = report.messages.get(&instance.id).cloned().or_else(|| recorded_message(report.pod, &instance.name, &id));
     ContainerStateTerminated {
         exit_code: exit.code,
         reason: Some(reason.to_owned()),
         message: said.or_else(|| (!exit.message.is_empty()).then(|| exit.message.clone())),
-        started_at: exit.started.or(life.created).map(Time),
+        started_at: exit.started.or(instance.created).map(Time),
         finished_at: exit.finished.map(Time),
         container_id: Some(id),
         ..Default::default()
@@ -187,7 +187,7 @@ fn terminated(report: &Report<'_>, life: &Contained, exit: &Exit) -> ContainerSt
 }
 
 /// The termination message already recorded for this container. Its file may have been removed with the pod's volumes.
-fn said_before(pod: &Pod, name: &str, id: &str) -> Option<String> {
+fn recorded_message(pod: &Pod, name: &str, id: &str) -> Option<String> {
     let old = old_status(pod, name)?;
     let states = [&old.state, &old.last_state].into_iter().flatten();
     let ended = states.filter_map(|state| state.terminated.as_ref());
@@ -218,7 +218,7 @@ fn phase(report: &Report<'_>, pod_spec: &PodSpec, init: &[ContainerStatus], main
     let codes: Vec<i32> = main.iter().filter_map(exit_code).collect();
     let stopped = codes.len() + main.iter().filter(crashed).count();
     let all_well = codes.len() == main.len() && codes.iter().all(|&code| code == 0);
-    if report.stopping && !report.observed.containers.iter().any(Contained::may_run) {
+    if report.stopping && !report.observed.containers.iter().any(ObservedContainer::may_run) {
         return if all_well { "Succeeded" } else { "Failed" };
     }
     if running + stopped < main.len() {
@@ -327,14 +327,14 @@ fn upsert(list: &mut Vec<PodCondition>, kind: &str, verdict: Verdict, now: Times
 #[cfg(test)]
 mod tests {
     use super::{Report, status};
-    use crate::pod::observe::{Contained, Exit, Observed, Sandbox, State};
+    use crate::pod::observe::{Exit, Observed, ObservedContainer, Sandbox, State};
     use crate::pod::plan::Waiting;
     use jiff::Timestamp;
     use k8s_openapi::api::core::v1::{Pod, PodStatus};
     use serde_json::json;
     use std::collections::{BTreeMap, BTreeSet};
 
-    struct Scene {
+    struct Fixture {
         pod: Pod,
         observed: Observed,
         waiting: BTreeMap<String, Waiting>,
@@ -342,12 +342,12 @@ mod tests {
         stopping: bool,
     }
 
-    fn scene(spec: serde_json::Value) -> Scene {
+    fn fixture(spec: serde_json::Value) -> Fixture {
         let pod =
             serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "spec": spec}));
         let sandbox = Sandbox { id: "s".into(), attempt: 0, ready: true, addresses: vec!["10.88.0.7".into()] };
         let observed = Observed { sandboxes: vec![sandbox], containers: vec![] };
-        Scene {
+        Fixture {
             pod: pod.expect("a pod"),
             observed,
             waiting: BTreeMap::new(),
@@ -356,9 +356,9 @@ mod tests {
         }
     }
 
-    impl Scene {
-        fn with(mut self, name: &str, attempt: u32, state: State) -> Scene {
-            self.observed.containers.push(Contained {
+    impl Fixture {
+        fn with(mut self, name: &str, attempt: u32, state: State) -> Fixture {
+            self.observed.containers.push(ObservedContainer {
                 id: format!("{name}{attempt}"),
                 name: name.into(),
                 sandbox: "s".into(),
@@ -409,15 +409,15 @@ mod tests {
     #[test]
     fn phases() {
         let spec = |policy: &str| json!({"restartPolicy": policy, "containers": [{"name": "a"}, {"name": "b"}]});
-        let two = |policy: &str, a, b| scene(spec(policy)).with("a", 0, a).with("b", 0, b).phase();
-        assert_eq!(scene(spec("Always")).with("a", 0, running()).phase(), "Pending");
+        let two = |policy: &str, a, b| fixture(spec(policy)).with("a", 0, a).with("b", 0, b).phase();
+        assert_eq!(fixture(spec("Always")).with("a", 0, running()).phase(), "Pending");
         assert_eq!(two("Always", running(), running()), "Running");
         assert_eq!(two("Always", exited(1), exited(0)), "Running");
         assert_eq!(two("Never", exited(0), running()), "Running");
         assert_eq!(two("Never", exited(0), exited(0)), "Succeeded");
         assert_eq!(two("Never", exited(0), exited(3)), "Failed");
         assert_eq!(two("OnFailure", exited(0), exited(3)), "Running");
-        let mut stopping = scene(spec("Always")).with("a", 0, exited(0)).with("b", 0, exited(143));
+        let mut stopping = fixture(spec("Always")).with("a", 0, exited(0)).with("b", 0, exited(143));
         stopping.stopping = true;
         assert_eq!(stopping.phase(), "Failed");
     }
@@ -425,8 +425,8 @@ mod tests {
     #[test]
     fn a_ready_pod() {
         let spec = json!({"initContainers": [{"name": "i"}], "containers": [{"name": "a"}]});
-        let mut scene = scene(spec).with("i", 0, exited(0)).with("a", 2, running());
-        let status = scene.status();
+        let mut fixture = fixture(spec).with("i", 0, exited(0)).with("a", 2, running());
+        let status = fixture.status();
         assert_eq!(status.pod_ip.as_deref(), Some("10.88.0.7"));
         for kind in ["Initialized", "Ready", "ContainersReady", "PodScheduled", "PodReadyToStartContainers"] {
             assert_eq!(condition(&status, kind), "True", "{kind}");
@@ -434,16 +434,16 @@ mod tests {
         let entry = &status.container_statuses.as_ref().expect("set")[0];
         assert_eq!((entry.restart_count, entry.ready), (2, true));
         assert_eq!(entry.container_id.as_deref(), Some("containerd://a2"));
-        scene.unready.insert("a2".into());
-        let status = scene.status();
+        fixture.unready.insert("a2".into());
+        let status = fixture.status();
         assert_eq!((condition(&status, "Ready"), condition(&status, "Initialized")), ("False".into(), "True".into()));
     }
 
     #[test]
     fn a_crash_loop_shows_both_lives() {
-        let mut scene = scene(json!({"containers": [{"name": "a"}]})).with("a", 4, exited(7));
-        scene.waiting.insert("a".into(), Waiting { reason: "CrashLoopBackOff".into(), message: Some("m".into()) });
-        let status = scene.status();
+        let mut fixture = fixture(json!({"containers": [{"name": "a"}]})).with("a", 4, exited(7));
+        fixture.waiting.insert("a".into(), Waiting { reason: "CrashLoopBackOff".into(), message: Some("m".into()) });
+        let status = fixture.status();
         let entry = &status.container_statuses.as_ref().expect("set")[0];
         let state = entry.state.as_ref().and_then(|state| state.waiting.as_ref()).expect("waiting");
         assert_eq!(state.reason.as_deref(), Some("CrashLoopBackOff"));
@@ -454,12 +454,13 @@ mod tests {
 
     #[test]
     fn the_end_stays_on_record_when_the_runtime_forgot() {
-        let mut scene = scene(json!({"restartPolicy": "Never", "containers": [{"name": "a"}]})).with("a", 0, exited(0));
-        let first = scene.status();
+        let mut fixture =
+            fixture(json!({"restartPolicy": "Never", "containers": [{"name": "a"}]})).with("a", 0, exited(0));
+        let first = fixture.status();
         assert_eq!(condition(&first, "Ready"), "False");
-        scene.pod.status = Some(first.clone());
-        scene.observed = Observed::default();
-        let second = scene.status();
+        fixture.pod.status = Some(first.clone());
+        fixture.observed = Observed::default();
+        let second = fixture.status();
         assert_eq!(second, first_without_sandbox(first));
     }
 
@@ -474,13 +475,13 @@ mod tests {
 
     #[test]
     fn other_peoples_conditions_and_times_stay() {
-        let mut scene = scene(json!({"containers": [{"name": "a"}]})).with("a", 0, running());
-        scene.pod.status = serde_json::from_value(json!({"qosClass": "Burstable", "conditions": [
+        let mut fixture = fixture(json!({"containers": [{"name": "a"}]})).with("a", 0, running());
+        fixture.pod.status = serde_json::from_value(json!({"qosClass": "Burstable", "conditions": [
             {"type": "PodScheduled", "status": "True", "lastTransitionTime": "2020-01-01T00:00:00Z"},
             {"type": "example.com/gate", "status": "False"},
         ]}))
         .expect("a status");
-        let status = scene.status();
+        let status = fixture.status();
         let conditions = status.conditions.as_ref().expect("set");
         assert_eq!(conditions[1].type_, "example.com/gate");
         let scheduled = conditions[0].last_transition_time.as_ref().expect("kept");
@@ -492,6 +493,6 @@ mod tests {
     fn a_sidecar_that_crashes_fails_no_pod() {
         let sidecar = json!({"name": "s", "restartPolicy": "Always"});
         let spec = json!({"restartPolicy": "Never", "initContainers": [sidecar], "containers": [{"name": "a"}]});
-        assert_eq!(scene(spec).with("s", 0, exited(1)).with("a", 0, running()).phase(), "Running");
+        assert_eq!(fixture(spec).with("s", 0, exited(1)).with("a", 0, running()).phase(), "Running");
     }
 }

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
 use super::handler::Action;
-use super::observe::{Contained, Observed};
+use super::observe::{Observed, ObservedContainer};
 use super::plan::Step;
 use super::start::{Start, StartProblem};
 use super::worker::{Failure, Worker};
@@ -17,10 +17,10 @@ use crate::report::about;
 use crate::volumes::VolumeError;
 
 /// A container that cannot be started is tried again at least this often.
-const START_LONGEST: SignedDuration = SignedDuration::from_secs(60);
+const MAX_START_BACKOFF: SignedDuration = SignedDuration::from_secs(60);
 /// Registries are asked at least this often.
-const PULL_LONGEST: SignedDuration = SignedDuration::from_secs(300);
-const SANDBOX_LONGEST: SignedDuration = SignedDuration::from_secs(10);
+const MAX_PULL_BACKOFF: SignedDuration = SignedDuration::from_secs(300);
+const MAX_SANDBOX_BACKOFF: SignedDuration = SignedDuration::from_secs(10);
 
 impl Worker {
     pub(super) async fn perform(&mut self, step: &Step, pod: &Pod, observed: &Observed) -> Result<(), Failure> {
@@ -36,9 +36,9 @@ impl Worker {
             Step::StopContainers { ids, grace_s } => self.stop_containers(pod, observed, ids, *grace_s).await,
             Step::RemoveContainer { id } => {
                 // The runtime leaves logs behind, and a container that keeps crashing would fill the disk with them.
-                if let Some(life) = observed.containers.iter().find(|life| life.id == *id) {
+                if let Some(instance) = observed.containers.iter().find(|instance| instance.id == *id) {
                     let logs = sandbox::log_directory(&self.context.node.log_root, &self.key);
-                    crate::rotate::remove(&logs.join(super::container::log_path(&life.name, life.attempt)));
+                    crate::rotate::remove(&logs.join(super::container::log_path(&instance.name, instance.attempt)));
                 }
                 runtime.remove_container(id).await.map_err(teardown)
             }
@@ -69,14 +69,14 @@ impl Worker {
                 reason: error.reason(),
                 event: error.reason(),
                 message: error.to_string(),
-                longest: error.patience(),
+                longest: error.max_backoff(),
             }),
         }
     }
 
     async fn run_sandbox(&mut self, pod: &Pod, attempt: u32) -> Result<(), Failure> {
         let reason = "FailedCreatePodSandBox";
-        let failed = |message: String| Failure { reason, event: reason, message, longest: SANDBOX_LONGEST };
+        let failed = |message: String| Failure { reason, event: reason, message, longest: MAX_SANDBOX_BACKOFF };
         if let Some(class) = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_ref()) {
             let message = format!("runtimeClassName {class:?} is not supported by this agent; leave it out");
             return Err(failed(message));
@@ -101,14 +101,14 @@ impl Worker {
             return Ok(());
         };
         let user = tokio::select! {
-            user = self.context.image_for(pod, container) => user.map_err(|problem| failure(problem, PULL_LONGEST))?,
+            user = self.context.image_for(pod, container) => user.map_err(|problem| failure(problem, MAX_PULL_BACKOFF))?,
             () = self.stop.cancelled() => return Err(Failure::interrupted()),
         };
         let mounted = self.mounted.clone().unwrap_or_default();
         let start = Start { pod, key: &self.key, container, sandbox, attempt, observed, mounted: &mounted };
         let started = self.context.start(&start, user).await;
         self.count_crash(observed, name);
-        started.map_err(|problem| failure(problem, START_LONGEST))
+        started.map_err(|problem| failure(problem, MAX_START_BACKOFF))
     }
 
     /// Stops containers concurrently: preStop hook, stop signal, then SIGKILL after the grace period. A grace period that is
@@ -120,15 +120,16 @@ impl Worker {
         ids: &[String],
         grace_s: i64,
     ) -> Result<(), Failure> {
-        let lives: Vec<&Contained> = observed.containers.iter().filter(|life| ids.contains(&life.id)).collect();
-        for life in &lives {
-            let message = format!("Stopping container {}", life.name);
-            self.context.events.normal(about(pod, Some(&life.name)), "Killing", message);
+        let instances: Vec<&ObservedContainer> =
+            observed.containers.iter().filter(|instance| ids.contains(&instance.id)).collect();
+        for instance in &instances {
+            let message = format!("Stopping container {}", instance.name);
+            self.context.events.normal(about(pod, Some(&instance.name)), "Killing", message);
         }
         let address = self.context.surroundings(observed, spec::host_network(pod)).pod_addresses;
         let address = address.first().cloned().unwrap_or_default();
         let worker = &*self;
-        let all = join_all(lives.iter().map(|life| worker.stop_one(pod, life, &address, grace_s)));
+        let all = join_all(instances.iter().map(|instance| worker.stop_one(pod, instance, &address, grace_s)));
         let mut desired = self.desired.clone();
         let shortened = desired.wait_for(|desired| desired.must_stop() && spec::grace_s(desired.pod()) < grace_s);
         let outcomes = tokio::select! {
@@ -142,30 +143,30 @@ impl Worker {
     async fn stop_one(
         &self,
         pod: &Pod,
-        life: &Contained,
+        instance: &ObservedContainer,
         address: &str,
         grace_s: i64,
     ) -> Result<(), crate::cri::CriError> {
         let begun = Instant::now();
         let grace = Duration::from_secs(grace_s.max(0).unsigned_abs());
-        let container = pod.spec.as_ref().and_then(|pod_spec| spec::container(pod_spec, &life.name));
+        let container = pod.spec.as_ref().and_then(|pod_spec| spec::container(pod_spec, &instance.name));
         let hook =
             container.and_then(|(_, container)| Some((container.lifecycle.as_ref()?.pre_stop.as_ref()?, container)));
-        if let Some((hook, container)) = hook.filter(|_| grace_s > 0 && life.is_running()) {
+        if let Some((hook, container)) = hook.filter(|_| grace_s > 0 && instance.is_running()) {
             let action = Action::of_hook(hook, container, address);
-            let run = action.run(&self.context.runtime, &life.id, grace);
+            let run = action.run(&self.context.runtime, &instance.id, grace);
             let outcome = tokio::time::timeout(grace, run)
                 .await
                 .unwrap_or_else(|_| Err("the hook exceeded the grace period".into()));
             if let Err(message) = outcome {
                 let message = format!("PreStopHook failed: {message}");
-                self.context.events.warning(about(pod, Some(&life.name)), "FailedPreStopHook", message);
+                self.context.events.warning(about(pod, Some(&instance.name)), "FailedPreStopHook", message);
             }
         }
         // The hook's time counts against the grace period, but the process always gets two seconds to exit cleanly.
         let left = grace.saturating_sub(begun.elapsed()).as_secs();
         let left = i64::try_from(left).unwrap_or(i64::MAX).max(grace_s.min(2));
-        self.context.runtime.stop_container(&life.id, left).await
+        self.context.runtime.stop_container(&instance.id, left).await
     }
 
     async fn forget(&mut self) -> Result<(), Failure> {
@@ -185,6 +186,6 @@ impl Worker {
 }
 
 fn failure(problem: StartProblem, longest: SignedDuration) -> Failure {
-    let longest = if problem.reason == "ImagePullBackOff" { longest } else { START_LONGEST };
+    let longest = if problem.reason == "ImagePullBackOff" { longest } else { MAX_START_BACKOFF };
     Failure { reason: problem.reason, event: "Failed", message: problem.message, longest }
 }

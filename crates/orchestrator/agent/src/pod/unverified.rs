@@ -18,7 +18,7 @@ pub(crate) async fn wrap(socket: TcpStream, host: &str) -> std::io::Result<TlsSt
         .with_safe_default_protocol_versions()
         .map_err(std::io::Error::other)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Anyone(provider)))
+        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
         .with_no_client_auth();
     let name = ServerName::try_from(host.to_owned()).map_err(std::io::Error::other)?;
     TlsConnector::from(Arc::new(config)).connect(name, socket).await
@@ -26,9 +26,9 @@ pub(crate) async fn wrap(socket: TcpStream, host: &str) -> std::io::Result<TlsSt
 
 /// Accepts every certificate; signatures still have to be right.
 #[derive(Debug)]
-struct Anyone(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anyone {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

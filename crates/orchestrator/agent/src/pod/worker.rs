@@ -20,7 +20,7 @@ use super::backoff::{Hold, crash_streak};
 use super::context::Shared;
 use super::observe::Observed;
 use super::patch::merge_patch;
-use super::plan::{Facts, Gate, Plan, Step, Volumes, plan};
+use super::plan::{Gate, Inputs, Plan, Step, Volumes, plan};
 use super::probes::Probes;
 use super::spec::{self, PodKey};
 use super::status::{self, Report};
@@ -117,7 +117,7 @@ impl Worker {
             };
             self.notice(&pod, &observed);
             let plan = self.plan(&desired, &pod, &observed);
-            self.tell_waits(&pod, &observed, &plan);
+            self.report_backoffs(&pod, &observed, &plan);
             let reported = match &desired {
                 Desired::Present(_) => self.report(&pod, &observed, &plan).await,
                 Desired::Gone(_) => true,
@@ -166,19 +166,21 @@ impl Worker {
 
     /// Processes an observation: reads termination messages and starts probes.
     fn notice(&mut self, pod: &Arc<Pod>, observed: &Observed) {
-        let alive: Vec<&String> = observed.containers.iter().map(|life| &life.id).collect();
+        let alive: Vec<&String> = observed.containers.iter().map(|instance| &instance.id).collect();
         self.messages.retain(|id, _| alive.contains(&id));
         let pod_dir = self.context.volumes.pod_dir(&self.key.uid);
         let logs = super::sandbox::log_directory(&self.context.node.log_root, &self.key);
-        let ended = observed.containers.iter().filter_map(|life| Some((life, life.exit()?)));
-        for (life, exit) in ended.filter(|(life, _)| !self.messages.contains_key(&life.id)).collect::<Vec<_>>() {
-            let container = pod.spec.as_ref().and_then(|pod_spec| spec::container(pod_spec, &life.name));
+        let ended = observed.containers.iter().filter_map(|instance| Some((instance, instance.exit()?)));
+        for (instance, exit) in
+            ended.filter(|(instance, _)| !self.messages.contains_key(&instance.id)).collect::<Vec<_>>()
+        {
+            let container = pod.spec.as_ref().and_then(|pod_spec| spec::container(pod_spec, &instance.name));
             let from_log = container.is_some_and(|(_, container)| {
                 container.termination_message_policy.as_deref() == Some("FallbackToLogsOnError") && exit.code != 0
             });
-            let log = from_log.then(|| logs.join(super::container::log_path(&life.name, life.attempt)));
-            if let Some(said) = words::read(&words::file(&pod_dir, &life.name, life.attempt), log.as_deref()) {
-                self.messages.insert(life.id.clone(), said);
+            let log = from_log.then(|| logs.join(super::container::log_path(&instance.name, instance.attempt)));
+            if let Some(said) = words::read(&words::file(&pod_dir, &instance.name, instance.attempt), log.as_deref()) {
+                self.messages.insert(instance.id.clone(), said);
             }
         }
         let around = self.context.surroundings(observed, spec::host_network(pod));
@@ -191,7 +193,7 @@ impl Worker {
             None if self.context.volumes.is_present(&self.key.uid) => Volumes::Partial,
             None => Volumes::Gone,
         };
-        plan(&Facts {
+        plan(&Inputs {
             pod,
             now: Timestamp::now(),
             observed,
@@ -205,9 +207,9 @@ impl Worker {
     }
 
     /// One event for each wait after a crash.
-    fn tell_waits(&mut self, pod: &Pod, observed: &Observed, plan: &Plan) {
+    fn report_backoffs(&mut self, pod: &Pod, observed: &Observed, plan: &Plan) {
         for (name, waiting) in plan.waiting.iter().filter(|(_, waiting)| waiting.reason == "CrashLoopBackOff") {
-            let attempt = observed.newest(name).map(|life| life.attempt);
+            let attempt = observed.newest(name).map(|instance| instance.attempt);
             if self.told.get(name) != attempt.as_ref() {
                 self.told.extend(attempt.map(|attempt| (name.clone(), attempt)));
                 let message = waiting.message.clone().unwrap_or_default();

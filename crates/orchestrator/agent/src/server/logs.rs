@@ -51,7 +51,7 @@ async fn pour(
 ) -> std::io::Result<()> {
     let mut tail = Tail::open(&source.path, options.tail_lines)?;
     let mut form = Form::new(options);
-    let (mut quiet, mut last_look) = (0u32, false);
+    let (mut quiet, mut final_read) = (0u32, false);
     loop {
         let news = tail.read()?;
         if !news.is_empty() {
@@ -69,7 +69,7 @@ async fn pour(
             tail = Tail::open(&source.path, None)?;
             continue;
         }
-        if !options.follow || last_look {
+        if !options.follow || final_read {
             return Ok(());
         }
         tokio::select! {
@@ -79,7 +79,7 @@ async fn pour(
         quiet += 1;
         if quiet.is_multiple_of(ASK_EVERY) {
             // What it wrote just before its end is read once more.
-            last_look = !still_runs(source).await;
+            final_read = !still_runs(source).await;
         }
     }
 }

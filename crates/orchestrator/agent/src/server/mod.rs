@@ -154,8 +154,8 @@ async fn container_logs(
     let options = log_options(&parameters)?;
     let pod = endpoint.pod(&namespace, &name).await?;
     let bad = |message: String| Refusal(StatusCode::BAD_REQUEST, message);
-    let lives = endpoint.lives(&pod, &container).await?;
-    let life = match (options.previous, lives.as_slice()) {
+    let instances = endpoint.instances(&pod, &container).await?;
+    let instance = match (options.previous, instances.as_slice()) {
         (false, [newest, ..]) => newest,
         // Between two attempts, the last one counts as the previous one, as in the status.
         (true, [newest, ..])
@@ -173,12 +173,12 @@ async fn container_logs(
             return Err(bad(format!("container {container:?} in pod {name:?} is waiting to start: {reason}")));
         }
     };
-    let status = endpoint.runtime.container_status(&life.id).await?;
+    let status = endpoint.runtime.container_status(&instance.id).await?;
     let path = std::path::PathBuf::from(status.log_path);
     if !path.exists() {
         return Err(Refusal(StatusCode::NOT_FOUND, format!("container {container:?} has no log file on this node")));
     }
-    let source = LogSource { path, container: life.id.clone(), runtime: endpoint.runtime.clone() };
+    let source = LogSource { path, container: instance.id.clone(), runtime: endpoint.runtime.clone() };
     let (sender, receiver) = mpsc::channel(8);
     tokio::spawn(logs::stream(source, options, sender));
     let body = Body::from_stream(tokio_stream::wrappers::ReceiverStream::new(receiver));
@@ -202,7 +202,7 @@ async fn exec(
         return Err(Refusal(StatusCode::BAD_REQUEST, "exec needs at least one command parameter".into()));
     }
     let url = endpoint.runtime.exec_url(request).await?;
-    converse(websocket.ok(), asked, url, streams).await
+    connect_session(websocket.ok(), asked, url, streams).await
 }
 
 async fn attach(
@@ -222,11 +222,11 @@ async fn attach(
     let id = endpoint.running(&pod, &container).await?;
     let Streams { stdin, stdout, stderr, tty } = streams;
     let url = endpoint.runtime.attach_url(cri::AttachRequest { container_id: id, stdin, tty, stdout, stderr }).await?;
-    converse(websocket.ok(), asked, url, streams).await
+    connect_session(websocket.ok(), asked, url, streams).await
 }
 
 /// Connects a client to a runtime session. A SPDY client, such as kubectl before 1.30, needs no translation.
-async fn converse(
+async fn connect_session(
     websocket: Option<WebSocketUpgrade>,
     request: Request,
     url: String,
@@ -274,12 +274,12 @@ impl Endpoint {
     }
 
     /// The containers of this name, newest first.
-    async fn lives(&self, pod: &Pod, container: &str) -> Result<Vec<cri::Container>, Refusal> {
+    async fn instances(&self, pod: &Pod, container: &str) -> Result<Vec<cri::Container>, Refusal> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let labels = [(label::POD_UID, uid), (label::CONTAINER_NAME, container)];
-        let mut lives = self.runtime.containers(&labels).await?;
-        lives.sort_by_key(|life| std::cmp::Reverse(life.created_at));
-        Ok(lives)
+        let mut instances = self.runtime.containers(&labels).await?;
+        instances.sort_by_key(|instance| std::cmp::Reverse(instance.created_at));
+        Ok(instances)
     }
 
     /// The sandbox in which the pod runs.
@@ -292,10 +292,10 @@ impl Endpoint {
     }
 
     async fn running(&self, pod: &Pod, container: &str) -> Result<String, Refusal> {
-        let lives = self.lives(pod, container).await?;
-        let running = lives.into_iter().find(|life| life.state() == cri::ContainerState::ContainerRunning);
+        let instances = self.instances(pod, container).await?;
+        let running = instances.into_iter().find(|instance| instance.state() == cri::ContainerState::ContainerRunning);
         let missing = || Refusal(StatusCode::NOT_FOUND, format!("container {container:?} is not running"));
-        running.map(|life| life.id).ok_or_else(missing)
+        running.map(|instance| instance.id).ok_or_else(missing)
     }
 }
 

@@ -31,7 +31,7 @@ pub(crate) async fn serve(mut socket: WebSocket, url: String, streams: Streams) 
         Ok((input, reader)) => pump(socket, input, reader).await,
         Err(error) => {
             let _ = socket.send(channel(ERROR, failure(&error).to_string().as_bytes())).await;
-            let _ = socket.send(goodbye()).await;
+            let _ = socket.send(close_handshake()).await;
         }
     }
 }
@@ -78,7 +78,7 @@ async fn pump(socket: WebSocket, mut input: Input, mut reader: Reader) {
     };
     let Some(status) = status else { return };
     let _ = sink.send(channel(ERROR, &status)).await;
-    let _ = sink.send(goodbye()).await;
+    let _ = sink.send(close_handshake()).await;
     // The closing handshake: the client's answer, or its going away.
     let answer = async { while let Some(Ok(_)) = source.next().await {} };
     let _ = tokio::time::timeout(CLOSE_LIMIT, answer).await;
@@ -100,7 +100,7 @@ fn channel(number: u8, bytes: &[u8]) -> Message {
     Message::Binary(Bytes::from(message))
 }
 
-fn goodbye() -> Message {
+fn close_handshake() -> Message {
     Message::Close(Some(CloseFrame { code: CLOSE_NORMAL, reason: "".into() }))
 }
 

@@ -8,8 +8,8 @@ mod answered;
 mod dns;
 mod overlay;
 mod peers;
-mod picture;
 mod rules;
+mod service_view;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -38,12 +38,12 @@ use dns::{Names, Zone};
 pub(crate) use overlay::device as overlay_device;
 use peers::Peer;
 pub use peers::Ports;
-use picture::Picture;
+use service_view::ServiceView;
 
 /// Changes within this window are batched into one rule update.
-const CROWD: Duration = Duration::from_millis(20);
+const DEBOUNCE: Duration = Duration::from_millis(20);
 /// How often to check that the table still exists. Reloading a firewall removes it.
-const LOOK: Duration = Duration::from_secs(10);
+const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry delay after the kernel rejects the rules.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -88,13 +88,13 @@ pub(crate) async fn run(
     let changed = Notify::new();
     let (zone, zones) = watch::channel(None);
     let names = Arc::new(Names { domain: domain.clone(), gateway: network.gateway, zone: zones });
-    let keeper = Keeper { network, node, domain, api_server, services, slices, nodes, zone, ready };
+    let syncer = Syncer { network, node, domain, api_server, services, slices, nodes, zone, ready };
     let work = async {
         tokio::join!(
             follow::<Service>(Api::all(client.clone()), services_writer, &changed),
             follow::<EndpointSlice>(Api::all(client.clone()), slices_writer, &changed),
             follow::<Node>(Api::all(client.clone()), nodes_writer, &changed),
-            keeper.keep(&changed),
+            syncer.keep(&changed),
             dns::serve(names),
         )
     };
@@ -136,7 +136,7 @@ where
 }
 
 /// Keeps the rules and the DNS zone in sync with the Services.
-struct Keeper {
+struct Syncer {
     network: ServiceNetwork,
     node: String,
     domain: String,
@@ -149,7 +149,7 @@ struct Keeper {
     ready: watch::Sender<Result<(), String>>,
 }
 
-impl Keeper {
+impl Syncer {
     async fn keep(&self, changed: &Notify) {
         // Rules built from a partial cache would drop existing Services.
         let _ = tokio::join!(
@@ -160,13 +160,13 @@ impl Keeper {
         let (mut loaded, mut routed) = (String::new(), Vec::new());
         let mut complained = false;
         loop {
-            let mut picture =
-                Picture::new(&self.services.state(), &self.slices.state(), &self.node, self.network.gateway);
-            picture.lead_to_api(self.api_server);
+            let mut service_view =
+                ServiceView::new(&self.services.state(), &self.slices.state(), &self.node, self.network.gateway);
+            service_view.route_api_service(self.api_server);
             let peers = self.network.cluster.map(|cluster| peers::of(self.nodes.state(), cluster)).unwrap_or_default();
-            let (rules, answered) = (rules::table(&self.network, &picture, &peers), picture.answered());
-            self.zone.send_replace(Some(Arc::new(Zone::new(picture, &self.domain))));
-            let mut pause = LOOK;
+            let (rules, answered) = (rules::table(&self.network, &service_view, &peers), service_view.answered());
+            self.zone.send_replace(Some(Arc::new(Zone::new(service_view, &self.domain))));
+            let mut pause = TABLE_CHECK_INTERVAL;
             let mut led = self.load(rules, &answered, &peers, &mut loaded).await;
             if led.is_ok() {
                 led = overlay::keep(&self.network, &peers, &mut routed).await;
@@ -182,7 +182,7 @@ impl Keeper {
                 }
             }
             tokio::select! {
-                () = changed.notified() => tokio::time::sleep(CROWD).await,
+                () = changed.notified() => tokio::time::sleep(DEBOUNCE).await,
                 () = tokio::time::sleep(pause) => {}
             }
         }

@@ -9,7 +9,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::ServiceNetwork;
 use super::peers::Peer;
-use super::picture::{Picture, Port, Reach, Served};
+use super::service_view::{Port, Reach, Served, ServiceView};
 
 /// A fixed hash seed keeps session affinity stable across table updates.
 const SEED: u32 = 0x0ca1_2700;
@@ -92,15 +92,15 @@ fn elements(of: impl Iterator<Item = String>) -> String {
 }
 
 /// The whole table.
-pub(super) fn table(network: &ServiceNetwork, picture: &Picture, peers: &[Peer]) -> String {
+pub(super) fn table(network: &ServiceNetwork, service_view: &ServiceView, peers: &[Peer]) -> String {
     let ServiceNetwork { bridge, pods, services, .. } = network;
     let mut table = Table::default();
-    picture.services.iter().for_each(|service| table.add(service));
+    service_view.services.iter().for_each(|service| table.add(service));
     let verdicts =
         |map: &BTreeMap<String, String>| elements(map.iter().map(|(key, chain)| format!("{key} : goto {chain}")));
     let (addresses, ports) = (verdicts(&table.addresses), verdicts(&table.ports));
     let targets = elements(table.targets.iter().map(ToString::to_string));
-    let answered = elements(picture.answered().iter().map(ToString::to_string));
+    let answered = elements(service_view.answered().iter().map(ToString::to_string));
     let (cluster, overlay) = (network.cluster.unwrap_or(*pods), super::overlay_device(bridge));
     let close = |peer: &Peer| {
         Some(format!("\t\tip daddr {} tcp dport {{ {} }} reject with tcp reset\n", peer.address, peer.closed.as_ref()?))
@@ -190,7 +190,7 @@ mod tests {
     use serde_json::json;
 
     use super::super::ServiceNetwork;
-    use super::super::picture::given::picture;
+    use super::super::service_view::given::service_view;
     use super::table;
 
     fn network() -> ServiceNetwork {
@@ -208,7 +208,7 @@ mod tests {
     fn callers_are_spread_over_the_pods() {
         let endpoints = [("10.88.3.2", "", "k", true), ("10.88.4.2", "", "other", true)];
         let spec = json!({"clusterIP": "10.96.0.7", "ports": [{"port": 80, "nodePort": 30080}]});
-        let rules = table(&network(), &picture(&[("hello", spec, &endpoints)]), &[]);
+        let rules = table(&network(), &service_view(&[("hello", spec, &endpoints)]), &[]);
         for line in [
             "elements = { 10.88.3.2, 10.88.4.2 }",
             "elements = { 10.96.0.7 . tcp . 80 : goto to-0 }",
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn a_sticky_service_leads_by_the_callers_address() {
         let spec = json!({"clusterIP": "10.96.0.7", "sessionAffinity": "ClientIP", "ports": [{"port": 80}]});
-        let rules = table(&network(), &picture(&[("hello", spec, &[("10.88.3.2", "", "k", true)])]), &[]);
+        let rules = table(&network(), &service_view(&[("hello", spec, &[("10.88.3.2", "", "k", true)])]), &[]);
         assert!(
             rules.contains("dnat ip to jhash ip saddr mod 1 seed 0xca12700 map { 0 : 10.88.3.2 . 8080 }"),
             "{rules}"
@@ -236,7 +236,7 @@ mod tests {
         let ranges = json!(["192.0.2.0/24", "nonsense"]);
         let spec = json!({"clusterIP": "10.96.0.7", "loadBalancerIP": "192.0.2.8", "loadBalancerSourceRanges": ranges,
             "ports": [{"port": 80}]});
-        let rules = table(&network(), &picture(&[("hello", spec, &[("10.88.3.2", "", "k", true)])]), &[]);
+        let rules = table(&network(), &service_view(&[("hello", spec, &[("10.88.3.2", "", "k", true)])]), &[]);
         for line in [
             "set answered {\n\t\ttype ipv4_addr\n\t\telements = { 192.0.2.8 }",
             "elements = { 10.96.0.7 . tcp . 80 : goto to-0, 192.0.2.8 . tcp . 80 : goto to-1 }",
@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn nobody_is_led_to_a_service_without_pods() {
         let spec = json!({"clusterIP": "10.96.0.7", "ports": [{"port": 80, "nodePort": 30080}]});
-        let rules = table(&network(), &picture(&[("hello", spec, &[("10.88.3.2", "", "k", false)])]), &[]);
+        let rules = table(&network(), &service_view(&[("hello", spec, &[("10.88.3.2", "", "k", false)])]), &[]);
         assert!(!rules.contains("elements") && !rules.contains("dnat ip to"), "{rules}");
         assert!(rules.contains("ip daddr 10.96.0.0/16 meta l4proto tcp reject with tcp reset"), "{rules}");
     }

@@ -13,11 +13,11 @@ use super::error::{AttachCause, VolumeError};
 use super::record::VolumeId;
 
 /// How long one attempt waits for an attachment before it says what is missing and tries again.
-const ATTACH_PATIENCE: Duration = Duration::from_secs(4);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The volume source behind a claim.
 #[derive(Clone, Debug)]
-pub(crate) enum Behind {
+pub(crate) enum ClaimSource {
     Csi(Box<CsiSource>),
     /// A static volume that is a path of this node.
     HostPath(String),
@@ -69,7 +69,7 @@ impl Claims {
     }
 
     /// The volume behind a claim of this namespace.
-    pub(crate) async fn behind(&self, namespace: &str, claim: &str) -> Result<Behind, VolumeError> {
+    pub(crate) async fn behind(&self, namespace: &str, claim: &str) -> Result<ClaimSource, VolumeError> {
         let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), namespace);
         let missing = || VolumeError::NoClaim { claim: claim.to_owned(), namespace: namespace.to_owned() };
         let object = claims.get_opt(claim).await.map_err(|error| api("claim", claim, &error))?.ok_or_else(missing)?;
@@ -86,17 +86,17 @@ impl Claims {
             return Err(VolumeError::ForeignVolume { volume: name, claim: claim.to_owned() });
         }
         if let Some(path) = spec.host_path.as_ref().map(|source| &source.path) {
-            return Ok(Behind::HostPath(path.clone()));
+            return Ok(ClaimSource::HostPath(path.clone()));
         }
         if let Some(path) = spec.local.as_ref().map(|source| &source.path) {
-            return Ok(Behind::HostPath(path.clone()));
+            return Ok(ClaimSource::HostPath(path.clone()));
         }
         let Some(csi) = spec.csi.clone() else {
             let what = "a persistentvolume that is neither csi nor hostPath nor local";
             return Err(VolumeError::Unsupported { volume: name, what, remedy: "; use a CSI driver for it" });
         };
         let driver = self.driver(&csi.driver).await?;
-        Ok(Behind::Csi(Box::new(CsiSource {
+        Ok(ClaimSource::Csi(Box::new(CsiSource {
             volume: VolumeId { driver: csi.driver, handle: csi.volume_handle },
             name,
             fs_type: csi.fs_type.unwrap_or_default(),
@@ -141,7 +141,7 @@ impl Claims {
             }
             None
         };
-        match tokio::time::timeout(ATTACH_PATIENCE, waiting).await {
+        match tokio::time::timeout(ATTACH_TIMEOUT, waiting).await {
             Ok(Some(found)) => Ok(found),
             _ => Err(VolumeError::NotAttached { volume: source.name.clone(), node: self.node.clone(), cause }),
         }
@@ -205,8 +205,8 @@ mod tests {
         assert_eq!(judged(failed), Err(AttachCause::Failed("no quorum".into())));
         let attached = json!({"status": {"attached": true, "attachmentMetadata": {"generation": "2"}}});
         assert_eq!(judged(attached.clone()).expect("attached").context["generation"], "2");
-        let mut going = attached;
-        going["metadata"] = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
-        assert_eq!(judged(going), Err(AttachCause::Detaching));
+        let mut deleting = attached;
+        deleting["metadata"] = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
+        assert_eq!(judged(deleting), Err(AttachCause::Detaching));
     }
 }

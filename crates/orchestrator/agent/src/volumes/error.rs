@@ -92,7 +92,7 @@ impl VolumeError {
     }
 
     /// The maximum retry delay: short while waiting for another component, long after a driver failure.
-    pub(crate) fn patience(&self) -> SignedDuration {
+    pub(crate) fn max_backoff(&self) -> SignedDuration {
         match self {
             // Waited for already.
             VolumeError::NotAttached { .. } => SignedDuration::from_millis(500),

@@ -10,7 +10,7 @@ use std::path::{Component, Path};
 
 use k8s_openapi::api::core::v1::{ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret, Volume, VolumeProjection};
 
-use crate::pod::{ConfigError, Surroundings, field, resource};
+use crate::pod::{ConfigError, PodEnvironment, field, resource};
 
 /// Relative path to contents and mode.
 pub(crate) type Payload = BTreeMap<String, (Vec<u8>, u32)>;
@@ -67,7 +67,7 @@ pub(crate) fn payload(
     pod: &Pod,
     volume: &Volume,
     referents: &Referents,
-    around: &Surroundings,
+    around: &PodEnvironment,
 ) -> Result<Payload, FileError> {
     let mut out = Payload::new();
     let mut sink = Sink { pod, referents, around, mode: MODE_DEFAULT, out: &mut out };
@@ -96,7 +96,7 @@ fn mode(given: Option<i32>, otherwise: u32) -> u32 {
 struct Sink<'a> {
     pod: &'a Pod,
     referents: &'a Referents,
-    around: &'a Surroundings,
+    around: &'a PodEnvironment,
     mode: u32,
     out: &'a mut Payload,
 }
@@ -272,7 +272,7 @@ fn count_files(dir: &Path) -> usize {
 #[cfg(test)]
 mod tests {
     use super::{FileError, Payload, Referents, payload, write};
-    use crate::pod::Surroundings;
+    use crate::pod::PodEnvironment;
     use serde_json::json;
     use std::path::Path;
 
@@ -286,7 +286,7 @@ mod tests {
         let secret = json!({"data": {"key": "AAE="}});
         referents.secrets.insert("s".into(), serde_json::from_value(secret).ok());
         referents.tokens.insert("token".into(), "x.y.z".into());
-        payload(&pod, &volume, &referents, &Surroundings::default())
+        payload(&pod, &volume, &referents, &PodEnvironment::default())
     }
 
     #[test]

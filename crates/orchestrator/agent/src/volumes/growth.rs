@@ -11,7 +11,7 @@ use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, ResourceExt as _};
 use serde_json::json;
 
-use super::claim::{Behind, api};
+use super::claim::{ClaimSource, api};
 use super::{VolumeError, Volumes};
 use crate::quantity;
 use crate::report::Events;
@@ -60,7 +60,7 @@ impl Volumes {
         let (namespace, name) = (claim.namespace().unwrap_or_default(), claim.name_any());
         let volume = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
         let Some(volume) = volume.filter(|volume| self.kept.csi.published(volume).is_some()) else { return Ok(()) };
-        let Behind::Csi(source) = self.claims.behind(&namespace, &name).await? else { return Ok(()) };
+        let ClaimSource::Csi(source) = self.claims.behind(&namespace, &name).await? else { return Ok(()) };
         let found = Api::<PersistentVolume>::all(self.client.clone()).get(volume).await;
         let size = found
             .map_err(|error| api("volume", volume, &error))?

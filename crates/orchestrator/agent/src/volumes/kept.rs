@@ -18,14 +18,14 @@ const TIDY_RETRY: std::time::Duration = std::time::Duration::from_secs(3);
 
 /// The volume state on this node's disk.
 #[derive(Clone)]
-pub(crate) struct Kept {
+pub(crate) struct VolumeState {
     pub(super) layout: Layout,
     pub(super) csi: CsiVolumes,
 }
 
-impl Kept {
+impl VolumeState {
     /// Finds what an earlier agent left beneath `root`; the volumes in use start with it.
-    pub(crate) fn open(root: &Path, node: &str, drivers: Drivers) -> std::io::Result<Kept> {
+    pub(crate) fn open(root: &Path, node: &str, drivers: Drivers) -> std::io::Result<VolumeState> {
         let layout = Layout { root: root.to_owned() };
         let mut names = BTreeSet::new();
         for (_, record) in layout.staged()? {
@@ -41,7 +41,7 @@ impl Kept {
             in_use: InUse::new(names),
             locks: Locks::default(),
         };
-        Ok(Kept { layout, csi })
+        Ok(VolumeState { layout, csi })
     }
 
     /// Uids of pods of which something is on this node's disk.

@@ -46,7 +46,7 @@ pub(super) fn fs_group(pod: &Pod) -> Option<u32> {
 }
 
 /// Gives a tree to a group, readable and writable for it, unless its top shows that this was done before.
-pub(super) fn give_to(tree: &Path, group: u32) -> std::io::Result<()> {
+pub(super) fn change_group(tree: &Path, group: u32) -> std::io::Result<()> {
     const SET_GID: u32 = 0o2000;
     let top = std::fs::metadata(tree)?;
     if top.gid() == group && top.permissions().mode() & SET_GID != 0 {
@@ -117,7 +117,7 @@ pub(super) fn host_path(name: &str, source: &HostPathVolumeSource) -> Result<Pat
 
 #[cfg(test)]
 mod tests {
-    use super::{disk_bytes, give_to, host_path};
+    use super::{change_group, disk_bytes, host_path};
     use std::os::unix::fs::MetadataExt as _;
 
     #[test]
@@ -156,7 +156,7 @@ mod tests {
         std::fs::write(inner.join("f"), "x").expect("written");
         std::os::unix::fs::symlink("/etc/passwd", inner.join("link")).expect("linked");
         let passwd = std::fs::metadata("/etc/passwd").expect("there").gid();
-        give_to(&dir.path().join("v"), 2000).expect("given (this test needs root)");
+        change_group(&dir.path().join("v"), 2000).expect("given (this test needs root)");
         let meta = |name: &str| std::fs::symlink_metadata(dir.path().join(name)).expect("there");
         for name in ["v", "v/sub", "v/sub/f", "v/sub/link"] {
             assert_eq!(meta(name).gid(), 2000, "{name}");
@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(std::fs::metadata("/etc/passwd").expect("there").gid(), passwd, "links are not followed");
         std::fs::write(inner.join("later"), "x").expect("written");
         std::os::unix::fs::lchown(inner.join("later"), None, Some(7)).expect("changed");
-        give_to(&dir.path().join("v"), 2000).expect("given");
+        change_group(&dir.path().join("v"), 2000).expect("given");
         assert_eq!(meta("v/sub/later").gid(), 7, "done before, so it is not walked again");
     }
 }

@@ -24,13 +24,13 @@ use kube::{Api, Client};
 use tokio_util::sync::CancellationToken;
 
 use crate::mounts;
-use crate::pod::{PodKey, Surroundings};
-use claim::{Behind, Claims};
+use crate::pod::{PodEnvironment, PodKey};
+use claim::{ClaimSource, Claims};
 pub(crate) use error::VolumeError;
 use files::Referents;
 pub(crate) use in_use::InUse;
-pub(crate) use kept::Kept;
-use local::{fs_group, give_to, host_path};
+pub(crate) use kept::VolumeState;
+use local::{change_group, fs_group, host_path};
 use mounted::ForPod;
 use record::Layout;
 pub(crate) use subpath::pin;
@@ -53,18 +53,18 @@ pub(crate) struct Volumes {
     layout: Layout,
     client: Client,
     claims: Claims,
-    kept: Kept,
+    kept: VolumeState,
 }
 
 impl Volumes {
     /// Volumes of pods, on top of what is kept on this node.
-    pub(crate) fn new(kept: Kept, node: &str, client: Client) -> Volumes {
+    pub(crate) fn new(kept: VolumeState, node: &str, client: Client) -> Volumes {
         let claims = Claims { client: client.clone(), node: node.to_owned() };
         Volumes { layout: kept.layout.clone(), client, claims, kept }
     }
 
     /// What is on this node, with or without the API server.
-    pub(crate) fn kept(&self) -> &Kept {
+    pub(crate) fn kept(&self) -> &VolumeState {
         &self.kept
     }
 
@@ -106,7 +106,7 @@ impl Volumes {
         &self,
         pod: &Pod,
         key: &PodKey,
-        around: &Surroundings,
+        around: &PodEnvironment,
         stop: &CancellationToken,
     ) -> Result<Mounted, VolumeError> {
         let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
@@ -125,7 +125,7 @@ impl Volumes {
         pod: &Pod,
         key: &PodKey,
         volume: &Volume,
-        around: &Surroundings,
+        around: &PodEnvironment,
         stop: &CancellationToken,
     ) -> Result<Place, VolumeError> {
         let name = &volume.name;
@@ -149,8 +149,8 @@ impl Volumes {
             self.claims.check_owner(key, &claim).await?;
         }
         match self.claims.behind(&key.namespace, &claim).await? {
-            Behind::HostPath(path) => Ok(Place { path: path.into(), read_only, block: false }),
-            Behind::Csi(source) => {
+            ClaimSource::HostPath(path) => Ok(Place { path: path.into(), read_only, block: false }),
+            ClaimSource::Csi(source) => {
                 let for_pod = ForPod {
                     uid: key.uid.clone(),
                     name: key.name.clone(),
@@ -162,7 +162,7 @@ impl Volumes {
                 let group = fs_group(pod).filter(|_| !read_only && !source.block && owns(&source));
                 if let Some(group) = group {
                     let tree = path.clone();
-                    let given = tokio::task::spawn_blocking(move || give_to(&tree, group)).await;
+                    let given = tokio::task::spawn_blocking(move || change_group(&tree, group)).await;
                     let doing = format!("changing the group of volume \"{name}\" to {group}");
                     given.map_err(std::io::Error::other).flatten().map_err(VolumeError::io(doing))?;
                 }
@@ -178,7 +178,7 @@ impl Volumes {
         key: &PodKey,
         volume: &Volume,
         kind: &str,
-        around: &Surroundings,
+        around: &PodEnvironment,
     ) -> Result<Place, VolumeError> {
         let name = &volume.name;
         let path = self.layout.volume(&key.uid, kind, name);
@@ -218,7 +218,7 @@ impl Volumes {
     }
 
     /// Rewrites the volumes that are files where what they come from has changed.
-    pub(crate) async fn refresh(&self, pod: &Pod, key: &PodKey, around: &Surroundings) -> Result<(), VolumeError> {
+    pub(crate) async fn refresh(&self, pod: &Pod, key: &PodKey, around: &PodEnvironment) -> Result<(), VolumeError> {
         let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
         for volume in volumes {
             if let Some(kind) = files::kind(volume) {

@@ -216,7 +216,7 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
         let layout = Layout { root: root.path().to_owned() };
         let volume = VolumeId { driver: "d".into(), handle: "h".into() };
-        let open = || crate::volumes::Kept::open(root.path(), "node", crate::drivers::Drivers::default());
+        let open = || crate::volumes::VolumeState::open(root.path(), "node", crate::drivers::Drivers::default());
         for dir in [layout.stage(&volume), layout.volume("u1", "csi", "pv-1")] {
             let (file, newer) = (dir.join("record.json"), r#"{"version":9,"volume":"something new"}"#);
             std::fs::create_dir_all(&dir).expect("made");

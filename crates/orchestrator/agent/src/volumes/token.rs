@@ -16,7 +16,7 @@ use super::service_account;
 use crate::pod::PodKey;
 
 /// However long a token lives, it is renewed after this.
-const LONGEST_SECONDS: i64 = 24 * 3600;
+const MAX_TOKEN_AGE_SECONDS: i64 = 24 * 3600;
 
 /// The tokens that a volume's files hold.
 pub(super) fn projections(volume: &Volume) -> Vec<&ServiceAccountTokenProjection> {
@@ -32,7 +32,7 @@ pub(super) async fn current(
     wanted: &ServiceAccountTokenProjection,
     there: Option<String>,
 ) -> Result<String, VolumeError> {
-    if let Some(there) = there.filter(|there| is_young(there, Timestamp::now().as_second())) {
+    if let Some(there) = there.filter(|there| is_fresh(there, Timestamp::now().as_second())) {
         return Ok(there);
     }
     let account = service_account(pod);
@@ -56,28 +56,28 @@ pub(super) async fn current(
 
 /// Whether less than 80% of a token's lifetime has passed. False for an invalid token, and for one issued while the API
 /// server's clock was ahead.
-fn is_young(token: &str, now: i64) -> bool {
+fn is_fresh(token: &str, now: i64) -> bool {
     const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
     let claims = token.split('.').nth(1).and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
     let claims = claims.and_then(|claims| serde_json::from_slice::<serde_json::Value>(&claims).ok());
     let time = |name: &str| claims.as_ref().and_then(|claims| claims[name].as_i64());
     let (Some(issued), Some(expires)) = (time("iat"), time("exp")) else { return false };
-    issued <= now + MAX_CLOCK_SKEW_SECONDS && now < issued + ((expires - issued) / 5 * 4).min(LONGEST_SECONDS)
+    issued <= now + MAX_CLOCK_SKEW_SECONDS && now < issued + ((expires - issued) / 5 * 4).min(MAX_TOKEN_AGE_SECONDS)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{URL_SAFE_NO_PAD, is_young};
+    use super::{URL_SAFE_NO_PAD, is_fresh};
     use base64::Engine as _;
 
     #[test]
     fn tokens_are_renewed_before_they_expire() {
         let token = |claims: &str| format!("x.{}.x", URL_SAFE_NO_PAD.encode(claims));
         let hour = token(r#"{"iat": 1000, "exp": 4600}"#);
-        assert!(is_young(&hour, 3879) && !is_young(&hour, 3880));
-        assert!(is_young(&hour, 940) && !is_young(&hour, 939), "issued in the future");
+        assert!(is_fresh(&hour, 3879) && !is_fresh(&hour, 3880));
+        assert!(is_fresh(&hour, 940) && !is_fresh(&hour, 939), "issued in the future");
         let year = token(r#"{"iat": 0, "exp": 31536000}"#);
-        assert!(is_young(&year, 86_399) && !is_young(&year, 86_400));
-        assert!(!is_young("", 0) && !is_young(&token("{}"), 0));
+        assert!(is_fresh(&year, 86_399) && !is_fresh(&year, 86_400));
+        assert!(!is_fresh("", 0) && !is_fresh(&token("{}"), 0));
     }
 }

@@ -18,25 +18,25 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 use crate::node::facts;
-use wire::{Code, Data, Question, Record};
+use wire::{Code, Data, Query, Record};
 use zone::Found;
 pub(super) use zone::Zone;
 
 const PORT: u16 = 53;
 /// The longest answer over UDP (RFC 1035): a client that takes more asks again over TCP.
-const SHORT: usize = 512;
+const MAX_UDP_RESPONSE: usize = 512;
 /// Maximum size of an upstream UDP response, for clients that advertise a larger buffer.
-const LONG: usize = 4096;
+const MAX_UPSTREAM_UDP_RESPONSE: usize = 4096;
 /// Maximum number of concurrent queries. Clients retry the ones that are dropped.
-const MOST: usize = 512;
+const MAX_CONCURRENT_QUERIES: usize = 512;
 /// Timeout for one upstream server. Clients retry after five seconds.
-const PATIENCE: Duration = Duration::from_millis(1500);
+const UPSTREAM_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a connection may be idle.
 const IDLE: Duration = Duration::from_secs(10);
 /// Retry delay if the port is in use.
 const RETRY: Duration = Duration::from_secs(5);
 /// Maximum length of a CNAME chain.
-const MOST_ALIASES: usize = 8;
+const MAX_ALIASES: usize = 8;
 
 /// The DNS server's state.
 pub(super) struct Names {
@@ -87,9 +87,9 @@ fn listen(address: SocketAddrV4) -> io::Result<(UdpSocket, TcpListener)> {
 }
 
 async fn datagrams(names: Arc<Names>, socket: Arc<UdpSocket>) {
-    let room = Arc::new(Semaphore::new(MOST));
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES));
     let mut answering = JoinSet::new();
-    let mut packet = vec![0; LONG];
+    let mut packet = vec![0; MAX_UPSTREAM_UDP_RESPONSE];
     loop {
         while answering.try_join_next().is_some() {}
         let (length, from) = match socket.recv_from(&mut packet).await {
@@ -100,10 +100,10 @@ async fn datagrams(names: Arc<Names>, socket: Arc<UdpSocket>) {
                 continue;
             }
         };
-        let Ok(permit) = Arc::clone(&room).try_acquire_owned() else { continue };
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
         let (names, socket, asked) = (Arc::clone(&names), Arc::clone(&socket), packet[..length].to_vec());
         answering.spawn(async move {
-            if let Some(answer) = names.answer(&asked, Way::Datagram).await {
+            if let Some(answer) = names.answer(&asked, Transport::Datagram).await {
                 let _ = socket.send_to(&answer, from).await;
             }
             drop(permit);
@@ -112,7 +112,7 @@ async fn datagrams(names: Arc<Names>, socket: Arc<UdpSocket>) {
 }
 
 async fn connections(names: Arc<Names>, listener: TcpListener) {
-    let room = Arc::new(Semaphore::new(MOST));
+    let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_QUERIES));
     let mut open = JoinSet::new();
     loop {
         while open.try_join_next().is_some() {}
@@ -121,7 +121,7 @@ async fn connections(names: Arc<Names>, listener: TcpListener) {
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let Ok(permit) = Arc::clone(&room).try_acquire_owned() else { continue };
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
         let names = Arc::clone(&names);
         open.spawn(async move {
             let _ = connection(&names, stream).await;
@@ -133,7 +133,7 @@ async fn connections(names: Arc<Names>, listener: TcpListener) {
 async fn connection(names: &Names, mut stream: TcpStream) -> io::Result<()> {
     loop {
         let packet = tokio::time::timeout(IDLE, receive(&mut stream)).await??;
-        let Some(answer) = names.answer(&packet, Way::Stream).await else { return Ok(()) };
+        let Some(answer) = names.answer(&packet, Transport::Stream).await else { return Ok(()) };
         tokio::time::timeout(IDLE, send(&mut stream, &answer)).await??;
     }
 }
@@ -154,28 +154,28 @@ async fn send(stream: &mut TcpStream, packet: &[u8]) -> io::Result<()> {
 
 /// The transport of a query, also used to forward it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum Transport {
     Datagram,
     Stream,
 }
 
 impl Names {
     /// The response to a packet, or `None` to drop it.
-    async fn answer(&self, packet: &[u8], way: Way) -> Option<Vec<u8>> {
-        let Some(question) = Question::read(packet) else { return wire::malformed(packet) };
-        let limit = if way == Way::Datagram { SHORT } else { usize::from(u16::MAX) };
+    async fn answer(&self, packet: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        let Some(question) = Query::read(packet) else { return wire::malformed(packet) };
+        let limit = if transport == Transport::Datagram { MAX_UDP_RESPONSE } else { usize::from(u16::MAX) };
         let zone = self.zone.borrow().clone();
         let Some(zone) = zone else {
             // The Services are not loaded yet, but external names can be forwarded.
             return match zone::is_below(&question.name, &self.domain) {
                 true => Some(question.answer(Code::Failed, &[], limit)),
-                false => {
-                    Some(self.forward(packet, way).await.unwrap_or_else(|| question.answer(Code::Failed, &[], limit)))
-                }
+                false => Some(
+                    self.forward(packet, transport).await.unwrap_or_else(|| question.answer(Code::Failed, &[], limit)),
+                ),
             };
         };
         let (mut records, mut name) = (Vec::new(), question.name.clone());
-        for _ in 0..MOST_ALIASES {
+        for _ in 0..MAX_ALIASES {
             match zone.find(&name, question.kind) {
                 Found::Records(found) => {
                     records.extend(found);
@@ -187,11 +187,11 @@ impl Names {
                     name = target;
                 }
                 Found::Foreign if records.is_empty() => {
-                    let answer = self.forward(packet, way).await;
+                    let answer = self.forward(packet, transport).await;
                     return Some(answer.unwrap_or_else(|| question.answer(Code::Failed, &[], limit)));
                 }
                 Found::Foreign => {
-                    let answer = self.forward(&question.about(&name), way).await;
+                    let answer = self.forward(&question.about(&name), transport).await;
                     let (code, more) =
                         answer.and_then(|answer| wire::read_answer(&answer)).unwrap_or((Code::Failed, Vec::new()));
                     records.extend(more);
@@ -203,21 +203,21 @@ impl Names {
     }
 
     /// The answer of the first of the node's resolvers that has one.
-    async fn forward(&self, packet: &[u8], way: Way) -> Option<Vec<u8>> {
+    async fn forward(&self, packet: &[u8], transport: Transport) -> Option<Vec<u8>> {
         // Read each time: a node may move to another network.
         for server in servers(&facts::resolv_conf()).into_iter().filter(|server| *server != self.gateway) {
             let server = SocketAddr::new(server, PORT);
             let asked = async {
-                match way {
-                    Way::Datagram => ask(server, packet).await,
-                    Way::Stream => {
+                match transport {
+                    Transport::Datagram => ask(server, packet).await,
+                    Transport::Stream => {
                         let mut stream = TcpStream::connect(server).await?;
                         send(&mut stream, packet).await?;
                         receive(&mut stream).await
                     }
                 }
             };
-            if let Ok(Ok(answer)) = tokio::time::timeout(PATIENCE, asked).await {
+            if let Ok(Ok(answer)) = tokio::time::timeout(UPSTREAM_TIMEOUT, asked).await {
                 return Some(answer);
             }
         }
@@ -231,7 +231,7 @@ async fn ask(server: SocketAddr, packet: &[u8]) -> io::Result<Vec<u8>> {
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
     socket.send(packet).await?;
-    let mut answer = vec![0; LONG];
+    let mut answer = vec![0; MAX_UPSTREAM_UDP_RESPONSE];
     loop {
         let length = socket.recv(&mut answer).await?;
         // A different ID means a response to another query.
@@ -254,7 +254,7 @@ mod fuzz;
 mod tests {
     use serde_json::json;
 
-    use super::super::picture::given::picture;
+    use super::super::service_view::given::service_view;
     use super::*;
 
     fn names(zone: Option<Zone>) -> Names {
@@ -274,23 +274,24 @@ mod tests {
 
     #[tokio::test]
     async fn the_clusters_names_are_answered_from_its_services() {
-        let services = picture(&[
+        let services = service_view(&[
             ("hello", json!({"clusterIP": "10.96.0.7", "ports": [{"port": 80}]}), &[]),
             ("other", json!({"type": "ExternalName", "externalName": "hello.n.svc.cluster.local"}), &[]),
         ]);
         let names = names(Some(Zone::new(services, "cluster.local")));
-        let answer = names.answer(&query("other.n.svc.cluster.local"), Way::Datagram).await.expect("an answer");
+        let answer = names.answer(&query("other.n.svc.cluster.local"), Transport::Datagram).await.expect("an answer");
         let (code, records) = wire::read_answer(&answer).expect("whole records");
         let data: Vec<Data> = records.into_iter().map(|record| record.data).collect();
         let expected = [Data::Alias("hello.n.svc.cluster.local".into()), Data::Address([10, 96, 0, 7].into())];
         assert_eq!((code, &data[..]), (Code::Found, &expected[..]));
-        let answer = names.answer(&query("none.n.svc.cluster.local"), Way::Stream).await.expect("an answer");
+        let answer = names.answer(&query("none.n.svc.cluster.local"), Transport::Stream).await.expect("an answer");
         assert_eq!(wire::read_answer(&answer), Some((Code::Unknown, Vec::new())));
     }
 
     #[tokio::test]
     async fn before_the_services_are_known_nobody_is_told_that_one_is_missing() {
-        let answer = names(None).answer(&query("hello.n.svc.cluster.local"), Way::Datagram).await.expect("an answer");
+        let answer =
+            names(None).answer(&query("hello.n.svc.cluster.local"), Transport::Datagram).await.expect("an answer");
         assert_eq!(wire::read_answer(&answer), Some((Code::Failed, Vec::new())));
     }
 

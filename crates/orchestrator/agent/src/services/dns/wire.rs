@@ -16,13 +16,13 @@ const HEADER: usize = 12;
 /// TTL in seconds. Clients may use a deleted pod's address for this long.
 const TTL: u32 = 5;
 /// More compression pointers than a name can have labels indicate a loop.
-const MOST_JUMPS: usize = 128;
+const MAX_POINTERS: usize = 128;
 /// The longest name as text (RFC 1035, section 2.3.4).
 const MAX_NAME: usize = 253;
 
 /// A DNS query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Question {
+pub(super) struct Query {
     id: u16,
     recursion_desired: bool,
     /// In lower case, without a dot at the end.
@@ -76,7 +76,7 @@ fn number(packet: &[u8], at: usize) -> Option<u16> {
 /// The name that begins at `at`, and where what follows it begins.
 fn name(packet: &[u8], mut at: usize) -> Option<(String, usize)> {
     let (mut name, mut end) = (String::new(), None);
-    for _ in 0..MOST_JUMPS {
+    for _ in 0..MAX_POINTERS {
         let length = usize::from(*packet.get(at)?);
         match length {
             0 => return Some((name, end.unwrap_or(at + 1))),
@@ -101,9 +101,9 @@ fn name(packet: &[u8], mut at: usize) -> Option<(String, usize)> {
     None
 }
 
-impl Question {
+impl Query {
     /// Reads a packet with one question; `None`: it is none, or another kind of request.
-    pub(super) fn read(packet: &[u8]) -> Option<Question> {
+    pub(super) fn read(packet: &[u8]) -> Option<Query> {
         let flags = number(packet, 2)?;
         // Not an answer, and a standard question.
         if flags & 0xf800 != 0 || number(packet, 4)? != 1 {
@@ -112,7 +112,7 @@ impl Question {
         let (name, end) = name(packet, HEADER)?;
         let raw = packet.get(HEADER..end + 4)?.to_vec();
         let kind = number(packet, end)?;
-        Some(Question { id: number(packet, 0)?, recursion_desired: flags & 0x100 != 0, name, kind, raw })
+        Some(Query { id: number(packet, 0)?, recursion_desired: flags & 0x100 != 0, name, kind, raw })
     }
 
     /// The same question about another name, as a packet for another server.
@@ -242,16 +242,16 @@ pub(super) fn read_answer(packet: &[u8]) -> Option<(Code, Vec<Record>)> {
 mod tests {
     use super::*;
 
-    fn question(name: &str, kind: u16) -> Question {
-        let any = Question { id: 7, recursion_desired: true, name: String::new(), kind, raw: Vec::new() };
-        Question::read(&any.about(name)).expect("a question")
+    fn question(name: &str, kind: u16) -> Query {
+        let any = Query { id: 7, recursion_desired: true, name: String::new(), kind, raw: Vec::new() };
+        Query::read(&any.about(name)).expect("a question")
     }
 
     #[test]
     fn a_question_is_read_and_its_answer_repeats_it() {
         // As busybox asks: `hello.svc.cluster.local`, type A.
         let packet = b"\x07\x0e\x01\0\0\x01\0\0\0\0\0\0\x05HeLLo\x03svc\x07cluster\x05local\0\0\x01\0\x01";
-        let question = Question::read(packet).expect("a question");
+        let question = Query::read(packet).expect("a question");
         assert_eq!((question.name.as_str(), question.kind), ("hello.svc.cluster.local", A));
         let record = Record { name: question.name.clone(), data: Data::Address([10, 96, 0, 7].into()) };
         let answer = question.answer(Code::Found, std::slice::from_ref(&record), 512);
@@ -290,10 +290,10 @@ mod tests {
     fn nonsense_is_refused_and_answers_are_not_answered() {
         let whole = question("a.b", SRV).about("a.b");
         for length in 0..whole.len() {
-            assert_eq!(Question::read(&whole[..length]), None, "{length} bytes");
+            assert_eq!(Query::read(&whole[..length]), None, "{length} bytes");
         }
         let circle = b"\0\x01\x01\0\0\x01\0\0\0\0\0\0\xc0\x0c\0\x01\0\x01";
-        assert_eq!(Question::read(circle), None);
+        assert_eq!(Query::read(circle), None);
         assert_eq!(malformed(circle).expect("an answer")[..4], *b"\0\x01\x81\x01");
         assert_eq!(malformed(&question("a.b", A).answer(Code::Found, &[], 512)), None);
         assert_eq!(malformed(b"\0"), None);

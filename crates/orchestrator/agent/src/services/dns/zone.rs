@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use super::super::picture::{Member, Picture, Port, Reach, Served};
+use super::super::service_view::{Member, Port, Reach, Served, ServiceView};
 use super::wire::{A, ANY, Data, Record, SRV};
 
 /// The result of a lookup.
@@ -42,14 +42,14 @@ fn label(member: &Member) -> String {
 }
 
 impl Zone {
-    pub(in crate::services) fn new(picture: Picture, domain: &str) -> Zone {
+    pub(in crate::services) fn new(service_view: ServiceView, domain: &str) -> Zone {
         let mut zone = Zone {
             domain: domain.to_owned(),
             services: BTreeMap::new(),
             namespaces: BTreeSet::new(),
             addresses: BTreeMap::new(),
         };
-        for service in picture.services {
+        for service in service_view.services {
             let own = zone.name_of(&service);
             match service.reach {
                 Reach::Address(address) => drop(zone.addresses.insert(address, own)),
@@ -166,13 +166,13 @@ fn only(name: &str, addresses: impl IntoIterator<Item = Ipv4Addr>, kind: u16) ->
 mod tests {
     use serde_json::json;
 
-    use super::super::super::picture::given::picture;
+    use super::super::super::service_view::given::service_view;
     use super::*;
 
     fn zone() -> Zone {
         let pods = [("10.88.3.2", "db-0", "k", true), ("10.88.3.3", "", "k", true), ("10.88.3.4", "db-2", "k", false)];
         let ports = json!([{"name": "http", "port": 80}]);
-        let all = picture(&[
+        let all = service_view(&[
             ("hello", json!({"clusterIP": "10.96.0.7", "ports": ports}), &pods),
             ("db", json!({"clusterIP": "None", "ports": ports}), &pods),
             ("none", json!({"clusterIP": "None", "ports": ports}), &[]),
@@ -181,7 +181,7 @@ mod tests {
         Zone::new(all, "cluster.local")
     }
 
-    fn story(name: &str, kind: u16) -> String {
+    fn scenario(name: &str, kind: u16) -> String {
         let records = match zone().find(name, kind) {
             Found::Records(records) => records,
             other => return format!("{other:?}"),
@@ -215,24 +215,24 @@ mod tests {
             ("example.org", "Foreign"),
             ("notcluster.local", "Foreign"),
         ] {
-            assert_eq!(story(name, A), expected, "{name}");
+            assert_eq!(scenario(name, A), expected, "{name}");
         }
-        assert_eq!(story("hello.n.svc.cluster.local", 28), "", "the name is there, an address of six is not");
+        assert_eq!(scenario("hello.n.svc.cluster.local", 28), "", "the name is there, an address of six is not");
     }
 
     #[test]
     fn ports_are_found_by_name() {
-        assert_eq!(story("_http._tcp.hello.n.svc.cluster.local", SRV), "80 hello.n.svc.cluster.local");
+        assert_eq!(scenario("_http._tcp.hello.n.svc.cluster.local", SRV), "80 hello.n.svc.cluster.local");
         let pods = "8080 db-0.db.n.svc.cluster.local, 8080 10-88-3-3.db.n.svc.cluster.local";
-        assert_eq!(story("_http._tcp.db.n.svc.cluster.local", SRV), pods);
-        assert_eq!(story("db.n.svc.cluster.local", SRV), pods);
-        assert_eq!(story("_http._udp.hello.n.svc.cluster.local", SRV), "Unknown");
+        assert_eq!(scenario("_http._tcp.db.n.svc.cluster.local", SRV), pods);
+        assert_eq!(scenario("db.n.svc.cluster.local", SRV), pods);
+        assert_eq!(scenario("_http._udp.hello.n.svc.cluster.local", SRV), "Unknown");
     }
 
     #[test]
     fn addresses_have_names() {
-        assert_eq!(story("7.0.96.10.in-addr.arpa", 12), "hello.n.svc.cluster.local");
-        assert_eq!(story("2.3.88.10.in-addr.arpa", 12), "db-0.db.n.svc.cluster.local");
-        assert_eq!(story("1.1.1.1.in-addr.arpa", 12), "Foreign");
+        assert_eq!(scenario("7.0.96.10.in-addr.arpa", 12), "hello.n.svc.cluster.local");
+        assert_eq!(scenario("2.3.88.10.in-addr.arpa", 12), "db-0.db.n.svc.cluster.local");
+        assert_eq!(scenario("1.1.1.1.in-addr.arpa", 12), "Foreign");
     }
 }

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 
-use super::pressure::Room;
+use super::pressure::FreeResources;
 
 /// Pods that a node runs at most, as Kubernetes has it by default.
 const PODS_MAX: u32 = 110;
@@ -25,7 +25,7 @@ pub(crate) struct Machine {
 
 impl Machine {
     /// Inspects the machine. `root` is the directory for pod data.
-    pub(crate) fn look(root: &Path) -> Machine {
+    pub(crate) fn measure(root: &Path) -> Machine {
         let text = |path: &str| std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
         let system = rustix::system::uname();
         let disk_bytes = rustix::fs::statvfs(root).map_or(0, |stat| stat.f_blocks * stat.f_frsize);
@@ -46,9 +46,9 @@ impl Machine {
     }
 }
 
-impl Room {
+impl FreeResources {
     /// Measures free memory and disk. A value that cannot be read counts as plentiful.
-    pub(crate) fn look(root: &Path, cgroup: &str) -> Room {
+    pub(crate) fn measure(root: &Path, cgroup: &str) -> FreeResources {
         let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let memory_bytes = u64::try_from(memory(&meminfo, "MemAvailable:")).ok().filter(|bytes| *bytes > 0);
         let memory_bytes = memory_bytes.into_iter().chain(crate::cgroups::memory_left(cgroup)).min();
@@ -56,7 +56,7 @@ impl Room {
         let (disk_bytes, disk_size) = rustix::fs::statvfs(root.join("pods"))
             .or_else(|_| rustix::fs::statvfs(root))
             .map_or((u64::MAX, 0), |stat| (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize));
-        Room { memory_bytes: memory_bytes.unwrap_or(u64::MAX), disk_bytes, disk_size }
+        FreeResources { memory_bytes: memory_bytes.unwrap_or(u64::MAX), disk_bytes, disk_size }
     }
 }
 
@@ -94,15 +94,15 @@ pub(crate) fn resolv_conf() -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Machine, Room, memory, os_name};
+    use super::{Machine, FreeResources, memory, os_name};
 
     #[test]
     fn the_machine_is_seen() {
-        let machine = Machine::look(std::path::Path::new("/tmp"));
+        let machine = Machine::measure(std::path::Path::new("/tmp"));
         assert!(machine.cpus > 0 && machine.memory_bytes > 0 && machine.disk_bytes > 0);
-        let room = Room::look(std::path::Path::new("/tmp"), "/no-such-cgroup");
-        assert!(room.memory_bytes > 0 && room.memory_bytes < machine.memory_bytes.unsigned_abs());
-        assert_eq!(room.disk_size, machine.disk_bytes);
+        let resources_left = FreeResources::measure(std::path::Path::new("/tmp"), "/no-such-cgroup");
+        assert!(resources_left.memory_bytes > 0 && resources_left.memory_bytes < machine.memory_bytes.unsigned_abs());
+        assert_eq!(resources_left.disk_size, machine.disk_bytes);
         assert!(!machine.kernel.is_empty() && !machine.hostname.is_empty());
         assert_eq!(memory("MemTotal:       2048 kB\nMemFree: 1 kB", "MemTotal:"), 2 << 20);
         assert_eq!(os_name("NAME=x\nPRETTY_NAME=\"Debian 12\"\n"), "Debian 12");

@@ -15,7 +15,7 @@ const SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 /// Every Service, by namespace and name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Picture {
+pub(super) struct ServiceView {
     pub(super) services: Vec<Served>,
 }
 
@@ -72,22 +72,22 @@ pub(super) struct Port {
     pub(super) outside: BTreeSet<SocketAddrV4>,
 }
 
-impl Picture {
+impl ServiceView {
     /// As seen from `node`, which pods reach at `gateway`.
     pub(super) fn new(
         services: &[Arc<Service>],
         slices: &[Arc<EndpointSlice>],
         node: &str,
         gateway: Ipv4Addr,
-    ) -> Picture {
+    ) -> ServiceView {
         let view = View { slices, node, gateway };
         let mut services: Vec<Served> = services.iter().filter_map(|service| view.served(service)).collect();
         services.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
-        Picture { services }
+        ServiceView { services }
     }
 
     /// Routes the `kubernetes` Service to this node's API server address, unless the Service has endpoints.
-    pub(super) fn lead_to_api(&mut self, server: Option<SocketAddrV4>) {
+    pub(super) fn route_api_service(&mut self, server: Option<SocketAddrV4>) {
         let api =
             self.services.iter_mut().filter(|service| service.namespace == "default" && service.name == "kubernetes");
         for port in api.flat_map(|service| &mut service.ports).filter(|port| port.inside.is_empty()) {
@@ -204,13 +204,13 @@ pub(super) mod given {
 
     use serde_json::{Value, json};
 
-    use super::{ANSWERED_BY, EndpointSlice, Picture, Service};
+    use super::{ANSWERED_BY, EndpointSlice, ServiceView, Service};
 
     /// An endpoint: address, hostname, node, whether it is ready.
     pub(in crate::services) type Place<'a> = (&'a str, &'a str, &'a str, bool);
 
     /// Node `k`'s view of Services given as name, spec and endpoints. The endpoints listen on 8080.
-    pub(in crate::services) fn picture(services: &[(&str, Value, &[Place<'_>])]) -> Picture {
+    pub(in crate::services) fn service_view(services: &[(&str, Value, &[Place<'_>])]) -> ServiceView {
         let (mut all, mut slices): (Vec<Arc<Service>>, Vec<Arc<EndpointSlice>>) = (Vec::new(), Vec::new());
         for (name, spec, endpoints) in services {
             // What the controllers write of a load balancer, for those that have one.
@@ -228,7 +228,7 @@ pub(super) mod given {
                 "endpoints": endpoints.collect::<Vec<_>>(), "ports": [port]});
             slices.push(Arc::new(serde_json::from_value(slice).expect("an EndpointSlice")));
         }
-        Picture::new(&all, &slices, "k", [10, 88, 3, 1].into())
+        ServiceView::new(&all, &slices, "k", [10, 88, 3, 1].into())
     }
 }
 
@@ -236,11 +236,11 @@ pub(super) mod given {
 mod tests {
     use serde_json::json;
 
-    use super::given::picture;
-    use super::{Picture, Reach};
+    use super::given::service_view;
+    use super::{ServiceView, Reach};
 
-    fn targets(picture: &Picture) -> (Vec<String>, Vec<String>) {
-        let port = &picture.services[0].ports[0];
+    fn targets(service_view: &ServiceView) -> (Vec<String>, Vec<String>) {
+        let port = &service_view.services[0].ports[0];
         (port.inside.iter().map(ToString::to_string).collect(), port.outside.iter().map(ToString::to_string).collect())
     }
 
@@ -253,16 +253,16 @@ mod tests {
             ("127.0.0.1", "", "k", true),
         ];
         let spec = json!({"clusterIP": "10.96.0.7", "externalTrafficPolicy": "Local", "ports": [{"port": 80}]});
-        let picture = picture(&[("hello", spec, &endpoints)]);
-        let (inside, outside) = targets(&picture);
+        let service_view = service_view(&[("hello", spec, &endpoints)]);
+        let (inside, outside) = targets(&service_view);
         assert_eq!(inside, ["10.88.3.1:8080", "10.88.3.2:8080", "10.88.4.2:8080"]);
         assert_eq!(outside, ["10.88.3.1:8080", "10.88.3.2:8080"]);
-        assert_eq!(picture.services[0].members.len(), 3);
+        assert_eq!(service_view.services[0].members.len(), 3);
     }
 
     #[test]
     fn a_service_without_an_address_is_not_there_yet() {
-        let all = picture(&[
+        let all = service_view(&[
             ("new", json!({"ports": [{"port": 80}]}), &[]),
             ("none", json!({"clusterIP": "None"}), &[]),
             ("away", json!({"type": "ExternalName", "externalName": "example.org"}), &[]),

@@ -4,7 +4,7 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 
 /// As much as the API takes of one container.
-const WORDS_MAX: u64 = 4096;
+const MESSAGE_MAX: u64 = 4096;
 /// As much of a log as stands in for a message, in bytes and lines.
 const LOG_MAX: u64 = 2048;
 const LOG_LINES: usize = 80;
@@ -16,7 +16,7 @@ pub(crate) fn file(pod_dir: &Path, name: &str, attempt: u32) -> PathBuf {
 
 /// The message; where there is none and `log` is given, the end of the log.
 pub(crate) fn read(file: &Path, log: Option<&Path>) -> Option<String> {
-    let said = tail(file, WORDS_MAX).filter(|said| !said.is_empty());
+    let said = tail(file, MESSAGE_MAX).filter(|said| !said.is_empty());
     said.or_else(|| {
         let text = tail(log?, LOG_MAX)?;
         // The first line may be cut; the runtime's framing goes.

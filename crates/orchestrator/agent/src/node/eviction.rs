@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::object::has_condition;
-use super::pressure::{Room, Supply, Tenant, first_to_leave};
+use super::pressure::{FreeResources, PressureResource, Candidate, first_to_evict};
 use crate::directory::Directory;
 use crate::pod::{EVICTED, Shared, is_evicted};
 use crate::quantity;
@@ -28,19 +28,19 @@ use crate::statics::is_static;
 /// Check interval.
 const PERIOD: Duration = Duration::from_secs(5);
 /// How long to wait for an evicted pod's files to be removed. A hung volume must not block further evictions.
-const CLEARING: SignedDuration = SignedDuration::from_secs(60);
+const CLEANUP_TIMEOUT: SignedDuration = SignedDuration::from_secs(60);
 /// Pods with at least this priority are system-critical.
 const CRITICAL: i32 = 2_000_000_000;
 
 /// The eviction loop.
-pub(crate) struct Relief {
+pub(crate) struct Evictor {
     pub(crate) context: Shared,
     pub(crate) pods: Directory,
     /// Where pods' data is.
     pub(crate) root: PathBuf,
 }
 
-impl Relief {
+impl Evictor {
     /// Until told to stop.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
         tokio::select! {
@@ -53,9 +53,9 @@ impl Relief {
         loop {
             tokio::time::sleep(PERIOD).await;
             self.hold_to_limits().await;
-            let room = Room::look(&self.root, &self.context.node.cgroup_parent);
-            for supply in Supply::ALL {
-                if room.is_short(supply, false)
+            let resources_left = FreeResources::measure(&self.root, &self.context.node.cgroup_parent);
+            for supply in PressureResource::ALL {
+                if resources_left.is_short(supply, false)
                     && let Err(error) = self.relieve(supply).await
                 {
                     tracing::warn!(%error, resource = supply.resource(), "cannot evict a pod to relieve node pressure");
@@ -64,7 +64,7 @@ impl Relief {
         }
     }
 
-    async fn relieve(&self, short: Supply) -> Result<(), kube::Error> {
+    async fn relieve(&self, short: PressureResource) -> Result<(), kube::Error> {
         let nodes: Api<Node> = Api::all(self.context.client.clone());
         let node = nodes.get(&self.context.node.name).await?;
         let said = has_condition(&node.status.unwrap_or_default(), short.condition());
@@ -72,14 +72,14 @@ impl Relief {
         if !said || pods.iter().any(|pod| is_leaving(pod, self.has_files(pod), Timestamp::now())) {
             return Ok(());
         }
-        pods.retain(|pod| may_leave(pod));
-        let mut tenants = Vec::new();
+        pods.retain(|pod| is_evictable(pod));
+        let mut candidates = Vec::new();
         for pod in pods {
             let (used, asked) = (self.used(&pod, short).await, asked(&pod, short));
             let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
-            tenants.push(Tenant { pod, priority, used, asked });
+            candidates.push(Candidate { pod, priority, used, asked });
         }
-        match first_to_leave(tenants) {
+        match first_to_evict(candidates) {
             Some(tenant) => self.evict(&tenant.pod, shortage(&tenant, short)).await,
             None => Ok(()),
         }
@@ -90,7 +90,7 @@ impl Relief {
     }
 
     /// The bytes that evicting a pod would free.
-    async fn used(&self, pod: &Pod, supply: Supply) -> u64 {
+    async fn used(&self, pod: &Pod, supply: PressureResource) -> u64 {
         let mut used = 0;
         let ids = containers(pod).filter_map(|container| container.container_id.as_deref()?.split_once("://"));
         let ids: Vec<&str> = ids.map(|(_, id)| id).collect();
@@ -98,12 +98,12 @@ impl Relief {
             // One that has just ended uses nothing.
             let Ok(Some(stats)) = self.context.runtime.stats(id).await else { continue };
             let bytes = match supply {
-                Supply::Memory => stats.memory.and_then(|memory| memory.working_set_bytes),
-                Supply::Disk => stats.writable_layer.and_then(|layer| layer.used_bytes),
+                PressureResource::Memory => stats.memory.and_then(|memory| memory.working_set_bytes),
+                PressureResource::Disk => stats.writable_layer.and_then(|layer| layer.used_bytes),
             };
             used += bytes.map_or(0, |bytes| bytes.value);
         }
-        if supply == Supply::Disk {
+        if supply == PressureResource::Disk {
             used += self.context.volumes.scratch_bytes(pod, None).await;
         }
         used
@@ -135,9 +135,9 @@ impl Relief {
         }
         let limits = spec.containers.iter().filter_map(|container| container.resources.as_ref()?.limits.as_ref());
         let allowed = limits
-            .filter_map(|limits| limit_bytes(limits.get(Supply::Disk.resource())?))
+            .filter_map(|limits| limit_bytes(limits.get(PressureResource::Disk.resource())?))
             .reduce(u64::saturating_add)?;
-        let beyond = self.used(pod, Supply::Disk).await > allowed;
+        let beyond = self.used(pod, PressureResource::Disk).await > allowed;
         beyond.then(|| {
             format!("Pod ephemeral local storage usage exceeds the total limit of containers {}Ki.", allowed >> 10)
         })
@@ -161,7 +161,7 @@ impl Relief {
     }
 }
 
-fn shortage(tenant: &Tenant<Arc<Pod>>, short: Supply) -> String {
+fn shortage(tenant: &Candidate<Arc<Pod>>, short: PressureResource) -> String {
     let (resource, used, asked) = (short.resource(), tenant.used >> 20, tenant.asked >> 20);
     format!("The node was low on resource: {resource}. The pod used {used}Mi and requested {asked}Mi.")
 }
@@ -183,18 +183,18 @@ fn runs(pod: &Pod) -> bool {
 /// Whether an evicted pod still holds its resources.
 fn is_leaving(pod: &Pod, has_files: bool, now: Timestamp) -> bool {
     let mut ends = containers(pod).filter_map(|one| one.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref());
-    is_evicted(pod) && (runs(pod) || (has_files && ends.any(|end| now.duration_since(end.0) < CLEARING)))
+    is_evicted(pod) && (runs(pod) || (has_files && ends.any(|end| now.duration_since(end.0) < CLEANUP_TIMEOUT)))
 }
 
 /// Whether evicting the pod helps. A DaemonSet's pod would be recreated at once.
-fn may_leave(pod: &Pod) -> bool {
+fn is_evictable(pod: &Pod) -> bool {
     let daemon = pod.owner_references().iter().any(|owner| owner.controller == Some(true) && owner.kind == "DaemonSet");
     let critical = pod.spec.as_ref().and_then(|spec| spec.priority).is_some_and(|priority| priority >= CRITICAL);
     pod.metadata.deletion_timestamp.is_none() && runs(pod) && !daemon && !critical && !is_static(pod)
 }
 
 /// Bytes that a pod's containers asked for.
-fn asked(pod: &Pod, supply: Supply) -> u64 {
+fn asked(pod: &Pod, supply: PressureResource) -> u64 {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let requests = containers.filter_map(|container| container.resources.as_ref()?.requests.as_ref());
     let amounts = requests.filter_map(|requests| quantity::units(requests.get(supply.resource())?));
@@ -203,8 +203,8 @@ fn asked(pod: &Pod, supply: Supply) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::{asked, is_leaving, may_leave};
-    use crate::node::pressure::Supply;
+    use super::{asked, is_leaving, is_evictable};
+    use crate::node::pressure::PressureResource;
     use k8s_openapi::api::core::v1::Pod;
     use serde_json::{Value, json};
 
@@ -226,10 +226,10 @@ mod tests {
     #[test]
     fn some_pods_are_left_alone() {
         let alone = Value::Null;
-        assert!(may_leave(&pod("ReplicaSet", 0, running(alone.clone()))));
-        assert!(!may_leave(&pod("DaemonSet", 0, running(alone.clone()))));
-        assert!(!may_leave(&pod("ReplicaSet", 2_000_001_000, running(alone.clone()))));
-        assert!(!may_leave(&pod("ReplicaSet", 0, json!({"phase": "Failed"}))), "it has ended");
+        assert!(is_evictable(&pod("ReplicaSet", 0, running(alone.clone()))));
+        assert!(!is_evictable(&pod("DaemonSet", 0, running(alone.clone()))));
+        assert!(!is_evictable(&pod("ReplicaSet", 2_000_001_000, running(alone.clone()))));
+        assert!(!is_evictable(&pod("ReplicaSet", 0, json!({"phase": "Failed"}))), "it has ended");
         let leaving = |status, has_files, second| {
             is_leaving(
                 &pod("ReplicaSet", 0, status),
@@ -248,6 +248,6 @@ mod tests {
     #[test]
     fn what_containers_ask_for_adds_up() {
         let pod = pod("ReplicaSet", 0, json!({}));
-        assert_eq!((asked(&pod, Supply::Memory), asked(&pod, Supply::Disk)), (128 << 20, 2048));
+        assert_eq!((asked(&pod, PressureResource::Memory), asked(&pod, PressureResource::Disk)), (128 << 20, 2048));
     }
 }
