@@ -10,9 +10,9 @@ use kube::ResourceExt;
 use crate::affinity;
 use crate::filter;
 use crate::neighbours::Neighbours;
-use crate::preempt::{self, Room};
-use crate::reason::Obstacles;
-use crate::snapshot::{NodeFacts, Snapshot, requests};
+use crate::preempt::{self, Preemption};
+use crate::reason::Rejections;
+use crate::snapshot::{NodeInfo, Snapshot, requests};
 use crate::storage;
 use crate::volumes::{self, Claims};
 
@@ -29,7 +29,7 @@ pub(crate) enum Decision {
         claims: Vec<(String, String)>,
     },
     /// Nominate this node; the pod is bound once the preempted pods are gone.
-    MakeRoom {
+    Preempt {
         /// The node.
         node: String,
         /// The pods to delete. Others may already be terminating.
@@ -44,8 +44,8 @@ pub(crate) enum Decision {
 /// Decides. The same snapshot and pod always give the same answer.
 pub(crate) fn decide(snapshot: &Snapshot, pod: &Pod) -> Decision {
     let claims = volumes::claims(snapshot, pod);
-    if let Some(obstacle) = claims.obstacle {
-        return Decision::Unschedulable(obstacle);
+    if let Some(blocker) = claims.blocker {
+        return Decision::Unschedulable(blocker);
     }
     if let Some(claim) = volumes::taken_by_another_pod(snapshot, pod) {
         let why = format!("persistentvolumeclaim \"{claim}\" has access mode ReadWriteOncePod and another pod uses it");
@@ -58,27 +58,27 @@ pub(crate) fn decide(snapshot: &Snapshot, pod: &Pod) -> Decision {
             let claims = untold.map(|(namespace, name, _)| (namespace, name)).collect();
             Decision::SelectNode { node, claims }
         }
-        Err(obstacles) => match preempt::room(snapshot, pod, &claims) {
-            Some(Room { node, victims }) => {
-                let why = obstacles.with_remedy(&format!("preempting lower-priority pods on node {node}"));
-                Decision::MakeRoom { node, victims, why }
+        Err(rejections) => match preempt::preemption(snapshot, pod, &claims) {
+            Some(Preemption { node, victims }) => {
+                let why = rejections.with_remedy(&format!("preempting lower-priority pods on node {node}"));
+                Decision::Preempt { node, victims, why }
             }
-            None => Decision::Unschedulable(obstacles.sentence()),
+            None => Decision::Unschedulable(rejections.sentence()),
         },
     }
 }
 
 /// The best node that nothing rejects. A node chosen before for a claim is kept while it fits.
-fn choose(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Result<String, Obstacles> {
+fn choose(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Result<String, Rejections> {
     let neighbours = Neighbours::of(snapshot, pod);
-    let mut obstacles = Obstacles::default();
-    let mut fitting: Vec<(&String, &NodeFacts)> = Vec::new();
+    let mut rejections = Rejections::default();
+    let mut fitting: Vec<(&String, &NodeInfo)> = Vec::new();
     for (name, facts) in &snapshot.nodes {
         let reason = filter::rejects(pod, facts)
             .or_else(|| volumes::rejects(snapshot, pod, claims, facts))
             .or_else(|| neighbours.rejects(&facts.node));
         match reason {
-            Some(reason) => obstacles.add(reason),
+            Some(reason) => rejections.add(reason),
             None => fitting.push((name, facts)),
         }
     }
@@ -90,7 +90,7 @@ fn choose(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Result<String, Obs
     }
     let best =
         fitting.into_iter().max_by_key(|(name, facts)| (score(snapshot, pod, &neighbours, facts), tie(pod, name)));
-    best.map(|(name, _)| name.clone()).ok_or(obstacles)
+    best.map(|(name, _)| name.clone()).ok_or(rejections)
 }
 
 /// A node's score for a pod. Fields are compared in order.
@@ -110,7 +110,7 @@ struct Score {
     free: i128,
 }
 
-fn score(snapshot: &Snapshot, pod: &Pod, neighbours: &Neighbours<'_>, facts: &NodeFacts) -> Score {
+fn score(snapshot: &Snapshot, pod: &Pod, neighbours: &Neighbours<'_>, facts: &NodeInfo) -> Score {
     let mut wanted = requests(pod);
     for resource in ["cpu", "memory"] {
         wanted.entry(resource.to_owned()).or_default();
@@ -130,7 +130,7 @@ fn score(snapshot: &Snapshot, pod: &Pod, neighbours: &Neighbours<'_>, facts: &No
     }
 }
 
-fn siblings(pod: &Pod, facts: &NodeFacts) -> usize {
+fn siblings(pod: &Pod, facts: &NodeInfo) -> usize {
     let Some(maker) = pod.owner_references().iter().find(|owner| owner.controller == Some(true)) else { return 0 };
     let staying = facts.pods.iter().filter(|other| other.metadata.deletion_timestamp.is_none());
     staying.filter(|other| other.owner_references().iter().any(|owner| owner.uid == maker.uid)).count()

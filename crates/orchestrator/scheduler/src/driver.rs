@@ -48,7 +48,7 @@ pub enum Error {
 const NAME: &str = "default-scheduler";
 
 /// Retry interval for unscheduled pods. A failed write produces no watch event.
-const SECOND_LOOK: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Schedules until `shutdown`.
 ///
@@ -62,7 +62,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let client = Client::try_from(client_config.map_err(|error| unreadable(error.to_string()))?)?;
     let mut tasks = JoinSet::new();
     let changed = Arc::new(Notify::new());
-    let world = World {
+    let cache = Cache {
         nodes: follow(&mut tasks, &client, &changed),
         namespaces: follow(&mut tasks, &client, &changed),
         pods: follow(&mut tasks, &client, &changed),
@@ -76,7 +76,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let recorder = Recorder::new(client.clone(), NAME, None);
     let mut scheduler = Scheduler {
         client,
-        world,
+        cache,
         recorder,
         assumed: BTreeMap::new(),
         promised: BTreeMap::new(),
@@ -88,11 +88,11 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     }
     loop {
         let pending = scheduler.pass().await;
-        let second_look =
-            async { if pending { tokio::time::sleep(SECOND_LOOK).await } else { std::future::pending().await } };
+        let retry =
+            async { if pending { tokio::time::sleep(RETRY_INTERVAL).await } else { std::future::pending().await } };
         tokio::select! {
             () = changed.notified() => {}
-            () = second_look => {}
+            () = retry => {}
             () = shutdown.cancelled() => return Ok(()),
         }
     }
@@ -129,7 +129,7 @@ where
     store
 }
 
-struct World {
+struct Cache {
     nodes: Store<Node>,
     namespaces: Store<Namespace>,
     pods: Store<Pod>,
@@ -143,7 +143,7 @@ struct World {
 
 struct Scheduler {
     client: Client,
-    world: World,
+    cache: Cache,
     recorder: Recorder,
     /// Pods bound by us whose binding the watch has not shown yet, by uid.
     assumed: BTreeMap<String, String>,
@@ -155,7 +155,7 @@ struct Scheduler {
 
 /// Sorts by priority, then pods that were given a node in the last pass, then age. Otherwise an older pod whose claim
 /// appeared later could take the place for which another pod's volume is being provisioned.
-fn line_up(waiting: &mut [&Arc<Pod>], promised: &BTreeMap<String, usize>) {
+fn sort_queue(waiting: &mut [&Arc<Pod>], promised: &BTreeMap<String, usize>) {
     waiting.sort_by_cached_key(|pod| {
         let turn = pod.uid().and_then(|uid| promised.get(&uid).copied()).unwrap_or(usize::MAX);
         (Reverse(priority(pod)), turn, pod.creation_timestamp().map(|time| time.0), pod.name_any())
@@ -164,43 +164,43 @@ fn line_up(waiting: &mut [&Arc<Pod>], promised: &BTreeMap<String, usize>) {
 
 impl Scheduler {
     async fn ready(&self) {
-        let world = &self.world;
+        let cache = &self.cache;
         let _ = tokio::join!(
-            world.nodes.wait_until_ready(),
-            world.namespaces.wait_until_ready(),
-            world.pods.wait_until_ready(),
-            world.claims.wait_until_ready(),
-            world.volumes.wait_until_ready(),
-            world.classes.wait_until_ready(),
-            world.drivers.wait_until_ready(),
-            world.csi_nodes.wait_until_ready(),
-            world.capacities.wait_until_ready(),
+            cache.nodes.wait_until_ready(),
+            cache.namespaces.wait_until_ready(),
+            cache.pods.wait_until_ready(),
+            cache.claims.wait_until_ready(),
+            cache.volumes.wait_until_ready(),
+            cache.classes.wait_until_ready(),
+            cache.drivers.wait_until_ready(),
+            cache.csi_nodes.wait_until_ready(),
+            cache.capacities.wait_until_ready(),
         );
     }
 
     fn snapshot(&self, pods: &[Arc<Pod>]) -> Snapshot {
         let key = |claim: &PersistentVolumeClaim| (claim.namespace().unwrap_or_default(), claim.name_any());
-        let mut snapshot = Snapshot::new(self.world.nodes.state(), pods, &self.assumed);
-        let namespaces = self.world.namespaces.state();
+        let mut snapshot = Snapshot::new(self.cache.nodes.state(), pods, &self.assumed);
+        let namespaces = self.cache.namespaces.state();
         snapshot.namespaces = namespaces.into_iter().map(|namespace| (namespace.name_any(), namespace)).collect();
-        snapshot.claims = self.world.claims.state().into_iter().map(|claim| (key(&claim), claim)).collect();
-        snapshot.volumes = self.world.volumes.state().into_iter().map(|volume| (volume.name_any(), volume)).collect();
-        snapshot.classes = self.world.classes.state().into_iter().map(|class| (class.name_any(), class)).collect();
-        snapshot.drivers = self.world.drivers.state().into_iter().map(|driver| (driver.name_any(), driver)).collect();
-        snapshot.csi_nodes = self.world.csi_nodes.state().into_iter().map(|node| (node.name_any(), node)).collect();
-        snapshot.capacities = self.world.capacities.state();
+        snapshot.claims = self.cache.claims.state().into_iter().map(|claim| (key(&claim), claim)).collect();
+        snapshot.volumes = self.cache.volumes.state().into_iter().map(|volume| (volume.name_any(), volume)).collect();
+        snapshot.classes = self.cache.classes.state().into_iter().map(|class| (class.name_any(), class)).collect();
+        snapshot.drivers = self.cache.drivers.state().into_iter().map(|driver| (driver.name_any(), driver)).collect();
+        snapshot.csi_nodes = self.cache.csi_nodes.state().into_iter().map(|node| (node.name_any(), node)).collect();
+        snapshot.capacities = self.cache.capacities.state();
         snapshot
     }
 
     /// Decides for every unscheduled pod in order. Returns whether any remains unscheduled.
     async fn pass(&mut self) -> bool {
-        let pods = self.world.pods.state();
+        let pods = self.cache.pods.state();
         let alive = |uid: &String| pods.iter().any(|pod| pod.uid().as_ref() == Some(uid) && node_name(pod).is_none());
         self.assumed.retain(|uid, _| alive(uid));
         self.said.retain(|uid, _| alive(uid));
         let mut snapshot = self.snapshot(&pods);
         let mut waiting: Vec<&Arc<Pod>> = pods.iter().filter(|pod| self.is_ours(pod)).collect();
-        line_up(&mut waiting, &std::mem::take(&mut self.promised));
+        sort_queue(&mut waiting, &std::mem::take(&mut self.promised));
         let mut told = BTreeSet::new();
         for pod in &waiting {
             let node = self.carry_out(pod, decide(&snapshot, pod), &mut told).await;
@@ -231,12 +231,12 @@ impl Scheduler {
                 self.select_node(&node, &claims).await;
                 Some(node)
             }
-            Decision::MakeRoom { node, victims, why } => {
-                self.make_room(pod, &node, &victims, &why).await;
+            Decision::Preempt { node, victims, why } => {
+                self.nominate_and_preempt(pod, &node, &victims, &why).await;
                 Some(node)
             }
             Decision::Unschedulable(why) => {
-                self.say_why(pod, &why).await;
+                self.report_unschedulable(pod, &why).await;
                 None
             }
         }
@@ -287,7 +287,7 @@ impl Scheduler {
     }
 
     /// One event and one condition for each new reason.
-    async fn say_why(&mut self, pod: &Pod, why: &str) {
+    async fn report_unschedulable(&mut self, pod: &Pod, why: &str) {
         let uid = pod.uid().unwrap_or_default();
         if self.said.get(&uid).is_some_and(|said| said == why) {
             return;
@@ -301,7 +301,7 @@ impl Scheduler {
 
     /// Nominates the node, then deletes the victims. Both writes carry the resource versions that the decision was based on,
     /// so a decision repeated from a stale cache has no effect.
-    async fn make_room(&mut self, pod: &Pod, node: &str, victims: &[Arc<Pod>], why: &str) {
+    async fn nominate_and_preempt(&mut self, pod: &Pod, node: &str, victims: &[Arc<Pod>], why: &str) {
         let promised = pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref());
         if promised != Some(node) {
             let version = json!({"resourceVersion": pod.resource_version()});
@@ -364,7 +364,7 @@ mod tests {
             Arc::new(serde_json::from_value::<Pod>(pod).unwrap())
         });
         let mut waiting = pods.each_ref();
-        line_up(&mut waiting, &[("c".into(), 0), ("b".into(), 1)].into());
+        sort_queue(&mut waiting, &[("c".into(), 0), ("b".into(), 1)].into());
         assert_eq!(waiting.map(|pod| pod.name_any()), ["d", "c", "b", "a"]);
     }
 }

@@ -4,10 +4,10 @@ use k8s_openapi::api::core::v1::{ContainerPort, Node, Pod, Taint, Toleration};
 
 use crate::affinity;
 use crate::reason::Reason;
-use crate::snapshot::{NodeFacts, requests};
+use crate::snapshot::{NodeInfo, requests};
 
 /// The first reason, or none.
-pub(crate) fn rejects(pod: &Pod, facts: &NodeFacts) -> Option<Reason> {
+pub(crate) fn rejects(pod: &Pod, facts: &NodeInfo) -> Option<Reason> {
     let node = facts.node.as_ref();
     if node.metadata.deletion_timestamp.is_some() {
         return Some(Reason::Leaving);
@@ -50,7 +50,7 @@ fn collide((number, one): (i32, &ContainerPort), (others, other): (i32, &Contain
 }
 
 /// A resource of which too little is left.
-fn lacks(pod: &Pod, facts: &NodeFacts) -> Option<Reason> {
+fn lacks(pod: &Pod, facts: &NodeInfo) -> Option<Reason> {
     let pods = facts.allocatable("pods") / 1000;
     if pods > 0 && facts.pods.len() as i128 >= pods {
         return Some(Reason::ManyPods);

@@ -67,7 +67,7 @@ impl<'a> Neighbours<'a> {
     pub(crate) fn rejects(&self, node: &Node) -> Option<Reason> {
         let has_company = |key: &&str| domain(key, node).is_some_and(|here| self.first || self.company.contains(&here));
         if !self.near.iter().all(has_company) {
-            return Some(Reason::NoCompany);
+            return Some(Reason::PodAffinity);
         }
         if self.avoided.iter().any(|there| is_in(node, there)) {
             return Some(Reason::Avoided);

@@ -19,7 +19,7 @@ fn object<K: DeserializeOwned>(manifest: Value) -> Arc<K> {
 fn check(snapshot: &Snapshot, pod: &Pod, expect: &str) {
     match decide(snapshot, pod) {
         Decision::Bind(node) | Decision::SelectNode { node, .. } => assert_eq!(node, expect),
-        Decision::Unschedulable(why) | Decision::MakeRoom { why, .. } => {
+        Decision::Unschedulable(why) | Decision::Preempt { why, .. } => {
             assert!(expect.len() > 1 && why.contains(expect), "{why}")
         }
     }

@@ -11,34 +11,34 @@ use kube::ResourceExt;
 
 use crate::filter;
 use crate::neighbours::Neighbours;
-use crate::snapshot::{NodeFacts, Snapshot, priority, requests};
+use crate::snapshot::{NodeInfo, Snapshot, priority, requests};
 use crate::volumes::{self, Claims};
 
 /// A node on which preemption would make the pod fit.
 #[derive(Debug)]
-pub(crate) struct Room {
+pub(crate) struct Preemption {
     pub(crate) node: String,
     /// The pods to delete that are not terminating yet, highest priority first.
     pub(crate) victims: Vec<Arc<Pod>>,
 }
 
 /// The cheapest node: lowest-priority victims, then fewest victims, then the previously nominated node.
-pub(crate) fn room(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Option<Room> {
+pub(crate) fn preemption(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Option<Preemption> {
     let mut others = snapshot.nodes.values().flat_map(|facts| &facts.pods);
     if !preempts(pod) || !others.any(|other| priority(other) < priority(pod)) {
         return None;
     }
     let named_before = pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref());
     let mut trial = snapshot.clone();
-    let rooms = snapshot.nodes.iter().filter_map(|(node, facts)| {
+    let candidates = snapshot.nodes.iter().filter_map(|(node, facts)| {
         let victims = victims(&mut trial, node, pod, claims);
         // Undo the trial before evaluating the next node.
         trial.nodes.insert(node.clone(), facts.clone());
-        victims.map(|victims| Room { node: node.clone(), victims })
+        victims.map(|victims| Preemption { node: node.clone(), victims })
     });
-    rooms.min_by_key(|room| {
-        let most_important = room.victims.first().map(|victim| priority(victim));
-        (most_important, room.victims.len(), named_before != Some(room.node.as_str()))
+    candidates.min_by_key(|preemption| {
+        let most_important = preemption.victims.first().map(|victim| priority(victim));
+        (most_important, preemption.victims.len(), named_before != Some(preemption.node.as_str()))
     })
 }
 
@@ -71,14 +71,14 @@ fn victims(trial: &mut Snapshot, node: &str, pod: &Pod, claims: &Claims) -> Opti
     Some(lesser)
 }
 
-fn change(trial: &mut Snapshot, node: &str, how: impl FnOnce(&mut NodeFacts)) {
+fn change(trial: &mut Snapshot, node: &str, how: impl FnOnce(&mut NodeInfo)) {
     if let Some(facts) = trial.nodes.get_mut(node) {
         how(facts);
     }
 }
 
 /// The largest part of the node that the pod has of anything, in thousandths.
-fn share(pod: &Pod, facts: &NodeFacts) -> i128 {
+fn share(pod: &Pod, facts: &NodeInfo) -> i128 {
     let shares = requests(pod).into_iter().map(|(name, amount)| amount * 1000 / facts.allocatable(&name).max(1));
     shares.max().unwrap_or(0)
 }

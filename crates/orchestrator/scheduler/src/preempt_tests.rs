@@ -5,7 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::json;
 
-use super::room;
+use super::preemption;
 use crate::decide::{Decision, decide};
 use crate::given::{THREE, cluster, on, pod};
 use crate::volumes::Claims;
@@ -19,9 +19,9 @@ fn wants(name: &str, priority: i32, cpu: &str) -> Pod {
 
 /// The node and the victims, in words; nodes have four cores.
 fn made(nodes: &[(&str, &str)], pods: &[Arc<Pod>], pod: &Pod) -> Option<String> {
-    let room = room(&cluster(nodes, pods), pod, &Claims::default())?;
-    let victims: Vec<&str> = room.victims.iter().filter_map(|victim| victim.metadata.name.as_deref()).collect();
-    Some(format!("{}: {}", room.node, victims.join(" ")))
+    let preemption = preemption(&cluster(nodes, pods), pod, &Claims::default())?;
+    let victims: Vec<&str> = preemption.victims.iter().filter_map(|victim| victim.metadata.name.as_deref()).collect();
+    Some(format!("{}: {}", preemption.node, victims.join(" ")))
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn who_is_going_already_is_waited_for() {
 #[test]
 fn the_sentence_says_what_is_done() {
     let there = on("a", wants("there", 0, "4"));
-    let expect = Decision::MakeRoom {
+    let expect = Decision::Preempt {
         node: "a".into(),
         victims: vec![Arc::clone(&there)],
         why: "0/1 nodes are available: 1 Insufficient cpu; preempting lower-priority pods on node a".into(),

@@ -31,7 +31,7 @@ pub(crate) enum Reason {
     /// Another pod has a port of the node that this one wants.
     PortTaken,
     /// The pods that this one must be near are elsewhere.
-    NoCompany,
+    PodAffinity,
     /// A pod is there that this one keeps away from.
     Avoided,
     /// A pod is there that keeps away from this one.
@@ -57,7 +57,7 @@ impl fmt::Display for Reason {
             Self::NoStorage => "node(s) did not have enough free storage",
             Self::ManyVolumes => "node(s) exceed max volume count",
             Self::PortTaken => "node(s) didn't have free ports for the requested pod ports",
-            Self::NoCompany => "node(s) didn't match pod affinity rules",
+            Self::PodAffinity => "node(s) didn't match pod affinity rules",
             Self::Avoided => "node(s) didn't match pod anti-affinity rules",
             Self::Avoids => "node(s) didn't satisfy existing pods anti-affinity rules",
             Self::NoDomain => "node(s) didn't match pod topology spread constraints (missing required label)",
@@ -82,7 +82,7 @@ impl Reason {
             Self::NoStorage => "request a smaller volume, or add storage",
             Self::ManyVolumes => "delete pods that have volumes, or add a node",
             Self::PortTaken => "use another hostPort, or a Service instead",
-            Self::NoCompany => {
+            Self::PodAffinity => {
                 "start the pods that its affinity selects, or make the rule preferred instead of required"
             }
             Self::Avoided | Self::Avoids => "add a node, or make the anti-affinity rule preferred instead of required",
@@ -94,11 +94,11 @@ impl Reason {
 
 /// The number of nodes rejected for each reason.
 #[derive(Debug, Default)]
-pub(crate) struct Obstacles {
+pub(crate) struct Rejections {
     reasons: BTreeMap<Reason, usize>,
 }
 
-impl Obstacles {
+impl Rejections {
     /// Counts one more node.
     pub(crate) fn add(&mut self, reason: Reason) {
         *self.reasons.entry(reason).or_default() += 1;
@@ -127,12 +127,12 @@ mod tests {
 
     #[test]
     fn the_most_frequent_cause_gets_the_remedy() {
-        let mut obstacles = Obstacles::default();
-        assert!(obstacles.sentence().contains("no node has registered"));
+        let mut rejections = Rejections::default();
+        assert!(rejections.sentence().contains("no node has registered"));
         for reason in [Reason::Lacks("cpu".into()), Reason::Unschedulable, Reason::Unschedulable] {
-            obstacles.add(reason);
+            rejections.add(reason);
         }
         let expect = "0/3 nodes are available: 2 node(s) were unschedulable, 1 Insufficient cpu; uncordon a node with kubectl uncordon";
-        assert_eq!(obstacles.sentence(), expect);
+        assert_eq!(rejections.sentence(), expect);
     }
 }

@@ -12,7 +12,7 @@ use crate::quantity;
 /// Everything a decision may depend on.
 #[derive(Clone, Default)]
 pub(crate) struct Snapshot {
-    pub(crate) nodes: BTreeMap<String, NodeFacts>,
+    pub(crate) nodes: BTreeMap<String, NodeInfo>,
     pub(crate) namespaces: BTreeMap<String, Arc<Namespace>>,
     pub(crate) claims: BTreeMap<(String, String), Arc<PersistentVolumeClaim>>,
     pub(crate) volumes: BTreeMap<String, Arc<PersistentVolume>>,
@@ -24,7 +24,7 @@ pub(crate) struct Snapshot {
 
 /// A node, and what runs on it.
 #[derive(Clone)]
-pub(crate) struct NodeFacts {
+pub(crate) struct NodeInfo {
     pub(crate) node: Arc<Node>,
     /// Requested by its pods, in thousandths, by resource.
     pub(crate) requested: Resources,
@@ -38,7 +38,7 @@ pub(crate) type Resources = BTreeMap<String, i128>;
 impl Snapshot {
     /// Builds one. A pod counts on the node it is bound to unless it has ended.
     pub(crate) fn new(nodes: Vec<Arc<Node>>, pods: &[Arc<Pod>], assumed: &BTreeMap<String, String>) -> Self {
-        let facts = |node| NodeFacts { node, requested: Resources::new(), pods: Vec::new() };
+        let facts = |node| NodeInfo { node, requested: Resources::new(), pods: Vec::new() };
         let nodes = nodes.into_iter().map(|node| (node.name_any(), facts(node))).collect();
         let mut snapshot = Self { nodes, ..Self::default() };
         for pod in pods.iter().filter(|pod| !has_ended(pod)) {
@@ -52,7 +52,7 @@ impl Snapshot {
     }
 }
 
-impl NodeFacts {
+impl NodeInfo {
     /// Counts one more pod.
     pub(crate) fn add(&mut self, pod: &Arc<Pod>) {
         for (name, amount) in requests(pod) {

@@ -9,7 +9,7 @@ use crate::affinity;
 use crate::filter;
 use crate::reason::Reason;
 use crate::selector::means;
-use crate::snapshot::{NodeFacts, Snapshot};
+use crate::snapshot::{NodeInfo, Snapshot};
 
 /// A pod's constraints, with the pods that count for each.
 pub(crate) struct Spread<'a> {
@@ -90,7 +90,7 @@ impl<'a> Division<'a> {
 }
 
 /// Whether a node's domain takes part: by default if the pod's selector and affinity allow the node, whatever its taints.
-fn is_open(constraint: &TopologySpreadConstraint, pod: &Pod, facts: &NodeFacts) -> bool {
+fn is_open(constraint: &TopologySpreadConstraint, pod: &Pod, facts: &NodeInfo) -> bool {
     let any_labels = constraint.node_affinity_policy.as_deref() == Some("Ignore");
     let any_taints = constraint.node_taints_policy.as_deref() != Some("Honor");
     (any_labels || affinity::satisfied(pod, &facts.node))

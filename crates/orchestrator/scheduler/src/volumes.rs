@@ -7,14 +7,14 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use kube::ResourceExt;
 
 use crate::reason::Reason;
-use crate::snapshot::{NodeFacts, Snapshot, claims_of};
+use crate::snapshot::{NodeInfo, Snapshot, claims_of};
 use crate::{matching, storage};
 
 /// The scheduling constraints from a pod's claims.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Claims {
     /// Why the pod must wait or cannot run; a sentence.
-    pub(crate) obstacle: Option<String>,
+    pub(crate) blocker: Option<String>,
     /// Volumes the pod's node must reach.
     pub(crate) volumes: Vec<String>,
     /// Nodes for which volumes were made while the pod waited. Such a volume may name no place, though its class did.
@@ -27,7 +27,7 @@ pub(crate) struct Claims {
 pub(crate) const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 
 /// The provisioner of a class whose volumes are all made by hand.
-const BY_HAND: &str = "kubernetes.io/no-provisioner";
+const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 /// Looks at every claim of the pod, once even if it is mounted twice.
 pub(crate) fn claims(snapshot: &Snapshot, pod: &Pod) -> Claims {
@@ -35,18 +35,18 @@ pub(crate) fn claims(snapshot: &Snapshot, pod: &Pod) -> Claims {
     for (namespace, name) in claims_of(pod).into_iter().collect::<BTreeSet<_>>() {
         let Some(claim) = snapshot.claims.get(&(namespace.clone(), name.clone())) else {
             found
-                .obstacle
+                .blocker
                 .get_or_insert(format!("persistentvolumeclaim \"{name}\" not found; create it, or correct the pod"));
             continue;
         };
         if claim.metadata.deletion_timestamp.is_some() {
-            found.obstacle.get_or_insert(format!("persistentvolumeclaim \"{name}\" is being deleted"));
+            found.blocker.get_or_insert(format!("persistentvolumeclaim \"{name}\" is being deleted"));
         } else if is_in_the_way(claim, pod) {
             found
-                .obstacle
+                .blocker
                 .get_or_insert(format!("persistentvolumeclaim \"{name}\" was not made for this pod; delete it"));
         } else if is_lost(claim) {
-            found.obstacle.get_or_insert(format!("persistentvolumeclaim \"{name}\" lost its volume"));
+            found.blocker.get_or_insert(format!("persistentvolumeclaim \"{name}\" lost its volume"));
         } else if let Some(volume) = bound_volume(claim) {
             found.volumes.push(volume.to_owned());
             if snapshot
@@ -59,7 +59,7 @@ pub(crate) fn claims(snapshot: &Snapshot, pod: &Pod) -> Claims {
             // The volume watch may lag, so the volume's node affinity may not be known yet.
             if !snapshot.volumes.contains_key(volume) {
                 found
-                    .obstacle
+                    .blocker
                     .get_or_insert(format!("persistentvolume \"{volume}\" of claim \"{name}\" is not seen yet"));
             }
         } else if waits_for_consumer(snapshot, claim) {
@@ -70,7 +70,7 @@ pub(crate) fn claims(snapshot: &Snapshot, pod: &Pod) -> Claims {
             let why = format!(
                 "pod has unbound immediate PersistentVolumeClaims: \"{name}\"; its events say why (kubectl describe pvc {name})"
             );
-            found.obstacle.get_or_insert(why);
+            found.blocker.get_or_insert(why);
         }
     }
     found
@@ -104,7 +104,7 @@ pub(crate) fn class_of<'a>(snapshot: &'a Snapshot, claim: &PersistentVolumeClaim
 }
 
 /// Why the pod's claims keep it from this node.
-pub(crate) fn rejects(snapshot: &Snapshot, pod: &Pod, claims: &Claims, facts: &NodeFacts) -> Option<Reason> {
+pub(crate) fn rejects(snapshot: &Snapshot, pod: &Pod, claims: &Claims, facts: &NodeInfo) -> Option<Reason> {
     let node = facts.node.as_ref();
     let mut volumes = claims.volumes.iter().filter_map(|name| snapshot.volumes.get(name));
     if !volumes.all(|volume| matching::reaches(volume, node)) {
@@ -129,14 +129,15 @@ fn unserved(snapshot: &Snapshot, claims: &Claims, node: &Node) -> Option<Reason>
             return Some(Reason::NoVolume);
         };
         // The volume being provisioned there may itself have used up the capacity.
-        (*chosen != node.metadata.name && !storage::has_room(snapshot, class, claim, node)).then_some(Reason::NoStorage)
+        (*chosen != node.metadata.name && !storage::has_capacity(snapshot, class, claim, node))
+            .then_some(Reason::NoStorage)
     })
 }
 
 /// Whether the class lets a volume be made for a pod on this node. Its terms are alternatives; no terms allow every node.
 fn may_be_made(class: &StorageClass, node: &Node) -> bool {
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
-    class.provisioner != BY_HAND && (terms.is_empty() || terms.iter().any(|term| allows(term, node)))
+    class.provisioner != NO_PROVISIONER && (terms.is_empty() || terms.iter().any(|term| allows(term, node)))
 }
 
 /// Requirements of a term hold together; a term without any allows nothing.
