@@ -33,16 +33,16 @@ use crate::error::ApiError;
 use crate::http::identity::User;
 use crate::http::target::Query;
 use crate::owners::Manager;
-use crate::registry::{Facts, Gate, Resource, TABLE};
+use crate::registry::{AdmissionInputs, Gate, Resource, TABLE};
 use crate::store::Stored;
 use crate::store::cache::Cache;
-use crate::store::etcd::{Along, Etcd, StoreError};
+use crate::store::etcd::{Etcd, ExtraKey, StoreError};
 use crate::subnet::Subnet;
 use bytes::Bytes;
 use http::HeaderMap;
 use list::Selection;
-use proxy::AgentDoor;
-pub(crate) use route::Door;
+use proxy::AgentClient;
+pub(crate) use route::ApiHandler;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -54,7 +54,7 @@ const IN_FLIGHT: usize = 400;
 /// Objects put under one lease share its end; a new lease is taken this often.
 const LEASE_SHARED_SECONDS: i64 = 60;
 /// Written with each Service. Of two concurrent address allocations, the later one conflicts on this key and retries.
-const ADDRESS_TURN: &str = "/turns/service-addresses";
+const ADDRESS_ALLOCATION_KEY: &str = "/turns/service-addresses";
 
 /// A served kind and its watch cache.
 pub(crate) struct Served {
@@ -91,7 +91,7 @@ pub(crate) struct Api {
     defined: RwLock<Option<Vec<Arc<Served>>>>,
     /// The revision of the definitions that they were made from.
     defined_at: tokio::sync::watch::Sender<i64>,
-    agent: Option<AgentDoor>,
+    agent: Option<AgentClient>,
     services: Subnet,
     tokens: TokenKey,
     /// What the roles and bindings say, with the marks of the caches that it was made from.
@@ -151,7 +151,7 @@ impl From<StoreError> for ApiError {
 impl Api {
     pub(crate) fn new(
         etcd: Etcd,
-        agent: Option<AgentDoor>,
+        agent: Option<AgentClient>,
         tokens: TokenKey,
         services: Subnet,
         shutdown: CancellationToken,
@@ -221,28 +221,33 @@ impl Api {
     }
 
     /// Reads the objects that a kind's admission depends on. They must be current: a class may have just been created.
-    async fn facts(&self, gate: Gate, object: &Value) -> Result<Facts, ApiError> {
+    async fn facts(&self, gate: Gate, object: &Value) -> Result<AdmissionInputs, ApiError> {
         match gate {
-            Gate::None => Ok(Facts::default()),
+            Gate::None => Ok(AdmissionInputs::default()),
             Gate::Claim => {
                 let classes =
                     self.served("storage.k8s.io", "v1", "storageclasses").expect("claims are served with classes");
                 let listed = self.newest(classes, &Selection::everything()).await?;
-                Ok(Facts { classes: listed.items.iter().map(|stored| stored.object()).collect(), ..Facts::default() })
+                Ok(AdmissionInputs {
+                    classes: listed.items.iter().map(|stored| stored.object()).collect(),
+                    ..AdmissionInputs::default()
+                })
             }
-            Gate::Priority => Ok(Facts { priorities: self.every_priority().await?, ..Facts::default() }),
+            Gate::Priority => {
+                Ok(AdmissionInputs { priorities: self.every_priority().await?, ..AdmissionInputs::default() })
+            }
             Gate::Pod => {
                 let namespace = Some(crate::object::namespace(object).to_owned());
                 let here = Selection { namespace, ..Selection::everything() };
                 let listed = self.newest(self.core("serviceaccounts"), &here).await?;
                 let accounts = listed.items.iter().map(|stored| stored.object()).collect();
-                Ok(Facts { accounts, priorities: self.every_priority().await?, ..Facts::default() })
+                Ok(AdmissionInputs { accounts, priorities: self.every_priority().await?, ..AdmissionInputs::default() })
             }
             Gate::Service => {
                 let listed = self.newest(self.core("services"), &Selection::everything()).await?;
                 let services = listed.items.iter().map(|stored| stored.object()).collect();
                 let seed = uuid::Uuid::new_v4().as_u64_pair().1;
-                Ok(Facts { services, network: self.services, seed, ..Facts::default() })
+                Ok(AdmissionInputs { services, network: self.services, seed, ..AdmissionInputs::default() })
             }
         }
     }
@@ -253,14 +258,14 @@ impl Api {
     }
 
     /// The key that serializes address allocation, for kinds that allocate. Must be read before the admission inputs.
-    async fn turn(&self, gate: Gate) -> Result<Vec<Along>, ApiError> {
+    async fn allocation_guard(&self, gate: Gate) -> Result<Vec<ExtraKey>, ApiError> {
         if gate != Gate::Service {
             return Ok(Vec::new());
         }
-        let (last, _) = self.etcd.get(ADDRESS_TURN).await?;
+        let (last, _) = self.etcd.get(ADDRESS_ALLOCATION_KEY).await?;
         let seen = last.map_or(0, |last| last.mod_revision);
         // Only the key's revision matters.
-        Ok(vec![Along { key: ADDRESS_TURN.to_owned(), seen, value: Some(Bytes::from_static(b"taken")) }])
+        Ok(vec![ExtraKey { key: ADDRESS_ALLOCATION_KEY.to_owned(), seen, value: Some(Bytes::from_static(b"taken")) }])
     }
 
     /// The etcd lease for an object with a TTL; 0 for other objects.
@@ -280,6 +285,6 @@ impl Api {
 }
 
 /// The client for node agents, if its certificates are configured.
-pub(crate) fn agent_door(files: Option<&crate::TlsFiles>) -> Result<Option<AgentDoor>, Error> {
-    files.map(AgentDoor::new).transpose()
+pub(crate) fn agent_client(files: Option<&crate::TlsFiles>) -> Result<Option<AgentClient>, Error> {
+    files.map(AgentClient::new).transpose()
 }

@@ -274,7 +274,7 @@ impl ApiError {
     }
 
     /// Whether the error is transient. Clients retry such requests silently.
-    pub(crate) fn passes_soon(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(self, ApiError::TooManyRequests | ApiError::Unavailable(_))
     }
 
@@ -312,7 +312,7 @@ impl ApiError {
                 "retryAfterSeconds": 1,
             }),
             ApiError::Disrupts { why } => json!({"causes": [{"reason": "DisruptionBudget", "message": why}]}),
-            _ if self.passes_soon() => json!({"retryAfterSeconds": 1}),
+            _ if self.is_transient() => json!({"retryAfterSeconds": 1}),
             _ => json!({}),
         }
     }

@@ -131,11 +131,11 @@ pub async fn serve(listener: TcpListener, config: Config, shutdown: Cancellation
     let etcd = store::etcd::Etcd::new(&config.etcd).map_err(|error| Error::Endpoint(error.to_string()))?;
     let tls = http::server::tls(&config.tls)?;
     let tokens = access::token::TokenKey::read(&config.token_key)?;
-    let agent = api::agent_door(config.agent.as_ref())?;
+    let agent = api::agent_client(config.agent.as_ref())?;
     let api = Arc::new(Api::new(etcd, agent, tokens, config.services, shutdown.clone()));
     let tasks = TaskTracker::new();
     api.start(&tasks);
-    http::server::serve(listener, tls, Arc::new(api::Door(api)), shutdown).await;
+    http::server::serve(listener, tls, Arc::new(api::ApiHandler(api)), shutdown).await;
     tasks.close();
     tasks.wait().await;
     Ok(())

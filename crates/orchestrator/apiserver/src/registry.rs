@@ -33,7 +33,7 @@ mod storage;
 mod table;
 mod template;
 
-pub(crate) use admission::{Facts, Gate};
+pub(crate) use admission::{AdmissionInputs, Gate};
 pub(crate) use custom::{Custom, Rows};
 pub(crate) use definition::CLEANUP;
 pub(crate) use established::{Standing, standings, status as definition_status};

@@ -7,7 +7,7 @@ mod author;
 mod fields;
 mod rules;
 
-pub(crate) use author::{review, speaks_cel};
+pub(crate) use author::{has_cel_rules, review};
 
 use crate::limits::{MAX_OBJECT_BYTES, MAX_REPORTED, Size, truncated};
 use crate::object::{list, map};

@@ -1,6 +1,6 @@
 //! What a schema makes of objects, and what is said of schemas.
 
-use super::{Structure, review, speaks_cel};
+use super::{Structure, has_cel_rules, review};
 use crate::error::Cause;
 use crate::schema::{Field, Ownership};
 use serde_json::{Value, json};
@@ -126,7 +126,7 @@ fn authors_are_told() {
             "x-kubernetes-validations": [{"rule": "has(self.b)"}]},
         "c": {"x-kubernetes-int-or-string": true, "anyOf": [{"type": "integer"}, {"type": "string"}]}}});
     assert_eq!(said(good.clone()), [""; 0]);
-    assert!(speaks_cel(&good) && !speaks_cel(&json!({"type": "object"})));
+    assert!(has_cel_rules(&good) && !has_cel_rules(&json!({"type": "object"})));
     assert_eq!(said(json!({})), ["s.type"]);
     let bad = json!({"type": "object", "properties": {"a": {}, "b": {"type": "array"}, "c": {"type": "string", "pattern": "("},
         "d": {"type": "string", "maxLenght": 3}}});

@@ -16,9 +16,9 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 const VERSION: &str = "authentication.k8s.io/v1";
-const LIFE_DEFAULT: i64 = 3600;
-const LIFE_SHORTEST: i64 = 600;
-const LIFE_LONGEST: i64 = 1 << 32;
+const DEFAULT_LIFETIME: i64 = 3600;
+const MIN_LIFETIME: i64 = 600;
+const MAX_LIFETIME: i64 = 1 << 32;
 
 impl Api {
     /// POST of `serviceaccounts/NAME/token`: a TokenRequest, which comes back with the token.
@@ -52,17 +52,17 @@ impl Api {
             audiences.push(ISSUER.to_owned());
         }
         let issued = Timestamp::now().as_second();
-        let life = request["spec"]["expirationSeconds"].as_i64().unwrap_or(LIFE_DEFAULT);
+        let lifetime = request["spec"]["expirationSeconds"].as_i64().unwrap_or(DEFAULT_LIFETIME);
         let account = Named { name: name.to_owned(), uid: object::uid(&account).to_owned() };
         let claims =
-            Claims { namespace: namespace.to_owned(), account, pod, audiences, issued, expires: issued + life };
+            Claims { namespace: namespace.to_owned(), account, pod, audiences, issued, expires: issued + lifetime };
         let expires = Timestamp::from_second(claims.expires)
             .map_err(|error| ApiError::Internal(format!("the clock of this server is wrong: {error}")))?;
         request["apiVersion"] = json!(VERSION);
         request["kind"] = json!("TokenRequest");
         request["metadata"] = json!({"name": name, "namespace": namespace, "creationTimestamp": time::now()});
         request["spec"]["audiences"] = json!(claims.audiences);
-        request["spec"]["expirationSeconds"] = json!(life);
+        request["spec"]["expirationSeconds"] = json!(lifetime);
         request["status"] = json!({"token": self.tokens.sign(&claims), "expirationTimestamp": time::seconds(expires)});
         Ok(respond::json(201, &request))
     }
@@ -88,7 +88,11 @@ impl Api {
     }
 
     /// Authenticates a token. Returns its user, and those of `audiences` that it is valid for.
-    pub(super) async fn holder(&self, token: &str, audiences: &[&str]) -> Result<(User, Vec<String>), TokenError> {
+    pub(super) async fn authenticate_token(
+        &self,
+        token: &str,
+        audiences: &[&str],
+    ) -> Result<(User, Vec<String>), TokenError> {
         let claims = self.tokens.open(token, Timestamp::now().as_second())?;
         let meant =
             claims.audiences.iter().filter(|own| audiences.contains(&own.as_str())).cloned().collect::<Vec<_>>();
@@ -121,13 +125,13 @@ impl Api {
 
 fn check(spec: &Value) -> Vec<Cause> {
     let mut causes = Vec::new();
-    let life = &spec["expirationSeconds"];
-    let limits = match life.as_i64().unwrap_or(LIFE_DEFAULT) {
-        ..LIFE_SHORTEST => Some("may not specify a duration less than 10 minutes"),
-        LIFE_SHORTEST..=LIFE_LONGEST => None,
+    let lifetime = &spec["expirationSeconds"];
+    let limits = match lifetime.as_i64().unwrap_or(DEFAULT_LIFETIME) {
+        ..MIN_LIFETIME => Some("may not specify a duration less than 10 minutes"),
+        MIN_LIFETIME..=MAX_LIFETIME => None,
         _ => Some("may not specify a duration larger than 2^32 seconds"),
     };
-    causes.extend(limits.map(|why| Cause::invalid("spec.expirationSeconds", life, why)));
+    causes.extend(limits.map(|why| Cause::invalid("spec.expirationSeconds", lifetime, why)));
     if let Some(reference) = spec.get("boundObjectRef") {
         if text(reference, "/kind") != "Pod" {
             causes.push(Cause::not_supported("spec.boundObjectRef.kind", &reference["kind"], &["Pod"]));

@@ -10,7 +10,7 @@ use crate::object;
 use crate::registry::{self, Refusal, Resource};
 use crate::store::Stored;
 use crate::store::encode;
-use crate::store::etcd::Along;
+use crate::store::etcd::ExtraKey;
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,7 @@ impl Api {
         resource: &Resource,
         new: &Value,
         old: Option<&Value>,
-    ) -> Result<Vec<Along>, ApiError> {
+    ) -> Result<Vec<ExtraKey>, ApiError> {
         if !registry::costs_otherwise(resource, new, old) {
             return Ok(Vec::new());
         }
@@ -47,7 +47,7 @@ impl Api {
             match charge_all(&quotas, resource, new, old) {
                 Ok(charged) => {
                     let prefix = self.core("resourcequotas").resource.prefix();
-                    let along = |(quota, value): (&Stored, Value)| Along {
+                    let along = |(quota, value): (&Stored, Value)| ExtraKey {
                         key: format!("{prefix}{}", quota.key),
                         seen: quota.revision,
                         value: Some(encode(&value)),

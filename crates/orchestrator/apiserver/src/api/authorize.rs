@@ -32,7 +32,7 @@ impl Api {
         let user = match (shown, bearer(headers)) {
             (Some(user), _) => known(user),
             (None, None) => return Ok(None),
-            (None, Some(token)) => match self.holder(token, &[ISSUER]).await {
+            (None, Some(token)) => match self.authenticate_token(token, &[ISSUER]).await {
                 Ok((user, _)) => user,
                 Err(TokenError::Unchecked(error)) => return Err(error),
                 Err(error) => {

@@ -10,7 +10,7 @@ use crate::store::cache::prefix_end;
 use std::time::Duration;
 
 /// Long enough for a watch to fail over from an unresponsive store member.
-const PATIENCE: Duration = Duration::from_secs(8);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Api {
     /// Waits until every role and binding that the store has now is known here.
@@ -35,7 +35,7 @@ impl Api {
     }
 
     /// Fails while the store is unreachable, because the caches may be stale.
-    pub(super) fn check_in_touch(&self) -> Result<(), ApiError> {
+    pub(super) fn check_store_reachable(&self) -> Result<(), ApiError> {
         if *self.etcd.cut_off().borrow() {
             let why = "this server is cut off from the object store: use another API server, or see `cairn status`";
             return Err(ApiError::Unavailable(why.to_owned()));
@@ -51,5 +51,5 @@ impl Api {
 
 async fn in_time<T>(what: &str, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
     let late = |_| ApiError::Unavailable(format!("timed out waiting for the latest {what} from the object store"));
-    tokio::time::timeout(PATIENCE, work).await.map_err(late)?
+    tokio::time::timeout(CATCH_UP_TIMEOUT, work).await.map_err(late)?
 }

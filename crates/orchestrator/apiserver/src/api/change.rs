@@ -192,8 +192,8 @@ impl Api {
             }
             check(resource, edit.part, &old, &new)?;
             let mut along = Vec::new();
-            if edit.part == Part::Main && resource.gate.looks_at_update(&new, &old) {
-                along = self.turn(resource.gate).await?;
+            if edit.part == Part::Main && resource.gate.checks_update(&new, &old) {
+                along = self.allocation_guard(resource.gate).await?;
                 resource.gate.update(&mut new, &old, &self.facts(resource.gate, &old).await?)?;
             }
             if edit.part == Part::Main && registry::costs_otherwise(resource, &new, Some(&old)) {

@@ -8,7 +8,7 @@ use crate::limits;
 use crate::object;
 use crate::owners;
 use crate::registry::{self, Resource};
-use crate::store::etcd::{Along, Written};
+use crate::store::etcd::{ExtraKey, Written};
 use crate::store::{Stored, encode};
 use crate::time;
 use http::Response;
@@ -56,7 +56,7 @@ impl Api {
             if let Some(prefix) = &generated {
                 object::metadata(&mut object).insert("name".to_owned(), json!(generate(prefix)));
             }
-            let mut along = self.turn(resource.gate).await?;
+            let mut along = self.allocation_guard(resource.gate).await?;
             along.extend(self.check_namespace(resource, object::namespace(&object), attempt == 0).await?);
             let ready = self.prepare(served, object.clone(), manager).await?;
             along.extend(self.charge(resource, &ready, None).await?);
@@ -102,7 +102,7 @@ impl Api {
         let given = object.clone();
         resource.complete(&mut object);
         let mut causes = Vec::new();
-        if resource.gate.looks_at_create(&object) {
+        if resource.gate.checks_create(&object) {
             let facts = self.facts(resource.gate, &object).await?;
             causes = resource.gate.create(&mut object, &facts);
         }
@@ -147,7 +147,7 @@ impl Api {
         resource: &Resource,
         namespace: &str,
         from_memory: bool,
-    ) -> Result<Option<Along>, ApiError> {
+    ) -> Result<Option<ExtraKey>, ApiError> {
         if !resource.namespaced {
             return Ok(None);
         }
@@ -159,7 +159,7 @@ impl Api {
         };
         if is_open(&found) {
             let key = format!("{}{namespace}", namespaces.resource.prefix());
-            return Ok(Some(Along { key, seen: found.revision, value: None }));
+            return Ok(Some(ExtraKey { key, seen: found.revision, value: None }));
         }
         let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
         let subject =

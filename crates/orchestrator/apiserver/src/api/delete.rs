@@ -102,7 +102,7 @@ impl Options {
 
 /// The result of a delete request.
 #[derive(Debug, PartialEq)]
-enum Fate {
+enum Outcome {
     /// The object is removed now.
     Gone,
     /// The object stays, updated to this, until its deletion completes.
@@ -168,14 +168,14 @@ impl Api {
             let old = held_for(current.object(), options.policy);
             options.check(resource, &old)?;
             match fate(resource, &old, options)? {
-                Fate::Gone if options.dry_run => return Ok((current, true)),
-                Fate::Gone => {
+                Outcome::Gone if options.dry_run => return Ok((current, true)),
+                Outcome::Gone => {
                     let full = format!("{}{key}", resource.prefix());
                     if let Written::Done(revision) = self.etcd.delete_if(&full, current.revision).await? {
                         return Ok((Arc::new(current.at_revision(resource, revision)), true));
                     }
                 }
-                Fate::Stays(new) => {
+                Outcome::Stays(new) => {
                     let edit = Edit { key: key.clone(), part: Part::Decided, manager: None, dry_run: options.dry_run };
                     // The new object carries the revision it was based on, so a conflict means retry.
                     match self.change(served, &edit, |_| Ok(new.clone())).await {
@@ -209,7 +209,7 @@ fn held_for(mut old: Value, policy: Option<Policy>) -> Value {
     old
 }
 
-fn fate(resource: &Resource, old: &Value, options: &Options) -> Result<Fate, ApiError> {
+fn fate(resource: &Resource, old: &Value, options: &Options) -> Result<Outcome, ApiError> {
     let held = !object::finalizers(old).is_empty();
     let begun = object::is_deleting(old);
     match resource.deletion {
@@ -217,9 +217,9 @@ fn fate(resource: &Resource, old: &Value, options: &Options) -> Result<Fate, Api
             subject: resource.subject(object::name(old)),
             why: "the cluster depends on this object, so it may not be deleted".to_owned(),
         }),
-        Deletion::Immediate | Deletion::Keeping(_) if !held => Ok(Fate::Gone),
-        Deletion::Immediate | Deletion::Keeping(_) => Ok(Fate::Stays(begin(old, 0, 0))),
-        Deletion::Graceful => Ok(pod_fate(old, options.grace, held, begun)),
+        Deletion::Immediate | Deletion::Keeping(_) if !held => Ok(Outcome::Gone),
+        Deletion::Immediate | Deletion::Keeping(_) => Ok(Outcome::Stays(begin(old, 0, 0))),
+        Deletion::Graceful => Ok(pod_outcome(old, options.grace, held, begun)),
         Deletion::Namespace => {
             let name = object::name(old);
             let subject = || Subject { group: String::new(), kind: "namespaces".to_owned(), name: name.to_owned() };
@@ -230,12 +230,12 @@ fn fate(resource: &Resource, old: &Value, options: &Options) -> Result<Fate, Api
                 });
             }
             match (begun, held || !object::list(old, "/spec/finalizers").is_empty()) {
-                (_, false) => Ok(Fate::Gone),
+                (_, false) => Ok(Outcome::Gone),
                 (false, true) => {
                     let mut new = begin(old, 0, 0);
                     object::metadata(&mut new).shift_remove("deletionGracePeriodSeconds");
                     object::child(&mut new, "status").insert("phase".to_owned(), json!("Terminating"));
-                    Ok(Fate::Stays(new))
+                    Ok(Outcome::Stays(new))
                 }
                 (true, true) => Err(ApiError::Conflict {
                     subject: subject(),
@@ -249,7 +249,7 @@ fn fate(resource: &Resource, old: &Value, options: &Options) -> Result<Fate, Api
 }
 
 /// A pod on a node stays until the node has stopped it; a later deletion may only shorten its time.
-fn pod_fate(old: &Value, asked: Option<i64>, held: bool, begun: bool) -> Fate {
+fn pod_outcome(old: &Value, asked: Option<i64>, held: bool, begun: bool) -> Outcome {
     let scheduled = !object::text(old, "/spec/nodeName").is_empty();
     let ended = matches!(object::text(old, "/status/phase"), "Succeeded" | "Failed");
     let own = old.pointer("/spec/terminationGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(30);
@@ -259,13 +259,13 @@ fn pod_fate(old: &Value, asked: Option<i64>, held: bool, begun: bool) -> Fate {
         grace => grace,
     };
     if grace == 0 && !held {
-        return Fate::Gone;
+        return Outcome::Gone;
     }
     let running = old.pointer("/metadata/deletionGracePeriodSeconds").and_then(Value::as_i64);
     if begun && running.is_some_and(|running| running <= grace) {
-        return Fate::Stays(old.clone());
+        return Outcome::Stays(old.clone());
     }
-    Fate::Stays(begin(old, grace, grace))
+    Outcome::Stays(begin(old, grace, grace))
 }
 
 /// `old` with its deletion begun, to end in `seconds`.
@@ -287,11 +287,11 @@ fn begin(old: &Value, seconds: i64, grace: i64) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use super::{Fate, Options, Policy, fate, held_for};
+    use super::{Options, Outcome, Policy, fate, held_for};
     use crate::registry::find;
     use serde_json::{Value, json};
 
-    fn pod(spec: Value, metadata: Value, grace: Option<i64>) -> Fate {
+    fn pod(spec: Value, metadata: Value, grace: Option<i64>) -> Outcome {
         let pods = find("", "v1", "pods").expect("pods");
         let pod = json!({"metadata": metadata, "spec": spec, "status": {"phase": "Running"}});
         fate(pods, &pod, &Options { grace, ..Options::default() }).expect("a fate")
@@ -300,13 +300,13 @@ mod tests {
     #[test]
     fn pods_get_their_time() {
         let on_node = json!({"nodeName": "n", "terminationGracePeriodSeconds": 30});
-        assert_eq!(pod(json!({}), json!({}), None), Fate::Gone, "nobody runs it");
-        assert_eq!(pod(on_node.clone(), json!({}), Some(0)), Fate::Gone, "the node says it is over");
-        let Fate::Stays(begun) = pod(on_node.clone(), json!({"name": "p"}), None) else { panic!("stays") };
+        assert_eq!(pod(json!({}), json!({}), None), Outcome::Gone, "nobody runs it");
+        assert_eq!(pod(on_node.clone(), json!({}), Some(0)), Outcome::Gone, "the node says it is over");
+        let Outcome::Stays(begun) = pod(on_node.clone(), json!({"name": "p"}), None) else { panic!("stays") };
         assert_eq!(begun["metadata"]["deletionGracePeriodSeconds"], 30);
-        let Fate::Stays(again) = pod(on_node.clone(), begun["metadata"].clone(), Some(60)) else { panic!("stays") };
+        let Outcome::Stays(again) = pod(on_node.clone(), begun["metadata"].clone(), Some(60)) else { panic!("stays") };
         assert_eq!(again["metadata"], begun["metadata"], "longer is not granted");
-        let Fate::Stays(shorter) = pod(on_node, begun["metadata"].clone(), Some(1)) else { panic!("stays") };
+        let Outcome::Stays(shorter) = pod(on_node, begun["metadata"].clone(), Some(1)) else { panic!("stays") };
         assert_eq!(shorter["metadata"]["deletionGracePeriodSeconds"], 1);
     }
 
@@ -314,9 +314,9 @@ mod tests {
     fn finalizers_hold() {
         let maps = find("", "v1", "configmaps").expect("configmaps");
         let held = json!({"metadata": {"name": "a", "finalizers": ["x"]}});
-        let Ok(Fate::Stays(begun)) = fate(maps, &held, &Options::default()) else { panic!("stays") };
+        let Ok(Outcome::Stays(begun)) = fate(maps, &held, &Options::default()) else { panic!("stays") };
         assert_eq!(begun["metadata"]["deletionGracePeriodSeconds"], 0);
-        let Ok(Fate::Stays(again)) = fate(maps, &begun, &Options::default()) else { panic!("stays") };
+        let Ok(Outcome::Stays(again)) = fate(maps, &begun, &Options::default()) else { panic!("stays") };
         assert_eq!(again, begun);
     }
 
@@ -327,12 +327,12 @@ mod tests {
         assert_eq!(held_for(plain.clone(), Some(Policy::Background)), plain);
         let waiting = held_for(plain.clone(), Some(Policy::Foreground));
         assert_eq!(waiting["metadata"]["finalizers"], json!(["foregroundDeletion"]));
-        assert!(matches!(fate(maps, &waiting, &Options::default()), Ok(Fate::Stays(_))));
+        assert!(matches!(fate(maps, &waiting, &Options::default()), Ok(Outcome::Stays(_))));
         assert_eq!(held_for(waiting.clone(), None), waiting, "saying nothing changes nothing");
         let orphaning = held_for(waiting.clone(), Some(Policy::Orphan));
         assert_eq!(orphaning["metadata"]["finalizers"], json!(["orphan"]));
         let after_all = held_for(waiting, Some(Policy::Background));
-        assert_eq!(fate(maps, &after_all, &Options::default()), Ok(Fate::Gone));
+        assert_eq!(fate(maps, &after_all, &Options::default()), Ok(Outcome::Gone));
     }
 
     #[test]
@@ -341,12 +341,12 @@ mod tests {
         let of = |namespace: Value| fate(namespaces, &namespace, &Options::default());
         let active =
             json!({"metadata": {"name": "a"}, "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
-        let Ok(Fate::Stays(going)) = of(active) else { panic!("stays") };
+        let Ok(Outcome::Stays(going)) = of(active) else { panic!("stays") };
         assert_eq!(going["status"]["phase"], "Terminating");
         assert_eq!(of(going.clone()).map_err(|error| error.code()), Err(409));
         let mut empty = going;
         empty["spec"]["finalizers"] = json!([]);
-        assert_eq!(of(empty), Ok(Fate::Gone));
+        assert_eq!(of(empty), Ok(Outcome::Gone));
         assert_eq!(of(json!({"metadata": {"name": "default"}})).map_err(|error| error.code()), Err(403));
     }
 }

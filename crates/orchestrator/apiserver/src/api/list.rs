@@ -18,7 +18,7 @@ use std::sync::Arc;
 /// Keys read from the store at once: at first, and at most. The store counts the whole rest of the range for each page, so that
 /// pages of one size would cost the square of a list's length.
 const PAGE: i64 = 500;
-const LARGEST_PAGE: i64 = 8000;
+const MAX_PAGE: i64 = 8000;
 
 /// Which objects of a collection are meant.
 #[derive(Debug, Clone)]
@@ -131,7 +131,7 @@ impl Api {
                 )));
             }
         }
-        self.check_in_touch()?;
+        self.check_store_reachable()?;
         served.ready().await?;
         let (items, seen, _) = served.cache.snapshot(&selection.prefix());
         if seen >= revision {
@@ -172,7 +172,7 @@ impl Api {
         let mut size = PAGE;
         loop {
             let wanted = if limit > 0 && selection.is_everything() { limit.min(size) } else { size };
-            size = (size * 4).min(LARGEST_PAGE);
+            size = (size * 4).min(MAX_PAGE);
             let page = self.etcd.range(&start, &end, wanted, listed.revision).await?;
             listed.revision = if listed.revision == 0 { page.revision } else { listed.revision };
             for (at, kv) in page.kvs.iter().enumerate() {

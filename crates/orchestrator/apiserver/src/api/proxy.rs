@@ -36,7 +36,7 @@ const CONNECT: Duration = Duration::from_secs(3);
 const ANSWER: Duration = Duration::from_secs(30);
 const ERROR_TEXT: usize = 16 << 10;
 /// Maximum size of an agent's JSON response.
-const TOLD: usize = 8 << 20;
+const MAX_AGENT_RESPONSE: usize = 8 << 20;
 const WEBSOCKET: &str = "websocket";
 /// What an older kubectl streams over, and a newer one where a WebSocket does not get through.
 const SPDY: &str = "SPDY/3.1";
@@ -45,13 +45,13 @@ const SPDY: &str = "SPDY/3.1";
 const REMEMBERED: (Duration, usize) = (Duration::from_secs(10), 64);
 
 /// The TLS client for node agents.
-pub(crate) struct AgentDoor {
+pub(crate) struct AgentClient {
     tls: TlsConnector,
     refused: Mutex<VecDeque<(Instant, String, ApiError)>>,
 }
 
-impl AgentDoor {
-    pub(crate) fn new(files: &crate::TlsFiles) -> Result<AgentDoor, Error> {
+impl AgentClient {
+    pub(crate) fn new(files: &crate::TlsFiles) -> Result<AgentClient, Error> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -59,11 +59,11 @@ impl AgentDoor {
             .with_root_certificates(roots(&files.ca)?)
             .with_client_auth_cert(certificates(&files.cert)?, private_key(&files.key)?)
             .map_err(Error::Tls)?;
-        Ok(AgentDoor { tls: TlsConnector::from(Arc::new(config)), refused: Mutex::default() })
+        Ok(AgentClient { tls: TlsConnector::from(Arc::new(config)), refused: Mutex::default() })
     }
 }
 
-impl AgentDoor {
+impl AgentClient {
     /// Caches a refusal. kubectl retries a refused WebSocket over SPDY and shows only the second response. Asking the node
     /// again might run the command, so the first response is replayed.
     fn remember(&self, path: &str, error: &ApiError) {
@@ -117,13 +117,13 @@ impl Api {
         };
         if protocol == SPDY
             && sub == "exec"
-            && let Some(error) = self.agent.as_ref().and_then(|door| door.remembered(&path))
+            && let Some(error) = self.agent.as_ref().and_then(|agent_client| agent_client.remembered(&path))
         {
             return Err(error);
         }
         let tunnel = self.tunnel(&place, &path, protocol, request).await;
-        if let (Some(door), Err(error), WEBSOCKET) = (&self.agent, &tunnel, protocol) {
-            door.remember(&path, error);
+        if let (Some(agent_client), Err(error), WEBSOCKET) = (&self.agent, &tunnel, protocol) {
+            agent_client.remember(&path, error);
         }
         tunnel
     }
@@ -138,13 +138,16 @@ impl Api {
     }
 
     /// Fetches a JSON document from a node's agent.
-    pub(super) async fn told_by(&self, node: &Value, path: &str) -> Result<Value, ApiError> {
+    pub(super) async fn fetch_from_node(&self, node: &Value, path: &str) -> Result<Value, ApiError> {
         let answer = self.ask(&place(node)?, path, HeaderMap::new()).await?;
         if answer.status() != StatusCode::OK {
             return Err(explained(answer).await);
         }
         let broken = |why: String| ApiError::Internal(format!("request to node {:?} failed: {why}", name(node)));
-        let body = Limited::new(answer.into_body(), TOLD).collect().await.map_err(|error| broken(error.to_string()))?;
+        let body = Limited::new(answer.into_body(), MAX_AGENT_RESPONSE)
+            .collect()
+            .await
+            .map_err(|error| broken(error.to_string()))?;
         serde_json::from_slice(&body.to_bytes()).map_err(|error| broken(error.to_string()))
     }
 
@@ -152,7 +155,7 @@ impl Api {
         &self,
         place: &Place,
     ) -> Result<hyper::client::conn::http1::SendRequest<UnsyncBoxBody<Bytes, BoxError>>, ApiError> {
-        let Some(door) = &self.agent else {
+        let Some(agent_client) = &self.agent else {
             return Err(ApiError::Internal(
                 "logs and exec are unavailable: this server has no client certificate for nodes".to_owned(),
             ));
@@ -168,7 +171,7 @@ impl Api {
                 TcpStream::connect((place.address.as_str(), place.port)).await.map_err(|error| error.to_string())?;
             stream.set_nodelay(true).map_err(|error| error.to_string())?;
             let server = ServerName::try_from(place.address.clone()).map_err(|error| error.to_string())?;
-            let stream = door.tls.connect(server, stream).await.map_err(|error| error.to_string())?;
+            let stream = agent_client.tls.connect(server, stream).await.map_err(|error| error.to_string())?;
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())
         };
         let connected = tokio::time::timeout(CONNECT, connecting).await;

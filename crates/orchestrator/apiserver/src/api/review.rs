@@ -86,7 +86,7 @@ impl Api {
         if audiences.is_empty() {
             audiences.push(ISSUER);
         }
-        match self.holder(text(spec, "/token"), &audiences).await {
+        match self.authenticate_token(text(spec, "/token"), &audiences).await {
             Ok((user, meant)) => Ok(json!({"authenticated": true, "user": info(&user), "audiences": meant})),
             Err(TokenError::Unchecked(error)) => Err(error),
             Err(error) => Ok(json!({"authenticated": false, "error": error.to_string()})),

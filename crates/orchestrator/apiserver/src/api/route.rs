@@ -21,9 +21,9 @@ use std::time::Instant;
 use tracing::Instrument;
 
 /// The handler of every connection.
-pub(crate) struct Door(pub(crate) Arc<Api>);
+pub(crate) struct ApiHandler(pub(crate) Arc<Api>);
 
-impl Handler for Door {
+impl Handler for ApiHandler {
     async fn handle(&self, user: Option<User>, request: Request<Incoming>) -> Response<Body> {
         let id = request.headers().get("x-request-id").and_then(|id| id.to_str().ok()).filter(|id| id.len() <= 128);
         let id = id.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
@@ -79,7 +79,7 @@ impl Api {
         match path {
             "/version" | "/version/" => Some(respond::json(200, &discovery::version())),
             "/livez" => Some(respond::text(200, "ok")),
-            "/healthz" | "/readyz" if self.check_in_touch().is_err() => {
+            "/healthz" | "/readyz" if self.check_store_reachable().is_err() => {
                 Some(respond::text(503, "not ready: no member of the object store answers"))
             }
             "/healthz" | "/readyz" if self.is_ready() => Some(respond::text(200, "ok")),

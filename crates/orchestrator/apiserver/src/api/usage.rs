@@ -23,7 +23,7 @@ pub(super) const KINDS: [(&str, &str, bool); 2] = [("nodes", "NodeMetrics", fals
 /// The time between an agent's two samples.
 const WINDOW: &str = "1s";
 /// Nodes asked at the same time.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_NODES: usize = 64;
 
 impl Api {
     /// GET of what one object uses, or each of many.
@@ -68,7 +68,7 @@ impl Api {
     /// GET of `nodes/NAME/proxy/stats/summary`: all that the node's agent measures, how full claims are too.
     pub(super) async fn node_summary(&self, nodes: &Served, name: &str) -> Result<Response<Body>, ApiError> {
         let node = self.load(nodes, name).await?.object();
-        Ok(respond::json(200, &self.told_by(&node, "/stats/summary").await?))
+        Ok(respond::json(200, &self.fetch_from_node(&node, "/stats/summary").await?))
     }
 
     /// The nodes on which these pods are.
@@ -82,9 +82,9 @@ impl Api {
     /// What the nodes say. One that does not answer is left out, unless none does.
     async fn summaries(&self, nodes: &[Value]) -> Result<Vec<Value>, ApiError> {
         let (mut told, mut silent) = (Vec::new(), None);
-        for some in nodes.chunks(AT_ONCE) {
+        for some in nodes.chunks(MAX_CONCURRENT_NODES) {
             let asked: Vec<_> =
-                some.iter().map(|node| self.told_by(node, "/stats/summary?only_cpu_and_memory=true")).collect();
+                some.iter().map(|node| self.fetch_from_node(node, "/stats/summary?only_cpu_and_memory=true")).collect();
             for answer in join_all(asked).await {
                 match answer {
                     Ok(summary) => told.push(summary),
@@ -152,10 +152,10 @@ mod tests {
 
     #[test]
     fn nodes_and_pods_find_what_was_measured_of_them() {
-        let figures = json!({"cpu": {"usageNanoCores": 250_000_000}, "memory": {"workingSetBytes": 2 << 20}});
-        let mut node = figures.clone();
+        let metrics = json!({"cpu": {"usageNanoCores": 250_000_000}, "memory": {"workingSetBytes": 2 << 20}});
+        let mut node = metrics.clone();
         node["nodeName"] = json!("k");
-        let mut container = figures;
+        let mut container = metrics;
         container["name"] = json!("c");
         let summaries = [json!({"node": node, "pods": [{"podRef": {"uid": "u"}, "containers": [container]}]})];
         let object = |name: &str, uid: &str| json!({"metadata": {"name": name, "namespace": "n", "uid": uid}});

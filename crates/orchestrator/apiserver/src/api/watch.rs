@@ -54,7 +54,7 @@ impl Api {
         let selection = Selection::of(served.resource, namespace, call)?;
         let asked = number(call.query.one("resourceVersion"), "resourceVersion")?;
         let with_initial = initial_wanted(call)?;
-        self.check_in_touch()?;
+        self.check_store_reachable()?;
         served.ready().await?;
         let moved = served.cache.subscribe();
         let bookmarks = call.query.flag("allowWatchBookmarks");

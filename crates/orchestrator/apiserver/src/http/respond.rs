@@ -63,7 +63,7 @@ pub(crate) fn json_stream(stream: impl Stream<Item = Bytes> + Send + 'static) ->
 /// The `Status` of a failure.
 pub(crate) fn failure(error: &ApiError) -> Response<Body> {
     let mut response = json(error.code(), &error.to_status());
-    if error.passes_soon() {
+    if error.is_transient() {
         response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
     }
     response

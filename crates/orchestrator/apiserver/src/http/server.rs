@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 const CONNECTIONS: usize = 4096;
 const HANDSHAKE: Duration = Duration::from_secs(10);
 /// Requests still running when shutdown begins may take this long.
-const LAST_WORDS: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Streams of one HTTP/2 connection: a client with many informers opens one each.
 const STREAMS: u32 = 1000;
 
@@ -79,13 +79,13 @@ pub(crate) async fn serve<H: Handler>(
     handler: Arc<H>,
     shutdown: CancellationToken,
 ) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS));
     let graceful = GracefulShutdown::new();
     let connections = tokio_util::task::TaskTracker::new();
     loop {
         let permit = tokio::select! {
             () = shutdown.cancelled() => break,
-            permit = room.clone().acquire_owned() => permit.expect("the semaphore is never closed"),
+            permit = permits.clone().acquire_owned() => permit.expect("the semaphore is never closed"),
         };
         let stream = tokio::select! {
             () = shutdown.cancelled() => break,
@@ -118,7 +118,7 @@ pub(crate) async fn serve<H: Handler>(
         graceful.shutdown().await;
         connections.wait().await;
     };
-    if tokio::time::timeout(LAST_WORDS, ended).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_err() {
         tracing::info!("connections left open at shutdown");
     }
 }

@@ -27,7 +27,7 @@ pub(crate) enum Gate {
 
 /// The objects that admission depends on.
 #[derive(Debug, Default)]
-pub(crate) struct Facts {
+pub(crate) struct AdmissionInputs {
     /// Every storage class.
     pub(crate) classes: Vec<Value>,
     /// Every service account of one namespace.
@@ -42,7 +42,7 @@ pub(crate) struct Facts {
     pub(crate) seed: u64,
 }
 
-impl Facts {
+impl AdmissionInputs {
     fn pool(&self) -> Pool<'_> {
         Pool { services: &self.services, network: self.network, seed: self.seed }
     }
@@ -53,7 +53,7 @@ const IS_DEFAULT: [&str; 2] =
 
 impl Gate {
     /// Whether creating this object needs any admission inputs.
-    pub(crate) fn looks_at_create(self, object: &Value) -> bool {
+    pub(crate) fn checks_create(self, object: &Value) -> bool {
         match self {
             Gate::None => false,
             Gate::Claim => class_of(object).is_none(),
@@ -63,7 +63,7 @@ impl Gate {
     }
 
     /// Lets a new object through, completing it, or says what it cannot have.
-    pub(crate) fn create(self, object: &mut Value, facts: &Facts) -> Vec<Cause> {
+    pub(crate) fn create(self, object: &mut Value, facts: &AdmissionInputs) -> Vec<Cause> {
         match self {
             Gate::Service => return service::allocate(object, None, &facts.pool()),
             Gate::Pod => {
@@ -74,7 +74,7 @@ impl Gate {
             Gate::Priority => return priority::check_default(object, &facts.priorities),
             Gate::None | Gate::Claim => {}
         }
-        if self.looks_at_create(object)
+        if self.checks_create(object)
             && let Some(class) = default_class(&facts.classes)
         {
             let class = json!(name(class));
@@ -84,7 +84,7 @@ impl Gate {
     }
 
     /// Whether this update needs any admission inputs.
-    pub(crate) fn looks_at_update(self, new: &Value, old: &Value) -> bool {
+    pub(crate) fn checks_update(self, new: &Value, old: &Value) -> bool {
         match self {
             Gate::None | Gate::Pod => false,
             Gate::Claim => grows(new, old),
@@ -94,7 +94,7 @@ impl Gate {
     }
 
     /// Lets a change through, completing it, or says why not.
-    pub(crate) fn update(self, new: &mut Value, old: &Value, facts: &Facts) -> Result<(), ApiError> {
+    pub(crate) fn update(self, new: &mut Value, old: &Value, facts: &AdmissionInputs) -> Result<(), ApiError> {
         let verdict = |group: &str, kind: &str, causes: Vec<Cause>| {
             let subject = Subject { group: group.to_owned(), kind: kind.to_owned(), name: name(old).to_owned() };
             if causes.is_empty() { Ok(()) } else { Err(ApiError::Invalid { subject, causes }) }
@@ -107,7 +107,7 @@ impl Gate {
             }
             Gate::None | Gate::Pod | Gate::Claim => {}
         }
-        if !self.looks_at_update(new, old) {
+        if !self.checks_update(new, old) {
             return Ok(());
         }
         let wanted = class_of(old).unwrap_or_default();
@@ -148,7 +148,7 @@ fn default_class(classes: &[Value]) -> Option<&Value> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Facts, Gate};
+    use super::{AdmissionInputs, Gate};
     use serde_json::{Value, json};
 
     fn class(name: &str, made: &str, default: bool, grows: bool) -> Value {
@@ -156,14 +156,14 @@ mod tests {
             "annotations": {"storageclass.kubernetes.io/is-default-class": default.to_string()}}, "allowVolumeExpansion": grows})
     }
 
-    fn facts() -> Facts {
-        Facts {
+    fn facts() -> AdmissionInputs {
+        AdmissionInputs {
             classes: vec![
                 class("old", "2026-01-01T00:00:00Z", true, false),
                 class("new", "2026-02-01T00:00:00Z", true, true),
                 class("other", "2026-03-01T00:00:00Z", false, false),
             ],
-            ..Facts::default()
+            ..AdmissionInputs::default()
         }
     }
 

@@ -183,7 +183,7 @@ fn warn_of_definition(definition: &Value) -> Vec<String> {
         let kind = text(definition, "/spec/names/kind");
         return vec![format!("{kind} is served by this server itself: the definition is kept, its schema is not used")];
     }
-    let schema = |version: &&Value| version.pointer("/schema/openAPIV3Schema").is_some_and(structure::speaks_cel);
+    let schema = |version: &&Value| version.pointer("/schema/openAPIV3Schema").is_some_and(structure::has_cel_rules);
     let versions: Vec<&str> =
         list(definition, "/spec/versions").iter().filter(schema).map(|version| text(version, "/name")).collect();
     if versions.is_empty() {

@@ -22,17 +22,17 @@ const IN_VARIABLES: &[&str] = &[
 ];
 const IN_FILES: &[&str] =
     &["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
-const LEFT_OUT: &str = "not supported by this cluster's nodes: remove the field";
+const UNSUPPORTED: &str = "not supported by this cluster's nodes: remove the field";
 
 pub(super) fn validate(spec: &Value, causes: &mut Vec<Cause>) {
     for field in
         ["ephemeralContainers", "resourceClaims", "resources"].into_iter().filter(|field| says_something(&spec[field]))
     {
-        causes.push(Cause::forbidden(format!("spec.{field}"), LEFT_OUT));
+        causes.push(Cause::forbidden(format!("spec.{field}"), UNSUPPORTED));
     }
     for (field, value) in [("hostUsers", false), ("setHostnameAsFQDN", true)] {
         if spec[field] == value {
-            causes.push(Cause::forbidden(format!("spec.{field}"), LEFT_OUT));
+            causes.push(Cause::forbidden(format!("spec.{field}"), UNSUPPORTED));
         }
     }
     if !spec["schedulingGates"][0].is_null() && spec["nodeName"].as_str().is_some_and(|name| !name.is_empty()) {
@@ -140,7 +140,7 @@ fn security(context: &Value, path: &str, causes: &mut Vec<Cause>) {
     one_of(context, path, "procMount", &["Default"], causes);
     one_of(context, path, "supplementalGroupsPolicy", &["Merge"], causes);
     if says_something(&context["seLinuxOptions"]) {
-        causes.push(Cause::forbidden(format!("{path}.seLinuxOptions"), LEFT_OUT));
+        causes.push(Cause::forbidden(format!("{path}.seLinuxOptions"), UNSUPPORTED));
     }
     if context["privileged"] == true && context["allowPrivilegeEscalation"] == false {
         let why = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";

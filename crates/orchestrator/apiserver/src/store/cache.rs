@@ -20,7 +20,7 @@ const RING_BYTES: usize = 4 << 20;
 const LOAD_PAGE: i64 = 500;
 /// Before a watch is resumed; doubled while they break at once.
 const PAUSE: Duration = Duration::from_millis(50);
-const PAUSE_LONGEST: Duration = Duration::from_secs(2);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 /// One change of one object.
 #[derive(Debug)]
@@ -187,11 +187,11 @@ impl Cache {
                     tracing::warn!(resource = self.resource.plural, %error, "store watch failed; resuming")
                 }
             }
-            if begun.elapsed() > PAUSE_LONGEST {
+            if begun.elapsed() > MAX_PAUSE {
                 pause = PAUSE;
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE_LONGEST);
+            pause = (pause * 2).min(MAX_PAUSE);
         }
     }
 

@@ -25,9 +25,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
 /// Timeout of one attempt.
-const ATTEMPT: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Total timeout of one call, including retries.
-const PATIENCE: Duration = Duration::from_secs(12);
+const CALL_TIMEOUT: Duration = Duration::from_secs(12);
 const PAUSE: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
@@ -74,7 +74,7 @@ pub(crate) enum Written {
 
 /// An additional key in a write's transaction: its expected revision and, optionally, its new value.
 #[derive(Debug, Clone)]
-pub(crate) struct Along {
+pub(crate) struct ExtraKey {
     pub(crate) key: String,
     /// The revision at which it was seen; 0: absent.
     pub(crate) seen: i64,
@@ -94,7 +94,7 @@ fn kv(channel: Channel) -> KvClient<Channel> {
 
 fn traced<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(ATTEMPT);
+    request.set_timeout(ATTEMPT_TIMEOUT);
     if let Some(id) = REQUEST_ID.try_with(|id| id.parse().ok()).ok().flatten() {
         request.metadata_mut().insert("x-request-id", id);
     }
@@ -123,14 +123,17 @@ impl Etcd {
         F: FnMut(Channel) -> R,
         R: Future<Output = Result<T, Status>>,
     {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + CALL_TIMEOUT;
         loop {
             let member = self.members.current();
-            let status = match tokio::time::timeout(ATTEMPT, member.unless_silent(call(member.channel.clone()))).await {
-                Ok(Ok(reply)) => return Ok(reply),
-                Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("request timed out"),
-            };
+            let status =
+                match tokio::time::timeout(ATTEMPT_TIMEOUT, member.unless_unresponsive(call(member.channel.clone())))
+                    .await
+                {
+                    Ok(Ok(reply)) => return Ok(reply),
+                    Ok(Err(status)) => status,
+                    Err(_) => Status::deadline_exceeded("request timed out"),
+                };
             if status.code() == Code::OutOfRange {
                 let compacted = status.message().contains("compacted");
                 return Err(if compacted { StoreError::Compacted } else { StoreError::Future });
@@ -191,7 +194,7 @@ impl Etcd {
         expected: i64,
         value: Bytes,
         lease: i64,
-        along: &[Along],
+        along: &[ExtraKey],
     ) -> Result<Written, StoreError> {
         if value.len() > MAX_OBJECT_BYTES {
             return Err(StoreError::TooLarge);
@@ -276,7 +279,8 @@ impl Etcd {
         let mut request = Request::new(tokio_stream::wrappers::ReceiverStream::new(receiver));
         // A member that has lost its leader ends the watch instead of letting it go stale.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let reply = member.unless_silent(client.watch(request)).await.inspect_err(|_| self.members.leave(member))?;
+        let reply =
+            member.unless_unresponsive(client.watch(request)).await.inspect_err(|_| self.members.leave(member))?;
         Ok(Watching { member, replies: reply.into_inner(), _requests: requests })
     }
 }
@@ -291,7 +295,7 @@ pub(crate) struct Watching<'a> {
 impl Watching<'_> {
     /// The next batch, or the end.
     pub(crate) async fn next(&mut self) -> Result<Option<WatchResponse>, Status> {
-        self.member.unless_silent(self.replies.message()).await
+        self.member.unless_unresponsive(self.replies.message()).await
     }
 }
 

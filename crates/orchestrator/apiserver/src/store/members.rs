@@ -16,11 +16,11 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 /// Probe interval.
-const PULSE: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// If a member in use takes longer than this, all members are probed.
 const PROMPT: Duration = Duration::from_millis(250);
 /// A member that takes longer than this while another responds is abandoned.
-const SILENCE: Duration = Duration::from_secs(2);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// When none has answered for so long, this server is cut off.
 const CUT_OFF: Duration = Duration::from_secs(10);
 
@@ -72,12 +72,12 @@ impl Members {
     pub(super) async fn listen(&self) {
         let mut heard = Instant::now();
         loop {
-            if self.those_in_use_answer().await || self.leave_the_silent().await {
+            if self.those_in_use_answer().await || self.drop_unresponsive().await {
                 heard = Instant::now();
             }
             let cut_off = heard.elapsed() > CUT_OFF;
             self.cut_off.send_if_modified(|was| std::mem::replace(was, cut_off) != cut_off);
-            tokio::time::sleep(PULSE).await;
+            tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 
@@ -89,7 +89,7 @@ impl Members {
     }
 
     /// Whether any has answered.
-    async fn leave_the_silent(&self) -> bool {
+    async fn drop_unresponsive(&self) -> bool {
         let answers = join_all(self.all.iter().map(Member::answers)).await;
         let Some(alive) = answers.iter().position(|answered| *answered) else { return false };
         for member in self.all.iter().filter(|member| !answers[member.number]) {
@@ -102,7 +102,10 @@ impl Members {
 
 impl Member {
     /// Waits for an answer of this member until it is found silent.
-    pub(super) async fn unless_silent<T>(&self, answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    pub(super) async fn unless_unresponsive<T>(
+        &self,
+        answer: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
         let mut silent = self.silent.subscribe();
         tokio::select! {
             biased;
@@ -114,7 +117,7 @@ impl Member {
     async fn answers(&self) -> bool {
         let mut client = KvClient::new(self.channel.clone());
         let read = client.range(RangeRequest { key: Bytes::from_static(b"/pulse"), ..Default::default() });
-        matches!(tokio::time::timeout(SILENCE, read).await, Ok(Ok(_)))
+        matches!(tokio::time::timeout(MEMBER_TIMEOUT, read).await, Ok(Ok(_)))
     }
 }
 

@@ -58,8 +58,8 @@ pub(crate) fn review(schema: &Value, path: &str, causes: &mut Vec<Cause>) {
 }
 
 /// Whether a schema has rules in CEL, which are kept and not evaluated.
-pub(crate) fn speaks_cel(schema: &Value) -> bool {
-    schema.get("x-kubernetes-validations").is_some() || inner(schema).into_iter().any(|(_, one)| speaks_cel(one))
+pub(crate) fn has_cel_rules(schema: &Value) -> bool {
+    schema.get("x-kubernetes-validations").is_some() || inner(schema).into_iter().any(|(_, one)| has_cel_rules(one))
 }
 
 /// One schema and all inside of it. Below `allOf`, `anyOf`, `oneOf` and `not` only rules stand, `typed` is false.

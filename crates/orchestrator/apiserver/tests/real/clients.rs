@@ -1,7 +1,7 @@
 //! What programs do: informers, optimistic writes, protobuf bodies, pages, and clients that are not let in.
 
 use crate::stand::protobuf::{chunk, envelope};
-use crate::stand::{PATIENCE, Server, Stand};
+use crate::stand::{Server, Stand, TIMEOUT};
 use futures::StreamExt;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Binding, ConfigMap, Event, Node, Pod};
@@ -17,7 +17,7 @@ fn map(name: &str) -> ConfigMap {
 }
 
 async fn soon<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, what).await.expect("in time")
+    tokio::time::timeout(TIMEOUT, what).await.expect("in time")
 }
 
 pub(crate) async fn raw(client: &kube::Client, request: http::Request<Vec<u8>>) -> (u16, Value) {

@@ -1,7 +1,7 @@
 //! Two servers on one store, with clients that switch between them. The second reaches the store through relays that simulate
 //! members: they can stop responding or delay watch events.
 
-use crate::stand::{PATIENCE, Server, Stand};
+use crate::stand::{Server, Stand, TIMEOUT};
 use futures::{AsyncBufReadExt as _, StreamExt as _, stream::BoxStream};
 use http_body_util::{BodyStream, StreamBody};
 use hyper::body::Incoming;
@@ -127,7 +127,7 @@ async fn until(client: &Client, path: &str, holds: impl Fn(Result<Value, u16>) -
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    timeout(PATIENCE, seen).await.expect(path);
+    timeout(TIMEOUT, seen).await.expect(path);
 }
 
 /// The names of config maps that change after this one.
@@ -183,7 +183,7 @@ async fn what_one_has_taken_counts_at_one_that_lags() {
     assert_eq!(read(second, &format!("{MAPS}?resourceVersion={revision}")).await.expect("listed")["items"][0], known);
     let mut news = changes(second, &known).await;
     make(first, MAPS, "new", json!({})).await.expect("made");
-    assert_eq!(two.ahead_of_news(timeout(PATIENCE, news.next())).await, Ok(Some(json!("new"))));
+    assert_eq!(two.ahead_of_news(timeout(TIMEOUT, news.next())).await, Ok(Some(json!("new"))));
 
     let mut config = two.stand.config().await;
     config.auth_info.impersonate = Some("ann".to_owned());
@@ -224,9 +224,9 @@ async fn a_silent_member_is_left_and_a_server_without_any_sends_its_clients_away
     let mut news = changes(second, &make(first, MAPS, "before", json!({})).await.expect("made")).await;
     two.members[0].send_replace(Passes::Nothing);
     make(second, MAPS, "unanswered", json!({})).await.expect("its own first attempt is found");
-    assert_eq!(timeout(PATIENCE, news.next()).await, Ok(Some(json!("unanswered"))));
+    assert_eq!(timeout(TIMEOUT, news.next()).await, Ok(Some(json!("unanswered"))));
     two.pass(Passes::Nothing);
-    assert_eq!(timeout(PATIENCE * 2, news.next()).await, Ok(None));
+    assert_eq!(timeout(TIMEOUT * 2, news.next()).await, Ok(None));
     let asked = http::Request::get("/readyz").body(Vec::new().into()).expect("a request");
     let mut config = two.stand.config().await;
     config.default_retry = false;

@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 /// How long anything may take before a test gives up.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// An etcd, killed when dropped.
 pub(crate) struct Etcd {
@@ -112,7 +112,7 @@ impl Server {
     /// Stops cleanly; anything else is a failure.
     pub(crate) async fn stop(self) {
         self.shutdown.cancel();
-        let ended = tokio::time::timeout(PATIENCE, self.task).await.expect("stops in time");
+        let ended = tokio::time::timeout(TIMEOUT, self.task).await.expect("stops in time");
         ended.expect("no panic").expect("no error");
     }
 }
@@ -150,7 +150,7 @@ impl Stand {
     /// Waits until the server says that it is ready.
     pub(crate) async fn ready(&self) {
         let client = self.client().await;
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let request = http::Request::get("/readyz").body(Vec::new()).expect("a request");
             match client.request_text(request).await {
@@ -190,8 +190,7 @@ impl Stand {
         let mut stdin = child.stdin.take().expect("is piped");
         stdin.write_all(input.as_bytes()).await.expect("is read");
         drop(stdin);
-        let output =
-            tokio::time::timeout(PATIENCE, child.wait_with_output()).await.expect("ends in time").expect("ran");
+        let output = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await.expect("ends in time").expect("ran");
         Said {
             ok: output.status.success(),
             out: String::from_utf8_lossy(&output.stdout).into_owned(),
