@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::Heartbeat;
 
 /// Lease duration in seconds. Another candidate may take over after this long without a renewal.
-const TERM_S: i32 = 12;
+const LEASE_DURATION_S: i32 = 12;
 /// A leader steps down after this long without a renewal.
-const DEADLINE: Duration = Duration::from_secs(10);
+const RENEW_DEADLINE: Duration = Duration::from_secs(10);
 /// Interval between attempts, and the timeout of each.
-const BEAT: Duration = Duration::from_secs(2);
+const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 /// Leadership was lost.
 #[derive(Debug, thiserror::Error)]
@@ -68,12 +68,12 @@ impl Election {
         let mut work = std::pin::pin!(work);
         loop {
             let renewal = async {
-                sleep(BEAT).await;
+                sleep(RETRY_PERIOD).await;
                 self.until_held().await
             };
             tokio::select! {
                 biased;
-                () = sleep_until(renewed + DEADLINE) => break,
+                () = sleep_until(renewed + RENEW_DEADLINE) => break,
                 at = renewal => renewed = at,
                 done = &mut work => return Ok(done),
             }
@@ -88,19 +88,19 @@ impl Election {
             lease.spec.as_mut()?.holder_identity.take_if(|holder| *holder == self.candidate)?;
             self.leases.replace(&self.name, &PostParams::default(), &lease).await.ok()
         };
-        let _ = timeout(BEAT, release).await;
+        let _ = timeout(RETRY_PERIOD, release).await;
     }
 
     /// Waits to acquire the Lease. Returns the start time of the successful attempt.
     async fn until_held(&mut self) -> Instant {
         loop {
             let began = Instant::now();
-            match timeout(BEAT, self.attempt()).await {
+            match timeout(RETRY_PERIOD, self.attempt()).await {
                 Ok(Ok(true)) => return began,
                 Ok(Err(error)) => tracing::debug!(%error, lease = self.name, "cannot acquire the lease; retrying"),
                 Ok(Ok(false)) | Err(_) => {}
             }
-            sleep_until(began + BEAT).await;
+            sleep_until(began + RETRY_PERIOD).await;
         }
     }
 
@@ -135,7 +135,7 @@ fn claim(lease: &mut Lease, candidate: &str, run_out: bool, now: Timestamp) -> b
         spec.lease_transitions = Some(spec.lease_transitions.map_or(0, |count| count.saturating_add(1)));
     }
     spec.renew_time = Some(MicroTime(now));
-    spec.lease_duration_seconds = Some(TERM_S);
+    spec.lease_duration_seconds = Some(LEASE_DURATION_S);
     true
 }
 

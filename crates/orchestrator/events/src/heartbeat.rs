@@ -9,7 +9,7 @@ use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::jiff::Timestamp;
 
 /// The term of a Lease that names none, or is not there yet: a kubelet's.
-const USUAL_TERM: Duration = Duration::from_secs(40);
+const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(40);
 
 /// The last renewal that was seen of one Lease, and when.
 #[derive(Clone, Debug, Default)]
@@ -23,7 +23,7 @@ impl Heartbeat {
         let since = self.0.filter(|(known, _)| *known == renewed).map_or(now, |(_, since)| since);
         self.0 = Some((renewed, since));
         let term = spec.and_then(|spec| u64::try_from(spec.lease_duration_seconds?).ok());
-        term.map_or(USUAL_TERM, Duration::from_secs).saturating_sub(now.duration_since(since))
+        term.map_or(DEFAULT_LEASE_DURATION, Duration::from_secs).saturating_sub(now.duration_since(since))
     }
 }
 

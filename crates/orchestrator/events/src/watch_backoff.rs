@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use kube::runtime::utils::Backoff;
 
-const FIRST: Duration = Duration::from_millis(50);
-const LONGEST: Duration = Duration::from_secs(1);
+const INITIAL_DELAY: Duration = Duration::from_millis(50);
+const MAX_DELAY: Duration = Duration::from_secs(1);
 
 /// 50 ms, doubled up to a second; from the beginning after each event that arrived.
 #[derive(Clone, Debug)]
@@ -16,7 +16,7 @@ pub struct WatchBackoff {
 
 impl Default for WatchBackoff {
     fn default() -> Self {
-        Self { next: FIRST }
+        Self { next: INITIAL_DELAY }
     }
 }
 
@@ -25,14 +25,14 @@ impl Iterator for WatchBackoff {
 
     fn next(&mut self) -> Option<Duration> {
         let pause = self.next;
-        self.next = (pause * 2).min(LONGEST);
+        self.next = (pause * 2).min(MAX_DELAY);
         Some(pause)
     }
 }
 
 impl Backoff for WatchBackoff {
     fn reset(&mut self) {
-        self.next = FIRST;
+        self.next = INITIAL_DELAY;
     }
 }
 
@@ -43,9 +43,9 @@ mod tests {
     #[test]
     fn a_watch_is_tried_again_within_a_second_for_ever() {
         let mut backoff = WatchBackoff::default();
-        assert!(backoff.by_ref().take(20).all(|pause| pause <= LONGEST));
-        assert_eq!(backoff.next(), Some(LONGEST));
+        assert!(backoff.by_ref().take(20).all(|pause| pause <= MAX_DELAY));
+        assert_eq!(backoff.next(), Some(MAX_DELAY));
         backoff.reset();
-        assert_eq!(backoff.next(), Some(FIRST));
+        assert_eq!(backoff.next(), Some(INITIAL_DELAY));
     }
 }
