@@ -20,8 +20,8 @@ mod spec;
 mod start;
 mod status;
 mod steps;
+mod termination_message;
 mod unverified;
-mod words;
 mod worker;
 
 pub(crate) use context::{Context, Shared};

@@ -15,7 +15,7 @@ use super::handler::Action;
 use super::image::ImageProblem;
 use super::observe::Observed;
 use super::spec::{self, PodKey};
-use super::{dns, sandbox, words};
+use super::{dns, sandbox, termination_message};
 use crate::report::about;
 use crate::volumes::{Mounted, pin};
 
@@ -138,10 +138,13 @@ impl Context {
             let hosts = self.hosts_file(start, &pod_dir)?;
             mounts.push(plain("/etc/hosts", &hosts, read_only_root));
         }
-        let words = words::file(&pod_dir, &container.name, attempt);
-        let made = words.parent().map_or(Ok(()), std::fs::create_dir_all).and_then(|()| empty_file(&words));
+        let termination_message = termination_message::file(&pod_dir, &container.name, attempt);
+        let made = termination_message
+            .parent()
+            .map_or(Ok(()), std::fs::create_dir_all)
+            .and_then(|()| empty_file(&termination_message));
         made.map_err(|error| config_error(format!("creating the termination message file: {error}")))?;
-        mounts.push(plain(container::termination_path(container), &words, false));
+        mounts.push(plain(container::termination_path(container), &termination_message, false));
         Ok(mounts)
     }
 

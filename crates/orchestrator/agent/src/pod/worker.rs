@@ -24,7 +24,7 @@ use super::plan::{Gate, Inputs, Plan, Step, Volumes, plan};
 use super::probes::Probes;
 use super::spec::{self, PodKey};
 use super::status::{self, Report};
-use super::words;
+use super::termination_message;
 use crate::statics::is_static;
 use crate::volumes::Mounted;
 
@@ -179,7 +179,10 @@ impl Worker {
                 container.termination_message_policy.as_deref() == Some("FallbackToLogsOnError") && exit.code != 0
             });
             let log = from_log.then(|| logs.join(super::container::log_path(&instance.name, instance.attempt)));
-            if let Some(said) = words::read(&words::file(&pod_dir, &instance.name, instance.attempt), log.as_deref()) {
+            if let Some(said) = termination_message::read(
+                &termination_message::file(&pod_dir, &instance.name, instance.attempt),
+                log.as_deref(),
+            ) {
                 self.messages.insert(instance.id.clone(), said);
             }
         }

@@ -341,10 +341,10 @@ mod tests {
         let of = |namespace: Value| fate(namespaces, &namespace, &Options::default());
         let active =
             json!({"metadata": {"name": "a"}, "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
-        let Ok(Outcome::Stays(going)) = of(active) else { panic!("stays") };
-        assert_eq!(going["status"]["phase"], "Terminating");
-        assert_eq!(of(going.clone()).map_err(|error| error.code()), Err(409));
-        let mut empty = going;
+        let Ok(Outcome::Stays(deleting)) = of(active) else { panic!("stays") };
+        assert_eq!(deleting["status"]["phase"], "Terminating");
+        assert_eq!(of(deleting.clone()).map_err(|error| error.code()), Err(409));
+        let mut empty = deleting;
         empty["spec"]["finalizers"] = json!([]);
         assert_eq!(of(empty), Ok(Outcome::Gone));
         assert_eq!(of(json!({"metadata": {"name": "default"}})).map_err(|error| error.code()), Err(403));

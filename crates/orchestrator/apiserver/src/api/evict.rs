@@ -185,9 +185,9 @@ mod tests {
         let mut always = web.clone();
         always["unhealthyPodEvictionPolicy"] = json!("AlwaysAllow");
         assert_eq!(price(&pod("Running", "False"), &[budget(always, 1)]), Ok(Price::NothingAsSeen));
-        let mut going = pod("Running", "True");
-        going["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-        assert_eq!(price(&going, &[budget(web, 2)]), Ok(Price::Nothing));
+        let mut deleting = pod("Running", "True");
+        deleting["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        assert_eq!(price(&deleting, &[budget(web, 2)]), Ok(Price::Nothing));
     }
 
     #[test]

@@ -121,7 +121,7 @@ mod tests {
             "Operation cannot be fulfilled on pods/binding \"p\": pod p is already assigned to node \"n\""
         );
         assert!(bound(&pod, "n", "other").is_err());
-        let going = json!({"metadata": {"name": "p", "deletionTimestamp": "t"}});
-        assert!(bound(&going, "n", "").is_err());
+        let deleting = json!({"metadata": {"name": "p", "deletionTimestamp": "t"}});
+        assert!(bound(&deleting, "n", "").is_err());
     }
 }

@@ -184,13 +184,13 @@ mod tests {
     #[test]
     fn a_pod_that_ends_or_is_going_is_not_ready() {
         let hello = service(json!({"selector": {"app": "hello"}, "ports": [{"port": 80}]}));
-        let mut going = pod("a", "10.0.0.1", "True", 1);
+        let mut deleting = pod("a", "10.0.0.1", "True", 1);
         let at = "2026-01-01T00:00:00Z".parse().unwrap();
         let time = k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at);
-        Arc::make_mut(&mut going).metadata.deletion_timestamp = Some(time);
+        Arc::make_mut(&mut deleting).metadata.deletion_timestamp = Some(time);
         let mut ended = pod("b", "10.0.0.2", "True", 1);
         Arc::make_mut(&mut ended).status.as_mut().unwrap().phase = Some("Succeeded".into());
-        assert_eq!(scenario(&hello, &[going, ended]), ["80: 10.0.0.1!"]);
+        assert_eq!(scenario(&hello, &[deleting, ended]), ["80: 10.0.0.1!"]);
     }
 
     #[test]
