@@ -112,7 +112,7 @@ pub(crate) enum ApiError {
     Forbidden {
         /// The object.
         subject: Subject,
-        /// Why, for a person.
+        /// The reason, for the user.
         why: String,
     },
     /// No such object.
@@ -138,7 +138,7 @@ pub(crate) enum ApiError {
     Conflict {
         /// The object.
         subject: Subject,
-        /// Why, for a person.
+        /// The reason, for the user.
         why: String,
     },
     /// Server-side apply would take fields that others own.

@@ -96,7 +96,10 @@ pub enum Error {
         error: rustls::pki_types::pem::Error,
     },
     /// The token signing key is not an Ed25519 key.
-    #[error("{}: not an Ed25519 key; remove the file and `cairn up` creates a new key, which invalidates existing tokens", .0.display())]
+    #[error(
+        "{}: not an Ed25519 key; if the file is missing, `cairn up` creates a new key, which invalidates existing tokens",
+        .0.display()
+    )]
     TokenKey(PathBuf),
     /// Certificates that do not fit together.
     #[error("TLS: {0}")]

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// One object as clients see it, with what selectors look at drawn out.
+/// An object as clients see it, with its labels and selectable fields extracted.
 #[derive(Debug)]
 pub(crate) struct Stored {
     /// `namespace/name`, or `name`.

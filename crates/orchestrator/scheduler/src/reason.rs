@@ -132,7 +132,8 @@ mod tests {
         for reason in [Reason::Lacks("cpu".into()), Reason::Unschedulable, Reason::Unschedulable] {
             rejections.add(reason);
         }
-        let expect = "0/3 nodes are available: 2 node(s) were unschedulable, 1 Insufficient cpu; uncordon a node with kubectl uncordon";
+        let expect = "0/3 nodes are available: 2 node(s) were unschedulable, 1 Insufficient cpu; \
+                      uncordon a node with kubectl uncordon";
         assert_eq!(rejections.sentence(), expect);
     }
 }

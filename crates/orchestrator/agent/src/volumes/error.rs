@@ -30,7 +30,8 @@ pub(crate) enum VolumeError {
     #[error("claim \"{claim}\" was not made for this pod; delete it, or give the ephemeral volume another name")]
     ForeignClaim { claim: String },
     #[error(
-        "CSI driver {driver} is not registered on node {node}; start its node plugin here (with Cairn: the csi role) and put its registration socket in the plugin registry directory"
+        "CSI driver {driver} is not registered on node {node}; start its node plugin here (with Cairn: the csi role) \
+         and put its registration socket in the plugin registry directory"
     )]
     NoDriver { driver: String, node: String },
     #[error("persistentvolume \"{volume}\" is not attached to node {node} yet{cause}")]

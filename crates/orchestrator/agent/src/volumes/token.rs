@@ -15,7 +15,7 @@ use super::error::VolumeError;
 use super::service_account;
 use crate::pod::PodKey;
 
-/// However long a token lives, it is renewed after this.
+/// A token is renewed after this at the latest.
 const MAX_TOKEN_AGE_SECONDS: i64 = 24 * 3600;
 
 /// The tokens that a volume's files hold.

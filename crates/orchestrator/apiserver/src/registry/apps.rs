@@ -7,12 +7,12 @@ use crate::object::{child, default, labels, list, text};
 use crate::selector::{Labels, spelled};
 use serde_json::{Map, Value, json};
 
-/// Nothing is known of a new one's pods yet.
+/// Resets the status of a new workload.
 pub(super) fn new_workload(workload: &mut Value) {
     workload["status"] = json!({});
 }
 
-/// One pod, replaced a quarter at a time.
+/// Defaults to one replica and rolling updates of 25%.
 pub(super) fn default_deployment(deployment: &mut Value) {
     let spec = child(deployment, "spec");
     default(spec, "replicas", 1);
@@ -35,7 +35,7 @@ pub(super) fn default_deployment(deployment: &mut Value) {
     default_inner(spec);
 }
 
-/// One pod.
+/// Defaults to one replica.
 pub(super) fn default_replica_set(set: &mut Value) {
     let spec = child(set, "spec");
     default(spec, "replicas", 1);

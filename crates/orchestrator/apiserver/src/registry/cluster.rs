@@ -31,7 +31,7 @@ pub(super) fn default_node(node: &mut Value) {
     }
 }
 
-/// Taints are whole, quantities are not negative.
+/// Taints must be complete, and quantities not negative.
 pub(super) fn validate_node(node: &Value, causes: &mut Vec<Cause>) {
     for (at, taint) in list(node, "/spec/taints").iter().enumerate() {
         let path = format!("spec.taints[{at}]");

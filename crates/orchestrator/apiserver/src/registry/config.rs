@@ -50,7 +50,7 @@ fn check_immutable(new: &Value, old: &Value, members: &[&str], causes: &mut Vec<
     }
 }
 
-/// An immutable one stays as it is.
+/// An immutable ConfigMap cannot change.
 pub(super) fn validate_config_map_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     check_immutable(new, old, &["data", "binaryData"], causes);
 }
@@ -86,7 +86,7 @@ pub(super) fn validate_secret(secret: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// The type stays; an immutable one stays as it is.
+/// The type cannot change, nor can an immutable Secret.
 pub(super) fn validate_secret_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     if new["type"] != old["type"] {
         causes.push(Cause::invalid("type", &new["type"], "field is immutable"));

@@ -6,7 +6,7 @@ use crate::error::Cause;
 use crate::object::{child, default, text};
 use serde_json::{Value, json};
 
-/// Pods are replaced one after the other.
+/// Defaults to a rolling update of one pod at a time.
 pub(super) fn default_daemon_set(set: &mut Value) {
     let spec = child(set, "spec");
     default(spec, "revisionHistoryLimit", 10);
@@ -22,7 +22,7 @@ pub(super) fn default_daemon_set(set: &mut Value) {
     default_template(spec.entry("template").or_insert_with(|| json!({})));
 }
 
-/// Nothing runs yet.
+/// Resets the status of a new DaemonSet.
 pub(super) fn new_daemon_set(set: &mut Value) {
     set["status"] = json!({"currentNumberScheduled": 0, "numberMisscheduled": 0, "desiredNumberScheduled": 0,
         "numberReady": 0});

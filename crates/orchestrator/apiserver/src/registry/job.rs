@@ -16,7 +16,7 @@ const UNSERVED: [&str; 5] =
 /// A cron job's jobs are named after it and the minute.
 const CRON_NAME_LIMIT: usize = 52;
 
-/// One pod that must succeed, tried again six times.
+/// Defaults to one completion and a backoff limit of six.
 pub(super) fn default_job(job: &mut Value) {
     let spec = child(job, "spec");
     if !spec.contains_key("completions") && !spec.contains_key("parallelism") {
@@ -88,7 +88,7 @@ fn validate_spec(spec: &Value, path: &str, causes: &mut Vec<Cause>) {
     validate_restart(&spec["template"], &template, &["OnFailure", "Never"], causes);
 }
 
-/// What a job does stays; how many do it at once, how long and how often they try may change.
+/// A job's work is immutable; its parallelism, deadline and backoff limit may change.
 pub(super) fn validate_job_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     check_fixed(new, old, &["completions", "completionMode", "selector", "template"], causes);
 }
@@ -108,7 +108,7 @@ pub(super) fn default_cron_job(cron_job: &mut Value) {
     default_template(job.entry("template").or_insert_with(|| json!({})));
 }
 
-/// Nothing was started yet.
+/// Resets the status of a new CronJob.
 pub(super) fn new_cron_job(cron_job: &mut Value) {
     cron_job["status"] = json!({});
 }

@@ -3,7 +3,7 @@
 use crate::object::{child, default, list, text};
 use serde_json::{Map, Value, json};
 
-/// A new pod waits, with its quality of service known.
+/// A new pod is Pending and has its QoS class set.
 pub(super) fn new_pod(pod: &mut Value) {
     let class = quality(pod);
     pod["status"] = json!({"phase": "Pending", "qosClass": class});

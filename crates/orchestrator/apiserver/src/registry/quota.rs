@@ -147,7 +147,7 @@ fn validate_scopes<'a>(quota: &'a Value, causes: &mut Vec<Cause>) -> Vec<&'a str
     scopes
 }
 
-/// What has been counted was counted within these scopes.
+/// Scopes are immutable, because the usage was counted within them.
 fn validate_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     for field in ["scopes", "scopeSelector"] {
         if new["spec"][field] != old["spec"][field] {

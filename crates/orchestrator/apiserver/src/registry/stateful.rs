@@ -134,7 +134,7 @@ fn with_claims(spec: &Value) -> Value {
     template
 }
 
-/// Pods and claims are made from the rest, which therefore stays.
+/// Only the listed fields may change: existing pods and claims depend on the others.
 pub(super) fn validate_set_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     const FREE: [&str; 7] = [
         "replicas",
@@ -165,7 +165,7 @@ pub(super) fn validate_revision(revision: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// What a revision holds stays.
+/// A revision's data is immutable.
 pub(super) fn validate_revision_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     if new["data"] != old["data"] {
         causes.push(Cause::invalid("data", &json!("..."), "field is immutable"));

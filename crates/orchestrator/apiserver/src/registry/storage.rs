@@ -74,13 +74,13 @@ fn quantity(object: &Value, pointer: &str) -> Option<Quantity> {
     Quantity::parse(text(object, pointer))
 }
 
-/// A claim waits, and is protected while a pod uses it.
+/// A new claim is Pending and has the protection finalizer.
 pub(super) fn new_claim(claim: &mut Value) {
     add_finalizer(claim, "kubernetes.io/pvc-protection");
     claim["status"] = json!({"phase": "Pending"});
 }
 
-/// A filesystem is what most want; a data source is the same in both of its spellings.
+/// The volume mode defaults to Filesystem. `dataSource` and `dataSourceRef` are kept in sync.
 pub(super) fn default_claim(claim: &mut Value) {
     let spec = child(claim, "spec");
     default(spec, "volumeMode", "Filesystem");
@@ -181,13 +181,13 @@ pub(super) fn validate_claim_update(new: &Value, old: &Value, causes: &mut Vec<C
     }
 }
 
-/// A volume waits, and is protected while it is bound.
+/// A new volume is Pending and has the protection finalizer.
 pub(super) fn new_volume(volume: &mut Value) {
     add_finalizer(volume, "kubernetes.io/pv-protection");
     volume["status"] = json!({"phase": "Pending"});
 }
 
-/// A volume made by hand is kept, and holds a filesystem.
+/// Defaults to the Retain reclaim policy and Filesystem mode.
 pub(super) fn default_volume(volume: &mut Value) {
     let spec = child(volume, "spec");
     default(spec, "persistentVolumeReclaimPolicy", "Retain");
@@ -274,7 +274,7 @@ pub(super) fn default_class(class: &mut Value) {
     }
 }
 
-/// Who provisions, and how.
+/// Validates a StorageClass.
 pub(super) fn validate_class(class: &Value, causes: &mut Vec<Cause>) {
     match text(class, "/provisioner") {
         "" => causes.push(Cause::required("provisioner", "")),
@@ -307,7 +307,7 @@ pub(super) fn validate_class_update(new: &Value, old: &Value, causes: &mut Vec<C
     }
 }
 
-/// Who attaches what to which node.
+/// Validates the attacher, source and node.
 pub(super) fn validate_attachment(attachment: &Value, causes: &mut Vec<Cause>) {
     let spec = &attachment["spec"];
     if text(spec, "/attacher").is_empty() {
@@ -331,7 +331,7 @@ pub(super) fn validate_attachment(attachment: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// An attachment's spec stays.
+/// An attachment's spec is immutable.
 pub(super) fn validate_attachment_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     if new["spec"] != old["spec"] {
         causes.push(Cause::invalid("spec", &new["spec"], "field is immutable"));
@@ -350,7 +350,7 @@ pub(super) fn default_driver(driver: &mut Value) {
     default(spec, "seLinuxMount", false);
 }
 
-/// What a driver may say of itself.
+/// Validates a CSIDriver.
 pub(super) fn validate_driver(driver: &Value, causes: &mut Vec<Cause>) {
     let policies = ["ReadWriteOnceWithFSType", "File", "None"];
     one_of(driver, "/spec/fsGroupPolicy", "spec.fsGroupPolicy", &policies, false, causes);

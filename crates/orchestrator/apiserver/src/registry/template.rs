@@ -19,7 +19,7 @@ pub(super) fn beneath(path: &str, causes: &mut Vec<Cause>, check: impl FnOnce(&m
     causes.extend(found.into_iter().map(|cause| Cause { field: format!("{path}.{}", cause.field), ..cause }));
 }
 
-/// Pods restart as their maker needs it: `allowed`, which may not be what a pod's author gets by saying nothing.
+/// The restart policy must be one of `allowed`, which need not include a pod's default.
 pub(super) fn validate_restart(template: &Value, path: &str, allowed: &[&str], causes: &mut Vec<Cause>) {
     if !allowed.contains(&text(template, "/spec/restartPolicy")) {
         let field = format!("{path}.spec.restartPolicy");
@@ -56,7 +56,7 @@ pub(super) fn check_counts(spec: &Value, path: &str, fields: &[&str], causes: &m
     }
 }
 
-/// Fields that stay as they were made.
+/// Checks that these fields are unchanged.
 pub(super) fn check_fixed(new: &Value, old: &Value, fields: &[&str], causes: &mut Vec<Cause>) {
     for field in fields.iter().filter(|field| new["spec"].get(**field) != old["spec"].get(**field)) {
         causes.push(Cause::invalid(format!("spec.{field}"), &new["spec"][*field], "field is immutable"));

@@ -101,7 +101,7 @@ impl Members {
 }
 
 impl Member {
-    /// Waits for an answer of this member until it is found silent.
+    /// Waits for this member's response, or fails once the member is found unresponsive.
     pub(super) async fn unless_unresponsive<T>(
         &self,
         answer: impl Future<Output = Result<T, Status>>,

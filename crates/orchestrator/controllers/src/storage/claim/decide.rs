@@ -306,7 +306,8 @@ fn make<'a>(inputs: &Inputs<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
     }
     if class.provisioner != ours {
         let message = format!(
-            "Waiting for a volume to be created by the external provisioner '{}'; this cluster runs '{ours}'. Start that provisioner, or use a class whose provisioner is '{ours}'",
+            "Waiting for a volume to be created by the external provisioner '{}'; this cluster runs '{ours}'. Start that \
+             provisioner, or use a class whose provisioner is '{ours}'",
             class.provisioner
         );
         return note("ExternalProvisioning", message);
@@ -314,8 +315,8 @@ fn make<'a>(inputs: &Inputs<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
     match source::origin(inputs.claim) {
         Ok(Some(Origin::Foreign(kind))) => {
             let message = format!(
-                "Assuming an external populator will provision the volume; this cluster populates volumes only from a PersistentVolumeClaim \
-                 or a VolumeSnapshot, not from a {kind}"
+                "Assuming an external populator will provision the volume; this cluster populates volumes only from a \
+                 PersistentVolumeClaim or a VolumeSnapshot, not from a {kind}"
             );
             return note("Provisioning", message);
         }

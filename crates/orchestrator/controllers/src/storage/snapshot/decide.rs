@@ -87,7 +87,8 @@ fn deleting(inputs: &Inputs<'_>) -> Step {
         Some(_) if !inputs.restores.is_empty() => {
             let claims = inputs.restores.join(", ");
             Step::Hold(format!(
-                "Snapshot is being used to restore a PVC ({claims}); it will be deleted once that PVC has its volume or is deleted"
+                "Snapshot is being used to restore a PVC ({claims}); it will be deleted once that PVC has its volume \
+                 or is deleted"
             ))
         }
         Some(content) if !content.annotations().contains_key(BEING_DELETED) => Step::Mark,
