@@ -193,7 +193,8 @@ pub(crate) fn charge(
     let unknown: Vec<&str> = more.keys().filter(|name| !used.contains_key(*name)).map(String::as_str).collect();
     if !unknown.is_empty() {
         return Err(Refusal::Uncounted(format!(
-            "status unknown for quota: {}, resources: {}; the controllers compute the usage of a new quota: check that they are running",
+            "status unknown for quota: {}, resources: {}; the controllers compute the usage of a new quota: \
+             check that they are running",
             name(quota),
             unknown.join(",")
         )));

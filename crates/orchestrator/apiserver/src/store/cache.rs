@@ -29,7 +29,7 @@ pub(crate) struct Change {
     pub(crate) before: Option<Arc<Stored>>,
     /// The object after, or `None` where it was deleted.
     pub(crate) after: Option<Arc<Stored>>,
-    /// When.
+    /// The revision of the change.
     pub(crate) revision: i64,
 }
 
