@@ -51,7 +51,7 @@ pub(crate) enum CsiError {
     #[error("there is no volume group with id `{}`", .0.escape_debug())]
     NoVolumeGroup(String),
     #[error("this process does not run the driver's {0} plugin; call one that does")]
-    OtherHalf(&'static str),
+    PluginNotRunning(&'static str),
     #[error("snapshot_ids do not match the members of group `{group}`, which are {}; list all of them", theirs.join(", "))]
     NotTheGroup { group: String, theirs: Vec<String> },
     #[error("volume `{name}` already exists, and {differs}; choose another name, or request the same settings")]
@@ -102,7 +102,7 @@ impl CsiError {
             Self::NoVolume(_) | Self::NoSnapshot(_) | Self::NoGroup(_) | Self::NoVolumeGroup(_) => Code::NotFound,
             Self::Foreign(_) => Code::NotFound,
             Self::ForeignKept { .. } | Self::NotFinalized(_) => Code::FailedPrecondition,
-            Self::OtherHalf(_) => Code::Unimplemented,
+            Self::PluginNotRunning(_) => Code::Unimplemented,
             Self::Taken { .. } => Code::AlreadyExists,
             Self::PageToken(_) => Code::Aborted,
             // A quota of a pool or node is reached although space is free, so the request may succeed elsewhere.

@@ -21,6 +21,7 @@ mod filesystem;
 mod handles;
 mod health;
 mod identity;
+mod locks;
 mod node;
 mod parameters;
 mod registration;
@@ -29,7 +30,6 @@ mod snapshot_metadata;
 mod socket;
 mod space;
 mod topology;
-mod turns;
 
 pub use handles::handle_scope;
 pub use run::{Config, Error, Mode, run};

@@ -32,7 +32,7 @@ pub(crate) struct Placement {
 
 impl Placement {
     /// Whether no requirement is set.
-    pub(crate) fn is_silent(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 

@@ -35,9 +35,9 @@ use crate::snapshot_metadata::SnapshotMetadataService;
 use crate::socket::listen_private;
 
 /// Maximum concurrent calls per connection; more wait.
-const CALLS: usize = 128;
+const MAX_CONCURRENT_CALLS: usize = 128;
 /// How long a shutdown waits for calls in progress.
-const STOP_PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
+const STOP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Which services are served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,7 +142,7 @@ async fn serve_sockets(
     let driver = serve(endpoint, services, std::convert::identity, shutdown.clone())?;
     let Some((registration, node)) = registration.zip(node) else { return driver.await };
     let registration = register(registration, node, shutdown.clone());
-    let (driver, registration) = tokio::join!(ends_both(driver, &shutdown), ends_both(registration, &shutdown));
+    let (driver, registration) = tokio::join!(stop_together(driver, &shutdown), stop_together(registration, &shutdown));
     driver.and(registration)
 }
 
@@ -162,7 +162,7 @@ async fn register(registration: Registration, node: NodeService, shutdown: Cance
 fn services(config: &Config) -> Result<(Router, Option<ControllerService>, Option<NodeService>), Error> {
     let identity = IdentityService;
     let mut router = Server::builder()
-        .concurrency_limit_per_connection(CALLS)
+        .concurrency_limit_per_connection(MAX_CONCURRENT_CALLS)
         .add_service(IdentityServer::new(identity))
         .add_service(AddonsServer::new(AddonsService(config.mode)));
     // The node plugin works without the metadata service.
@@ -203,7 +203,7 @@ fn serve<S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static>(
         let serving = router.serve_with_incoming_shutdown(connections, stop);
         let served = tokio::select! {
             served = serving => served.map_err(|source| Error::Serve { path: path.clone(), source }),
-            () = async { shutdown.cancelled().await; tokio::time::sleep(STOP_PATIENCE).await } => Ok(()),
+            () = async { shutdown.cancelled().await; tokio::time::sleep(STOP_TIMEOUT).await } => Ok(()),
         };
         drop(std::fs::remove_file(&path));
         served
@@ -211,7 +211,7 @@ fn serve<S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static>(
 }
 
 /// When one socket stops serving, the other is stopped too.
-async fn ends_both(
+async fn stop_together(
     serving: impl Future<Output = Result<(), Error>>,
     shutdown: &CancellationToken,
 ) -> Result<(), Error> {

@@ -10,14 +10,14 @@ use cairn_proto::meta;
 use crate::controller::signed;
 
 /// Measuring a large volume is slow, and the result is optional for callers.
-const PATIENCE: Duration = Duration::from_secs(20);
+const USAGE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The size of the volume's own data, before replication. `None` if it cannot be measured in time.
 pub(crate) async fn usage(client: &MetaClient, volume: &meta::Volume) -> Option<StorageConsumption> {
-    let why = match tokio::time::timeout(PATIENCE, measured(client, volume)).await {
+    let why = match tokio::time::timeout(USAGE_TIMEOUT, measured(client, volume)).await {
         Ok(Ok(bytes)) => return Some(StorageConsumption { usage_bytes: signed(bytes) }),
         Ok(Err(why)) => why,
-        Err(_) => format!("the OSDs did not answer in full within {} s", PATIENCE.as_secs()),
+        Err(_) => format!("the OSDs did not answer in full within {} s", USAGE_TIMEOUT.as_secs()),
     };
     tracing::warn!(why, "cannot measure the volume's space usage");
     None

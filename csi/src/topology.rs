@@ -13,7 +13,7 @@ const ZONE: &str = "topology.cairn.dev/zone";
 const RACK: &str = "topology.cairn.dev/rack";
 const HOST: &str = "topology.cairn.dev/host";
 /// The longest value of a segment; Kubernetes makes a label of it.
-const LONGEST: usize = 63;
+const MAX_LABEL_LEN: usize = 63;
 
 /// Why a topology requirement cannot be met.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,15 +33,15 @@ pub(crate) enum TopologyError {
 /// The segments of a node. All nodes have the same keys: schedulers compare them.
 pub(crate) fn of(place: &Location) -> Topology {
     let segments = [(ZONE, &place.zone), (RACK, &place.rack), (HOST, &place.host)];
-    Topology { segments: segments.map(|(key, value)| (key.to_owned(), worded(value))).into() }
+    Topology { segments: segments.map(|(key, value)| (key.to_owned(), label_value(value))).into() }
 }
 
 /// Converts a name to a valid label value: letters, digits, `-`, `_` and `.`, starting and ending with a letter or digit.
-fn worded(name: &str) -> String {
+fn label_value(name: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.') { c } else { '-' };
     let text: String = name.chars().map(plain).collect();
     let text = text.trim_start_matches(|c: char| !c.is_ascii_alphanumeric());
-    let text = text[..text.len().min(LONGEST)].trim_end_matches(|c: char| !c.is_ascii_alphanumeric());
+    let text = text[..text.len().min(MAX_LABEL_LEN)].trim_end_matches(|c: char| !c.is_ascii_alphanumeric());
     if text.is_empty() { "default".to_owned() } else { text.to_owned() }
 }
 

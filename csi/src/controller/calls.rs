@@ -16,9 +16,9 @@ use crate::capacity::Bounds;
 use crate::error::CsiError;
 use crate::fields::{ATTACH_MODE, CLUSTER_ID, checked_name, present};
 use crate::handles::{Handles, volume_handle};
+use crate::locks::VolumeLocks;
 use crate::parameters::{Changes, Parameters};
 use crate::topology::{self, TopologyError};
-use crate::turns::Turns;
 
 pub(super) type Outcome<T> = Result<T, CsiError>;
 
@@ -42,7 +42,7 @@ struct NewVolume<'a> {
 pub(super) struct Calls {
     pub(super) meta: MetaClient,
     pub(super) handles: Handles,
-    pub(super) turns: Turns,
+    pub(super) locks: VolumeLocks,
     pub(super) passes: Passes,
     pub(super) flatten_queue: FlattenQueue,
 }
@@ -54,10 +54,10 @@ impl Calls {
         let parameters = Parameters::parse(&request.parameters)?;
         let changes = Changes::parse(&request.mutable_parameters)?;
         let bounds = Bounds::of(request.capacity_range.as_ref())?;
-        self.check_reach(request.accessibility_requirements.as_ref()).await?;
+        self.check_topology(request.accessibility_requirements.as_ref()).await?;
         let source = request.volume_content_source;
-        let _turn = self.turns.take(name).await;
-        if let Some(existing) = self.made_of(name, source.as_ref()).await?
+        let _guard = self.locks.lock(name).await;
+        if let Some(existing) = self.existing_clone(name, source.as_ref()).await?
             && bounds.for_copy(restore_size::of_volume(&existing), existing.size).fits(existing.size)
         {
             self.release(name, source.as_ref()).await?;
@@ -91,7 +91,7 @@ impl Calls {
     }
 
     /// Checks the requisite topology. The preferred topology is ignored.
-    async fn check_reach(&self, wanted: Option<&csi::TopologyRequirement>) -> Outcome<()> {
+    async fn check_topology(&self, wanted: Option<&csi::TopologyRequirement>) -> Outcome<()> {
         let Some(wanted) = wanted.filter(|wanted| !wanted.requisite.is_empty()) else { return Ok(()) };
         let nodes = self.meta.list_nodes(meta::ListNodesRequest {}).await?.nodes;
         Ok(topology::check(&wanted.requisite, &nodes)?)
@@ -115,7 +115,7 @@ impl Calls {
         let (pools, nodes) = self.pools_and_nodes().await?;
         let of_class = match content {
             // By default a clone is placed in the pool of its source.
-            Some(snapshot) if wanted.placement.is_silent() => snapshot.pool_name.as_str(),
+            Some(snapshot) if wanted.placement.is_empty() => snapshot.pool_name.as_str(),
             _ if changes.placement.pool.is_some() => "",
             _ => pools::name_of(pools::choose(&pools, &nodes, &wanted.placement)?),
         };
@@ -158,7 +158,11 @@ impl Calls {
     }
 
     /// An existing clone with this name that was created from this source. The source may have been deleted since.
-    async fn made_of(&self, name: &str, source: Option<&csi::VolumeContentSource>) -> Outcome<Option<meta::Volume>> {
+    async fn existing_clone(
+        &self,
+        name: &str,
+        source: Option<&csi::VolumeContentSource>,
+    ) -> Outcome<Option<meta::Volume>> {
         let Some(source) = source.and_then(|source| source.r#type.as_ref()) else { return Ok(None) };
         let by = Some(meta::volume_ref::By::Name(name.to_owned()));
         let found = self.meta.get_volume(meta::GetVolumeRequest { volume: Some(meta::VolumeRef { by }) }).await;
@@ -174,7 +178,7 @@ impl Calls {
         }
         let Some(parent) = found.as_ref().and_then(|volume| volume.parents.first()) else { return Ok(None) };
         let same = match source {
-            Source::Volume(VolumeSource { volume_id }) => self.lies_under(volume_id, parent.volume).await?,
+            Source::Volume(VolumeSource { volume_id }) => self.has_data_id(volume_id, parent.volume).await?,
             Source::Snapshot(SnapshotSource { snapshot_id }) => {
                 self.handles.number(snapshot_id).await? == Some(parent.snapshot)
             }
@@ -183,7 +187,7 @@ impl Calls {
     }
 
     /// Whether clones of the volume refer to it by the data id `data`. A volume gets a new data id when it moves to another pool.
-    async fn lies_under(&self, text: &str, data: u64) -> Outcome<bool> {
+    async fn has_data_id(&self, text: &str, data: u64) -> Outcome<bool> {
         let Some(id) = self.handles.number(text).await?.map(VolumeId) else { return Ok(false) };
         match self.meta.volume(id).await {
             Ok(volume) => Ok(volume.data_id().0 == data),
@@ -226,7 +230,7 @@ impl Calls {
         let number = self.handles.number(text).await.map_err(|error| error.with_remedy(FOREIGN_VOLUME_REMEDY))?;
         // A malformed id was never issued, so the volume counts as deleted.
         if let Some(volume) = number.map(VolumeId) {
-            let _turn = self.turns.volume(volume.0).await;
+            let _guard = self.locks.volume(volume.0).await;
             self.end_reclaim(volume).await?;
             let leftovers = crate::node::safety_snapshots(&self.meta, volume).await?;
             let request = meta::DeleteVolumeRequest { volume: Some(by_id(volume)), ..Default::default() };
@@ -259,7 +263,7 @@ impl Calls {
         let capability = Capability::parse(request.volume_capability.as_ref())?;
         let handle = volume_handle(text)?;
         let volume = VolumeId(self.handles.resolve(handle).await?);
-        let _turn = self.turns.volume(volume.0).await;
+        let _guard = self.locks.volume(volume.0).await;
         let mode = capability.attach_mode(request.readonly);
         let (word, in_meta) = match mode {
             AttachMode::Exclusive => ("exclusive", meta::AttachMode::Exclusive),
@@ -289,7 +293,7 @@ impl Calls {
             number => number?,
         };
         if let Some(volume) = number.map(VolumeId) {
-            let _turn = self.turns.volume(volume.0).await;
+            let _guard = self.locks.volume(volume.0).await;
             let volume = Some(by_id(volume));
             let request = meta::UnpublishVolumeRequest { mutation: None, volume, node: request.node_id };
             match self.meta.unpublish_volume(request).await {
@@ -400,7 +404,7 @@ impl Calls {
         let bounds = Bounds::of(Some(range))?;
         let access = request.volume_capability.as_ref().map(|given| Capability::parse(Some(given))).transpose()?;
         let id = self.handles.volume(text).await?;
-        let _turn = self.turns.volume(id.0).await;
+        let _guard = self.locks.volume(id.0).await;
         let mut volume = self.volume(id).await?;
         let size = bounds.grown(volume.size)?;
         if size > volume.size {
@@ -430,10 +434,10 @@ impl Calls {
         let text = present("volume_id", &request.volume_id)?;
         let Changes { iops, bandwidth, burst_s, placement } = Changes::parse(&request.mutable_parameters)?;
         let id = self.handles.volume(text).await?;
-        let turn = self.turns.volume(id.0).await;
+        let guard = self.locks.volume(id.0).await;
         // Choose the pool first, so that a class that matches no pool does not change the limits either.
         let mut pool = None;
-        if !placement.is_silent() {
+        if !placement.is_empty() {
             let present = self.volume(id).await?.pool_name;
             let (pools, nodes) = self.pools_and_nodes().await?;
             pool = Some(pools::name_of(pools::change(&pools, &nodes, &present, placement)?).to_owned());
@@ -444,9 +448,9 @@ impl Calls {
             Err(error) if error.is_not_found() => return Err(CsiError::NoVolume(text.to_owned())),
             changed => drop(changed?),
         }
-        drop(turn);
+        drop(guard);
         if let Some(pool) = pool {
-            self.bring(id, pool).await?;
+            self.move_to_pool(id, pool).await?;
         }
         Ok(csi::ControllerModifyVolumeResponse {})
     }

@@ -16,12 +16,12 @@ const LABEL: &str = "csi.cairn.dev/crash-consistent";
 const MAX_NAMED: usize = 4;
 
 /// A reply, and why its snapshots are crash-consistent, if they are.
-pub(super) struct Noted<T> {
+pub(super) struct WithConsistency<T> {
     pub(super) reply: T,
     pub(super) reason: Option<String>,
 }
 
-impl<T> Noted<T> {
+impl<T> WithConsistency<T> {
     /// Moves the reason into the response's metadata.
     pub(super) fn respond(response: Response<Self>) -> Response<T> {
         let Self { reply, reason } = response.into_inner();

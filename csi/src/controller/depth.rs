@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::calls::{Calls, Outcome};
-use super::reclaim::HOLDER;
+use super::reclaim::DRIVER_NODE;
 use super::snapshots::by_id;
 use crate::error::CsiError;
 
@@ -92,7 +92,7 @@ impl Calls {
             if parents < limit {
                 return Ok(());
             }
-            if found.attachments.iter().any(|of| of.node != HOLDER && of.mode() != meta::AttachMode::Exclusive) {
+            if found.attachments.iter().any(|of| of.node != DRIVER_NODE && of.mode() != meta::AttachMode::Exclusive) {
                 return Err(DepthError::NotExclusive { volume, parents }.into());
             }
             if Instant::now() >= deadline {

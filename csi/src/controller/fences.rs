@@ -24,7 +24,7 @@ pub(crate) struct FenceService {
 
 impl FenceService {
     fn calls(&self, request_id: &str) -> Outcome<Calls> {
-        let controller = self.controller.as_ref().ok_or(CsiError::OtherHalf("controller"))?;
+        let controller = self.controller.as_ref().ok_or(CsiError::PluginNotRunning("controller"))?;
         Ok(controller.calls(request_id))
     }
 }
@@ -81,7 +81,7 @@ impl FenceController for FenceService {
         request: Request<GetFenceClientsRequest>,
     ) -> Result<Response<GetFenceClientsResponse>, Status> {
         let id = call::request_id(&request);
-        let node = self.node.clone().ok_or(CsiError::OtherHalf("node"))?;
+        let node = self.node.clone().ok_or(CsiError::PluginNotRunning("node"))?;
         call::run("fence_clients", &id, "", async move { Ok(node.as_fence_client().await?) }).await
     }
 }

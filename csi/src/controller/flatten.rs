@@ -22,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::ControllerService;
 use super::calls::Calls;
-use super::passes::Found;
-use super::reclaim::HOLDER;
+use super::passes::PassStatus;
+use super::reclaim::DRIVER_NODE;
 use super::snapshots::of_volume;
 
 /// Between listings of all volumes. Also the first delay after an attempt that did not finish.
@@ -191,7 +191,7 @@ impl Flattener {
     async fn attempt(&mut self, id: VolumeId) {
         // The next scan finds a volume again that cannot be read now, or that a move or a reclaim is working on.
         let Some(volume) = self.calls.meta.volume(id).await.ok().filter(is_candidate) else { return };
-        let Found::Free(_pass) = self.calls.passes.begin(id) else { return };
+        let PassStatus::Free(_pass) = self.calls.passes.begin(id) else { return };
         self.current = Some(id);
         match self.flatten(&volume).await {
             Ok(()) => {
@@ -245,7 +245,7 @@ impl Flattener {
             return Err(FlattenError::NearlyFull);
         }
         self.wait_for_snapshots(volume.data_id()).await;
-        let (volume, node) = (VolumeId(volume.id), HOLDER.to_owned());
+        let (volume, node) = (VolumeId(volume.id), DRIVER_NODE.to_owned());
         let claim = Claim { volume, node, mode: AttachMode::Exclusive, steal: false, replaces: None, restores: None };
         Ok(Holding::attach(&self.calls.meta, &claim).await?)
     }
@@ -284,7 +284,7 @@ fn is_candidate(volume: &meta::Volume) -> bool {
     volume.parents.len() >= FLATTEN_DEPTH
         && volume.restoring == 0
         && volume.published_nodes.is_empty()
-        && volume.attachments.iter().all(|attachment| attachment.node == HOLDER)
+        && volume.attachments.iter().all(|attachment| attachment.node == DRIVER_NODE)
 }
 
 fn is_nearly_full(map: &ClusterMap, pool: PoolId) -> bool {

@@ -14,7 +14,7 @@ use cairn_types::id::mix;
 use tonic::{Request, Response, Status};
 
 use super::calls::{Calls, Outcome};
-use super::consistency::{self, Noted};
+use super::consistency::{self, WithConsistency};
 use super::snapshots::{at, of_volume, shown};
 use super::{ControllerService, forward, restore_size};
 use crate::call;
@@ -23,7 +23,7 @@ use crate::fields::{checked_name, present};
 use crate::parameters::SnapshotParameters;
 
 /// Maximum length of a group name in the metadata service.
-const NAME: usize = 100;
+const MAX_NAME_LEN: usize = 100;
 
 const FOREIGN_GROUP_REMEDY: &str = "nothing was deleted, and the data may still exist in that cluster; to remove only the \
     VolumeGroupSnapshotContent, set its deletionPolicy to Retain and delete it";
@@ -57,7 +57,7 @@ impl GroupController for GroupService {
         &self,
         request: Request<CreateVolumeGroupSnapshotRequest>,
     ) -> Result<Response<CreateVolumeGroupSnapshotResponse>, Status> {
-        forward!(self, request, create_group, name).map(Noted::respond)
+        forward!(self, request, create_group, name).map(WithConsistency::respond)
     }
 
     async fn delete_volume_group_snapshot(
@@ -79,7 +79,7 @@ impl Calls {
     async fn create_group(
         &self,
         request: CreateVolumeGroupSnapshotRequest,
-    ) -> Outcome<Noted<CreateVolumeGroupSnapshotResponse>> {
+    ) -> Outcome<WithConsistency<CreateVolumeGroupSnapshotResponse>> {
         let name = checked_name(&request.name)?;
         if request.source_volume_ids.is_empty() {
             return Err(CsiError::Missing("source_volume_ids"));
@@ -87,8 +87,8 @@ impl Calls {
         let SnapshotParameters { skip_freeze } =
             SnapshotParameters::parse("VolumeGroupSnapshotClass", &request.parameters)?;
         let ids = self.handles.volumes("source_volume_ids", &request.source_volume_ids).await?;
-        let name = fitting(name);
-        let _turn = self.turns.take(&format!("group {name}")).await;
+        let name = shortened_name(name);
+        let _guard = self.locks.lock(&format!("group {name}")).await;
         let sources = self.sources(&ids).await?;
         if let Err(error) = self.flatten_at_limit(&sources).await
             && !self.group_exists(&name).await?
@@ -100,15 +100,15 @@ impl Calls {
         let group = Some(meta::CreateSnapshotGroupRequest { name, volumes, labels, ..Default::default() });
         let request = meta::CreateSnapshotGroupV2Request { group, skip_freeze, ..Default::default() };
         let mut taken = self.meta.create_snapshot_group_v2(request.clone()).await;
-        if self.cleared_the_way(taken.as_ref().err(), &sources).await? {
+        if self.prepare_snapshot_retry(taken.as_ref().err(), &sources).await? {
             taken = self.meta.create_snapshot_group_v2(request).await;
         }
         let group = taken?.group.ok_or(CsiError::Unreadable("snapshot group"))?;
         tracing::info!(group = group.id, snapshots = group.snapshots.len(), "taken");
         group.snapshots.iter().for_each(consistency::log);
-        let group_snapshot = Some(whole(&self.handles.scope().await?, &group));
+        let group_snapshot = Some(to_csi_group(&self.handles.scope().await?, &group));
         let reason = consistency::group_reason(&group.snapshots);
-        Ok(Noted { reply: CreateVolumeGroupSnapshotResponse { group_snapshot }, reason })
+        Ok(WithConsistency { reply: CreateVolumeGroupSnapshotResponse { group_snapshot }, reason })
     }
 
     async fn group_exists(&self, name: &str) -> Outcome<bool> {
@@ -138,7 +138,7 @@ impl Calls {
         let text = present("group_snapshot_id", &request.group_snapshot_id)?;
         let missing = || CsiError::NoGroup(text.chars().take(128).collect());
         let group = self.group(text, &request.snapshot_ids).await?.ok_or_else(missing)?;
-        Ok(GetVolumeGroupSnapshotResponse { group_snapshot: Some(whole(&self.handles.scope().await?, &group)) })
+        Ok(GetVolumeGroupSnapshotResponse { group_snapshot: Some(to_csi_group(&self.handles.scope().await?, &group)) })
     }
 
     /// The group, if it exists. `members` must name exactly its snapshots, in any order and in either spelling.
@@ -175,17 +175,17 @@ fn by_id(id: u64) -> meta::SnapshotGroupRef {
 }
 
 /// Shortens a name to the maximum length, deterministically, so that a retry finds the same group.
-fn fitting(name: &str) -> String {
-    if name.len() <= NAME {
+fn shortened_name(name: &str) -> String {
+    if name.len() <= MAX_NAME_LEN {
         return name.to_owned();
     }
     // Two long names may have the same prefix.
-    let start = name.floor_char_boundary(NAME - 17);
+    let start = name.floor_char_boundary(MAX_NAME_LEN - 17);
     let hash = name.bytes().fold(0, |hash, byte| mix(hash ^ u64::from(byte)));
     format!("{}.{hash:016x}", &name[..start])
 }
 
-fn whole(scope: &HandleScope, group: &meta::SnapshotGroup) -> csi::VolumeGroupSnapshot {
+fn to_csi_group(scope: &HandleScope, group: &meta::SnapshotGroup) -> csi::VolumeGroupSnapshot {
     let snapshots: Vec<csi::Snapshot> = group.snapshots.iter().map(|snapshot| shown(scope, snapshot)).collect();
     csi::VolumeGroupSnapshot {
         group_snapshot_id: scope.snapshot(group.id).to_string(),
@@ -202,9 +202,9 @@ mod tests {
     #[test]
     fn a_long_name_is_found_again_and_is_no_other() {
         let long = |end: &str| format!("{}{end}", "ü".repeat(60));
-        assert_eq!(fitting("groupsnapshot-7"), "groupsnapshot-7");
-        assert_eq!(fitting(&long("a")), fitting(&long("a")));
-        assert_ne!(fitting(&long("a")), fitting(&long("b")));
-        assert!(fitting(&long("a")).len() <= NAME);
+        assert_eq!(shortened_name("groupsnapshot-7"), "groupsnapshot-7");
+        assert_eq!(shortened_name(&long("a")), shortened_name(&long("a")));
+        assert_ne!(shortened_name(&long("a")), shortened_name(&long("b")));
+        assert!(shortened_name(&long("a")).len() <= MAX_NAME_LEN);
     }
 }

@@ -44,9 +44,9 @@ pub(crate) use snapshots::find as find_snapshot;
 
 use crate::call;
 use crate::handles::Handles;
-use crate::turns::Turns;
+use crate::locks::VolumeLocks;
 use calls::Calls;
-use consistency::Noted;
+use consistency::WithConsistency;
 use flatten::FlattenQueue;
 use passes::Passes;
 
@@ -54,14 +54,14 @@ use passes::Passes;
 #[derive(Clone)]
 pub(crate) struct ControllerService {
     meta: MetaClient,
-    turns: Turns,
+    locks: VolumeLocks,
     passes: Passes,
     flatten_queue: FlattenQueue,
 }
 
 impl ControllerService {
     pub(crate) fn new(meta: MetaClient) -> Self {
-        Self { meta, turns: Turns::default(), passes: Passes::default(), flatten_queue: FlattenQueue::default() }
+        Self { meta, locks: VolumeLocks::default(), passes: Passes::default(), flatten_queue: FlattenQueue::default() }
     }
 
     fn calls(&self, request_id: &str) -> Calls {
@@ -69,7 +69,7 @@ impl ControllerService {
         Calls {
             handles: Handles::new(meta.clone()),
             meta,
-            turns: self.turns.clone(),
+            locks: self.locks.clone(),
             passes: self.passes.clone(),
             flatten_queue: self.flatten_queue.clone(),
         }
@@ -178,7 +178,7 @@ impl Controller for ControllerService {
         &self,
         request: Request<CreateSnapshotRequest>,
     ) -> Result<Response<CreateSnapshotResponse>, Status> {
-        forward!(self, request, create_snapshot, name).map(Noted::respond)
+        forward!(self, request, create_snapshot, name).map(WithConsistency::respond)
     }
 
     async fn delete_snapshot(
@@ -192,7 +192,7 @@ impl Controller for ControllerService {
         &self,
         request: Request<ListSnapshotsRequest>,
     ) -> Result<Response<ListSnapshotsResponse>, Status> {
-        forward!(self, request, list_snapshots, starting_token).map(Noted::respond)
+        forward!(self, request, list_snapshots, starting_token).map(WithConsistency::respond)
     }
 
     async fn get_snapshot(

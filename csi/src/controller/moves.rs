@@ -11,13 +11,13 @@ use cairn_types::volume::AttachMode;
 use tonic::Code;
 
 use super::calls::{Calls, Outcome};
-use super::passes::Found;
-use super::reclaim::HOLDER;
+use super::passes::PassStatus;
+use super::reclaim::DRIVER_NODE;
 use super::snapshots::of_volume;
 use crate::error::CsiError;
 
 /// Timeout of one OSD request.
-const PATIENCE: Duration = Duration::from_secs(60);
+const IO_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a volume is not in its new pool yet.
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +25,7 @@ pub(crate) enum MoveError {
     #[error(
         "volume {volume} is being moved to pool `{pool}` and can be used meanwhile; retry until the move completes"
     )]
-    UnderWay { volume: VolumeId, pool: String },
+    InProgress { volume: VolumeId, pool: String },
     #[error(
         "volume {volume} is not in pool `{pool}` yet: {why}; the volume remains usable; retry to continue the move"
     )]
@@ -36,7 +36,7 @@ impl MoveError {
     pub(crate) fn code(&self) -> Code {
         match self {
             // With this code external-resizer retries with backoff.
-            Self::UnderWay { .. } => Code::Aborted,
+            Self::InProgress { .. } => Code::Aborted,
             Self::Stopped { .. } => Code::Unavailable,
         }
     }
@@ -44,24 +44,24 @@ impl MoveError {
 
 impl Calls {
     /// Succeeds once all of the volume's data is in `pool`.
-    pub(super) async fn bring(&self, id: VolumeId, pool: String) -> Outcome<()> {
+    pub(super) async fn move_to_pool(&self, id: VolumeId, pool: String) -> Outcome<()> {
         let volume = Some(of_volume(id));
         let request = meta::MoveVolumeRequest { mutation: None, volume, pool: pool.clone(), dry_run: false };
         let volume = self.meta.move_volume(request).await?.volume.ok_or(CsiError::Unreadable("volume"))?;
         if volume.moves_to.is_empty() {
             return Ok(());
         }
-        let in_use = !volume.published_nodes.is_empty() || volume.attachments.iter().any(|of| of.node != HOLDER);
+        let in_use = !volume.published_nodes.is_empty() || volume.attachments.iter().any(|of| of.node != DRIVER_NODE);
         // The move may outlast any caller, so it runs without the volume's lock.
         let pass = if in_use { None } else { Some(self.passes.begin(id)) };
-        let Some(Found::Free(_pass)) = pass else {
-            return Err(MoveError::UnderWay { volume: id, pool }.into());
+        let Some(PassStatus::Free(_pass)) = pass else {
+            return Err(MoveError::InProgress { volume: id, pool }.into());
         };
-        self.carry(id).await.map_err(|why| MoveError::Stopped { volume: id, pool, why }.into())
+        self.attach_and_move(id).await.map_err(|why| MoveError::Stopped { volume: id, pool, why }.into())
     }
 
-    async fn carry(&self, id: VolumeId) -> Result<(), String> {
-        let node = HOLDER.to_owned();
+    async fn attach_and_move(&self, id: VolumeId) -> Result<(), String> {
+        let node = DRIVER_NODE.to_owned();
         let claim =
             Claim { volume: id, node, mode: AttachMode::Exclusive, steal: false, replaces: None, restores: None };
         let held = Holding::attach(&self.meta, &claim).await;
@@ -88,7 +88,7 @@ impl Calls {
     /// After an error the volume is only dropped: closing it would wait for requests that may never be answered.
     async fn copy_up(&self, holding: &Holding) -> Result<(), String> {
         let volume = Volume::open(holding, self.meta.watch_map(), Some(self.meta.clone()), Options::default());
-        let copied = cairn_transfer::flatten(&volume.with_deadline(PATIENCE), &mut |_| {}).await;
+        let copied = cairn_transfer::flatten(&volume.with_deadline(IO_TIMEOUT), &mut |_| {}).await;
         copied.map_err(|error| error.to_string())?;
         volume.close().await;
         Ok(())

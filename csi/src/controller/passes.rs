@@ -13,7 +13,7 @@ use cairn_types::VolumeId;
 use tokio::time::Instant;
 
 /// How long an uncollected result is kept: as long as CSI-Addons retries one job.
-const KEPT: Duration = Duration::from_secs(600);
+const RESULT_RETENTION: Duration = Duration::from_secs(600);
 
 /// At most one pass per volume. The size is bounded by the running passes and the recent results.
 #[derive(Clone, Debug, Default)]
@@ -21,16 +21,16 @@ pub(super) struct Passes(Arc<Mutex<HashMap<VolumeId, State>>>);
 
 #[derive(Debug)]
 enum State {
-    UnderWay,
+    InProgress,
     Done { answer: Answer, at: Instant },
 }
 
 /// The state of a volume's pass when a call arrives.
 #[derive(Debug)]
-pub(super) enum Found {
+pub(super) enum PassStatus {
     /// No pass exists, and the caller runs this new one.
     Free(Pass),
-    UnderWay,
+    InProgress,
     /// The result of a pass whose caller did not wait.
     Done(Answer),
 }
@@ -43,21 +43,21 @@ pub(super) struct Pass {
 }
 
 impl Passes {
-    pub(super) fn begin(&self, volume: VolumeId) -> Found {
+    pub(super) fn begin(&self, volume: VolumeId) -> PassStatus {
         let mut states = self.states();
-        states.retain(|_, state| !matches!(state, State::Done { at, .. } if at.elapsed() > KEPT));
-        match states.insert(volume, State::UnderWay) {
-            None => Found::Free(Pass { passes: self.clone(), volume }),
-            Some(State::UnderWay) => Found::UnderWay,
+        states.retain(|_, state| !matches!(state, State::Done { at, .. } if at.elapsed() > RESULT_RETENTION));
+        match states.insert(volume, State::InProgress) {
+            None => PassStatus::Free(Pass { passes: self.clone(), volume }),
+            Some(State::InProgress) => PassStatus::InProgress,
             Some(State::Done { answer, .. }) => {
                 states.remove(&volume);
-                Found::Done(answer)
+                PassStatus::Done(answer)
             }
         }
     }
 
     /// Discards a result that the caller has received, so that the next call starts a new pass.
-    pub(super) fn heard(&self, volume: VolumeId) {
+    pub(super) fn mark_delivered(&self, volume: VolumeId) {
         let mut states = self.states();
         if matches!(states.get(&volume), Some(State::Done { .. })) {
             states.remove(&volume);
@@ -78,7 +78,7 @@ impl Pass {
 impl Drop for Pass {
     fn drop(&mut self) {
         let mut states = self.passes.states();
-        if matches!(states.get(&self.volume), Some(State::UnderWay)) {
+        if matches!(states.get(&self.volume), Some(State::InProgress)) {
             states.remove(&self.volume);
         }
     }
@@ -94,7 +94,7 @@ mod tests {
 
     fn free(passes: &Passes) -> Pass {
         match passes.begin(ONE) {
-            Found::Free(pass) => pass,
+            PassStatus::Free(pass) => pass,
             other => panic!("{other:?}"),
         }
     }
@@ -105,17 +105,17 @@ mod tests {
         let answer = Answer { pre_usage: Some(StorageConsumption { usage_bytes: 7 }), post_usage: None };
         let pass = free(&passes);
         for _ in 0..2 {
-            assert!(matches!(passes.begin(ONE), Found::UnderWay));
-            passes.heard(ONE);
+            assert!(matches!(passes.begin(ONE), PassStatus::InProgress));
+            passes.mark_delivered(ONE);
         }
-        assert!(matches!(passes.begin(VolumeId(2)), Found::Free(_)), "another volume is free");
+        assert!(matches!(passes.begin(VolumeId(2)), PassStatus::Free(_)), "another volume is free");
         pass.end(answer);
-        assert!(matches!(passes.begin(ONE), Found::Done(found) if found == answer));
+        assert!(matches!(passes.begin(ONE), PassStatus::Done(found) if found == answer));
         free(&passes).end(answer);
-        passes.heard(ONE);
+        passes.mark_delivered(ONE);
         drop(free(&passes));
         free(&passes).end(answer);
-        tokio::time::advance(KEPT + Duration::from_secs(1)).await;
+        tokio::time::advance(RESULT_RETENTION + Duration::from_secs(1)).await;
         drop(free(&passes));
         assert!(passes.states().is_empty());
     }

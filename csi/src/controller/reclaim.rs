@@ -17,7 +17,7 @@ use cairn_types::{SnapId, VolumeId};
 use tonic::{Code, Request, Response, Status};
 
 use super::calls::{Calls, Outcome};
-use super::passes::Found;
+use super::passes::PassStatus;
 use super::snapshots::of_volume;
 use super::{ControllerService, forward};
 use crate::error::CsiError;
@@ -25,15 +25,15 @@ use crate::fields::present;
 use crate::{call, space};
 
 /// The node name under which the driver attaches a volume.
-pub(super) const HOLDER: &str = "admin:csi-driver";
+pub(super) const DRIVER_NODE: &str = "admin:csi-driver";
 /// Timeout of one OSD request.
-const PATIENCE: Duration = Duration::from_secs(60);
+const IO_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why space was not reclaimed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReclaimError {
     #[error("space reclaim of volume {0} is already in progress; retry to get its result")]
-    UnderWay(VolumeId),
+    InProgress(VolumeId),
     #[error(
         "space reclaim of volume {0} was interrupted because the volume was needed; reclaim on the node that has it, \
          or retry once it is unpublished"
@@ -49,7 +49,7 @@ impl ReclaimError {
     pub(crate) fn code(&self) -> Code {
         match self {
             // With this code CSI-Addons retries with backoff.
-            Self::UnderWay(_) => Code::Aborted,
+            Self::InProgress(_) => Code::Aborted,
             Self::Wanted(_) | Self::Stopped { .. } => Code::Unavailable,
             Self::Unusable { .. } => Code::Internal,
         }
@@ -66,7 +66,7 @@ impl ReclaimSpaceController for ControllerService {
         let answer = forward!(self, request, reclaim, volume_id);
         // If the caller disconnected, its future is dropped before this line.
         if let (Some(handle), Ok(_)) = (handle, &answer) {
-            self.passes.heard(VolumeId(handle.number));
+            self.passes.mark_delivered(VolumeId(handle.number));
         }
         answer
     }
@@ -77,19 +77,19 @@ impl Calls {
         let id = self.handles.volume(present("volume_id", &request.volume_id)?).await?;
         // Does not take the volume's lock: no other call should wait for a reclaim.
         let pass = match self.passes.begin(id) {
-            Found::Free(pass) => pass,
-            Found::UnderWay => return Err(ReclaimError::UnderWay(id).into()),
-            Found::Done(answer) => return Ok(answer),
+            PassStatus::Free(pass) => pass,
+            PassStatus::InProgress => return Err(ReclaimError::InProgress(id).into()),
+            PassStatus::Done(answer) => return Ok(answer),
         };
-        let answer = self.give_back(id).await?;
+        let answer = self.reclaim_unused(id).await?;
         pass.end(answer);
         Ok(answer)
     }
 
-    async fn give_back(&self, id: VolumeId) -> Outcome<ControllerReclaimSpaceResponse> {
+    async fn reclaim_unused(&self, id: VolumeId) -> Outcome<ControllerReclaimSpaceResponse> {
         let volume = self.volume(id).await?;
         let pre_usage = space::usage(&self.meta, &volume).await;
-        let in_use = !volume.published_nodes.is_empty() || volume.attachments.iter().any(|of| of.node != HOLDER);
+        let in_use = !volume.published_nodes.is_empty() || volume.attachments.iter().any(|of| of.node != DRIVER_NODE);
         if in_use || pre_usage.is_some_and(|usage| usage.usage_bytes == 0) {
             // The node reclaims space on a volume that is in use. An attachment left by an interrupted pass does not count as
             // use.
@@ -104,7 +104,7 @@ impl Calls {
 
     async fn discard_zeros(&self, id: VolumeId) -> Outcome<u64> {
         let newest = self.newest_snapshot(id).await?;
-        let node = HOLDER.to_owned();
+        let node = DRIVER_NODE.to_owned();
         let claim =
             Claim { volume: id, node, mode: AttachMode::Exclusive, steal: false, replaces: None, restores: None };
         let held = Holding::attach(&self.meta, &claim).await;
@@ -117,7 +117,7 @@ impl Calls {
             AttachError::Unusable(what) => ReclaimError::Unusable { volume: id, what }.into(),
         })?;
         let volume = Volume::open(&holding, self.meta.watch_map(), Some(self.meta.clone()), Options::default());
-        let freed = discard(volume, newest, PATIENCE).await;
+        let freed = discard(volume, newest, IO_TIMEOUT).await;
         let ended = self.meta.end_session(id, holding.generation).await;
         let freed = freed.map_err(|error| match error {
             TransferError::Volume { error: VolumeError::Io(IoError::Fenced), .. } => ReclaimError::Wanted(id),
@@ -148,9 +148,9 @@ impl Calls {
             Err(error) if error.is_not_found() => return Ok(false),
             found => found?,
         };
-        let held = volume.attachments.iter().any(|of| of.node == HOLDER);
+        let held = volume.attachments.iter().any(|of| of.node == DRIVER_NODE);
         if held {
-            let (volume, node) = (Some(of_volume(id)), HOLDER.to_owned());
+            let (volume, node) = (Some(of_volume(id)), DRIVER_NODE.to_owned());
             self.meta.unpublish_volume(meta::UnpublishVolumeRequest { mutation: None, volume, node }).await?;
         }
         Ok(held)
@@ -158,7 +158,11 @@ impl Calls {
 
     /// A snapshot waits for the attached node, and times out if that is a driver that was killed during a reclaim. The start
     /// or the end of background flattening aborts a snapshot too. Returns whether a second attempt is worthwhile.
-    pub(super) async fn cleared_the_way(&self, error: Option<&MetaError>, volumes: &[meta::Volume]) -> Outcome<bool> {
+    pub(super) async fn prepare_snapshot_retry(
+        &self,
+        error: Option<&MetaError>,
+        volumes: &[meta::Volume],
+    ) -> Outcome<bool> {
         let mut cleared = false;
         if error.is_some_and(|error| error.code() == Code::Aborted) {
             for volume in volumes {
@@ -171,8 +175,8 @@ impl Calls {
 
 /// A request that timed out may never be answered, and closing the volume would wait for it. So after an error the volume is
 /// only dropped; requests still in flight are fenced with the session.
-async fn discard(volume: Volume, newest: Option<SnapId>, patience: Duration) -> Result<u64, TransferError> {
-    let freed = cairn_transfer::reclaim(&volume.with_deadline(patience), newest).await?;
+async fn discard(volume: Volume, newest: Option<SnapId>, timeout: Duration) -> Result<u64, TransferError> {
+    let freed = cairn_transfer::reclaim(&volume.with_deadline(timeout), newest).await?;
     volume.close().await;
     Ok(freed)
 }

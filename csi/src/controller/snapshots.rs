@@ -9,7 +9,7 @@ use cairn_types::{SnapId, VolumeId};
 use tonic::Code;
 
 use super::calls::{Calls, Outcome, signed};
-use super::consistency::{self, Noted};
+use super::consistency::{self, WithConsistency};
 use super::restore_size;
 use crate::capacity::CapacityError;
 use crate::error::CsiError;
@@ -46,7 +46,7 @@ impl Calls {
             }
             Some(Some(Source::Volume(VolumeSource { volume_id }))) => {
                 let text = present("volume_content_source.volume.volume_id", volume_id)?;
-                Ok(Some(self.take(&passing_name(name), self.handles.volume(text).await?, skip_freeze).await?))
+                Ok(Some(self.take(&temporary_name(name), self.handles.volume(text).await?, skip_freeze).await?))
             }
         }
     }
@@ -54,7 +54,7 @@ impl Calls {
     /// Deletes the temporary snapshot of a clone. Its data is freed with the clone, or at once if there is no clone.
     pub(super) async fn release(&self, name: &str, source: Option<&csi::VolumeContentSource>) -> Outcome<()> {
         if let Some(Source::Volume(_)) = source.and_then(|source| source.r#type.as_ref()) {
-            let by = Some(meta::snapshot_ref::By::Name(passing_name(name)));
+            let by = Some(meta::snapshot_ref::By::Name(temporary_name(name)));
             let snapshot = Some(meta::SnapshotRef { by });
             self.meta.delete_snapshot(meta::DeleteSnapshotRequest { mutation: None, snapshot }).await?;
         }
@@ -97,7 +97,7 @@ impl Calls {
         });
         let request = meta::CreateSnapshotV2Request { snapshot, skip_freeze, ..Default::default() };
         let mut taken = self.meta.create_snapshot_v2(request.clone()).await;
-        if self.cleared_the_way(taken.as_ref().err(), &sources).await? {
+        if self.prepare_snapshot_retry(taken.as_ref().err(), &sources).await? {
             taken = self.meta.create_snapshot_v2(request).await;
         }
         let reply = taken.map_err(|error| match error.is_not_found() {
@@ -114,16 +114,16 @@ impl Calls {
     pub(super) async fn create_snapshot(
         &self,
         request: csi::CreateSnapshotRequest,
-    ) -> Outcome<Noted<csi::CreateSnapshotResponse>> {
+    ) -> Outcome<WithConsistency<csi::CreateSnapshotResponse>> {
         let name = checked_name(&request.name)?;
         let volume = present("source_volume_id", &request.source_volume_id)?;
         let parameters = SnapshotParameters::parse("VolumeSnapshotClass", &request.parameters)?;
         let volume = self.handles.volume(volume).await?;
-        let _turn = self.turns.take(&format!("snapshot {name}")).await;
+        let _guard = self.locks.lock(&format!("snapshot {name}")).await;
         let snapshot = self.take(name, volume, parameters.skip_freeze).await?;
         tracing::info!(snapshot = snapshot.id, volume = volume.0, "taken");
         let reply = csi::CreateSnapshotResponse { snapshot: Some(shown(&self.handles.scope().await?, &snapshot)) };
-        Ok(Noted { reply, reason: consistency::reason(&snapshot) })
+        Ok(WithConsistency { reply, reason: consistency::reason(&snapshot) })
     }
 
     pub(super) async fn delete_snapshot(
@@ -134,7 +134,7 @@ impl Calls {
         let number = self.handles.number(text).await.map_err(|error| error.with_remedy(FOREIGN_SNAPSHOT_REMEDY))?;
         // A malformed id was never issued, so the snapshot counts as deleted.
         if let Some(id) = number {
-            self.check_alone(text).await?;
+            self.check_not_in_group(text).await?;
             let request = meta::DeleteSnapshotRequest { mutation: None, snapshot: Some(by_id(SnapId(id))) };
             match self.meta.delete_snapshot(request).await {
                 Err(error) if !error.is_not_found() => return Err(error.into()),
@@ -145,7 +145,7 @@ impl Calls {
     }
 
     /// Rejects a member of a snapshot group, which can only be deleted with its group.
-    async fn check_alone(&self, text: &str) -> Outcome<()> {
+    async fn check_not_in_group(&self, text: &str) -> Outcome<()> {
         match self.snapshot(text).await {
             Ok(snapshot) if snapshot.group != 0 => {
                 let group = self.handles.scope().await?.snapshot(snapshot.group).to_string();
@@ -164,7 +164,7 @@ impl Calls {
     pub(super) async fn list_snapshots(
         &self,
         request: csi::ListSnapshotsRequest,
-    ) -> Outcome<Noted<csi::ListSnapshotsResponse>> {
+    ) -> Outcome<WithConsistency<csi::ListSnapshotsResponse>> {
         let page_size = u32::try_from(request.max_entries)
             .map_err(|_| CsiError::Capacity(CapacityError::Negative(request.max_entries.into())))?;
         let source = self.handles.number(&request.source_volume_id).await?;
@@ -176,10 +176,10 @@ impl Calls {
             };
             let found = found.filter(|snapshot| request.source_volume_id.is_empty() || source == Some(snapshot.volume));
             let reason = found.as_ref().and_then(consistency::reason);
-            return Ok(Noted { reply: self.page(found.as_slice(), String::new()).await?, reason });
+            return Ok(WithConsistency { reply: self.page(found.as_slice(), String::new()).await?, reason });
         }
         if source.is_none() && !request.source_volume_id.is_empty() {
-            return Ok(Noted { reply: csi::ListSnapshotsResponse::default(), reason: None });
+            return Ok(WithConsistency { reply: csi::ListSnapshotsResponse::default(), reason: None });
         }
         let volume = source.map(VolumeId).map(of_volume);
         let page_token = request.starting_token.clone();
@@ -190,7 +190,7 @@ impl Calls {
             }
             _ => error.into(),
         })?;
-        Ok(Noted { reply: self.page(&reply.snapshots, reply.next_page_token).await?, reason: None })
+        Ok(WithConsistency { reply: self.page(&reply.snapshots, reply.next_page_token).await?, reason: None })
     }
 
     /// Lists the snapshots that are ready.
@@ -211,7 +211,7 @@ pub(crate) async fn find(meta: &MetaClient, handles: &Handles, text: &str) -> Ou
 }
 
 /// The name of the temporary snapshot from which a volume is cloned.
-fn passing_name(clone: &str) -> String {
+fn temporary_name(clone: &str) -> String {
     match format!("clone:{clone}") {
         name if name.len() <= 128 => name,
         // Two long names may have the same prefix.

@@ -66,7 +66,7 @@ impl Calls {
         let name = checked_name(&request.name)?.to_owned();
         Parameters::check_class("VolumeGroupClass", &request.parameters)?;
         let volumes = self.members(&request.volume_ids).await?;
-        let _turn = self.turns.take(&format!("volume group {name}")).await;
+        let _guard = self.locks.lock(&format!("volume group {name}")).await;
         let create = meta::CreateVolumeGroupRequest { mutation: None, name, volumes };
         let volume_group = Some(self.reply(self.meta.create_volume_group(create).await?.group).await?);
         Ok(CreateVolumeGroupResponse { volume_group })
@@ -113,7 +113,8 @@ impl Calls {
             _ => error.into(),
         })?;
         let scope = self.handles.scope().await?;
-        let entries = reply.groups.iter().map(|group| Entry { volume_group: Some(whole(&scope, group)) }).collect();
+        let entries =
+            reply.groups.iter().map(|group| Entry { volume_group: Some(to_csi_group(&scope, group)) }).collect();
         Ok(ListVolumeGroupsResponse { entries, next_token: reply.next_page_token })
     }
 
@@ -129,11 +130,11 @@ impl Calls {
 
     async fn reply(&self, group: Option<meta::VolumeGroup>) -> Outcome<VolumeGroup> {
         let group = group.ok_or(CsiError::Unreadable("volume group"))?;
-        Ok(whole(&self.handles.scope().await?, &group))
+        Ok(to_csi_group(&self.handles.scope().await?, &group))
     }
 }
 
-fn whole(scope: &HandleScope, group: &meta::VolumeGroup) -> VolumeGroup {
+fn to_csi_group(scope: &HandleScope, group: &meta::VolumeGroup) -> VolumeGroup {
     VolumeGroup {
         volume_group_id: scope.volume(group.id).to_string(),
         volume_group_context: Default::default(),

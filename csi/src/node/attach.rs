@@ -17,10 +17,10 @@ use super::NodeError;
 use crate::socket::lazy_channel;
 
 /// An export waits until every earlier attachment is fenced.
-const EXPORT_PATIENCE: Duration = Duration::from_secs(90);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(90);
 /// An unexport flushes first.
-const UNEXPORT_PATIENCE: Duration = Duration::from_secs(60);
-const PATIENCE: Duration = Duration::from_secs(20);
+const UNEXPORT_TIMEOUT: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Between attempts to reach a daemon that is starting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Between warnings that it is still awaited.
@@ -47,7 +47,7 @@ impl Attach {
     /// This node's location and addresses. The daemon answers once it has registered them with the metadata service.
     pub(super) async fn info(&self) -> Result<InfoReply, NodeError> {
         let mut client = self.client.clone();
-        self.finish(client.info(within(InfoRequest {}, PATIENCE))).await
+        self.finish(client.info(within(InfoRequest {}, CALL_TIMEOUT))).await
     }
 
     /// Returns once the daemon answers.
@@ -94,14 +94,14 @@ impl Attach {
 
     async fn send_export(&self, message: ExportRequest) -> Result<Exported, NodeError> {
         let mut client = self.client.clone();
-        let reply = self.finish(client.export(within(message, EXPORT_PATIENCE))).await?;
+        let reply = self.finish(client.export(within(message, EXPORT_TIMEOUT))).await?;
         reply.exported.ok_or(NodeError::Unreadable("export"))
     }
 
     pub(super) async fn unexport(&self, volume: VolumeId, request_id: &str) -> Result<(), NodeError> {
         let message = UnexportRequest { volume: volume.0, request_id: request_id.to_owned(), force: false };
         let mut client = self.client.clone();
-        self.finish(client.unexport(within(message, UNEXPORT_PATIENCE))).await.map(drop)
+        self.finish(client.unexport(within(message, UNEXPORT_TIMEOUT))).await.map(drop)
     }
 
     /// The volume's export, if it has one.
@@ -112,14 +112,14 @@ impl Attach {
     /// Every export of this node.
     pub(super) async fn exports(&self) -> Result<Vec<Exported>, NodeError> {
         let mut client = self.client.clone();
-        Ok(self.finish(client.list(within(ListRequest {}, PATIENCE))).await?.exports)
+        Ok(self.finish(client.list(within(ListRequest {}, CALL_TIMEOUT))).await?.exports)
     }
 
     /// Resizes the device to the volume's current size.
     pub(super) async fn refresh(&self, volume: VolumeId, request_id: &str) -> Result<Exported, NodeError> {
         let message = RefreshRequest { volume: volume.0, request_id: request_id.to_owned() };
         let mut client = self.client.clone();
-        let reply = self.finish(client.refresh(within(message, PATIENCE))).await?;
+        let reply = self.finish(client.refresh(within(message, CALL_TIMEOUT))).await?;
         reply.exported.ok_or(NodeError::Unreadable("refresh"))
     }
 
@@ -135,8 +135,8 @@ impl Attach {
     }
 }
 
-fn within<T>(message: T, patience: Duration) -> Request<T> {
+fn within<T>(message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(patience);
+    request.set_timeout(timeout);
     request
 }

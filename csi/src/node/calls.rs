@@ -21,14 +21,14 @@ use crate::error::CsiError;
 use crate::fields::{ATTACH_MODE, CLUSTER_ID, present};
 use crate::filesystem::Filesystem;
 use crate::handles::{Handles, volume_handle};
-use crate::turns::{Turn, Turns};
+use crate::locks::{VolumeGuard, VolumeLocks};
 
 pub(super) type Outcome<T> = Result<T, CsiError>;
 
 /// Context of one node call.
 pub(super) struct Calls {
     pub(super) attach: Attach,
-    pub(super) turns: Turns,
+    pub(super) locks: VolumeLocks,
     pub(super) records: StagingRecords,
     pub(super) growth_failures: GrowthFailures,
     pub(super) request_id: String,
@@ -52,7 +52,7 @@ impl Calls {
             }
         };
         let handle = volume_handle(text)?;
-        let _turn = self.turns.volume(handle.number).await;
+        let _guard = self.locks.volume(handle.number).await;
         let volume = self.admit(handle, request.publish_context.get(CLUSTER_ID)).await?;
         let staged = self.stage_volume(volume, mode, mount).await;
         // No NodeUnstageVolume need follow a stage that failed.
@@ -61,7 +61,7 @@ impl Calls {
         }
         staged?;
         if let Some(group) = group {
-            blocking(move || ownership::give(&point, group)).await?;
+            blocking(move || ownership::set_group(&point, group)).await?;
         }
         Ok(csi::NodeStageVolumeResponse {})
     }
@@ -72,7 +72,7 @@ impl Calls {
     ) -> Outcome<csi::NodeUnstageVolumeResponse> {
         let text = present("volume_id", &request.volume_id)?;
         let point = PathBuf::from(present("staging_target_path", &request.staging_target_path)?);
-        let (_turn, volume) = self.begin_teardown(text, &point).await?;
+        let (_guard, volume) = self.begin_teardown(text, &point).await?;
         blocking(move || mounts::release(&point)).await?;
         if let Some(volume) = volume {
             let (exported, scratch) = (self.attach.find(volume).await?, self.scratch_point(volume));
@@ -89,10 +89,10 @@ impl Calls {
     }
 
     /// Takes the volume's lock. The path of a malformed handle is cleaned up too.
-    async fn begin_teardown(&self, text: &str, path: &Path) -> Outcome<(Turn, Option<VolumeId>)> {
-        let Some(handle) = Handle::parse(text) else { return Ok((self.turns.take(text).await, None)) };
-        let turn = self.turns.volume(handle.number).await;
-        Ok((turn, self.to_tear_down(handle, path).await?))
+    async fn begin_teardown(&self, text: &str, path: &Path) -> Outcome<(VolumeGuard, Option<VolumeId>)> {
+        let Some(handle) = Handle::parse(text) else { return Ok((self.locks.lock(text).await, None)) };
+        let guard = self.locks.volume(handle.number).await;
+        Ok((guard, self.to_tear_down(handle, path).await?))
     }
 
     /// Where a bind mount of the volume is prepared: see [`mounts::bind_with`].
@@ -106,7 +106,7 @@ impl Calls {
     ) -> Outcome<csi::NodeUnpublishVolumeResponse> {
         let text = present("volume_id", &request.volume_id)?;
         let target = PathBuf::from(present("target_path", &request.target_path)?);
-        let (_turn, _) = self.begin_teardown(text, &target).await?;
+        let (_guard, _) = self.begin_teardown(text, &target).await?;
         blocking(move || {
             let view = read_only_device::view_at(&target);
             mounts::unmount(&target)?;
@@ -134,7 +134,7 @@ impl Calls {
         let text = present("volume_id", &request.volume_id)?;
         let path = PathBuf::from(present("volume_path", &request.volume_path)?);
         let handle = volume_handle(text)?;
-        let _turn = self.turns.volume(handle.number).await;
+        let _guard = self.locks.volume(handle.number).await;
         let volume = self.staged(handle).await?;
         if self.attach.find(volume).await?.is_none() {
             return Err(CsiError::NoVolume(text.to_owned()));

@@ -11,7 +11,7 @@ use std::process::Command;
 
 use rustix::fs::{MemfdFlags, SeekFrom, memfd_create, seek};
 
-use super::probe::{Found, MARK, ProbeError, probe};
+use super::probe::{DeviceContent, MARK, ProbeError, probe};
 use super::{NodeError, mounts, tool};
 use crate::filesystem::Filesystem;
 
@@ -23,9 +23,9 @@ const XFS_LOG: &str = "size=64m";
 /// Formats a device that `probe` finds empty or unfinished; anything else is refused, whatever was found before.
 pub(super) fn format(device: &Path, filesystem: Filesystem) -> Result<(), NodeError> {
     match probe(device)? {
-        Found::Empty | Found::Unfinished => {}
-        Found::Filesystem { kind, .. } => return Err(foreign(device, &format!("a filesystem ({kind})"))),
-        Found::Foreign { what } => return Err(foreign(device, &what)),
+        DeviceContent::Empty | DeviceContent::Unfinished => {}
+        DeviceContent::Filesystem { kind, .. } => return Err(foreign(device, &format!("a filesystem ({kind})"))),
+        DeviceContent::Foreign { what } => return Err(foreign(device, &what)),
     }
     let wrong = |step| move |source| NodeError::System { step, path: device.to_owned(), source };
     let target = mounts::claim(device, true).map_err(wrong("opening the device to format it"))?;
@@ -133,11 +133,11 @@ mod tests {
             let mut mark = vec![0; 4096];
             mark[..MARK.len()].copy_from_slice(MARK);
             write_durably(file.as_file(), &mark).unwrap();
-            assert_eq!(probe(file.path()).unwrap(), Found::Unfinished, "marked, {kind}");
+            assert_eq!(probe(file.path()).unwrap(), DeviceContent::Unfinished, "marked, {kind}");
             copy(&image, file.as_file(), size).unwrap();
-            assert_eq!(probe(file.path()).unwrap(), Found::Unfinished, "everything but the superblock, {kind}");
+            assert_eq!(probe(file.path()).unwrap(), DeviceContent::Unfinished, "everything but the superblock, {kind}");
             format(file.path(), kind).unwrap();
-            assert_eq!(probe(file.path()).unwrap(), Found::Filesystem { kind, bytes: size });
+            assert_eq!(probe(file.path()).unwrap(), DeviceContent::Filesystem { kind, bytes: size });
             match kind {
                 Filesystem::Ext4 => ext::verify(file.path()).unwrap(),
                 Filesystem::Btrfs => {
@@ -160,7 +160,7 @@ mod tests {
         assert!(used(&file) < 8 << 20, "{} bytes of metadata for 1 GiB", used(&file));
         file.as_file().set_len(2 << 30).unwrap();
         ext::grow_offline(file.path(), 2 << 30).unwrap();
-        assert_eq!(probe(file.path()).unwrap(), Found::Filesystem { kind: Filesystem::Ext4, bytes: 2 << 30 });
+        assert_eq!(probe(file.path()).unwrap(), DeviceContent::Filesystem { kind: Filesystem::Ext4, bytes: 2 << 30 });
         for kind in [Filesystem::Xfs, Filesystem::Btrfs] {
             let large = device(1 << 42);
             format(large.path(), kind).unwrap();
@@ -175,6 +175,6 @@ mod tests {
         file.as_file().set_len(100 << 30).unwrap();
         run(Command::new("resize2fs").arg(file.path())).unwrap();
         ext::verify(file.path()).unwrap();
-        assert_eq!(probe(file.path()).unwrap(), Found::Filesystem { kind: Filesystem::Ext4, bytes: 100 << 30 });
+        assert_eq!(probe(file.path()).unwrap(), DeviceContent::Filesystem { kind: Filesystem::Ext4, bytes: 100 << 30 });
     }
 }

@@ -9,7 +9,7 @@ use cairn_types::BLOCK_SIZE;
 use rustix::thread::CapabilitySet;
 
 use super::ext::{self, Superblock};
-use super::probe::{Found, probe};
+use super::probe::{DeviceContent, probe};
 use super::{NodeError, format, mounts, tool};
 use crate::filesystem::Filesystem;
 
@@ -42,7 +42,7 @@ pub(super) fn can_grow_mounted_ext() -> bool {
 /// Grows the mounted filesystem of a device of `size` bytes. Blocks.
 pub(super) fn mounted(device: &Path, size: u64) -> Result<(), NodeError> {
     let (kind, bytes) = match probe(device)? {
-        Found::Filesystem { kind, bytes } => (kind, bytes.next_multiple_of(BLOCK_SIZE.into())),
+        DeviceContent::Filesystem { kind, bytes } => (kind, bytes.next_multiple_of(BLOCK_SIZE.into())),
         _ => return Err(format::foreign(device, "something other than the mounted filesystem")),
     };
     if bytes >= size {

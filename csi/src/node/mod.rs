@@ -44,7 +44,7 @@ pub(crate) use safety::{delete_safety_snapshot, safety_snapshots};
 
 use crate::error::CsiError;
 use crate::handles::Handles;
-use crate::turns::Turns;
+use crate::locks::VolumeLocks;
 use crate::{call, topology};
 use attach::Attach;
 use calls::Calls;
@@ -52,14 +52,14 @@ use grow::GrowthFailures;
 use staged::StagingRecords;
 
 /// As many volumes as `attach` exports at once.
-const MOST_VOLUMES: i64 = 512;
+const MAX_VOLUMES: i64 = 512;
 
 /// Serves `csi.v1.Node`.
 #[derive(Clone)]
 pub(crate) struct NodeService {
     node: String,
     attach: Attach,
-    turns: Turns,
+    locks: VolumeLocks,
     records: StagingRecords,
     growth_failures: GrowthFailures,
     /// Used to check handles, take safety snapshots, and measure the space usage of volumes.
@@ -70,15 +70,15 @@ impl NodeService {
     pub(crate) fn new(node: String, attach_socket: PathBuf, meta: Option<MetaClient>) -> Self {
         let records = StagingRecords::beside(&attach_socket);
         let (attach, growth_failures) = (Attach::new(attach_socket), GrowthFailures::default());
-        Self { node, attach, turns: Turns::default(), records, growth_failures, meta }
+        Self { node, attach, locks: VolumeLocks::default(), records, growth_failures, meta }
     }
 
     fn calls(&self, request_id: &str) -> Calls {
-        let (attach, turns) = (self.attach.clone(), self.turns.clone());
+        let (attach, locks) = (self.attach.clone(), self.locks.clone());
         let meta = self.meta.as_ref().map(|meta| meta.with_request_id(request_id));
         let (records, handles) = (self.records.clone(), meta.clone().map(Handles::new));
         let growth_failures = self.growth_failures.clone();
-        Calls { attach, turns, records, growth_failures, request_id: request_id.to_owned(), meta, handles }
+        Calls { attach, locks, records, growth_failures, request_id: request_id.to_owned(), meta, handles }
     }
 
     /// Returns once NodeGetInfo can be answered.
@@ -180,7 +180,7 @@ impl Node for NodeService {
         let InfoReply { zone, rack, host, .. } = self.attach.info().await.map_err(CsiError::from)?;
         Ok(Response::new(NodeGetInfoResponse {
             node_id: self.node.clone(),
-            max_volumes_per_node: MOST_VOLUMES,
+            max_volumes_per_node: MAX_VOLUMES,
             accessible_topology: Some(topology::of(&Location { zone, rack, host })),
         }))
     }

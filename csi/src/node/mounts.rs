@@ -57,18 +57,18 @@ pub(super) fn mount(
         data.push("nouuid".to_owned());
     }
     let data = CString::new(data.join(",")).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
-    patiently(|| rustix::mount::mount(device, point, kind.as_str(), flags, data.as_c_str()).map_err(Into::into))
+    retry_while_busy(|| rustix::mount::mount(device, point, kind.as_str(), flags, data.as_c_str()).map_err(Into::into))
 }
 
 /// Opens a device exclusively. Fails with `EBUSY` while it is mounted in any namespace, or a tool is rewriting it.
 pub(super) fn claim(device: &Path, write: bool) -> io::Result<File> {
     let exclusive = rustix::fs::OFlags::EXCL.bits() as i32;
-    patiently(|| File::options().read(true).write(write).custom_flags(exclusive).open(device))
+    retry_while_busy(|| File::options().read(true).write(write).custom_flags(exclusive).open(device))
 }
 
 /// Retries for a short time while the device is busy. A child process of another call inherits this process's descriptors
 /// until it calls `exec`, which may include a device that was just formatted.
-fn patiently<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+fn retry_while_busy<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let end = Instant::now() + Duration::from_secs(2);
     loop {
         match attempt() {

@@ -16,11 +16,11 @@ use rustix::thread::CapabilitySet;
 use super::NodeError;
 
 /// Mode bits added to files. Directories also get the search and set-group-ID bits.
-const OF_FILES: Mode = Mode::RUSR.union(Mode::WUSR).union(Mode::RGRP).union(Mode::WGRP);
-const OF_DIRECTORIES: Mode = OF_FILES.union(Mode::XUSR).union(Mode::XGRP).union(Mode::SGID);
+const FILE_MODE: Mode = Mode::RUSR.union(Mode::WUSR).union(Mode::RGRP).union(Mode::WGRP);
+const DIRECTORY_MODE: Mode = FILE_MODE.union(Mode::XUSR).union(Mode::XGRP).union(Mode::SGID);
 /// Maximum directory depth; each level takes two descriptors during the walk. A deeper tree is an error, and is not silently
 /// skipped.
-const DEEPEST: usize = 256;
+const MAX_DEPTH: usize = 256;
 
 /// Whether this process has the privileges to change the group of files.
 pub(super) fn is_possible() -> bool {
@@ -29,27 +29,27 @@ pub(super) fn is_possible() -> bool {
 }
 
 /// Sets the group of `root` and of everything below it. May block.
-pub(super) fn give(root: &Path, group: u32) -> Result<(), NodeError> {
+pub(super) fn set_group(root: &Path, group: u32) -> Result<(), NodeError> {
     let failed = |error: Errno| NodeError::system("changing file ownership to the volume mount group", root)(error);
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let opened = rustix::fs::open(root, flags, Mode::empty()).map_err(failed)?;
     let found = fstat(&opened).map_err(failed)?;
-    if found.st_gid == group && Mode::from_raw_mode(found.st_mode).contains(OF_DIRECTORIES) {
+    if found.st_gid == group && Mode::from_raw_mode(found.st_mode).contains(DIRECTORY_MODE) {
         return Ok(());
     }
     tracing::info!(root = %root.display(), group, "changing the group of the volume's files");
-    give_below(opened.as_fd(), Gid::from_raw(group), found.st_dev, 0).map_err(failed)?;
-    give_directory(opened.as_fd(), Gid::from_raw(group)).map_err(failed)
+    set_group_below(opened.as_fd(), Gid::from_raw(group), found.st_dev, 0).map_err(failed)?;
+    set_directory_group(opened.as_fd(), Gid::from_raw(group)).map_err(failed)
 }
 
-fn give_directory(directory: BorrowedFd<'_>, group: Gid) -> Result<(), Errno> {
+fn set_directory_group(directory: BorrowedFd<'_>, group: Gid) -> Result<(), Errno> {
     fchown(directory, None, Some(group))?;
     let mode = Mode::from_raw_mode(fstat(directory)?.st_mode);
-    fchmod(directory, mode | OF_DIRECTORIES)
+    fchmod(directory, mode | DIRECTORY_MODE)
 }
 
-fn give_below(directory: BorrowedFd<'_>, group: Gid, device: u64, depth: usize) -> Result<(), Errno> {
-    if depth > DEEPEST {
+fn set_group_below(directory: BorrowedFd<'_>, group: Gid, device: u64, depth: usize) -> Result<(), Errno> {
+    if depth > MAX_DEPTH {
         return Err(Errno::NAMETOOLONG);
     }
     for entry in Dir::read_from(directory)? {
@@ -58,7 +58,7 @@ fn give_below(directory: BorrowedFd<'_>, group: Gid, device: u64, depth: usize) 
         if name == c"." || name == c".." {
             continue;
         }
-        match give_one(directory, name, group, device, depth) {
+        match set_entry_group(directory, name, group, device, depth) {
             // Another process removed it, or replaced it with a link.
             Err(Errno::NOENT | Errno::LOOP | Errno::NXIO | Errno::NOTDIR) => {}
             other => other?,
@@ -67,7 +67,7 @@ fn give_below(directory: BorrowedFd<'_>, group: Gid, device: u64, depth: usize) 
     Ok(())
 }
 
-fn give_one(directory: BorrowedFd<'_>, name: &CStr, group: Gid, device: u64, depth: usize) -> Result<(), Errno> {
+fn set_entry_group(directory: BorrowedFd<'_>, name: &CStr, group: Gid, device: u64, depth: usize) -> Result<(), Errno> {
     let found = rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
     let open = |kind| -> Result<OwnedFd, Errno> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
@@ -78,14 +78,14 @@ fn give_one(directory: BorrowedFd<'_>, name: &CStr, group: Gid, device: u64, dep
         _ if found.st_dev != device => Ok(()),
         FileType::Directory => {
             let inner = open(OFlags::DIRECTORY)?;
-            give_below(inner.as_fd(), group, device, depth + 1)?;
-            give_directory(inner.as_fd(), group)
+            set_group_below(inner.as_fd(), group, device, depth + 1)?;
+            set_directory_group(inner.as_fd(), group)
         }
         FileType::RegularFile => {
             let file = open(OFlags::empty())?;
             fchown(&file, None, Some(group))?;
             let mode = Mode::from_raw_mode(fstat(&file)?.st_mode);
-            fchmod(&file, mode | OF_FILES)
+            fchmod(&file, mode | FILE_MODE)
         }
         // Links, sockets, pipes and devices get the group, but no mode bits.
         _ => chownat(directory, name, None, Some(group), AtFlags::SYMLINK_NOFOLLOW),
@@ -117,7 +117,7 @@ mod tests {
         symlink(&outside, root.join("link")).unwrap();
         symlink(dir.path(), root.join("a/up")).unwrap();
         let before = of(&outside);
-        give(&root, 2000).unwrap();
+        set_group(&root, 2000).unwrap();
         assert_eq!((of(&root), of(&root.join("a/b"))), ((2000, 0o2775), (2000, 0o2775)));
         assert_eq!(of(&root.join("a/b/file")), (2000, 0o760));
         assert_eq!(of(&root.join("link")).0, 2000);
@@ -126,14 +126,14 @@ mod tests {
         assert_eq!(of(&root.join("later")).0, 2000, "what is made later is the group's too");
         // Where the root is the group's, nothing is walked: what a program gave away on purpose stays so.
         rustix::fs::chown(root.join("later"), None, Some(Gid::from_raw(7))).unwrap();
-        give(&root, 2000).unwrap();
+        set_group(&root, 2000).unwrap();
         assert_eq!(of(&root.join("later")).0, 7);
-        give(&root, 3000).unwrap();
+        set_group(&root, 3000).unwrap();
         assert_eq!((of(&root).0, of(&root.join("later")).0), (3000, 3000));
-        assert!(give(&outside, 2000).unwrap_err().to_string().contains("volume mount group"));
-        let deep: std::path::PathBuf = std::iter::repeat_n("d", DEEPEST + 2).collect();
+        assert!(set_group(&outside, 2000).unwrap_err().to_string().contains("volume mount group"));
+        let deep: std::path::PathBuf = std::iter::repeat_n("d", MAX_DEPTH + 2).collect();
         fs::create_dir_all(root.join(deep)).unwrap();
-        let refused = give(&root, 4000).unwrap_err().to_string();
+        let refused = set_group(&root, 4000).unwrap_err().to_string();
         assert!(refused.contains("too long"), "{refused}");
         assert_eq!(of(&root).0, 3000, "the root says that it is not done");
     }

@@ -22,7 +22,7 @@ const MARK_STEM: &[u8] = b"cairn csi: formatting, version ";
 
 /// The content of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Found {
+pub(super) enum DeviceContent {
     /// Nothing: it may be formatted.
     Empty,
     /// A format that was interrupted: it may be formatted.
@@ -47,14 +47,14 @@ pub(crate) struct ProbeError {
 }
 
 /// Identifies the content of a device.
-pub(super) fn probe(device: &Path) -> Result<Found, ProbeError> {
+pub(super) fn probe(device: &Path) -> Result<DeviceContent, ProbeError> {
     let failed = |offset| move |source| ProbeError { device: device.to_owned(), offset, source };
     let file = File::open(device).map_err(failed(0))?;
     let size = io::Seek::seek(&mut &file, io::SeekFrom::End(0)).map_err(failed(0))?;
     let head = read(&file, 0, AREA.min(size)).map_err(failed(0))?;
     let start = size.saturating_sub(AREA).max(AREA.min(size));
     let tail = read(&file, start, size - start).map_err(failed(start))?;
-    Ok(judge(&head, start, &tail))
+    Ok(classify(&head, start, &tail))
 }
 
 /// The smallest unit in which the filesystem on a device reads and writes, in bytes. The device's sectors must not be larger.
@@ -76,22 +76,26 @@ fn read(file: &File, offset: u64, len: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn judge(head: &[u8], start: u64, tail: &[u8]) -> Found {
+fn classify(head: &[u8], start: u64, tail: &[u8]) -> DeviceContent {
     if let Some(rest) = head.strip_prefix(MARK) {
         let only_the_mark = rest.iter().take(4096 - MARK.len()).all(|byte| *byte == 0);
-        return if only_the_mark { Found::Unfinished } else { foreign("a formatting mark with data behind it") };
+        return if only_the_mark {
+            DeviceContent::Unfinished
+        } else {
+            foreign("a formatting mark with data behind it")
+        };
     }
     if head.starts_with(MARK_STEM) {
         return foreign("an unfinished filesystem made by another version of this driver");
     }
     if let Some(bytes) = Superblock::parse(head).and_then(|superblock| superblock.bytes()) {
-        return Found::Filesystem { kind: Filesystem::Ext4, bytes };
+        return DeviceContent::Filesystem { kind: Filesystem::Ext4, bytes };
     }
     if let Some(bytes) = xfs_bytes(head) {
-        return Found::Filesystem { kind: Filesystem::Xfs, bytes };
+        return DeviceContent::Filesystem { kind: Filesystem::Xfs, bytes };
     }
     if let Some(bytes) = btrfs_bytes(head) {
-        return Found::Filesystem { kind: Filesystem::Btrfs, bytes };
+        return DeviceContent::Filesystem { kind: Filesystem::Btrfs, bytes };
     }
     if let Some(name) = known(head) {
         return foreign(name);
@@ -99,12 +103,12 @@ fn judge(head: &[u8], start: u64, tail: &[u8]) -> Found {
     let data = |bytes: &[u8]| bytes.iter().position(|byte| *byte != 0).map(|at| at as u64);
     match data(head).or_else(|| data(tail).map(|at| start + at)) {
         Some(at) => foreign(&format!("data at byte {at} that is no known filesystem")),
-        None => Found::Empty,
+        None => DeviceContent::Empty,
     }
 }
 
-fn foreign(what: &str) -> Found {
-    Found::Foreign { what: what.to_owned() }
+fn foreign(what: &str) -> DeviceContent {
+    DeviceContent::Foreign { what: what.to_owned() }
 }
 
 /// The size of an xfs filesystem, by its superblock (XFS Algorithms & Data Structures, "Superblocks"): all numbers are
@@ -158,32 +162,32 @@ mod tests {
         file
     }
 
-    fn found(writes: &[(u64, &[u8])]) -> Found {
+    fn found(writes: &[(u64, &[u8])]) -> DeviceContent {
         probe(image(8 << 20, writes).path()).unwrap()
     }
 
     #[test]
     fn only_zeros_at_both_ends_are_empty() {
-        assert_eq!(found(&[]), Found::Empty);
+        assert_eq!(found(&[]), DeviceContent::Empty);
         for at in [0, 511, 4096, 65536, AREA - 1, (8 << 20) - AREA, (8 << 20) - 1] {
-            let Found::Foreign { what } = found(&[(at, &[1])]) else { panic!("byte {at} went unseen") };
+            let DeviceContent::Foreign { what } = found(&[(at, &[1])]) else { panic!("byte {at} went unseen") };
             assert_eq!(what, format!("data at byte {at} that is no known filesystem"));
         }
         for size in [4096, AREA, AREA + 4096, 2 * AREA - 4096] {
-            assert_eq!(probe(image(size, &[]).path()).unwrap(), Found::Empty);
+            assert_eq!(probe(image(size, &[]).path()).unwrap(), DeviceContent::Empty);
             let last = image(size, &[(size - 1, &[1])]);
-            assert!(matches!(probe(last.path()).unwrap(), Found::Foreign { .. }), "of {size} bytes");
+            assert!(matches!(probe(last.path()).unwrap(), DeviceContent::Foreign { .. }), "of {size} bytes");
         }
     }
 
     #[test]
     fn others_are_called_by_their_names() {
         let what = |writes: &[(u64, &[u8])]| match found(writes) {
-            Found::Foreign { what } => what,
+            DeviceContent::Foreign { what } => what,
             other => panic!("{other:?}"),
         };
         let xfs = b"XFSB\x00\x00\x10\x00\x00\x00\x00\x00\x00\x00\x08\x00";
-        assert_eq!(found(&[(0, xfs)]), Found::Filesystem { kind: Filesystem::Xfs, bytes: 8 << 20 });
+        assert_eq!(found(&[(0, xfs)]), DeviceContent::Filesystem { kind: Filesystem::Xfs, bytes: 8 << 20 });
         assert_eq!(what(&[(0, xfs), (126, &[1])]), "an unfinished or broken xfs filesystem");
         assert_eq!(what(&[(0, b"XFSB")]), "an unfinished or broken xfs filesystem");
         let number = |n: u64| n.to_le_bytes();
@@ -191,7 +195,7 @@ mod tests {
             let [at, bytes, devices] = [0x10000, 8 << 20, devices].map(number);
             found(&[(0x10030, &at), (0x10040, b"_BHRfS_M"), (0x10070, &bytes), (0x10088, &devices)])
         };
-        assert_eq!(btrfs(1), Found::Filesystem { kind: Filesystem::Btrfs, bytes: 8 << 20 });
+        assert_eq!(btrfs(1), DeviceContent::Filesystem { kind: Filesystem::Btrfs, bytes: 8 << 20 });
         assert_eq!(btrfs(2), foreign("a broken btrfs filesystem, or one of several devices"));
         assert_eq!(what(&[(0x10040, b"_BHRfS_M")]), "a broken btrfs filesystem, or one of several devices");
         assert_eq!(what(&[(510, b"\x55\xaa"), (512, b"EFI PART")]), "a partition table (GPT)");
@@ -199,9 +203,9 @@ mod tests {
 
     #[test]
     fn an_interrupted_format_is_known_by_its_mark_alone() {
-        assert_eq!(found(&[(0, MARK), (5 << 20, b"an inode table")]), Found::Unfinished);
-        assert!(matches!(found(&[(0, MARK), (2000, b"x")]), Found::Foreign { .. }));
-        assert!(matches!(found(&[(0, b"cairn csi: formatting, version 2\n")]), Found::Foreign { .. }));
+        assert_eq!(found(&[(0, MARK), (5 << 20, b"an inode table")]), DeviceContent::Unfinished);
+        assert!(matches!(found(&[(0, MARK), (2000, b"x")]), DeviceContent::Foreign { .. }));
+        assert!(matches!(found(&[(0, b"cairn csi: formatting, version 2\n")]), DeviceContent::Foreign { .. }));
     }
 
     #[test]

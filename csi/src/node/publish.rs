@@ -45,7 +45,7 @@ impl Calls {
         let capability = Capability::parse(request.volume_capability.as_ref())?;
         let handle = volume_handle(text)?;
         let point = PathBuf::from(&request.staging_target_path);
-        let _turn = self.turns.volume(handle.number).await;
+        let _guard = self.locks.volume(handle.number).await;
         let volume = self.staged(handle).await?;
 
         let (ours, others): (Vec<_>, Vec<_>) =
@@ -166,7 +166,7 @@ impl Target {
             }
         }
         if let Some(group) = group.filter(|_| !read_only) {
-            ownership::give(staged, group)?;
+            ownership::set_group(staged, group)?;
         }
         std::fs::create_dir_all(&self.path).map_err(NodeError::system("making the target path", &self.path))?;
         let inherited = mounts::flags_at(staged).map_err(NodeError::system("reading the mount's flags", staged))?;

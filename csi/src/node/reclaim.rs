@@ -27,11 +27,11 @@ use crate::handles::volume_handle;
 use crate::{call, space};
 
 /// If the lock is not free within this time, another reclaim is still running.
-const MOMENT: Duration = Duration::from_millis(100);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 /// Bytes of a filesystem that one `fstrim` covers.
 const SLICE: u64 = 4 << 30;
 /// Timeout for trimming one slice.
-const PATIENCE: Duration = Duration::from_secs(30);
+const SLICE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tonic::async_trait]
 impl ReclaimSpaceNode for NodeService {
@@ -44,11 +44,11 @@ impl ReclaimSpaceNode for NodeService {
         let subject = request.volume_id.clone();
         // Callers that time out and retry would otherwise form an ever longer queue.
         let key = Handle::parse(&subject).map_or_else(|| subject.clone(), |handle| lock_key(handle.number));
-        let Ok(turn) = tokio::time::timeout(MOMENT, self.turns.take(&key)).await else {
+        let Ok(guard) = tokio::time::timeout(LOCK_TIMEOUT, self.locks.lock(&key)).await else {
             return Err(Status::aborted("space reclaim of the volume is already in progress; retry later"));
         };
         let reclaim = async move {
-            let _turn = turn;
+            let _guard = guard;
             calls.reclaim(&request).await
         };
         call::run("reclaim", &id, &subject, reclaim).await
@@ -73,7 +73,7 @@ impl Calls {
     pub(super) async fn trim_volume(&self, volume: VolumeId, staged: &Path) -> Result<(), NodeError> {
         let mut next = Some(0);
         while let Some(start) = next {
-            let _turn = self.turns.volume(volume.0).await;
+            let _guard = self.locks.volume(volume.0).await;
             // Looked up for each slice: the volume may have been staged again, on another device.
             let exported = self.attach.find(volume).await?.ok_or_else(|| NodeError::NotStaged(staged.to_owned()))?;
             if exported.read_only {
@@ -114,7 +114,7 @@ fn trim(point: &Path, start: u64) -> Result<Option<u64>, NodeError> {
     if next.is_some() {
         command.args(["--length", &SLICE.to_string()]);
     }
-    match tool::run_within(PATIENCE, &mut command) {
+    match tool::run_within(SLICE_TIMEOUT, &mut command) {
         Ok(_) => Ok(next),
         // fstrim has no exit code for this.
         Err(ToolError::Failed { output, .. }) if output.contains("not supported") => {
@@ -169,7 +169,7 @@ mod tests {
             let request = NodeReclaimSpaceRequest { volume_id: "7".into(), ..Default::default() };
             service.node_reclaim_space(Request::new(request)).await.unwrap_err().code()
         };
-        let first = service.turns.take("reclaim 7").await;
+        let first = service.locks.lock("reclaim 7").await;
         assert_eq!(ask().await, tonic::Code::Aborted);
         drop(first);
         assert_eq!(ask().await, tonic::Code::Unavailable, "it goes on to ask the attach daemon");

@@ -25,7 +25,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::calls::{blocking, device_of};
 use super::ext::{self, MountStamp, Superblock};
-use super::probe::{Found, probe};
+use super::probe::{DeviceContent, probe};
 use super::tool::ToolError;
 use super::{NodeError, mounts};
 
@@ -222,7 +222,7 @@ fn decide(before: MountStamp, now: Content, attached_between: bool, raw: bool) -
 fn inspect(device: &Path, origin: Origin, generation: u64, raw: bool) -> Result<Action, NodeError> {
     let now = match (Superblock::read(device)?, probe(device)?) {
         (Some(superblock), _) => Content::Ext(superblock.stamp()),
-        (None, Found::Filesystem { .. }) => Content::OtherFilesystem,
+        (None, DeviceContent::Filesystem { .. }) => Content::OtherFilesystem,
         (None, _) => Content::Unrecognized,
     };
     let (if_clean, if_damaged) = decide(origin.stamp, now, generation > origin.generation.saturating_add(1), raw);

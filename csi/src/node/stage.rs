@@ -14,7 +14,7 @@ use super::calls::{Calls, blocking, device_of, occupied, same_access};
 use super::ext::{self, Superblock};
 use super::mount_failure::Attempt;
 use super::mount_options::MountOptions;
-use super::probe::{Found, probe, sector_size};
+use super::probe::{DeviceContent, probe, sector_size};
 use super::{NodeError, format, grow, mounts, safety};
 use crate::filesystem::Filesystem;
 
@@ -212,17 +212,19 @@ impl Staging {
     fn identify(&self) -> Result<Filesystem, NodeError> {
         let (device, asked) = (&self.device, self.request.filesystem);
         let kind = match probe(device)? {
-            Found::Foreign { what } => return Err(format::foreign(device, &what)),
-            Found::Empty | Found::Unfinished if self.exported.read_only => return Err(NodeError::NothingToRead),
-            Found::Empty | Found::Unfinished if !self.request.may_format => {
+            DeviceContent::Foreign { what } => return Err(format::foreign(device, &what)),
+            DeviceContent::Empty | DeviceContent::Unfinished if self.exported.read_only => {
+                return Err(NodeError::NothingToRead);
+            }
+            DeviceContent::Empty | DeviceContent::Unfinished if !self.request.may_format => {
                 return Err(NodeError::NotStaged(self.request.point.clone()));
             }
-            Found::Empty | Found::Unfinished => {
+            DeviceContent::Empty | DeviceContent::Unfinished => {
                 let kind = asked.unwrap_or(Filesystem::DEFAULT);
                 tracing::info!(device = %device.display(), size = self.exported.size, %kind, "formatting an empty volume");
                 return format::format(device, kind).map(|()| kind);
             }
-            Found::Filesystem { kind, .. } => kind,
+            DeviceContent::Filesystem { kind, .. } => kind,
         };
         if let Some(asked) = asked.filter(|asked| *asked != kind) {
             return Err(NodeError::OtherFilesystem { device: device.clone(), has: kind, asked });
@@ -253,7 +255,7 @@ impl Staging {
     /// Grows a filesystem of a kind that grows only while it is mounted.
     fn grow_mounted_only(&self) -> Result<(), NodeError> {
         match probe(&self.device)? {
-            Found::Filesystem { kind, .. } if kind.grows_only_mounted() && !self.is_read_only() => {
+            DeviceContent::Filesystem { kind, .. } if kind.grows_only_mounted() && !self.is_read_only() => {
                 grow::mounted(&self.device, self.exported.size)
             }
             _ => Ok(()),

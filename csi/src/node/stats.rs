@@ -116,9 +116,9 @@ fn is_dead(device: &Path) -> bool {
         let file = OpenOptions::new().read(true).custom_flags(direct).open(device)?;
         // Direct reads need block-aligned lengths and buffers.
         let block = BLOCK_SIZE as usize;
-        let mut room = vec![0; 2 * block];
-        let start = room.as_ptr().align_offset(block);
-        file.read_exact_at(&mut room[start..start + block], 0)
+        let mut buffer = vec![0; 2 * block];
+        let start = buffer.as_ptr().align_offset(block);
+        file.read_exact_at(&mut buffer[start..start + block], 0)
     };
     // A device that cannot be opened is not known to be dead.
     read().is_err_and(|error| !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied))

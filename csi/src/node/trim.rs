@@ -64,7 +64,7 @@ impl NodeService {
             save(schedule, path).await;
         }
         let Some(volume) = next else { return };
-        let _lock = self.turns.take(&reclaim::lock_key(volume)).await;
+        let _lock = self.locks.lock(&reclaim::lock_key(volume)).await;
         match self.calls(&format!("trim-{volume}")).trim_volume(VolumeId(volume), &PathBuf::new()).await {
             Ok(()) => {
                 tracing::info!(volume, "trimmed");

@@ -13,9 +13,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_stream::StreamExt as _;
 use tracing::Instrument as _;
 
-use super::pages::{Feed, Left, Page, Pages, pages};
+use super::pages::{CallerGone, Page, PageSender, Pages, pages};
 use super::ranges::{Ranges, Window};
-use super::{MetadataError, STREAMS};
+use super::{MAX_STREAMS, MetadataError};
 use crate::controller::{find_snapshot, signed};
 use crate::error::CsiError;
 use crate::fields::present;
@@ -24,7 +24,7 @@ use crate::handles::Handles;
 type Outcome<T> = Result<T, CsiError>;
 
 /// Timeout of one OSD request.
-const PATIENCE: Duration = Duration::from_secs(60);
+const IO_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Context of one call. Its metadata client carries the call's request id.
 pub(super) struct Calls {
@@ -42,7 +42,7 @@ struct Snapshot {
 }
 
 /// Which ranges of a snapshot to report.
-pub(super) struct Question {
+pub(super) struct Query {
     pub(super) since: Since,
     pub(super) window: Window,
     pub(super) capacity: i64,
@@ -50,9 +50,9 @@ pub(super) struct Question {
 
 /// Why a stream ended early.
 #[derive(Debug)]
-pub(super) enum Short {
+pub(super) enum SendError {
     Failed(MetadataError),
-    Left(Left),
+    CallerGone(CallerGone),
 }
 
 impl Calls {
@@ -69,7 +69,7 @@ impl Calls {
         let base = present("base_snapshot_id", &request.base_snapshot_id)?;
         let target = present("target_snapshot_id", &request.target_snapshot_id)?;
         let (base, target) = (self.snapshot(base).await?, self.snapshot(target).await?);
-        in_order(&base, &target)?;
+        check_order(&base, &target)?;
         let window = Window::of(request.starting_offset, request.max_results, target.size)?;
         self.stream(&target, Since::Snapshot(SnapId(base.id)), window)
     }
@@ -86,12 +86,12 @@ impl Calls {
 
     /// Starts the scan in its own task, and returns the stream of its results.
     fn stream<T>(&self, snapshot: &Snapshot, since: Since, window: Window) -> Outcome<Pages<T>> {
-        let busy = MetadataError::TooMany { streams: STREAMS };
-        let turn = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| busy)?;
-        let question = Question { since, window, capacity: signed(snapshot.size) };
+        let busy = MetadataError::TooMany { streams: MAX_STREAMS };
+        let permit = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| busy)?;
+        let query = Query { since, window, capacity: signed(snapshot.size) };
         let view = self.open(&snapshot.reply)?;
         let (feed, pages) = pages();
-        tokio::spawn(answer(view, question, feed, turn).in_current_span());
+        tokio::spawn(answer(view, query, feed, permit).in_current_span());
         Ok(pages)
     }
 
@@ -102,12 +102,12 @@ impl Calls {
             AttachError::Unusable(what) => MetadataError::Unusable(what).into(),
         })?;
         let view = Volume::open(&holding, self.meta.watch_map(), None, Options::default());
-        Ok(view.with_deadline(PATIENCE))
+        Ok(view.with_deadline(IO_TIMEOUT))
     }
 }
 
 /// Checks that the base is an older snapshot of the target's volume. Snapshot ids increase over time.
-fn in_order(base: &Snapshot, target: &Snapshot) -> Result<(), MetadataError> {
+fn check_order(base: &Snapshot, target: &Snapshot) -> Result<(), MetadataError> {
     if base.volume != target.volume {
         let (base_volume, target_volume) = (base.volume, target.volume);
         return Err(MetadataError::OtherVolume { base: base.id, base_volume, target: target.id, target_volume });
@@ -119,21 +119,21 @@ fn in_order(base: &Snapshot, target: &Snapshot) -> Result<(), MetadataError> {
 }
 
 /// Produces one stream. It stops at once if the caller disconnects.
-async fn answer(view: Volume, question: Question, feed: Feed, _turn: OwnedSemaphorePermit) {
+async fn answer(view: Volume, query: Query, feed: PageSender, _permit: OwnedSemaphorePermit) {
     let sent = tokio::select! {
-        sent = send(&view, &question, &feed) => sent,
-        () = feed.hung_up() => Err(Short::Left(Left::HungUp)),
+        sent = send(&view, &query, &feed) => sent,
+        () = feed.disconnected() => Err(SendError::CallerGone(CallerGone::Disconnected)),
     };
     let told = match sent {
         Ok(ranges) => {
             tracing::info!(ranges, "snapshot metadata stream complete");
             feed.end(Ok(())).await
         }
-        Err(Short::Failed(error)) => {
+        Err(SendError::Failed(error)) => {
             tracing::warn!(code = ?error.code(), %error, "snapshot metadata stream failed");
             feed.end(Err(error)).await
         }
-        Err(Short::Left(left)) => Err(left),
+        Err(SendError::CallerGone(left)) => Err(left),
     };
     if let Err(left) = told {
         tracing::info!(?left, "caller abandoned the snapshot metadata stream");
@@ -141,12 +141,12 @@ async fn answer(view: Volume, question: Question, feed: Feed, _turn: OwnedSemaph
 }
 
 /// Sends all pages, and returns the number of ranges. There is at least one page, which gives the snapshot's size.
-pub(super) async fn send(view: &dyn Blocks, question: &Question, feed: &Feed) -> Result<usize, Short> {
-    let page = |ranges| Page { capacity: question.capacity, ranges };
+pub(super) async fn send(view: &dyn Blocks, query: &Query, feed: &PageSender) -> Result<usize, SendError> {
+    let page = |ranges| Page { capacity: query.capacity, ranges };
     // Zeroed ranges count as changes in a delta, but not as allocated.
-    let counts = |data| data || matches!(question.since, Since::Snapshot(_));
-    let (mut ranges, mut count) = (Ranges::new(question.window.most), 0);
-    let mut extents = pin!(extents_from(view, question.since, question.window.start));
+    let counts = |data| data || matches!(query.since, Since::Snapshot(_));
+    let (mut ranges, mut count) = (Ranges::new(query.window.page_size), 0);
+    let mut extents = pin!(extents_from(view, query.since, query.window.start));
     while let Some(extent) = extents.try_next().await? {
         if !counts(extent.data) {
             continue;
@@ -162,14 +162,14 @@ pub(super) async fn send(view: &dyn Blocks, question: &Question, feed: &Feed) ->
     Ok(count)
 }
 
-impl From<TransferError> for Short {
+impl From<TransferError> for SendError {
     fn from(error: TransferError) -> Self {
         Self::Failed(error.into())
     }
 }
 
-impl From<Left> for Short {
-    fn from(left: Left) -> Self {
-        Self::Left(left)
+impl From<CallerGone> for SendError {
+    fn from(left: CallerGone) -> Self {
+        Self::CallerGone(left)
     }
 }

@@ -28,7 +28,7 @@ use calls::Calls;
 use pages::Pages;
 
 /// Maximum concurrent streams. Each has its own connections to the OSDs.
-const STREAMS: usize = 32;
+const MAX_STREAMS: usize = 32;
 
 /// Serves `csi.v1.SnapshotMetadata`.
 pub(crate) struct SnapshotMetadataService {
@@ -38,7 +38,7 @@ pub(crate) struct SnapshotMetadataService {
 
 impl SnapshotMetadataService {
     pub(crate) fn new(meta: MetaClient) -> Self {
-        Self { meta, streams: Arc::new(Semaphore::new(STREAMS)) }
+        Self { meta, streams: Arc::new(Semaphore::new(MAX_STREAMS)) }
     }
 
     fn calls(&self, request_id: &str) -> Calls {

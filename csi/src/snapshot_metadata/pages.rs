@@ -17,9 +17,9 @@ use super::MetadataError;
 use crate::error::CsiError;
 
 /// Pages buffered for the caller.
-const ROOM: usize = 2;
+const BUFFERED_PAGES: usize = 2;
 /// How long the caller may take to read a page.
-pub(super) const PATIENCE: Duration = Duration::from_secs(300);
+pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// One response message: ranges, and the snapshot's size.
 #[derive(Debug, PartialEq)]
@@ -57,35 +57,35 @@ enum Part {
 
 /// The caller has disconnected, or has stopped reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Left {
-    HungUp,
+pub(super) enum CallerGone {
+    Disconnected,
     Stalled,
 }
 
 /// The sending side of a stream.
 #[derive(Debug)]
-pub(super) struct Feed(mpsc::Sender<Part>);
+pub(super) struct PageSender(mpsc::Sender<Part>);
 
-impl Feed {
+impl PageSender {
     /// Sends a page. Waits while the buffer is full.
-    pub(super) async fn page(&self, page: Page) -> Result<(), Left> {
+    pub(super) async fn page(&self, page: Page) -> Result<(), CallerGone> {
         self.send(Part::Page(page)).await
     }
 
     /// Ends the stream with its result.
-    pub(super) async fn end(self, outcome: Result<(), MetadataError>) -> Result<(), Left> {
+    pub(super) async fn end(self, outcome: Result<(), MetadataError>) -> Result<(), CallerGone> {
         self.send(outcome.map_or_else(Part::Failed, |()| Part::End)).await
     }
 
     /// Returns when the caller has disconnected.
-    pub(super) async fn hung_up(&self) {
+    pub(super) async fn disconnected(&self) {
         self.0.closed().await;
     }
 
-    async fn send(&self, part: Part) -> Result<(), Left> {
-        self.0.send_timeout(part, PATIENCE).await.map_err(|error| match error {
-            mpsc::error::SendTimeoutError::Timeout(_) => Left::Stalled,
-            mpsc::error::SendTimeoutError::Closed(_) => Left::HungUp,
+    async fn send(&self, part: Part) -> Result<(), CallerGone> {
+        self.0.send_timeout(part, SEND_TIMEOUT).await.map_err(|error| match error {
+            mpsc::error::SendTimeoutError::Timeout(_) => CallerGone::Stalled,
+            mpsc::error::SendTimeoutError::Closed(_) => CallerGone::Disconnected,
         })
     }
 }
@@ -99,9 +99,9 @@ pub(crate) struct Pages<T> {
 }
 
 /// Both sides of a stream.
-pub(super) fn pages<T>() -> (Feed, Pages<T>) {
-    let (sender, parts) = mpsc::channel(ROOM);
-    (Feed(sender), Pages { parts, ended: false, kind: PhantomData })
+pub(super) fn pages<T>() -> (PageSender, Pages<T>) {
+    let (sender, parts) = mpsc::channel(BUFFERED_PAGES);
+    (PageSender(sender), Pages { parts, ended: false, kind: PhantomData })
 }
 
 impl<T: From<Page>> Stream for Pages<T> {
@@ -119,7 +119,7 @@ impl<T: From<Page>> Stream for Pages<T> {
         Poll::Ready(match part {
             Some(Part::End) => None,
             Some(Part::Failed(error)) => Some(Err(CsiError::from(error).into())),
-            Some(Part::Page(_)) | None => Some(Err(CsiError::from(MetadataError::CutOff(PATIENCE)).into())),
+            Some(Part::Page(_)) | None => Some(Err(CsiError::from(MetadataError::CutOff(SEND_TIMEOUT)).into())),
         })
     }
 }
@@ -169,13 +169,13 @@ mod tests {
         for at in [1, 2] {
             feed.page(page(at)).await.unwrap();
         }
-        assert_eq!(feed.page(page(3)).await, Err(Left::Stalled));
+        assert_eq!(feed.page(page(3)).await, Err(CallerGone::Stalled));
         drop(feed);
         assert_eq!(all(slow).await, (vec![1, 2], Some(Code::Aborted)), "what it has is not all");
 
         let (feed, gone) = pages::<GetMetadataDeltaResponse>();
         drop(gone);
-        feed.hung_up().await;
-        assert_eq!(feed.page(page(1)).await, Err(Left::HungUp));
+        feed.disconnected().await;
+        assert_eq!(feed.page(page(1)).await, Err(CallerGone::Disconnected));
     }
 }

@@ -7,7 +7,7 @@ use cairn_types::BLOCK_SIZE;
 use super::MetadataError;
 
 /// Upper bound on ranges per page, whatever the caller requests. It keeps a message below 100 KiB.
-const MOST: usize = 4096;
+const MAX_RANGES_PER_PAGE: usize = 4096;
 
 /// The start offset and page size of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,35 +15,35 @@ pub(super) struct Window {
     /// Start of the block that contains the requested offset, in bytes.
     pub(super) start: u64,
     /// Maximum ranges per page.
-    pub(super) most: usize,
+    pub(super) page_size: usize,
 }
 
 impl Window {
     /// Validates a request for a snapshot of `size` bytes. An offset of `size` is valid: a caller that has everything resumes
     /// there.
     pub(super) fn of(starting_offset: i64, max_results: i32, size: u64) -> Result<Self, MetadataError> {
-        let most = match usize::try_from(max_results) {
+        let page_size = match usize::try_from(max_results) {
             Err(_) => return Err(MetadataError::Count(max_results)),
-            Ok(0) => MOST,
-            Ok(wanted) => wanted.min(MOST),
+            Ok(0) => MAX_RANGES_PER_PAGE,
+            Ok(wanted) => wanted.min(MAX_RANGES_PER_PAGE),
         };
         let start = u64::try_from(starting_offset).ok().filter(|start| *start <= size);
         let start = start.ok_or(MetadataError::Offset { offset: starting_offset, size })?;
-        Ok(Self { start: start - start % u64::from(BLOCK_SIZE), most })
+        Ok(Self { start: start - start % u64::from(BLOCK_SIZE), page_size })
     }
 }
 
 /// Gathers extents, which come in order, into ranges that neither touch nor overlap.
 #[derive(Debug)]
 pub(super) struct Ranges {
-    most: usize,
+    page_size: usize,
     page: Vec<BlockMetadata>,
 }
 
 impl Ranges {
-    pub(super) fn new(most: usize) -> Self {
-        assert!(most > 0, "a page holds at least one range");
-        Self { most, page: Vec::new() }
+    pub(super) fn new(page_size: usize) -> Self {
+        assert!(page_size > 0, "a page holds at least one range");
+        Self { page_size, page: Vec::new() }
     }
 
     /// Adds an extent. A full page is returned only when the next range starts, because its last range may grow until then.
@@ -59,7 +59,7 @@ impl Ranges {
                     last.is_none_or(|last| last.byte_offset + last.size_bytes < byte_offset),
                     "extents are in order"
                 );
-                let full = (self.page.len() == self.most).then(|| std::mem::take(&mut self.page));
+                let full = (self.page.len() == self.page_size).then(|| std::mem::take(&mut self.page));
                 self.page.push(BlockMetadata { byte_offset, size_bytes });
                 full
             }
@@ -78,8 +78,8 @@ mod tests {
 
     const BLOCK: u64 = BLOCK_SIZE as u64;
 
-    fn pages(most: usize, extents: &[(u64, u64)]) -> Vec<Vec<(i64, i64)>> {
-        let mut ranges = Ranges::new(most);
+    fn pages(page_size: usize, extents: &[(u64, u64)]) -> Vec<Vec<(i64, i64)>> {
+        let mut ranges = Ranges::new(page_size);
         let mut pages = Vec::new();
         for (offset, len) in extents {
             pages.extend(ranges.push(&Extent { offset: *offset, len: *len, data: true }));
@@ -125,9 +125,9 @@ mod tests {
 
     #[test]
     fn a_page_is_as_long_as_is_asked_for_and_not_longer_than_is_good() {
-        let most = |count| Window::of(0, count, BLOCK).map(|window| window.most);
-        assert_eq!((most(0), most(1), most(4095)), (Ok(MOST), Ok(1), Ok(4095)));
-        assert_eq!((most(4097), most(i32::MAX)), (Ok(MOST), Ok(MOST)));
-        assert_eq!(most(-1), Err(MetadataError::Count(-1)));
+        let page_size = |count| Window::of(0, count, BLOCK).map(|window| window.page_size);
+        assert_eq!((page_size(0), page_size(1), page_size(4095)), (Ok(MAX_RANGES_PER_PAGE), Ok(1), Ok(4095)));
+        assert_eq!((page_size(4097), page_size(i32::MAX)), (Ok(MAX_RANGES_PER_PAGE), Ok(MAX_RANGES_PER_PAGE)));
+        assert_eq!(page_size(-1), Err(MetadataError::Count(-1)));
     }
 }

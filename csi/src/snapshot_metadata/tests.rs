@@ -8,7 +8,7 @@ use cairn_types::{BLOCK_SIZE, SnapId};
 use tokio_stream::StreamExt as _;
 
 use super::MetadataError;
-use super::calls::{Question, Short, send};
+use super::calls::{Query, SendError, send};
 use super::pages::pages;
 use super::ranges::Window;
 
@@ -63,12 +63,17 @@ impl Blocks for States {
 }
 
 /// The pages, each range as its first block and how many there are; and how it went.
-async fn sent(view: &States, since: Since, start: u64, most: i32) -> (Vec<Vec<(u64, u64)>>, Result<usize, Short>) {
-    let window = Window::of(start.cast_signed(), most, view.size()).unwrap();
-    let question = Question { since, window, capacity: view.size().cast_signed() };
+async fn sent(
+    view: &States,
+    since: Since,
+    start: u64,
+    page_size: i32,
+) -> (Vec<Vec<(u64, u64)>>, Result<usize, SendError>) {
+    let window = Window::of(start.cast_signed(), page_size, view.size()).unwrap();
+    let query = Query { since, window, capacity: view.size().cast_signed() };
     let (feed, mut stream) = pages::<GetMetadataAllocatedResponse>();
     let sending = async {
-        let outcome = send(view, &question, &feed).await;
+        let outcome = send(view, &query, &feed).await;
         feed.end(Ok(())).await.unwrap();
         outcome
     };
@@ -124,5 +129,5 @@ async fn a_snapshot_that_goes_on_the_way_is_an_error() {
     let view = States { gone_at: Some(STEP as u64 * 2), ..States::new(STEP * 3, &known) };
     let (pages, outcome) = sent(&view, CHANGES, 0, 2).await;
     assert_eq!(pages.len(), 4, "what was known before it went");
-    assert!(matches!(outcome, Err(Short::Failed(MetadataError::Gone))), "{outcome:?}");
+    assert!(matches!(outcome, Err(SendError::Failed(MetadataError::Gone))), "{outcome:?}");
 }

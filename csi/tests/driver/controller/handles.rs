@@ -13,7 +13,7 @@ use csi::volume_capability::access_mode::Mode as Access;
 use tonic::{Code, Status};
 
 use super::cluster::{Cluster, GIB, number, refused, wanted};
-use super::made_of;
+use super::existing_clone;
 use crate::support::mount;
 
 /// One call with the given request fields; the others are left at their defaults.
@@ -101,9 +101,9 @@ async fn use_all(cluster: &Cluster, tried: &Objects, valid: &Objects) -> Outcome
             outcomes.push((stringify!($method $($request)*), call!($client, $method, $($request)*).map(drop)))
         };
     }
-    let of_volume = made_of("clone", Source::Volume(VolumeSource { volume_id: volume.clone() }));
+    let of_volume = existing_clone("clone", Source::Volume(VolumeSource { volume_id: volume.clone() }));
     outcomes.push(("clone", cluster.create(of_volume).await.map(drop)));
-    let of_snapshot = made_of("restored", Source::Snapshot(SnapshotSource { snapshot_id: snapshot.clone() }));
+    let of_snapshot = existing_clone("restored", Source::Snapshot(SnapshotSource { snapshot_id: snapshot.clone() }));
     outcomes.push(("restore", cluster.create(of_snapshot).await.map(drop)));
     outcomes.push(("get", cluster.one(volume).await.map(drop)));
     record!(

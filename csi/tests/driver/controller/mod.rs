@@ -318,7 +318,7 @@ async fn the_driver_says_who_it_is() {
 }
 
 /// A volume that is made of something.
-fn made_of(name: &str, source: Source) -> csi::CreateVolumeRequest {
+fn existing_clone(name: &str, source: Source) -> csi::CreateVolumeRequest {
     let source = csi::VolumeContentSource { r#type: Some(source) };
     csi::CreateVolumeRequest { volume_content_source: Some(source), ..wanted(name, GIB) }
 }
@@ -363,7 +363,7 @@ async fn a_group_is_found_again_and_goes_whole() {
     let alone = csi::DeleteSnapshotRequest { snapshot_id: member.snapshot_id.clone(), ..Default::default() };
     refused(controller.delete_snapshot(alone.clone()).await, Code::InvalidArgument, &["group"]);
     let source = Source::Snapshot(SnapshotSource { snapshot_id: member.snapshot_id.clone() });
-    cluster.create(made_of("restored", source)).await.unwrap();
+    cluster.create(existing_clone("restored", source)).await.unwrap();
 
     let ids: Vec<String> = group.snapshots.iter().rev().map(|snapshot| snapshot.snapshot_id.clone()).collect();
     let get = |group: &str, ids: &[String]| csi::GetVolumeGroupSnapshotRequest {
@@ -413,9 +413,10 @@ async fn a_clone_may_be_asked_for_again_when_its_source_is_gone() {
     refused(take("first", &other).await, Code::AlreadyExists, &["first", "source"]);
     refused(take("second", "77").await, Code::NotFound, &["77"]);
 
-    let by_snapshot =
-        |name: &str| made_of(name, Source::Snapshot(SnapshotSource { snapshot_id: snapshot.snapshot_id.clone() }));
-    let by_volume = |name: &str| made_of(name, Source::Volume(VolumeSource { volume_id: volume.clone() }));
+    let by_snapshot = |name: &str| {
+        existing_clone(name, Source::Snapshot(SnapshotSource { snapshot_id: snapshot.snapshot_id.clone() }))
+    };
+    let by_volume = |name: &str| existing_clone(name, Source::Volume(VolumeSource { volume_id: volume.clone() }));
     let restored = cluster.create(by_snapshot("restored")).await.unwrap();
     assert!(restored.content_source.is_some());
     let cloned = cluster.create(by_volume("cloned")).await.unwrap();
@@ -430,7 +431,7 @@ async fn a_clone_may_be_asked_for_again_when_its_source_is_gone() {
     let all = cluster.client.list_snapshots(meta::ListSnapshotsRequest::default()).await.unwrap().snapshots;
     assert_eq!(all.len(), 1, "nor does one stay of a clone that could not be made: {all:?}");
     refused(
-        cluster.create(made_of("none", Source::Snapshot(SnapshotSource { snapshot_id: "77".into() }))).await,
+        cluster.create(existing_clone("none", Source::Snapshot(SnapshotSource { snapshot_id: "77".into() }))).await,
         Code::NotFound,
         &["77"],
     );

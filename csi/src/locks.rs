@@ -4,43 +4,43 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use tokio::sync::{Mutex as TurnMutex, OwnedMutexGuard};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 /// Per-volume operation locks. A key without users is removed, so the size is bounded by the calls in progress.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Turns {
-    keys: Arc<Mutex<HashMap<String, Arc<TurnMutex<()>>>>>,
+pub(crate) struct VolumeLocks {
+    keys: Arc<Mutex<HashMap<String, Arc<AsyncMutex<()>>>>>,
 }
 
 /// Holds the lock of one key until it is dropped.
-pub(crate) struct Turn {
-    keys: Arc<Mutex<HashMap<String, Arc<TurnMutex<()>>>>>,
+pub(crate) struct VolumeGuard {
+    keys: Arc<Mutex<HashMap<String, Arc<AsyncMutex<()>>>>>,
     key: String,
     guard: Option<OwnedMutexGuard<()>>,
 }
 
-impl Turns {
+impl VolumeLocks {
     /// Locks a volume. The key is its number, so both spellings of its handle share one lock.
-    pub(crate) async fn volume(&self, number: u64) -> Turn {
-        self.take(&number.to_string()).await
+    pub(crate) async fn volume(&self, number: u64) -> VolumeGuard {
+        self.lock(&number.to_string()).await
     }
 
     /// Waits for the lock of this key.
-    pub(crate) async fn take(&self, key: &str) -> Turn {
-        let turn = {
+    pub(crate) async fn lock(&self, key: &str) -> VolumeGuard {
+        let mutex = {
             let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
             keys.entry(key.to_owned()).or_default().clone()
         };
-        Turn { keys: self.keys.clone(), key: key.to_owned(), guard: Some(turn.lock_owned().await) }
+        VolumeGuard { keys: self.keys.clone(), key: key.to_owned(), guard: Some(mutex.lock_owned().await) }
     }
 }
 
-impl Drop for Turn {
+impl Drop for VolumeGuard {
     fn drop(&mut self) {
         self.guard = None;
         let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
         // Only the map's reference is left, so no call is waiting. New references are taken under the same mutex.
-        if keys.get(&self.key).is_some_and(|turn| Arc::strong_count(turn) == 1) {
+        if keys.get(&self.key).is_some_and(|mutex| Arc::strong_count(mutex) == 1) {
             keys.remove(&self.key);
         }
     }
@@ -54,11 +54,11 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn calls_about_one_volume_follow_each_other_and_leave_nothing() {
-        let (turns, inside) = (Turns::default(), Arc::new(AtomicUsize::new(0)));
+        let (locks, inside) = (VolumeLocks::default(), Arc::new(AtomicUsize::new(0)));
         let calls = (0..64).map(|_| {
-            let (turns, inside) = (turns.clone(), inside.clone());
+            let (locks, inside) = (locks.clone(), inside.clone());
             tokio::spawn(async move {
-                let _turn = turns.take("7").await;
+                let _guard = locks.lock("7").await;
                 assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0);
                 tokio::task::yield_now().await;
                 inside.fetch_sub(1, Ordering::SeqCst);
@@ -67,6 +67,6 @@ mod tests {
         for call in calls.collect::<Vec<_>>() {
             call.await.unwrap();
         }
-        assert!(turns.keys.lock().unwrap().is_empty());
+        assert!(locks.keys.lock().unwrap().is_empty());
     }
 }
