@@ -277,7 +277,7 @@ async fn command(verb: Verb) -> Outcome {
         Verb::Join(options) => form::join(options).await,
         Verb::Token { verb } => form::token(verb).await,
         Verb::Down(options) => up::down(options).await,
-        Verb::Reset(options) => up::take_away(options).await,
+        Verb::Reset(options) => up::delete_cluster(options).await,
         Verb::Upgrade { verb, target } => upgrade::run(verb, &target).await,
         Verb::Status { wait, target } => admin::status(&target, wait).await,
         Verb::Health { verb, target } => admin::health(verb, &target).await,

@@ -56,7 +56,7 @@ pub(crate) enum Role {
 
 /// The metrics endpoint of a daemon.
 #[derive(Args)]
-pub(crate) struct Page {
+pub(crate) struct MetricsArgs {
     /// Serve Prometheus metrics on 127.0.0.1:PORT or unix:/path. Off by default.
     #[arg(long)]
     metrics: Option<cairn_metrics::Listen>,
@@ -66,7 +66,7 @@ pub(crate) struct Page {
 #[derive(Args)]
 pub(crate) struct OsdDaemon {
     /// Serve Prometheus metrics on 127.0.0.1:PORT or unix:/path. Off by default.
-    // `Page` is not flattened here: clap never sees an optional struct as present if it contains a flattened one.
+    // `MetricsArgs` is not flattened here: clap never sees an optional struct as present if it contains a flattened one.
     #[arg(long)]
     metrics: Option<cairn_metrics::Listen>,
     /// Block device or file. A file that does not exist is created.
@@ -117,7 +117,7 @@ pub(crate) struct OsdDaemon {
 #[derive(Args)]
 pub(crate) struct MetaDaemon {
     /// Serve Prometheus metrics on 127.0.0.1:PORT or unix:/path. Off by default.
-    // `Page` is not flattened here: clap never sees an optional struct as present if it contains a flattened one.
+    // `MetricsArgs` is not flattened here: clap never sees an optional struct as present if it contains a flattened one.
     #[arg(long)]
     metrics: Option<cairn_metrics::Listen>,
     /// This member's id in --members. Otherwise the cluster assigns one.
@@ -154,7 +154,7 @@ pub(crate) struct MetaDaemon {
 #[derive(Args)]
 pub(crate) struct Keeper {
     #[command(flatten)]
-    page: Page,
+    page: MetricsArgs,
     /// Unix socket to listen on. If a keeper listens there already, this one takes over from it.
     #[arg(long)]
     socket: PathBuf,
@@ -167,7 +167,7 @@ pub(crate) struct Keeper {
 #[derive(Args)]
 pub(crate) struct Attach {
     #[command(flatten)]
-    page: Page,
+    page: MetricsArgs,
     /// This node's name.
     #[arg(long)]
     node: String,
@@ -208,13 +208,13 @@ pub(crate) struct Attach {
 #[derive(Args)]
 pub(crate) struct Csi {
     #[command(flatten)]
-    page: Page,
+    page: MetricsArgs,
     /// Unix socket to listen on.
     #[arg(long)]
     endpoint: PathBuf,
     /// CSI services to run: `controller` once per cluster, `node` on every node, or `both` on a single node.
     #[arg(long, value_enum, default_value = "both")]
-    mode: Half,
+    mode: CsiMode,
     /// This node's name; required for the node service.
     #[arg(long, default_value = "")]
     node: String,
@@ -243,7 +243,7 @@ fn trim_interval(text: &str) -> Result<u64, String> {
 
 /// Values of `cairn csi --mode`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Half {
+pub(crate) enum CsiMode {
     /// Creates and deletes volumes and snapshots.
     Controller,
     /// Mounts volumes.
@@ -256,13 +256,14 @@ impl Csi {
     /// Checks that each selected service has its required flags.
     fn check(&self) -> Outcome {
         let wanted = [
-            (Half::Controller, self.meta.is_empty(), "--meta HOST:PORT,..., the metadata members"),
-            (Half::Node, self.node.is_empty(), "--node NAME, the same as the attach daemon's"),
-            (Half::Node, self.attach.is_none(), "--attach PATH, the attach daemon's socket"),
+            (CsiMode::Controller, self.meta.is_empty(), "--meta HOST:PORT,..., the metadata members"),
+            (CsiMode::Node, self.node.is_empty(), "--node NAME, the same as the attach daemon's"),
+            (CsiMode::Node, self.attach.is_none(), "--attach PATH, the attach daemon's socket"),
         ];
-        let lacks = |(half, lacking, _): &&(Half, bool, &str)| *lacking && [*half, Half::Both].contains(&self.mode);
+        let lacks =
+            |(half, lacking, _): &&(CsiMode, bool, &str)| *lacking && [*half, CsiMode::Both].contains(&self.mode);
         wanted.iter().find(lacks).map_or(Ok(()), |(half, _, what)| {
-            let half = if *half == Half::Node { "node" } else { "controller" };
+            let half = if *half == CsiMode::Node { "node" } else { "controller" };
             Err(Failure::new(Code::Failed, format!("the {half} service of the CSI driver needs {what}")))
         })
     }
@@ -479,9 +480,9 @@ async fn csi(flags: Csi, stop: CancellationToken) -> Result<(), cairn_csi::Error
         health: flags.health,
         trim_interval: std::time::Duration::from_secs(flags.trim_interval),
         mode: match flags.mode {
-            Half::Controller => cairn_csi::Mode::Controller,
-            Half::Node => cairn_csi::Mode::Node,
-            Half::Both => cairn_csi::Mode::Both,
+            CsiMode::Controller => cairn_csi::Mode::Controller,
+            CsiMode::Node => cairn_csi::Mode::Node,
+            CsiMode::Both => cairn_csi::Mode::Both,
         },
     };
     cairn_csi::run(config, stop).await

@@ -12,7 +12,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::Target;
-use super::moving::{LINE, bar};
+use super::moving::{PROGRESS_INTERVAL, bar};
 use super::pg::{newest, wait};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
@@ -33,7 +33,7 @@ pub(crate) struct Gc {
 pub(crate) async fn run(options: Gc) -> Outcome {
     let client = options.target.connect()?.0;
     let map = client.map_once().await?;
-    let found = Found::of(&look(&client, &map).await?);
+    let found = Orphans::of(&scrub_all(&client, &map).await?);
     let removing = match options.yes && found.orphans > 0 {
         true => client.purge_orphans(meta::PurgeOrphansRequest { mutation: None }).await?.volumes,
         false => 0,
@@ -51,7 +51,7 @@ pub(crate) async fn run(options: Gc) -> Outcome {
 }
 
 /// Scrubs every PG and shows the progress.
-async fn look(client: &MetaClient, map: &ClusterMap) -> Result<Vec<meta::PgScrub>, Failure> {
+async fn scrub_all(client: &MetaClient, map: &ClusterMap) -> Result<Vec<meta::PgScrub>, Failure> {
     let pgs = map.pgs.keys().copied().collect::<Vec<PgId>>();
     let ids = pgs.iter().map(|pg| (*pg).into()).collect();
     client.order_scrub(meta::OrderScrubRequest { mutation: None, pgs: ids, deep: false }).await?;
@@ -60,7 +60,7 @@ async fn look(client: &MetaClient, map: &ClusterMap) -> Result<Vec<meta::PgScrub
     let say = |open: usize| {
         let done = pgs.len().saturating_sub(open);
         let words = format!("{done} of {} placement groups scanned", pgs.len());
-        if bar.is_hidden() && told.is_none_or(|at| at.elapsed() >= LINE) {
+        if bar.is_hidden() && told.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL) {
             eprintln!("{words}");
             told = Some(Instant::now());
         }
@@ -74,7 +74,7 @@ async fn look(client: &MetaClient, map: &ClusterMap) -> Result<Vec<meta::PgScrub
 
 /// The combined results of the scrubs.
 #[derive(Default)]
-struct Found {
+struct Orphans {
     groups: usize,
     objects: u64,
     orphans: u64,
@@ -82,7 +82,7 @@ struct Found {
     volumes: BTreeMap<u64, (PoolId, u64)>,
 }
 
-impl Found {
+impl Orphans {
     fn of(scrubs: &[meta::PgScrub]) -> Self {
         let mut all = Self { groups: scrubs.len(), ..Self::default() };
         for scrub in scrubs {
@@ -151,7 +151,7 @@ mod tests {
             let pg = PgId { pool: PoolId(2), index };
             meta::PgScrub { pg: Some(pg.into()), light: Some(light), ..Default::default() }
         };
-        let found = Found::of(&[scrub(0, 10, 3, &[(7, 2), (8, 1)]), scrub(1, 5, 0, &[]), scrub(2, 9, 6, &[(7, 4)])]);
+        let found = Orphans::of(&[scrub(0, 10, 3, &[(7, 2), (8, 1)]), scrub(1, 5, 0, &[]), scrub(2, 9, 6, &[(7, 4)])]);
         assert_eq!((found.groups, found.objects, found.orphans, found.unnamed()), (3, 24, 9, 2));
         assert_eq!(found.volumes, [(7, (PoolId(2), 6)), (8, (PoolId(2), 1))].into());
     }

@@ -12,7 +12,7 @@ use crate::failure::Outcome;
 use crate::output::{self, Format};
 
 /// The consequences, printed whenever a PG loses data.
-const PRICE: &str = "
+const CONSEQUENCES: &str = "
 Volumes in these pools lose some of the writes made since then. Stop their workloads first. Afterwards check their
 filesystems, or restore them from backups. The OSDs that have the remaining copies are restarted.
 ";
@@ -33,7 +33,7 @@ pub(crate) async fn run(ids: Vec<u32>, yes: bool, target: &Target) -> Outcome {
         println!("  these placement groups have no other in-sync copy, and continue from an older one:");
         println!();
         output::table(&["PG", "LOST", "DOWN SINCE", "GOES ON WITH", "WHICH HAS"], reply.rescues.iter().map(row));
-        println!("{PRICE}");
+        println!("{CONSEQUENCES}");
     }
     if !yes {
         let numbers = ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");

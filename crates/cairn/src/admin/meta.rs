@@ -7,13 +7,13 @@ use cairn_proto::meta::change_member_request::Change;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::meta_here::{self, Here};
+use super::meta_local::{self, LocalHost};
 use super::{Metadata, Target};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 
 /// Timeout for each chunk of a backup stream.
-const SILENCE: std::time::Duration = std::time::Duration::from_secs(30);
+const BACKUP_CHUNK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
 /// Subcommands of `cairn meta`.
 #[derive(Subcommand)]
@@ -131,13 +131,13 @@ pub(crate) async fn run(verb: MetaVerb) -> Outcome {
             if dry_run {
                 return Ok(());
             }
-            meta_here::wait_until_settled(&target.connect()?).await?;
-            meta_here::follow(&target).await
+            meta_local::wait_until_settled(&target.connect()?).await?;
+            meta_local::follow(&target).await
         }
         MetaVerb::Promote { id, dry_run, target } => {
             let promote = meta::PromoteMember { id, instead_of: 0 };
             change(&target, Change::Promote(promote), dry_run).await?;
-            if dry_run { Ok(()) } else { meta_here::wait_until_settled(&target.connect()?).await }
+            if dry_run { Ok(()) } else { meta_local::wait_until_settled(&target.connect()?).await }
         }
         MetaVerb::Update { id, address, dry_run, target } => {
             let update = meta::UpdateMember { id, address };
@@ -191,7 +191,7 @@ fn to_json(m: &meta::Member, leader: u64) -> Value {
 /// Adds a member. If it runs on this host, also starts it and waits for it.
 async fn begin(target: &Target, address: Option<String>, mut add: meta::AddMember, dry_run: bool) -> Outcome {
     let metadata = target.connect()?;
-    let here = Here::at(target)?;
+    let here = LocalHost::at(target)?;
     add.address = match (&here, address) {
         (_, Some(address)) => address,
         (Some(here), None) => here.address(add.replaces, &metadata.status().await?)?,
@@ -201,7 +201,7 @@ async fn begin(target: &Target, address: Option<String>, mut add: meta::AddMembe
             return Err(Failure::new(Code::Failed, message));
         }
     };
-    let Some(mut here) = here.filter(|here| !dry_run && here.is_here(&add.address)) else {
+    let Some(mut here) = here.filter(|here| !dry_run && here.is_local(&add.address)) else {
         let reply = change(target, Change::Add(add), dry_run).await?;
         next_step(&reply, dry_run, target);
         return Ok(());
@@ -209,18 +209,18 @@ async fn begin(target: &Target, address: Option<String>, mut add: meta::AddMembe
     // Fail before any daemon is stopped.
     let request = meta::ChangeMemberRequest { dry_run: true, change: Some(Change::Add(add.clone())), mutation: None };
     metadata.0.change_member(request).await?;
-    let made_room = here.make_room(&add).await?;
+    let stopped_replaced = here.stop_replaced(&add).await?;
     let reply = match change(target, Change::Add(add.clone()), false).await {
-        Err(failure) if made_room => {
-            here.take_back(&add)?;
+        Err(failure) if stopped_replaced => {
+            here.restart_replaced(&add)?;
             return Err(failure);
         }
         reply => reply?,
     };
     let id = reply.member.map_or(0, |member| member.id);
     let start = here.start(id, add.address)?;
-    meta_here::wait_for(&metadata, &start, id, add.stay_learner).await?;
-    meta_here::follow(target).await?;
+    meta_local::wait_for(&metadata, &start, id, add.stay_learner).await?;
+    meta_local::follow(target).await?;
     if target.output == Format::Table {
         println!("member {id} {}", if add.stay_learner { "learns" } else { "votes" });
     }
@@ -267,7 +267,7 @@ impl Metadata {
         let mut pieces = self.0.backup().await?;
         let (mut index, mut last) = (0, false);
         loop {
-            let next = tokio::time::timeout(SILENCE, pieces.message()).await;
+            let next = tokio::time::timeout(BACKUP_CHUNK_TIMEOUT, pieces.message()).await;
             let next = next
                 .map_err(|_| Failure::new(Code::Failed, "the backup was interrupted: the member stopped responding"))?;
             let Some(piece) = next.map_err(Failure::while_("the backup was interrupted"))? else { break };

@@ -8,7 +8,7 @@ mod limits;
 mod lost;
 mod manifest;
 mod meta;
-mod meta_here;
+mod meta_local;
 pub(crate) mod moving;
 mod node;
 mod ok_to_stop;

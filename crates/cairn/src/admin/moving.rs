@@ -18,15 +18,15 @@ use crate::output::{self, Format};
 use crate::size;
 
 /// Poll interval with `--wait`.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between progress lines when there is no terminal.
-pub(crate) const LINE: Duration = Duration::from_secs(5);
+pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of PGs in the plan's table.
-const LISTED: usize = 20;
+const MAX_LISTED: usize = 20;
 
 /// Flags of the commands that move data.
 #[derive(Args, Clone)]
-pub(crate) struct Way {
+pub(crate) struct MoveArgs {
     /// Show what would move and which placement groups would lack copies meanwhile, without changing anything.
     #[arg(long)]
     pub(crate) dry_run: bool,
@@ -64,7 +64,7 @@ pub(crate) fn weight(text: &str) -> Result<u32, String> {
 }
 
 /// A placement change and the messages that describe it.
-pub(crate) struct Deed {
+pub(crate) struct PlacementChange {
     /// `None` only shows the pending moves.
     pub(crate) change: Option<Change>,
     /// "osd-3 is out of placement".
@@ -76,32 +76,32 @@ pub(crate) struct Deed {
 }
 
 /// Applies the change, or with `--dry-run` shows its plan.
-pub(crate) async fn carry_out(deed: Deed, way: &Way) -> Outcome {
-    let metadata = way.target.connect()?;
-    let json = way.target.output == Format::Json;
+pub(crate) async fn apply_change(placement_change: PlacementChange, move_args: &MoveArgs) -> Outcome {
+    let metadata = move_args.target.connect()?;
+    let json = move_args.target.output == Format::Json;
     let begun = Instant::now();
-    if way.dry_run || deed.change.is_none() {
-        let plan = metadata.plan(deed.change.clone(), way.force).await?;
-        if !way.wait {
-            return shown(&deed.would, &plan, json, None);
+    if move_args.dry_run || placement_change.change.is_none() {
+        let plan = metadata.plan(placement_change.change.clone(), move_args.force).await?;
+        if !move_args.wait {
+            return shown(&placement_change.would, &plan, json, None);
         }
     } else {
-        metadata.change(deed.change.clone(), way.force).await?;
+        metadata.change(placement_change.change.clone(), move_args.force).await?;
     }
     let plan = metadata.plan(None, false).await?;
-    if !way.wait {
-        return shown(&deed.done, &plan, json, None);
+    if !move_args.wait {
+        return shown(&placement_change.done, &plan, json, None);
     }
     if !json {
-        println!("{}", deed.done);
+        println!("{}", placement_change.done);
     }
-    wait(&metadata, &deed, &plan, way.timeout.map(Duration::from_secs)).await?;
+    wait(&metadata, &placement_change, &plan, move_args.timeout.map(Duration::from_secs)).await?;
     let after = metadata.plan(None, false).await?;
     if json {
-        return shown(&deed.done, &after, true, Some(begun.elapsed()));
+        return shown(&placement_change.done, &after, true, Some(begun.elapsed()));
     }
-    println!("moved: {} copied in {}", size::show(plan.bytes), lasting(begun.elapsed().as_secs()));
-    if let Some(osd) = deed.empties {
+    println!("moved: {} copied in {}", size::show(plan.bytes), format_duration(begun.elapsed().as_secs()));
+    if let Some(osd) = placement_change.empties {
         println!("osd-{osd} no longer holds any needed data; to remove it: cairn osd remove {osd}");
     }
     Ok(())
@@ -135,10 +135,10 @@ fn shown(head: &str, plan: &ChangePlacementReply, json: bool, took: Option<Durat
     }
     if plan.moves.is_empty() {
         println!("  nothing to move{}", if plan.to_come > 0 { " yet" } else { "" });
-        tell_notes(&plan.notes);
+        print_notes(&plan.notes);
         return Ok(());
     }
-    let (groups, eta) = (plan.moves.len(), lasting(plan.eta_s));
+    let (groups, eta) = (plan.moves.len(), format_duration(plan.eta_s));
     println!(
         "  to copy     about {} for {groups} placement groups, {eta} at 64 MiB/s for each OSD",
         size::show(plan.bytes)
@@ -146,17 +146,17 @@ fn shown(head: &str, plan: &ChangePlacementReply, json: bool, took: Option<Durat
     if plan.bytes_before > 0 {
         println!("  before      {} were already waiting to be copied", size::show(plan.bytes_before));
     }
-    tell_notes(&plan.notes);
+    print_notes(&plan.notes);
     println!("  spread      {} of an OSD's share at most", percent(plan.spread));
     println!();
-    output::table(&["PG", "FROM", "TO", "BYTES", "COPIES"], plan.moves.iter().take(LISTED).map(row));
-    if groups > LISTED {
-        println!("and {} more; -o json shows all", groups - LISTED);
+    output::table(&["PG", "FROM", "TO", "BYTES", "COPIES"], plan.moves.iter().take(MAX_LISTED).map(row));
+    if groups > MAX_LISTED {
+        println!("and {} more; -o json shows all", groups - MAX_LISTED);
     }
     Ok(())
 }
 
-fn tell_notes(notes: &[String]) {
+fn print_notes(notes: &[String]) {
     for (index, note) in notes.iter().enumerate() {
         println!("  {:<11} {note}", if index == 0 { "redundancy" } else { "" });
     }
@@ -199,7 +199,7 @@ fn plan_json(head: &str, plan: &ChangePlacementReply, took: Option<Duration>) ->
 }
 
 /// Formats a duration for display.
-pub(crate) fn lasting(seconds: u64) -> String {
+pub(crate) fn format_duration(seconds: u64) -> String {
     match (seconds / 3600, seconds / 60 % 60, seconds % 60) {
         (h @ 72.., ..) => format!("{} days", h / 24),
         (0, 0, s) => format!("{s} s"),
@@ -239,7 +239,7 @@ impl Progress {
 
     fn words(&self, first: &Self, since: Duration) -> String {
         let groups = first.groups.max(self.groups);
-        let eta = self.eta(first, since).map_or(String::new(), |eta| format!(", about {} to go", lasting(eta)));
+        let eta = self.eta(first, since).map_or(String::new(), |eta| format!(", about {} to go", format_duration(eta)));
         let copied = size::show(first.bytes.saturating_sub(self.bytes));
         if self.to_come > 0 {
             return format!(
@@ -257,21 +257,21 @@ impl Progress {
 
 async fn wait(
     metadata: &Metadata,
-    deed: &Deed,
+    placement_change: &PlacementChange,
     first: &ChangePlacementReply,
     timeout: Option<Duration>,
 ) -> Result<(), Failure> {
     let begun = Instant::now();
-    let start = Progress::of(first, deed.empties);
+    let start = Progress::of(first, placement_change.empties);
     let bar = bar(start.bytes.max(1));
     let (mut told, mut notes) = (None::<Instant>, Vec::new());
     loop {
         let plan = metadata.plan(None, false).await?;
-        let now = Progress::of(&plan, deed.empties);
+        let now = Progress::of(&plan, placement_change.empties);
         let words = now.words(&start, begun.elapsed());
         bar.set_position(start.bytes.saturating_sub(now.bytes));
         bar.set_message(words.clone());
-        if bar.is_hidden() && told.is_none_or(|at| at.elapsed() >= LINE) {
+        if bar.is_hidden() && told.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL) {
             eprintln!("{words}");
             told = Some(Instant::now());
         }
@@ -290,11 +290,11 @@ async fn wait(
             bar.abandon();
             let message = format!(
                 "not done after {}: {words}; the data keeps moving (see `cairn osd moves`)",
-                lasting(begun.elapsed().as_secs())
+                format_duration(begun.elapsed().as_secs())
             );
             return Err(Failure::new(Code::Unfinished, message));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -319,7 +319,7 @@ pub(crate) async fn change_settings(request: meta::ChangeSettingsRequest, target
         ("noin", settings.noin.to_string()),
         ("nobalance", settings.nobalance.to_string()),
         ("noautoscale", settings.noautoscale.to_string()),
-        ("down-out-after", lasting(settings.down_out_s.into())),
+        ("down-out-after", format_duration(settings.down_out_s.into())),
         ("backfills", settings.backfills.to_string()),
         ("client-latency", format!("{} ms", settings.client_latency_ms)),
     ];

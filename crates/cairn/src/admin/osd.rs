@@ -10,7 +10,7 @@ use cairn_types::map::{ClusterMap, Osd, WEIGHT_ONE};
 use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
-use super::moving::{self, Deed, Way, osd_number, weight as parse_weight};
+use super::moving::{self, MoveArgs, PlacementChange, osd_number, weight as parse_weight};
 use super::{Target, lost, ok_to_stop, verify};
 use crate::failure::{Code, Failure, Outcome};
 use crate::form::{OsdCreate, create_osd, forget_disk};
@@ -32,7 +32,7 @@ pub(crate) enum OsdVerb {
         #[arg(value_parser = osd_number)]
         id: u32,
         #[command(flatten)]
-        how: super::pg::How,
+        scrub_args: super::pg::ScrubArgs,
         #[command(flatten)]
         target: Target,
     },
@@ -58,7 +58,7 @@ pub(crate) enum OsdVerb {
         #[arg(value_parser = osd_number)]
         id: u32,
         #[command(flatten)]
-        way: Way,
+        move_args: MoveArgs,
     },
     /// Take an OSD out of placement. This is Ceph's name for `drain`.
     Out {
@@ -66,7 +66,7 @@ pub(crate) enum OsdVerb {
         #[arg(value_parser = osd_number)]
         id: u32,
         #[command(flatten)]
-        way: Way,
+        move_args: MoveArgs,
     },
     /// Put an OSD into placement, so that data moves onto it.
     In {
@@ -74,7 +74,7 @@ pub(crate) enum OsdVerb {
         #[arg(value_parser = osd_number)]
         id: u32,
         #[command(flatten)]
-        way: Way,
+        move_args: MoveArgs,
     },
     /// Change an OSD's weight, which determines its share of the data.
     Reweight {
@@ -85,7 +85,7 @@ pub(crate) enum OsdVerb {
         #[arg(value_parser = parse_weight)]
         weight: u32,
         #[command(flatten)]
-        way: Way,
+        move_args: MoveArgs,
     },
     /// Replace an OSD with another. Only the old OSD's data moves, and all of it goes to the new one.
     Replace {
@@ -96,7 +96,7 @@ pub(crate) enum OsdVerb {
         #[arg(long, value_parser = osd_number)]
         with: u32,
         #[command(flatten)]
-        way: Way,
+        move_args: MoveArgs,
     },
     /// Declare OSDs permanently lost. A placement group with no other in-sync copy continues from an older copy, if one
     /// exists, and loses all later writes. Without --yes, only show the affected placement groups.
@@ -119,12 +119,12 @@ pub(crate) enum OsdVerb {
         #[arg(value_parser = osd_number)]
         id: u32,
         #[command(flatten)]
-        way: Way,
+        move_args: MoveArgs,
     },
     /// Show the pending data moves.
     Moves {
         #[command(flatten)]
-        way: Way,
+        move_args: MoveArgs,
     },
     /// Even out placement groups across OSDs with placement exceptions. The cluster also does this automatically, a few at a
     /// time.
@@ -133,7 +133,7 @@ pub(crate) enum OsdVerb {
         #[arg(long, default_value_t = 16)]
         most: u32,
         #[command(flatten)]
-        way: Way,
+        move_args: MoveArgs,
     },
     /// Set a cluster-wide maintenance flag or value. Without a name, show the current settings.
     Set {
@@ -230,7 +230,7 @@ pub(crate) async fn run(verb: OsdVerb) -> Outcome {
                 Format::Table => tree(&map),
             }
         }
-        OsdVerb::Scrub { id, how, target } => return super::pg::scrub_osd(id, &how, &target).await,
+        OsdVerb::Scrub { id, scrub_args, target } => return super::pg::scrub_osd(id, &scrub_args, &target).await,
         OsdVerb::OkToStop { ids, target } => return ok_to_stop::run(ids, &target).await,
         OsdVerb::Verify { path, output } => return verify::run(&path, output),
         OsdVerb::Set { name: None, target, .. } => {
@@ -249,35 +249,42 @@ pub(crate) async fn run(verb: OsdVerb) -> Outcome {
 /// Runs the subcommands that move data.
 async fn move_data(verb: OsdVerb) -> Outcome {
     let placed = |id, placed| Some(Change::Place(PlaceOsd { id, placed: Some(placed), weight: None }));
-    let deed = |change, done: String, would: String, empties| Deed { change, done, would, empties };
-    let (deed, way) = match verb {
-        OsdVerb::Drain { id, way } | OsdVerb::Out { id, way } => {
+    let placement_change =
+        |change, done: String, would: String, empties| PlacementChange { change, done, would, empties };
+    let (placement_change, move_args) = match verb {
+        OsdVerb::Drain { id, move_args } | OsdVerb::Out { id, move_args } => {
             let (done, would) = ("is out of placement: its data moves to other OSDs", "would go out of placement");
-            (deed(placed(id, false), format!("osd-{id} {done}"), format!("osd-{id} {would}"), Some(id)), way)
+            (
+                placement_change(placed(id, false), format!("osd-{id} {done}"), format!("osd-{id} {would}"), Some(id)),
+                move_args,
+            )
         }
-        OsdVerb::In { id, way } => {
+        OsdVerb::In { id, move_args } => {
             let (done, would) = ("is in placement: its share of the data moves to it", "would come into placement");
-            (deed(placed(id, true), format!("osd-{id} {done}"), format!("osd-{id} {would}"), None), way)
+            (
+                placement_change(placed(id, true), format!("osd-{id} {done}"), format!("osd-{id} {would}"), None),
+                move_args,
+            )
         }
-        OsdVerb::Reweight { id, weight, way } => {
+        OsdVerb::Reweight { id, weight, move_args } => {
             let change = Some(Change::Place(PlaceOsd { id, placed: None, weight: Some(weight) }));
             let share = f64::from(weight) / f64::from(WEIGHT_ONE);
             let done = format!("osd-{id} has weight {share:.4}");
-            (deed(change, done, format!("osd-{id} would have weight {share:.4}"), None), way)
+            (placement_change(change, done, format!("osd-{id} would have weight {share:.4}"), None), move_args)
         }
-        OsdVerb::Replace { id, with, way } => {
+        OsdVerb::Replace { id, with, move_args } => {
             let change = Some(Change::Replace(ReplaceOsd { old: id, with }));
             let done = format!("osd-{with} has replaced osd-{id}");
-            (deed(change, done, format!("osd-{with} would replace osd-{id}"), Some(id)), way)
+            (placement_change(change, done, format!("osd-{with} would replace osd-{id}"), Some(id)), move_args)
         }
-        OsdVerb::Remove { id, way } => return remove(id, way).await,
-        OsdVerb::Balance { most, way } => {
+        OsdVerb::Remove { id, move_args } => return remove(id, move_args).await,
+        OsdVerb::Balance { most, move_args } => {
             let change = Some(Change::Balance(BalancePgs { most, automatic: false }));
-            (deed(change, "balanced".to_owned(), "balancing would move".to_owned(), None), way)
+            (placement_change(change, "balanced".to_owned(), "balancing would move".to_owned(), None), move_args)
         }
-        OsdVerb::Moves { way } => {
+        OsdVerb::Moves { move_args } => {
             let words = "pending moves".to_owned();
-            (deed(None, words.clone(), words, None), way)
+            (placement_change(None, words.clone(), words, None), move_args)
         }
         OsdVerb::Create(_)
         | OsdVerb::Ls(_)
@@ -289,18 +296,18 @@ async fn move_data(verb: OsdVerb) -> Outcome {
         | OsdVerb::Set { .. }
         | OsdVerb::Unset { .. } => unreachable!("done by `run`"),
     };
-    moving::carry_out(deed, &way).await
+    moving::apply_change(placement_change, &move_args).await
 }
 
 /// Removes an OSD from the cluster and, if its disk is on this host, from `cluster.json`.
-async fn remove(id: u32, way: Way) -> Outcome {
-    let known = way.target.connect()?.map().await?.osds.get(&OsdId(id)).cloned();
+async fn remove(id: u32, move_args: MoveArgs) -> Outcome {
+    let known = move_args.target.connect()?.map().await?.osds.get(&OsdId(id)).cloned();
     let change = Some(Change::Remove(DropOsd { id }));
     let (done, would) = (format!("osd-{id} is removed"), format!("osd-{id} would be removed"));
-    moving::carry_out(Deed { change, done, would, empties: None }, &way).await?;
-    let Some(osd) = known.filter(|_| !way.dry_run) else { return Ok(()) };
+    moving::apply_change(PlacementChange { change, done, would, empties: None }, &move_args).await?;
+    let Some(osd) = known.filter(|_| !move_args.dry_run) else { return Ok(()) };
     // Standard error, because standard output may be JSON.
-    match forget_disk(&way.target.dir, &osd)? {
+    match forget_disk(&move_args.target.dir, &osd)? {
         Some(disk) => eprintln!("its daemon stops; {} is left unchanged", disk.device.display()),
         None => eprintln!(
             "the cluster now rejects its daemon on host {}; when run on that host, this command also stops the daemon",

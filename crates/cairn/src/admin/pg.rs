@@ -36,7 +36,7 @@ pub(crate) enum PgVerb {
         #[arg(value_parser = parse_pg)]
         pg: PgId,
         #[command(flatten)]
-        how: How,
+        scrub_args: ScrubArgs,
     },
     /// Set the schedule of automatic scrubs. Without options, show it.
     Schedule {
@@ -57,7 +57,7 @@ pub(crate) enum PgVerb {
 
 /// Flags of the scrub commands.
 #[derive(Args, Clone, Copy, Debug)]
-pub(crate) struct How {
+pub(crate) struct ScrubArgs {
     /// Also read all data and verify its checksums.
     #[arg(long)]
     deep: bool,
@@ -71,7 +71,7 @@ pub(crate) async fn run(verb: PgVerb, target: &Target) -> Outcome {
     match verb {
         PgVerb::Ls { pool } => list(&metadata.0, &metadata.map().await?, pool.as_deref(), target).await,
         PgVerb::Query { pg } => query(&metadata.0, &metadata.map().await?, pg).await,
-        PgVerb::Scrub { pg, how } => scrub(&metadata.0, vec![pg], how, target).await,
+        PgVerb::Scrub { pg, scrub_args } => scrub(&metadata.0, vec![pg], scrub_args, target).await,
         PgVerb::Schedule { light, deep, pause, resume } => {
             let paused = (pause || resume).then_some(pause);
             let request = meta::ScheduleScrubsRequest { mutation: None, light_s: light, deep_s: deep, paused };
@@ -83,23 +83,23 @@ pub(crate) async fn run(verb: PgVerb, target: &Target) -> Outcome {
 }
 
 /// `cairn osd scrub`.
-pub(crate) async fn scrub_osd(id: u32, how: &How, target: &Target) -> Outcome {
+pub(crate) async fn scrub_osd(id: u32, scrub_args: &ScrubArgs, target: &Target) -> Outcome {
     let metadata = target.connect()?;
     let map = metadata.map().await?;
     if !map.osds.contains_key(&OsdId(id)) {
         return Err(Failure::new(Code::NotFound, format!("there is no {}", OsdId(id))));
     }
     let pgs = map.pgs.iter().filter(|(_, config)| config.isr.contains(&OsdId(id))).map(|(pg, _)| *pg).collect();
-    scrub(&metadata.0, pgs, *how, target).await
+    scrub(&metadata.0, pgs, *scrub_args, target).await
 }
 
 /// `cairn pool scrub`.
-pub(crate) async fn scrub_pool(name: &str, how: &How, target: &Target) -> Outcome {
+pub(crate) async fn scrub_pool(name: &str, scrub_args: &ScrubArgs, target: &Target) -> Outcome {
     let metadata = target.connect()?;
     let map = metadata.map().await?;
     let pool = pool_named(&map, name)?;
     let pgs = map.pgs.keys().filter(|pg| pg.pool == pool).copied().collect();
-    scrub(&metadata.0, pgs, *how, target).await
+    scrub(&metadata.0, pgs, *scrub_args, target).await
 }
 
 fn pool_named(map: &ClusterMap, name: &str) -> Result<PoolId, Failure> {
@@ -124,14 +124,14 @@ pub(crate) fn parse_period(text: &str) -> Result<u64, String> {
 
 // ------------------------------------------------------------------------------------------------------------ scrub
 
-async fn scrub(client: &MetaClient, pgs: Vec<PgId>, how: How, target: &Target) -> Outcome {
+async fn scrub(client: &MetaClient, pgs: Vec<PgId>, scrub_args: ScrubArgs, target: &Target) -> Outcome {
     let ids = pgs.iter().map(|pg| (*pg).into()).collect();
-    client.order_scrub(meta::OrderScrubRequest { mutation: None, pgs: ids, deep: how.deep }).await?;
-    let kind = if how.deep { "deep" } else { "light" };
-    if !how.wait {
+    client.order_scrub(meta::OrderScrubRequest { mutation: None, pgs: ids, deep: scrub_args.deep }).await?;
+    let kind = if scrub_args.deep { "deep" } else { "light" };
+    if !scrub_args.wait {
         match target.output {
             Format::Json => output::json(
-                &json!({"ordered": pgs.iter().map(ToString::to_string).collect::<Vec<_>>(), "deep": how.deep}),
+                &json!({"ordered": pgs.iter().map(ToString::to_string).collect::<Vec<_>>(), "deep": scrub_args.deep}),
             ),
             Format::Table => {
                 println!("{kind} scrub of {} placement groups requested; `cairn pg ls` shows the results", pgs.len())
@@ -140,11 +140,11 @@ async fn scrub(client: &MetaClient, pgs: Vec<PgId>, how: How, target: &Target) -
         return Ok(());
     }
     let scrubs = wait(client, &pgs, |_| {}).await?;
-    let findings = scrubs.iter().filter_map(|scrub| if how.deep { scrub.deep.as_ref() } else { newest(scrub) });
+    let findings = scrubs.iter().filter_map(|scrub| if scrub_args.deep { scrub.deep.as_ref() } else { newest(scrub) });
     let total = findings.fold(Total::default(), Total::add);
     match target.output {
         Format::Json => output::json(&json!({
-            "placement_groups": pgs.len(), "deep": how.deep, "objects": total.objects, "blocks": total.blocks,
+            "placement_groups": pgs.len(), "deep": scrub_args.deep, "objects": total.objects, "blocks": total.blocks,
             "bad_copies": total.found, "repaired": total.repaired, "damaged_blocks": total.damaged,
         })),
         Format::Table => println!(

@@ -8,7 +8,7 @@ use cairn_proto::meta::change_placement_request::Change;
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use super::moving::{self, Deed, Way};
+use super::moving::{self, MoveArgs, PlacementChange};
 use super::{Target, limits};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
@@ -26,7 +26,7 @@ pub(crate) enum PoolVerb {
         /// Pool name.
         name: String,
         #[command(flatten)]
-        how: super::pg::How,
+        scrub_args: super::pg::ScrubArgs,
     },
     /// Create a pool.
     Create(Create),
@@ -49,7 +49,7 @@ pub(crate) enum PoolVerb {
         #[command(flatten)]
         copies: Copies,
         #[command(flatten)]
-        way: Way,
+        move_args: MoveArgs,
     },
 }
 
@@ -64,21 +64,21 @@ pub(crate) async fn run(verb: PoolVerb, target: &Target) -> Outcome {
                 list(&pools);
             }
         }
-        PoolVerb::Set { name, copies, way, .. } if copies.are_given() => {
-            return moving::carry_out(copies.deed(name), &way).await;
+        PoolVerb::Set { name, copies, move_args, .. } if copies.are_given() => {
+            return moving::apply_change(copies.placement_change(name), &move_args).await;
         }
-        PoolVerb::Set { name, pgs: None, quota, max_volumes, retention, way, .. } => {
+        PoolVerb::Set { name, pgs: None, quota, max_volumes, retention, move_args, .. } => {
             if (quota, max_volumes, retention) == (None, None, None) {
                 let words = "nothing to set; pass --size, --min-size, --device-class, --quota, --max-volumes, \
                              --retention or --pgs";
                 return Err(Failure::new(Code::Failed, words));
             }
-            if way.dry_run || way.wait {
+            if move_args.dry_run || move_args.wait {
                 let words = "--dry-run and --wait apply only to changes that move data; quotas and retention do not move or \
                      delete any";
                 return Err(Failure::new(Code::Failed, words));
             }
-            if way.force {
+            if move_args.force {
                 eprintln!("warning: --force has no effect on quotas and retention");
             }
             let (pool, retention_s) = (name.clone(), retention);
@@ -89,16 +89,16 @@ pub(crate) async fn run(verb: PoolVerb, target: &Target) -> Outcome {
                 Format::Table => println!("pool {name}: {}", rules_shown(&rules)),
             }
         }
-        PoolVerb::Set { name, pgs: Some(pgs), way, .. } => {
-            let deed = Deed {
+        PoolVerb::Set { name, pgs: Some(pgs), move_args, .. } => {
+            let placement_change = PlacementChange {
                 done: format!("the placement groups of pool {name} split until there are {pgs}"),
                 would: format!("the placement groups of pool {name} would split until there are {pgs}"),
                 change: Some(Change::SetPgs(meta::SetPgs { pool: name, pgs })),
                 empties: None,
             };
-            return moving::carry_out(deed, &way).await;
+            return moving::apply_change(placement_change, &move_args).await;
         }
-        PoolVerb::Scrub { name, how } => return super::pg::scrub_pool(&name, &how, target).await,
+        PoolVerb::Scrub { name, scrub_args } => return super::pg::scrub_pool(&name, &scrub_args, target).await,
         PoolVerb::Create(options) => return create::run(options, &client, target.output).await,
     }
     Ok(())
@@ -137,7 +137,7 @@ fn rules_shown(rules: &meta::PoolRules) -> String {
     let volumes = if rules.max_volumes == 0 { "any number of".to_owned() } else { rules.max_volumes.to_string() };
     let kept = match rules.retention_s {
         0 => "deleted at once".to_owned(),
-        seconds => format!("kept for {} after deletion", moving::lasting(seconds)),
+        seconds => format!("kept for {} after deletion", moving::format_duration(seconds)),
     };
     format!("{quota} in total, {volumes} volumes, {kept}")
 }

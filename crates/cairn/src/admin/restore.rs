@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use cairn_host::supervisor::State;
 use cairn_host::{Cluster, Layout};
-use cairn_meta::restore::{Options as One, RestoreError, rehearse, restore};
+use cairn_meta::restore::{Options as MemberRestore, RestoreError, rehearse, restore};
 use cairn_proto::meta;
 use serde_json::json;
 use uuid::Uuid;
@@ -17,7 +17,7 @@ use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 
 /// Timeout for checking whether an old member still runs.
-const PATIENCE: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The flags of `cairn meta restore`.
 pub(crate) struct Options {
@@ -44,23 +44,23 @@ pub(crate) async fn run(options: Options, target: &Target) -> Outcome {
         refuse_if_alive(address, &head).await?;
     }
     if !options.dry_run {
-        make(&all, options.data.is_none()).map_err(failed)?;
+        restore_all(&all, options.data.is_none()).map_err(failed)?;
     }
-    tell(&options, &all, &head, target);
+    print_result(&options, &all, &head, target);
     Ok(())
 }
 
 /// Restores all directories or none. Existing member directories on this host are renamed, never deleted.
-fn make(all: &[One], put_aside: bool) -> Result<(), RestoreError> {
-    let mut made: Vec<(&One, Option<PathBuf>)> = Vec::new();
+fn restore_all(all: &[MemberRestore], put_aside: bool) -> Result<(), RestoreError> {
+    let mut made: Vec<(&MemberRestore, Option<PathBuf>)> = Vec::new();
     for one in all {
-        let aside = if put_aside { aside(one)? } else { None };
-        made.push((one, aside));
+        let move_aside = if put_aside { move_aside(one)? } else { None };
+        made.push((one, move_aside));
         if let Err(error) = restore(one) {
-            for (one, aside) in made {
+            for (one, move_aside) in made {
                 let _ = std::fs::remove_dir_all(&one.dir);
-                if let Some(aside) = aside {
-                    let _ = std::fs::rename(aside, &one.dir);
+                if let Some(move_aside) = move_aside {
+                    let _ = std::fs::rename(move_aside, &one.dir);
                 }
             }
             return Err(error);
@@ -70,7 +70,7 @@ fn make(all: &[One], put_aside: bool) -> Result<(), RestoreError> {
 }
 
 /// Renames the old directory and returns its new path; `None` if there was nothing to keep.
-fn aside(one: &One) -> Result<Option<PathBuf>, RestoreError> {
+fn move_aside(one: &MemberRestore) -> Result<Option<PathBuf>, RestoreError> {
     if one.refuse_if_used().is_ok() {
         return Ok(None);
     }
@@ -84,9 +84,14 @@ fn aside(one: &One) -> Result<Option<PathBuf>, RestoreError> {
 }
 
 /// The directory given by `--data`, or else those of this host's members.
-fn plan(options: &Options, target: &Target) -> Result<Vec<One>, Failure> {
-    let one =
-        |id, dir, members| One { file: options.file.clone(), dir, id, members, lost_osds: options.lost_osd.clone() };
+fn plan(options: &Options, target: &Target) -> Result<Vec<MemberRestore>, Failure> {
+    let one = |id, dir, members| MemberRestore {
+        file: options.file.clone(),
+        dir,
+        id,
+        members,
+        lost_osds: options.lost_osd.clone(),
+    };
     if let Some(dir) = &options.data {
         if options.members.is_empty() {
             let message = "specify the members of the restored cluster: --members 1=host:port,...";
@@ -117,7 +122,7 @@ fn plan(options: &Options, target: &Target) -> Result<Vec<One>, Failure> {
 /// Two clusters with the same id would accept conflicting writes.
 async fn refuse_if_alive(address: &str, head: &meta::BackupHead) -> Outcome {
     let Ok(metadata) = Metadata::at(&[address.to_owned()]) else { return Ok(()) };
-    let answer = tokio::time::timeout(PATIENCE, metadata.status()).await;
+    let answer = tokio::time::timeout(PROBE_TIMEOUT, metadata.status()).await;
     let Ok(Ok(status)) = answer else { return Ok(()) };
     let ours = Uuid::from_slice(&head.cluster).is_ok_and(|cluster| cluster.to_string() == status.cluster_id);
     if !ours {
@@ -131,7 +136,7 @@ async fn refuse_if_alive(address: &str, head: &meta::BackupHead) -> Outcome {
     Err(Failure::new(Code::Failed, message))
 }
 
-fn tell(options: &Options, all: &[One], head: &meta::BackupHead, target: &Target) {
+fn print_result(options: &Options, all: &[MemberRestore], head: &meta::BackupHead, target: &Target) {
     let dirs: Vec<String> = all.iter().map(|one| one.dir.display().to_string()).collect();
     if target.output == Format::Json {
         output::json(&json!({

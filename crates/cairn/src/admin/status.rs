@@ -17,7 +17,7 @@ pub(crate) async fn status(target: &Target, wait: bool) -> Outcome {
     let metadata = target.connect()?;
     let status = if wait { answered(&metadata, target).await } else { metadata.status().await };
     let status = status.map_err(|failure| local::explain(failure, target))?;
-    let health = health_here(&metadata, target).await?;
+    let health = health_with_local_checks(&metadata, target).await?;
     if target.output == Format::Json {
         output::json(&status_json(&status, &health.status));
         return Ok(());
@@ -57,7 +57,7 @@ async fn answered(metadata: &Metadata, target: &Target) -> Result<meta::StatusRe
 }
 
 /// The cluster's health, with this host's failing daemons.
-async fn health_here(metadata: &Metadata, target: &Target) -> Result<meta::HealthReply, Failure> {
+async fn health_with_local_checks(metadata: &Metadata, target: &Target) -> Result<meta::HealthReply, Failure> {
     let mut health = metadata.health().await.map_err(|failure| local::explain(failure, target))?;
     local::add_failing_daemons(&mut health, target);
     Ok(health)
@@ -148,7 +148,7 @@ fn now_s() -> u64 {
 }
 
 async fn show_health(target: &Target, detailed: bool) -> Outcome {
-    let health = health_here(&target.connect()?, target).await?;
+    let health = health_with_local_checks(&target.connect()?, target).await?;
     if target.output == Format::Json {
         let checks: Vec<Value> = health.checks.iter().map(check_json).collect();
         output::json(&json!({"status": health.status, "checks": checks}));

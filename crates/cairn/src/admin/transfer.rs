@@ -3,10 +3,10 @@
 //! A command that writes attaches the volume exclusively until it ends, and refuses a volume that is in use. Flatten and move
 //! are the exceptions: the attached node does them. A command that only reads uses a snapshot.
 
+mod attachment;
 pub(super) mod bench;
 pub(super) mod files;
 pub(crate) mod frames;
-mod hold;
 mod import;
 mod in_use;
 mod relocation;
@@ -22,15 +22,15 @@ use clap::Args;
 use futures::TryStreamExt as _;
 use serde_json::json;
 
+use self::attachment::{Attached, Cluster, bar, unless_interrupted};
 use self::files::Output;
-use self::hold::{Cluster, Held, bar, unless_interrupted};
 use super::volume::{all, find, to_json};
 use super::{Target, report, snapshot};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
 
-pub(crate) use hold::release_commands;
+pub(crate) use attachment::release_commands;
 pub(crate) use import::{Import, import};
 pub(crate) use relocation::{Move, relocate};
 
@@ -156,14 +156,14 @@ fn bytes_of(extents: &[Extent]) -> u64 {
 // ------------------------------------------------------------------------------------------------------------------- du
 
 /// Space used by one volume or snapshot.
-struct Use {
+struct Usage {
     volume: String,
     snapshot: Option<String>,
     size: u64,
     used: u64,
 }
 
-impl Use {
+impl Usage {
     fn to_json(&self) -> serde_json::Value {
         json!({ "volume": self.volume, "snapshot": self.snapshot, "size": self.size, "used": self.used })
     }
@@ -192,21 +192,22 @@ pub(crate) async fn du(names: &[String], target: &Target) -> Outcome {
             let reply = snapshot_of(&cluster.client, volume, &format!("id:{}", taken.id)).await?;
             let view = cluster.open(&Holding::of_snapshot(&reply)?);
             let used = bytes_of(&collect(&view, since(before.as_ref(), false)).await?);
-            rows.push(Use { volume: volume.name.clone(), snapshot: Some(taken.name), size: taken.size, used });
+            rows.push(Usage { volume: volume.name.clone(), snapshot: Some(taken.name), size: taken.size, used });
             before = Some(reply);
         }
         let used = match cluster.look_at(volume).await? {
             Some(view) => bytes_of(&collect(&view, since(before.as_ref(), false)).await?),
             None => 0,
         };
-        rows.push(Use { volume: volume.name.clone(), snapshot: None, size: volume.size, used });
+        rows.push(Usage { volume: volume.name.clone(), snapshot: None, size: volume.size, used });
     }
     if target.output == Format::Json {
-        output::json(&rows.iter().map(Use::to_json).collect::<Vec<_>>());
+        output::json(&rows.iter().map(Usage::to_json).collect::<Vec<_>>());
         return Ok(());
     }
     let total = rows.iter().map(|row| row.used).sum::<u64>();
-    let row = |row: Use| vec![row.volume, row.snapshot.unwrap_or_default(), size::show(row.size), size::show(row.used)];
+    let row =
+        |row: Usage| vec![row.volume, row.snapshot.unwrap_or_default(), size::show(row.size), size::show(row.used)];
     let lines = rows.into_iter().map(row);
     let last = vec!["(total)".to_owned(), String::new(), String::new(), size::show(total)];
     output::table(&["VOLUME", "SNAPSHOT", "SIZE", "USED"], lines.chain([last]));
@@ -264,7 +265,7 @@ pub(crate) async fn export(options: &Export, target: &Target) -> Outcome {
         in_order(from.as_ref(), Some(&view))?;
         let source = cluster.open(&Holding::of_snapshot(&view)?);
         let progress = bar(Blocks::size(&source), "exported");
-        let mut tell = |at| progress.set_position(at);
+        let mut on_progress = |at| progress.set_position(at);
         let shown = view.snapshot.clone().unwrap_or_default();
         let sector_size = shown.sector_bytes();
         if from.is_some() || options.diff {
@@ -272,10 +273,12 @@ pub(crate) async fn export(options: &Export, target: &Target) -> Outcome {
             let (from_name, to) = (from.as_ref().and_then(name), Some(shown.name).filter(|_| temporary.is_none()));
             let header = Header { from: from_name, to, size: shown.size };
             let since = since(from.as_ref(), true);
-            let whole = cairn_transfer::export_diff(&source, since, &header, &mut out, &mut tell);
+            let whole = cairn_transfer::export_diff(&source, since, &header, &mut out, &mut on_progress);
             unless_interrupted(whole).await?.map_err(failed)?;
         } else {
-            unless_interrupted(cairn_transfer::export_raw(&source, &mut out, &mut tell)).await?.map_err(failed)?;
+            unless_interrupted(cairn_transfer::export_raw(&source, &mut out, &mut on_progress))
+                .await?
+                .map_err(failed)?;
         }
         progress.finish_and_clear();
         Ok((shown.size, sector_size))
@@ -321,11 +324,11 @@ pub(crate) async fn rollback(options: &Rollback, target: &Target) -> Outcome {
         report::print(target.output, to_json(&volume), &[report::dry_run(true), ("bytes", bytes.into())], &text);
         return Ok(());
     }
-    let held = cluster.hold(&volume, Some(id_of(&taken))).await?;
+    let held = cluster.attach_exclusive(&volume, Some(id_of(&taken))).await?;
     let view = cluster.open(&Holding::of_snapshot(&taken)?);
     let progress = bar(volume.size, "rolled back");
-    let mut tell = |at| progress.set_position(at);
-    let done = cairn_transfer::restore(&held.volume, &view, id_of(&taken), &mut tell);
+    let mut on_progress = |at| progress.set_position(at);
+    let done = cairn_transfer::restore(&held.volume, &view, id_of(&taken), &mut on_progress);
     let done = unless_interrupted(done).await.and_then(|done| done.map_err(failed));
     progress.finish_and_clear();
     let unfinished = |failure: Failure| {
@@ -340,7 +343,7 @@ pub(crate) async fn rollback(options: &Rollback, target: &Target) -> Outcome {
     let ended = held.end(completed).await;
     done.map_err(unfinished)?;
     ended?;
-    hold::done(&volume, &format!("is as it was in snapshot {name}"), target.output);
+    attachment::done(&volume, &format!("is as it was in snapshot {name}"), target.output);
     Ok(())
 }
 
@@ -349,7 +352,7 @@ pub(crate) async fn flatten(options: &Flatten, target: &Target) -> Outcome {
     let cluster = Cluster::new(target.connect()?.0);
     let volume = find(&cluster.client, &options.volume).await?;
     if volume.parents.is_empty() {
-        hold::done(&volume, "has no parents", target.output);
+        attachment::done(&volume, "has no parents", target.output);
         return Ok(());
     }
     if options.dry_run {
@@ -366,21 +369,21 @@ pub(crate) async fn flatten(options: &Flatten, target: &Target) -> Outcome {
         report::print(target.output, to_json(&volume), &[report::dry_run(true), ("bytes", theirs.into())], &text);
         return Ok(());
     }
-    if let Some(node) = in_use::holder(&volume)? {
+    if let Some(node) = in_use::attached_node(&volume)? {
         in_use::flatten(&volume, node, target).await?;
-        hold::done(&volume, "is flattened", target.output);
+        attachment::done(&volume, "is flattened", target.output);
         return Ok(());
     }
-    copy_up(cluster.hold(&volume, None).await?, &volume, "flattened").await?;
-    hold::done(&volume, "is flattened", target.output);
+    copy_up(cluster.attach_exclusive(&volume, None).await?, &volume, "flattened").await?;
+    attachment::done(&volume, "is flattened", target.output);
     Ok(())
 }
 
 /// Copies into the attached volume all data that it reads from its parents, then detaches it.
-async fn copy_up(held: Held, volume: &meta::Volume, word: &'static str) -> Outcome {
+async fn copy_up(held: Attached, volume: &meta::Volume, word: &'static str) -> Outcome {
     let progress = bar(volume.size, word);
-    let mut tell = |at| progress.set_position(at);
-    let done = unless_interrupted(cairn_transfer::flatten(&held.volume, &mut tell)).await;
+    let mut on_progress = |at| progress.set_position(at);
+    let done = unless_interrupted(cairn_transfer::flatten(&held.volume, &mut on_progress)).await;
     let done = done.and_then(|done| done.map_err(failed));
     progress.finish_and_clear();
     let completed = if done.is_ok() { meta::Completed::Flatten } else { meta::Completed::Nothing };

@@ -9,7 +9,7 @@ use clap::Subcommand;
 use serde_json::Value;
 
 use super::Target;
-use super::moving::lasting;
+use super::moving::format_duration;
 use super::volume::{all, reference, to_json};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
@@ -108,7 +108,7 @@ fn purged(volumes: &[meta::Volume], verb: &str, format: Format) -> Outcome {
 /// Formats a trashed volume's remaining retention.
 pub(crate) fn left(volume: &meta::Volume) -> String {
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    lasting(volume.trashed.map_or(0, |trashed| trashed.expires_at_s).saturating_sub(now_s))
+    format_duration(volume.trashed.map_or(0, |trashed| trashed.expires_at_s).saturating_sub(now_s))
 }
 
 fn list(volumes: &[meta::Volume], format: Format) -> Outcome {

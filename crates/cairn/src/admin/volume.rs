@@ -184,7 +184,7 @@ pub(crate) async fn run(verb: VolumeVerb, target: &Target) -> Outcome {
             let request = meta::ResizeVolumeRequest { mutation: None, volume: Some(reference(&volume)?), size };
             let resized = client.resize_volume(request).await?.volume;
             if let Some(volume) = &resized {
-                take_on_size(target, volume).await?;
+                grow_local_device(target, volume).await?;
             }
             one(resized, "resized", target.output)
         }
@@ -353,7 +353,7 @@ pub(super) fn request_id() -> String {
 }
 
 /// Grows the volume's device on this host. A device on another host grows when the command is run there.
-async fn take_on_size(target: &Target, volume: &meta::Volume) -> Outcome {
+async fn grow_local_device(target: &Target, volume: &meta::Volume) -> Outcome {
     let mut here = false;
     if let Ok(mut daemon) = attach_daemon(target).await {
         let list = daemon.list(ListRequest {}).await.map_err(refused)?.into_inner();
@@ -408,7 +408,9 @@ async fn remove(client: &MetaClient, name: &str, now: bool, dry_run: bool, forma
         let (name, size) = (&volume.name, size::show(volume.size));
         let mut text = match retention_s {
             0 => format!("would delete volume {name} ({size}) and its data"),
-            seconds => format!("would move volume {name} ({size}) to the trash, for {}", moving::lasting(seconds)),
+            seconds => {
+                format!("would move volume {name} ({size}) to the trash, for {}", moving::format_duration(seconds))
+            }
         };
         if volume.snapshots > 0 {
             text += &format!("\nits {} snapshots would stay until they are deleted themselves", volume.snapshots);
@@ -574,7 +576,7 @@ fn info(volume: &meta::Volume, handle: Handle, format: Format) -> Outcome {
         println!("limits      {limits}");
     }
     if let Some(seconds) = volume.retention_s {
-        println!("retention   {} in the trash after deletion", moving::lasting(seconds));
+        println!("retention   {} in the trash after deletion", moving::format_duration(seconds));
     }
     for (key, value) in &volume.labels {
         println!("label       {key}={value}");

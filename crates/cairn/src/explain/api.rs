@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use cairn_explain::{Kind, Objects, Said, Subject, claims_of, text};
+use cairn_explain::{Fetched, Kind, Objects, Subject, claims_of, text};
 use http::Request;
 use kube::Client;
 use serde_json::Value;
@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::failure::Failure;
 
 /// Timeout for each request.
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 const VOLUMES: &str = "/api/v1/persistentvolumes";
 const NODES: &str = "/api/v1/nodes";
@@ -39,24 +39,24 @@ pub(super) async fn objects(client: Client, subject: &Subject) -> (Objects, bool
     server.events().await;
     match server.silent {
         // Partial results would mislead more than none.
-        Some(why) => (Objects::unheard(&why), is_ours),
+        Some(why) => (Objects::unavailable(&why), is_ours),
         None => (server.objects, is_ours),
     }
 }
 
 impl Server {
     /// Gets the object at `path`; `None` if it does not exist.
-    async fn ask(&mut self, path: &str) -> Said<Option<Value>> {
+    async fn ask(&mut self, path: &str) -> Fetched<Option<Value>> {
         if let Some(why) = &self.silent {
             return Err(why.clone());
         }
         let request = Request::get(path).body(Vec::new()).map_err(|error| error.to_string())?;
-        let why = match tokio::time::timeout(PATIENCE, self.client.request::<Value>(request)).await {
+        let why = match tokio::time::timeout(REQUEST_TIMEOUT, self.client.request::<Value>(request)).await {
             Ok(Ok(found)) => return Ok(Some(found)),
             Ok(Err(kube::Error::Api(status))) if status.code == 404 => return Ok(None),
             Ok(Err(kube::Error::Api(status))) if status.code < 500 => return Err(status.message),
             Ok(Err(error)) => Failure::from(error).message,
-            Err(_) => format!("the API server does not answer within {} s", PATIENCE.as_secs()),
+            Err(_) => format!("the API server does not answer within {} s", REQUEST_TIMEOUT.as_secs()),
         };
         self.silent = Some(why.clone());
         Err(why)
@@ -70,7 +70,7 @@ impl Server {
         }
         let answer = self.ask(&format!("{folder}/{name}")).await;
         let found = answer.as_ref().ok().cloned().flatten();
-        self.objects.hear(kind, answer.map(|found| found.into_iter().collect()));
+        self.objects.add_reply(kind, answer.map(|found| found.into_iter().collect()));
         found
     }
 
@@ -80,7 +80,7 @@ impl Server {
             let items = list.and_then(|list| list.get("items")?.as_array().cloned()).unwrap_or_default();
             items.into_iter().filter(|item| is_meant(item)).collect()
         });
-        self.objects.hear(kind, answer);
+        self.objects.add_reply(kind, answer);
     }
 
     /// The subject's claims, their volumes, and every pod that uses them.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use cairn_csi::DRIVER;
-use cairn_explain::{Here, Kind, Objects, Said, Storage, Subject, class_name, text};
+use cairn_explain::{Fetched, Kind, LocalExports, Objects, Storage, Subject, class_name, text};
 use cairn_meta_client::MetaClient;
 use cairn_proto::attach::{InfoRequest, ListRequest};
 use cairn_proto::meta;
@@ -17,18 +17,18 @@ use crate::admin::{Target, all_volumes, attach_daemon, find_volume};
 use crate::failure::{Code, Failure};
 
 /// Short, because the attach daemon is local.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `None` if the subject does not depend on Cairn's storage.
-pub(super) async fn storage(target: &Target, subject: &Subject, objects: &Objects) -> Option<Said<Storage>> {
-    if !is_concerned(subject, objects) {
+pub(super) async fn storage(target: &Target, subject: &Subject, objects: &Objects) -> Option<Fetched<Storage>> {
+    if !uses_cairn(subject, objects) {
         return None;
     }
     Some(ask(target, subject, objects).await.map_err(|failure| failure.message))
 }
 
 /// Whether one of the subject's volumes is or will be a Cairn volume. True if that is unknown.
-fn is_concerned(subject: &Subject, objects: &Objects) -> bool {
+fn uses_cairn(subject: &Subject, objects: &Objects) -> bool {
     let is_ours = |volume: &Value| text(volume, "/spec/csi/driver") == DRIVER;
     let will_be = |claim: &Value| {
         let class = class_name(claim).and_then(|name| objects.named(Kind::Class, name));
@@ -73,7 +73,7 @@ async fn volumes(
     let handles: Vec<Handle> =
         ours.filter_map(|volume| Handle::parse(text(volume, "/spec/csi/volumeHandle"))).collect();
     if handles.is_empty() {
-        return unheard_of(client, subject, objects).await;
+        return without_persistent_volume(client, subject, objects).await;
     }
     let ids: Vec<u64> = handles.iter().filter_map(|handle| handle.number_in(map.cluster).ok()).collect();
     let mut volumes = Vec::new();
@@ -92,7 +92,11 @@ async fn volumes(
 }
 
 /// Volumes without a PersistentVolume. They are found by name, or by their claim if the provisioner passed it to the driver.
-async fn unheard_of(client: &MetaClient, subject: &Subject, objects: &Objects) -> Result<Vec<meta::Volume>, Failure> {
+async fn without_persistent_volume(
+    client: &MetaClient,
+    subject: &Subject,
+    objects: &Objects,
+) -> Result<Vec<meta::Volume>, Failure> {
     match subject {
         Subject::Volume { name } => match find_volume(client, name).await {
             Ok(volume) => Ok(vec![volume]),
@@ -109,12 +113,12 @@ async fn unheard_of(client: &MetaClient, subject: &Subject, objects: &Objects) -
 }
 
 /// `None`: no volume is attached by this host.
-pub(super) async fn here(target: &Target) -> Option<Here> {
+pub(super) async fn here(target: &Target) -> Option<LocalExports> {
     let ask = async {
         let mut daemon = attach_daemon(target).await.ok()?;
         let node = daemon.info(InfoRequest {}).await.ok()?.into_inner().node;
         let exports = daemon.list(ListRequest {}).await.ok()?.into_inner().exports;
-        Some(Here { node, exports })
+        Some(LocalExports { node, exports })
     };
-    tokio::time::timeout(PATIENCE, ask).await.ok().flatten()
+    tokio::time::timeout(REQUEST_TIMEOUT, ask).await.ok().flatten()
 }

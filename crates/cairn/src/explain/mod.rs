@@ -4,7 +4,7 @@ mod api;
 mod metadata;
 
 use cairn_csi::DRIVER;
-use cairn_explain::{Chain, Facts, Kind, Objects, Said, State, Storage, Subject};
+use cairn_explain::{Chain, Fetched, Input, Kind, Objects, State, Storage, Subject};
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 
@@ -15,7 +15,7 @@ use crate::output::{self, Format};
 
 /// The kinds of object that can be explained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Thing {
+enum SubjectKind {
     /// A PersistentVolumeClaim and the pods that use it.
     #[value(alias = "claim", alias = "persistentvolumeclaim")]
     Pvc,
@@ -31,7 +31,7 @@ enum Thing {
 #[derive(Args)]
 pub(crate) struct Explain {
     /// Kind of object.
-    kind: Thing,
+    kind: SubjectKind,
     /// Name of the object.
     name: String,
     #[command(flatten)]
@@ -52,14 +52,14 @@ pub(crate) async fn run(asked: Explain) -> Outcome {
         Err(failure) => (Err(failure.message), scope.namespace.clone().unwrap_or_else(|| "default".to_owned())),
     };
     let subject = match kind {
-        Thing::Pvc => Subject::Claim { namespace, name },
-        Thing::Pod => Subject::Pod { namespace, name },
-        Thing::Volume => Subject::Volume { name },
-        Thing::Node => Subject::Node { name },
+        SubjectKind::Pvc => Subject::Claim { namespace, name },
+        SubjectKind::Pod => Subject::Pod { namespace, name },
+        SubjectKind::Volume => Subject::Volume { name },
+        SubjectKind::Node => Subject::Node { name },
     };
     let (objects, is_ours) = match server {
         Ok(client) => api::objects(client, &subject).await,
-        Err(why) => (Objects::unheard(&why), false),
+        Err(why) => (Objects::unavailable(&why), false),
     };
     let up = match (scope.dir.join("cluster.json").exists(), scope.dir.to_str()) {
         (true, Some(crate::DEFAULT_DIR)) => Some("cairn up".to_owned()),
@@ -73,17 +73,17 @@ pub(crate) async fn run(asked: Explain) -> Outcome {
         return Err(Failure::new(Code::NotFound, format!("there is no {subject}")));
     }
     let here = metadata::here(&target).await;
-    let facts = Facts { subject, driver: DRIVER.to_owned(), up, objects, storage, here };
-    let chain = cairn_explain::explain(&facts);
+    let input = Input { subject, driver: DRIVER.to_owned(), up, objects, storage, here };
+    let chain = cairn_explain::explain(&input);
     match output {
-        Format::Json => output::json(&to_json(&facts.subject, &chain)),
-        Format::Table => show(&facts.subject, &chain),
+        Format::Json => output::json(&to_json(&input.subject, &chain)),
+        Format::Table => show(&input.subject, &chain),
     }
-    verdict(&facts.subject, &chain)
+    verdict(&input.subject, &chain)
 }
 
 /// Whether the subject exists, or may exist because the layer that would know did not answer.
-fn is_known(subject: &Subject, objects: &Objects, storage: Option<&Said<Storage>>) -> bool {
+fn is_known(subject: &Subject, objects: &Objects, storage: Option<&Fetched<Storage>>) -> bool {
     let stored = |is_there: &dyn Fn(&Storage) -> bool| match storage {
         Some(Ok(storage)) => is_there(storage),
         Some(Err(_)) => true,
@@ -105,7 +105,7 @@ fn show(subject: &Subject, chain: &Chain) {
     let first = chain.broken();
     let rows = chain.links.iter().map(|link| {
         let state = match link.state {
-            State::Whole => "ok",
+            State::Healthy => "ok",
             // Later broken links may be consequences of the first.
             State::Broken if first == Some(link) => "BROKEN",
             State::Broken => "broken",
@@ -127,16 +127,16 @@ fn show(subject: &Subject, chain: &Chain) {
 fn to_json(subject: &Subject, chain: &Chain) -> Value {
     let links = chain.links.iter().map(|link| {
         let state = match link.state {
-            State::Whole => "whole",
+            State::Healthy => "whole",
             State::Broken => "broken",
             State::Silent => "silent",
         };
         json!({"link": link.what, "state": state, "fact": link.fact, "remedy": link.remedy})
     });
     let broken = chain.broken().map(|link| json!({"link": link.what, "cause": link.fact, "remedy": link.remedy}));
-    let is_whole = broken.is_none() && chain.silent().next().is_none();
+    let is_healthy = broken.is_none() && chain.silent().next().is_none();
     json!({
-        "subject": subject.to_string(), "whole": is_whole, "broken": broken, "links": links.collect::<Vec<_>>(),
+        "subject": subject.to_string(), "whole": is_healthy, "broken": broken, "links": links.collect::<Vec<_>>(),
     })
 }
 

@@ -20,7 +20,7 @@ use rustix::process::Signal;
 use serde_json::json;
 use uuid::Uuid;
 
-use crate::admin::moving::{self, Deed, Way};
+use crate::admin::moving::{self, MoveArgs, PlacementChange};
 use crate::admin::{Metadata, Target};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
@@ -29,7 +29,7 @@ use crate::wait::wait;
 use crate::{size, up};
 
 /// Bytes that `--wipe` zeroes at each end of the device.
-const WIPED: u64 = 1 << 20;
+const WIPE_LEN: u64 = 1 << 20;
 
 /// Flags of `cairn osd create`.
 #[derive(Args)]
@@ -205,9 +205,10 @@ async fn plan(options: OsdCreate) -> Outcome {
     let location = Location { zone: cluster.zone, rack: cluster.rack, host: cluster.node.clone() };
     let add = AddOsd { location: Some(location), device_class, capacity };
     let would = format!("{} would become an OSD of host {}: {}", device.display(), cluster.node, size::show(capacity));
-    let deed = Deed { change: Some(Change::Add(add)), done: String::new(), would, empties: None };
-    let way = Way { dry_run: true, wait: false, timeout: None, force: false, target: options.target };
-    moving::carry_out(deed, &way).await
+    let placement_change =
+        PlacementChange { change: Some(Change::Add(add)), done: String::new(), would, empties: None };
+    let move_args = MoveArgs { dry_run: true, wait: false, timeout: None, force: false, target: options.target };
+    moving::apply_change(placement_change, &move_args).await
 }
 
 /// Checks and formats a new disk, and adds it to `cluster.json`. Returns its uuid, and whether it was an OSD of this cluster
@@ -313,7 +314,7 @@ fn format(device: &Path, size: Option<u64>, wiped: bool, cluster: &str) -> Resul
 
 /// Zeroes both ends of the device, where filesystems and partition tables keep their signatures.
 fn wipe(disk: &FileDisk) -> Result<(), cairn_disk::Error> {
-    let len = WIPED.min(disk.len());
+    let len = WIPE_LEN.min(disk.len());
     let zeros = cairn_disk::AlignedBuf::zeroed(len as usize).freeze();
     disk.write_at(disk.len() - len, std::slice::from_ref(&zeros))?;
     disk.write_at(0, &[zeros])?;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use cairn_host::cluster::{Member, Network};
-use cairn_host::join::{Invitations, Moment, Newcomer, Token};
+use cairn_host::join::{Invitations, JoiningHost, Moment, Token};
 use cairn_host::orchestrator::{Networks, Orchestrator};
 use cairn_host::{Cluster, Layout, pki};
 use clap::{Args, Subcommand};
@@ -19,7 +19,7 @@ use crate::start::Start;
 use crate::up;
 
 /// A documentation address (RFC 5737), used to find the source address of the default route.
-const ELSEWHERE: (std::net::Ipv4Addr, u16) = (std::net::Ipv4Addr::new(198, 51, 100, 1), 9);
+const ROUTE_PROBE: (std::net::Ipv4Addr, u16) = (std::net::Ipv4Addr::new(198, 51, 100, 1), 9);
 
 /// Default lifetime of a join token.
 const VALID_HOURS: u64 = 24;
@@ -73,7 +73,7 @@ pub(crate) enum TokenVerb {
 /// Creates a cluster on this host that other hosts can join.
 pub(crate) async fn init(options: Init) -> Outcome {
     let host = &options.host;
-    let address = host.address.or_else(|| address_towards(ELSEWHERE.into())).ok_or_else(|| {
+    let address = host.address.or_else(|| address_towards(ROUTE_PROBE.into())).ok_or_else(|| {
         let message =
             "this host has no default route, so its address is unknown; pass --address (127.0.0.1 for a single-host \
              cluster)";
@@ -83,12 +83,12 @@ pub(crate) async fn init(options: Init) -> Outcome {
     check_exposure(address, host.insecure_listen)?;
     let network = Network { address, base_port: host.base_port(), insecure_listen: host.insecure_listen, door: true };
     let members = members(&options.members, &network)?;
-    Newcomer { node: host.node(), address, control_plane: true }.check().map_err(|error| failed(&error))?;
+    JoiningHost { node: host.node(), address, control_plane: true }.check().map_err(|error| failed(&error))?;
     check_ports(&network, &members)?;
     let node = options.orchestrator.then(|| first_node(&options, &network)).transpose()?;
     let layout = host.layout()?;
     warn_if_exposed(address);
-    pki::found(&layout).map_err(|error| failed(&error))?;
+    pki::create_multi_host_ca(&layout).map_err(|error| failed(&error))?;
     let place = (host.zone.clone(), host.rack.clone());
     let mut cluster = Cluster::of_host(host.node(), place, members, network);
     cluster.restart_delay_ms = host.restart_delay_ms;
@@ -97,7 +97,7 @@ pub(crate) async fn init(options: Init) -> Outcome {
     }
     cluster.orchestrator = node;
     let mut list = Invitations::default();
-    list.founded_by(&cluster.node, address);
+    list.add_first_host(&cluster.node, address);
     list.save(&layout).map_err(|error| failed(&error))?;
     cluster.save(&layout).map_err(|error| failed(&error))?;
     let token = invite(&layout, &cluster, VALID_HOURS)?;
@@ -177,7 +177,7 @@ fn invite(layout: &Layout, cluster: &Cluster, valid_hours: u64) -> Result<Token,
         return Err(Failure::new(Code::Failed, message));
     };
     let token = Token {
-        door: network.door_address(),
+        endpoint: network.join_address(),
         authority: pki::authority_hash(layout).map_err(|error| failed(&error))?,
         secret: uuid::Uuid::new_v4().into_bytes(),
     };

@@ -3,7 +3,7 @@
 
 use cairn_host::Cluster;
 use cairn_host::cluster::Network;
-use cairn_host::join::{Newcomer, Token, knock};
+use cairn_host::join::{JoiningHost, Token, request_join};
 use clap::Args;
 
 use super::{HostArgs, address_towards, check_exposure, check_node, check_ports, roles_line, settle, warn_if_exposed};
@@ -27,20 +27,21 @@ pub(crate) struct Join {
 pub(crate) async fn join(options: Join) -> Outcome {
     let host = &options.host;
     let failed = |error: &dyn std::fmt::Display| Failure::new(Code::Failed, error.to_string());
-    let token: Token = said(&options.token)?.parse().map_err(|error| failed(&error))?;
-    let address = host.address.or_else(|| address_towards(token.door)).ok_or_else(|| {
-        let message = format!("this host has no route to {}, the token's join endpoint; check its network", token.door);
+    let token: Token = read_token(&options.token)?.parse().map_err(|error| failed(&error))?;
+    let address = host.address.or_else(|| address_towards(token.endpoint)).ok_or_else(|| {
+        let message =
+            format!("this host has no route to {}, the token's join endpoint; check its network", token.endpoint);
         Failure::new(Code::Unreachable, message)
     })?;
     host.check_fresh()?;
     check_exposure(address, host.insecure_listen)?;
-    if address.is_loopback() && !token.door.ip().is_loopback() {
+    if address.is_loopback() && !token.endpoint.ip().is_loopback() {
         let message = format!("the other hosts cannot reach {address}; name an address that they reach with --address");
         return Err(Failure::new(Code::Failed, message));
     }
-    let newcomer = Newcomer { node: host.node(), address, control_plane: options.control_plane };
+    let newcomer = JoiningHost { node: host.node(), address, control_plane: options.control_plane };
     newcomer.check().map_err(|error| failed(&error))?;
-    let welcome = knock(&token, &newcomer).await.map_err(|error| failed(&error))?;
+    let welcome = request_join(&token, &newcomer).await.map_err(|error| failed(&error))?;
     let base_port = own_port(&welcome.members, &newcomer).unwrap_or(host.base_port());
     if let Some(wanted) = host.base_port.filter(|wanted| *wanted != base_port) {
         let message = format!(
@@ -72,7 +73,7 @@ pub(crate) async fn join(options: Join) -> Outcome {
 }
 
 /// The token itself, or the first line of standard input.
-fn said(token: &str) -> Result<String, Failure> {
+fn read_token(token: &str) -> Result<String, Failure> {
     if token != "-" {
         return Ok(token.to_owned());
     }
@@ -82,7 +83,7 @@ fn said(token: &str) -> Result<String, Failure> {
 }
 
 /// The port that the cluster expects the member at our address on.
-fn own_port(members: &[cairn_host::cluster::Member], newcomer: &Newcomer) -> Option<u16> {
+fn own_port(members: &[cairn_host::cluster::Member], newcomer: &JoiningHost) -> Option<u16> {
     let addresses = members.iter().filter_map(|member| member.address.parse::<std::net::SocketAddr>().ok());
     addresses.filter(|address| address.ip() == newcomer.address).map(|address| address.port()).next()
 }

@@ -25,7 +25,7 @@ pub(crate) use init::{Init, TokenVerb, init, token};
 pub(crate) use join::{Join, join};
 
 /// A member that knows no leader after this long has been rejected by the others.
-const TAKEN_IN: Duration = Duration::from_secs(10);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Flags shared by `init` and `join`.
 #[derive(Args)]
@@ -144,7 +144,7 @@ fn check_ports(network: &Network, members: &[cairn_host::cluster::Member]) -> Ou
         check_port(own)?;
     }
     if network.door {
-        check_port(network.door_address())?;
+        check_port(network.join_address())?;
     }
     Ok(())
 }
@@ -152,7 +152,7 @@ fn check_ports(network: &Network, members: &[cairn_host::cluster::Member]) -> Ou
 /// Checks that this host can run pods, before anything is created.
 fn check_node(node: &Orchestrator) -> Outcome {
     cairn_host::runtime::check().map_err(|why| Failure::new(Code::Failed, why))?;
-    [node.api_address(), node.agent_address(), node.entrance()].into_iter().try_for_each(check_port)
+    [node.api_address(), node.agent_address(), node.api_endpoint()].into_iter().try_for_each(check_port)
 }
 
 /// Waits until this host is ready. Without a metadata quorum, waits only for its own daemons.
@@ -194,7 +194,7 @@ async fn wait_for_host(start: &Start, cluster: &Cluster, quiet: bool) -> Outcome
     .await?;
     let metadata = Metadata::of_cluster(cluster)?;
     for member in cluster.members.iter().filter(|member| cluster.own_members.contains(&member.id)) {
-        if !takes_part(&member.address).await {
+        if !knows_leader(&member.address).await {
             let id = member.id;
             println!(
                 "metadata member {id} is rejected by the others: this host was that member before and has lost its \
@@ -217,15 +217,15 @@ async fn wait_for_host(start: &Start, cluster: &Cluster, quiet: bool) -> Outcome
     wait("every daemon to run", async || start.all_run()).await
 }
 
-/// Whether the member knows a leader, or learns of one within `TAKEN_IN`.
-async fn takes_part(address: &str) -> bool {
+/// Whether the member knows a leader, or learns of one within `ADMISSION_TIMEOUT`.
+async fn knows_leader(address: &str) -> bool {
     let Ok(member) = Metadata::at(&[address.to_owned()]) else { return false };
     let follows = async {
         while !member.status().await.is_ok_and(|status| status.leader_id > 0) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(TAKEN_IN, follows).await.is_ok()
+    tokio::time::timeout(ADMISSION_TIMEOUT, follows).await.is_ok()
 }
 
 async fn answers(address: &str) -> Option<()> {

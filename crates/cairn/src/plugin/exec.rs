@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{ChildStderr, ChildStdin, ChildStdout};
 use tokio_util::sync::CancellationToken;
 
-use super::kubectl::{self, Found};
+use super::kubectl::{self, PodContainer};
 use super::route::{Options, Transfer, with_flags};
 use crate::admin::{Output, Source, frames, open_input};
 use crate::failure::{Code, Failure};
@@ -38,7 +38,12 @@ pub(crate) fn stop_with_plugin() {
 }
 
 /// The command's exit code.
-pub(super) async fn run(options: &Options, at: &Found, args: Vec<String>, transfer: Transfer) -> Result<u8, Failure> {
+pub(super) async fn run(
+    options: &Options,
+    at: &PodContainer,
+    args: Vec<String>,
+    transfer: Transfer,
+) -> Result<u8, Failure> {
     let stop = CancellationToken::new();
     crate::roles::stop_on_signals(stop.clone()).map_err(Failure::while_("cannot handle signals"))?;
     let (source, mut output) = match &transfer {

@@ -20,7 +20,7 @@ const FORWARD_GUARD: &str = r#"trap '' HUP INT TERM; kubectl "$@" & exec >&-; re
 
 /// A running container.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct PodContainer {
     pub(super) namespace: String,
     pub(super) pod: String,
     pub(super) container: String,
@@ -52,7 +52,7 @@ pub(super) async fn capture(command: &mut Command, failed: &str) -> Result<Vec<u
 }
 
 /// At least one container.
-pub(super) async fn find(options: &Options, place: &Place) -> Result<Vec<Found>, Failure> {
+pub(super) async fn find(options: &Options, place: &Place) -> Result<Vec<PodContainer>, Failure> {
     let mut get = command(options);
     get.args(["get", "pods", "--output=json"]);
     match place {
@@ -69,7 +69,7 @@ pub(super) async fn find(options: &Options, place: &Place) -> Result<Vec<Found>,
 }
 
 /// The containers of ready pods, or else all that run: a pod on a lost node still shows its containers as running.
-fn choose(pods: &[Pod], place: &Place) -> Result<Vec<Found>, String> {
+fn choose(pods: &[Pod], place: &Place) -> Result<Vec<PodContainer>, String> {
     let namespaces = Vec::from_iter(pods.iter().filter_map(Pod::namespace).collect::<BTreeSet<_>>());
     if namespaces.len() > 1 {
         return Err(format!("Cairn's pods are in several namespaces ({}); choose one with -n", namespaces.join(", ")));
@@ -90,7 +90,7 @@ fn choose(pods: &[Pod], place: &Place) -> Result<Vec<Found>, String> {
         let is_ready = pod.metadata.deletion_timestamp.is_none()
             && status.conditions.iter().flatten().any(|one| one.type_ == "Ready" && one.status == "True");
         let namespace = pod.namespace().unwrap_or_default();
-        let found = Found { namespace, pod: pod.name_any(), container: container.name.clone() };
+        let found = PodContainer { namespace, pod: pod.name_any(), container: container.name.clone() };
         if is_ready { ready.push(found) } else { others.push(found) }
     }
     [ready, others].into_iter().find(|found| !found.is_empty()).ok_or_else(|| {
@@ -104,7 +104,7 @@ fn choose(pods: &[Pod], place: &Place) -> Result<Vec<Found>, String> {
 }
 
 /// A loopback address that leads to a metadata member until the child is dropped.
-pub(super) async fn forward(options: &Options, member: &Found) -> Result<(Child, String), Failure> {
+pub(super) async fn forward(options: &Options, member: &PodContainer) -> Result<(Child, String), Failure> {
     let mut forward = command(options);
     forward.args(["port-forward", "--address=127.0.0.1", "--namespace", &member.namespace, &member.pod]);
     let mut guard = Command::new("sh");

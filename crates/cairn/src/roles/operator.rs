@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use clap::{ArgAction, Args};
 use tokio_util::sync::CancellationToken;
 
-use super::Page;
+use super::MetricsArgs;
 
 /// Flags of the operator. The cluster is that of KUBECONFIG, or the one that this pod runs in.
 #[derive(Args)]
 pub(crate) struct Operator {
     #[command(flatten)]
-    pub(super) page: Page,
+    pub(super) page: MetricsArgs,
     /// The namespace that Cairn is installed in.
     #[arg(long)]
     namespace: String,

@@ -8,7 +8,7 @@ use clap::Args;
 use ipnet::Ipv4Net;
 use tokio_util::sync::CancellationToken;
 
-use super::Page;
+use super::MetricsArgs;
 use super::candidate::Candidate;
 use crate::failure::{Failure, Outcome};
 
@@ -16,7 +16,7 @@ use crate::failure::{Failure, Outcome};
 #[derive(Args)]
 pub(crate) struct Apiserver {
     #[command(flatten)]
-    pub(super) page: Page,
+    pub(super) page: MetricsArgs,
     /// HTTPS listen address, as address:port.
     #[arg(long)]
     listen: SocketAddr,
@@ -58,7 +58,7 @@ pub(crate) struct Controllers {
     #[command(flatten)]
     candidate: Candidate,
     #[command(flatten)]
-    pub(super) page: Page,
+    pub(super) page: MetricsArgs,
     /// Kubeconfig file for the API server.
     #[arg(long)]
     kubeconfig: PathBuf,
@@ -80,7 +80,7 @@ pub(crate) struct Scheduler {
     #[command(flatten)]
     candidate: Candidate,
     #[command(flatten)]
-    pub(super) page: Page,
+    pub(super) page: MetricsArgs,
     /// Kubeconfig file for the API server.
     #[arg(long)]
     kubeconfig: PathBuf,
@@ -90,7 +90,7 @@ pub(crate) struct Scheduler {
 #[derive(Args)]
 pub(crate) struct Relay {
     #[command(flatten)]
-    pub(super) page: Page,
+    pub(super) page: MetricsArgs,
     /// The cluster's directory on this host.
     #[arg(long)]
     dir: PathBuf,
@@ -100,7 +100,7 @@ pub(crate) struct Relay {
 #[derive(Args)]
 pub(crate) struct Agent {
     #[command(flatten)]
-    pub(super) page: Page,
+    pub(super) page: MetricsArgs,
     /// This node's name.
     #[arg(long)]
     node: String,

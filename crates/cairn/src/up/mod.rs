@@ -125,7 +125,7 @@ async fn change(layout: &Layout, flags: &Up, state: &State, say: &impl Fn(&str))
         None if moves.is_empty() || state.live_processes().next().is_none() => {}
         None => return Err(failed("daemons run without a supervisor; `cairn down`, then repeat this command".into())),
     }
-    relocation::check_no_twin(layout, &before).await.map_err(failed)?;
+    relocation::check_no_running_copy(layout, &before).await.map_err(failed)?;
     if cluster.orchestrator.is_some() {
         cairn_host::runtime::check().map_err(failed)?;
     }
@@ -182,7 +182,7 @@ pub(crate) async fn down(options: Down) -> Outcome {
 }
 
 /// Stops a cluster and deletes it.
-pub(crate) async fn take_away(options: Reset) -> Outcome {
+pub(crate) async fn delete_cluster(options: Reset) -> Outcome {
     let layout = existing(&options.dir)?;
     let root = layout.root().display().to_string();
     // An unreadable `cluster.json` does not prevent the reset.

@@ -94,7 +94,7 @@ pub(crate) async fn orchestrator(
     let scope = Scope { namespace: None, kubeconfig: Some(kubeconfig), dir: layout.root().into() };
     let (client, namespace) = verbs::client(&scope).await?;
     wait("the API server to answer", async || Ok(client.apiserver_version().await?)).await?;
-    say(&format!("orchestrator: the API server answers on {}", part.entrance()));
+    say(&format!("orchestrator: the API server answers on {}", part.api_endpoint()));
     let mut lines = Vec::new();
     if part.control_plane {
         verbs::apply_text(&client, &namespace, MANIFESTS, false, &mut |line| lines.push(line)).await?;

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use crate::facts::{Facts, Kind, Subject};
+use crate::input::{Input, Kind, Subject};
 use crate::{claim, node, pod, storage, volume};
 
 /// The state of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     /// It works.
-    Whole,
+    Healthy,
     /// It does not provide what the later links need.
     Broken,
     /// Its layer did not answer.
@@ -30,8 +30,8 @@ pub struct Link {
 }
 
 impl Link {
-    pub(crate) fn whole(what: impl Into<String>, fact: impl Into<String>) -> Self {
-        Self { what: what.into(), state: State::Whole, fact: fact.into(), remedy: None }
+    pub(crate) fn healthy(what: impl Into<String>, fact: impl Into<String>) -> Self {
+        Self { what: what.into(), state: State::Healthy, fact: fact.into(), remedy: None }
     }
 
     pub(crate) fn broken(what: impl Into<String>, cause: impl Into<String>, remedy: impl Into<String>) -> Self {
@@ -65,22 +65,23 @@ impl Chain {
 
 /// Builds the chain. The result depends only on the input.
 #[must_use]
-pub fn explain(facts: &Facts) -> Chain {
-    let mut links: Vec<Link> = facts.objects.silences().into_iter().map(|(why, kinds)| unheard(why, &kinds)).collect();
-    match &facts.storage {
+pub fn explain(input: &Input) -> Chain {
+    let mut links: Vec<Link> =
+        input.objects.errors().into_iter().map(|(why, kinds)| unavailable(why, &kinds)).collect();
+    match &input.storage {
         None => {}
         Some(Err(why)) => links.push(Link::silent("metadata service", why)),
-        Some(Ok(metadata)) => links.extend(storage::links(facts, metadata)),
+        Some(Ok(metadata)) => links.extend(storage::links(input, metadata)),
     }
-    links.extend(match &facts.subject {
-        Subject::Claim { namespace, name } => claim::with_users(facts, namespace, name),
-        Subject::Pod { namespace, name } => pod::links(facts, namespace, name),
-        Subject::Volume { name } => volume::links(facts, name),
-        Subject::Node { name } => node::with_volumes(facts, name),
+    links.extend(match &input.subject {
+        Subject::Claim { namespace, name } => claim::with_users(input, namespace, name),
+        Subject::Pod { namespace, name } => pod::links(input, namespace, name),
+        Subject::Volume { name } => volume::links(input, name),
+        Subject::Node { name } => node::with_volumes(input, name),
     });
     // Volumes that have no known PersistentVolume.
-    let stored = facts.metadata().into_iter().flat_map(|storage| &storage.volumes);
-    links.extend(stored.filter_map(|one| volume::stored(facts, one.id, None)));
+    let stored = input.metadata().into_iter().flat_map(|storage| &storage.volumes);
+    links.extend(stored.filter_map(|one| volume::stored(input, one.id, None)));
     // A link that two pods share is listed once.
     let mut told = BTreeSet::new();
     links.retain(|link| told.insert(link.what.clone()));
@@ -88,7 +89,7 @@ pub fn explain(facts: &Facts) -> Chain {
 }
 
 /// The link for an API server that failed to return these kinds.
-fn unheard(why: &str, kinds: &[&str]) -> Link {
+fn unavailable(why: &str, kinds: &[&str]) -> Link {
     match kinds.len() == Kind::ALL.len() {
         true => Link::silent("API server", why),
         false => Link::silent(format!("API server ({})", kinds.join(", ")), why),

@@ -7,8 +7,8 @@ use cairn_types::{Epoch, OsdId, VolumeId};
 use serde_json::json;
 
 use super::{Chain, State, explain};
-use crate::facts::{Here, Kind, Objects};
-use crate::scene::{FIRST, Scene, pod};
+use crate::fixture::{FIRST, Fixture, pod};
+use crate::input::{Kind, LocalExports, Objects};
 
 fn names(chain: &Chain) -> Vec<&str> {
     chain.links.iter().map(|link| link.what.as_str()).collect()
@@ -16,7 +16,7 @@ fn names(chain: &Chain) -> Vec<&str> {
 
 #[test]
 fn a_whole_chain_has_every_link_after_what_it_depends_on() {
-    let chain = explain(&Scene::new().facts());
+    let chain = explain(&Fixture::new().input());
     assert_eq!(chain.broken(), None);
     let expected = [
         "metadata service",
@@ -38,17 +38,17 @@ fn a_whole_chain_has_every_link_after_what_it_depends_on() {
         "pod default/shell",
     ];
     assert_eq!(names(&chain), expected);
-    assert!(chain.links.iter().all(|link| link.state == State::Whole && link.remedy.is_none()));
+    assert!(chain.links.iter().all(|link| link.state == State::Healthy && link.remedy.is_none()));
 }
 
 /// A fault, the first broken link that it causes, and texts that the link's cause and remedy contain.
-type Situation = (fn(&mut Scene), &'static str, &'static str, &'static str);
+type Case = (fn(&mut Fixture), &'static str, &'static str, &'static str);
 
-fn check(situations: &[Situation]) {
+fn check(situations: &[Case]) {
     for (at, (happens, what, cause, remedy)) in situations.iter().enumerate() {
-        let mut scene = Scene::new();
-        happens(&mut scene);
-        let chain = explain(&scene.facts());
+        let mut fixture = Fixture::new();
+        happens(&mut fixture);
+        let chain = explain(&fixture.input());
         let broken = chain.broken().unwrap_or_else(|| panic!("situation {at}, {what}: no link is broken"));
         assert_eq!(broken.what, *what, "situation {at}: {broken:?}");
         assert!(broken.fact.contains(cause), "situation {at}: {broken:?}");
@@ -60,12 +60,12 @@ fn check(situations: &[Situation]) {
 fn a_scoped_handle_leads_to_a_volume_only_in_its_own_cluster() {
     const OTHER: &str = "0b7e3c1a-52d4-4f6e-9a80-c3d2e1f00a17";
     let explained = |cluster: &str| {
-        let mut scene = Scene::new();
-        scene.the(Kind::Volume)["spec"]["csi"]["volumeHandle"] = json!(format!("{cluster}-7"));
-        explain(&scene.facts())
+        let mut fixture = Fixture::new();
+        fixture.the(Kind::Volume)["spec"]["csi"]["volumeHandle"] = json!(format!("{cluster}-7"));
+        explain(&fixture.input())
     };
-    let ours = Scene::new().storage.map.cluster.to_string();
-    assert_eq!(names(&explained(&ours)), names(&explain(&Scene::new().facts())));
+    let ours = Fixture::new().storage.map.cluster.to_string();
+    assert_eq!(names(&explained(&ours)), names(&explain(&Fixture::new().input())));
     assert_eq!(explained(&ours).broken(), None);
     let chain = explained(OTHER);
     let broken = chain.broken().expect("the volume is another cluster's");
@@ -80,18 +80,18 @@ fn claims_without_a_volume() {
     let claim = "claim default/data";
     check(&[
         (
-            |scene| {
-                scene.unbound();
-                scene.the(Kind::Claim)["spec"]["storageClassName"] = json!("slow");
+            |fixture| {
+                fixture.unbound();
+                fixture.the(Kind::Claim)["spec"]["storageClassName"] = json!("slow");
             },
             "class slow",
             "existing classes: fast",
             r#""metadata":{"name":"slow"}"#,
         ),
         (
-            |scene| {
-                scene.unbound();
-                scene.the(Kind::Claim)["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"] =
+            |fixture| {
+                fixture.unbound();
+                fixture.the(Kind::Claim)["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"] =
                     json!("slow");
             },
             "class slow",
@@ -99,19 +99,19 @@ fn claims_without_a_volume() {
             r#""metadata":{"name":"slow"}"#,
         ),
         (
-            |scene| {
-                scene.unbound();
-                scene.the(Kind::Claim)["spec"]["storageClassName"] = json!(null);
+            |fixture| {
+                fixture.unbound();
+                fixture.the(Kind::Claim)["spec"]["storageClassName"] = json!(null);
             },
             "class",
             "none is the default",
             "kubectl annotate storageclass fast storageclass.kubernetes.io/is-default-class=true",
         ),
         (
-            |scene| {
-                scene.unbound();
-                scene.the(Kind::Class)["volumeBindingMode"] = json!("WaitForFirstConsumer");
-                scene.all(Kind::Pod).clear();
+            |fixture| {
+                fixture.unbound();
+                fixture.the(Kind::Class)["volumeBindingMode"] = json!("WaitForFirstConsumer");
+                fixture.all(Kind::Pod).clear();
             },
             claim,
             "no pod uses it",
@@ -119,47 +119,47 @@ fn claims_without_a_volume() {
         ),
         (
             // The claim waits for the pod, so that the pod's trouble is what counts.
-            |scene| {
-                scene.unbound();
-                scene.the(Kind::Class)["volumeBindingMode"] = json!("WaitForFirstConsumer");
-                scene.unplaced("0/2 nodes are available: 2 Insufficient cpu.");
+            |fixture| {
+                fixture.unbound();
+                fixture.the(Kind::Class)["volumeBindingMode"] = json!("WaitForFirstConsumer");
+                fixture.unscheduled("0/2 nodes are available: 2 Insufficient cpu.");
             },
             "place of pod default/shell",
             "Insufficient cpu",
             "cairn token create",
         ),
         (
-            |scene| {
-                scene.refused("pool `default` has a quota", json!({}));
-                scene.storage.pools[0].rules = Some(PoolRules { quota: 1 << 30, ..PoolRules::default() });
+            |fixture| {
+                fixture.refused("pool `default` has a quota", json!({}));
+                fixture.storage.pools[0].rules = Some(PoolRules { quota: 1 << 30, ..PoolRules::default() });
             },
             claim,
             "has a quota",
             "cairn pool set default --quota 2Gi",
         ),
         (
-            |scene| scene.refused("there is no pool `gold`", json!({"pool": "gold"})),
+            |fixture| fixture.refused("there is no pool `gold`", json!({"pool": "gold"})),
             claim,
             "no pool `gold`",
             "cairn pool create gold",
         ),
         (
-            |scene| scene.refused("there are OSDs on 3 hosts", json!({"replicas": "5"})),
+            |fixture| fixture.refused("there are OSDs on 3 hosts", json!({"replicas": "5"})),
             claim,
             "3 hosts",
             "cairn token create",
         ),
         (
-            |scene| {
-                scene.refused("pool `default` has 0 bytes free", json!({}));
-                (scene.storage.pools[0].available, scene.storage.pools[0].trashed_bytes) = (0, 1 << 30);
+            |fixture| {
+                fixture.refused("pool `default` has 0 bytes free", json!({}));
+                (fixture.storage.pools[0].available, fixture.storage.pools[0].trashed_bytes) = (0, 1 << 30);
             },
             claim,
             "0 bytes free",
             "cairn trash purge --all",
         ),
-        (|scene| scene.unbound(), claim, "no event gives a reason", "cairn up"),
-        (|scene| scene.all(Kind::Claim).clear(), claim, "does not exist", r#""kind":"PersistentVolumeClaim""#),
+        (|fixture| fixture.unbound(), claim, "no event gives a reason", "cairn up"),
+        (|fixture| fixture.all(Kind::Claim).clear(), claim, "does not exist", r#""kind":"PersistentVolumeClaim""#),
     ]);
 }
 
@@ -167,47 +167,47 @@ fn claims_without_a_volume() {
 fn storage_that_does_not_serve() {
     check(&[
         (
-            |scene| {
-                scene.down(1);
-                scene.down(2);
+            |fixture| {
+                fixture.down(1);
+                fixture.down(2);
             },
             "OSDs of pool default",
             "osd-1 on host b is down, and placement group 1.0 serves no I/O without it",
             "ssh b cairn up",
         ),
         (
-            |scene| scene.storage.map.pgs.get_mut(&FIRST).expect("it is there").isr = vec![OsdId(0)],
+            |fixture| fixture.storage.map.pgs.get_mut(&FIRST).expect("it is there").isr = vec![OsdId(0)],
             "placement groups of pool default",
             "1.0 serves no I/O: 1 of the 2 copies",
             "cairn osd moves",
         ),
         (
-            |scene| {
+            |fixture| {
                 let (code, details) = ("OSD_FULL".into(), vec!["osd-2 holds 96 GiB of 100 GiB (96 %)".into()]);
-                scene.storage.health.checks.push(HealthCheck { code, details, ..HealthCheck::default() });
+                fixture.storage.health.checks.push(HealthCheck { code, details, ..HealthCheck::default() });
             },
             "OSDs of pool default",
             "osd-2 holds 96 GiB",
             "cairn osd create",
         ),
         (
-            |scene| scene.storage.volumes[0].trashed = Some(Trashed::default()),
+            |fixture| fixture.storage.volumes[0].trashed = Some(Trashed::default()),
             "volume id:7",
             "in the trash",
             "cairn volume undelete id:7",
         ),
         (
-            |scene| {
-                scene.storage.volumes.clear();
-                let going = VolumeFence { purging: true, ..VolumeFence::default() };
-                scene.storage.map.volumes.insert(VolumeId(7), going);
+            |fixture| {
+                fixture.storage.volumes.clear();
+                let purging_fence = VolumeFence { purging: true, ..VolumeFence::default() };
+                fixture.storage.map.volumes.insert(VolumeId(7), purging_fence);
             },
             "volume id:7",
             "its data is being removed",
             "kubectl -n default delete pvc data",
         ),
         (
-            |scene| scene.storage.volumes[0].restoring = 3,
+            |fixture| fixture.storage.volumes[0].restoring = 3,
             "volume id:7",
             "rolled back",
             "cairn volume rollback id:7 --to id:3",
@@ -219,51 +219,51 @@ fn storage_that_does_not_serve() {
 fn nodes_and_the_way_to_them() {
     let (attachment, device) = ("attachment of pvc-1 to node a", "device of volume id:7 on node a");
     check(&[
-        (|scene| scene.ready(0, "False", "no runtime"), "node a", "not ready: no runtime", "ssh a cairn up"),
-        (|scene| scene.ready(0, "Unknown", "no lease"), "node a", "not responding: no lease", "ssh a cairn up"),
+        (|fixture| fixture.ready(0, "False", "no runtime"), "node a", "not ready: no runtime", "ssh a cairn up"),
+        (|fixture| fixture.ready(0, "Unknown", "no lease"), "node a", "not responding: no lease", "ssh a cairn up"),
         (
-            |scene| scene.the(Kind::CsiNode)["spec"]["drivers"] = json!([]),
+            |fixture| fixture.the(Kind::CsiNode)["spec"]["drivers"] = json!([]),
             "driver csi.cairn.dev on node a",
             "not registered",
             "ssh a cairn up",
         ),
         (
-            |scene| {
-                scene.the(Kind::CsiNode)["spec"]["drivers"] = json!([]);
-                scene.up = None;
+            |fixture| {
+                fixture.the(Kind::CsiNode)["spec"]["drivers"] = json!([]);
+                fixture.up = None;
             },
             "driver csi.cairn.dev on node a",
             "not registered",
             "app.kubernetes.io/component=csi-node",
         ),
         (
-            |scene| scene.storage.nodes[0].fenced_by = "10.0.0.0/24".into(),
+            |fixture| fixture.storage.nodes[0].fenced_by = "10.0.0.0/24".into(),
             "attach daemon on node a",
             "10.0.0.0/24 is fenced off",
             "cairn node unfence 10.0.0.0/24",
         ),
         (
-            |scene| {
-                scene.the(Kind::Attachment)["spec"]["nodeName"] = json!("b");
-                scene.ready(1, "Unknown", "no lease");
+            |fixture| {
+                fixture.the(Kind::Attachment)["spec"]["nodeName"] = json!("b");
+                fixture.ready(1, "Unknown", "no lease");
             },
             attachment,
             "node b, which is not responding",
             "kubectl taint nodes b node.kubernetes.io/out-of-service=nodeshutdown:NoExecute",
         ),
         (
-            |scene| {
-                scene.the(Kind::Attachment)["spec"]["nodeName"] = json!("b");
-                scene.all(Kind::Pod).push(pod("other", "b"));
+            |fixture| {
+                fixture.the(Kind::Attachment)["spec"]["nodeName"] = json!("b");
+                fixture.all(Kind::Pod).push(pod("other", "b"));
             },
             attachment,
             "pod default/other uses it there",
             "kubectl -n default delete pod other",
         ),
         (
-            |scene| {
+            |fixture| {
                 let error = json!({"attached": false, "attachError": {"message": "the node is full"}});
-                scene.the(Kind::Attachment)["status"] = error;
+                fixture.the(Kind::Attachment)["status"] = error;
             },
             attachment,
             "the node is full",
@@ -271,26 +271,26 @@ fn nodes_and_the_way_to_them() {
         ),
         (
             // The previous attachment is not fenced yet.
-            |scene| {
-                scene.unstarted();
-                scene.storage.volumes[0].attachments.clear();
-                scene.storage.map.osds.get_mut(&OsdId(1)).expect("it is there").acked_epoch = Epoch(4);
+            |fixture| {
+                fixture.unstarted();
+                fixture.storage.volumes[0].attachments.clear();
+                fixture.storage.map.osds.get_mut(&OsdId(1)).expect("it is there").acked_epoch = Epoch(4);
             },
             device,
             "osd-1 on host b has not acknowledged the fence of earlier attachments",
             "ssh b \"pkill",
         ),
         (
-            |scene| scene.storage.volumes[0].attachments.clear(),
+            |fixture| fixture.storage.volumes[0].attachments.clear(),
             device,
             "has lost the volume",
             "kubectl -n default delete pod shell",
         ),
         (
-            |scene| {
+            |fixture| {
                 let (device, state) = ("/dev/loop3".into(), "fenced".into());
                 let exports = vec![Exported { volume: 7, device, state, ..Exported::default() }];
-                scene.here = Some(Here { node: "a".into(), exports });
+                fixture.here = Some(LocalExports { node: "a".into(), exports });
             },
             device,
             "/dev/loop3 is fenced",
@@ -304,64 +304,64 @@ fn pods_that_do_not_run() {
     let (place, container) = ("place of pod default/shell", "container main of pod default/shell");
     check(&[
         (
-            |scene| {
-                scene.unplaced("0/2 nodes are available: 2 node(s) had untolerated taint {gpu: yes}.");
-                scene.all(Kind::Node)[1]["spec"] = json!({"taints": [{"key": "gpu", "effect": "NoSchedule"}]});
+            |fixture| {
+                fixture.unscheduled("0/2 nodes are available: 2 node(s) had untolerated taint {gpu: yes}.");
+                fixture.all(Kind::Node)[1]["spec"] = json!({"taints": [{"key": "gpu", "effect": "NoSchedule"}]});
             },
             place,
             "untolerated taint",
             "kubectl taint nodes b gpu-",
         ),
         (
-            |scene| {
-                scene.unplaced("0/2 nodes are available: 2 node(s) had volume node affinity conflict.");
-                scene.all(Kind::Node)[1]["spec"] = json!({"unschedulable": true});
+            |fixture| {
+                fixture.unscheduled("0/2 nodes are available: 2 node(s) had volume node affinity conflict.");
+                fixture.all(Kind::Node)[1]["spec"] = json!({"unschedulable": true});
             },
             place,
             "volume node affinity",
             "kubectl uncordon b",
         ),
         (
-            |scene| {
-                scene.unplaced("0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector.");
-                scene.the(Kind::Pod)["spec"]["nodeSelector"] = json!({"disk": "fast"});
+            |fixture| {
+                fixture.unscheduled("0/2 nodes are available: 2 node(s) didn't match Pod's node affinity/selector.");
+                fixture.the(Kind::Pod)["spec"]["nodeSelector"] = json!({"disk": "fast"});
             },
             place,
             "affinity/selector",
             "kubectl label nodes a disk=fast",
         ),
         (
-            |scene| {
-                scene.unstarted();
-                scene.event("shell", "FailedMount", "volume \"c\": configmap \"settings\" not found; create it");
+            |fixture| {
+                fixture.unstarted();
+                fixture.event("shell", "FailedMount", "volume \"c\": configmap \"settings\" not found; create it");
             },
             "volumes of pod default/shell",
             "\"settings\" not found",
             "kubectl -n default create configmap settings",
         ),
         (
-            |scene| {
+            |fixture| {
                 let waiting = json!({"reason": "ImagePullBackOff", "message": "no such host"});
-                scene.container(json!({"name": "main", "image": "nope", "state": {"waiting": waiting}}));
+                fixture.container(json!({"name": "main", "image": "nope", "state": {"waiting": waiting}}));
             },
             container,
             "image nope cannot be pulled: no such host",
             "kubectl -n default set image pod/shell main=IMAGE",
         ),
         (
-            |scene| {
+            |fixture| {
                 let last = json!({"terminated": {"exitCode": 3, "message": "a\nno such table\n"}});
                 let waiting = json!({"reason": "CrashLoopBackOff"});
-                scene.container(json!({"name": "main", "state": {"waiting": waiting}, "lastState": last}));
+                fixture.container(json!({"name": "main", "state": {"waiting": waiting}, "lastState": last}));
             },
             container,
             "exit code 3: no such table",
             "kubectl -n default logs shell -c main --previous",
         ),
         (
-            |scene| {
-                scene.event("shell", "Unhealthy", "Readiness probe failed: 503");
-                scene.container(json!({"name": "main", "ready": false, "state": {"running": {}}}));
+            |fixture| {
+                fixture.event("shell", "Unhealthy", "Readiness probe failed: 503");
+                fixture.container(json!({"name": "main", "ready": false, "state": {"running": {}}}));
             },
             container,
             "not ready: Readiness probe failed: 503",
@@ -375,8 +375,8 @@ fn what_is_deleted_and_held() {
     let claim = "claim default/data";
     check(&[
         (
-            |scene| {
-                let metadata = &mut scene.the(Kind::Claim)["metadata"];
+            |fixture| {
+                let metadata = &mut fixture.the(Kind::Claim)["metadata"];
                 metadata["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
                 metadata["finalizers"] = json!(["example.com/backup", "kubernetes.io/pvc-protection"]);
             },
@@ -385,8 +385,8 @@ fn what_is_deleted_and_held() {
             r#"-p '{"metadata":{"finalizers":["kubernetes.io/pvc-protection"]}}'"#,
         ),
         (
-            |scene| {
-                let metadata = &mut scene.the(Kind::Claim)["metadata"];
+            |fixture| {
+                let metadata = &mut fixture.the(Kind::Claim)["metadata"];
                 metadata["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
                 metadata["finalizers"] = json!(["kubernetes.io/pvc-protection"]);
             },
@@ -395,9 +395,9 @@ fn what_is_deleted_and_held() {
             "kubectl -n default delete pod shell",
         ),
         (
-            |scene| {
-                scene.the(Kind::Volume)["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-                scene.the(Kind::Volume)["metadata"]["finalizers"] = json!(["kubernetes.io/pv-protection"]);
+            |fixture| {
+                fixture.the(Kind::Volume)["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+                fixture.the(Kind::Volume)["metadata"]["finalizers"] = json!(["kubernetes.io/pv-protection"]);
             },
             "persistent volume pvc-1",
             "claim default/data is bound to it",
@@ -409,21 +409,21 @@ fn what_is_deleted_and_held() {
 #[test]
 fn a_silent_layer_is_named_and_the_others_go_on() {
     let silent = |chain: &Chain| chain.silent().map(|link| link.what.clone()).collect::<Vec<_>>();
-    let mut facts = Scene::new().facts();
-    facts.objects = Objects::unheard("connection refused");
-    let chain = explain(&facts);
+    let mut input = Fixture::new().input();
+    input.objects = Objects::unavailable("connection refused");
+    let chain = explain(&input);
     assert_eq!((chain.broken(), silent(&chain)), (None, vec!["API server".to_owned()]));
     assert!(names(&chain).contains(&"placement groups of pool default") && names(&chain).contains(&"volume id:7"));
 
     // A user with limited permissions is told which kinds are missing.
-    let mut facts = Scene::new().facts();
-    facts.objects.hear(Kind::Attachment, Err("forbidden".into()));
-    let chain = explain(&facts);
+    let mut input = Fixture::new().input();
+    input.objects.add_reply(Kind::Attachment, Err("forbidden".into()));
+    let chain = explain(&input);
     assert_eq!((chain.broken(), silent(&chain)), (None, vec!["API server (volumeattachments)".to_owned()]));
 
-    let mut facts = Scene::new().facts();
-    facts.storage = Some(Err("no majority".into()));
-    let chain = explain(&facts);
+    let mut input = Fixture::new().input();
+    input.storage = Some(Err("no majority".into()));
+    let chain = explain(&input);
     assert_eq!((chain.broken(), silent(&chain)), (None, vec!["metadata service".to_owned()]));
     assert!(names(&chain).contains(&"attachment of pvc-1 to node a"));
 }

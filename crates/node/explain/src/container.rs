@@ -3,17 +3,17 @@
 use serde_json::Value;
 
 use crate::chain::Link;
-use crate::facts::Facts;
+use crate::input::Input;
 use crate::object::{full_name, list, text};
 
 /// The links of all containers that have a state. One that is still being created is covered by the pod's link.
-pub(crate) fn links(facts: &Facts, pod: &Value) -> Vec<Link> {
+pub(crate) fn links(input: &Input, pod: &Value) -> Vec<Link> {
     let first = list(pod, "/status/initContainerStatuses").iter().map(|status| (status, true));
     let all = first.chain(list(pod, "/status/containerStatuses").iter().map(|status| (status, false)));
-    all.filter_map(|(status, initial)| link(facts, pod, status, initial)).collect()
+    all.filter_map(|(status, initial)| link(input, pod, status, initial)).collect()
 }
 
-fn link(facts: &Facts, pod: &Value, status: &Value, initial: bool) -> Option<Link> {
+fn link(input: &Input, pod: &Value, status: &Value, initial: bool) -> Option<Link> {
     let name = text(status, "/name");
     let what = format!("container {name} of pod {}", full_name(pod));
     let (reason, message) = (text(status, "/state/waiting/reason"), text(status, "/state/waiting/message"));
@@ -26,15 +26,15 @@ fn link(facts: &Facts, pod: &Value, status: &Value, initial: bool) -> Option<Lin
             let remedy = format!("{} set image pod/{} {name}=IMAGE", kubectl(pod), text(pod, "/metadata/name"));
             return Some(Link::broken(what, cause, remedy));
         }
-        reason => return Some(Link::broken(what, format!("{reason}: {message}"), supply(pod, message))),
+        reason => return Some(Link::broken(what, format!("{reason}: {message}"), missing_object_remedy(pod, message))),
     }
     let ended = status.pointer("/state/terminated/exitCode").and_then(Value::as_i64);
     Some(match ended {
-        Some(0) => Link::whole(what, "completed successfully"),
+        Some(0) => Link::healthy(what, "completed successfully"),
         Some(_) => crashing(what, pod, status, "/state/terminated"),
-        None if initial || status["ready"] == true => Link::whole(what, "runs"),
+        None if initial || status["ready"] == true => Link::healthy(what, "runs"),
         None => {
-            let probe = facts.objects.newest(pod, &["Unhealthy"]).map_or("", |event| text(event, "/message"));
+            let probe = input.objects.newest(pod, &["Unhealthy"]).map_or("", |event| text(event, "/message"));
             let probe = if probe.is_empty() { String::new() } else { format!(": {probe}") };
             Link::broken(what, format!("it runs, and is not ready{probe}"), logs(pod, name, ""))
         }
@@ -67,7 +67,7 @@ fn logs(pod: &Value, container: &str, more: &str) -> String {
 }
 
 /// The command that creates the ConfigMap or Secret that `message` reports as missing, or else `kubectl describe`.
-pub(crate) fn supply(pod: &Value, message: &str) -> String {
+pub(crate) fn missing_object_remedy(pod: &Value, message: &str) -> String {
     for (kind, made) in [("configmap", "configmap"), ("secret", "secret generic")] {
         let quoted = message.split_once(&format!("{kind} \"")).and_then(|(_, rest)| rest.split_once("\" not found"));
         if let Some((name, _)) = quoted {

@@ -9,18 +9,18 @@
 mod chain;
 mod claim;
 mod container;
-mod facts;
-mod leaving;
+#[cfg(test)]
+mod fixture;
+mod input;
 mod node;
 mod object;
 mod pod;
 mod provision;
-#[cfg(test)]
-mod scene;
 mod start;
 mod storage;
+mod terminating;
 mod volume;
 
 pub use chain::{Chain, Link, State, explain};
-pub use facts::{Facts, Here, Kind, Objects, Said, Storage, Subject};
+pub use input::{Fetched, Input, Kind, LocalExports, Objects, Storage, Subject};
 pub use object::{claims_of, class_name, text};

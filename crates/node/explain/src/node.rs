@@ -5,40 +5,40 @@ use cairn_types::{OsdId, PoolId};
 use serde_json::Value;
 
 use crate::chain::Link;
-use crate::facts::{Facts, Kind, Storage};
-use crate::leaving::{leaving, users};
+use crate::input::{Input, Kind, Storage};
 use crate::object::{condition, full_name, list, text};
 use crate::start::{Part, restart_osds, start, start_controllers};
 use crate::storage::{groups_of, is_up};
+use crate::terminating::{terminating, users};
 use crate::volume::{attachments_of, handle};
 
 /// A node, and every volume that is attached to it.
-pub(crate) fn with_volumes(facts: &Facts, name: &str) -> Vec<Link> {
-    let mut links = links(facts, name);
-    links.extend(facts.metadata().and_then(|storage| osds(facts, storage, name)));
+pub(crate) fn with_volumes(input: &Input, name: &str) -> Vec<Link> {
+    let mut links = links(input, name);
+    links.extend(input.metadata().and_then(|storage| osds(input, storage, name)));
     let here = |one: &&Value| text(one, "/spec/nodeName") == name;
-    for attachment in facts.objects.of(Kind::Attachment).iter().filter(here) {
+    for attachment in input.objects.of(Kind::Attachment).iter().filter(here) {
         let volume = text(attachment, "/spec/source/persistentVolumeName");
-        let volume = facts.objects.named(Kind::Volume, volume);
-        links.extend(volume.and_then(|volume| self::attachment(facts, volume, name)));
+        let volume = input.objects.named(Kind::Volume, volume);
+        links.extend(volume.and_then(|volume| self::attachment(input, volume, name)));
     }
     links
 }
 
 /// The links of a node and of the daemons that volumes need on it.
-pub(crate) fn links(facts: &Facts, name: &str) -> Vec<Link> {
-    [own(facts, name), driver(facts, name), registered(facts, name)].into_iter().flatten().collect()
+pub(crate) fn links(input: &Input, name: &str) -> Vec<Link> {
+    [own(input, name), driver(input, name), registered(input, name)].into_iter().flatten().collect()
 }
 
 /// The link for the node's Ready condition.
-pub(crate) fn own(facts: &Facts, name: &str) -> Option<Link> {
+pub(crate) fn own(input: &Input, name: &str) -> Option<Link> {
     let what = format!("node {name}");
-    let Some(node) = facts.objects.named(Kind::Node, name) else {
-        let missing = !facts.objects.is_silent(Kind::Node);
-        return missing.then(|| Link::broken(what, "Kubernetes has no such node", start(facts, Part::Agent, name)));
+    let Some(node) = input.objects.named(Kind::Node, name) else {
+        let missing = !input.objects.is_silent(Kind::Node);
+        return missing.then(|| Link::broken(what, "Kubernetes has no such node", start(input, Part::Agent, name)));
     };
-    if let Some(leaving) = leaving(facts, &what, "node", node) {
-        return Some(leaving);
+    if let Some(terminating) = terminating(input, &what, "node", node) {
+        return Some(terminating);
     }
     let ready = condition(node, "Ready");
     let message = ready.map_or("its agent has not reported yet", |ready| text(ready, "/message"));
@@ -48,85 +48,85 @@ pub(crate) fn own(facts: &Facts, name: &str) -> Option<Link> {
             let pressed = ["MemoryPressure", "DiskPressure", "PIDPressure"].into_iter();
             let pressed = pressed.filter(|one| condition(node, one).is_some_and(|one| text(one, "/status") == "True"));
             let pressed: String = pressed.map(|one| format!("; {one}")).collect();
-            Link::whole(what, format!("ready{cordoned}{pressed}"))
+            Link::healthy(what, format!("ready{cordoned}{pressed}"))
         }
-        "False" => Link::broken(what, format!("it is not ready: {message}"), start(facts, Part::Agent, name)),
-        _ => Link::broken(what, format!("it is not responding: {message}"), start(facts, Part::Agent, name)),
+        "False" => Link::broken(what, format!("it is not ready: {message}"), start(input, Part::Agent, name)),
+        _ => Link::broken(what, format!("it is not responding: {message}"), start(input, Part::Agent, name)),
     })
 }
 
 /// The driver's entry in the node's CSINode.
-fn registration<'a>(facts: &'a Facts, node: &str) -> Option<&'a Value> {
-    let known = facts.objects.named(Kind::CsiNode, node)?;
-    list(known, "/spec/drivers").iter().find(|driver| text(driver, "/name") == facts.driver)
+fn registration<'a>(input: &'a Input, node: &str) -> Option<&'a Value> {
+    let known = input.objects.named(Kind::CsiNode, node)?;
+    list(known, "/spec/drivers").iter().find(|driver| text(driver, "/name") == input.driver)
 }
 
 /// The node's name in Cairn.
-fn storage_name<'a>(facts: &'a Facts, node: &'a str) -> &'a str {
-    registration(facts, node).map_or(node, |driver| text(driver, "/nodeID"))
+fn storage_name<'a>(input: &'a Input, node: &'a str) -> &'a str {
+    registration(input, node).map_or(node, |driver| text(driver, "/nodeID"))
 }
 
-fn driver(facts: &Facts, node: &str) -> Option<Link> {
-    if facts.objects.is_silent(Kind::CsiNode) {
+fn driver(input: &Input, node: &str) -> Option<Link> {
+    if input.objects.is_silent(Kind::CsiNode) {
         return None;
     }
-    let what = format!("driver {} on node {node}", facts.driver);
-    Some(match registration(facts, node) {
-        Some(_) => Link::whole(what, "registered"),
+    let what = format!("driver {} on node {node}", input.driver);
+    Some(match registration(input, node) {
+        Some(_) => Link::healthy(what, "registered"),
         None => {
             let cause = "it is not registered there: its node plugin does not run, or the agent has not found it";
-            Link::broken(what, cause, start(facts, Part::Driver, node))
+            Link::broken(what, cause, start(input, Part::Driver, node))
         }
     })
 }
 
 /// The node as the metadata service knows it.
-fn registered(facts: &Facts, node: &str) -> Option<Link> {
-    let storage = facts.metadata()?;
-    let name = storage_name(facts, node);
+fn registered(input: &Input, node: &str) -> Option<Link> {
+    let storage = input.metadata()?;
+    let name = storage_name(input, node);
     let what = format!("attach daemon on node {node}");
     let Some(known) = storage.nodes.iter().find(|one| one.name == name) else {
         let cause = "the metadata service does not know it: it has never run there";
-        return Some(Link::broken(what, cause, start(facts, Part::Attach, node)));
+        return Some(Link::broken(what, cause, start(input, Part::Attach, node)));
     };
     if !known.fenced_by.is_empty() {
         let cause = format!("the network {} is fenced off: its nodes cannot attach volumes", known.fenced_by);
         return Some(Link::broken(what, cause, format!("cairn node unfence {}", known.fenced_by)));
     }
-    Some(Link::whole(what, format!("the metadata service knows it; it has {} volumes", known.attached_volumes)))
+    Some(Link::healthy(what, format!("the metadata service knows it; it has {} volumes", known.attached_volumes)))
 }
 
 /// The OSDs of a host. Those that were taken out may be down.
-fn osds(facts: &Facts, storage: &Storage, node: &str) -> Option<Link> {
-    let host = storage_name(facts, node);
+fn osds(input: &Input, storage: &Storage, node: &str) -> Option<Link> {
+    let host = storage_name(input, node);
     let there: Vec<&Osd> = storage.map.osds.values().filter(|osd| osd.location.host == host).collect();
     let what = format!("OSDs on node {node}");
     let down = there.iter().find(|osd| osd.placed && !is_up(&storage.map, osd.id));
     if let Some(osd) = down {
-        return Some(Link::broken(what, format!("{} is down", osd.id), start(facts, Part::Osd, host)));
+        return Some(Link::broken(what, format!("{} is down", osd.id), start(input, Part::Osd, host)));
     }
-    (!there.is_empty()).then(|| Link::whole(what, format!("{} are up", there.len())))
+    (!there.is_empty()).then(|| Link::healthy(what, format!("{} are up", there.len())))
 }
 
 /// The link for a Cairn volume's attachment to a node. Other drivers may not need an attachment.
-pub(crate) fn attachment(facts: &Facts, volume: &Value, node: &str) -> Option<Link> {
-    handle(facts, volume)?;
-    if facts.objects.is_silent(Kind::Attachment) {
+pub(crate) fn attachment(input: &Input, volume: &Value, node: &str) -> Option<Link> {
+    handle(input, volume)?;
+    if input.objects.is_silent(Kind::Attachment) {
         return None;
     }
     let what = format!("attachment of {} to node {node}", text(volume, "/metadata/name"));
-    let Some(own) = attachments_of(facts, volume).find(|one| text(one, "/spec/nodeName") == node) else {
+    let Some(own) = attachments_of(input, volume).find(|one| text(one, "/spec/nodeName") == node) else {
         let shared =
             list(volume, "/spec/accessModes").iter().any(|mode| mode == "ReadWriteMany" || mode == "ReadOnlyMany");
-        return Some(match attachments_of(facts, volume).next().filter(|_| !shared) {
-            Some(other) => elsewhere(facts, what, volume, other),
-            None => Link::broken(what, "it has not been requested yet", start_controllers(facts)),
+        return Some(match attachments_of(input, volume).next().filter(|_| !shared) {
+            Some(other) => elsewhere(input, what, volume, other),
+            None => Link::broken(what, "it has not been requested yet", start_controllers(input)),
         });
     };
     let error = text(own, "/status/attachError/message");
     Some(match own["status"]["attached"] == true {
-        true => Link::whole(what, "the driver has published the volume to the node"),
-        false if error.is_empty() => Link::broken(what, "the driver has not answered yet", start_controllers(facts)),
+        true => Link::healthy(what, "the driver has published the volume to the node"),
+        false if error.is_empty() => Link::broken(what, "the driver has not answered yet", start_controllers(input)),
         false => {
             let name = text(own, "/metadata/name");
             Link::broken(what, error, format!("kubectl describe volumeattachment {name}"))
@@ -135,9 +135,9 @@ pub(crate) fn attachment(facts: &Facts, volume: &Value, node: &str) -> Option<Li
 }
 
 /// The link for a single-node volume that is still attached to another node.
-fn elsewhere(facts: &Facts, what: String, volume: &Value, attachment: &Value) -> Link {
+fn elsewhere(input: &Input, what: String, volume: &Value, attachment: &Value) -> Link {
     let (name, holder) = (text(attachment, "/metadata/name"), text(attachment, "/spec/nodeName"));
-    let node = facts.objects.named(Kind::Node, holder);
+    let node = input.objects.named(Kind::Node, holder);
     let silent = node.is_some_and(|node| condition(node, "Ready").is_some_and(|one| text(one, "/status") == "Unknown"));
     if silent {
         let cause = format!(
@@ -149,8 +149,8 @@ fn elsewhere(facts: &Facts, what: String, volume: &Value, attachment: &Value) ->
         return Link::broken(what, cause, remedy);
     }
     let (namespace, claim) = (text(volume, "/spec/claimRef/namespace"), text(volume, "/spec/claimRef/name"));
-    let claim = facts.objects.within(Kind::Claim, namespace, claim);
-    let users = claim.map(|claim| users(facts, claim)).unwrap_or_default();
+    let claim = input.objects.within(Kind::Claim, namespace, claim);
+    let users = claim.map(|claim| users(input, claim)).unwrap_or_default();
     let user = users.into_iter().find(|pod| text(pod, "/spec/nodeName") == holder);
     let at = format!("the volume is attached to node {holder}, and can be attached to one node at a time");
     match user {
@@ -166,28 +166,28 @@ fn elsewhere(facts: &Facts, what: String, volume: &Value, attachment: &Value) ->
 }
 
 /// The link for a volume's device on its pod's node: whether the node has the attachment, or what blocks it.
-pub(crate) fn device(facts: &Facts, volume: &Value, node: &str, pod: &Value, started: bool) -> Option<Link> {
-    let (id, storage) = (handle(facts, volume)?, facts.metadata()?);
+pub(crate) fn device(input: &Input, volume: &Value, node: &str, pod: &Value, started: bool) -> Option<Link> {
+    let (id, storage) = (handle(input, volume)?, input.metadata()?);
     let stored = storage.volumes.iter().find(|one| one.id == id)?;
-    let name = storage_name(facts, node);
+    let name = storage_name(input, node);
     let what = format!("device of volume id:{id} on node {node}");
-    let anew = || {
+    let recreate_pod = || {
         let (namespace, name) = (text(pod, "/metadata/namespace"), text(pod, "/metadata/name"));
         format!("kubectl -n {namespace} delete pod {name}")
     };
-    let here = facts.here.as_ref().filter(|here| here.node == name);
+    let here = input.here.as_ref().filter(|here| here.node == name);
     let export = here.and_then(|here| here.exports.iter().find(|export| export.volume == id));
     if let Some(export) = export.filter(|export| matches!(export.state.as_str(), "fenced" | "failed")) {
         let cause = format!("{} is {}: its pod gets I/O errors until it is recreated", export.device, export.state);
-        return Some(Link::broken(what, cause, anew()));
+        return Some(Link::broken(what, cause, recreate_pod()));
     }
     if let Some(holder) = stored.attachments.iter().find(|holder| holder.node == name) {
         let device = export.map(|export| format!("{} is {}, ", export.device, export.state)).unwrap_or_default();
-        return Some(Link::whole(what, format!("{device}holds the volume under generation {}", holder.generation)));
+        return Some(Link::healthy(what, format!("{device}holds the volume under generation {}", holder.generation)));
     }
     if started {
         let cause = "the node has lost the volume while its pod runs: its writes are refused";
-        return Some(Link::broken(what, cause, anew()));
+        return Some(Link::broken(what, cause, recreate_pod()));
     }
     let groups = groups_of(&storage.map, PoolId(stored.pool));
     let members = groups.flat_map(|(_, pg)| pg.acting.iter().chain(&pg.backfill)).copied();
@@ -198,7 +198,7 @@ pub(crate) fn device(facts: &Facts, volume: &Value, node: &str, pod: &Value, sta
             "{osd} on host {host} has not acknowledged the fence of earlier attachments yet; a new attachment \
                  waits for that"
         );
-        Link::broken(what, cause, restart_osds(facts, host))
+        Link::broken(what, cause, restart_osds(input, host))
     })
 }
 

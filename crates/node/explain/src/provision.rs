@@ -7,26 +7,26 @@ use cairn_quantity::bytes;
 use cairn_types::map::Pool;
 use serde_json::Value;
 
-use crate::facts::{Facts, Kind, Storage};
+use crate::input::{Input, Kind, Storage};
 use crate::object::{class_name, text};
 use crate::storage::status;
 
 const GIB: u64 = 1 << 30;
 
 /// The class that a claim names, if there is one.
-pub(crate) fn class_of<'a>(facts: &'a Facts, claim: &Value) -> Option<&'a Value> {
-    facts.objects.named(Kind::Class, class_name(claim)?)
+pub(crate) fn class_of<'a>(input: &'a Input, claim: &Value) -> Option<&'a Value> {
+    input.objects.named(Kind::Class, class_name(claim)?)
 }
 
 /// A class's requirements for the pool of its volumes.
-struct Wanted<'a> {
+struct PoolRequirements<'a> {
     /// The pool's name; empty for any pool that fits.
     pool: &'a str,
     copies: Option<u32>,
     domain: Option<&'a str>,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> PoolRequirements<'a> {
     fn of(class: &'a Value) -> Self {
         let domain = Some(text(class, "/parameters/failureDomain")).filter(|domain| !domain.is_empty());
         let copies = text(class, "/parameters/replicas").parse().ok();
@@ -41,9 +41,9 @@ impl<'a> Wanted<'a> {
 
 /// Where the claim's volume would go, as the driver chooses: the pool that its class names, the only one that fits, or the
 /// default.
-pub(crate) fn pool_for<'a>(facts: &Facts, storage: &'a Storage, claim: &Value) -> Option<&'a Pool> {
-    let class = class_of(facts, claim).filter(|class| text(class, "/provisioner") == facts.driver)?;
-    let wanted = Wanted::of(class);
+pub(crate) fn pool_for<'a>(input: &Input, storage: &'a Storage, claim: &Value) -> Option<&'a Pool> {
+    let class = class_of(input, claim).filter(|class| text(class, "/provisioner") == input.driver)?;
+    let wanted = PoolRequirements::of(class);
     let mut pools = storage.map.pools.values();
     if !wanted.pool.is_empty() {
         return pools.find(|pool| pool.name == wanted.pool);
@@ -57,28 +57,28 @@ pub(crate) fn pool_for<'a>(facts: &Facts, storage: &'a Storage, claim: &Value) -
 
 /// The command that lets Cairn create or grow the claim's volume, chosen from the pools and their quotas. For any other cause
 /// it is `kubectl describe`, which shows the event.
-pub(crate) fn permit(facts: &Facts, claim: &Value) -> String {
-    let look = || {
+pub(crate) fn provisioning_remedy(input: &Input, claim: &Value) -> String {
+    let describe = || {
         let (namespace, name) = (text(claim, "/metadata/namespace"), text(claim, "/metadata/name"));
         format!("kubectl -n {namespace} describe pvc {name}")
     };
-    let (Some(storage), Some(class)) = (facts.metadata(), class_of(facts, claim)) else { return look() };
-    if text(class, "/provisioner") != facts.driver {
-        return look();
+    let (Some(storage), Some(class)) = (input.metadata(), class_of(input, claim)) else { return describe() };
+    if text(class, "/provisioner") != input.driver {
+        return describe();
     }
-    let pool = pool_for(facts, storage, claim);
-    if let Some(remedy) = demands(facts, storage, class, pool) {
+    let pool = pool_for(input, storage, claim);
+    if let Some(remedy) = pool_remedy(input, storage, class, pool) {
         return remedy;
     }
-    let Some((pool, status)) = pool.and_then(|pool| Some((pool, status(storage, pool)?))) else { return look() };
+    let Some((pool, status)) = pool.and_then(|pool| Some((pool, status(storage, pool)?))) else { return describe() };
     let asked = bytes(text(claim, "/spec/resources/requests/storage")).unwrap_or(0);
     let has = bytes(text(claim, "/status/capacity/storage")).unwrap_or(0);
-    room(pool, status, asked.saturating_sub(has), has == 0).unwrap_or_else(look)
+    capacity_remedy(pool, status, asked.saturating_sub(has), has == 0).unwrap_or_else(describe)
 }
 
 /// The command that provides a pool that meets the class's requirements, if none does.
-fn demands(facts: &Facts, storage: &Storage, class: &Value, pool: Option<&Pool>) -> Option<String> {
-    let wanted = Wanted::of(class);
+fn pool_remedy(input: &Input, storage: &Storage, class: &Value, pool: Option<&Pool>) -> Option<String> {
+    let wanted = PoolRequirements::of(class);
     if pool.is_some_and(|pool| wanted.fits(pool)) {
         return None;
     }
@@ -87,7 +87,7 @@ fn demands(facts: &Facts, storage: &Storage, class: &Value, pool: Option<&Pool>)
     let apart = wanted.domain.is_none_or(|domain| domain == "host");
     if apart && wanted.copies.is_some_and(|copies| hosts.len() < copies as usize) {
         // It prints the token with which another host joins.
-        return Some(if facts.up.is_some() { "cairn token create" } else { "cairn osd tree" }.to_owned());
+        return Some(if input.up.is_some() { "cairn token create" } else { "cairn osd tree" }.to_owned());
     }
     let size = wanted.copies.map(|copies| format!(" --size {copies}")).unwrap_or_default();
     let domain = wanted.domain.map(|domain| format!(" --failure-domain {domain}")).unwrap_or_default();
@@ -105,7 +105,7 @@ fn demands(facts: &Facts, storage: &Storage, class: &Value, pool: Option<&Pool>)
 }
 
 /// The command that provides space for `more` bytes and, if `new`, for one more volume.
-fn room(pool: &Pool, status: &PoolStatus, more: u64, new: bool) -> Option<String> {
+fn capacity_remedy(pool: &Pool, status: &PoolStatus, more: u64, new: bool) -> Option<String> {
     let (name, rules) = (&pool.name, status.rules.unwrap_or_default());
     let needed = status.provisioned.saturating_add(more);
     if rules.quota > 0 && needed > rules.quota {

@@ -1,6 +1,6 @@
 //! Remedy commands that restart a daemon: `cairn up` on its host, or kubectl where the chart runs it.
 
-use crate::facts::Facts;
+use crate::input::Input;
 
 /// A daemon that runs on a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,9 +16,9 @@ pub(crate) enum Part {
 }
 
 /// The command that starts a daemon on a host.
-pub(crate) fn start(facts: &Facts, part: Part, host: &str) -> String {
-    if let Some(up) = &facts.up {
-        return if is_here(facts, host) { up.clone() } else { format!("ssh {host} {up}") };
+pub(crate) fn start(input: &Input, part: Part, host: &str) -> String {
+    if let Some(up) = &input.up {
+        return if is_here(input, host) { up.clone() } else { format!("ssh {host} {up}") };
     }
     let component = match part {
         Part::Agent => return format!("ssh {host} systemctl restart kubelet"),
@@ -32,21 +32,21 @@ pub(crate) fn start(facts: &Facts, part: Part, host: &str) -> String {
 }
 
 /// The command that starts the controllers that provision, attach and delete volumes.
-pub(crate) fn start_controllers(facts: &Facts) -> String {
+pub(crate) fn start_controllers(input: &Input) -> String {
     let chart = || "kubectl -n cairn rollout restart deployment/cairn-csi-controller".to_owned();
-    facts.up.clone().unwrap_or_else(chart)
+    input.up.clone().unwrap_or_else(chart)
 }
 
 /// The command that kills a host's OSDs when they are up but unresponsive. The supervisor or kubelet restarts them.
-pub(crate) fn restart_osds(facts: &Facts, host: &str) -> String {
+pub(crate) fn restart_osds(input: &Input, host: &str) -> String {
     let end = "pkill -9 -f '[c]airn osd --device'";
-    match facts.up {
-        None => start(facts, Part::Osd, host),
-        Some(_) if is_here(facts, host) => end.to_owned(),
+    match input.up {
+        None => start(input, Part::Osd, host),
+        Some(_) if is_here(input, host) => end.to_owned(),
         Some(_) => format!("ssh {host} \"{end}\""),
     }
 }
 
-fn is_here(facts: &Facts, host: &str) -> bool {
-    facts.here.as_ref().is_some_and(|here| here.node == host)
+fn is_here(input: &Input, host: &str) -> bool {
+    input.here.as_ref().is_some_and(|here| here.node == host)
 }

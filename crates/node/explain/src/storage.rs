@@ -7,15 +7,15 @@ use cairn_types::map::{ClusterMap, PgConfig, Pool};
 use cairn_types::{OsdId, PgId, PoolId};
 
 use crate::chain::Link;
-use crate::facts::{Facts, Kind, Storage, Subject};
+use crate::input::{Input, Kind, Storage, Subject};
 use crate::object::text;
 use crate::provision::{human, pool_for};
 use crate::start::{Part, start};
 
-pub(crate) fn links(facts: &Facts, storage: &Storage) -> Vec<Link> {
+pub(crate) fn links(input: &Input, storage: &Storage) -> Vec<Link> {
     let mut links = vec![service(storage)];
-    for pool in pools(facts, storage).iter().filter_map(|id| storage.map.pools.get(id)) {
-        links.push(osds(facts, storage, pool));
+    for pool in pools(input, storage).iter().filter_map(|id| storage.map.pools.get(id)) {
+        links.push(osds(input, storage, pool));
         links.push(groups(&storage.map, pool));
         links.push(rules(storage, pool));
     }
@@ -23,13 +23,13 @@ pub(crate) fn links(facts: &Facts, storage: &Storage) -> Vec<Link> {
 }
 
 /// The pools of the subject's existing and pending volumes, or all pools if those are unknown.
-fn pools(facts: &Facts, storage: &Storage) -> BTreeSet<PoolId> {
+fn pools(input: &Input, storage: &Storage) -> BTreeSet<PoolId> {
     let known = storage.volumes.iter().map(|volume| PoolId(volume.pool));
-    let unmade = facts.objects.of(Kind::Claim).iter().filter(|claim| text(claim, "/spec/volumeName").is_empty());
-    let coming = unmade.filter_map(|claim| pool_for(facts, storage, claim)).map(|pool| pool.id);
+    let unmade = input.objects.of(Kind::Claim).iter().filter(|claim| text(claim, "/spec/volumeName").is_empty());
+    let coming = unmade.filter_map(|claim| pool_for(input, storage, claim)).map(|pool| pool.id);
     let pools: BTreeSet<PoolId> = known.chain(coming).collect();
-    let is_blind = facts.objects.is_silent(Kind::Claim) || facts.objects.is_silent(Kind::Volume);
-    match &facts.subject {
+    let is_blind = input.objects.is_silent(Kind::Claim) || input.objects.is_silent(Kind::Volume);
+    match &input.subject {
         Subject::Claim { .. } | Subject::Pod { .. } if pools.is_empty() && is_blind => {
             storage.map.pools.keys().copied().collect()
         }
@@ -43,7 +43,7 @@ fn service(storage: &Storage) -> Link {
     let codes: Vec<&str> = counting.map(|check| check.code.as_str()).collect();
     let codes = if codes.is_empty() { String::new() } else { format!(" ({})", codes.join(", ")) };
     let fact = format!("answers with map epoch {epoch}; the cluster's health is {}{codes}", health.status);
-    Link::whole("metadata service", fact)
+    Link::healthy("metadata service", fact)
 }
 
 pub(crate) fn is_up(map: &ClusterMap, osd: OsdId) -> bool {
@@ -52,10 +52,10 @@ pub(crate) fn is_up(map: &ClusterMap, osd: OsdId) -> bool {
 
 /// Whether a PG serves I/O.
 fn is_active(map: &ClusterMap, pool: &Pool, pg: &PgConfig) -> bool {
-    living(map, pg) >= pool.min_size as usize && pg.primary.is_some_and(|osd| is_up(map, osd))
+    live_copies(map, pg) >= pool.min_size as usize && pg.primary.is_some_and(|osd| is_up(map, osd))
 }
 
-fn living(map: &ClusterMap, pg: &PgConfig) -> usize {
+fn live_copies(map: &ClusterMap, pg: &PgConfig) -> usize {
     pg.isr.iter().filter(|osd| is_up(map, **osd)).count()
 }
 
@@ -64,7 +64,7 @@ pub(crate) fn groups_of(map: &ClusterMap, pool: PoolId) -> impl Iterator<Item = 
 }
 
 /// A down OSD breaks this link only if a PG stops serving without it. A full OSD always does.
-fn osds(facts: &Facts, storage: &Storage, pool: &Pool) -> Link {
+fn osds(input: &Input, storage: &Storage, pool: &Pool) -> Link {
     let map = &storage.map;
     let what = format!("OSDs of pool {}", pool.name);
     let members: BTreeSet<OsdId> =
@@ -74,7 +74,7 @@ fn osds(facts: &Facts, storage: &Storage, pool: &Pool) -> Link {
     if let Some((pg, osd)) = awaited.next() {
         let host = map.osds.get(osd).map_or("", |osd| osd.location.host.as_str());
         let cause = format!("{osd} on host {host} is down, and placement group {pg} serves no I/O without it");
-        return Link::broken(what, cause, start(facts, Part::Osd, host));
+        return Link::broken(what, cause, start(input, Part::Osd, host));
     }
     let checks = storage.health.checks.iter().filter(|check| check.code == "OSD_FULL");
     let mut full = checks.flat_map(|check| &check.details);
@@ -84,7 +84,7 @@ fn osds(facts: &Facts, storage: &Storage, pool: &Pool) -> Link {
         return Link::broken(what, format!("{line} and takes no more writes"), remedy);
     }
     let up = members.iter().filter(|osd| is_up(map, **osd)).count();
-    Link::whole(what, format!("{up} of {} are up", members.len()))
+    Link::healthy(what, format!("{up} of {} are up", members.len()))
 }
 
 fn groups(map: &ClusterMap, pool: &Pool) -> Link {
@@ -92,7 +92,7 @@ fn groups(map: &ClusterMap, pool: &Pool) -> Link {
     let all = groups_of(map, pool.id).count();
     let mut idle = groups_of(map, pool.id).filter(|(_, pg)| !is_active(map, pool, pg));
     if let Some((id, pg)) = idle.next() {
-        let (has, needs) = (living(map, pg), pool.min_size);
+        let (has, needs) = (live_copies(map, pg), pool.min_size);
         let why = match has < needs as usize {
             true => format!("{has} of the {needs} copies that it needs are in sync, and others are being backfilled"),
             false => "it has no active primary yet".to_owned(),
@@ -101,9 +101,9 @@ fn groups(map: &ClusterMap, pool: &Pool) -> Link {
         let more = if more == 0 { String::new() } else { format!("; the same applies to {more} more") };
         return Link::broken(what, format!("{id} serves no I/O: {why}{more}"), "cairn osd moves");
     }
-    let thin = groups_of(map, pool.id).filter(|(_, pg)| living(map, pg) < pool.size as usize).count();
+    let thin = groups_of(map, pool.id).filter(|(_, pg)| live_copies(map, pg) < pool.size as usize).count();
     let thin = if thin == 0 { String::new() } else { format!(", {thin} degraded") };
-    Link::whole(what, format!("all {all} serve I/O{thin}"))
+    Link::healthy(what, format!("all {all} serve I/O{thin}"))
 }
 
 /// Quotas affect only new volumes, so they never break this link.
@@ -115,7 +115,7 @@ fn rules(storage: &Storage, pool: &Pool) -> Link {
     };
     let (copies, domain) = (pool.size, pool.failure_domain.as_str());
     let fact = format!("{copies} copies on different {domain}s, {} volumes, {quota}", status.volumes);
-    Link::whole(format!("pool {}", pool.name), fact)
+    Link::healthy(format!("pool {}", pool.name), fact)
 }
 
 pub(crate) fn status<'a>(storage: &'a Storage, pool: &Pool) -> Option<&'a PoolStatus> {

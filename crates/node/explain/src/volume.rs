@@ -6,95 +6,97 @@ use cairn_types::{PgId, VolumeId};
 use serde_json::Value;
 
 use crate::chain::Link;
-use crate::facts::{Facts, Kind, Storage};
-use crate::leaving::leaving;
+use crate::input::{Input, Kind, Storage};
 use crate::object::text;
 use crate::provision::human;
 use crate::start::start_controllers;
+use crate::terminating::terminating;
 use crate::{claim, node};
 
 /// The links of a volume, its claim and its attachments.
-pub(crate) fn links(facts: &Facts, name: &str) -> Vec<Link> {
-    let Some(volume) = facts.objects.named(Kind::Volume, name) else { return Vec::new() };
+pub(crate) fn links(input: &Input, name: &str) -> Vec<Link> {
+    let Some(volume) = input.objects.named(Kind::Volume, name) else { return Vec::new() };
     let (namespace, user) = (text(volume, "/spec/claimRef/namespace"), text(volume, "/spec/claimRef/name"));
-    let mut links = match facts.objects.within(Kind::Claim, namespace, user) {
-        Some(_) => claim::links(facts, namespace, user),
-        None => of_name(facts, name),
+    let mut links = match input.objects.within(Kind::Claim, namespace, user) {
+        Some(_) => claim::links(input, namespace, user),
+        None => of_name(input, name),
     };
-    for attachment in attachments_of(facts, volume) {
+    for attachment in attachments_of(input, volume) {
         let place = text(attachment, "/spec/nodeName");
-        links.extend(node::links(facts, place));
-        links.extend(node::attachment(facts, volume, place));
+        links.extend(node::links(input, place));
+        links.extend(node::attachment(input, volume, place));
     }
     links
 }
 
 /// The links of a PersistentVolume and its Cairn volume.
-pub(crate) fn of_name(facts: &Facts, name: &str) -> Vec<Link> {
+pub(crate) fn of_name(input: &Input, name: &str) -> Vec<Link> {
     let what = format!("persistent volume {name}");
-    let Some(volume) = facts.objects.named(Kind::Volume, name) else {
-        let missing = !facts.objects.is_silent(Kind::Volume);
+    let Some(volume) = input.objects.named(Kind::Volume, name) else {
+        let missing = !input.objects.is_silent(Kind::Volume);
         let cause = "it no longer exists; the Cairn volume with its data may still exist";
         return missing.then(|| Link::broken(what, cause, "cairn volume ls")).into_iter().collect();
     };
-    if let Some(foreign) = foreign(facts, volume) {
+    if let Some(foreign) = foreign(input, volume) {
         let cause = format!("{foreign}, so it is neither mounted nor deleted here; the remedy removes only the object");
         let retain = r#"{"spec":{"persistentVolumeReclaimPolicy":"Retain"}}"#;
         let remedy = format!("kubectl patch pv {name} -p '{retain}' && kubectl delete pv {name} --wait=false");
         return vec![Link::broken(what, cause, remedy)];
     }
-    let stored = handle(facts, volume).and_then(|id| stored(facts, id, Some(volume)));
-    [Some(own(facts, what, volume)), stored].into_iter().flatten().collect()
+    let stored = handle(input, volume).and_then(|id| stored(input, id, Some(volume)));
+    [Some(own(input, what, volume)), stored].into_iter().flatten().collect()
 }
 
 /// The VolumeAttachments of a PersistentVolume.
-pub(crate) fn attachments_of<'a>(facts: &'a Facts, volume: &'a Value) -> impl Iterator<Item = &'a Value> {
+pub(crate) fn attachments_of<'a>(input: &'a Input, volume: &'a Value) -> impl Iterator<Item = &'a Value> {
     let name = text(volume, "/metadata/name");
-    let attachments = facts.objects.of(Kind::Attachment).iter();
+    let attachments = input.objects.of(Kind::Attachment).iter();
     attachments.filter(move |one| text(one, "/spec/source/persistentVolumeName") == name)
 }
 
 /// The Cairn volume id of a PersistentVolume, if it belongs to this cluster.
-pub(crate) fn handle(facts: &Facts, volume: &Value) -> Option<u64> {
-    parsed_handle(facts, volume).filter(|_| foreign(facts, volume).is_none()).map(|handle| handle.number)
+pub(crate) fn handle(input: &Input, volume: &Value) -> Option<u64> {
+    parsed_handle(input, volume).filter(|_| foreign(input, volume).is_none()).map(|handle| handle.number)
 }
 
-fn parsed_handle(facts: &Facts, volume: &Value) -> Option<Handle> {
-    let ours = text(volume, "/spec/csi/driver") == facts.driver;
+fn parsed_handle(input: &Input, volume: &Value) -> Option<Handle> {
+    let ours = text(volume, "/spec/csi/driver") == input.driver;
     Handle::parse(text(volume, "/spec/csi/volumeHandle")).filter(|_| ours)
 }
 
 /// `None` also when the metadata service did not answer.
-fn foreign(facts: &Facts, volume: &Value) -> Option<ForeignHandle> {
-    parsed_handle(facts, volume)?.number_in(facts.metadata()?.map.cluster).err()
+fn foreign(input: &Input, volume: &Value) -> Option<ForeignHandle> {
+    parsed_handle(input, volume)?.number_in(input.metadata()?.map.cluster).err()
 }
 
-fn own(facts: &Facts, what: String, volume: &Value) -> Link {
-    if let Some(leaving) = leaving(facts, &what, "pv", volume) {
-        return leaving;
+fn own(input: &Input, what: String, volume: &Value) -> Link {
+    if let Some(terminating) = terminating(input, &what, "pv", volume) {
+        return terminating;
     }
-    let look = || format!("kubectl describe pv {}", text(volume, "/metadata/name"));
+    let describe = || format!("kubectl describe pv {}", text(volume, "/metadata/name"));
     let is_kept = text(volume, "/spec/persistentVolumeReclaimPolicy") != "Delete";
-    let failed = facts.objects.newest(volume, &["VolumeFailedDelete"]);
+    let failed = input.objects.newest(volume, &["VolumeFailedDelete"]);
     match (text(volume, "/status/phase"), failed) {
-        ("Released" | "Failed", Some(event)) => Link::broken(what, text(event, "/message"), look()),
-        ("Released", None) if is_kept => Link::whole(what, "its claim was deleted, and its reclaim policy retains it"),
+        ("Released" | "Failed", Some(event)) => Link::broken(what, text(event, "/message"), describe()),
+        ("Released", None) if is_kept => {
+            Link::healthy(what, "its claim was deleted, and its reclaim policy retains it")
+        }
         ("Released", None) => {
             let cause = "its claim was deleted, and its controller has not deleted it yet";
-            Link::broken(what, cause, start_controllers(facts))
+            Link::broken(what, cause, start_controllers(input))
         }
-        ("Failed", None) => Link::broken(what, text(volume, "/status/message"), look()),
+        ("Failed", None) => Link::broken(what, text(volume, "/status/message"), describe()),
         (phase, _) => {
             let (driver, handle) = (text(volume, "/spec/csi/driver"), text(volume, "/spec/csi/volumeHandle"));
             let behind = if driver.is_empty() { String::new() } else { format!(", volume {handle} of {driver}") };
-            Link::whole(what, format!("{phase}{behind}"))
+            Link::healthy(what, format!("{phase}{behind}"))
         }
     }
 }
 
 /// The link of a volume in the metadata service; `None` if the service did not answer.
-pub(crate) fn stored(facts: &Facts, id: u64, object: Option<&Value>) -> Option<Link> {
-    let storage = facts.metadata()?;
+pub(crate) fn stored(input: &Input, id: u64, object: Option<&Value>) -> Option<Link> {
+    let storage = input.metadata()?;
     let what = format!("volume id:{id}");
     let Some(volume) = storage.volumes.iter().find(|volume| volume.id == id) else {
         return Some(absent(storage, what, id, object));
@@ -112,7 +114,7 @@ pub(crate) fn stored(facts: &Facts, id: u64, object: Option<&Value>) -> Option<L
         let cause = format!("a block of its object {object} has no good copy: reading it is an I/O error");
         return Some(Link::broken(what, cause, format!("cairn pg scrub {pg} --deep --wait")));
     }
-    Some(Link::whole(what, described(storage, volume)))
+    Some(Link::healthy(what, described(storage, volume)))
 }
 
 fn absent(storage: &Storage, what: String, id: u64, object: Option<&Value>) -> Link {

@@ -169,14 +169,14 @@ impl Network {
 
     /// The address of the join endpoint.
     #[must_use]
-    pub fn door_address(&self) -> SocketAddr {
+    pub fn join_address(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.base_port + 1)
     }
 
     /// The ports of the storage daemons, which do not authenticate clients: `7400,7410-7473`.
     pub(crate) fn storage_ports(&self) -> String {
         let first = u32::from(self.base_port + OSD_PORTS);
-        format!("{},{first}-{}", self.base_port, first + MOST_OSDS - 1)
+        format!("{},{first}-{}", self.base_port, first + MAX_OSDS - 1)
     }
 
     fn osd_address(&self, index: u32) -> String {
@@ -291,9 +291,9 @@ impl Cluster {
         if ![1, 3, 5].contains(&options.members) {
             return refuse(format!("{} is not a supported number of metadata members; use 1, 3 or 5", options.members));
         }
-        if options.osds == 0 || options.osds > MOST_OSDS {
+        if options.osds == 0 || options.osds > MAX_OSDS {
             return refuse(format!(
-                "{} is not a supported number of OSDs on one host; use 1 to {MOST_OSDS}",
+                "{} is not a supported number of OSDs on one host; use 1 to {MAX_OSDS}",
                 options.osds
             ));
         }
@@ -318,7 +318,7 @@ impl Cluster {
             members,
             disks: disks.collect(),
             network: None,
-            orchestrator: options.orchestrator.then(|| Orchestrator::alone(api_port, agent_port, options)),
+            orchestrator: options.orchestrator.then(|| Orchestrator::single_host(api_port, agent_port, options)),
             restart_delay_ms: options.restart_delay_ms,
         })
     }
@@ -344,10 +344,10 @@ impl Cluster {
     }
 
     fn check_disk_count(&self) -> Result<(), ClusterError> {
-        if self.disks.len() < MOST_OSDS as usize {
+        if self.disks.len() < MAX_OSDS as usize {
             return Ok(());
         }
-        Err(ClusterError::Refused(format!("a host has at most {MOST_OSDS} OSDs; add the others on another host")))
+        Err(ClusterError::Refused(format!("a host has at most {MAX_OSDS} OSDs; add the others on another host")))
     }
 
     /// Adds an OSD on a formatted disk; its process starts when the supervisor reads the file again. `id` is the number
@@ -363,10 +363,10 @@ impl Cluster {
         id: Option<u32>,
     ) -> Result<&mut OsdDisk, ClusterError> {
         self.check_disk_count()?;
-        let mut slots = id.filter(|_| self.slots_follow_ids()).into_iter().chain(0..MOST_OSDS);
+        let mut slots = id.filter(|_| self.slots_follow_ids()).into_iter().chain(0..MAX_OSDS);
         let slot = slots.find(|slot| self.disks.iter().all(|disk| disk.slot != *slot)).expect("the host is not full");
         let listen = match &self.network {
-            Some(network) => (0..MOST_OSDS)
+            Some(network) => (0..MAX_OSDS)
                 .map(|index| network.osd_address(index))
                 .find(|address| self.disks.iter().all(|disk| disk.listen != *address))
                 .expect("the host is not full"),
@@ -405,7 +405,7 @@ impl OsdDisk {
 
     /// Whether its process listens, which it does once it has opened the disk.
     pub async fn is_served(&self) -> bool {
-        !crate::witness::is_left(&self.listen).await
+        !crate::exit_report::has_no_listener(&self.listen).await
     }
 
     /// The name of its process on this host.
@@ -431,7 +431,7 @@ pub fn check_osd_size(size: u64) -> Result<(), ClusterError> {
 const MIN_OSD_SIZE: u64 = 1 << 30;
 
 /// Maximum number of OSDs on one host.
-const MOST_OSDS: u32 = 64;
+const MAX_OSDS: u32 = 64;
 
 /// Default delay before a daemon that exited is restarted.
 pub const DEFAULT_RESTART_DELAY_MS: u64 = 1000;

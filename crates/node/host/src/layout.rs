@@ -9,7 +9,7 @@ pub struct Layout {
 }
 
 /// The longest socket path relative to the root. A unix socket's full path has at most 107 bytes.
-const LONGEST_SOCKET: usize = "/run/containerd-debug.sock.ttrpc".len();
+const MAX_SOCKET_SUFFIX: usize = "/run/containerd-debug.sock.ttrpc".len();
 
 /// Why a directory cannot hold a cluster.
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +31,7 @@ impl Layout {
         let unusable = |error| LayoutError::Unusable(root.to_path_buf(), error);
         std::fs::create_dir_all(root).map_err(unusable)?;
         let root = std::fs::canonicalize(root).map_err(unusable)?;
-        if root.as_os_str().len() + LONGEST_SOCKET > 107 {
+        if root.as_os_str().len() + MAX_SOCKET_SUFFIX > 107 {
             return Err(LayoutError::TooDeep(root));
         }
         let layout = Self { root };

@@ -8,6 +8,7 @@
 pub mod cluster;
 pub mod diagnosis;
 pub mod disks;
+mod exit_report;
 mod format;
 pub mod join;
 pub mod layout;
@@ -27,7 +28,6 @@ pub mod runtime;
 mod state;
 pub mod supervisor;
 pub mod upgrade;
-mod witness;
 
 pub use cluster::{Cluster, ClusterOptions};
 pub use layout::Layout;

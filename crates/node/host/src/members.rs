@@ -16,12 +16,12 @@ use crate::cluster::Member;
 use crate::{Cluster, Layout};
 
 /// Poll interval, and the longer one used while all members are healthy and unchanged.
-const LOOK: Duration = Duration::from_secs(2);
-const CALM_LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Poll interval while the metadata service lacks the new address of a member of this host.
 const READDRESS_POLL: Duration = Duration::from_millis(100);
 /// How long the members may take to answer.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Polls the membership until `shutdown`, and signals `changed` after updating the configuration. `reloaded` signals that a
 /// command has changed the members' addresses in it.
@@ -29,14 +29,14 @@ pub(crate) async fn follow(layout: Layout, changed: Arc<Notify>, reloaded: Arc<N
     let work = async {
         let (mut client, mut found) = (None, None);
         loop {
-            let interval = if found == Some(Found::Calm) { CALM_LOOK } else { LOOK };
+            let interval = if found == Some(PollResult::Stable) { IDLE_POLL_INTERVAL } else { POLL_INTERVAL };
             let readdressed = Cluster::load(&layout).ok().flatten().is_some_and(|c| !c.readdressed.is_empty());
             tokio::select! {
                 () = tokio::time::sleep(if readdressed { READDRESS_POLL } else { interval }) => {}
                 () = reloaded.notified() => client = None,
             }
-            found = look(&layout, &mut client).await;
-            if found == Some(Found::Changed) {
+            found = poll_members(&layout, &mut client).await;
+            if found == Some(PollResult::Changed) {
                 changed.notify_one();
             }
         }
@@ -48,35 +48,35 @@ pub(crate) async fn follow(layout: Layout, changed: Arc<Notify>, reloaded: Arc<N
 }
 
 #[derive(PartialEq)]
-enum Found {
+enum PollResult {
     Changed,
     /// A member is missing or does not vote yet, so a change may come soon.
     Unsettled,
-    Calm,
+    Stable,
 }
 
 /// Polls once. `None` if the members do not answer or the configuration is locked. `kept` caches a working client.
-async fn look(layout: &Layout, kept: &mut Option<MetaClient>) -> Option<Found> {
-    let _alone = Cluster::try_lock(layout)?;
+async fn poll_members(layout: &Layout, kept: &mut Option<MetaClient>) -> Option<PollResult> {
+    let _lock = Cluster::try_lock(layout)?;
     let mut cluster = Cluster::load(layout).ok()??;
     let client = kept.take().or_else(|| MetaClient::new(&cluster.meta_endpoints()).ok())?;
     // Confirmed by a quorum, because a lagging member may still list a removed one.
     let asked = client.status(StatusRequest { confirmed: true });
-    let status = tokio::time::timeout(PATIENCE, asked).await.ok()?.ok()?;
+    let status = tokio::time::timeout(CALL_TIMEOUT, asked).await.ok()?.ok()?;
     let before = cluster.clone();
     cluster.follow_members(layout, &status);
     for member in cluster.members.iter().filter(|member| cluster.readdressed.contains(&member.id)) {
         let change = Some(Change::Update(UpdateMember { id: member.id, address: member.address.clone() }));
         let update = client.change_member(ChangeMemberRequest { mutation: None, dry_run: false, change });
-        if let Ok(Err(error)) = tokio::time::timeout(PATIENCE, update).await {
+        if let Ok(Err(error)) = tokio::time::timeout(CALL_TIMEOUT, update).await {
             tracing::error!(member = member.id, %error, "cannot update the member's address");
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     if cluster == before {
         *kept = Some(client);
-        let calm = cluster.formed.is_some() && status.members.iter().all(|member| member.healthy && !member.learner);
-        return Some(if calm { Found::Calm } else { Found::Unsettled });
+        let stable = cluster.formed.is_some() && status.members.iter().all(|member| member.healthy && !member.learner);
+        return Some(if stable { PollResult::Stable } else { PollResult::Unsettled });
     }
     match cluster.save(layout) {
         Ok(()) => {
@@ -84,7 +84,7 @@ async fn look(layout: &Layout, kept: &mut Option<MetaClient>) -> Option<Found> {
         }
         Err(error) => tracing::error!(%error, "cannot update cluster.json"),
     }
-    Some(Found::Changed)
+    Some(PollResult::Changed)
 }
 
 impl Cluster {

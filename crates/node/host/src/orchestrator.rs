@@ -99,7 +99,7 @@ impl Networks {
 
 impl Orchestrator {
     /// For a single-host cluster. Clusters on one machine differ in their ports, from which their networks are derived.
-    pub(crate) fn alone(api_port: u16, agent_port: u16, options: &ClusterOptions) -> Self {
+    pub(crate) fn single_host(api_port: u16, agent_port: u16, options: &ClusterOptions) -> Self {
         let networks = networks_by_port(api_port);
         Self {
             address: Ipv4Addr::LOCALHOST.into(),
@@ -144,7 +144,7 @@ impl Orchestrator {
 
     /// The API address for clients on this host: the relay's if there is one.
     #[must_use]
-    pub fn entrance(&self) -> SocketAddr {
+    pub fn api_endpoint(&self) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.relay_port.unwrap_or(self.api_port)).into()
     }
 
@@ -157,8 +157,8 @@ impl Orchestrator {
         };
         let mut others: Vec<SocketAddr> =
             members.iter().filter_map(beside).filter(|one| *one != self.api_address()).collect();
-        let turn = usize::from(self.pods.addr().octets()[2]) % others.len().max(1);
-        others.rotate_left(turn);
+        let offset = usize::from(self.pods.addr().octets()[2]) % others.len().max(1);
+        others.rotate_left(offset);
         self.control_plane.then(|| self.api_address()).into_iter().chain(others).collect()
     }
 }

@@ -71,7 +71,7 @@ pub fn ensure(layout: &Layout, node: &str, orchestrator: &Orchestrator) -> Resul
     if layout.kubeconfig().exists() {
         return Ok(());
     }
-    // In a multi-host cluster `found` has created it.
+    // In a multi-host cluster `create_multi_host_ca` has created it.
     if orchestrator.relay_port.is_none() {
         make_authority(layout, CLUSTER)?;
     }
@@ -84,13 +84,13 @@ pub fn ensure(layout: &Layout, node: &str, orchestrator: &Orchestrator) -> Resul
 ///
 /// # Errors
 /// When a key cannot be generated or a file not written.
-pub fn found(layout: &Layout) -> Result<[u8; 32], PkiError> {
+pub fn create_multi_host_ca(layout: &Layout) -> Result<[u8; 32], PkiError> {
     // Left by an interrupted attempt; `ensure` would conclude from it that everything exists.
     let _ = std::fs::remove_file(layout.kubeconfig());
     make_authority(layout, CLUSTER)?;
-    let mut door = Credentials::default();
-    door.sign("door", server("cairn-join", vec!["cairn-join".to_owned()])?, &authority(layout, CLUSTER)?)?;
-    door.write(layout)?;
+    let mut endpoint = Credentials::default();
+    endpoint.sign("door", server("cairn-join", vec!["cairn-join".to_owned()])?, &authority(layout, CLUSTER)?)?;
+    endpoint.write(layout)?;
     authority_hash(layout)
 }
 
@@ -139,7 +139,8 @@ impl Credentials {
             else {
                 continue;
             };
-            let text = kubeconfig(orchestrator.entrance(), &authority, &format!("cairn-{client}"), certificate, key);
+            let text =
+                kubeconfig(orchestrator.api_endpoint(), &authority, &format!("cairn-{client}"), certificate, key);
             let file =
                 if client == "admin" { layout.kubeconfig() } else { layout.pki().join(format!("{client}.kubeconfig")) };
             write_private(&file, &text)?;
@@ -276,7 +277,7 @@ mod tests {
     fn a_worker_gets_its_own_keys_only_and_no_agent_believes_it() {
         let folder = tempfile::tempdir().unwrap();
         let layout = Layout::at(&folder.path().join("c")).unwrap();
-        found(&layout).unwrap();
+        create_multi_host_ca(&layout).unwrap();
         ensure(&layout, "a", &orchestrator()).unwrap();
         let worker = Credentials::issue(&layout, "b", [192, 0, 2, 2].into(), &orchestrator().networks, false).unwrap();
         assert_eq!(
@@ -308,7 +309,7 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let folder = tempfile::tempdir().unwrap();
         let layout = Layout::at(&folder.path().join("c")).unwrap();
-        found(&layout).unwrap();
+        create_multi_host_ca(&layout).unwrap();
         ensure(&layout, "node-1", &orchestrator()).unwrap();
         let first = std::fs::read(layout.kubeconfig()).unwrap();
         let mode = std::fs::metadata(layout.kubeconfig()).unwrap().permissions().mode();

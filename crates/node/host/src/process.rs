@@ -64,9 +64,9 @@ impl ProcessId {
     }
 
     /// Sends SIGTERM, then SIGKILL if the process has not exited in time.
-    pub async fn stop(self, patience: Duration) {
+    pub async fn stop(self, grace_period: Duration) {
         self.signal(Signal::TERM);
-        if !self.gone_within(patience).await {
+        if !self.gone_within(grace_period).await {
             tracing::warn!(pid = self.pid, "process did not stop in time; killing it");
             self.signal(Signal::KILL);
             self.gone_within(Duration::from_secs(5)).await;

@@ -14,15 +14,15 @@ use tokio::task::JoinSet;
 use crate::{Cluster, Layout, mounts, runtime};
 
 /// Timeout for each step.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the attach daemon to list its exports.
-const ANSWER: Duration = Duration::from_secs(5);
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Removes every pod and every exported device of this host.
 pub(crate) async fn pods_and_devices(layout: &Layout, cluster: &Cluster) {
     if let Some(orchestrator) = &cluster.orchestrator {
         let settings = runtime::settings(layout, orchestrator);
-        within(PATIENCE, "removing the pods", async {
+        within(STEP_TIMEOUT, "removing the pods", async {
             containerd::remove_pods(&settings).await.map_err(|error| error.to_string())
         })
         .await;
@@ -30,9 +30,9 @@ pub(crate) async fn pods_and_devices(layout: &Layout, cluster: &Cluster) {
     for point in mounts::beneath(&layout.agent()) {
         mounts::unmount(&point);
     }
-    if !within(PATIENCE, "removing the devices", unexport_all(layout)).await {
+    if !within(STEP_TIMEOUT, "removing the devices", unexport_all(layout)).await {
         // Remaining users get I/O errors from now on, but their earlier writes are not lost.
-        within(PATIENCE, "syncing the filesystems", sync_filesystems()).await;
+        within(STEP_TIMEOUT, "syncing the filesystems", sync_filesystems()).await;
     }
 }
 
@@ -42,7 +42,7 @@ pub(crate) async fn mounted_by_others(layout: &Layout) -> Vec<PathBuf> {
         let mut daemon = AttachDaemonClient::connect(endpoint(layout)).await.ok()?;
         Some(daemon.list(ListRequest {}).await.ok()?.into_inner().exports)
     };
-    let exports = tokio::time::timeout(ANSWER, asked).await.ok().flatten().unwrap_or_default();
+    let exports = tokio::time::timeout(LIST_TIMEOUT, asked).await.ok().flatten().unwrap_or_default();
     let devices = exports.iter().map(|export| export.device.as_str()).filter(|device| !device.is_empty());
     devices.flat_map(mounts::of).filter(|point| !point.starts_with(layout.root())).collect()
 }

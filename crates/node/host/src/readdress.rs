@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
-use crate::join::{self, Invitations, Newcomer};
+use crate::join::{self, Invitations, JoiningHost};
 use crate::pki::Credentials;
 use crate::{Cluster, Layout};
 
@@ -64,7 +64,7 @@ impl Cluster {
 pub async fn renew_certificates(layout: &Layout, cluster: &Cluster) -> Result<(), String> {
     let Some(network) = &cluster.network else { return Ok(()) };
     let control_plane = cluster.orchestrator.as_ref().is_some_and(|orchestrator| orchestrator.control_plane);
-    let host = Newcomer { node: cluster.node.clone(), address: network.address, control_plane };
+    let host = JoiningHost { node: cluster.node.clone(), address: network.address, control_plane };
     if let Some(orchestrator) = &cluster.orchestrator {
         orchestrator.networks.check(&host.node, host.address)?;
     }

@@ -18,14 +18,14 @@ use tokio_util::sync::CancellationToken;
 use crate::{Cluster, Layout};
 
 /// Interval and timeout of the health probe.
-const LOOK: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum interval between probes, and between connection attempts.
 const RETRY: Duration = Duration::from_millis(200);
 /// How long a client waits for any server.
-const PATIENCE: Duration = Duration::from_secs(8);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Connection limit, applied separately to the host and to its pods so that pods cannot starve the host. Further connections
 /// are closed.
-const CALLERS: usize = 4096;
+const MAX_CONNECTIONS: usize = 4096;
 
 /// Why the relay cannot run.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +52,7 @@ pub async fn run(layout: Layout, cluster: Cluster, shutdown: CancellationToken) 
     let kubeconfig = Kubeconfig::read_from(layout.pki().join("node.kubeconfig"))?;
     let config = kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
     let listener =
-        TcpListener::bind(node.entrance()).await.map_err(|error| RelayError::Listen(node.entrance(), error))?;
+        TcpListener::bind(node.api_endpoint()).await.map_err(|error| RelayError::Listen(node.api_endpoint(), error))?;
     let servers = || match Cluster::load(&layout) {
         Ok(Some(present)) => node.api_servers(&present.members),
         _ => node.api_servers(&cluster.members),
@@ -80,7 +80,7 @@ impl Probe {
             }
         };
         let request = http::Request::get("/api/v1/namespaces/default").body(Vec::new()).ok()?;
-        match timeout(LOOK, client.request_text(request)).await.ok()? {
+        match timeout(PROBE_INTERVAL, client.request_text(request)).await.ok()? {
             Ok(_) => {}
             // Broken RBAC for nodes must not lock out the administrator who would fix it.
             Err(kube::Error::Api(status)) if status.code == 403 => {}
@@ -93,7 +93,7 @@ impl Probe {
 
 /// The server that clients are forwarded to.
 #[derive(Default)]
-struct Way {
+struct Upstream {
     server: watch::Sender<Option<SocketAddr>>,
     /// Signaled when a client could not connect.
     blocked: Notify,
@@ -104,7 +104,8 @@ async fn relay(
     servers: impl Fn() -> Vec<SocketAddr>,
     answers: impl AsyncFnMut(SocketAddr) -> bool,
 ) {
-    let (way, seats) = (Arc::new(Way::default()), [CALLERS; 2].map(|most| Arc::new(Semaphore::new(most))));
+    let (upstream, permits) =
+        (Arc::new(Upstream::default()), [MAX_CONNECTIONS; 2].map(|most| Arc::new(Semaphore::new(most))));
     let accept = async {
         loop {
             let Ok((caller, from)) = listener.accept().await else {
@@ -112,16 +113,16 @@ async fn relay(
                 sleep(RETRY).await;
                 continue;
             };
-            if let Ok(seat) = Arc::clone(&seats[usize::from(from.ip().is_loopback())]).try_acquire_owned() {
-                let way = Arc::clone(&way);
-                tokio::spawn(async move { (way.lead(caller).await, seat) });
+            if let Ok(permit) = Arc::clone(&permits[usize::from(from.ip().is_loopback())]).try_acquire_owned() {
+                let upstream = Arc::clone(&upstream);
+                tokio::spawn(async move { (upstream.forward(caller).await, permit) });
             }
         }
     };
-    tokio::join!(accept, way.choose(servers, answers));
+    tokio::join!(accept, upstream.choose(servers, answers));
 }
 
-impl Way {
+impl Upstream {
     /// Keeps choosing a healthy server. If none is, it keeps the current one, whose errors tell clients what is wrong.
     async fn choose(&self, servers: impl Fn() -> Vec<SocketAddr>, mut answers: impl AsyncFnMut(SocketAddr) -> bool) {
         let mut missed = 0u32;
@@ -134,7 +135,7 @@ impl Way {
                 if std::mem::take(&mut missed) > 1 {
                     self.server.send_replace(present);
                 }
-                let _ = timeout(LOOK, self.blocked.notified()).await;
+                let _ = timeout(PROBE_INTERVAL, self.blocked.notified()).await;
             } else {
                 missed = missed.saturating_add(1);
                 for server in servers().into_iter().filter(|server| Some(*server) != present) {
@@ -150,9 +151,9 @@ impl Way {
         }
     }
 
-    async fn lead(&self, mut caller: TcpStream) -> std::io::Result<()> {
+    async fn forward(&self, mut caller: TcpStream) -> std::io::Result<()> {
         let mut chosen = self.server.subscribe();
-        let mut server = timeout(PATIENCE, self.dial(&mut chosen)).await?;
+        let mut server = timeout(CLIENT_TIMEOUT, self.dial(&mut chosen)).await?;
         caller.set_nodelay(true)?;
         server.set_nodelay(true)?;
         let ((mut asked, mut to_caller), (mut answered, mut to_server)) = (caller.split(), server.split());
@@ -197,18 +198,18 @@ mod tests {
     #[tokio::test]
     async fn callers_of_a_server_that_fell_silent_are_hung_up_on_and_find_the_next() {
         let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (door, first, second) = (bind().await, bind().await, bind().await);
-        let [entrance, one, two] = [&door, &first, &second].map(|listener| listener.local_addr().unwrap());
+        let (front, first, second) = (bind().await, bind().await, bind().await);
+        let [api_endpoint, one, two] = [&front, &first, &second].map(|listener| listener.local_addr().unwrap());
         let (silent, away) = (Cell::new(None), Cell::new(0u32));
         let answers = async |server| silent.get() != Some(server) && away.replace(away.get().saturating_sub(1)) == 0;
         let call = async |server: &TcpListener| {
-            let mut caller = TcpStream::connect(entrance).await.unwrap();
+            let mut caller = TcpStream::connect(api_endpoint).await.unwrap();
             let (mut called, _) = server.accept().await.unwrap();
             called.write_u8(7).await.unwrap();
             assert_eq!(caller.read_u8().await.unwrap(), 7);
             (caller, called)
         };
-        let story = async {
+        let scenario = async {
             let (mut watcher, _still_open) = call(&first).await;
             silent.set(Some(one));
             assert!(watcher.read_u8().await.is_err());
@@ -219,8 +220,8 @@ mod tests {
             call(&second).await;
         };
         tokio::select! {
-            () = relay(door, || vec![one, two], answers) => unreachable!("it goes on"),
-            told = timeout(Duration::from_secs(30), story) => told.unwrap(),
+            () = relay(front, || vec![one, two], answers) => unreachable!("it goes on"),
+            told = timeout(Duration::from_secs(30), scenario) => told.unwrap(),
         }
     }
 }

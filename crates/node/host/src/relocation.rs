@@ -89,7 +89,7 @@ fn directory_of(process: ProcessId) -> Option<PathBuf> {
 ///
 /// # Errors
 /// What runs, and the remedy.
-pub async fn check_no_twin(layout: &Layout, cluster: &Cluster) -> Result<(), String> {
+pub async fn check_no_running_copy(layout: &Layout, cluster: &Cluster) -> Result<(), String> {
     if let Some(origin) = running_origin(layout, cluster) {
         return Err(format!(
             "{} is a copy of {origin}, which is running on the same ports; `cairn down --dir {origin}` stops it, and a \

@@ -12,7 +12,7 @@ use crate::state::{State, StateError};
 use crate::{Cluster, Layout, mounts, quiesce, relocation, runtime};
 
 /// How long an orderly stop may take.
-const PATIENCE: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Why a stop or reset is incomplete.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +24,7 @@ pub enum ResetError {
     #[error(
         "the supervisor (pid {0}) did not stop within {limit} s; still running: {1}; it keeps trying, and this command \
          can be repeated",
-        limit = PATIENCE.as_secs()
+        limit = STOP_TIMEOUT.as_secs()
     )]
     StillRunning(u32, String),
     /// Daemons outlived SIGKILL.
@@ -69,7 +69,7 @@ async fn stop(layout: &Layout) -> Result<bool, ResetError> {
     if let Some(supervisor) = state.live_supervisor() {
         let log = LogMark::at_end(layout, "supervisor");
         supervisor.signal(Signal::TERM);
-        if !supervisor.gone_within(PATIENCE).await {
+        if !supervisor.gone_within(STOP_TIMEOUT).await {
             let mut left = still_running(layout, &State::load(layout)?.unwrap_or(state));
             left.push(described("the supervisor", &log));
             return Err(ResetError::StillRunning(supervisor.pid, left.join(", ")));

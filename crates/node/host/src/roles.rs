@@ -110,7 +110,7 @@ fn meta(layout: &Layout, cluster: &Cluster, member: &Member) -> Role {
     let mut args = Args::of("meta")
         .with("--dir", layout.meta(member.id).display())
         .with("--listen", &member.address)
-        .insecure_where_asked(cluster);
+        .with_insecure_listen(cluster);
     if cluster.formed.is_none() {
         let members: Vec<String> =
             cluster.members.iter().map(|member| format!("{}={}", member.id, member.address)).collect();
@@ -119,7 +119,7 @@ fn meta(layout: &Layout, cluster: &Cluster, member: &Member) -> Role {
         let others = cluster.members.iter().filter(|other| other.address != member.address);
         args = args.with("--join", others.map(|other| other.address.as_str()).collect::<Vec<_>>().join(","));
     }
-    args.measured_role(layout, member_name(member.id), RoleKind::Meta)
+    args.role_with_metrics(layout, member_name(member.id), RoleKind::Meta)
 }
 
 fn osd(layout: &Layout, cluster: &Cluster, disk: &OsdDisk) -> Role {
@@ -131,7 +131,7 @@ fn osd(layout: &Layout, cluster: &Cluster, disk: &OsdDisk) -> Role {
         .with("--rack", &cluster.rack)
         .with("--zone", &cluster.zone)
         .with("--device-class", &disk.device_class)
-        .insecure_where_asked(cluster);
+        .with_insecure_listen(cluster);
     match disk.size.filter(|_| disk.uuid.is_none()) {
         Some(size) => args = args.with("--size", size),
         None => args.0.push("--formatted".to_owned()),
@@ -139,13 +139,13 @@ fn osd(layout: &Layout, cluster: &Cluster, disk: &OsdDisk) -> Role {
     if let Some(file) = &disk.inject_disk_faults {
         args = args.with("--inject-disk-faults", file.display());
     }
-    let role = args.measured_role(layout, disk.role_name(), RoleKind::Osd);
+    let role = args.role_with_metrics(layout, disk.role_name(), RoleKind::Osd);
     Role { disk: Some(Search::new(layout, cluster, disk)), ..role }
 }
 
 fn keeper(layout: &Layout) -> Role {
     let args = Args::of("keeper").with("--socket", layout.socket("keeper").display());
-    args.measured_role(layout, "keeper".into(), RoleKind::Keeper)
+    args.role_with_metrics(layout, "keeper".into(), RoleKind::Keeper)
 }
 
 fn attach(layout: &Layout, cluster: &Cluster) -> Role {
@@ -157,7 +157,7 @@ fn attach(layout: &Layout, cluster: &Cluster) -> Role {
         .with("--rack", &cluster.rack)
         .with("--zone", &cluster.zone)
         .with("--meta", cluster.meta_endpoints().join(","));
-    args.measured_role(layout, "attach".into(), RoleKind::Attach)
+    args.role_with_metrics(layout, "attach".into(), RoleKind::Attach)
 }
 
 fn csi(layout: &Layout, cluster: &Cluster) -> Role {
@@ -169,7 +169,7 @@ fn csi(layout: &Layout, cluster: &Cluster) -> Role {
     if !cluster.orchestrator.as_ref().is_some_and(|orchestrator| orchestrator.external_csi) {
         args = args.with("--registration-dir", layout.plugin_registry().display());
     }
-    args.measured_role(layout, "csi".into(), RoleKind::Csi)
+    args.role_with_metrics(layout, "csi".into(), RoleKind::Csi)
 }
 
 fn apiserver(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Role {
@@ -179,7 +179,7 @@ fn apiserver(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) ->
     members.sort_by_key(|member| !cluster.own_members.contains(&member.id));
     let args = Args::of("apiserver")
         .with("--listen", orchestrator.api_address())
-        .insecure_where_asked(cluster)
+        .with_insecure_listen(cluster)
         .with("--etcd", members.iter().map(|member| member.address.as_str()).collect::<Vec<_>>().join(","))
         .with("--cert", pki.join("apiserver.crt").display())
         .with("--key", pki.join("apiserver.key").display())
@@ -189,11 +189,11 @@ fn apiserver(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) ->
         .with("--agent-cert", pki.join("apiserver-agent.crt").display())
         .with("--agent-key", pki.join("apiserver-agent.key").display())
         .with("--service-cidr", orchestrator.networks.services);
-    args.measured_role(layout, "apiserver".into(), RoleKind::ApiServer)
+    args.role_with_metrics(layout, "apiserver".into(), RoleKind::ApiServer)
 }
 
 fn relay(layout: &Layout) -> Role {
-    Args::of("relay").with("--dir", layout.root().display()).measured_role(layout, "relay".into(), RoleKind::Relay)
+    Args::of("relay").with("--dir", layout.root().display()).role_with_metrics(layout, "relay".into(), RoleKind::Relay)
 }
 
 fn containerd(layout: &Layout, orchestrator: &Orchestrator) -> Role {
@@ -203,7 +203,7 @@ fn containerd(layout: &Layout, orchestrator: &Orchestrator) -> Role {
 
 fn controllers(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Role {
     let mut args = Args::of("controllers")
-        .elected_among_hosts(cluster)
+        .with_leader_election(cluster)
         .with("--kubeconfig", layout.pki().join("controllers.kubeconfig").display());
     match orchestrator.external_csi {
         true => args.0.push("--external-csi".to_owned()),
@@ -212,14 +212,14 @@ fn controllers(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) 
     if let Some(pool) = &orchestrator.load_balancer_pool {
         args = args.with("--load-balancer-pool", pool);
     }
-    args.measured_role(layout, "controllers".into(), RoleKind::Client)
+    args.role_with_metrics(layout, "controllers".into(), RoleKind::Client)
 }
 
 fn scheduler(layout: &Layout, cluster: &Cluster) -> Role {
     Args::of("scheduler")
-        .elected_among_hosts(cluster)
+        .with_leader_election(cluster)
         .with("--kubeconfig", layout.pki().join("scheduler.kubeconfig").display())
-        .measured_role(layout, "scheduler".into(), RoleKind::Client)
+        .role_with_metrics(layout, "scheduler".into(), RoleKind::Client)
 }
 
 fn agent(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Role {
@@ -240,7 +240,7 @@ fn agent(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Rol
         .with("--cert", pki.join("agent.crt").display())
         .with("--key", pki.join("agent.key").display())
         .with("--client-ca", pki.join("agent-clients-ca.crt").display())
-        .insecure_where_asked(cluster);
+        .with_insecure_listen(cluster);
     if let Some(network) = &cluster.network {
         args = args.with("--cluster-cidr", orchestrator.networks.pods).with("--closed-ports", network.storage_ports());
         args = args.with("--label", format!("topology.kubernetes.io/zone={}", cluster.zone));
@@ -248,7 +248,7 @@ fn agent(layout: &Layout, cluster: &Cluster, orchestrator: &Orchestrator) -> Rol
     if orchestrator.control_plane {
         args = args.with("--label", "node-role.kubernetes.io/control-plane=");
     }
-    args.measured_role(layout, "agent".into(), RoleKind::Agent)
+    args.role_with_metrics(layout, "agent".into(), RoleKind::Agent)
 }
 
 struct Args(Vec<String>);
@@ -265,16 +265,16 @@ impl Args {
     }
 
     /// Adds the metrics socket that every Cairn daemon has.
-    fn measured_role(self, layout: &Layout, name: String, kind: RoleKind) -> Role {
+    fn role_with_metrics(self, layout: &Layout, name: String, kind: RoleKind) -> Role {
         let socket = metrics_socket(layout, &name);
         self.with("--metrics", format!("unix:{}", socket.display())).role(name, kind)
     }
 
-    fn elected_among_hosts(self, cluster: &Cluster) -> Self {
+    fn with_leader_election(self, cluster: &Cluster) -> Self {
         if cluster.network.is_some() { self.with("--leader-elect", &cluster.node) } else { self }
     }
 
-    fn insecure_where_asked(mut self, cluster: &Cluster) -> Self {
+    fn with_insecure_listen(mut self, cluster: &Cluster) -> Self {
         if cluster.network.as_ref().is_some_and(|network| network.insecure_listen) {
             self.0.push("--insecure-listen".to_owned());
         }

@@ -4,7 +4,7 @@ use cairn_proto::meta;
 use cairn_proto::meta::change_placement_request::Change;
 use clap::Args;
 
-use super::moving::Deed;
+use super::moving::PlacementChange;
 
 /// A pool's replication. An omitted flag leaves its value unchanged.
 #[derive(Args)]
@@ -25,7 +25,7 @@ impl Copies {
         self.size.is_some() || self.min_size.is_some() || self.device_class.is_some()
     }
 
-    pub(super) fn deed(self, pool: String) -> Deed {
+    pub(super) fn placement_change(self, pool: String) -> PlacementChange {
         let size = self.size.map(|size| if size == 1 { "1 copy".to_owned() } else { format!("{size} copies") });
         let min_size = self.min_size.map(|min_size| format!("a min_size of {min_size}"));
         let class = self.device_class.as_ref().map(|class| match class.as_str() {
@@ -34,7 +34,7 @@ impl Copies {
         });
         let what = [size, min_size, class].into_iter().flatten().collect::<Vec<_>>().join(", ");
         let device_class = self.device_class.map(|class| if class == "any" { String::new() } else { class });
-        Deed {
+        PlacementChange {
             done: format!("pool {pool} gets {what}"),
             would: format!("pool {pool} would get {what}"),
             change: Some(Change::SetCopies(meta::SetCopies {
@@ -57,9 +57,9 @@ mod tests {
         let asked = |size, min_size, class: Option<&str>| {
             let copies = Copies { size, min_size, device_class: class.map(ToOwned::to_owned) };
             let given = copies.are_given();
-            let deed = copies.deed("p".to_owned());
-            let Some(Change::SetCopies(set)) = deed.change else { panic!("another change") };
-            (given, deed.would, set.size, set.min_size, set.device_class)
+            let placement_change = copies.placement_change("p".to_owned());
+            let Some(Change::SetCopies(set)) = placement_change.change else { panic!("another change") };
+            (given, placement_change.would, set.size, set.min_size, set.device_class)
         };
         let would = "pool p would get 3 copies, a min_size of 2".to_owned();
         assert_eq!(asked(Some(3), Some(2), None), (true, would, Some(3), Some(2), None));

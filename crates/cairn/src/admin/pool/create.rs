@@ -13,7 +13,7 @@ use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 
 /// Interval between attempts with `--wait`.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Flags of `cairn pool create`.
 #[derive(Args)]
@@ -88,7 +88,7 @@ async fn attempt(options: &Create, client: &MetaClient) -> Result<Option<meta::P
         if options.if_not_exists && error.code() == Grpc::AlreadyExists {
             return Ok(None);
         }
-        if !options.wait || !may_pass(&error) {
+        if !options.wait || !is_transient(&error) {
             return Err(error.into());
         }
         let words = error.to_string();
@@ -96,12 +96,12 @@ async fn attempt(options: &Create, client: &MetaClient) -> Result<Option<meta::P
             eprintln!("waiting: {words}");
             said = words;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Whether the error can clear once more members or OSDs have started.
-fn may_pass(error: &MetaError) -> bool {
+fn is_transient(error: &MetaError) -> bool {
     match error {
         MetaError::Unreachable { .. } => true,
         MetaError::Refused { reason, .. } => reason == "TOO_FEW_DOMAINS",

@@ -8,7 +8,7 @@ use cairn_client::MAX_DATA;
 use cairn_proto::meta;
 use clap::{Args, ValueEnum, value_parser};
 
-use super::hold::{Cluster, unless_interrupted};
+use super::attachment::{Cluster, unless_interrupted};
 use crate::admin::{Target, find_volume};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
@@ -18,7 +18,7 @@ use crate::size;
 const FILL: Job = Job { block: 1 << 20, depth: 8, read_percent: 0, random: false, time: None, seed: 0 };
 
 /// The benchmark fails if a request takes this long.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Flags of `cairn bench`, named as in fio.
 #[derive(Args)]
@@ -64,7 +64,7 @@ enum Pattern {
 /// Runs the job and prints the results.
 pub(crate) async fn run(options: Bench) -> Outcome {
     let cluster = Cluster::new(options.target.connect()?.0);
-    let figures = match &options.volume {
+    let results = match &options.volume {
         Some(name) => {
             let volume = find_volume(&cluster.client, name).await?;
             // Otherwise another command on this host would be treated as dead, and fenced.
@@ -76,11 +76,11 @@ pub(crate) async fn run(options: Bench) -> Outcome {
         }
         None => on_a_new_volume(&cluster, &options).await?,
     };
-    let Figures { iops, mb_s, mean_us, p50_us, p99_us, p999_us, max_us, .. } = figures;
+    let Figures { iops, mb_s, mean_us, p50_us, p99_us, p999_us, max_us, .. } = results;
     let rates = [format!("{iops:.0}"), format!("{mb_s:.1}"), format!("{mean_us:.0}")];
     let row = rates.into_iter().chain([p50_us, p99_us, p999_us, max_us].map(|us| us.to_string()));
     match options.target.output {
-        Format::Json => output::json(&figures),
+        Format::Json => output::json(&results),
         Format::Table => {
             output::table(&["IOPS", "MB/S", "MEAN us", "P50 us", "P99 us", "P99.9 us", "MAX us"], [row.collect()])
         }
@@ -119,23 +119,23 @@ async fn on_a_new_volume(cluster: &Cluster, options: &Bench) -> Result<Figures, 
         cluster.client.create_volume(meta::CreateVolumeRequest { name, pool, size, ..Default::default() }).await?;
     let volume = made.volume.unwrap_or_default();
     eprintln!("filling volume {} with {}, then measuring for {} s", volume.name, size::show(size), options.runtime);
-    let figures = measure(cluster, &volume, Some(FILL), job).await;
+    let results = measure(cluster, &volume, Some(FILL), job).await;
     let volume = Some(meta::VolumeRef { by: Some(meta::volume_ref::By::Id(volume.id)) });
     let deleted = cluster.client.delete_volume(meta::DeleteVolumeRequest { mutation: None, volume, now: true }).await;
-    figures.and_then(|figures| Ok(deleted.map(|_| figures)?))
+    results.and_then(|results| Ok(deleted.map(|_| results)?))
 }
 
 async fn measure(cluster: &Cluster, volume: &meta::Volume, fill: Option<Job>, job: Job) -> Result<Figures, Failure> {
-    let held = cluster.hold(volume, None).await?;
-    let volume = held.volume.with_deadline(PATIENCE);
+    let held = cluster.attach_exclusive(volume, None).await?;
+    let volume = held.volume.with_deadline(REQUEST_TIMEOUT);
     let work = async {
         if let Some(fill) = fill {
             fill.run(&volume).await?;
         }
         job.run(&volume).await
     };
-    let figures = unless_interrupted(work).await;
+    let results = unless_interrupted(work).await;
     drop(volume);
     held.release(meta::Completed::Nothing).await?;
-    figures?.map_err(|error| Failure::new(Code::Failed, format!("{error}; `cairn health` may show the cause")))
+    results?.map_err(|error| Failure::new(Code::Failed, format!("{error}; `cairn health` may show the cause")))
 }

@@ -12,9 +12,9 @@ use cairn_types::{BLOCK_SIZE, Feature};
 use clap::Args;
 
 use self::staging::Staging;
+use super::attachment::{Attached, Cluster, bar, done, unless_interrupted};
 use super::failed;
 use super::files::{self, Input, Source};
-use super::hold::{Cluster, Held, bar, done, unless_interrupted};
 use crate::admin::Target;
 use crate::admin::volume::{by_id, find, sector_size};
 use crate::failure::{Code, Failure, Outcome};
@@ -110,14 +110,14 @@ impl Job<'_> {
         let size = options.size.or(len).ok_or_else(|| Failure::new(Code::Failed, unknown))?;
         let staging = Staging::create(self, size).await?;
         let fill = async {
-            let held = self.cluster.hold(&staging.volume, None).await?;
+            let held = self.cluster.attach_exclusive(&staging.volume, None).await?;
             let progress = bar(len.unwrap_or(size), "imported");
-            let mut tell = |at| progress.set_position(at);
+            let mut on_progress = |at| progress.set_position(at);
             let copied = match options.raw {
-                true => {
-                    cairn_transfer::import_raw(&held.volume, first, &mut input, &mut tell).await.map(|n| (n, false))
-                }
-                false => cairn_transfer::import_disk(&held.volume, first, &mut input, &mut tell)
+                true => cairn_transfer::import_raw(&held.volume, first, &mut input, &mut on_progress)
+                    .await
+                    .map(|n| (n, false)),
+                false => cairn_transfer::import_disk(&held.volume, first, &mut input, &mut on_progress)
                     .await
                     .map(|copied| (copied.bytes, copied.vhd_footer)),
             };
@@ -203,7 +203,7 @@ impl Job<'_> {
         header: &Header,
         diff: &mut DiffReader<Input>,
     ) -> Result<Option<String>, Failure> {
-        let held = self.cluster.hold(volume, None).await?;
+        let held = self.cluster.attach_exclusive(volume, None).await?;
         let layout = write_diff(&held, header, diff).await?;
         held.end(meta::Completed::Nothing).await?;
         sectors::adjust(self, volume, layout.as_ref()).await
@@ -309,7 +309,7 @@ impl Job<'_> {
 
 /// Applies a diff's records, and tells what the volume holds afterwards.
 async fn write_diff(
-    held: &Held,
+    held: &Attached,
     header: &Header,
     diff: &mut DiffReader<Input>,
 ) -> Result<Option<cairn_transfer::Layout>, Failure> {

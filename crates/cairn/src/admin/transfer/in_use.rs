@@ -3,13 +3,13 @@
 use cairn_proto::attach::{FlattenRequest, InfoRequest};
 use cairn_proto::meta;
 
-use super::hold::{bar, unless_interrupted};
+use super::attachment::{bar, unless_interrupted};
 use crate::admin::Target;
 use crate::admin::volume::{attach_daemon, refused, request_id};
 use crate::failure::{Code, Failure, Outcome};
 
 /// The node whose attach daemon has the clone. `None` if this command may attach it, taking over from an earlier command.
-pub(super) fn holder(volume: &meta::Volume) -> Result<Option<&str>, Failure> {
+pub(super) fn attached_node(volume: &meta::Volume) -> Result<Option<&str>, Failure> {
     match &volume.attachments[..] {
         [] => Ok(None),
         [one] => Ok(Some(&*one.node).filter(|node| !node.starts_with("admin:"))),
@@ -64,10 +64,10 @@ mod tests {
 
     #[test]
     fn one_node_flattens_what_it_has_and_several_do_not() {
-        assert_eq!(holder(&attached_to(&[])).unwrap(), None);
-        assert_eq!(holder(&attached_to(&["admin:here"])).unwrap(), None, "it is taken over, or says no");
-        assert_eq!(holder(&attached_to(&["n1"])).unwrap(), Some("n1"));
-        let words = holder(&attached_to(&["n1", "n2"])).unwrap_err().to_string();
+        assert_eq!(attached_node(&attached_to(&[])).unwrap(), None);
+        assert_eq!(attached_node(&attached_to(&["admin:here"])).unwrap(), None, "it is taken over, or says no");
+        assert_eq!(attached_node(&attached_to(&["n1"])).unwrap(), Some("n1"));
+        let words = attached_node(&attached_to(&["n1", "n2"])).unwrap_err().to_string();
         assert_eq!(words, "volume c is attached to n1, n2; detach it there, and flatten it then");
     }
 }

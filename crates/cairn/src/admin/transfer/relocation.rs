@@ -7,7 +7,7 @@ use cairn_proto::meta;
 use cairn_transfer::Since;
 use clap::Args;
 
-use super::hold::{self, Cluster, unless_interrupted};
+use super::attachment::{self, Cluster, unless_interrupted};
 use super::{bytes_of, collect, copy_up};
 use crate::admin::volume::{reference, to_json};
 use crate::admin::{Target, report};
@@ -16,7 +16,7 @@ use crate::output::Format;
 use crate::size;
 
 /// Poll interval with `--wait`.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Flags of `cairn volume move`.
 #[derive(Args)]
@@ -35,7 +35,7 @@ pub(crate) struct Move {
 }
 
 /// The node that has attached the volume or is about to, and so copies it. An earlier command's attachment is taken over.
-fn holder(volume: &meta::Volume) -> Option<&str> {
+fn attached_node(volume: &meta::Volume) -> Option<&str> {
     let attached = volume.attachments.iter().map(|attachment| &*attachment.node);
     let published = volume.published_nodes.iter().map(String::as_str);
     attached.chain(published).find(|node| !node.starts_with("admin:"))
@@ -50,25 +50,25 @@ pub(crate) async fn relocate(options: &Move, target: &Target) -> Outcome {
         let answer = cluster.client.move_volume(request.clone()).await?.volume;
         let volume = answer.ok_or_else(|| Failure::new(Code::Failed, "the reply contains no volume"))?;
         if dry_run {
-            return foresee(&cluster, &volume, &options.pool, target.output).await;
+            return show_plan(&cluster, &volume, &options.pool, target.output).await;
         }
         if volume.moves_to.is_empty() {
-            hold::done(&volume, &format!("is in pool {}", volume.pool_name), target.output);
+            attachment::done(&volume, &format!("is in pool {}", volume.pool_name), target.output);
             return Ok(());
         }
-        match holder(&volume) {
-            None => bring(&cluster, &volume).await?,
+        match attached_node(&volume) {
+            None => copy_to_pool(&cluster, &volume).await?,
             Some(node) if !options.wait => {
                 let words = format!("is moving to pool {}: node {node} copies it while it is in use", volume.moves_to);
-                hold::done(&volume, &words, target.output);
+                attachment::done(&volume, &words, target.output);
                 return Ok(());
             }
-            Some(_) => unless_interrupted(tokio::time::sleep(LOOK)).await?,
+            Some(_) => unless_interrupted(tokio::time::sleep(POLL_INTERVAL)).await?,
         }
     }
 }
 
-async fn foresee(cluster: &Cluster, volume: &meta::Volume, pool: &str, format: Format) -> Outcome {
+async fn show_plan(cluster: &Cluster, volume: &meta::Volume, pool: &str, format: Format) -> Outcome {
     let (name, from) = (&volume.name, &volume.pool_name);
     let bytes = match cluster.look_at(volume).await?.filter(|_| from != pool) {
         Some(view) => bytes_of(&collect(&view, Since::Ever { parents: true }).await?),
@@ -83,8 +83,8 @@ async fn foresee(cluster: &Cluster, volume: &meta::Volume, pool: &str, format: F
     Ok(())
 }
 
-async fn bring(cluster: &Cluster, volume: &meta::Volume) -> Outcome {
-    let held = cluster.hold(volume, None).await?.enter_pool(cluster).await?;
+async fn copy_to_pool(cluster: &Cluster, volume: &meta::Volume) -> Outcome {
+    let held = cluster.attach_exclusive(volume, None).await?.enter_pool(cluster).await?;
     copy_up(held, volume, "moved").await.map_err(|failure| {
         let (name, pool) = (&volume.name, &volume.moves_to);
         let message = format!(
@@ -107,9 +107,9 @@ mod tests {
             published_nodes: published.iter().map(|node| (*node).to_owned()).collect(),
             ..meta::Volume::default()
         };
-        assert_eq!(holder(&volume(&[], &[])), None);
-        assert_eq!(holder(&volume(&["admin:here"], &[])), None);
-        assert_eq!(holder(&volume(&["n1"], &["n1"])), Some("n1"));
-        assert_eq!(holder(&volume(&[], &["n2"])), Some("n2"));
+        assert_eq!(attached_node(&volume(&[], &[])), None);
+        assert_eq!(attached_node(&volume(&["admin:here"], &[])), None);
+        assert_eq!(attached_node(&volume(&["n1"], &["n1"])), Some("n1"));
+        assert_eq!(attached_node(&volume(&[], &["n2"])), Some("n2"));
     }
 }

@@ -59,9 +59,9 @@ impl Search {
         if contents.identity().is_some_and(|found| found.osd_uuid == uuid) {
             return Ok((path.clone(), contents));
         }
-        let mut found = holding(uuid, self.known_paths());
+        let mut found = disks_with_osd(uuid, self.known_paths());
         if found.is_empty() && is_device(path) {
-            found = holding(uuid, devices());
+            found = disks_with_osd(uuid, devices());
         }
         match found.as_slice() {
             [] => Err(self.lost(&contents)),
@@ -119,7 +119,7 @@ impl Search {
 }
 
 /// The candidates that hold this OSD. Several names of one file count once.
-fn holding(uuid: Uuid, mut candidates: Vec<PathBuf>) -> Vec<(PathBuf, Contents)> {
+fn disks_with_osd(uuid: Uuid, mut candidates: Vec<PathBuf>) -> Vec<(PathBuf, Contents)> {
     let mut seen = Vec::new();
     candidates.retain(|path| {
         let file = FileId::of(path).ok().filter(|file| !seen.contains(file));

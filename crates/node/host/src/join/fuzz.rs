@@ -11,7 +11,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use super::Token;
-use super::protocol::{self, Answer, FORMAT, Question};
+use super::protocol::{self, FORMAT, JoinReply, JoinRequest};
 
 /// Streams in memory are always ready.
 fn finish<T>(future: impl Future<Output = T>) -> T {
@@ -49,9 +49,9 @@ fn join_message() {
     target.words(&["format", "control_plane", "::1", "/33"]).memory(128 << 10, 32).short_runs(2000).run(|input| {
         // Without a length in front, the first bytes of the input are taken for one.
         let framed = [&(input.len() as u32).to_le_bytes()[..], input].concat();
-        round_trip::<Question>(input)
-            .or_else(|_| round_trip::<Question>(&framed))
-            .or_else(|_| round_trip::<Answer>(&framed))
+        round_trip::<JoinRequest>(input)
+            .or_else(|_| round_trip::<JoinRequest>(&framed))
+            .or_else(|_| round_trip::<JoinReply>(&framed))
     });
 }
 

@@ -13,7 +13,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::protocol::Newcomer;
+use super::protocol::JoiningHost;
 use crate::format::{self, ParseError};
 use crate::orchestrator::Networks;
 use crate::{Layout, pki, process};
@@ -110,7 +110,7 @@ pub enum InvitationError {
     BadName(String),
     /// The host cannot become a node of the orchestrator.
     #[error("{0}")]
-    NoSeat(String),
+    NotAssignable(String),
     /// Another release wrote the file.
     #[error(transparent)]
     Unsupported(UnsupportedFormat),
@@ -191,7 +191,7 @@ impl Invitations {
     ///
     /// # Errors
     /// When the token is unknown or expired, or the name or address is invalid or taken.
-    pub fn admit(&mut self, secret: &[u8], newcomer: &Newcomer, now: &Moment) -> Result<(), InvitationError> {
+    pub fn admit(&mut self, secret: &[u8], newcomer: &JoiningHost, now: &Moment) -> Result<(), InvitationError> {
         newcomer.check()?;
         let hash = hashed(secret);
         if !self.open.contains_key(&hash) {
@@ -207,7 +207,7 @@ impl Invitations {
     }
 
     /// Records a host's address, unless another host has it.
-    pub(crate) fn move_host(&mut self, host: &Newcomer) -> Result<(), InvitationError> {
+    pub(crate) fn move_host(&mut self, host: &JoiningHost) -> Result<(), InvitationError> {
         let (name, address) = (host.node.clone(), host.address);
         if let Some((other, _)) = self.hosts.iter().find(|(other, theirs)| **theirs == address && **other != name) {
             return Err(InvitationError::AddressTaken { name: other.clone(), address });
@@ -221,13 +221,13 @@ impl Invitations {
     }
 
     /// Whether the list has `host`'s name or address in another pair.
-    pub(super) fn conflicts_with(&self, host: &Newcomer) -> bool {
+    pub(super) fn conflicts_with(&self, host: &JoiningHost) -> bool {
         self.hosts.iter().any(|(name, address)| (*name == host.node) != (*address == host.address))
     }
 
     /// A host without certificates is readdressed without asking the first host. This updates the entries that stand in
     /// `host`'s way from the addresses that the metadata service has for each host.
-    pub(crate) fn follow_moves(&mut self, host: &Newcomer, registered: &BTreeMap<String, Vec<IpAddr>>) {
+    pub(crate) fn follow_moves(&mut self, host: &JoiningHost, registered: &BTreeMap<String, Vec<IpAddr>>) {
         // Hosts on loopback addresses all connect from 127.0.0.1.
         for (name, address) in self.hosts.iter_mut().filter(|(_, address)| !address.is_loopback()) {
             let Some(current) = registered.get(name).filter(|current| !current.contains(address)) else { continue };
@@ -254,12 +254,12 @@ impl Invitations {
     }
 
     /// Records the first host, which needs no token.
-    pub fn founded_by(&mut self, node: &str, address: IpAddr) {
+    pub fn add_first_host(&mut self, node: &str, address: IpAddr) {
         self.hosts.insert(node.to_owned(), address);
     }
 }
 
-impl Newcomer {
+impl JoiningHost {
     /// Validates the host's name, which is used as a failure domain, as a node name and in logs.
     ///
     /// # Errors
@@ -281,8 +281,8 @@ fn hashed(secret: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn newcomer(node: &str, last: u8) -> Newcomer {
-        Newcomer { node: node.into(), address: [10, 0, 0, last].into(), control_plane: false }
+    fn newcomer(node: &str, last: u8) -> JoiningHost {
+        JoiningHost { node: node.into(), address: [10, 0, 0, last].into(), control_plane: false }
     }
 
     fn at(seconds: u64) -> Moment {
@@ -317,11 +317,11 @@ mod tests {
     #[test]
     fn who_was_invited_comes_in_as_often_as_it_likes_and_nobody_else() {
         let mut list = Invitations::default();
-        list.founded_by("a", [10, 0, 0, 1].into());
+        list.add_first_host("a", [10, 0, 0, 1].into());
         list.invite(b"secret", 100, &at(0));
         list.admit(b"secret", &newcomer("b", 2), &at(50)).unwrap();
         list.admit(b"secret", &newcomer("b", 2), &at(60)).unwrap();
-        let refused = |list: &mut Invitations, secret: &[u8], who: Newcomer, now: u64| {
+        let refused = |list: &mut Invitations, secret: &[u8], who: JoiningHost, now: u64| {
             list.admit(secret, &who, &at(now)).unwrap_err().to_string()
         };
         assert!(refused(&mut list, b"guess", newcomer("c", 3), 50).contains("did not make that token"));
@@ -352,7 +352,7 @@ mod tests {
                 let layout = &layout;
                 scope.spawn(move || {
                     let added = |list: &mut Invitations| {
-                        list.founded_by(&format!("n{n}"), [10, 0, 0, n].into());
+                        list.add_first_host(&format!("n{n}"), [10, 0, 0, n].into());
                         Ok(())
                     };
                     Invitations::change(layout, added).unwrap();

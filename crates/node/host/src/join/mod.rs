@@ -4,18 +4,18 @@
 //! The reply lists the metadata members, which may include the joining host. If the cluster runs pods, it also has the host's
 //! pod network and credentials.
 
-mod door;
+mod client;
 mod invitations;
-mod knock;
 mod protocol;
 mod renewal;
+mod server;
 mod token;
 
-pub use door::{DoorError, serve};
+pub use client::{JoinError, request_join};
 pub use invitations::{InvitationError, Invitations, Moment};
-pub use knock::{KnockError, knock};
-pub use protocol::{Newcomer, Seat, Welcome};
+pub use protocol::{Admission, JoiningHost, NodeAssignment};
 pub(crate) use renewal::{registered_addresses, request_certificates};
+pub use server::{JoinServerError, serve};
 pub use token::{Token, TokenError};
 
 #[cfg(test)]

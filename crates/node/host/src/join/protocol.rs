@@ -19,14 +19,14 @@ pub(super) const FORMAT: u32 = 2;
 const SUPPORTED: RangeInclusive<u32> = 2..=FORMAT;
 
 /// The server name in the join endpoint's certificate. It is the same for every cluster and address.
-pub(super) const DOOR_NAME: &str = "cairn-join";
+pub(super) const SERVER_NAME: &str = "cairn-join";
 
 /// Maximum message size in bytes.
-const LONGEST: usize = 64 << 10;
+const MAX_MESSAGE_LEN: usize = 64 << 10;
 
 /// A host that wants to join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Newcomer {
+pub struct JoiningHost {
     /// The host's name.
     pub node: String,
     /// The address at which other hosts reach it.
@@ -37,26 +37,26 @@ pub struct Newcomer {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Question {
+pub(super) struct JoinRequest {
     pub(super) format: u32,
     pub(super) secret: Vec<u8>,
-    pub(super) newcomer: Newcomer,
+    pub(super) newcomer: JoiningHost,
 }
 
 /// What an admitted host receives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Welcome {
+pub struct Admission {
     /// Every metadata member. The joining host finds itself by its address.
     pub members: Vec<Member>,
     /// The CA certificate (PEM).
     pub authority: String,
     /// Present if the cluster runs pods.
-    pub seat: Option<Seat>,
+    pub seat: Option<NodeAssignment>,
 }
 
 /// A joining host's part of the orchestrator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seat {
+pub struct NodeAssignment {
     pub(super) control_plane: bool,
     pub(super) pods: Ipv4Net,
     pub(super) networks: Networks,
@@ -65,7 +65,7 @@ pub struct Seat {
     pub credentials: Credentials,
 }
 
-impl Seat {
+impl NodeAssignment {
     /// The orchestrator section of the joining host's configuration.
     #[must_use]
     pub fn orchestrator(&self, network: &Network) -> Orchestrator {
@@ -75,9 +75,9 @@ impl Seat {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Answer {
+pub(super) struct JoinReply {
     pub(super) format: u32,
-    pub(super) welcome: Option<Welcome>,
+    pub(super) welcome: Option<Admission>,
     /// The reason for the refusal, if `welcome` is absent.
     pub(super) refused: String,
 }
@@ -95,8 +95,10 @@ pub(super) async fn read<T: DeserializeOwned>(
     what: &str,
 ) -> std::io::Result<Result<T, UnsupportedFormat>> {
     let len = stream.read_u32_le().await? as usize;
-    if len > LONGEST {
-        return Err(std::io::Error::other(format!("the message has {len} bytes; at most {LONGEST} are allowed")));
+    if len > MAX_MESSAGE_LEN {
+        return Err(std::io::Error::other(format!(
+            "the message has {len} bytes; at most {MAX_MESSAGE_LEN} are allowed"
+        )));
     }
     let mut text = vec![0; len];
     stream.read_exact(&mut text).await?;
@@ -114,16 +116,16 @@ mod tests {
     #[tokio::test]
     async fn a_length_beyond_the_bound_is_refused_before_it_is_believed() {
         let mut bytes = &u32::MAX.to_le_bytes()[..];
-        let error = read::<Answer>(&mut bytes, "the reply").await.err().unwrap();
+        let error = read::<JoinReply>(&mut bytes, "the reply").await.err().unwrap();
         assert!(error.to_string().contains("at most"), "{error}");
     }
 
     #[tokio::test]
     async fn a_reply_of_another_format_is_not_used_although_it_parses() {
         let mut bytes = Vec::new();
-        let welcome = Some(Welcome { members: Vec::new(), authority: String::new(), seat: None });
-        write(&mut bytes, &Answer { format: 99, welcome, refused: String::new() }).await.unwrap();
-        let error = read::<Answer>(&mut &bytes[..], "the reply").await.unwrap().err().unwrap();
+        let welcome = Some(Admission { members: Vec::new(), authority: String::new(), seat: None });
+        write(&mut bytes, &JoinReply { format: 99, welcome, refused: String::new() }).await.unwrap();
+        let error = read::<JoinReply>(&mut &bytes[..], "the reply").await.unwrap().err().unwrap();
         format::assert_names_versions(error, FORMAT);
     }
 }

@@ -12,9 +12,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::task::JoinSet;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
+use super::client::{JoinError, ask, client_config};
 use super::invitations::{InvitationError, Invitations};
-use super::knock::{KnockError, ask, client_config};
-use super::protocol::{Newcomer, Seat};
+use super::protocol::{JoiningHost, NodeAssignment};
 use crate::orchestrator::Orchestrator;
 use crate::pki::{self, CONTROLLERS_USER, Credentials};
 use crate::{Cluster, Layout};
@@ -44,7 +44,7 @@ pub(crate) async fn registered_addresses(cluster: &Cluster) -> BTreeMap<String, 
 pub(crate) async fn request_certificates(
     layout: &Layout,
     cluster: &Cluster,
-    host: &Newcomer,
+    host: &JoiningHost,
 ) -> Result<Credentials, String> {
     let authority = pki::authority_hash(layout).map_err(|error| error.to_string())?;
     let identity = layout.pki().join(if host.control_plane { "controllers" } else { "node" });
@@ -54,17 +54,18 @@ pub(crate) async fn request_certificates(
     let tls = client_config(authority).with_client_auth_cert(vec![certificate], key).map_err(|e| unusable(&e))?;
 
     let members = cluster.members.iter().filter(|member| !cluster.own_members.contains(&member.id));
-    let door_beside = |at: SocketAddr| Some(SocketAddr::new(at.ip(), at.port().checked_add(1)?));
-    let doors: BTreeSet<SocketAddr> = members.filter_map(|member| door_beside(member.address.parse().ok()?)).collect();
-    if let Some(outcome) = ask_all(&doors, &tls, host).await {
+    let endpoint_beside = |at: SocketAddr| Some(SocketAddr::new(at.ip(), at.port().checked_add(1)?));
+    let endpoints: BTreeSet<SocketAddr> =
+        members.filter_map(|member| endpoint_beside(member.address.parse().ok()?)).collect();
+    if let Some(outcome) = ask_all(&endpoints, &tls, host).await {
         return outcome;
     }
-    let port = cluster.network.as_ref().map_or(0, |network| network.door_address().port());
+    let port = cluster.network.as_ref().map_or(0, |network| network.join_address().port());
     let hosts = registered_addresses(cluster).await.into_iter().filter(|(name, _)| *name != host.node);
     let others = hosts.flat_map(|(_, addresses)| addresses).map(|address| SocketAddr::new(address, port));
-    let others = others.filter(|door| !doors.contains(door)).collect();
+    let others = others.filter(|endpoint| !endpoints.contains(endpoint)).collect();
     ask_all(&others, &tls, host).await.unwrap_or_else(|| {
-        let tried: Vec<String> = doors.union(&others).map(ToString::to_string).collect();
+        let tried: Vec<String> = endpoints.union(&others).map(ToString::to_string).collect();
         Err(format!(
             "the new address needs new certificates, and the first host, where `cairn init` ran, does not answer (tried \
              {}); start it, then repeat this command",
@@ -75,23 +76,23 @@ pub(crate) async fn request_certificates(
 
 /// `None`: none of them is the first host.
 async fn ask_all(
-    doors: &BTreeSet<SocketAddr>,
+    endpoints: &BTreeSet<SocketAddr>,
     tls: &rustls::ClientConfig,
-    host: &Newcomer,
+    host: &JoiningHost,
 ) -> Option<Result<Credentials, String>> {
     let mut requests = JoinSet::new();
-    for door in doors.iter().copied() {
+    for endpoint in endpoints.iter().copied() {
         let (tls, host) = (tls.clone(), host.clone());
-        requests.spawn(async move { ask(door, tls, &[], &host).await });
+        requests.spawn(async move { ask(endpoint, tls, &[], &host).await });
     }
     while let Some(reply) = requests.join_next().await {
         return Some(match reply.ok()? {
             Ok(welcome) => {
                 welcome.seat.map(|seat| seat.credentials).ok_or("the first host sent no certificates".into())
             }
-            Err(KnockError::Unreachable { .. } | KnockError::Impostor(_)) => continue,
+            Err(JoinError::Unreachable { .. } | JoinError::WrongCluster(_)) => continue,
             // Release 0.1.0 ignores the client certificate, and finds no token.
-            Err(KnockError::Refused(why)) if why.contains("did not make that token") => {
+            Err(JoinError::Refused(why)) if why.contains("did not make that token") => {
                 Err("the first host's release cannot renew certificates; run `cairn upgrade host` there first".into())
             }
             Err(error) => Err(error.to_string()),
@@ -112,12 +113,12 @@ pub(super) fn issue(
     layout: &Layout,
     cluster: &Cluster,
     list: &mut Invitations,
-    host: &Newcomer,
+    host: &JoiningHost,
     user: &str,
-) -> Result<Seat, InvitationError> {
-    let refused = InvitationError::NoSeat;
+) -> Result<NodeAssignment, InvitationError> {
+    let refused = InvitationError::NotAssignable;
     host.check()?;
-    let Newcomer { node, address, control_plane } = host.clone();
+    let JoiningHost { node, address, control_plane } = host.clone();
     if user != CONTROLLERS_USER && (control_plane || user != format!("system:node:{node}")) {
         return Err(refused(format!("the certificate of `{user}` does not allow readdressing host `{node}`")));
     }
@@ -130,7 +131,7 @@ pub(super) fn issue(
     list.move_host(host)?;
     let credentials = Credentials::issue(layout, &node, address, &networks, control_plane);
     let credentials = credentials.map_err(|error| refused(error.to_string()))?.server_certificates();
-    Ok(Seat { control_plane, pods, networks, load_balancer_pool, credentials })
+    Ok(NodeAssignment { control_plane, pods, networks, load_balancer_pool, credentials })
 }
 
 #[cfg(test)]
@@ -146,15 +147,15 @@ mod tests {
         let network = Network { address: [192, 0, 2, 1].into(), base_port: 7400, insecure_listen: true, door: true };
         let networks = Networks { pods: "10.244.0.0/16".parse().unwrap(), services: "10.96.0.0/16".parse().unwrap() };
         let orchestrator = Orchestrator::first(&network, networks, None);
-        pki::found(&layout).unwrap();
+        pki::create_multi_host_ca(&layout).unwrap();
         pki::ensure(&layout, "a", &orchestrator).unwrap();
         let mut cluster = Cluster::of_host("a".into(), ("z".into(), "r".into()), Vec::new(), network);
         cluster.orchestrator = Some(orchestrator);
         let mut list = Invitations::default();
-        list.founded_by("a", [192, 0, 2, 1].into());
-        list.founded_by("b", [192, 0, 2, 2].into());
+        list.add_first_host("a", [192, 0, 2, 1].into());
+        list.add_first_host("b", [192, 0, 2, 2].into());
         let mut request = |node: &str, last: u8, control_plane, user: &str| {
-            let host = Newcomer { node: node.into(), address: [192, 0, 2, last].into(), control_plane };
+            let host = JoiningHost { node: node.into(), address: [192, 0, 2, last].into(), control_plane };
             let seat = issue(&layout, &cluster, &mut list, &host, user);
             seat.map_or_else(|error| error.to_string(), |seat| format!("{:?}", seat.credentials))
         };

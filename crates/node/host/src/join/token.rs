@@ -26,7 +26,7 @@ const SUM: usize = 4;
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     /// The address of the join endpoint.
-    pub door: SocketAddr,
+    pub endpoint: SocketAddr,
     /// SHA-256 of the CA certificate (DER).
     pub authority: [u8; HASH],
     /// Authenticates the joining host.
@@ -40,7 +40,7 @@ pub enum TokenError {
     #[error(
         "no join token was given: a token begins with `{PREFIX}`; `cairn token create` on the first host prints one"
     )]
-    NotOne,
+    NotAToken,
     /// Another release made it.
     #[error(transparent)]
     Unsupported(#[from] UnsupportedFormat),
@@ -51,7 +51,7 @@ pub enum TokenError {
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = [&self.authority[..], &self.secret[..], self.door.to_string().as_bytes()].concat();
+        let mut bytes = [&self.authority[..], &self.secret[..], self.endpoint.to_string().as_bytes()].concat();
         bytes.extend_from_slice(&sum(&bytes));
         write!(f, "{PREFIX}{FORMAT}-{}", URL_SAFE_NO_PAD.encode(bytes))
     }
@@ -60,7 +60,7 @@ impl fmt::Display for Token {
 /// Omits the secret.
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Token({})", self.door)
+        write!(f, "Token({})", self.endpoint)
     }
 }
 
@@ -68,7 +68,7 @@ impl FromStr for Token {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let rest = text.trim().strip_prefix(PREFIX).ok_or(TokenError::NotOne)?;
+        let rest = text.trim().strip_prefix(PREFIX).ok_or(TokenError::NotAToken)?;
         let (format, word) = rest.split_once('-').ok_or(TokenError::Damaged)?;
         let format = format.parse().map_err(|_| TokenError::Damaged)?;
         UnsupportedFormat::check(format, SUPPORTED, || "the join token".to_owned())?;
@@ -79,9 +79,9 @@ impl FromStr for Token {
             return Err(TokenError::Damaged);
         }
         let damaged = |_| TokenError::Damaged;
-        let door = std::str::from_utf8(&body[HASH + SECRET..]).map_err(|_| TokenError::Damaged)?;
+        let endpoint = std::str::from_utf8(&body[HASH + SECRET..]).map_err(|_| TokenError::Damaged)?;
         Ok(Self {
-            door: door.parse().map_err(|_| TokenError::Damaged)?,
+            endpoint: endpoint.parse().map_err(|_| TokenError::Damaged)?,
             authority: body[..HASH].try_into().map_err(damaged)?,
             secret: body[HASH..HASH + SECRET].try_into().map_err(damaged)?,
         })
@@ -99,13 +99,13 @@ mod tests {
     use super::*;
 
     fn token() -> Token {
-        Token { door: "10.0.0.1:7401".parse().unwrap(), authority: [7; HASH], secret: [9; SECRET] }
+        Token { endpoint: "10.0.0.1:7401".parse().unwrap(), authority: [7; HASH], secret: [9; SECRET] }
     }
 
     #[test]
     fn a_token_reads_as_it_prints() {
         assert_eq!(token().to_string().parse(), Ok(token()));
-        let six = Token { door: "[fd00::1]:7401".parse().unwrap(), ..token() };
+        let six = Token { endpoint: "[fd00::1]:7401".parse().unwrap(), ..token() };
         assert_eq!(format!(" {six}\n").parse(), Ok(six));
     }
 
@@ -119,7 +119,7 @@ mod tests {
             let changed = String::from_utf8(changed).unwrap();
             assert_eq!(changed.parse::<Token>(), Err(TokenError::Damaged), "changed at {cut}");
         }
-        assert_eq!("hello".parse::<Token>(), Err(TokenError::NotOne));
+        assert_eq!("hello".parse::<Token>(), Err(TokenError::NotAToken));
     }
 
     #[test]

@@ -15,12 +15,12 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::board::Board;
+use super::shared_state::SharedState;
+use crate::exit_report::ExitReporter;
 use crate::logs::{self, ERROR_FILE_VARIABLE, LogMark};
 use crate::process::ProcessId;
 use crate::roles::Role;
 use crate::state::Running;
-use crate::witness::Witness;
 use crate::{Layout, disks};
 
 /// A process that has run this long counts as started, and its next restart has the shortest delay.
@@ -49,15 +49,15 @@ pub(super) struct Daemon {
     pub(super) delay: Duration,
     /// The disk of a new OSD that has to register before this one, so that each gets the number that it is named after.
     pub(super) after: Option<PathBuf>,
-    pub(super) board: Arc<Board>,
-    pub(super) witness: Arc<Witness>,
+    pub(super) shared: Arc<SharedState>,
+    pub(super) exit_reporter: Arc<ExitReporter>,
     pub(super) stop: CancellationToken,
 }
 
 impl Daemon {
     pub(super) async fn run(mut self) {
         let mut delay = self.delay;
-        let mut running = self.board.known(&self.name).unwrap_or_default();
+        let mut running = self.shared.known(&self.name).unwrap_or_default();
         if running.process.is_none() && self.after.is_some() {
             self.stop.run_until_cancelled(self.format_ahead()).await;
             self.stop.run_until_cancelled(timeout(ORDER_TIMEOUT, self.predecessor_registered())).await;
@@ -73,7 +73,7 @@ impl Daemon {
             }
             running.process = None;
             running.failures = if running.last_error.is_some() { running.failures + 1 } else { 0 };
-            self.board.set(&self.name, &running);
+            self.shared.set(&self.name, &running);
             if self.stop.is_cancelled() {
                 return;
             }
@@ -86,7 +86,7 @@ impl Daemon {
             tracing::warn!(role = self.name, why, pause_ms = pause.as_millis() as u64, "daemon exited; restarting it");
             // An OSD's exit, seen by its parent, proves its incarnation dead.
             if let Some(address) = role.osd_address() {
-                self.stop.run_until_cancelled(self.witness.saw_exit(address)).await;
+                self.stop.run_until_cancelled(self.exit_reporter.report_exit(address)).await;
             }
             tokio::select! {
                 () = sleep(pause) => {}
@@ -148,7 +148,7 @@ impl Daemon {
             }
         };
         (running.process, running.log_offset) = (child.id().and_then(ProcessId::of), mark.offset());
-        self.board.set(&self.name, running);
+        self.shared.set(&self.name, running);
         if let Some(exit) = self.until_exit(child.wait(), running).await {
             let ended =
                 exit.as_ref().map_or_else(|error| format!("cannot be waited for: {error}"), ToString::to_string);
@@ -173,7 +173,7 @@ impl Daemon {
                 return outcome;
             }
             (running.failures, running.last_error) = (0, None);
-            self.board.set(&self.name, running);
+            self.shared.set(&self.name, running);
         }
         exit.await
     }
@@ -218,7 +218,7 @@ mod tests {
     use crate::roles::RoleKind;
     use crate::state::State;
 
-    fn daemon(layout: &Layout, board: &Arc<Board>, script: &str) -> Daemon {
+    fn daemon(layout: &Layout, shared: &Arc<SharedState>, script: &str) -> Daemon {
         let (name, args) = ("csi".to_owned(), vec!["-c".to_owned(), script.to_owned()]);
         let role = Role { name: name.clone(), kind: RoleKind::Csi, program: None, args, disk: None };
         Daemon {
@@ -228,8 +228,8 @@ mod tests {
             binary: "sh".into(),
             delay: Duration::from_millis(1),
             after: None,
-            board: Arc::clone(board),
-            witness: Arc::new(Witness::new(Vec::new())),
+            shared: Arc::clone(shared),
+            exit_reporter: Arc::new(ExitReporter::new(Vec::new())),
             stop: CancellationToken::new(),
         }
     }
@@ -251,12 +251,12 @@ mod tests {
         let mut earlier = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let process = ProcessId::of(earlier.id());
         let left = [("csi".to_owned(), Running { process, restarts: 4, ..Running::default() })];
-        let board = Arc::new(Board::new(&layout, left.into()));
-        board.write().unwrap();
-        let daemon = daemon(&layout, &board, "exec sleep 60");
+        let shared = Arc::new(SharedState::new(&layout, left.into()));
+        shared.write().unwrap();
+        let daemon = daemon(&layout, &shared, "exec sleep 60");
         let (stop, kept) = (daemon.stop.clone(), tokio::spawn(daemon.run()));
         tokio::task::yield_now().await;
-        assert_eq!(board.known("csi").unwrap().process, process, "nothing is started beside it");
+        assert_eq!(shared.known("csi").unwrap().process, process, "nothing is started beside it");
         earlier.kill().unwrap();
         earlier.wait().unwrap();
         let next = until(&layout, |running| running.process.is_some() && running.process != process).await;
@@ -271,8 +271,8 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let layout = Layout::at(&folder.path().join("c")).unwrap();
         std::os::unix::fs::symlink("/dev/full", layout.log_file("csi")).unwrap();
-        let board = Arc::new(Board::new(&layout, [].into()));
-        let daemon = daemon(&layout, &board, "printf 'no space left' 1<>$CAIRN_ERROR_FILE; exit 1");
+        let shared = Arc::new(SharedState::new(&layout, [].into()));
+        let daemon = daemon(&layout, &shared, "printf 'no space left' 1<>$CAIRN_ERROR_FILE; exit 1");
         let (stop, kept) = (daemon.stop.clone(), tokio::spawn(daemon.run()));
         let failing = until(&layout, |running| running.failures >= 2).await;
         assert_eq!(failing.last_error.as_deref(), Some("no space left"));

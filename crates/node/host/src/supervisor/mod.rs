@@ -7,8 +7,8 @@
 //!
 //! SIGHUP reloads the configuration. SIGUSR1 also restarts every daemon except the keeper and containerd.
 
-mod board;
 mod daemon;
+mod shared_state;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::ClusterError;
 use crate::disks::{self, numbering};
+use crate::exit_report::ExitReporter;
 use crate::roles::{self, Role, RoleKind};
 pub use crate::state::{Running, State, StateError};
-use crate::witness::Witness;
 use crate::{Cluster, Layout, join, members, quiesce, relocation, runtime};
-use board::Board;
 use daemon::Daemon;
+use shared_state::SharedState;
 
 /// Between two checks whether a new OSD has its number. The interval grows with the time that this has taken.
 const NUMBER_POLL_MIN: Duration = Duration::from_millis(10);
@@ -41,7 +41,7 @@ pub enum SuperviseError {
     AlreadyRunning(u32),
     /// A copy of this directory runs.
     #[error("{0}")]
-    Twin(String),
+    RunningCopy(String),
     /// The previous supervisor's state file cannot be read.
     #[error(transparent)]
     PreviousState(#[from] StateError),
@@ -79,13 +79,13 @@ pub async fn supervise(
     if let Some(other) = left.live_supervisor() {
         return Err(SuperviseError::AlreadyRunning(other.pid));
     }
-    relocation::check_no_twin(&layout, &cluster).await.map_err(SuperviseError::Twin)?;
+    relocation::check_no_running_copy(&layout, &cluster).await.map_err(SuperviseError::RunningCopy)?;
     stop_on_signals(&shutdown)?;
     // Before the state file names this process, because its readers may send a signal immediately.
     let mut reread = signal(SignalKind::hangup()).map_err(SuperviseError::Signal)?;
     let mut restart = signal(SignalKind::user_defined1()).map_err(SuperviseError::Signal)?;
-    let board = Arc::new(Board::new(&layout, left.processes.clone()));
-    board.write()?;
+    let shared = Arc::new(SharedState::new(&layout, left.processes.clone()));
+    shared.write()?;
     // `cairn upgrade host` holds the lock while it replaces the supervisor; the next start catches up.
     if let Some(_lock) = Cluster::try_lock(&layout)
         && let Err(error) = prepare(&layout, &mut cluster, &left)
@@ -100,11 +100,11 @@ pub async fn supervise(
     let following = members::follow(layout.clone(), Arc::clone(&changed), Arc::clone(&reloaded), shutdown.clone());
     let following = tokio::spawn(following);
     let (tasks, new_osd_at) = (Vec::new(), Instant::now());
-    let mut host = Supervisor { layout, cluster, binary, board, tasks, door: None, new_osd_at, shutdown };
-    host.open_door().await;
+    let mut host = Supervisor { layout, cluster, binary, shared, tasks, join_server: None, new_osd_at, shutdown };
+    host.start_join_server().await;
     host.start_missing().await;
     loop {
-        let has_new_osds = !host.board.state().unnumbered.is_empty();
+        let has_new_osds = !host.shared.state().unnumbered.is_empty();
         let poll = (host.new_osd_at.elapsed() / 50).clamp(NUMBER_POLL_MIN, NUMBER_POLL_MAX);
         tokio::select! {
             () = host.shutdown.cancelled() => break,
@@ -119,10 +119,10 @@ pub async fn supervise(
     }
     let _ = following.await;
     stop_all(&host.layout, &host.cluster, host.tasks).await;
-    if let Some(door) = host.door {
-        door.abort();
+    if let Some(join_server) = host.join_server {
+        join_server.abort();
     }
-    host.board.retire();
+    host.shared.retire();
     Ok(())
 }
 
@@ -131,9 +131,9 @@ struct Supervisor {
     layout: Layout,
     cluster: Cluster,
     binary: PathBuf,
-    board: Arc<Board>,
+    shared: Arc<SharedState>,
     tasks: Vec<Task>,
-    door: Option<JoinHandle<()>>,
+    join_server: Option<JoinHandle<()>>,
     /// When the last OSD without a number was started.
     new_osd_at: Instant,
     shutdown: CancellationToken,
@@ -150,14 +150,14 @@ struct Task {
 
 impl Supervisor {
     /// Starts the join endpoint if this is the first host.
-    async fn open_door(&mut self) {
-        if let Some(door) = self.door.take() {
-            door.abort();
-            let _ = door.await;
+    async fn start_join_server(&mut self) {
+        if let Some(join_server) = self.join_server.take() {
+            join_server.abort();
+            let _ = join_server.await;
         }
         let Some(network) = self.cluster.network.clone().filter(|network| network.door) else { return };
         let serving = join::serve(self.layout.clone(), network, self.shutdown.clone());
-        self.door = Some(tokio::spawn(async move {
+        self.join_server = Some(tokio::spawn(async move {
             if let Err(error) = serving.await {
                 tracing::error!(%error);
             }
@@ -190,9 +190,9 @@ impl Supervisor {
     /// For new addresses. The keeper holds the devices and containerd the pods, so both outlive it.
     async fn restart(&mut self) {
         self.stop_where(|task| !matches!(task.kind, RoleKind::Keeper | RoleKind::Containerd)).await;
-        self.board.change(|state| state.reloads += 1);
+        self.shared.change(|state| state.reloads += 1);
         self.load();
-        self.open_door().await;
+        self.start_join_server().await;
         self.start_missing().await;
     }
 
@@ -203,7 +203,7 @@ impl Supervisor {
             return;
         }
         stop_in_order(tasks).await;
-        self.board.change(|state| {
+        self.shared.change(|state| {
             state.processes.retain(|name, _| !names.contains(name));
             state.unnumbered.retain(|name| !names.contains(name));
         });
@@ -211,7 +211,7 @@ impl Supervisor {
 
     /// Records the uuids of new OSDs that have registered. One that got another number than expected restarts under it.
     async fn number_new_osds(&mut self) {
-        let new = self.board.state().unnumbered.clone();
+        let new = self.shared.state().unnumbered.clone();
         let mut registered = Vec::new();
         for disk in self.cluster.disks.iter().filter(|disk| new.contains(&disk.role_name())) {
             registered.push(has_no_number(disk.device.clone()).await == Some(false));
@@ -236,18 +236,18 @@ impl Supervisor {
             let index = names.iter().position(|other| other == name);
             !waiting || index.is_none_or(|index| ids[index] == Some(slots[index]))
         };
-        self.board.change(|state| state.unnumbered.retain(|name| !is_done(name)));
+        self.shared.change(|state| state.unnumbered.retain(|name| !is_done(name)));
         self.reread().await;
     }
 
     async fn start_missing(&mut self) {
-        let witness = Arc::new(Witness::new(self.cluster.meta_endpoints()));
+        let exit_reporter = Arc::new(ExitReporter::new(self.cluster.meta_endpoints()));
         let mut last_new_disk = None;
         for role in roles::all(&self.layout, &self.cluster) {
             if self.tasks.iter().any(|task| task.name == role.name) {
                 continue;
             }
-            wait_for_what_it_needs(role.kind, &self.cluster, &self.board, &self.shutdown).await;
+            wait_for_dependencies(role.kind, &self.cluster, &self.shared, &self.shutdown).await;
             if let (RoleKind::Agent, Some(orchestrator)) = (role.kind, &self.cluster.orchestrator) {
                 // A pod whose image is missing would ask a registry for it.
                 prepare_images(runtime::settings(&self.layout, orchestrator)).await;
@@ -262,7 +262,7 @@ impl Supervisor {
             {
                 after = last_new_disk.replace(disk.device.clone());
                 self.new_osd_at = Instant::now();
-                self.board.change(|state| state.unnumbered.push(name.clone()));
+                self.shared.change(|state| state.unnumbered.push(name.clone()));
             }
             let (role, receiver) = watch::channel(role);
             let daemon = Daemon {
@@ -272,8 +272,8 @@ impl Supervisor {
                 binary: self.binary.clone(),
                 delay: restart_delay(kind, Duration::from_millis(self.cluster.restart_delay_ms)),
                 after,
-                board: Arc::clone(&self.board),
-                witness: Arc::clone(&witness),
+                shared: Arc::clone(&self.shared),
+                exit_reporter: Arc::clone(&exit_reporter),
                 stop: stop.clone(),
             };
             self.tasks.push(Task { name, kind, role, stop, handle: tokio::spawn(daemon.run()) });
@@ -331,17 +331,17 @@ fn stop_on_signals(shutdown: &CancellationToken) -> Result<(), SuperviseError> {
 }
 
 /// Waits for a daemon's dependencies. Every daemon retries by itself; this only avoids errors in the logs.
-async fn wait_for_what_it_needs(kind: RoleKind, cluster: &Cluster, board: &Board, shutdown: &CancellationToken) {
+async fn wait_for_dependencies(kind: RoleKind, cluster: &Cluster, shared: &SharedState, shutdown: &CancellationToken) {
     let addresses = match kind {
         RoleKind::Meta | RoleKind::Keeper | RoleKind::Relay | RoleKind::Containerd => return,
         RoleKind::Osd | RoleKind::Attach | RoleKind::Csi | RoleKind::ApiServer => own_members(cluster),
         RoleKind::Client | RoleKind::Agent => {
-            cluster.orchestrator.iter().map(|orchestrator| orchestrator.entrance().to_string()).collect()
+            cluster.orchestrator.iter().map(|orchestrator| orchestrator.api_endpoint().to_string()).collect()
         }
     };
     // Each later role would wait for a failing member again, and meanwhile no signal is handled.
     let member_failed = || {
-        let failed = |id: &u64| board.known(&roles::member_name(*id)).is_some_and(|running| running.failures > 0);
+        let failed = |id: &u64| shared.known(&roles::member_name(*id)).is_some_and(|running| running.failures > 0);
         cluster.own_members.iter().any(failed)
     };
     let all_listen = async {

@@ -75,7 +75,7 @@ pub(super) fn all(layout: &Layout, cluster: &Cluster) -> Vec<Daemon> {
             RoleKind::Attach => Kind::Attach { socket: layout.socket("attach") },
             RoleKind::Csi => Kind::Unix(layout.socket("csi")),
             RoleKind::ApiServer => Kind::Tcp(orchestrator?.api_address()),
-            RoleKind::Relay => Kind::Tcp(orchestrator?.entrance()),
+            RoleKind::Relay => Kind::Tcp(orchestrator?.api_endpoint()),
             RoleKind::Agent => Kind::Tcp(orchestrator?.agent_address()),
             RoleKind::Client => Kind::ApiClient(roles::metrics_socket(layout, &role.name)),
         };

@@ -11,7 +11,7 @@ use super::guard::View;
 use super::{Action, HostUpgrade, OPTIONAL_CALL_TIMEOUT, Step, UpgradeError, members, step};
 use crate::logs::LogMark;
 use crate::process::ProcessId;
-use crate::{Cluster, witness};
+use crate::{Cluster, exit_reporter};
 
 /// From SIGTERM to SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -102,7 +102,7 @@ impl HostUpgrade {
         // The other OSDs wait out its read leases unless its exit is reported. The supervisor reports it too, but only
         // polls a process that it has adopted.
         if let (Kind::Osd { address }, Some(osd)) = (&daemon.kind, &before.osd)
-            && witness::is_left(address).await
+            && exit_report::has_no_listener(address).await
         {
             let report = self.client.osd_is_down(None, osd.id, osd.incarnation, DownEvidence::Exited);
             let _ = timeout(OPTIONAL_CALL_TIMEOUT, report).await;

@@ -8,8 +8,8 @@ use cairn_types::SnapId;
 
 use super::{IMPORTED_AS, Job, sectors, write_diff};
 use crate::admin::snapshot;
+use crate::admin::transfer::attachment::{Attached, bar, unless_interrupted};
 use crate::admin::transfer::files::Input;
-use crate::admin::transfer::hold::{Held, bar, unless_interrupted};
 use crate::admin::transfer::{failed, snapshot_of};
 use crate::admin::volume::find;
 use crate::failure::{Code, Failure, Outcome};
@@ -28,7 +28,7 @@ pub(super) async fn apply(
         cluster.open(&Holding::of_snapshot(&snapshot_of(&cluster.client, &volume, &format!("id:{}", base.0)).await?)?);
 
     let was_closed = volume.restoring != 0;
-    let held = cluster.hold(&volume, Some(base)).await?;
+    let held = cluster.attach_exclusive(&volume, Some(base)).await?;
     let prepared = unless_interrupted(async {
         let unchanged = cairn_transfer::is_as(&held.volume, &view, base).await.map_err(failed)?;
         if !unchanged && !was_closed && !options.force {
@@ -77,7 +77,7 @@ pub(super) async fn apply(
 }
 
 /// Detaches the volume, and opens it to other clients if the diff was written.
-async fn release<T>(held: Held, written: Result<T, Failure>) -> Result<T, Failure> {
+async fn release<T>(held: Attached, written: Result<T, Failure>) -> Result<T, Failure> {
     let ended = match &written {
         Ok(_) => held.end(Completed::Restore).await,
         Err(_) => held.release(Completed::Nothing).await,
@@ -122,7 +122,7 @@ async fn check_target(job: &Job<'_>, volume: &meta::Volume, header: &Header, fro
 pub(super) async fn check_equal(job: &Job<'_>, volume: &meta::Volume, existing: &meta::Snapshot) -> Outcome {
     let cluster = &job.cluster;
     let reply = snapshot_of(&cluster.client, volume, &format!("id:{}", existing.id)).await?;
-    let (view, held) = (cluster.open(&Holding::of_snapshot(&reply)?), cluster.hold(volume, None).await?);
+    let (view, held) = (cluster.open(&Holding::of_snapshot(&reply)?), cluster.attach_exclusive(volume, None).await?);
     let equal = unless_interrupted(cairn_transfer::is_as(&held.volume, &view, SnapId(existing.id))).await;
     held.release(Completed::Nothing).await?;
     match equal?.map_err(failed)? {

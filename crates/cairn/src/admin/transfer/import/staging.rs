@@ -6,7 +6,7 @@ use cairn_proto::meta;
 
 use super::{Job, whole_blocks};
 use crate::admin::snapshot;
-use crate::admin::transfer::hold::{TEMPORARY, release_commands, unless_interrupted};
+use crate::admin::transfer::attachment::{TEMPORARY, release_commands, unless_interrupted};
 use crate::admin::volume::{by_id, find};
 use crate::failure::{Code, Failure, Outcome};
 

@@ -17,12 +17,12 @@ use crate::state::{FORMAT, Running, State};
 /// Bytes allocated to the state file, so that it can grow in place on a full filesystem.
 const RESERVED: u64 = 64 << 10;
 
-pub(super) struct Board {
+pub(super) struct SharedState {
     file: PathBuf,
     state: Mutex<State>,
 }
 
-impl Board {
+impl SharedState {
     /// Keeps the processes of an earlier supervisor that still run.
     pub(super) fn new(layout: &Layout, mut processes: BTreeMap<String, Running>) -> Self {
         processes.retain(|_, running| running.process.is_some_and(ProcessId::is_alive));
@@ -98,10 +98,10 @@ mod tests {
     fn process_ids_of_an_earlier_boot_are_ignored() {
         let folder = tempfile::tempdir().unwrap();
         let layout = Layout::at(&folder.path().join("c")).unwrap();
-        let board = Board::new(&layout, BTreeMap::new());
-        board.write().unwrap();
+        let shared = SharedState::new(&layout, BTreeMap::new());
+        shared.write().unwrap();
         assert_eq!(State::running_supervisor(&layout).unwrap(), Some(ProcessId::own()));
-        board.change(|state| state.boot = "another".to_owned());
+        shared.change(|state| state.boot = "another".to_owned());
         assert_eq!(State::load(&layout).unwrap(), None);
     }
 
@@ -109,14 +109,14 @@ mod tests {
     fn the_file_is_kept_current_when_no_new_one_can_be_made() {
         let folder = tempfile::tempdir().unwrap();
         let layout = Layout::at(&folder.path().join("c")).unwrap();
-        let board = Board::new(&layout, BTreeMap::new());
-        board.set("csi", &Running { last_error: Some("a long error".repeat(9)), ..Running::default() });
-        board.retire();
+        let shared = SharedState::new(&layout, BTreeMap::new());
+        shared.set("csi", &Running { last_error: Some("a long error".repeat(9)), ..Running::default() });
+        shared.retire();
         assert_eq!(State::load(&layout).unwrap(), None);
         std::fs::create_dir(layout.state_file().with_extension("new")).unwrap();
         for restarts in [100, 1] {
-            board.set("csi", &Running { restarts, ..Running::default() });
-            assert_eq!(State::load(&layout).unwrap().as_ref(), Some(&*board.state()));
+            shared.set("csi", &Running { restarts, ..Running::default() });
+            assert_eq!(State::load(&layout).unwrap().as_ref(), Some(&*shared.state()));
         }
     }
 }

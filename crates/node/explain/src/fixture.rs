@@ -7,17 +7,17 @@ use cairn_types::map::{ClusterMap, FailureDomain, Location, Osd, PgConfig, Pool}
 use cairn_types::{Epoch, Incarnation, OsdId, PgId, PoolId};
 use serde_json::{Value, json};
 
-use crate::facts::{Facts, Here, Kind, Objects, Storage, Subject};
+use crate::input::{Input, LocalExports, Kind, Objects, Storage, Subject};
 
 const DRIVER: &str = "csi.cairn.dev";
 /// The only placement group.
 pub(crate) const FIRST: PgId = PgId { pool: PoolId(1), index: 0 };
 
 /// The pod `shell` runs on node `a` and has the claim `data`.
-pub(crate) struct Scene {
+pub(crate) struct Fixture {
     objects: BTreeMap<Kind, Vec<Value>>,
     pub(crate) storage: Storage,
-    pub(crate) here: Option<Here>,
+    pub(crate) here: Option<LocalExports>,
     pub(crate) up: Option<String>,
 }
 
@@ -84,7 +84,7 @@ fn storage() -> Storage {
     Storage { map, health, pools, nodes, volumes, ..Storage::default() }
 }
 
-impl Scene {
+impl Fixture {
     pub(crate) fn new() -> Self {
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
         let node = |name: &str| json!({"metadata": {"name": name}, "status": ready});
@@ -143,7 +143,7 @@ impl Scene {
         self.all(Kind::Volume).clear();
         self.all(Kind::Attachment).clear();
         self.storage.volumes.clear();
-        self.unplaced("pod has unbound immediate PersistentVolumeClaims");
+        self.unscheduled("pod has unbound immediate PersistentVolumeClaims");
     }
 
     /// Makes provisioning fail for the claim.
@@ -153,7 +153,7 @@ impl Scene {
         self.event("claim", "ProvisioningFailed", why);
     }
 
-    pub(crate) fn unplaced(&mut self, why: &str) {
+    pub(crate) fn unscheduled(&mut self, why: &str) {
         let pod = self.the(Kind::Pod);
         pod["spec"]["nodeName"] = json!("");
         let condition = json!({"type": "PodScheduled", "status": "False", "message": why});
@@ -180,7 +180,7 @@ impl Scene {
         self.storage.map.osds.get_mut(&OsdId(osd)).expect("it is there").up = false;
     }
 
-    pub(crate) fn facts(self) -> Facts {
+    pub(crate) fn input(self) -> Input {
         let (namespace, name) = ("default".to_owned(), "shell".to_owned());
         let subject = match self.objects[&Kind::Pod].is_empty() {
             true => Subject::Claim { namespace, name: "data".to_owned() },
@@ -188,10 +188,10 @@ impl Scene {
         };
         let mut objects = Objects::default();
         for (kind, all) in self.objects {
-            objects.hear(kind, Ok(all));
+            objects.add_reply(kind, Ok(all));
         }
         let storage = Some(Ok(self.storage));
-        Facts { subject, driver: DRIVER.to_owned(), up: self.up, objects, storage, here: self.here }
+        Input { subject, driver: DRIVER.to_owned(), up: self.up, objects, storage, here: self.here }
     }
 }
 

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::chain::Link;
-use crate::facts::{Facts, Kind};
+use crate::input::{Input, Kind};
 use crate::object::{claims_of, full_name, has_ended, list, text};
 use crate::start::start_controllers;
 
@@ -18,7 +18,7 @@ const KNOWN: [&str; 6] = [
 ];
 
 /// The link of an object that is being deleted, or else `None`. `resource` is its kind as kubectl names it.
-pub(crate) fn leaving(facts: &Facts, what: &str, resource: &str, object: &Value) -> Option<Link> {
+pub(crate) fn terminating(input: &Input, what: &str, resource: &str, object: &Value) -> Option<Link> {
     let since = text(object, "/metadata/deletionTimestamp");
     if since.is_empty() {
         return None;
@@ -39,17 +39,17 @@ pub(crate) fn leaving(facts: &Facts, what: &str, resource: &str, object: &Value)
     }
     let (holder, remedy) = match finalizers.first() {
         None => ("the deletion is in progress".to_owned(), format!("kubectl wait --for=delete {named}")),
-        Some(_) if resource == "pvc" => match users(facts, object).first() {
+        Some(_) if resource == "pvc" => match users(input, object).first() {
             Some(pod) => in_use(pod),
-            None => unanswered(facts, &finalizers),
+            None => unanswered(input, &finalizers),
         },
-        Some(_) => match claim_of(facts, object) {
+        Some(_) => match claim_of(input, object) {
             Some(claim) => {
                 let (namespace, name) = (text(claim, "/metadata/namespace"), text(claim, "/metadata/name"));
                 let remedy = format!("kubectl -n {namespace} delete pvc {name}");
                 (format!("claim {namespace}/{name} is bound to it"), remedy)
             }
-            None => unanswered(facts, &finalizers),
+            None => unanswered(input, &finalizers),
         },
     };
     Some(Link::broken(what, format!("it has been terminating since {since}, and {holder}"), remedy))
@@ -60,24 +60,24 @@ fn in_use(pod: &Value) -> (String, String) {
     (format!("pod {} still uses it", full_name(pod)), format!("kubectl -n {namespace} delete pod {name}"))
 }
 
-fn unanswered(facts: &Facts, finalizers: &[&str]) -> (String, String) {
+fn unanswered(input: &Input, finalizers: &[&str]) -> (String, String) {
     let holder = format!("its controller has not removed the finalizer {} yet", finalizers.join(", "));
-    (holder, start_controllers(facts))
+    (holder, start_controllers(input))
 }
 
 /// The pods that use a claim and have not ended.
-pub(crate) fn users<'a>(facts: &'a Facts, claim: &Value) -> Vec<&'a Value> {
+pub(crate) fn users<'a>(input: &'a Input, claim: &Value) -> Vec<&'a Value> {
     let (namespace, name) = (text(claim, "/metadata/namespace"), text(claim, "/metadata/name"));
     let uses = |pod: &&Value| {
         text(pod, "/metadata/namespace") == namespace
             && claims_of(pod).iter().any(|used| used == name)
             && !has_ended(pod)
     };
-    facts.objects.of(Kind::Pod).iter().filter(uses).collect()
+    input.objects.of(Kind::Pod).iter().filter(uses).collect()
 }
 
 /// The claim that a PersistentVolume is bound to, if it exists.
-fn claim_of<'a>(facts: &'a Facts, volume: &Value) -> Option<&'a Value> {
+fn claim_of<'a>(input: &'a Input, volume: &Value) -> Option<&'a Value> {
     let (namespace, name) = (text(volume, "/spec/claimRef/namespace"), text(volume, "/spec/claimRef/name"));
-    facts.objects.within(Kind::Claim, namespace, name)
+    input.objects.within(Kind::Claim, namespace, name)
 }

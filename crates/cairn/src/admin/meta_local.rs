@@ -20,12 +20,12 @@ use crate::wait::{require, wait};
 const UNSETTLED: &str = "no majority has applied the change; `cairn meta ls` shows the members";
 
 /// This host's part of a running cluster.
-pub(crate) struct Here {
+pub(crate) struct LocalHost {
     layout: Layout,
     cluster: Cluster,
     supervisor: ProcessId,
     /// The lock on `cluster.json`.
-    alone: File,
+    config_lock: File,
 }
 
 impl From<ClusterError> for Failure {
@@ -34,7 +34,7 @@ impl From<ClusterError> for Failure {
     }
 }
 
-impl Here {
+impl LocalHost {
     /// `None` if the target is not a cluster that runs on this host.
     pub(crate) fn at(target: &Target) -> Result<Option<Self>, Failure> {
         if !target.meta.is_empty() || !target.dir.join("cluster.json").exists() {
@@ -44,15 +44,15 @@ impl Here {
         let Some(supervisor) = State::running_supervisor(&layout)? else {
             return Ok(None);
         };
-        let alone = Cluster::lock(&layout)?;
+        let config_lock = Cluster::lock(&layout)?;
         let cluster = up::described(&layout)?;
-        Ok(Some(Self { layout, cluster, supervisor, alone }))
+        Ok(Some(Self { layout, cluster, supervisor, config_lock }))
     }
 
     /// The default address of the new member.
     pub(crate) fn address(&self, replaces: u64, status: &StatusReply) -> Result<String, Failure> {
         let old = status.members.iter().find(|m| m.id == replaces);
-        if let Some(old) = old.filter(|old| !old.healthy && self.is_here(&old.address)) {
+        if let Some(old) = old.filter(|old| !old.healthy && self.is_local(&old.address)) {
             return Ok(old.address.clone());
         }
         match &self.cluster.network {
@@ -62,7 +62,7 @@ impl Here {
     }
 
     /// Whether `address` belongs to this host.
-    pub(crate) fn is_here(&self, address: &str) -> bool {
+    pub(crate) fn is_local(&self, address: &str) -> bool {
         let Ok(address) = address.parse::<SocketAddr>() else { return false };
         match &self.cluster.network {
             None => address.ip().is_loopback(),
@@ -71,13 +71,13 @@ impl Here {
     }
 
     /// Stops the old member if the new one takes its address. Returns whether it did.
-    pub(crate) async fn make_room(&mut self, add: &AddMember) -> Result<bool, Failure> {
+    pub(crate) async fn stop_replaced(&mut self, add: &AddMember) -> Result<bool, Failure> {
         let old = self.cluster.members.iter().find(|m| m.id == add.replaces && m.address == add.address);
         let Some(old) = old.map(|m| m.id).filter(|old| self.cluster.own_members.contains(old)) else {
             return Ok(false);
         };
         self.cluster.own_members.retain(|own| *own != old);
-        self.tell()?;
+        self.save_and_reload()?;
         let role = format!("meta-{old}");
         wait(&format!("{role} to stop"), async || {
             let state = State::load(&self.layout)?.ok_or("the supervisor does not run")?;
@@ -88,21 +88,21 @@ impl Here {
     }
 
     /// Restarts the old member after a failed replacement.
-    pub(crate) fn take_back(&mut self, add: &AddMember) -> Outcome {
+    pub(crate) fn restart_replaced(&mut self, add: &AddMember) -> Outcome {
         self.cluster.own_members.push(add.replaces);
-        self.tell()
+        self.save_and_reload()
     }
 
     /// Starts the member and releases the lock on `cluster.json`.
     pub(crate) fn start(mut self, id: u64, address: String) -> Result<Start, Failure> {
         self.cluster.add_own_member(id, address);
         let start = Start::observe(&self.layout, &self.cluster, false)?;
-        self.tell()?;
-        drop(self.alone);
+        self.save_and_reload()?;
+        drop(self.config_lock);
         Ok(start)
     }
 
-    fn tell(&self) -> Outcome {
+    fn save_and_reload(&self) -> Outcome {
         self.cluster.save(&self.layout)?;
         self.supervisor.signal(Signal::HUP);
         Ok(())
@@ -112,10 +112,10 @@ impl Here {
 /// Updates `cluster.json` now instead of at the supervisor's next poll, because a stop or restore right after this command
 /// relies on it.
 pub(crate) async fn follow(target: &Target) -> Outcome {
-    let Some(mut here) = Here::at(target)? else { return Ok(()) };
+    let Some(mut here) = LocalHost::at(target)? else { return Ok(()) };
     let status = Metadata::of_cluster(&here.cluster)?.0.status(StatusRequest { confirmed: true }).await?;
     here.cluster.follow_members(&here.layout, &status);
-    here.tell()
+    here.save_and_reload()
 }
 
 fn free_port() -> Result<String, Failure> {

@@ -10,14 +10,14 @@ use cairn_types::{Incarnation, OsdId};
 use tokio::net::{TcpStream, UnixStream};
 
 /// Timeout for connecting to a listener on this host.
-const ANSWERS_WITHIN: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Finds an OSD by its listen address and reports its exit.
-pub(crate) struct Witness {
+pub(crate) struct ExitReporter {
     endpoints: Vec<String>,
 }
 
-impl Witness {
+impl ExitReporter {
     pub(crate) fn new(endpoints: Vec<String>) -> Self {
         Self { endpoints }
     }
@@ -25,8 +25,8 @@ impl Witness {
     /// Reports the OSD that listened at `address` as dead, unless a process still answers there: then an earlier supervisor's
     /// OSD has the disk, and the process that exited was another one. If the metadata service is unreachable, the OSD's peers
     /// detect the failure later.
-    pub(crate) async fn saw_exit(&self, address: &str) {
-        if !is_left(address).await {
+    pub(crate) async fn report_exit(&self, address: &str) {
+        if !has_no_listener(address).await {
             tracing::warn!(address, "another process still serves this OSD");
             return;
         }
@@ -40,7 +40,7 @@ impl Witness {
 }
 
 /// Whether it is certain that no process listens at `address`. A frozen process still listens.
-pub(crate) async fn is_left(address: &str) -> bool {
+pub(crate) async fn has_no_listener(address: &str) -> bool {
     let connected = async {
         match (address.strip_prefix("unix:"), address.strip_prefix("tcp:")) {
             (Some(path), _) => UnixStream::connect(path).await.map(drop),
@@ -49,7 +49,7 @@ pub(crate) async fn is_left(address: &str) -> bool {
         }
     };
     let gone = |error: std::io::Error| matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound);
-    tokio::time::timeout(ANSWERS_WITHIN, connected).await.is_ok_and(|connected| connected.is_err_and(gone))
+    tokio::time::timeout(CONNECT_TIMEOUT, connected).await.is_ok_and(|connected| connected.is_err_and(gone))
 }
 
 async fn registered_at(client: &MetaClient, address: &str) -> Option<(OsdId, Incarnation)> {
@@ -68,15 +68,15 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("osd.sock");
         let unix = format!("unix:{}", socket.display());
-        assert!(is_left(&unix).await, "there is no socket");
+        assert!(has_no_listener(&unix).await, "there is no socket");
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
-        assert!(!is_left(&unix).await);
+        assert!(!has_no_listener(&unix).await);
         drop(listener);
-        assert!(is_left(&unix).await, "the socket outlived its process");
+        assert!(has_no_listener(&unix).await, "the socket outlived its process");
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let tcp = format!("tcp:{}", listener.local_addr().unwrap());
-        assert!(!is_left(&tcp).await);
+        assert!(!has_no_listener(&tcp).await);
         drop(listener);
-        assert!(is_left(&tcp).await);
+        assert!(has_no_listener(&tcp).await);
     }
 }

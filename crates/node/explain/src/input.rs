@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::object::text;
 
 /// A layer's reply, or a sentence that says why there is none.
-pub type Said<T> = Result<T, String>;
+pub type Fetched<T> = Result<T, String>;
 
 /// The object to explain.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,7 +104,7 @@ pub struct Objects {
 
 impl Objects {
     /// Adds a reply. Replies for the same kind accumulate.
-    pub fn hear(&mut self, kind: Kind, answer: Said<Vec<Value>>) {
+    pub fn add_reply(&mut self, kind: Kind, answer: Fetched<Vec<Value>>) {
         match answer {
             Ok(more) => self.found.entry(kind).or_default().extend(more),
             Err(why) => drop(self.silent.insert(kind, why)),
@@ -113,7 +113,7 @@ impl Objects {
 
     /// The result when the API server is unreachable.
     #[must_use]
-    pub fn unheard(why: &str) -> Self {
+    pub fn unavailable(why: &str) -> Self {
         let silent = Kind::ALL.map(|kind| (kind, why.to_owned())).into();
         Self { found: BTreeMap::new(), silent }
     }
@@ -154,12 +154,12 @@ impl Objects {
     }
 
     /// Each request error, and the kinds that it affects.
-    pub(crate) fn silences(&self) -> BTreeMap<&str, Vec<&'static str>> {
-        let mut silences: BTreeMap<&str, Vec<&'static str>> = BTreeMap::new();
+    pub(crate) fn errors(&self) -> BTreeMap<&str, Vec<&'static str>> {
+        let mut errors: BTreeMap<&str, Vec<&'static str>> = BTreeMap::new();
         for (kind, why) in &self.silent {
-            silences.entry(why).or_default().push(kind.plural());
+            errors.entry(why).or_default().push(kind.plural());
         }
-        silences
+        errors
     }
 }
 
@@ -190,7 +190,7 @@ pub struct Storage {
 
 /// The exports of this host's attach daemon.
 #[derive(Clone, Debug, Default)]
-pub struct Here {
+pub struct LocalExports {
     /// This host's node name in Cairn.
     pub node: String,
     /// The exported devices.
@@ -199,7 +199,7 @@ pub struct Here {
 
 /// All input of a diagnosis.
 #[derive(Clone, Debug)]
-pub struct Facts {
+pub struct Input {
     /// The object to explain.
     pub subject: Subject,
     /// The name of Cairn's CSI driver.
@@ -209,12 +209,12 @@ pub struct Facts {
     /// The API server's objects.
     pub objects: Objects,
     /// The metadata service's state; `None` if the subject does not depend on it.
-    pub storage: Option<Said<Storage>>,
+    pub storage: Option<Fetched<Storage>>,
     /// `None`: no volume is attached by this host.
-    pub here: Option<Here>,
+    pub here: Option<LocalExports>,
 }
 
-impl Facts {
+impl Input {
     /// The metadata service's state, if it answered.
     pub(crate) fn metadata(&self) -> Option<&Storage> {
         self.storage.as_ref()?.as_ref().ok()

@@ -37,7 +37,7 @@ pub(super) struct Cluster {
 }
 
 /// A volume that this command has attached exclusively.
-pub(super) struct Held {
+pub(super) struct Attached {
     id: VolumeId,
     pub(super) volume: Volume,
     holding: Holding,
@@ -105,16 +105,16 @@ impl Cluster {
     }
 
     /// Attaches the volume exclusively. Takes over an attachment left by an earlier command on this host.
-    pub(super) async fn hold(&self, volume: &meta::Volume, restores: Option<SnapId>) -> Result<Held, Failure> {
+    pub(super) async fn attach_exclusive(&self, volume: &meta::Volume, restores: Option<SnapId>) -> Result<Attached, Failure> {
         let node = format!("{COMMAND_NODE}{}", rustix::system::uname().nodename().to_string_lossy());
         let (id, mode) = (VolumeId(volume.id), AttachMode::Exclusive);
         let claim = Claim { volume: id, node, mode, steal: false, replaces: None, restores };
         let holding = Holding::attach(&self.client, &claim).await?;
-        Ok(Held { id, volume: self.open(&holding), holding, client: self.client.clone() })
+        Ok(Attached { id, volume: self.open(&holding), holding, client: self.client.clone() })
     }
 }
 
-impl Held {
+impl Attached {
     /// Continues in the pool that the volume is moving to.
     pub(super) async fn enter_pool(self, cluster: &Cluster) -> Result<Self, Failure> {
         self.volume.close().await;

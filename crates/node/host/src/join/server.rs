@@ -16,7 +16,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::invitations::{InvitationError, Invitations, Moment};
-use super::protocol::{self, Answer, FORMAT, Newcomer, Question, Seat, Welcome};
+use super::protocol::{self, JoinReply, FORMAT, JoiningHost, JoinRequest, NodeAssignment, Admission};
 use super::renewal;
 use crate::cluster::Network;
 use crate::orchestrator::Orchestrator;
@@ -24,14 +24,14 @@ use crate::pki::Credentials;
 use crate::{Cluster, Layout};
 
 /// Timeout for one connection.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of concurrent connections.
-const VISITORS: usize = 16;
+const MAX_CONNECTIONS: usize = 16;
 
 /// Why the join endpoint cannot start.
 #[derive(Debug, thiserror::Error)]
-pub enum DoorError {
+pub enum JoinServerError {
     /// It cannot listen.
     #[error("no host can join: cannot listen on {0}: {1}")]
     Listen(std::net::SocketAddr, std::io::Error),
@@ -44,17 +44,17 @@ pub enum DoorError {
 ///
 /// # Errors
 /// When it cannot listen or load its certificate.
-pub async fn serve(layout: Layout, network: Network, shutdown: CancellationToken) -> Result<(), DoorError> {
+pub async fn serve(layout: Layout, network: Network, shutdown: CancellationToken) -> Result<(), JoinServerError> {
     let acceptor = TlsAcceptor::from(Arc::new(server_config(&layout)?));
-    let address = network.door_address();
-    let listener = TcpListener::bind(address).await.map_err(|error| DoorError::Listen(address, error))?;
-    let seats = Arc::new(Semaphore::new(VISITORS));
+    let address = network.join_address();
+    let listener = TcpListener::bind(address).await.map_err(|error| JoinServerError::Listen(address, error))?;
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     // Serializes updates of the host list.
     let desk = Arc::new(tokio::sync::Mutex::new(layout));
     loop {
         // At the connection limit, further clients wait in the listen queue.
         let next = async {
-            let seat = Arc::clone(&seats).acquire_owned().await;
+            let seat = Arc::clone(&permits).acquire_owned().await;
             (listener.accept().await, seat)
         };
         let accepted = tokio::select! {
@@ -68,9 +68,9 @@ pub async fn serve(layout: Layout, network: Network, shutdown: CancellationToken
         };
         let (acceptor, desk) = (acceptor.clone(), Arc::clone(&desk));
         tokio::spawn(async move {
-            let visit = tokio::time::timeout(PATIENCE, receive(acceptor, stream, &desk)).await;
+            let visit = tokio::time::timeout(REQUEST_TIMEOUT, receive(acceptor, stream, &desk)).await;
             match visit {
-                Ok(Ok(said)) => tracing::info!(%peer, outcome = said, "join request handled"),
+                Ok(Ok(result)) => tracing::info!(%peer, result, "join request handled"),
                 Ok(Err(error)) => tracing::warn!(%peer, %error, "join request failed"),
                 Err(_) => tracing::warn!(%peer, "join request timed out"),
             }
@@ -85,19 +85,19 @@ async fn receive(
     desk: &tokio::sync::Mutex<Layout>,
 ) -> std::io::Result<String> {
     let mut stream = acceptor.accept(stream).await?;
-    let question: Question = match protocol::read(&mut stream, "the join request").await? {
-        Ok(question) => question,
+    let request: JoinRequest = match protocol::read(&mut stream, "the join request").await? {
+        Ok(request) => request,
         Err(unsupported) => {
             let refused =
                 format!("on the first host: {unsupported}; or join with the release that the first host runs");
-            protocol::write(&mut stream, &Answer { format: FORMAT, welcome: None, refused }).await?;
+            protocol::write(&mut stream, &JoinReply { format: FORMAT, welcome: None, refused }).await?;
             return Err(std::io::Error::other(unsupported));
         }
     };
-    let who = question.newcomer.clone();
+    let who = request.newcomer.clone();
     let user = stream.get_ref().1.peer_certificates().and_then(|chain| renewal::user_of(chain.first()?));
-    let outcome = answer(&*desk.lock().await, &question, user.as_deref()).await;
-    let said = match &outcome {
+    let outcome = answer(&*desk.lock().await, &request, user.as_deref()).await;
+    let result = match &outcome {
         Ok(_) => format!("`{}` at {} was admitted", who.node, who.address),
         Err(why) => format!("a host at {} was refused: {why}", who.address),
     };
@@ -105,14 +105,14 @@ async fn receive(
         Ok(welcome) => (Some(welcome), String::new()),
         Err(why) => (None, why),
     };
-    protocol::write(&mut stream, &Answer { format: FORMAT, welcome, refused }).await?;
-    Ok(said)
+    protocol::write(&mut stream, &JoinReply { format: FORMAT, welcome, refused }).await?;
+    Ok(result)
 }
 
 /// `user`: the name in the client's certificate, if it has presented one.
-async fn answer(layout: &Layout, question: &Question, user: Option<&str>) -> Result<Welcome, String> {
+async fn answer(layout: &Layout, request: &JoinRequest, user: Option<&str>) -> Result<Admission, String> {
     let cluster = Cluster::load(layout).map_err(|error| error.to_string())?.ok_or("the cluster is being removed")?;
-    let host = &question.newcomer;
+    let host = &request.newcomer;
     let registered = match Invitations::load(layout).map_err(words)?.conflicts_with(host) {
         true => renewal::registered_addresses(&cluster).await,
         false => [].into(),
@@ -122,12 +122,12 @@ async fn answer(layout: &Layout, question: &Question, user: Option<&str>) -> Res
         if let Some(user) = user {
             return renewal::issue(layout, &cluster, list, host, user).map(Some);
         }
-        list.admit(&question.secret, host, &Moment::now())?;
-        seat(layout, &cluster, list, host).map_err(InvitationError::NoSeat)
+        list.admit(&request.secret, host, &Moment::now())?;
+        seat(layout, &cluster, list, host).map_err(InvitationError::NotAssignable)
     };
     let seat = Invitations::change(layout, admit).map_err(words)?;
     let authority = std::fs::read_to_string(layout.pki().join("ca.crt")).map_err(|error| error.to_string())?;
-    Ok(Welcome { members: cluster.members, authority, seat })
+    Ok(Admission { members: cluster.members, authority, seat })
 }
 
 /// Assigns the host its part of the orchestrator. The metadata members' hosts run the control plane.
@@ -135,9 +135,9 @@ fn seat(
     layout: &Layout,
     cluster: &Cluster,
     list: &mut Invitations,
-    newcomer: &Newcomer,
-) -> Result<Option<Seat>, String> {
-    let Newcomer { node, address, control_plane } = newcomer;
+    newcomer: &JoiningHost,
+) -> Result<Option<NodeAssignment>, String> {
+    let JoiningHost { node, address, control_plane } = newcomer;
     let Some(Orchestrator { networks, load_balancer_pool, .. }) = cluster.orchestrator.clone() else {
         let refusal = "it was created without --orchestrator and has no control plane; join without --control-plane";
         return if *control_plane { Err(refusal.to_owned()) } else { Ok(None) };
@@ -153,15 +153,15 @@ fn seat(
     let control_plane = *control_plane || members.any(|member| member.ip() == *address);
     let credentials =
         Credentials::issue(layout, node, *address, &networks, control_plane).map_err(|error| error.to_string())?;
-    Ok(Some(Seat { control_plane, pods, networks, load_balancer_pool, credentials }))
+    Ok(Some(NodeAssignment { control_plane, pods, networks, load_balancer_pool, credentials }))
 }
 
 fn words(error: InvitationError) -> String {
     error.to_string()
 }
 
-fn server_config(layout: &Layout) -> Result<ServerConfig, DoorError> {
-    let wrong = |error: &dyn std::fmt::Display| DoorError::Tls(error.to_string());
+fn server_config(layout: &Layout) -> Result<ServerConfig, JoinServerError> {
+    let wrong = |error: &dyn std::fmt::Display| JoinServerError::Tls(error.to_string());
     let pki = layout.pki();
     let mut chain = Vec::new();
     for file in ["door.crt", "ca.crt"] {

@@ -12,23 +12,23 @@ use sha2::{Digest, Sha256};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::protocol::{self, Answer, DOOR_NAME, FORMAT, Newcomer, Question, Welcome};
+use super::protocol::{self, JoinReply, SERVER_NAME, FORMAT, JoiningHost, JoinRequest, Admission};
 use super::token::Token;
 
 /// Timeout for the whole request.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a host did not join.
 #[derive(Debug, thiserror::Error)]
-pub enum KnockError {
+pub enum JoinError {
     /// The join endpoint does not answer.
     #[error(
-        "the first host does not answer on {door}: {cause}; check that it runs (`cairn up` there) and that it is \
+        "the first host does not answer on {endpoint}: {cause}; check that it runs (`cairn up` there) and that it is \
          reachable from this host"
     )]
     Unreachable {
         /// The endpoint's address.
-        door: std::net::SocketAddr,
+        endpoint: std::net::SocketAddr,
         /// The connection error.
         cause: String,
     },
@@ -37,7 +37,7 @@ pub enum KnockError {
         "the server at {0} is not the cluster this token was made for: its CA certificate has another hash. The \
          secret was not sent; create a new token with `cairn token create` on the first host"
     )]
-    Impostor(std::net::SocketAddr),
+    WrongCluster(std::net::SocketAddr),
     /// The first host runs another release.
     #[error(transparent)]
     Unsupported(#[from] cairn_types::UnsupportedFormat),
@@ -49,41 +49,41 @@ pub enum KnockError {
 /// Sends a join request.
 ///
 /// # Errors
-/// [`KnockError`].
-pub async fn knock(token: &Token, newcomer: &Newcomer) -> Result<Welcome, KnockError> {
-    ask(token.door, client_config(token.authority).with_no_client_auth(), &token.secret, newcomer).await
+/// [`JoinError`].
+pub async fn request_join(token: &Token, newcomer: &JoiningHost) -> Result<Admission, JoinError> {
+    ask(token.endpoint, client_config(token.authority).with_no_client_auth(), &token.secret, newcomer).await
 }
 
 /// One request to the first host.
 pub(super) async fn ask(
-    door: std::net::SocketAddr,
+    endpoint: std::net::SocketAddr,
     tls: ClientConfig,
     secret: &[u8],
-    newcomer: &Newcomer,
-) -> Result<Welcome, KnockError> {
-    let unreachable = move |cause: String| KnockError::Unreachable { door, cause };
+    newcomer: &JoiningHost,
+) -> Result<Admission, JoinError> {
+    let unreachable = move |cause: String| JoinError::Unreachable { endpoint, cause };
     let visit = async {
-        let stream = TcpStream::connect(door).await.map_err(|error| unreachable(error.to_string()))?;
-        let name = ServerName::try_from(DOOR_NAME).expect("a constant that is a name");
+        let stream = TcpStream::connect(endpoint).await.map_err(|error| unreachable(error.to_string()))?;
+        let name = ServerName::try_from(SERVER_NAME).expect("a constant that is a name");
         let connector = TlsConnector::from(Arc::new(tls));
-        let mut stream = connector.connect(name, stream).await.map_err(|error| tls_failed(door, &error))?;
-        let question = Question { format: FORMAT, secret: secret.to_vec(), newcomer: newcomer.clone() };
+        let mut stream = connector.connect(name, stream).await.map_err(|error| tls_failed(endpoint, &error))?;
+        let question = JoinRequest { format: FORMAT, secret: secret.to_vec(), newcomer: newcomer.clone() };
         let failed = |error: std::io::Error| unreachable(error.to_string());
         protocol::write(&mut stream, &question).await.map_err(failed)?;
-        let answer: Answer = protocol::read(&mut stream, "the first host's join reply").await.map_err(failed)??;
-        answer.welcome.ok_or(KnockError::Refused(answer.refused))
+        let answer: JoinReply = protocol::read(&mut stream, "the first host's join reply").await.map_err(failed)??;
+        answer.welcome.ok_or(JoinError::Refused(answer.refused))
     };
-    match tokio::time::timeout(PATIENCE, visit).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, visit).await {
         Ok(outcome) => outcome,
-        Err(_) => Err(unreachable(format!("no answer within {} s", PATIENCE.as_secs()))),
+        Err(_) => Err(unreachable(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()))),
     }
 }
 
-fn tls_failed(door: std::net::SocketAddr, error: &std::io::Error) -> KnockError {
+fn tls_failed(endpoint: std::net::SocketAddr, error: &std::io::Error) -> JoinError {
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match cause {
-        Some(rustls::Error::InvalidCertificate(_)) => KnockError::Impostor(door),
-        _ => KnockError::Unreachable { door, cause: error.to_string() },
+        Some(rustls::Error::InvalidCertificate(_)) => JoinError::WrongCluster(endpoint),
+        _ => JoinError::Unreachable { endpoint, cause: error.to_string() },
     }
 }
 
@@ -162,38 +162,38 @@ mod tests {
     /// A first host that serves the join endpoint, and a token for it.
     async fn first_host(folder: &tempfile::TempDir, name: &str) -> (Layout, Token, CancellationToken) {
         let layout = Layout::at(&folder.path().join(name)).unwrap();
-        let authority = pki::found(&layout).unwrap();
+        let authority = pki::create_multi_host_ca(&layout).unwrap();
         // Two ports in a row that are free at this moment.
         let base_port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port() & !1;
         let network = Network { address: Ipv4Addr::LOCALHOST.into(), base_port, insecure_listen: false, door: true };
         let members = vec![Member { id: 1, address: network.meta_address().to_string() }];
         let place = ("default".to_owned(), "default".to_owned());
         Cluster::of_host("a".into(), place, members, network.clone()).save(&layout).unwrap();
-        let token = Token { door: network.door_address(), authority, secret: [5; 16] };
+        let token = Token { endpoint: network.join_address(), authority, secret: [5; 16] };
         let mut list = Invitations::load(&layout).unwrap();
         list.invite(&token.secret, 600, &Moment::now());
         list.save(&layout).unwrap();
         let stop = CancellationToken::new();
         tokio::spawn(serve(layout.clone(), network, stop.clone()));
-        while TcpStream::connect(token.door).await.is_err() {
+        while TcpStream::connect(token.endpoint).await.is_err() {
             tokio::task::yield_now().await;
         }
         (layout, token, stop)
     }
 
-    fn newcomer() -> Newcomer {
-        Newcomer { node: "b".into(), address: Ipv4Addr::new(127, 0, 0, 2).into(), control_plane: false }
+    fn newcomer() -> JoiningHost {
+        JoiningHost { node: "b".into(), address: Ipv4Addr::new(127, 0, 0, 2).into(), control_plane: false }
     }
 
     #[tokio::test]
     async fn the_invited_are_let_in_and_strangers_told_why_not() {
         let folder = tempfile::tempdir().unwrap();
         let (layout, token, stop) = first_host(&folder, "a").await;
-        let welcome = knock(&token, &newcomer()).await.unwrap();
+        let welcome = request_join(&token, &newcomer()).await.unwrap();
         assert_eq!(welcome.members, Cluster::load(&layout).unwrap().unwrap().members);
         let guessed = Token { secret: [6; 16], ..token.clone() };
-        let error = knock(&guessed, &newcomer()).await.unwrap_err();
-        assert!(matches!(&error, KnockError::Refused(why) if why.contains("token create")), "{error}");
+        let error = request_join(&guessed, &newcomer()).await.unwrap_err();
+        assert!(matches!(&error, JoinError::Refused(why) if why.contains("token create")), "{error}");
         stop.cancel();
     }
 
@@ -202,18 +202,18 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (_, token, stop) = first_host(&folder, "a").await;
         let (_, other, other_stop) = first_host(&folder, "b").await;
-        let misled = Token { door: other.door, ..token };
-        let error = knock(&misled, &newcomer()).await.unwrap_err();
-        assert!(matches!(error, KnockError::Impostor(_)), "{error}");
+        let misled = Token { endpoint: other.endpoint, ..token };
+        let error = request_join(&misled, &newcomer()).await.unwrap_err();
+        assert!(matches!(error, JoinError::WrongCluster(_)), "{error}");
         stop.cancel();
         other_stop.cancel();
     }
 
     #[tokio::test]
     async fn a_door_that_is_not_there_is_named() {
-        let door = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
-        let error = knock(&Token { door, authority: [0; 32], secret: [0; 16] }, &newcomer()).await.unwrap_err();
-        assert!(error.to_string().contains(&door.to_string()), "{error}");
+        let endpoint = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
+        let error = request_join(&Token { endpoint, authority: [0; 32], secret: [0; 16] }, &newcomer()).await.unwrap_err();
+        assert!(error.to_string().contains(&endpoint.to_string()), "{error}");
     }
 
     #[tokio::test]
@@ -221,11 +221,11 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (layout, token, stop) = first_host(&folder, "a").await;
         let before = Invitations::load(&layout).unwrap();
-        let stream = TcpStream::connect(token.door).await.unwrap();
+        let stream = TcpStream::connect(token.endpoint).await.unwrap();
         let connector = TlsConnector::from(Arc::new(client_config(token.authority).with_no_client_auth()));
-        let mut stream = connector.connect(ServerName::try_from(DOOR_NAME).unwrap(), stream).await.unwrap();
+        let mut stream = connector.connect(ServerName::try_from(SERVER_NAME).unwrap(), stream).await.unwrap();
         protocol::write(&mut stream, &serde_json::json!({"format": 99, "host": "b"})).await.unwrap();
-        let answer: Answer = protocol::read(&mut stream, "the reply").await.unwrap().unwrap();
+        let answer: JoinReply = protocol::read(&mut stream, "the reply").await.unwrap().unwrap();
         crate::format::assert_names_versions(answer.refused, FORMAT);
         assert_eq!((answer.welcome, Invitations::load(&layout).unwrap()), (None, before));
         stop.cancel();
