@@ -9,32 +9,32 @@ use std::sync::{Mutex, PoisonError};
 use tokio::net::lookup_host;
 
 /// Documentation addresses (RFC 5737, RFC 3849), which any default route covers.
-const OUTSIDE: [IpAddr; 2] =
+const EXTERNAL: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 /// The discard port. No datagram is actually sent.
-const DISCARD: u16 = 9;
+const DISCARD_PORT: u16 = 9;
 
 /// The addresses that were last registered with the metadata service.
-static TOLD: Mutex<Vec<IpAddr>> = Mutex::new(Vec::new());
+static REGISTERED: Mutex<Vec<IpAddr>> = Mutex::new(Vec::new());
 
 /// This node's registered addresses; empty before registration.
-pub(crate) fn own() -> Vec<IpAddr> {
-    TOLD.lock().unwrap_or_else(PoisonError::into_inner).clone()
+pub(crate) fn registered() -> Vec<IpAddr> {
+    REGISTERED.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
 /// Records the addresses that were registered.
-pub(crate) fn tell(addresses: &[IpAddr]) {
-    addresses.clone_into(&mut TOLD.lock().unwrap_or_else(PoisonError::into_inner));
+pub(crate) fn set_registered(addresses: &[IpAddr]) {
+    addresses.clone_into(&mut REGISTERED.lock().unwrap_or_else(PoisonError::into_inner));
 }
 
 /// This node's source addresses towards these members (`host:port`), in order. Empty if none can be resolved and routed to.
-pub(crate) async fn towards(members: &[String]) -> Vec<IpAddr> {
+pub(crate) async fn source_addresses(members: &[String]) -> Vec<IpAddr> {
     let mut ways = Vec::new();
     for member in members {
         let found = lookup_host(member).await.into_iter().flatten();
         ways.extend(found.filter_map(|there| Some((there.ip().to_canonical(), source(there)?))));
     }
-    let outward = OUTSIDE.iter().filter_map(|there| source(SocketAddr::new(*there, DISCARD)));
+    let outward = EXTERNAL.iter().filter_map(|there| source(SocketAddr::new(*there, DISCARD_PORT)));
     if ways.is_empty() { Vec::new() } else { choose(&ways, outward.collect()) }
 }
 
@@ -53,14 +53,14 @@ fn choose(ways: &[(IpAddr, IpAddr)], outward: Vec<IpAddr>) -> Vec<IpAddr> {
     let elsewhere = ways.iter().filter(|(member, source)| member != source).map(|(_, source)| *source);
     let here = ways.iter().map(|(_, source)| *source);
     let known =
-        [elsewhere.collect(), outward, here.clone().collect()].map(|all| all.into_iter().filter(is_one).collect());
+        [elsewhere.collect(), outward, here.clone().collect()].map(|all| all.into_iter().filter(is_unique).collect());
     let first = known.into_iter().find(|some: &BTreeSet<IpAddr>| !some.is_empty());
     // A machine without a network is identified by its loopback address.
     first.unwrap_or_else(|| here.collect()).into_iter().collect()
 }
 
 /// Whether the address identifies a single machine.
-fn is_one(address: &IpAddr) -> bool {
+fn is_unique(address: &IpAddr) -> bool {
     let is_link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),
         IpAddr::V6(address) => address.is_unicast_link_local(),
@@ -98,8 +98,8 @@ mod tests {
 
     #[tokio::test]
     async fn not_every_address_of_the_machine_is_told() {
-        let here = towards(&["127.0.0.1:7400".to_owned()]).await;
+        let here = source_addresses(&["127.0.0.1:7400".to_owned()]).await;
         assert!((1..=2).contains(&here.len()), "at most one of each family: {here:?}");
-        assert_eq!(towards(&["nowhere".to_owned()]).await, [] as [IpAddr; 0], "asked again later");
+        assert_eq!(source_addresses(&["nowhere".to_owned()]).await, [] as [IpAddr; 0], "asked again later");
     }
 }

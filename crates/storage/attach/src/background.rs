@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::daemon::Daemon;
 use crate::exporter::ExportState;
 use crate::health::Reporter;
-use crate::source::{HeldDevice, SourceError};
+use crate::source::{AttachedDevice, SourceError};
 
 const TICK: Duration = Duration::from_secs(1);
 /// The pause after a failed move or flatten.
@@ -24,7 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 /// Failures of one volume's flatten in a row that make a health condition.
 const FLATTEN_FAILURES: u32 = 3;
 
-type Devices = BTreeMap<VolumeId, Arc<dyn HeldDevice>>;
+type Devices = BTreeMap<VolumeId, Arc<dyn AttachedDevice>>;
 
 impl Daemon {
     /// Runs until the daemon stops. Moves run concurrently, because one may wait for the space that another frees.
@@ -67,8 +67,8 @@ impl Daemon {
 }
 
 /// Returns the volume when it is to be checked again.
-async fn move_volume(volume: VolumeId, device: Arc<dyn HeldDevice>) -> VolumeId {
-    match device.bring(&format!("move-{volume}")).await {
+async fn move_volume(volume: VolumeId, device: Arc<dyn AttachedDevice>) -> VolumeId {
+    match device.move_to_pool(&format!("move-{volume}")).await {
         Ok(false) => {}
         Ok(true) => tracing::info!(%volume, "volume moved to its new pool"),
         Err(error) => {
@@ -80,7 +80,7 @@ async fn move_volume(volume: VolumeId, device: Arc<dyn HeldDevice>) -> VolumeId 
 }
 
 /// It holds no lock of the daemon, so an unexport closes the session and ends it.
-async fn flatten(volume: VolumeId, device: Arc<dyn HeldDevice>) -> (VolumeId, Result<(), SourceError>) {
+async fn flatten(volume: VolumeId, device: Arc<dyn AttachedDevice>) -> (VolumeId, Result<(), SourceError>) {
     tracing::info!(%volume, parents = device.parents(), "flattening a deep clone");
     let result = device.flatten_slowly(&format!("flatten-{volume}")).await;
     match &result {

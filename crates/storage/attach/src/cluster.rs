@@ -21,11 +21,11 @@ use tonic::Code;
 use crate::device::{BlockDevice, IoError};
 use crate::lanes::{Lane, Lanes};
 use crate::pacing::{self, Paced};
-use crate::source::{Held, HeldDevice, SourceError, VolumeSource, Want};
+use crate::source::{AttachRequest, AttachedDevice, Attachment, SourceError, VolumeSource};
 use crate::{Config, addresses};
 
 /// How long a pool move waits for the volume's in-flight requests. New requests wait meanwhile.
-const QUIET: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a failed request is remembered for `cairn health`.
 const ERROR_RETENTION: Duration = Duration::from_secs(60);
 
@@ -89,7 +89,7 @@ impl Cluster {
         if !self.addresses.is_empty() {
             return Ok(self.addresses.clone());
         }
-        match addresses::towards(&self.members).await {
+        match addresses::source_addresses(&self.members).await {
             none if none.is_empty() => {
                 let members = self.members.join(", ");
                 Err(SourceError::Unreachable(format!("there is no route to any of the metadata members {members}")))
@@ -113,7 +113,7 @@ impl VolumeSource for Cluster {
         let addresses = known_by.iter().map(ToString::to_string).collect();
         let request = meta::RegisterNodeRequest { mutation: None, name, location, max_volumes, addresses };
         self.meta.register_node(request).await?;
-        addresses::tell(&known_by);
+        addresses::set_registered(&known_by);
         Ok(())
     }
 
@@ -121,24 +121,29 @@ impl VolumeSource for Cluster {
         self.id.get().cloned()
     }
 
-    async fn attach(&self, want: &Want) -> Result<Held, SourceError> {
-        let service = self.meta.with_request_id(&want.request_id);
+    async fn attach(&self, request: &AttachRequest) -> Result<Attachment, SourceError> {
+        let service = self.meta.with_request_id(&request.request_id);
         self.check_cluster(&service).await?;
-        let volume = service.volume(want.volume).await?;
-        if want.continues.is_some() && !self.holds(&volume) {
-            return Err(SourceError::Ended { volume: want.volume });
+        let volume = service.volume(request.volume).await?;
+        if request.continues.is_some() && !self.holds(&volume) {
+            return Err(SourceError::Ended { volume: request.volume });
         }
-        let (node, mode, steal) = (self.node.0.clone(), want.mode, want.steal);
-        let claim = Claim { volume: want.volume, node, mode, steal, replaces: want.continues, restores: None };
+        let (node, mode, steal) = (self.node.0.clone(), request.mode, request.steal);
+        let claim = Claim { volume: request.volume, node, mode, steal, replaces: request.continues, restores: None };
         let (holding, volume) = Holding::attach_volume(&service, &claim).await?;
         tracing::info!(
-            volume = %want.volume, generation = %holding.generation, session = %holding.session, epoch = %holding.epoch,
+            volume = %request.volume, generation = %holding.generation, session = %holding.session, epoch = %holding.epoch,
             "attached"
         );
         let generation = holding.generation;
-        let device =
-            ClusterDevice::open(want.volume, holding, self.maps.clone(), self.meta.clone(), self.lanes.emptiest());
-        Ok(Held { sector_size: volume.sector_bytes(), name: volume.name, generation, device: Arc::new(device) })
+        let device = ClusterDevice::open(
+            request.volume,
+            holding,
+            self.maps.clone(),
+            self.meta.clone(),
+            self.lanes.least_loaded(),
+        );
+        Ok(Attachment { sector_size: volume.sector_bytes(), name: volume.name, generation, device: Arc::new(device) })
     }
 
     async fn holds(&self, volume: VolumeId, generation: Generation, request_id: &str) -> Result<bool, SourceError> {
@@ -245,7 +250,7 @@ impl BlockDevice for ClusterDevice {
 }
 
 #[async_trait]
-impl HeldDevice for ClusterDevice {
+impl AttachedDevice for ClusterDevice {
     async fn refresh(&self, request_id: &str) -> Result<u64, SourceError> {
         let size = self.meta.with_request_id(request_id).volume(self.id).await?.size;
         let session = self.session.read().await;
@@ -296,7 +301,7 @@ impl HeldDevice for ClusterDevice {
         volume.stall().await
     }
 
-    async fn bring(&self, request_id: &str) -> Result<bool, SourceError> {
+    async fn move_to_pool(&self, request_id: &str) -> Result<bool, SourceError> {
         let known_as = self.session.read().await.holding.volume;
         if !is_moving(&self.maps, known_as) {
             return Ok(false);
@@ -413,12 +418,14 @@ impl ClusterDevice {
     /// Switches to a session in the volume's target pool. No request fails: new requests wait meanwhile.
     async fn enter_pool(&self, request_id: &str) -> Result<(), SourceError> {
         let busy = |_| {
-            let message = format!("{} did not finish its in-flight requests within {} s", self.id, QUIET.as_secs());
+            let message =
+                format!("{} did not finish its in-flight requests within {} s", self.id, DRAIN_TIMEOUT.as_secs());
             SourceError::Refused { code: Code::Aborted, message }
         };
-        let mut session = tokio::time::timeout(QUIET, self.session.clone().write_owned()).await.map_err(busy)?;
+        let mut session =
+            tokio::time::timeout(DRAIN_TIMEOUT, self.session.clone().write_owned()).await.map_err(busy)?;
         // A write whose caller has given up may still be in flight.
-        let flushed = tokio::time::timeout(QUIET, session.volume.flush()).await.map_err(busy)?;
+        let flushed = tokio::time::timeout(DRAIN_TIMEOUT, session.volume.flush()).await.map_err(busy)?;
         flushed.map_err(|error| SourceError::Refused { code: Code::Aborted, message: error.to_string() })?;
         let (id, maps, meta, lane) = (self.id, self.maps.clone(), self.meta.clone(), self.lane.clone());
         let (asking, gates) = (self.meta.with_request_id(request_id), self.gate_sender.clone());
@@ -488,7 +495,7 @@ mod tests {
         let attached = meta::AttachReply { volume, generation: 1, epoch: 9 };
         let holding = Holding::from_reply(&attached, cairn_types::SessionId(1), false).unwrap();
         let device =
-            ClusterDevice::open(VolumeId(4), holding, meta.watch_map(), meta, Lanes::start(1).unwrap().emptiest());
+            ClusterDevice::open(VolumeId(4), holding, meta.watch_map(), meta, Lanes::start(1).unwrap().least_loaded());
         device.session.read().await.volume.grow_to(8192).await.unwrap();
         let refused = device.enter_pool("test").await.unwrap_err();
         assert!(matches!(refused, SourceError::Refused { code: Code::FailedPrecondition, .. }), "{refused}");

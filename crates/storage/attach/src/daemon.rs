@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use cairn_types::volume::AttachMode;
 use cairn_types::{Generation, VolumeId};
-use tokio::sync::{Mutex as TurnMutex, OwnedMutexGuard};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -24,16 +24,16 @@ use crate::freeze::Freezer;
 use crate::health::LostDevice;
 use crate::keeper::KeeperClient;
 use crate::record::{self, Record, RecordError, RecordedEndpoint, Records};
-use crate::source::{Held, HeldDevice, SourceError, VolumeSource, Want};
+use crate::source::{AttachRequest, AttachedDevice, Attachment, SourceError, VolumeSource};
 
 /// Maximum number of exported volumes per node.
 pub(crate) const MAX_EXPORTS: usize = crate::keeper::MAX_ENTRIES;
 /// The state of an export that a predecessor left and that is not served yet.
 pub const RECONNECTING: &str = "reconnecting";
 /// How long the session of a volume may take to end.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stopping daemon keeps serving while it cannot give the keeper the descriptors that its successor needs.
-const KEEP_PATIENCE: Duration = Duration::from_secs(3);
+const KEEP_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEP_PAUSE: Duration = Duration::from_millis(250);
 
 pub(crate) struct Daemon {
@@ -45,12 +45,12 @@ pub(crate) struct Daemon {
     pub(crate) tasks: TaskTracker,
     pub(crate) freezer: Freezer,
     slots: Mutex<BTreeMap<VolumeId, Arc<Slot>>>,
-    records: TurnMutex<Records>,
+    records: AsyncMutex<Records>,
 }
 
 #[derive(Default)]
 struct Slot {
-    turn: Arc<TurnMutex<()>>,
+    lock: Arc<AsyncMutex<()>>,
     active: RwLock<Option<Arc<Active>>>,
     /// Since when taking the export over has failed, and the last error.
     takeover_error: Mutex<Option<(Instant, String)>>,
@@ -58,14 +58,14 @@ struct Slot {
 
 /// A volume that is attached and exported.
 pub(crate) struct Active {
-    pub(crate) device: Arc<dyn HeldDevice>,
+    pub(crate) device: Arc<dyn AttachedDevice>,
     pub(crate) export: Box<dyn Export>,
     /// The device that this one replaced at a restart, until an export request has been answered with the new one.
     lost: Mutex<Option<LostDevice>>,
 }
 
 impl Active {
-    pub(crate) fn new(device: Arc<dyn HeldDevice>, export: Box<dyn Export>, lost: Option<LostDevice>) -> Self {
+    pub(crate) fn new(device: Arc<dyn AttachedDevice>, export: Box<dyn Export>, lost: Option<LostDevice>) -> Self {
         Self { device, export, lost: Mutex::new(lost) }
     }
 
@@ -94,14 +94,14 @@ impl Active {
 }
 
 /// Holds a volume's operation lock.
-pub(crate) struct Turn {
+pub(crate) struct VolumeGuard {
     slot: Arc<Slot>,
     _guard: OwnedMutexGuard<()>,
 }
 
 /// The parameters of an export request.
 #[derive(Clone, Debug)]
-pub(crate) struct Wish {
+pub(crate) struct ExportParams {
     pub(crate) volume: VolumeId,
     /// Empty: the best that makes a block device.
     pub(crate) exporter: String,
@@ -114,7 +114,7 @@ pub(crate) struct Wish {
 
 /// The status of an export, as reported to callers.
 #[derive(Clone, Debug)]
-pub(crate) struct Shown {
+pub(crate) struct ExportStatus {
     pub(crate) volume: VolumeId,
     pub(crate) record: Record,
     pub(crate) state: &'static str,
@@ -126,11 +126,11 @@ pub(crate) enum DaemonError {
     #[error(transparent)]
     Choice(#[from] ChoiceError),
     #[error("{volume} is already exported by {exporter} in mode {mode:?}; unexport it first")]
-    OtherWay { volume: VolumeId, exporter: String, mode: AttachMode },
+    ConflictingExport { volume: VolumeId, exporter: String, mode: AttachMode },
     #[error("{volume} is not exported on this node")]
     NotExported { volume: VolumeId },
     #[error("{volume} is attached in mode {mode:?}, not exclusively; detach it from all nodes, then flatten it")]
-    NotAlone { volume: VolumeId, mode: AttachMode },
+    NotExclusive { volume: VolumeId, mode: AttachMode },
     #[error("this node exports {MAX_EXPORTS} volumes already; unexport one first")]
     TooMany,
     #[error(transparent)]
@@ -161,12 +161,12 @@ impl Daemon {
             tasks: TaskTracker::new(),
             freezer,
             slots: Mutex::default(),
-            records: TurnMutex::new(records),
+            records: AsyncMutex::new(records),
         })
     }
 
     /// Takes the volume's lock, which serializes all operations on that volume.
-    pub(crate) async fn turn(&self, volume: VolumeId) -> Result<Turn, DaemonError> {
+    pub(crate) async fn lock(&self, volume: VolumeId) -> Result<VolumeGuard, DaemonError> {
         let slot = {
             let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
             if slots.len() >= MAX_EXPORTS && !slots.contains_key(&volume) {
@@ -178,42 +178,45 @@ impl Daemon {
             }
             slots.entry(volume).or_default().clone()
         };
-        let guard = slot.turn.clone().lock_owned().await;
-        Ok(Turn { slot, _guard: guard })
+        let guard = slot.lock.clone().lock_owned().await;
+        Ok(VolumeGuard { slot, _guard: guard })
     }
 
-    pub(crate) async fn export(&self, wish: Wish) -> Result<Shown, DaemonError> {
+    pub(crate) async fn export(&self, params: ExportParams) -> Result<ExportStatus, DaemonError> {
         // A device that waits to be taken over may be mounted, so it is not recreated.
-        let turn = self.taken_over(self.turn(wish.volume).await?, wish.volume, &wish.request_id).await?;
-        let record = self.record(wish.volume).await;
+        let lock = self.taken_over(self.lock(params.volume).await?, params.volume, &params.request_id).await?;
+        let record = self.record(params.volume).await;
         let present = record.as_ref().map(|record| &*record.exporter);
-        let exporter = self.exporters.choose(&wish.exporter, present).await?;
+        let exporter = self.exporters.choose(&params.exporter, present).await?;
         if let Some(record) = record {
-            if let Some(active) = turn.slot.active().filter(|_| self.is_of_this_cluster(&record)) {
-                if record.exporter != exporter.name() || record.mode != wish.mode || (wish.overlay && !record.overlay) {
+            if let Some(active) = lock.slot.active().filter(|_| self.is_of_this_cluster(&record)) {
+                if record.exporter != exporter.name()
+                    || record.mode != params.mode
+                    || (params.overlay && !record.overlay)
+                {
                     let Record { exporter, mode, .. } = record;
-                    return Err(DaemonError::OtherWay { volume: wish.volume, exporter, mode });
+                    return Err(DaemonError::ConflictingExport { volume: params.volume, exporter, mode });
                 }
                 let serving = active.state() == ExportState::Serving;
-                if serving && self.still_ours(&record, &wish).await? {
+                if serving && self.still_ours(&record, &params).await? {
                     *active.lost.lock().unwrap_or_else(PoisonError::into_inner) = None;
-                    return Ok(self.shown(wish.volume, record));
+                    return Ok(self.status(params.volume, record));
                 }
             }
-            self.end(&turn, wish.volume, Removal::Force, &wish.request_id).await?;
+            self.end(&lock, params.volume, Removal::Force, &params.request_id).await?;
         }
-        let Wish { volume, mode, steal, request_id, .. } = wish.clone();
-        let want = Want { volume, mode, steal, continues: None, request_id };
-        let mut held = self.source.attach(&want).await?;
+        let ExportParams { volume, mode, steal, request_id, .. } = params.clone();
+        let request = AttachRequest { volume, mode, steal, continues: None, request_id };
+        let mut held = self.source.attach(&request).await?;
         let record = Record {
             name: held.name.clone(),
             exporter: exporter.name().to_owned(),
-            mode: wish.mode,
+            mode: params.mode,
             generation: held.generation,
             size: held.device.size(),
             endpoint: None,
             sector_size: held.sector_size,
-            overlay: wish.overlay,
+            overlay: params.overlay,
             cluster: self.source.cluster_id(),
             directory: self.directory(),
         };
@@ -221,11 +224,11 @@ impl Daemon {
             if record.overlay {
                 held.device = crate::overlay::wrap(&self.dir, volume, held.device.clone(), false).await?;
             }
-            self.show(&turn, wish.volume, record, &held, exporter.as_ref()).await
+            self.create_export(&lock, params.volume, record, &held, exporter.as_ref()).await
         };
         let made = made.await;
         if made.is_err() {
-            self.give_up(wish.volume, &held, &wish.request_id).await;
+            self.give_up(params.volume, &held, &params.request_id).await;
         }
         made
     }
@@ -250,12 +253,12 @@ impl Daemon {
     }
 
     /// Stores the volume's active export, and from then on freezes its filesystems for snapshots.
-    pub(crate) fn activate(&self, turn: &Turn, volume: VolumeId, active: Active) {
+    pub(crate) fn activate(&self, lock: &VolumeGuard, volume: VolumeId, active: Active) {
         let active = Arc::new(active);
         if let Some(gates) = active.device.take_snapshot_gates() {
             self.tasks.spawn(self.freezer.clone().serve(volume, Arc::downgrade(&active), gates));
         }
-        turn.slot.put(Some(active));
+        lock.slot.put(Some(active));
     }
 
     pub(crate) fn takeover_error(&self, volume: VolumeId) -> Option<(Instant, String)> {
@@ -265,33 +268,33 @@ impl Daemon {
 
     /// Another node may have taken over a volume whose export still seems to serve: an idle device notices only at its next
     /// request, and until then its page cache is read as if nothing had changed.
-    async fn still_ours(&self, record: &Record, wish: &Wish) -> Result<bool, DaemonError> {
-        Ok(self.source.holds(wish.volume, record.generation, &wish.request_id).await?)
+    async fn still_ours(&self, record: &Record, params: &ExportParams) -> Result<bool, DaemonError> {
+        Ok(self.source.holds(params.volume, record.generation, &params.request_id).await?)
     }
 
     /// Exports an attached volume, and records the export.
-    async fn show(
+    async fn create_export(
         &self,
-        turn: &Turn,
+        lock: &VolumeGuard,
         volume: VolumeId,
         mut record: Record,
-        held: &Held,
+        held: &Attachment,
         exporter: &dyn Exporter,
-    ) -> Result<Shown, DaemonError> {
+    ) -> Result<ExportStatus, DaemonError> {
         self.write(volume, Some(record.clone())).await?;
         let device = held.device.clone();
         let export = exporter.export(&spec(volume, &record), device.clone()).await?;
         record.endpoint = Some(export.endpoint().into());
         if let Err(error) = self.write(volume, Some(record.clone())).await {
-            take_back(volume, export.as_ref()).await;
+            remove_unrecorded(volume, export.as_ref()).await;
             return Err(error);
         }
-        self.activate(turn, volume, Active::new(device, export, None));
+        self.activate(lock, volume, Active::new(device, export, None));
         tracing::info!(%volume, name = record.name, generation = %record.generation, endpoint = ?record.endpoint, "exported");
-        Ok(self.shown(volume, record))
+        Ok(self.status(volume, record))
     }
 
-    async fn give_up(&self, volume: VolumeId, held: &Held, request_id: &str) {
+    async fn give_up(&self, volume: VolumeId, held: &Attachment, request_id: &str) {
         close(held.device.as_ref()).await;
         let detached = self.source.detach(volume, held.generation, request_id).await;
         if let Err(error) = detached {
@@ -307,26 +310,32 @@ impl Daemon {
         removal: Removal,
         request_id: &str,
     ) -> Result<(), DaemonError> {
-        let turn = self.turn(volume).await?;
+        let lock = self.lock(volume).await?;
         // Every kind of use can be detected only on a device that is served. But one that cannot be served must be removable too.
         if removal == Removal::IfIdle
-            && let Err(error) = self.go_on(&turn, volume, request_id).await
+            && let Err(error) = self.try_resume(&lock, volume, request_id).await
         {
             tracing::warn!(%volume, %error, "removing an export that could not be taken over");
         }
         if self.record(volume).await.is_none() {
             return Ok(());
         }
-        self.end(&turn, volume, removal, request_id).await
+        self.end(&lock, volume, removal, request_id).await
     }
 
     /// Removes the export if there is one, closes the session, detaches the volume, and deletes the record.
-    async fn end(&self, turn: &Turn, volume: VolumeId, removal: Removal, request_id: &str) -> Result<(), DaemonError> {
+    async fn end(
+        &self,
+        lock: &VolumeGuard,
+        volume: VolumeId,
+        removal: Removal,
+        request_id: &str,
+    ) -> Result<(), DaemonError> {
         let Some(mut record) = self.record(volume).await else { return Ok(()) };
-        if let Some(active) = turn.slot.active() {
+        if let Some(active) = lock.slot.active() {
             active.export.remove(removal).await?;
             close(active.device.as_ref()).await;
-            turn.slot.put(None);
+            lock.slot.put(None);
         } else if let Ok(exporter) = self.exporters.named(&record.exporter) {
             if removal == Removal::IfIdle {
                 exporter.check_idle(volume).await?;
@@ -345,16 +354,16 @@ impl Daemon {
         Ok(())
     }
 
-    pub(crate) async fn refresh(&self, volume: VolumeId, request_id: &str) -> Result<Shown, DaemonError> {
-        let turn = self.taken_over(self.turn(volume).await?, volume, request_id).await?;
+    pub(crate) async fn refresh(&self, volume: VolumeId, request_id: &str) -> Result<ExportStatus, DaemonError> {
+        let lock = self.taken_over(self.lock(volume).await?, volume, request_id).await?;
         let record = self.record(volume).await;
-        let (Some(mut record), Some(active)) = (record, turn.slot.active()) else {
+        let (Some(mut record), Some(active)) = (record, lock.slot.active()) else {
             return Err(DaemonError::NotExported { volume });
         };
         active.device.refresh(request_id).await?;
         record.size = active.export.resize().await?;
         self.write(volume, Some(record.clone())).await?;
-        Ok(self.shown(volume, record))
+        Ok(self.status(volume, record))
     }
 
     /// It may take hours, and the volume can be removed meanwhile: that ends it.
@@ -364,25 +373,25 @@ impl Daemon {
         request_id: &str,
         progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<(), DaemonError> {
-        let turn = self.taken_over(self.turn(volume).await?, volume, request_id).await?;
-        let (Some(record), Some(active)) = (self.record(volume).await, turn.slot.active()) else {
+        let lock = self.taken_over(self.lock(volume).await?, volume, request_id).await?;
+        let (Some(record), Some(active)) = (self.record(volume).await, lock.slot.active()) else {
             return Err(DaemonError::NotExported { volume });
         };
         // The copy could overwrite the writes of other nodes: it is ordered only against this session's writes.
         if record.mode != AttachMode::Exclusive {
-            return Err(DaemonError::NotAlone { volume, mode: record.mode });
+            return Err(DaemonError::NotExclusive { volume, mode: record.mode });
         }
         let device = active.device.clone();
-        drop((turn, active));
+        drop((lock, active));
         device.flatten(request_id, progress).await?;
         tracing::info!(%volume, "flattened");
         Ok(())
     }
 
-    pub(crate) async fn list(&self) -> Vec<Shown> {
+    pub(crate) async fn list(&self) -> Vec<ExportStatus> {
         let records = self.records.lock().await.clone();
-        let shown = records.into_iter().filter(|(_, record)| record.endpoint.is_some());
-        shown.map(|(volume, record)| self.shown(volume, record)).collect()
+        let exported = records.into_iter().filter(|(_, record)| record.endpoint.is_some());
+        exported.map(|(volume, record)| self.status(volume, record)).collect()
     }
 
     pub(crate) async fn records(&self) -> Records {
@@ -412,10 +421,10 @@ impl Daemon {
         Ok(())
     }
 
-    fn shown(&self, volume: VolumeId, record: Record) -> Shown {
+    fn status(&self, volume: VolumeId, record: Record) -> ExportStatus {
         let slot = self.slots.lock().unwrap_or_else(PoisonError::into_inner).get(&volume).cloned();
         let state = slot.and_then(|slot| slot.active()).map(|active| active.listed_state().as_str());
-        Shown { volume, record, state: state.unwrap_or(RECONNECTING) }
+        ExportStatus { volume, record, state: state.unwrap_or(RECONNECTING) }
     }
 
     pub(crate) fn active(&self) -> Vec<(VolumeId, Arc<Active>)> {
@@ -438,7 +447,7 @@ impl Daemon {
     }
 }
 
-impl Turn {
+impl VolumeGuard {
     /// Records why the export cannot be taken over yet; `None` once it has been.
     pub(crate) fn set_takeover_error(&self, error: Option<String>) {
         let mut last = self.slot.takeover_error.lock().unwrap_or_else(PoisonError::into_inner);
@@ -452,11 +461,11 @@ impl Turn {
     }
 
     /// Releases the lock for `pause`, so that an unexport need not wait until a retried operation succeeds.
-    pub(crate) async fn give_way(self, pause: Duration) -> Self {
+    pub(crate) async fn release_for(self, pause: Duration) -> Self {
         let Self { slot, _guard: guard } = self;
         drop(guard);
         tokio::time::sleep(pause).await;
-        let guard = slot.turn.clone().lock_owned().await;
+        let guard = slot.lock.clone().lock_owned().await;
         Self { slot, _guard: guard }
     }
 }
@@ -478,7 +487,7 @@ pub(crate) fn spec(volume: VolumeId, record: &Record) -> ExportSpec {
 }
 
 /// Removes an export that could not be recorded and was not reported to the caller. Without a record it would leak.
-pub(crate) async fn take_back(volume: VolumeId, export: &dyn Export) {
+pub(crate) async fn remove_unrecorded(volume: VolumeId, export: &dyn Export) {
     if let Err(error) = export.remove(Removal::Force).await {
         tracing::warn!(%volume, %error, "could not remove an unrecorded export; the next start removes it");
     }
@@ -493,14 +502,14 @@ async fn keep(volume: VolumeId, export: &dyn Export) {
             tokio::time::sleep(KEEP_PAUSE).await;
         }
     };
-    if tokio::time::timeout(KEEP_PATIENCE, kept).await.is_err() {
+    if tokio::time::timeout(KEEP_TIMEOUT, kept).await.is_err() {
         tracing::error!(%volume, "exiting without a keeper; users of the device may see I/O errors");
     }
 }
 
 /// Closes a session. If the cluster does not answer in time, the session is dropped; the next attachment fences it.
-pub(crate) async fn close(device: &dyn HeldDevice) {
-    if tokio::time::timeout(CLOSE_PATIENCE, device.close()).await.is_err() {
+pub(crate) async fn close(device: &dyn AttachedDevice) {
+    if tokio::time::timeout(CLOSE_TIMEOUT, device.close()).await.is_err() {
         tracing::warn!("a data session did not end in time and was dropped");
     }
 }
@@ -550,11 +559,11 @@ mod tests {
             Ok(())
         }
 
-        async fn attach(&self, want: &Want) -> Result<Held, SourceError> {
-            if want.continues.is_some() {
+        async fn attach(&self, request: &AttachRequest) -> Result<Attachment, SourceError> {
+            if request.continues.is_some() {
                 return Err(SourceError::Unreachable("nobody answers".into()));
             }
-            Ok(Held {
+            Ok(Attachment {
                 name: "test".into(),
                 sector_size: 4096,
                 generation: Generation(1),
@@ -592,9 +601,9 @@ mod tests {
         }
 
         async fn export(&self, spec: &ExportSpec, device: SharedDevice) -> Result<Box<dyn Export>, ExportError> {
-            let shown = self.sockets.export(spec, device).await;
+            let exported = self.sockets.export(spec, device).await;
             std::fs::create_dir(self.records.join("exports.json.new")).unwrap();
-            shown
+            exported
         }
 
         async fn resume(
@@ -668,8 +677,8 @@ mod tests {
         let daemon = daemon(dir.path(), NbdSocket::new(dir.path().join("nbd")));
         let asked = Arc::<Mutex<Vec<&'static str>>>::default();
         let export = Box::new(Refused(Arc::clone(&asked)));
-        let turn = daemon.turn(VolumeId(7)).await.unwrap();
-        daemon.activate(&turn, VolumeId(7), Active::new(Arc::new(Fenced { size: 4096 }), export, None));
+        let lock = daemon.lock(VolumeId(7)).await.unwrap();
+        daemon.activate(&lock, VolumeId(7), Active::new(Arc::new(Fenced { size: 4096 }), export, None));
         daemon.leave().await;
         assert_eq!(*asked.lock().unwrap(), ["keep", "keep", "keep", "leave"]);
     }
@@ -707,10 +716,16 @@ mod tests {
         assert!(matches!(flatten().await, DaemonError::NotExported { .. }));
         for mode in [AttachMode::Shared, AttachMode::ReadOnly, AttachMode::Exclusive] {
             let exporter = nbd_socket::NAME.to_owned();
-            let wish =
-                Wish { volume: VolumeId(7), exporter, mode, steal: false, overlay: false, request_id: String::new() };
-            daemon.export(wish).await.unwrap();
-            let refused = matches!(flatten().await, DaemonError::NotAlone { .. });
+            let params = ExportParams {
+                volume: VolumeId(7),
+                exporter,
+                mode,
+                steal: false,
+                overlay: false,
+                request_id: String::new(),
+            };
+            daemon.export(params).await.unwrap();
+            let refused = matches!(flatten().await, DaemonError::NotExclusive { .. });
             assert_eq!(refused, mode != AttachMode::Exclusive, "{mode:?}");
             daemon.unexport(VolumeId(7), Removal::Force, "").await.unwrap();
         }
@@ -722,7 +737,7 @@ mod tests {
         let (records, sockets) = (dir.path().to_owned(), dir.path().join("nbd"));
         let last = Last { sockets: NbdSocket::new(sockets.clone()), records };
         let daemon = daemon(dir.path(), last);
-        let wish = Wish {
+        let params = ExportParams {
             volume: VolumeId(7),
             exporter: "last".into(),
             mode: AttachMode::Exclusive,
@@ -730,7 +745,7 @@ mod tests {
             overlay: false,
             request_id: String::new(),
         };
-        assert!(matches!(daemon.export(wish).await, Err(DaemonError::Record(_))));
+        assert!(matches!(daemon.export(params).await, Err(DaemonError::Record(_))));
         assert_eq!(std::fs::read_dir(sockets).unwrap().count(), 0, "its socket is left");
         assert!(daemon.active().is_empty());
     }

@@ -28,7 +28,7 @@ impl Lanes {
     }
 
     /// The lane with the fewest volumes. Each returned reference counts as one volume until it is dropped.
-    pub(crate) fn emptiest(&self) -> Arc<Lane> {
+    pub(crate) fn least_loaded(&self) -> Arc<Lane> {
         self.0.iter().min_by_key(|lane| Arc::strong_count(lane)).expect("there is at least one").clone()
     }
 }
@@ -60,11 +60,11 @@ mod tests {
     async fn volumes_spread_over_threads_that_end_with_their_last_holder() {
         let thread = |lane: &Lane| lane.runtime.spawn(async { std::thread::current().id() });
         let lanes = Lanes::start(2).unwrap();
-        let (first, second) = (lanes.emptiest(), lanes.emptiest());
+        let (first, second) = (lanes.least_loaded(), lanes.least_loaded());
         let left = thread(&second).await.unwrap();
         assert_ne!(thread(&first).await.unwrap(), left);
         drop(second);
-        assert_eq!(thread(&lanes.emptiest()).await.unwrap(), left);
+        assert_eq!(thread(&lanes.least_loaded()).await.unwrap(), left);
         let endless = first.runtime.spawn(std::future::pending::<()>());
         drop((lanes, first));
         assert!(endless.await.unwrap_err().is_cancelled());

@@ -189,14 +189,14 @@ impl LoopDevice {
         numbered::size(&self.name())
     }
 
-    /// Unbinds the device from `file` at its last close, and waits for that up to `patience`. Returns whether it is no longer
+    /// Unbinds the device from `file` at its last close, and waits for that up to `timeout`. Returns whether it is no longer
     /// bound to `file`. If it still is, the kernel unbinds it at the last close, unless `keep_bound` is called.
     ///
     /// # Errors
     /// When the driver refuses.
-    pub fn clear(self, file: &str, patience: Duration) -> Result<bool, ExportError> {
+    pub fn clear(self, file: &str, timeout: Duration) -> Result<bool, ExportError> {
         drop(self.clear_at_close(file)?);
-        numbered::ends_within(patience, || self.is_of(file)).map_err(ExportError::system("waiting for its last user"))
+        numbered::ends_within(timeout, || self.is_of(file)).map_err(ExportError::system("waiting for its last user"))
     }
 
     /// Has the kernel unbind it at its last close, if it is bound to the file of this name. Returns it open.
@@ -216,7 +216,7 @@ impl LoopDevice {
     /// # Errors
     /// When the driver refuses.
     pub fn keep_bound(self, file: &str) -> io::Result<bool> {
-        if self.is_of(file)? && !self.goes_at_last_close()? {
+        if self.is_of(file)? && !self.unbinds_at_last_close()? {
             return Ok(true);
         }
         let Some(device) = self.open_of(file)? else { return Ok(false) };
@@ -230,7 +230,7 @@ impl LoopDevice {
     ///
     /// # Errors
     /// When the kernel cannot be asked.
-    pub fn goes_at_last_close(self) -> io::Result<bool> {
+    pub fn unbinds_at_last_close(self) -> io::Result<bool> {
         Ok(numbered::attribute(&self.name(), "loop/autoclear")?.as_deref() == Some("1"))
     }
 
@@ -331,7 +331,7 @@ mod tests {
 
         let opener = device.open(false).unwrap();
         assert!(!device.clear(&name, Duration::from_millis(20)).unwrap(), "open elsewhere");
-        assert!(device.goes_at_last_close().unwrap());
+        assert!(device.unbinds_at_last_close().unwrap());
         assert!(device.keep_bound(&name).unwrap());
         drop(opener);
         assert!(device.is_of(&name).unwrap(), "the clear was taken back");
@@ -350,7 +350,7 @@ mod tests {
         let (view, writable) = (stack(true), stack(false));
         assert_eq!(clear_views(&base.path()).unwrap().len(), 1);
         assert!(numbered::ends_within(Duration::from_secs(60), || view.is_of(&base.name())).unwrap());
-        assert!(!writable.goes_at_last_close().unwrap() && writable.is_of(&base.name()).unwrap());
+        assert!(!writable.unbinds_at_last_close().unwrap() && writable.is_of(&base.name()).unwrap());
         assert!(writable.clear(&base.name(), Duration::from_secs(60)).unwrap());
         assert!(base.clear(&name, Duration::from_secs(60)).unwrap());
     }
@@ -369,7 +369,7 @@ mod tests {
         assert!(device.clear(&our_name, Duration::ZERO).unwrap(), "ours is gone");
         assert!(!device.keep_bound(&our_name).unwrap());
         assert!(device.update_size(&our_name).is_err(), "theirs was taken for ours");
-        assert!(!device.goes_at_last_close().unwrap(), "theirs was changed");
+        assert!(!device.unbinds_at_last_close().unwrap(), "theirs was changed");
         drop(opener);
         assert!(device.clear(&our_name, Duration::ZERO).unwrap());
         assert!(device.is_of(&their_name).unwrap(), "theirs was cleared");

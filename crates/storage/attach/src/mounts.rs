@@ -15,7 +15,7 @@ use crate::exporter::ExportError;
 use crate::numbered;
 
 /// Maximum number of a device's users that an error lists.
-const NAMED: usize = 3;
+const MAX_LISTED_USERS: usize = 3;
 
 /// Whether something holds the device exclusively: a mounted filesystem, in any namespace, or a device mapped onto it.
 ///
@@ -29,10 +29,10 @@ pub(crate) fn is_claimed(device: &Path) -> io::Result<bool> {
     }
 }
 
-/// Whether the device is claimed exclusively, and still is after `patience`. Brief claims are common: udev makes them, and
+/// Whether the device is claimed exclusively, and still is after `timeout`. Brief claims are common: udev makes them, and
 /// each starting container has a copy of all mounts for a moment.
-pub(crate) fn stays_claimed(device: &Path, patience: Duration) -> io::Result<bool> {
-    numbered::ends_within(patience, || is_claimed(device)).map(|ended| !ended)
+pub(crate) fn stays_claimed(device: &Path, timeout: Duration) -> io::Result<bool> {
+    numbered::ends_within(timeout, || is_claimed(device)).map(|ended| !ended)
 }
 
 /// Describes the device's users for an error message: its mounts in any namespace, and the processes that have it open. Lists
@@ -41,7 +41,7 @@ pub(crate) fn users(device: &Path) -> Vec<String> {
     let number = std::fs::metadata(device).map(|node| node.rdev()).ok();
     let (mut users, mut namespaces, mut shown) = (Vec::new(), HashSet::new(), HashSet::new());
     for (id, process) in processes() {
-        if users.len() >= NAMED {
+        if users.len() >= MAX_LISTED_USERS {
             break;
         }
         let program = std::fs::read_to_string(process.join("comm")).unwrap_or_default();
@@ -61,7 +61,7 @@ pub(crate) fn users(device: &Path) -> Vec<String> {
             users.push(format!("open in {who}"));
         }
     }
-    users.truncate(NAMED);
+    users.truncate(MAX_LISTED_USERS);
     users
 }
 

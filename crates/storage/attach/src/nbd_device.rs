@@ -2,7 +2,7 @@
 //!
 //! A device has one connection and no request timeout. With more connections or a timeout, the driver would take a slow reply
 //! for a dead server, disconnect, and resend a request that is still executing. As configured, it resends only the requests
-//! of a closed connection, once it has a new one. It checks for such requests every [`LOOKS_EVERY`].
+//! of a closed connection, once it has a new one. It checks for such requests every [`CHECK_INTERVAL`].
 //!
 //! Device numbers are reused, so Cairn identifies its devices by the name that the driver stores with each. Source:
 //! `include/uapi/linux/nbd-netlink.h`. All of it blocks: call it from blocking threads only.
@@ -43,9 +43,9 @@ const DISCONNECT_ON_CLOSE: u64 = 1 << 1;
 
 /// How often the driver checks for requests whose connection has closed. It writes a kernel log line for each request that
 /// takes longer, whatever the reason.
-const LOOKS_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long requests wait for a successor before they fail. The limit lets a machine shut down eventually.
-const WAITS_FOR_SUCCESSOR: Duration = Duration::from_secs(600);
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(600);
 
 static HOST_NETWORK: OnceLock<PathBuf> = OnceLock::new();
 
@@ -112,7 +112,7 @@ impl NbdDevice {
             .u64(BLOCK, u64::from(shape.sector_size))
             .u64(TIMEOUT, 0)
             .u64(SERVER_FLAGS, u64::from(shape.flags))
-            .u64(DEAD_CONNECTION_TIMEOUT, WAITS_FOR_SUCCESSOR.as_secs())
+            .u64(DEAD_CONNECTION_TIMEOUT, SUCCESSOR_TIMEOUT.as_secs())
             .nested(SOCKETS, &sockets(&socket))
             .text(BACKEND, shape.name);
         let answer = driver().and_then(|driver| driver.ask(CONNECT, &wanted)).map_err(ExportError::system(step))?;
@@ -131,7 +131,7 @@ impl NbdDevice {
         device_node::ensure(Class::Block, &self.node())
             .map_err(ExportError::system("creating the nbd device's node"))?;
         let clock = format!("/sys/block/{}/queue/io_timeout", self.node());
-        std::fs::write(clock, LOOKS_EVERY.as_millis().to_string())
+        std::fs::write(clock, CHECK_INTERVAL.as_millis().to_string())
             .map_err(ExportError::system("setting the nbd driver's check interval for lost requests"))
     }
 
@@ -219,14 +219,14 @@ impl NbdDevice {
         driver()?.ask(DISCONNECT, &Attributes::default().u32(INDEX, self.number)).map(drop)
     }
 
-    /// Disconnects the device at its last close, and waits for that up to `patience`. Returns whether it is disconnected;
+    /// Disconnects the device at its last close, and waits for that up to `timeout`. Returns whether it is disconnected;
     /// otherwise that happens at the last close, unless `keep_connected` is called.
     ///
     /// # Errors
     /// When the driver refuses.
-    pub(crate) fn disconnect_idle(self, name: &str, patience: Duration) -> io::Result<bool> {
+    pub(crate) fn disconnect_idle(self, name: &str, timeout: Duration) -> io::Result<bool> {
         driver()?.ask(RECONFIGURE, &self.named(name).u64(CLIENT_FLAGS, DISCONNECT_ON_CLOSE))?;
-        numbered::ends_within(patience, || {
+        numbered::ends_within(timeout, || {
             if self.is_of(name)? {
                 // The driver disconnects only on a close, so cause one.
                 drop(OpenOptions::new().read(true).open(self.path())?);

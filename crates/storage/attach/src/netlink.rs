@@ -25,7 +25,7 @@ const REQUEST_AND_ACK: u16 = 1 | 4;
 const ERROR: u16 = 2;
 const NESTED: u16 = 1 << 15;
 /// Size of the receive buffer. Replies are much shorter.
-const LANDING: usize = 16 << 10;
+const RECEIVE_BUFFER: usize = 16 << 10;
 
 /// Encoded netlink attributes of a command or reply.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -114,10 +114,10 @@ impl Family {
     pub(crate) fn ask(&self, command: u8, attributes: &Attributes) -> io::Result<Attributes> {
         send(&self.socket, &message(self.id, command, attributes), SendFlags::empty())?;
         let mut answer = Attributes::default();
-        let mut landing = vec![0; LANDING];
+        let mut buffer = vec![0; RECEIVE_BUFFER];
         loop {
-            let (len, _) = recv(&self.socket, &mut landing[..], RecvFlags::DONTWAIT)?;
-            if collect(&landing[..len], &mut answer)? {
+            let (len, _) = recv(&self.socket, &mut buffer[..], RecvFlags::DONTWAIT)?;
+            if collect(&buffer[..len], &mut answer)? {
                 return Ok(answer);
             }
         }

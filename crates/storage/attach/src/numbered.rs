@@ -49,12 +49,12 @@ pub(crate) fn size(name: &str) -> io::Result<u64> {
     Ok(sectors * 512)
 }
 
-/// Polls `lasts` until it returns `false` or `patience` has passed. Returns whether it did return `false`.
+/// Polls `lasts` until it returns `false` or `timeout` has passed. Returns whether it did return `false`.
 ///
 /// # Errors
 /// The first error of `lasts`.
-pub(crate) fn ends_within(patience: Duration, mut lasts: impl FnMut() -> io::Result<bool>) -> io::Result<bool> {
-    let deadline = Instant::now() + patience;
+pub(crate) fn ends_within(timeout: Duration, mut lasts: impl FnMut() -> io::Result<bool>) -> io::Result<bool> {
+    let deadline = Instant::now() + timeout;
     while lasts()? {
         if Instant::now() > deadline {
             return Ok(false);

@@ -22,7 +22,7 @@ use tokio::sync::RwLock;
 
 use crate::device::{BlockDevice, IoError};
 use crate::exporter::ExportError;
-use crate::source::{HeldDevice, SourceError};
+use crate::source::{AttachedDevice, SourceError};
 
 const BLOCK: u64 = BLOCK_SIZE as u64;
 const HEADER: u64 = 64;
@@ -35,9 +35,9 @@ const MAX_BLOCKS: u64 = (4 << 30) / BLOCK;
 pub(crate) async fn wrap(
     dir: &Path,
     volume: VolumeId,
-    base: Arc<dyn HeldDevice>,
+    base: Arc<dyn AttachedDevice>,
     resume: bool,
-) -> Result<Arc<dyn HeldDevice>, ExportError> {
+) -> Result<Arc<dyn AttachedDevice>, ExportError> {
     let path = path(dir, volume);
     let opened = blocking(move || open(&path, &std::fs::read("/proc/sys/kernel/random/boot_id")?, resume)).await;
     let (file, index) = opened.map_err(ExportError::system("opening the overlay file"))?;
@@ -81,7 +81,7 @@ fn open(path: &Path, boot_id: &[u8], resume: bool) -> io::Result<(File, Index)> 
 }
 
 struct Overlay {
-    base: Arc<dyn HeldDevice>,
+    base: Arc<dyn AttachedDevice>,
     file: Arc<File>,
     /// A write holds the lock throughout, which keeps writes in order.
     index: RwLock<Index>,
@@ -169,7 +169,7 @@ impl BlockDevice for Overlay {
 }
 
 #[async_trait]
-impl HeldDevice for Overlay {
+impl AttachedDevice for Overlay {
     async fn refresh(&self, request_id: &str) -> Result<u64, SourceError> {
         self.base.refresh(request_id).await
     }
@@ -178,8 +178,8 @@ impl HeldDevice for Overlay {
         self.base.flatten(request_id, progress).await
     }
 
-    async fn bring(&self, request_id: &str) -> Result<bool, SourceError> {
-        self.base.bring(request_id).await
+    async fn move_to_pool(&self, request_id: &str) -> Result<bool, SourceError> {
+        self.base.move_to_pool(request_id).await
     }
 
     async fn close(&self) {
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[async_trait]
-    impl HeldDevice for Ones {
+    impl AttachedDevice for Ones {
         async fn refresh(&self, _: &str) -> Result<u64, SourceError> {
             Ok(self.size())
         }
@@ -248,7 +248,7 @@ mod tests {
             Ok(())
         }
 
-        async fn bring(&self, _: &str) -> Result<bool, SourceError> {
+        async fn move_to_pool(&self, _: &str) -> Result<bool, SourceError> {
             Ok(false)
         }
 

@@ -13,17 +13,17 @@ use bytes::Bytes;
 use cairn_types::VolumeId;
 use tonic::Code;
 
-use crate::daemon::{Active, Daemon, DaemonError, Turn, continued, spec, take_back};
+use crate::daemon::{Active, Daemon, DaemonError, VolumeGuard, continued, remove_unrecorded, spec};
 use crate::device::{BlockDevice, IoError};
 use crate::exporter::{ExportError, Exporter};
 use crate::health::LostDevice;
 use crate::record::{Record, RecordedEndpoint};
-use crate::source::{Held, HeldDevice, SourceError, Want};
+use crate::source::{AttachRequest, AttachedDevice, Attachment, SourceError};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// How often the keeper's descriptors are checked, at the cost of one round trip each.
-const KEEP_EVERY: Duration = Duration::from_secs(1);
+const KEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Daemon {
     /// Removes unrecorded leftovers, and takes over the recorded exports in tasks. Each task holds its volume's lock before
@@ -45,14 +45,14 @@ impl Daemon {
             }
         }
         for (volume, record) in records {
-            let turn = self.turn(volume).await?;
+            let lock = self.lock(volume).await?;
             let request_id = format!("restart-{volume}-{}", record.generation);
             let daemon = self.clone();
             self.tasks.spawn(async move {
                 let shutdown = daemon.shutdown.clone();
                 tokio::select! {
                     () = shutdown.cancelled() => {}
-                    _ = daemon.taken_over(turn, volume, &request_id) => {}
+                    _ = daemon.taken_over(lock, volume, &request_id) => {}
                 }
             });
         }
@@ -65,30 +65,35 @@ impl Daemon {
     /// The last error, if the daemon is stopped first.
     pub(crate) async fn taken_over(
         &self,
-        mut turn: Turn,
+        mut lock: VolumeGuard,
         volume: VolumeId,
         request_id: &str,
-    ) -> Result<Turn, DaemonError> {
+    ) -> Result<VolumeGuard, DaemonError> {
         let mut pause = FIRST_PAUSE;
-        while let Err(error) = self.go_on(&turn, volume, request_id).await {
+        while let Err(error) = self.try_resume(&lock, volume, request_id).await {
             tracing::warn!(%volume, %error, "cannot resume the export yet");
-            turn.set_takeover_error(Some(error.to_string()));
+            lock.set_takeover_error(Some(error.to_string()));
             if self.shutdown.is_cancelled() {
                 return Err(error);
             }
-            turn = turn.give_way(pause).await;
+            lock = lock.release_for(pause).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
         }
-        turn.set_takeover_error(None);
-        Ok(turn)
+        lock.set_takeover_error(None);
+        Ok(lock)
     }
 
     /// One attempt to take over what a predecessor left of a volume, unless that has been done. The record is read each time:
     /// an attempt that fails half way may have begun a generation, which the next one continues.
-    pub(crate) async fn go_on(&self, turn: &Turn, volume: VolumeId, request_id: &str) -> Result<(), DaemonError> {
+    pub(crate) async fn try_resume(
+        &self,
+        lock: &VolumeGuard,
+        volume: VolumeId,
+        request_id: &str,
+    ) -> Result<(), DaemonError> {
         match self.record(volume).await {
-            Some(record) if !turn.is_served() => match record.endpoint {
-                Some(_) => self.resume(turn, volume, record, request_id).await,
+            Some(record) if !lock.is_served() => match record.endpoint {
+                Some(_) => self.resume(lock, volume, record, request_id).await,
                 None => self.finish(volume, &record, request_id).await,
             },
             _ => Ok(()),
@@ -105,7 +110,7 @@ impl Daemon {
 
     async fn resume(
         &self,
-        turn: &Turn,
+        lock: &VolumeGuard,
         volume: VolumeId,
         mut record: Record,
         request_id: &str,
@@ -114,18 +119,18 @@ impl Daemon {
         if !self.is_of_this_cluster(&record) {
             let message = format!("it was exported from cluster {}", record.cluster.as_deref().unwrap_or_default());
             let why = SourceError::Refused { code: Code::FailedPrecondition, message };
-            return self.fail(turn, volume, &record, exporter.as_ref(), &why).await;
+            return self.fail(lock, volume, &record, exporter.as_ref(), &why).await;
         }
-        let want = Want {
+        let request = AttachRequest {
             volume,
             mode: record.mode,
             steal: false,
             continues: continued(&record),
             request_id: request_id.to_owned(),
         };
-        let mut held = match self.source.attach(&want).await {
-            Err(error) if error.ends_holding() => {
-                return self.fail(turn, volume, &record, exporter.as_ref(), &error).await;
+        let mut held = match self.source.attach(&request).await {
+            Err(error) if error.ends_attachment() => {
+                return self.fail(lock, volume, &record, exporter.as_ref(), &error).await;
             }
             held => held?,
         };
@@ -136,7 +141,7 @@ impl Daemon {
         if record.overlay {
             held.device = crate::overlay::wrap(&self.dir, volume, held.device.clone(), true).await?;
         }
-        let (export, lost) = match self.show_again(volume, &mut record, exporter.as_ref(), &held).await {
+        let (export, lost) = match self.export_again(volume, &mut record, exporter.as_ref(), &held).await {
             Err(DaemonError::Choice(why)) => {
                 tracing::error!(%volume, %why, "volume is no longer exported");
                 crate::daemon::close(held.device.as_ref()).await;
@@ -146,20 +151,20 @@ impl Daemon {
         };
         // The record changes only if the device is new, and that has no users yet.
         if let Err(error) = self.write(volume, Some(record.clone())).await {
-            take_back(volume, export.as_ref()).await;
+            remove_unrecorded(volume, export.as_ref()).await;
             return Err(error);
         }
-        self.activate(turn, volume, Active::new(held.device, export, lost));
+        self.activate(lock, volume, Active::new(held.device, export, lost));
         tracing::info!(%volume, generation = %record.generation, endpoint = ?record.endpoint, "exported again");
         Ok(())
     }
 
-    async fn show_again(
+    async fn export_again(
         &self,
         volume: VolumeId,
         record: &mut Record,
         exporter: &dyn Exporter,
-        held: &Held,
+        held: &Attachment,
     ) -> Result<(Box<dyn crate::exporter::Export>, Option<LostDevice>), DaemonError> {
         let endpoint = record.endpoint.as_ref().expect("only exports with an endpoint are resumed").into();
         let spec = spec(volume, record);
@@ -186,19 +191,19 @@ impl Daemon {
     /// The attachment has ended: the device fails every request until it is unexported.
     async fn fail(
         &self,
-        turn: &Turn,
+        lock: &VolumeGuard,
         volume: VolumeId,
         record: &Record,
         exporter: &dyn Exporter,
         why: &SourceError,
     ) -> Result<(), DaemonError> {
         tracing::error!(%volume, %why, "volume was fenced while this daemon was down; I/O fails now");
-        let device: Arc<dyn HeldDevice> = Arc::new(Fenced { size: record.size });
+        let device: Arc<dyn AttachedDevice> = Arc::new(Fenced { size: record.size });
         let endpoint = record.endpoint.as_ref().expect("only exports with an endpoint are resumed").into();
         match exporter.resume(&spec(volume, record), &endpoint, device.clone()).await {
             Ok(export) => {
                 export.fence();
-                self.activate(turn, volume, Active::new(device, export, None));
+                self.activate(lock, volume, Active::new(device, export, None));
                 Ok(())
             }
             Err(ExportError::NothingToResume { .. }) => {
@@ -212,7 +217,7 @@ impl Daemon {
     /// Periodically makes sure that the keeper has every export's descriptor, until the daemon stops.
     pub(crate) async fn keep(self: Arc<Self>) {
         let mut well = true;
-        let mut clock = tokio::time::interval(KEEP_EVERY);
+        let mut clock = tokio::time::interval(KEEP_INTERVAL);
         clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -270,7 +275,7 @@ impl BlockDevice for Fenced {
 }
 
 #[async_trait]
-impl HeldDevice for Fenced {
+impl AttachedDevice for Fenced {
     async fn refresh(&self, _: &str) -> Result<u64, SourceError> {
         Ok(self.size)
     }
@@ -280,7 +285,7 @@ impl HeldDevice for Fenced {
     }
 
     /// The node that has the volume now moves it.
-    async fn bring(&self, _: &str) -> Result<bool, SourceError> {
+    async fn move_to_pool(&self, _: &str) -> Result<bool, SourceError> {
         Ok(false)
     }
 

@@ -34,9 +34,9 @@ use crate::source::VolumeSource;
 use crate::{nbd_device, process, socket};
 
 /// How long to wait for a predecessor to exit.
-const PREDECESSOR_PATIENCE: Duration = Duration::from_secs(30);
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a shutdown waits for calls in progress.
-const STOP_PATIENCE: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of I/O threads. There are no more than cores.
 const MAX_LANES: usize = 16;
 
@@ -177,7 +177,7 @@ async fn serve(config: Config, source: Arc<dyn VolumeSource>, shutdown: Cancella
     let exporters = exporters(&dir, &config.keeper_socket, Some(&config.node))?;
     if !config.take_over {
         // A predecessor that was just killed may not have exited yet.
-        let locked = tokio::time::timeout(PREDECESSOR_PATIENCE, handover::wait_for(&lock));
+        let locked = tokio::time::timeout(PREDECESSOR_TIMEOUT, handover::wait_for(&lock));
         match shutdown.run_until_cancelled(locked).await {
             Some(Ok(locked)) => locked.map_err(failed("locking the directory"))?,
             Some(Err(_)) => return Err(Error::AlreadyRunning(dir)),
@@ -235,7 +235,7 @@ async fn serve_locked(
         .serve_with_incoming_shutdown(UnixListenerStream::new(listener), shutdown.clone().cancelled_owned());
     let served = tokio::select! {
         served = server => served.map_err(|source| Error::Serve { path: config.socket.clone(), source }),
-        () = async { shutdown.cancelled().await; tokio::time::sleep(STOP_PATIENCE).await } => Ok(()),
+        () = async { shutdown.cancelled().await; tokio::time::sleep(STOP_TIMEOUT).await } => Ok(()),
     };
     shutdown.cancel();
     daemon.leave().await;

@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use tracing::{Instrument, Span, info_span};
 
-use crate::daemon::{Daemon, DaemonError, Shown, Wish};
+use crate::daemon::{Daemon, DaemonError, ExportParams, ExportStatus};
 use crate::exporter::Removal;
 use crate::record::RecordedEndpoint;
 use crate::source::SourceError;
@@ -36,7 +36,7 @@ impl AttachDaemon for Service {
     async fn info(&self, _: Request<InfoRequest>) -> Result<Response<InfoReply>, Status> {
         let exporters = self.daemon.exporters.usable().await.into_iter().map(str::to_owned).collect();
         let Location { zone, rack, host } = self.location.clone();
-        let addresses = crate::addresses::own().iter().map(ToString::to_string).collect();
+        let addresses = crate::addresses::registered().iter().map(ToString::to_string).collect();
         Ok(Response::new(InfoReply { node: self.daemon.node.clone(), exporters, zone, rack, host, addresses }))
     }
 
@@ -51,10 +51,10 @@ impl AttachDaemon for Service {
         let span = span("export", &request_id, request.volume);
         let overlay = request.overlay && request.read_only;
         let ExportRequest { volume, exporter, steal, .. } = request;
-        let wish = Wish { volume: VolumeId(volume), exporter, mode, steal, overlay, request_id };
+        let params = ExportParams { volume: VolumeId(volume), exporter, mode, steal, overlay, request_id };
         let daemon = self.daemon.clone();
-        let shown = finish("export", span, async move { daemon.export(wish).await }).await?;
-        Ok(Response::new(ExportReply { exported: Some(shown.into()) }))
+        let exported = finish("export", span, async move { daemon.export(params).await }).await?;
+        Ok(Response::new(ExportReply { exported: Some(exported.into()) }))
     }
 
     async fn unexport(&self, request: Request<UnexportRequest>) -> Result<Response<UnexportReply>, Status> {
@@ -77,8 +77,9 @@ impl AttachDaemon for Service {
         let volume = request.into_inner().volume;
         let span = span("refresh", &request_id, volume);
         let daemon = self.daemon.clone();
-        let shown = finish("refresh", span, async move { daemon.refresh(VolumeId(volume), &request_id).await }).await?;
-        Ok(Response::new(RefreshReply { exported: Some(shown.into()) }))
+        let exported =
+            finish("refresh", span, async move { daemon.refresh(VolumeId(volume), &request_id).await }).await?;
+        Ok(Response::new(RefreshReply { exported: Some(exported.into()) }))
     }
 
     type FlattenStream = Pin<Box<dyn Stream<Item = Result<FlattenReply, Status>> + Send>>;
@@ -163,26 +164,26 @@ fn request_id<T>(request: &Request<T>, field: &str) -> String {
     value.unwrap_or_default().to_owned()
 }
 
-impl From<Shown> for Exported {
-    fn from(shown: Shown) -> Self {
+impl From<ExportStatus> for Exported {
+    fn from(exported: ExportStatus) -> Self {
         let (mut device, mut socket) = (String::new(), String::new());
-        match &shown.record.endpoint {
+        match &exported.record.endpoint {
             Some(RecordedEndpoint::Device(path)) => device = path.display().to_string(),
             Some(RecordedEndpoint::Socket(path)) => socket = path.display().to_string(),
             None => {}
         }
         Self {
-            volume: shown.volume.0,
-            name: shown.record.name,
-            exporter: shown.record.exporter,
+            volume: exported.volume.0,
+            name: exported.record.name,
+            exporter: exported.record.exporter,
             device,
             socket,
-            size: shown.record.size,
-            generation: shown.record.generation.0,
-            read_only: shown.record.mode == AttachMode::ReadOnly,
-            state: shown.state.to_owned(),
-            overlay: shown.record.overlay,
-            sector_size: shown.record.sector_size,
+            size: exported.record.size,
+            generation: exported.record.generation.0,
+            read_only: exported.record.mode == AttachMode::ReadOnly,
+            state: exported.state.to_owned(),
+            overlay: exported.record.overlay,
+            sector_size: exported.record.sector_size,
         }
     }
 }

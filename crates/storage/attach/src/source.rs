@@ -13,7 +13,7 @@ use crate::device::{BlockDevice, IoError};
 
 /// A node's request to attach a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Want {
+pub struct AttachRequest {
     /// Volume to attach.
     pub volume: VolumeId,
     /// Exclusive, shared or read-only.
@@ -28,7 +28,7 @@ pub struct Want {
 }
 
 /// An attached volume.
-pub struct Held {
+pub struct Attachment {
     /// The volume's name.
     pub name: String,
     /// Logical sector size in bytes: 512 or 4096.
@@ -36,12 +36,12 @@ pub struct Held {
     /// The generation of this attachment.
     pub generation: Generation,
     /// The device for I/O.
-    pub device: Arc<dyn HeldDevice>,
+    pub device: Arc<dyn AttachedDevice>,
 }
 
 /// The device of an attached volume.
 #[async_trait]
-pub trait HeldDevice: BlockDevice {
+pub trait AttachedDevice: BlockDevice {
     /// Fetches the volume's current size, and resizes the device to it.
     ///
     /// # Errors
@@ -60,7 +60,7 @@ pub trait HeldDevice: BlockDevice {
     ///
     /// # Errors
     /// [`SourceError`]; the volume remains usable, and a retry continues the move.
-    async fn bring(&self, request_id: &str) -> Result<bool, SourceError>;
+    async fn move_to_pool(&self, request_id: &str) -> Result<bool, SourceError>;
 
     /// Closes the data session. The volume stays attached.
     async fn close(&self);
@@ -117,7 +117,7 @@ pub trait VolumeSource: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`SourceError`].
-    async fn attach(&self, want: &Want) -> Result<Held, SourceError>;
+    async fn attach(&self, request: &AttachRequest) -> Result<Attachment, SourceError>;
 
     /// Whether the attachment with this generation is still valid, that is, no other node has taken the volume over.
     ///
@@ -169,7 +169,7 @@ impl SourceError {
 
     /// Whether the attachment has certainly ended. An error from a buggy member, or one of another version, does not prove that.
     #[must_use]
-    pub fn ends_holding(&self) -> bool {
+    pub fn ends_attachment(&self) -> bool {
         match self {
             Self::Ended { .. } => true,
             // The volume is deleted, another node has it, or this node is fenced.
@@ -186,10 +186,10 @@ mod tests {
     #[test]
     fn only_a_clear_word_ends_a_holding() {
         let refused = |code| SourceError::Refused { code, message: String::new() };
-        assert!(SourceError::Ended { volume: VolumeId(7) }.ends_holding());
-        assert!(refused(Code::NotFound).ends_holding() && refused(Code::FailedPrecondition).ends_holding());
+        assert!(SourceError::Ended { volume: VolumeId(7) }.ends_attachment());
+        assert!(refused(Code::NotFound).ends_attachment() && refused(Code::FailedPrecondition).ends_attachment());
         for unsure in [Code::Internal, Code::DataLoss, Code::Unimplemented, Code::InvalidArgument, Code::Aborted] {
-            assert!(!refused(unsure).ends_holding(), "{unsure:?}");
+            assert!(!refused(unsure).ends_attachment(), "{unsure:?}");
         }
     }
 }

@@ -12,9 +12,9 @@ impl From<DaemonError> for Status {
         let code = match &error {
             DaemonError::Choice(ChoiceError::Unknown { .. }) => Code::InvalidArgument,
             DaemonError::Choice(_) => Code::FailedPrecondition,
-            DaemonError::OtherWay { .. } => Code::AlreadyExists,
+            DaemonError::ConflictingExport { .. } => Code::AlreadyExists,
             DaemonError::NotExported { .. } => Code::NotFound,
-            DaemonError::NotAlone { .. } => Code::FailedPrecondition,
+            DaemonError::NotExclusive { .. } => Code::FailedPrecondition,
             DaemonError::TooMany => Code::ResourceExhausted,
             DaemonError::Source(SourceError::Ended { .. }) => Code::FailedPrecondition,
             DaemonError::Source(SourceError::Unreachable(_)) => Code::Unavailable,

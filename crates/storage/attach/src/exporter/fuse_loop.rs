@@ -19,8 +19,8 @@ use tokio::sync::Mutex;
 
 use super::mark::Mark;
 use super::{
-    CLOSE_PATIENCE, Endpoint, Export, ExportError, ExportSpec, ExportState, Exporter, KernelDevice, Removal, blocking,
-    check_unclaimed, free, in_time,
+    CLOSE_TIMEOUT, Endpoint, Export, ExportError, ExportSpec, ExportState, Exporter, KernelDevice, Removal, blocking,
+    check_unclaimed, free, with_cluster_timeout,
 };
 use crate::device::SharedDevice;
 use crate::device_node::{self, Class};
@@ -34,9 +34,9 @@ use crate::record::Versioned;
 pub const NAME: &str = "fuse-loop";
 
 /// How long a forced removal waits for the device's users to close it.
-const FORCE_PATIENCE: Duration = Duration::from_millis(200);
+const FORCE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long a shutdown waits for in-flight requests.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Exports volumes as `/dev/loopN`.
 #[derive(Clone, Debug)]
@@ -119,7 +119,7 @@ impl FuseLoop {
         Ok(self.loops()?.into_iter().filter(|(of, ..)| *of == volume).map(|(_, device, file)| (device, file)).collect())
     }
 
-    fn shown(&self, names: Names, parts: Parts, session: Session, served: SharedDevice) -> FuseLoopExport {
+    fn new_export(&self, names: Names, parts: Parts, session: Session, served: SharedDevice) -> FuseLoopExport {
         let (connection, note, device) = parts;
         let (keeper, connection, removed) = (self.keeper.clone(), Arc::new(connection), Mutex::new(false));
         FuseLoopExport { names, keeper, note, connection, session, device, served, removed }
@@ -208,7 +208,7 @@ impl Exporter for FuseLoop {
                 return Err(error);
             }
         };
-        Ok(Box::new(self.shown(names, parts, session, device)))
+        Ok(Box::new(self.new_export(names, parts, session, device)))
     }
 
     async fn resume(
@@ -221,7 +221,7 @@ impl Exporter for FuseLoop {
         let (names, parts) = blocking(move || this.take_over(&wanted, &at)).await?;
         let (connection, ..) = &parts;
         let session = Session::resume(connection.device().clone(), &names.file, spec.read_only, device.clone())?;
-        let export = self.shown(names, parts, session, device);
+        let export = self.new_export(names, parts, session, device);
         export.keep_bound().await?;
         Ok(Box::new(export))
     }
@@ -249,7 +249,7 @@ impl Exporter for FuseLoop {
             present(this.keeper.release(&names.kept))?;
             for (device, file) in this.loops_of(volume)? {
                 drop(loop_device::clear_views(&device.path())?);
-                if !device.clear(&file, CLOSE_PATIENCE)? {
+                if !device.clear(&file, CLOSE_TIMEOUT)? {
                     tracing::warn!(%volume, device = %device.path().display(), "dead loop device is still open; it is \
                         unbound at its last close");
                 }
@@ -320,14 +320,14 @@ impl FuseLoopExport {
     async fn keep_bound(&self) -> Result<(), ExportError> {
         let (device, file, volume) = (self.device, self.names.file.clone(), self.names.volume);
         let keeping = async move {
-            if device.goes_at_last_close().map_err(ExportError::system("inspecting the loop device"))? {
+            if device.unbinds_at_last_close().map_err(ExportError::system("inspecting the loop device"))? {
                 // A process cannot be killed while it waits in the kernel for requests that it serves itself. So first check
                 // that the cluster answers, even if with an error.
                 let _ = self.served.flush().await;
             }
             blocking(move || device.keep_bound(&file).map_err(ExportError::system("keeping the loop device"))).await
         };
-        match in_time(keeping).await {
+        match with_cluster_timeout(keeping).await {
             Ok(true) => {}
             Ok(false) => {
                 let reason = format!("{} was closed by its last user", device.path().display());
@@ -342,7 +342,7 @@ impl FuseLoopExport {
 
     /// The kernel ends the connection with its last file. One that it does not end is aborted.
     async fn end_connection(&self) -> Result<(), ExportError> {
-        if !self.session.ended_within(CLOSE_PATIENCE).await {
+        if !self.session.ended_within(CLOSE_TIMEOUT).await {
             let connection = self.connection.clone();
             blocking(move || connection.abort()).await?;
         }
@@ -380,7 +380,7 @@ impl KernelDevice for FuseLoopExport {
     async fn free_idle(&self) -> Result<bool, ExportError> {
         let (device, file) = (self.device, self.names.file.clone());
         blocking(move || {
-            if device.clear(&file, CLOSE_PATIENCE)? {
+            if device.clear(&file, CLOSE_TIMEOUT)? {
                 return Ok(true);
             }
             let kept = device.keep_bound(&file).map_err(ExportError::system("keeping the loop device"))?;
@@ -395,7 +395,7 @@ impl KernelDevice for FuseLoopExport {
         let freed = blocking(move || {
             connection.abort()?;
             drop(loop_device::clear_views(&device.path())?);
-            device.clear(&file, FORCE_PATIENCE)
+            device.clear(&file, FORCE_TIMEOUT)
         });
         if !freed.await? {
             tracing::warn!(device = %device.path().display(), "connection aborted; the loop device is unbound at its last close");
@@ -454,14 +454,14 @@ impl Export for FuseLoopExport {
     }
 
     async fn leave(&self) {
-        self.session.leave(LEAVE_PATIENCE).await;
+        self.session.leave(LEAVE_TIMEOUT).await;
     }
 }
 
 /// `None` when no keeper runs: what it held is closed then, and the kernel has ended those connections.
 fn present<T>(answer: Result<T, KeeperError>) -> Result<Option<T>, KeeperError> {
     match answer {
-        Err(error) if error.is_absence() => Ok(None),
+        Err(error) if error.is_not_running() => Ok(None),
         other => other.map(Some),
     }
 }

@@ -21,8 +21,8 @@ use super::mark::Mark;
 use super::nbd_connection::{Connection, Health};
 use super::nbd_stream::Stream;
 use super::{
-    CLOSE_PATIENCE, Endpoint, Export, ExportError, ExportSpec, ExportState, Exporter, KernelDevice, Removal, blocking,
-    check_unclaimed, free, in_time,
+    CLOSE_TIMEOUT, Endpoint, Export, ExportError, ExportSpec, ExportState, Exporter, KernelDevice, Removal, blocking,
+    check_unclaimed, free, with_cluster_timeout,
 };
 use crate::device::SharedDevice;
 use crate::nbd_device::{self, NbdDevice, Shape};
@@ -32,9 +32,9 @@ use crate::{loop_device, mounts};
 pub const NAME: &str = "kernel-nbd";
 
 /// How long a shutdown waits for in-flight requests.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the driver may take to notice that a predecessor's connection has ended.
-const NOTICE_PATIENCE: Duration = Duration::from_secs(10);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Exports volumes as `/dev/nbdN`.
 #[derive(Clone, Debug)]
@@ -60,7 +60,7 @@ impl KernelNbd {
         Ok(self.devices()?.into_iter().filter(|(of, _)| *of == volume).map(|(_, device)| device).collect())
     }
 
-    fn shown(&self, volume: VolumeId, device: NbdDevice, server: Server, served: SharedDevice) -> KernelNbdExport {
+    fn new_export(&self, volume: VolumeId, device: NbdDevice, server: Server, served: SharedDevice) -> KernelNbdExport {
         KernelNbdExport { volume, name: self.mark.of(volume), device, served, server, removed: Mutex::new(false) }
     }
 
@@ -68,7 +68,7 @@ impl KernelNbd {
     fn take_over(&self, spec: &ExportSpec, endpoint: &Endpoint) -> Result<(NbdDevice, UnixStream), ExportError> {
         let device = self.left(spec, endpoint)?;
         let name = self.mark.of(spec.volume);
-        let deadline = Instant::now() + NOTICE_PATIENCE;
+        let deadline = Instant::now() + RECONNECT_TIMEOUT;
         loop {
             let (ours, theirs) = socket_pair()?;
             match device.reconnect(&name, &ours, theirs.into()) {
@@ -90,14 +90,14 @@ impl KernelNbd {
 
     /// The device on which a predecessor exported the volume, or why there is none.
     fn left(&self, spec: &ExportSpec, endpoint: &Endpoint) -> Result<NbdDevice, ExportError> {
-        let looking = "inspecting the nbd device";
+        let step = "inspecting the nbd device";
         let Endpoint::Device(path) = endpoint else { return Err(nothing(spec, "it was a socket".into())) };
         let device = NbdDevice::of_path(path);
         let device = device.ok_or_else(|| nothing(spec, format!("{} is not an nbd device", path.display())))?;
-        if !device.is_of(&self.mark.of(spec.volume)).map_err(ExportError::system(looking))? {
+        if !device.is_of(&self.mark.of(spec.volume)).map_err(ExportError::system(step))? {
             return Err(nothing(spec, format!("{} is not connected to it any more", path.display())));
         }
-        if device.is_read_only().map_err(ExportError::system(looking))? != spec.read_only {
+        if device.is_read_only().map_err(ExportError::system(step))? != spec.read_only {
             return Err(nothing(spec, format!("{} was created with different settings", path.display())));
         }
         Ok(device)
@@ -141,7 +141,7 @@ impl Exporter for KernelNbd {
             let shape = Shape { name: &name, size: described.size, sector_size, flags: described.flags() };
             NbdDevice::connect(theirs.into(), shape)
         });
-        Ok(Box::new(self.shown(spec.volume, made.await?, server, device)))
+        Ok(Box::new(self.new_export(spec.volume, made.await?, server, device)))
     }
 
     async fn resume(
@@ -154,7 +154,7 @@ impl Exporter for KernelNbd {
         let (left, ours) = blocking(move || this.take_over(&wanted, &at)).await?;
         // Where this fails the driver sees its connection end, and waits for another.
         let server = Server::start(spec, ours, Arc::clone(&device))?;
-        let export = self.shown(spec.volume, left, server, device);
+        let export = self.new_export(spec.volume, left, server, device);
         if let Err(error) = export.resize().await {
             tracing::warn!(volume = %spec.volume, %error, "cannot resize the device; it keeps its size until the \
                 volume grows again");
@@ -293,7 +293,7 @@ impl KernelDevice for KernelNbdExport {
     async fn free_idle(&self) -> Result<bool, ExportError> {
         let (device, name) = (self.device, self.name.clone());
         blocking(move || {
-            let freed = device.disconnect_idle(&name, CLOSE_PATIENCE);
+            let freed = device.disconnect_idle(&name, CLOSE_TIMEOUT);
             let freed = freed.and_then(|freed| Ok(freed || !device.keep_connected(&name)?));
             freed.map_err(ExportError::system("disconnecting the nbd device"))
         })
@@ -328,8 +328,9 @@ impl Export for KernelNbdExport {
         if device.size().map_err(ExportError::system(step))? != size {
             // The driver may block changes to all other devices until this one's requests complete. So first check that the
             // cluster answers.
-            in_time(self.served.flush().map(|_| Ok(()))).await?;
-            in_time(blocking(move || device.resize(&name, size).map_err(ExportError::system(step)))).await?;
+            with_cluster_timeout(self.served.flush().map(|_| Ok(()))).await?;
+            with_cluster_timeout(blocking(move || device.resize(&name, size).map_err(ExportError::system(step))))
+                .await?;
         }
         Ok(size)
     }
@@ -353,7 +354,7 @@ impl Export for KernelNbdExport {
 
     async fn leave(&self) {
         self.server.stop.cancel();
-        if tokio::time::timeout(LEAVE_PATIENCE, self.server.task.wait()).await.is_err() {
+        if tokio::time::timeout(LEAVE_TIMEOUT, self.server.task.wait()).await.is_err() {
             tracing::warn!(volume = %self.volume, "stopping with requests in flight; the kernel resends them to the successor");
         }
         self.server.hang_up().await;

@@ -23,9 +23,9 @@ use crate::keeper::KeeperError;
 use crate::mounts;
 
 /// Timeout for a device operation that waits for the cluster.
-const CLUSTER_PATIENCE: Duration = Duration::from_secs(30);
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for transient users of a device, such as udev probes and starting containers.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(3);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The parameters of an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -302,14 +302,14 @@ async fn free(device: &dyn KernelDevice, removal: Removal) -> Result<(), ExportE
     let serving = device.state() == ExportState::Serving;
     if serving {
         // Opening it may read from it, so first check that the cluster answers, even if with an error.
-        in_time(device.served().flush().map(|_| Ok(()))).await?;
+        with_cluster_timeout(device.served().flush().map(|_| Ok(()))).await?;
     }
     let path = device.path();
     let claimed = blocking(move || {
-        mounts::stays_claimed(&path, CLOSE_PATIENCE)
+        mounts::stays_claimed(&path, CLOSE_TIMEOUT)
             .map_err(ExportError::system("checking whether the device is in use"))
     });
-    match (in_time(claimed).await?, serving) {
+    match (with_cluster_timeout(claimed).await?, serving) {
         (false, false) => return device.free_by_force().await,
         (false, true) if device.free_idle().await? => return Ok(()),
         _ => {}
@@ -323,10 +323,10 @@ async fn check_unclaimed(devices: Vec<PathBuf>) -> Result<(), ExportError> {
     for path in devices {
         let device = path.clone();
         let claimed = blocking(move || {
-            mounts::stays_claimed(&device, CLOSE_PATIENCE)
+            mounts::stays_claimed(&device, CLOSE_TIMEOUT)
                 .map_err(ExportError::system("checking whether the device is in use"))
         });
-        if tokio::time::timeout(CLOSE_PATIENCE * 2, claimed).await.unwrap_or(Ok(false))? {
+        if tokio::time::timeout(CLOSE_TIMEOUT * 2, claimed).await.unwrap_or(Ok(false))? {
             return Err(in_use(path).await);
         }
     }
@@ -350,12 +350,12 @@ where
 }
 
 /// Applies the timeout for work that waits for the cluster. The export keeps serving after a timeout.
-async fn in_time<T>(work: impl Future<Output = Result<T, ExportError>>) -> Result<T, ExportError> {
+async fn with_cluster_timeout<T>(work: impl Future<Output = Result<T, ExportError>>) -> Result<T, ExportError> {
     let late = |_| {
         let late = std::io::Error::from(std::io::ErrorKind::TimedOut);
         ExportError::system("waiting for the device (does the cluster serve I/O? see `cairn health`)")(late)
     };
-    tokio::time::timeout(CLUSTER_PATIENCE, work).await.map_err(late)?
+    tokio::time::timeout(CLUSTER_TIMEOUT, work).await.map_err(late)?
 }
 
 #[cfg(test)]

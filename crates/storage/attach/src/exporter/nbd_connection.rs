@@ -112,7 +112,7 @@ impl Connection {
             if !self.ending && !hungry && !self.full {
                 continue;
             }
-            stream = stream.awaiting_room(!self.outbox.is_empty())?;
+            stream = stream.awaiting_writable(!self.outbox.is_empty())?;
             tokio::select! {
                 biased;
                 Some(ended) = unconstrained(running.next()), if !running.is_empty() => {
@@ -121,7 +121,7 @@ impl Connection {
                         self.answer(ended);
                     }
                 }
-                room = stream.room(), if !self.outbox.is_empty() => room?,
+                writable = stream.writable(), if !self.outbox.is_empty() => writable?,
                 received = stream.receive(&mut self.input), if hungry => self.ending = received? == 0,
                 () = &mut stopped, if !self.ending => self.ending = true,
             }

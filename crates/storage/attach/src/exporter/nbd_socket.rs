@@ -29,7 +29,7 @@ const SUFFIX: &str = ".nbd";
 /// Connections to one export at once; more wait to be accepted.
 const MAX_CONNECTIONS: usize = 64;
 /// How long a shutdown waits for in-flight requests.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(5);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Exports volumes as NBD sockets in one directory.
 #[derive(Clone, Debug)]
@@ -98,7 +98,7 @@ impl Exporter for NbdSocket {
             spec: spec.clone(),
             device,
             health: Arc::new(Health::default()),
-            doors: Arc::new(Mutex::new(Doors { open: 0, shut: false })),
+            admission: Arc::new(Mutex::new(Admission { open: 0, shut: false })),
             stop: CancellationToken::new(),
             abort: CancellationToken::new(),
             tasks: TaskTracker::new(),
@@ -141,7 +141,7 @@ impl Exporter for NbdSocket {
 
 /// The number of connected clients, and whether new ones are accepted.
 #[derive(Debug)]
-struct Doors {
+struct Admission {
     open: usize,
     shut: bool,
 }
@@ -152,7 +152,7 @@ struct Server {
     spec: ExportSpec,
     device: SharedDevice,
     health: Arc<Health>,
-    doors: Arc<Mutex<Doors>>,
+    admission: Arc<Mutex<Admission>>,
     /// Stops accepting clients, and completes the in-flight requests.
     stop: CancellationToken,
     /// Closes all connections at once.
@@ -207,25 +207,25 @@ impl Server {
         }
     }
 
-    fn doors(&self) -> std::sync::MutexGuard<'_, Doors> {
-        self.doors.lock().unwrap_or_else(PoisonError::into_inner)
+    fn admission(&self) -> std::sync::MutexGuard<'_, Admission> {
+        self.admission.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn enter(&self) -> bool {
-        let mut doors = self.doors();
-        doors.open += usize::from(!doors.shut);
-        !doors.shut
+        let mut admission = self.admission();
+        admission.open += usize::from(!admission.shut);
+        !admission.shut
     }
 
     fn leave(&self) {
-        self.doors().open -= 1;
+        self.admission().open -= 1;
     }
 
     /// Stops admitting clients, unless one is connected.
-    fn shut_if_empty(&self) -> bool {
-        let mut doors = self.doors();
-        doors.shut |= doors.open == 0;
-        doors.shut
+    fn close_if_idle(&self) -> bool {
+        let mut admission = self.admission();
+        admission.shut |= admission.open == 0;
+        admission.shut
     }
 
     async fn ended(&self) {
@@ -265,7 +265,7 @@ impl Export for NbdExport {
 
     async fn remove(&self, removal: Removal) -> Result<(), ExportError> {
         match removal {
-            Removal::IfIdle if !self.server.shut_if_empty() => {
+            Removal::IfIdle if !self.server.close_if_idle() => {
                 return Err(ExportError::InUse { endpoint: self.path.display().to_string(), users: Vec::new() });
             }
             Removal::IfIdle => self.server.stop.cancel(),
@@ -282,7 +282,7 @@ impl Export for NbdExport {
 
     async fn leave(&self) {
         self.server.stop.cancel();
-        if tokio::time::timeout(LEAVE_PATIENCE, self.server.ended()).await.is_err() {
+        if tokio::time::timeout(LEAVE_TIMEOUT, self.server.ended()).await.is_err() {
             tracing::warn!(volume = %self.server.spec.volume, "stopping with requests in flight");
         }
     }

@@ -17,7 +17,7 @@ const SEND_BUFFER: usize = 1 << 20;
 /// A socket that never blocks, watched by the runtime within which it was made.
 pub(super) struct Stream {
     socket: AsyncFd<UnixStream>,
-    awaits_room: bool,
+    awaits_writable: bool,
 }
 
 impl Stream {
@@ -28,8 +28,12 @@ impl Stream {
     }
 
     /// The same socket, with or without interest in writability.
-    pub(super) fn awaiting_room(self, awaits_room: bool) -> io::Result<Self> {
-        if awaits_room == self.awaits_room { Ok(self) } else { Self::watched(self.socket.into_inner(), awaits_room) }
+    pub(super) fn awaiting_writable(self, awaits_writable: bool) -> io::Result<Self> {
+        if awaits_writable == self.awaits_writable {
+            Ok(self)
+        } else {
+            Self::watched(self.socket.into_inner(), awaits_writable)
+        }
     }
 
     /// Writes what fits now, which may be nothing.
@@ -41,7 +45,7 @@ impl Stream {
     }
 
     /// Waits until it is worth trying to send again.
-    pub(super) async fn room(&self) -> io::Result<()> {
+    pub(super) async fn writable(&self) -> io::Result<()> {
         self.socket.writable().await.map(|mut ready| ready.clear_ready())
     }
 
@@ -62,10 +66,10 @@ impl Stream {
         }
     }
 
-    fn watched(socket: UnixStream, awaits_room: bool) -> io::Result<Self> {
-        let interest = if awaits_room { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
+    fn watched(socket: UnixStream, awaits_writable: bool) -> io::Result<Self> {
+        let interest = if awaits_writable { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
         // SAFETY: the descriptor is owned by what is registered and stays open as long as it lives.
         let socket = unsafe { AsyncFd::register_with_interest(socket, interest) }?;
-        Ok(Self { socket, awaits_room })
+        Ok(Self { socket, awaits_writable })
     }
 }

@@ -12,8 +12,8 @@ use cairn_types::VolumeId;
 
 use super::mark::Mark;
 use super::{
-    CLOSE_PATIENCE, Endpoint, Export, ExportError, ExportSpec, ExportState, Exporter, KernelDevice, Removal, blocking,
-    check_unclaimed, free, in_time,
+    CLOSE_TIMEOUT, Endpoint, Export, ExportError, ExportSpec, ExportState, Exporter, KernelDevice, Removal, blocking,
+    check_unclaimed, free, with_cluster_timeout,
 };
 use crate::device::SharedDevice;
 use crate::ublk::{self, Queue, Shape, UblkDevice};
@@ -180,8 +180,8 @@ impl KernelDevice for UblkExport {
     /// The driver does not report who has a device open. The writes of users that are not visible from here are flushed.
     async fn free_idle(&self) -> Result<bool, ExportError> {
         let path = self.device.path();
-        let idle = in_time(ask("checking whether the device is in use", move || {
-            let idle = numbered::ends_within(CLOSE_PATIENCE, || Ok(!mounts::users(&path).is_empty()))?;
+        let idle = with_cluster_timeout(ask("checking whether the device is in use", move || {
+            let idle = numbered::ends_within(CLOSE_TIMEOUT, || Ok(!mounts::users(&path).is_empty()))?;
             std::fs::File::open(&path)?.sync_all().map(|()| idle)
         }));
         if idle.await? { self.free_by_force().await.map(|()| true) } else { Ok(false) }

@@ -107,10 +107,10 @@ impl Connection {
 /// When a system call fails.
 pub fn can_resend() -> Result<bool, ExportError> {
     let connection = Connection::make("cairn-probe")?;
-    let mut landing = vec![0; abi::READ_BUFFER];
-    let len = rustix::io::read(connection.device(), &mut landing[..])
+    let mut buffer = vec![0; abi::READ_BUFFER];
+    let len = rustix::io::read(connection.device(), &mut buffer[..])
         .map_err(ExportError::system("reading the kernel's first FUSE request"))?;
-    let first = abi::Request::decode(&landing[..len]);
+    let first = abi::Request::decode(&buffer[..len]);
     Ok(matches!(first, Ok(abi::Request { op: abi::Op::Init { flags, .. }, .. }) if abi::can_resend(flags)))
 }
 

@@ -4,8 +4,8 @@
 //! volume has its own connection, so that a handover, failure or abort affects no other volume.
 
 mod abi;
+mod buffer;
 mod connection;
-mod landing;
 mod session;
 
 pub use connection::{Connection, can_resend};

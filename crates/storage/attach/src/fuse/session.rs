@@ -21,7 +21,7 @@ use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::abi::{self, Attributes, FILE, FOLDER, Op, ROOT, Request, WRITE_DATA};
-use super::landing::Landing;
+use super::buffer::RequestBuffer;
 use crate::device::{IoError, SharedDevice};
 use crate::exporter::{ExportError, ExportState};
 
@@ -40,7 +40,7 @@ const GONE: u8 = 2;
 
 /// The state of the `FUSE_INIT` handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Greeting {
+enum Handshake {
     Awaited,
     Done,
     /// The kernel lacks what we need.
@@ -51,7 +51,7 @@ enum Greeting {
 #[derive(Debug)]
 pub struct Session {
     server: Arc<Server>,
-    greeting: watch::Receiver<Greeting>,
+    greeting: watch::Receiver<Handshake>,
     ended: watch::Receiver<bool>,
 }
 
@@ -87,7 +87,7 @@ impl Session {
     /// # Errors
     /// When the descriptor cannot be polled.
     pub fn start(fd: Arc<OwnedFd>, file: &str, read_only: bool, device: SharedDevice) -> Result<Self, ExportError> {
-        Self::serve(fd, file, read_only, device, Greeting::Awaited)
+        Self::serve(fd, file, read_only, device, Handshake::Awaited)
     }
 
     /// Takes over a predecessor's connection. Its unanswered requests are resent before anything else is read, so that no old
@@ -97,7 +97,7 @@ impl Session {
     /// When the connection is dead.
     pub fn resume(fd: Arc<OwnedFd>, file: &str, read_only: bool, device: SharedDevice) -> Result<Self, ExportError> {
         rustix::io::write(&fd, &abi::resend()).map_err(ExportError::system("asking the kernel to resend requests"))?;
-        Self::serve(fd, file, read_only, device, Greeting::Done)
+        Self::serve(fd, file, read_only, device, Handshake::Done)
     }
 
     fn serve(
@@ -105,7 +105,7 @@ impl Session {
         file: &str,
         read_only: bool,
         device: SharedDevice,
-        greeted: Greeting,
+        greeted: Handshake,
     ) -> Result<Self, ExportError> {
         let runtime = device.runtime();
         let _within = runtime.enter();
@@ -141,9 +141,9 @@ impl Session {
     /// When the kernel lacks what we need, or the connection ended.
     pub async fn greeted(&mut self) -> Result<(), ExportError> {
         let unavailable = |reason: &str| ExportError::Unavailable { exporter: "fuse-loop", reason: reason.to_owned() };
-        match self.greeting.wait_for(|greeting| *greeting != Greeting::Awaited).await.map(|greeting| *greeting) {
-            Ok(Greeting::Done) => Ok(()),
-            Ok(Greeting::Refused | Greeting::Awaited) => Err(unavailable(super::TOO_OLD)),
+        match self.greeting.wait_for(|greeting| *greeting != Handshake::Awaited).await.map(|greeting| *greeting) {
+            Ok(Handshake::Done) => Ok(()),
+            Ok(Handshake::Refused | Handshake::Awaited) => Err(unavailable(super::TOO_OLD)),
             Err(_) => Err(unavailable("the kernel closed the connection before its first request")),
         }
     }
@@ -163,17 +163,17 @@ impl Session {
         self.server.fence();
     }
 
-    /// Waits up to `patience` until the kernel has ended the connection. Returns whether it has.
-    pub async fn ended_within(&self, patience: Duration) -> bool {
+    /// Waits up to `timeout` until the kernel has ended the connection. Returns whether it has.
+    pub async fn ended_within(&self, timeout: Duration) -> bool {
         let mut ended = self.ended.clone();
-        tokio::time::timeout(patience, ended.wait_for(|ended| *ended)).await.is_ok()
+        tokio::time::timeout(timeout, ended.wait_for(|ended| *ended)).await.is_ok()
     }
 
-    /// Reads no further request, answers what is in flight, and stops. What cannot be answered within `patience` is
+    /// Reads no further request, answers what is in flight, and stops. What cannot be answered within `timeout` is
     /// dropped: the successor gets it again.
-    pub async fn leave(&self, patience: Duration) {
+    pub async fn leave(&self, timeout: Duration) {
         self.server.stop.cancel();
-        let drained = self.ended_within(patience).await;
+        let drained = self.ended_within(timeout).await;
         self.end();
         if !drained {
             tracing::warn!(
@@ -198,8 +198,8 @@ impl Drop for Session {
 
 impl Server {
     /// Until `stop`, and what was in flight then is answered; or until the connection fails.
-    async fn run(&self, greet: &watch::Sender<Greeting>) -> std::io::Result<()> {
-        let (mut landing, mut running) = (Landing::new(), FuturesUnordered::new());
+    async fn run(&self, greet: &watch::Sender<Handshake>) -> std::io::Result<()> {
+        let (mut buffer, mut running) = (RequestBuffer::new(), FuturesUnordered::new());
         let mut stopped = pin!(self.stop.cancelled());
         loop {
             // Yield to other tasks here and not between the first polls, whose order is the order of the writes.
@@ -213,11 +213,11 @@ impl Server {
                 ready = self.fd.ready(INTEREST), if running.len() < IN_FLIGHT => {
                     let mut ready = ready?;
                     for _ in running.len()..IN_FLIGHT {
-                        let Some(len) = self.read(&mut landing)? else {
+                        let Some(len) = self.read(&mut buffer)? else {
                             ready.clear_ready();
                             break;
                         };
-                        if let Some((unique, work)) = self.accept(&mut landing, len, greet) {
+                        if let Some((unique, work)) = self.accept(&mut buffer, len, greet) {
                             running.push(self.perform(unique, work));
                         }
                     }
@@ -229,9 +229,9 @@ impl Server {
     }
 
     /// The length of the next request, if one waits.
-    fn read(&self, landing: &mut Landing) -> std::io::Result<Option<usize>> {
+    fn read(&self, buffer: &mut RequestBuffer) -> std::io::Result<Option<usize>> {
         loop {
-            match rustix::io::read(&self.fd.get_ref().0, &mut landing.0[..]) {
+            match rustix::io::read(&self.fd.get_ref().0, &mut buffer.0[..]) {
                 // Interrupted before it was read, or by a signal.
                 Err(Errno::NOENT | Errno::INTR) => {}
                 Err(Errno::AGAIN) => return Ok(None),
@@ -250,8 +250,8 @@ impl Server {
     }
 
     /// Answers the received request at once, or returns its id and the work to do.
-    fn accept(&self, landing: &mut Landing, len: usize, greet: &watch::Sender<Greeting>) -> Option<(u64, Work)> {
-        let request = Request::decode(&landing.0[..len])
+    fn accept(&self, buffer: &mut RequestBuffer, len: usize, greet: &watch::Sender<Handshake>) -> Option<(u64, Work)> {
+        let request = Request::decode(&buffer.0[..len])
             .inspect_err(|error| tracing::error!(file = self.file, %error, "ignored a FUSE request"))
             .ok()?;
         let unique = request.unique;
@@ -269,7 +269,7 @@ impl Server {
             Op::Read { offset, len } => return Some((unique, Work::Read { offset, len })),
             Op::Write { offset, data } => {
                 let range = WRITE_DATA..WRITE_DATA + data.len();
-                return Some((unique, Work::Write { offset, data: landing.keep(range) }));
+                return Some((unique, Work::Write { offset, data: buffer.keep(range) }));
             }
             Op::Allocate { offset, len, mode } => match Work::of_allocate(offset, len, mode) {
                 Some(work) => return Some((unique, work)),
@@ -284,14 +284,14 @@ impl Server {
         None
     }
 
-    fn greet(&self, unique: u64, version: (u32, u32), flags: u64, greet: &watch::Sender<Greeting>) {
+    fn greet(&self, unique: u64, version: (u32, u32), flags: u64, greet: &watch::Sender<Handshake>) {
         if version.0 == 7 && abi::can_resend(flags) {
             self.answer(unique, Ok(&abi::init_reply(flags, KERNEL_BACKGROUND)));
-            greet.send_replace(Greeting::Done);
+            greet.send_replace(Handshake::Done);
         } else {
             tracing::error!(?version, "the kernel's FUSE is too old");
             self.answer(unique, Err(libc::EPROTO));
-            greet.send_replace(Greeting::Refused);
+            greet.send_replace(Handshake::Refused);
         }
     }
 

@@ -54,7 +54,7 @@ impl KeeperClient {
 
     pub(super) fn is_running(&self) -> Result<bool, KeeperError> {
         match self.dial() {
-            Err(error) if error.is_absence() => Ok(false),
+            Err(error) if error.is_not_running() => Ok(false),
             dialled => dialled.map(|_| true),
         }
     }
@@ -126,13 +126,13 @@ impl KeeperClient {
 
     fn dial(&self) -> Result<OwnedFd, KeeperError> {
         match self.connect(&self.socket) {
-            Err(error) if self.falls_back && error.is_absence() => {}
+            Err(error) if self.falls_back && error.is_not_running() => {}
             connected => return connected,
         }
         let unreachable = |source| KeeperError::Unreachable { socket: self.socket.display().to_string(), source };
         for number in sockets::numbers(&self.socket).map_err(unreachable)? {
             match self.connect(&sockets::numbered(&self.socket, number)) {
-                Err(error) if error.is_absence() => {}
+                Err(error) if error.is_not_running() => {}
                 connected => return connected,
             }
         }

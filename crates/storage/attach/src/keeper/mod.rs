@@ -90,7 +90,7 @@ impl KeeperError {
 
     /// Whether the error means that no keeper is running.
     #[must_use]
-    pub fn is_absence(&self) -> bool {
+    pub fn is_not_running(&self) -> bool {
         use std::io::ErrorKind;
         matches!(self, Self::Unreachable { source, .. }
             if matches!(source.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound))

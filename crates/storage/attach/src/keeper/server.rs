@@ -90,9 +90,9 @@ fn wait(listener: &OwnedFd, stop: Option<&OwnedFd>) -> Result<bool, KeeperError>
 
 fn serve(peer: &OwnedFd, instance: &Instance, entries: &mut Entries) -> Result<(), KeeperError> {
     // A silent peer must not block the others.
-    let patience = Some(Duration::from_secs(2));
+    let timeout = Some(Duration::from_secs(2));
     for side in [rustix::net::sockopt::Timeout::Recv, rustix::net::sockopt::Timeout::Send] {
-        rustix::net::sockopt::set_socket_timeout(peer, side, patience)
+        rustix::net::sockopt::set_socket_timeout(peer, side, timeout)
             .map_err(|error| KeeperError::System { step: "setting a socket timeout", source: error.into() })?;
     }
     let Some((packet, descriptor)) = receive(peer)? else { return Ok(()) };

@@ -74,7 +74,7 @@ impl Instance {
     /// for its connection to end.
     pub(super) fn mirror(&self, change: impl Fn(&KeeperClient) -> Result<(), KeeperError>) {
         for error in self.predecessors.iter().filter_map(|predecessor| change(predecessor).err()) {
-            if !error.is_absence() {
+            if !error.is_not_running() {
                 tracing::warn!(%error, "keeper: cannot repeat a change at an earlier keeper");
             }
         }
@@ -146,7 +146,7 @@ fn copy(from: &KeeperClient, entries: &mut Entries, replace: bool) -> Result<Opt
     loop {
         attempts += 1;
         match attempt() {
-            Err(error) if error.is_absence() => return Ok(None),
+            Err(error) if error.is_not_running() => return Ok(None),
             // A keeper that is being killed resets connections before it refuses them.
             Err(_) if attempts < COPY_ATTEMPTS => std::thread::sleep(POLL_INTERVAL),
             copied => return copied.map(Some),

@@ -38,7 +38,7 @@ const USER_COPY: u64 = 1 << 7;
 const MAX_DATA: u32 = 1 << 20;
 const MAX_ZERO: u32 = 1 << 30;
 /// If a server dies while it has all [`DEPTH`] requests, the driver notices only when a request times out.
-const LOOKS_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// `struct ublksrv_ctrl_dev_info`: its bytes, and where its fields begin.
 mod info {
@@ -89,7 +89,7 @@ impl Shape {
     /// As a `struct ublk_params`.
     fn parameters(self) -> [u8; parameters::LEN] {
         let sectors = |bytes: u32| (bytes / SECTOR as u32).to_ne_bytes();
-        laid_out(&[
+        build_struct(&[
             (parameters::OWN_LEN, &(parameters::LEN as u32).to_ne_bytes()),
             (parameters::PARTS, &0b11_u32.to_ne_bytes()),
             (parameters::READ_ONLY, &u32::from(self.read_only).to_ne_bytes()),
@@ -144,7 +144,7 @@ impl UblkDevice {
 
     /// A new device, which is no block device before it is started. The driver keeps the label and does not look at it.
     pub(crate) fn add(label: u64) -> io::Result<Self> {
-        let mut wanted = laid_out::<{ info::LEN }>(&[
+        let mut wanted = build_struct::<{ info::LEN }>(&[
             (info::QUEUES, &1_u16.to_ne_bytes()),
             (info::DEPTH, &DEPTH.to_ne_bytes()),
             (info::MAX_DATA, &MAX_DATA.to_ne_bytes()),
@@ -161,7 +161,7 @@ impl UblkDevice {
         self.command(SET_PARAMETERS, &mut shape.parameters())?;
         self.command(START, &mut [])?;
         device_node::ensure(Class::Block, &self.node())?;
-        std::fs::write(format!("/sys/block/{}/queue/io_timeout", self.node()), LOOKS_EVERY.as_millis().to_string())
+        std::fs::write(format!("/sys/block/{}/queue/io_timeout", self.node()), CHECK_INTERVAL.as_millis().to_string())
     }
 
     /// Prepares for a new server, once the driver has noticed that the previous one has exited.
@@ -172,7 +172,7 @@ impl UblkDevice {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(false),
             begun => begun.map(|()| false),
         };
-        if numbered::ends_within(LOOKS_EVERY * 3, busy)? { Ok(()) } else { Err(io::ErrorKind::ResourceBusy.into()) }
+        if numbered::ends_within(CHECK_INTERVAL * 3, busy)? { Ok(()) } else { Err(io::ErrorKind::ResourceBusy.into()) }
     }
 
     /// Resumes requests. The queue must be served already.
@@ -224,7 +224,7 @@ impl UblkDevice {
         let mut lent = argument.to_vec();
         let address = if lent.is_empty() { 0 } else { lent.as_mut_ptr() as u64 };
         // Fields: device, no specific queue, the argument, and the server's process id.
-        let header = laid_out(&[
+        let header = build_struct(&[
             (0, &self.number.to_ne_bytes()),
             (4, &u16::MAX.to_ne_bytes()),
             (6, &(lent.len() as u16).to_ne_bytes()),
@@ -253,7 +253,7 @@ impl UblkDevice {
 }
 
 /// Builds a kernel structure with these fields at these offsets, and zeros elsewhere.
-pub(super) fn laid_out<const LEN: usize>(fields: &[(usize, &[u8])]) -> [u8; LEN] {
+pub(super) fn build_struct<const LEN: usize>(fields: &[(usize, &[u8])]) -> [u8; LEN] {
     let mut bytes = [0; LEN];
     for (at, value) in fields {
         bytes[*at..][..value.len()].copy_from_slice(value);

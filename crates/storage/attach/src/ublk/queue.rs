@@ -19,7 +19,7 @@ use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use tokio_util::sync::CancellationToken;
 
-use super::control::laid_out;
+use super::control::build_struct;
 use super::{DEPTH, SECTOR, UblkDevice};
 use crate::device::{BlockDevice, IoError, SharedDevice};
 
@@ -39,7 +39,7 @@ const NO_UNMAP: u32 = 1 << 15;
 const DATA_AT: u64 = 1 << 31;
 const DATA_STRIDE: u64 = 1 << 25;
 /// The `user_data` of a wakeup, in place of a request's tag.
-const BELL: u64 = u64::MAX;
+const WAKEUP: u64 = u64::MAX;
 
 /// A device that is being served. Dropping it stops the server; unanswered requests wait in the driver.
 pub(crate) struct Queue(Signals);
@@ -124,8 +124,8 @@ impl Server {
     }
 
     fn run(mut self, device: &dyn BlockDevice, signals: &Signals) -> io::Result<()> {
-        let bell = Arc::new(Bell(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?));
-        let listen = opcode::PollAdd::new(types::Fd(bell.0.as_raw_fd()), libc::POLLIN as u32).build().user_data(BELL);
+        let bell = Arc::new(Wakeup(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?));
+        let listen = opcode::PollAdd::new(types::Fd(bell.0.as_raw_fd()), libc::POLLIN as u32).build().user_data(WAKEUP);
         let waker = Waker::from(Arc::clone(&bell));
         let mut context = Context::from_waker(&waker);
         let mut stop = std::pin::pin!(signals.stop.cancelled());
@@ -133,7 +133,7 @@ impl Server {
         loop {
             for completed in self.ring.completion() {
                 match (completed.user_data(), completed.result()) {
-                    (BELL, _) => listens = false,
+                    (WAKEUP, _) => listens = false,
                     (tag, 0) => {
                         let (tag, request) = (tag as u16, self.requests.at(tag as u16));
                         running.push(answer(&self.node, tag, request, device, &signals.fenced));
@@ -162,7 +162,7 @@ impl Server {
 
 /// A command for the only queue, with a request's tag and result.
 fn command(node: &File, command: u32, tag: u16, result: i32) -> squeue::Entry {
-    let body: Command = laid_out(&[(2, &tag.to_ne_bytes()), (4, &result.to_ne_bytes())]);
+    let body: Command = build_struct(&[(2, &tag.to_ne_bytes()), (4, &result.to_ne_bytes())]);
     opcode::UringCmd16::new(types::Fd(node.as_raw_fd()), command).cmd(body).build().user_data(tag.into())
 }
 
@@ -262,15 +262,15 @@ impl Drop for Requests {
 }
 
 /// An eventfd that wakes the thread. A read fails only if it is not signalled, a write only if it is signalled already.
-struct Bell(OwnedFd);
+struct Wakeup(OwnedFd);
 
-impl Bell {
+impl Wakeup {
     fn silence(&self) {
         let _ = rustix::io::read(&self.0, &mut [0; 8]);
     }
 }
 
-impl Wake for Bell {
+impl Wake for Wakeup {
     fn wake(self: Arc<Self>) {
         let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes());
     }

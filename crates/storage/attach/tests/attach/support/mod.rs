@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use bytes::Bytes;
 use cairn_attach::device::{BlockDevice, IoError};
-use cairn_attach::source::{Held, HeldDevice, SourceError, VolumeSource, Want};
+use cairn_attach::source::{AttachRequest, AttachedDevice, Attachment, SourceError, VolumeSource};
 use cairn_attach::{Config, KeeperConfig};
 use cairn_proto::attach::ListRequest;
 use cairn_proto::attach::attach_daemon_client::AttachDaemonClient;
@@ -56,8 +56,8 @@ impl VolumeSource for FileSource {
         std::fs::read_to_string(self.dir.join("cluster")).ok()
     }
 
-    async fn attach(&self, want: &Want) -> Result<Held, SourceError> {
-        let volume = want.volume;
+    async fn attach(&self, request: &AttachRequest) -> Result<Attachment, SourceError> {
+        let volume = request.volume;
         if self.dir.join("refuse-attach").exists() {
             return Err(SourceError::Unreachable("no leader".into()));
         }
@@ -66,13 +66,18 @@ impl VolumeSource for FileSource {
             return Err(SourceError::Refused { code: tonic::Code::NotFound, message });
         }
         let now = holder(&self.dir, volume.0);
-        if want.continues.is_some_and(|generation| generation.0 != now) {
+        if request.continues.is_some_and(|generation| generation.0 != now) {
             return Err(SourceError::Ended { volume });
         }
         set_holder(&self.dir, volume.0, now + 1);
         let (dir, delay) = (self.dir.clone(), self.delay);
         let device = Arc::new(FileDevice::open(dir, volume.0, now + 1, delay));
-        Ok(Held { name: format!("test-{}", volume.0), sector_size: 4096, generation: Generation(now + 1), device })
+        Ok(Attachment {
+            name: format!("test-{}", volume.0),
+            sector_size: 4096,
+            generation: Generation(now + 1),
+            device,
+        })
     }
 
     async fn holds(&self, volume: VolumeId, generation: Generation, _: &str) -> Result<bool, SourceError> {
@@ -146,7 +151,7 @@ impl BlockDevice for FileDevice {
 }
 
 #[async_trait]
-impl HeldDevice for FileDevice {
+impl AttachedDevice for FileDevice {
     async fn refresh(&self, _: &str) -> Result<u64, SourceError> {
         Ok(self.size())
     }
@@ -158,7 +163,7 @@ impl HeldDevice for FileDevice {
     }
 
     /// Nor is it in a pool.
-    async fn bring(&self, _: &str) -> Result<bool, SourceError> {
+    async fn move_to_pool(&self, _: &str) -> Result<bool, SourceError> {
         Ok(false)
     }
 

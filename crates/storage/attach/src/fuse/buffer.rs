@@ -17,17 +17,17 @@ const LARGE: usize = 256 << 10;
 const MAX_SPARES: usize = 16;
 
 /// One connection's buffer.
-pub(super) struct Landing(pub(super) Vec<u8>);
+pub(super) struct RequestBuffer(pub(super) Vec<u8>);
 
 /// A buffer that returns to the spares when it is dropped.
-struct Lent(Vec<u8>);
+struct LentBuffer(Vec<u8>);
 
 struct Spares {
     idle: Vec<Vec<u8>>,
     made: usize,
 }
 
-impl Landing {
+impl RequestBuffer {
     pub(super) fn new() -> Self {
         Self(touched())
     }
@@ -35,19 +35,19 @@ impl Landing {
     /// Returns the bytes in `range` so that the next request does not overwrite them.
     pub(super) fn keep(&mut self, range: Range<usize>) -> Bytes {
         match (range.len() >= LARGE).then(spare).flatten() {
-            Some(next) => Bytes::from_owner(Lent(std::mem::replace(&mut self.0, next))).slice(range),
+            Some(next) => Bytes::from_owner(LentBuffer(std::mem::replace(&mut self.0, next))).slice(range),
             None => Bytes::copy_from_slice(&self.0[range]),
         }
     }
 }
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for LentBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl Drop for Lent {
+impl Drop for LentBuffer {
     fn drop(&mut self) {
         spares().idle.push(std::mem::take(&mut self.0));
     }
@@ -78,13 +78,13 @@ mod tests {
 
     #[test]
     fn large_writes_are_copied_only_while_all_spares_are_lent_and_none_is_overwritten() {
-        let mut landing = Landing::new();
+        let mut buffer = RequestBuffer::new();
         for _ in 0..2 {
             let mut kept = Vec::new();
             for number in 0..MAX_SPARES + 2 {
-                landing.0[80..].fill(number as u8);
-                let landed = landing.0[80..].as_ptr();
-                kept.push(landing.keep(80..80 + LARGE));
+                buffer.0[80..].fill(number as u8);
+                let landed = buffer.0[80..].as_ptr();
+                kept.push(buffer.keep(80..80 + LARGE));
                 assert_eq!(kept[number].as_ptr() == landed, number < MAX_SPARES);
             }
             assert!(kept.iter().zip(0u8..).all(|(data, number)| *data == vec![number; LARGE]));
