@@ -13,9 +13,9 @@ const MAX_SKIPPED: usize = 1 << 20;
 
 /// The result of parsing the available input.
 #[derive(Debug)]
-pub(crate) enum Haggled {
+pub(crate) enum Negotiated {
     /// More input is needed.
-    Hungry,
+    NeedInput,
     /// Send this and continue.
     Answer(Bytes),
     /// Send this, and transmission begins.
@@ -34,7 +34,7 @@ pub(crate) struct Agreed {
 
 /// The state between options.
 #[derive(Debug)]
-pub(crate) struct Haggling {
+pub(crate) struct Negotiation {
     no_zeroes: bool,
     header: Option<Header>,
 }
@@ -46,7 +46,7 @@ struct Header {
     skipped: usize,
 }
 
-impl Haggling {
+impl Negotiation {
     pub(crate) fn new(no_zeroes: bool) -> Self {
         Self { no_zeroes, header: None }
     }
@@ -56,11 +56,11 @@ impl Haggling {
         input: &mut BytesMut,
         export: &Export,
         agreed: &mut Agreed,
-    ) -> Result<Haggled, Violation> {
+    ) -> Result<Negotiated, Violation> {
         let header = match self.header {
             Some(header) => header,
             None => {
-                let Some(bytes) = take(input, 16) else { return Ok(Haggled::Hungry) };
+                let Some(bytes) = take(input, 16) else { return Ok(Negotiated::NeedInput) };
                 Header::take(bytes)?
             }
         };
@@ -68,43 +68,43 @@ impl Haggling {
         if header.len > MAX_OPTION {
             return Ok(self.skip(header, input));
         }
-        let Some(data) = take(input, header.len) else { return Ok(Haggled::Hungry) };
+        let Some(data) = take(input, header.len) else { return Ok(Negotiated::NeedInput) };
         self.header = None;
         self.answer(header.option, &data, export, agreed)
     }
 
-    fn skip(&mut self, mut header: Header, input: &mut BytesMut) -> Haggled {
+    fn skip(&mut self, mut header: Header, input: &mut BytesMut) -> Negotiated {
         let now = input.len().min(header.len - header.skipped);
         input.advance(now);
         header.skipped += now;
         if header.skipped < header.len {
             input.reserve(PREFERRED_BLOCK as usize);
             self.header = Some(header);
-            return Haggled::Hungry;
+            return Negotiated::NeedInput;
         }
         self.header = None;
-        Haggled::Answer(refusal(header.option, answer::TOO_BIG, "the option is too long"))
+        Negotiated::Answer(refusal(header.option, answer::TOO_BIG, "the option is too long"))
     }
 
-    fn answer(&self, option: u32, data: &Bytes, export: &Export, agreed: &mut Agreed) -> Result<Haggled, Violation> {
-        let refuse = |kind, why| Ok(Haggled::Answer(refusal(option, kind, why)));
+    fn answer(&self, option: u32, data: &Bytes, export: &Export, agreed: &mut Agreed) -> Result<Negotiated, Violation> {
+        let refuse = |kind, why| Ok(Negotiated::Answer(refusal(option, kind, why)));
         match option {
             option::EXPORT_NAME => {
                 let name = String::from_utf8_lossy(data).into_owned();
                 if !export.answers_to(data) {
                     return Err(Violation::NoSuchExport { name });
                 }
-                Ok(Haggled::Begin(self.old_fashioned(export, agreed.structured)))
+                Ok(Negotiated::Begin(self.export_name_reply(export, agreed.structured)))
             }
-            option::ABORT => Ok(Haggled::Abort(ack(option))),
+            option::ABORT => Ok(Negotiated::Abort(ack(option))),
             option::LIST if !data.is_empty() => refuse(answer::INVALID, "a list takes no arguments"),
-            option::LIST => Ok(Haggled::Answer(list(export))),
+            option::LIST => Ok(Negotiated::Answer(list(export))),
             option::INFO | option::GO => match Query::take(data) {
                 None => refuse(answer::INVALID, "the query is malformed"),
                 Some(query) if !export.answers_to(&query.name) => refuse(answer::UNKNOWN, "no such export"),
                 Some(query) => {
                     let bytes = describe(option, &query, export, agreed.structured);
-                    Ok(if option == option::GO { Haggled::Begin(bytes) } else { Haggled::Answer(bytes) })
+                    Ok(if option == option::GO { Negotiated::Begin(bytes) } else { Negotiated::Answer(bytes) })
                 }
             },
             option::STRUCTURED_REPLY if !data.is_empty() => {
@@ -112,23 +112,23 @@ impl Haggling {
             }
             option::STRUCTURED_REPLY => {
                 agreed.structured = true;
-                Ok(Haggled::Answer(ack(option)))
+                Ok(Negotiated::Answer(ack(option)))
             }
             option::LIST_META_CONTEXT | option::SET_META_CONTEXT if !agreed.structured => {
                 refuse(answer::INVALID, "negotiate structured replies first")
             }
             option::LIST_META_CONTEXT | option::SET_META_CONTEXT => {
-                Ok(Haggled::Answer(contexts(option, data, export, agreed)))
+                Ok(Negotiated::Answer(contexts(option, data, export, agreed)))
             }
             _ => refuse(answer::UNSUPPORTED, "this option is not supported"),
         }
     }
 
     /// The reply to the legacy option EXPORT_NAME, which has no option reply header.
-    fn old_fashioned(&self, export: &Export, structured: bool) -> Bytes {
+    fn export_name_reply(&self, export: &Export, structured: bool) -> Bytes {
         let mut out = BytesMut::with_capacity(134);
         out.put_u64(export.size);
-        out.put_u16(export.abilities(structured));
+        out.put_u16(export.transmission_flags(structured));
         if !self.no_zeroes {
             out.put_bytes(0, 124);
         }
@@ -245,7 +245,7 @@ fn describe(option: u32, query: &Query, export: &Export, structured: bool) -> By
     let mut piece = BytesMut::with_capacity(64);
     piece.put_u16(info::EXPORT);
     piece.put_u64(export.size);
-    piece.put_u16(export.abilities(structured));
+    piece.put_u16(export.transmission_flags(structured));
     put_answer(&mut out, option, answer::INFO, &piece);
     piece.clear();
     piece.put_u16(info::BLOCK_SIZE);

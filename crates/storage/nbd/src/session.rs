@@ -3,7 +3,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::number;
-use crate::option::{Agreed, Haggled, Haggling};
+use crate::option::{Agreed, Negotiated, Negotiation};
 use crate::transmission::{HEADER, Reply, Request, Ticket, Transmission, Transmitted};
 
 /// Buffer space reserved beyond the expected bytes, so that many small requests are received at once.
@@ -26,11 +26,11 @@ impl Export {
     /// The transmission flags for a client that does not negotiate, such as the kernel's driver.
     #[must_use]
     pub fn flags(&self) -> u16 {
-        self.abilities(false)
+        self.transmission_flags(false)
     }
 
     /// The transmission flags. There is no cache, so a flush on one connection covers all.
-    pub(crate) fn abilities(&self, structured: bool) -> u16 {
+    pub(crate) fn transmission_flags(&self, structured: bool) -> u16 {
         use number::can;
         let mut flags = can::HAS_FLAGS | can::FLUSH | can::FUA | can::MULTI_CONN | can::CACHE;
         flags |= if self.read_only { can::READ_ONLY } else { can::TRIM | can::WRITE_ZEROES | can::FAST_ZERO };
@@ -95,7 +95,7 @@ pub struct Session {
 enum Phase {
     Greeting,
     AwaitFlags,
-    Haggling(Haggling),
+    Negotiation(Negotiation),
     Transmission(Transmission),
     Ended,
 }
@@ -138,18 +138,18 @@ impl Session {
                 }
                 Phase::AwaitFlags => {
                     let Some(flags) = take(input, 4).map(|mut bytes| bytes.get_u32()) else { return Ok(None) };
-                    self.phase = Phase::Haggling(Haggling::new(client_flags(flags)?));
+                    self.phase = Phase::Negotiation(Negotiation::new(client_flags(flags)?));
                 }
-                Phase::Haggling(haggling) => {
-                    let haggled = haggling.handle_input(input, &self.export, &mut self.agreed)?;
+                Phase::Negotiation(negotiation) => {
+                    let haggled = negotiation.handle_input(input, &self.export, &mut self.agreed)?;
                     match haggled {
-                        Haggled::Hungry => return Ok(None),
-                        Haggled::Answer(bytes) => return Ok(Some(Event::Send(bytes))),
-                        Haggled::Begin(bytes) => {
+                        Negotiated::NeedInput => return Ok(None),
+                        Negotiated::Answer(bytes) => return Ok(Some(Event::Send(bytes))),
+                        Negotiated::Begin(bytes) => {
                             self.phase = Phase::Transmission(Transmission::new());
                             return Ok(Some(Event::Send(bytes)));
                         }
-                        Haggled::Abort(bytes) => {
+                        Negotiated::Abort(bytes) => {
                             self.phase = Phase::Ended;
                             return Ok(Some(Event::Send(bytes)));
                         }
@@ -157,7 +157,7 @@ impl Session {
                 }
                 Phase::Transmission(transmission) => {
                     match transmission.handle_input(input, &self.export, self.agreed)? {
-                        Transmitted::Hungry => return Ok(None),
+                        Transmitted::NeedInput => return Ok(None),
                         Transmitted::Request(request) => return Ok(Some(Event::Request(request))),
                         Transmitted::Refuse(ticket, errno) => {
                             let reply = self.reply(ticket, Err(errno));

@@ -113,7 +113,7 @@ pub fn descriptors(ranges: impl IntoIterator<Item = (u32, bool)>) -> Bytes {
 #[derive(Debug)]
 pub(crate) enum Transmitted {
     /// More input is needed.
-    Hungry,
+    NeedInput,
     /// Execute this.
     Request(Request),
     /// Answer with this error.
@@ -159,7 +159,7 @@ impl Transmission {
         loop {
             match self {
                 Self::Idle => {
-                    let Some(bytes) = take(input, HEADER) else { return Ok(Transmitted::Hungry) };
+                    let Some(bytes) = take(input, HEADER) else { return Ok(Transmitted::NeedInput) };
                     let header = Header::take(bytes)?;
                     if header.kind == command::DISCONNECT {
                         return Ok(Transmitted::Disconnect);
@@ -174,7 +174,7 @@ impl Transmission {
                     }
                 }
                 Self::AwaitData(header) => {
-                    let Some(data) = take(input, header.len as usize) else { return Ok(Transmitted::Hungry) };
+                    let Some(data) = take(input, header.len as usize) else { return Ok(Transmitted::NeedInput) };
                     let request = header.request(data);
                     *self = Self::Idle;
                     return Ok(Transmitted::Request(request));
@@ -185,7 +185,7 @@ impl Transmission {
                     *left -= now as u32;
                     if *left > 0 {
                         input.reserve(PREFERRED_BLOCK as usize);
-                        return Ok(Transmitted::Hungry);
+                        return Ok(Transmitted::NeedInput);
                     }
                     let refused = Transmitted::Refuse(*ticket, *errno);
                     *self = Self::Idle;
