@@ -49,7 +49,7 @@ pub(crate) enum Control {
 }
 
 /// An event that wakes the task.
-enum Fact {
+enum Event {
     Control(Control),
     Command(Option<Command>),
     Map,
@@ -82,7 +82,7 @@ pub(crate) struct Driver {
     maps_live: bool,
     links: BTreeMap<OsdId, Link>,
     /// Running out of file descriptors has been logged. Reset when a link comes up.
-    starved: bool,
+    out_of_files: bool,
     /// The OSDs whose last handshake failed for their version.
     incompatible: BTreeSet<OsdId>,
     next_mismatch_log: Duration,
@@ -117,7 +117,7 @@ impl Driver {
             meta,
             maps_live: true,
             links: BTreeMap::new(),
-            starved: false,
+            out_of_files: false,
             incompatible: BTreeSet::new(),
             next_mismatch_log: Duration::ZERO,
             waiting: BTreeMap::new(),
@@ -135,20 +135,20 @@ impl Driver {
 
     /// Runs until the volume is closed or its last handle is dropped.
     pub(crate) async fn run(mut self) {
-        self.show_map();
+        self.apply_map();
         loop {
             self.drain();
             if !self.closing.is_empty() && self.core.is_idle() {
                 break;
             }
-            match self.next_fact().await {
-                Fact::Command(None) => break,
-                Fact::Command(Some(command)) => self.handle_command(command),
-                Fact::Control(control) => self.handle_control(control),
-                Fact::Map => self.show_map(),
-                Fact::MapsEnded => self.maps_live = false,
-                Fact::Link(osd, event) => self.handle_link(osd, event),
-                Fact::Time => self.core.handle_timeout(self.now()),
+            match self.next_event().await {
+                Event::Command(None) => break,
+                Event::Command(Some(command)) => self.handle_command(command),
+                Event::Control(control) => self.handle_control(control),
+                Event::Map => self.apply_map(),
+                Event::MapsEnded => self.maps_live = false,
+                Event::Link(osd, event) => self.handle_link(osd, event),
+                Event::Time => self.core.handle_timeout(self.now()),
             }
         }
         poll_fn(|cx| {
@@ -169,30 +169,30 @@ impl Driver {
 
     /// The map comes first, because it may change the limits. Commands come before links, so that operations that are
     /// submitted together are sent in one frame.
-    async fn next_fact(&mut self) -> Fact {
+    async fn next_event(&mut self) -> Event {
         self.set_timer();
-        let takes_commands = self.core.has_room() && self.closing.is_empty() && self.may_come();
+        let takes_commands = self.core.has_room() && self.closing.is_empty() && self.is_admitted();
         tokio::select! {
             biased;
             changed = self.maps.changed(), if self.maps_live => match changed {
-                Ok(()) => Fact::Map,
-                Err(_) => Fact::MapsEnded,
+                Ok(()) => Event::Map,
+                Err(_) => Event::MapsEnded,
             },
-            Some(control) = self.controls.recv() => Fact::Control(control),
-            command = self.commands.recv(), if takes_commands => Fact::Command(command),
-            () = self.timer.as_mut() => Fact::Time,
-            (osd, event) = poll_fn(|cx| poll_links(&mut self.links, cx)) => Fact::Link(osd, event),
+            Some(control) = self.controls.recv() => Event::Control(control),
+            command = self.commands.recv(), if takes_commands => Event::Command(command),
+            () = self.timer.as_mut() => Event::Time,
+            (osd, event) = poll_fn(|cx| poll_links(&mut self.links, cx)) => Event::Link(osd, event),
         }
     }
 
     /// Whether the volume's limits admit the next command. A failed session answers at once.
-    fn may_come(&self) -> bool {
+    fn is_admitted(&self) -> bool {
         self.core.fatal().is_some() || self.throttle.is_open(self.now())
     }
 
     /// Resets the timer only if it would fire too late, or has fired: most requests complete long before their deadline.
     fn set_timer(&mut self) {
-        let opens = Some(self.throttle.opens_at()).filter(|_| !self.may_come());
+        let opens = Some(self.throttle.opens_at()).filter(|_| !self.is_admitted());
         let next = [self.core.poll_timeout(), opens].into_iter().flatten().min();
         let wanted = self.start + next.unwrap_or(NEVER);
         if wanted < self.timer.deadline() || self.timer.is_elapsed() {
@@ -200,7 +200,7 @@ impl Driver {
         }
     }
 
-    fn show_map(&mut self) {
+    fn apply_map(&mut self) {
         let map = Arc::clone(&self.maps.borrow_and_update());
         if let Some(fence) = map.volumes.get(&self.config.volume) {
             self.throttle.set_limits(self.now(), fence.limits);
@@ -251,7 +251,7 @@ impl Driver {
             StallCause::NoAnswer(osd) if self.incompatible.contains(&osd) => {
                 format!("{osd} runs an incompatible release of Cairn")
             }
-            StallCause::NoAnswer(osd) if self.starved => {
+            StallCause::NoAnswer(osd) if self.out_of_files => {
                 format!("cannot connect to {osd}: the process has reached its limit of open files")
             }
             cause => cause.to_string(),
@@ -263,7 +263,7 @@ impl Driver {
         match event {
             LinkEvent::Up(welcome) => {
                 tracing::debug!(%osd, incarnation = %welcome.incarnation, "connected");
-                self.starved = false;
+                self.out_of_files = false;
                 self.incompatible.remove(&osd);
                 self.core.handle_link_up(now, osd);
             }
@@ -275,13 +275,13 @@ impl Driver {
                 if let Some(mismatch) = error.mismatch() {
                     return self.handle_mismatch(now, osd, mismatch);
                 }
-                let starved = matches!(&error, LinkError::Connect { source, .. } if is_out_of_files(source));
-                if starved && !self.starved {
+                let out_of_files = matches!(&error, LinkError::Connect { source, .. } if is_out_of_files(source));
+                if out_of_files && !self.out_of_files {
                     tracing::warn!(volume = %self.config.volume, %osd, %error, "I/O waits for a higher limit of open files");
                 } else {
                     tracing::debug!(%osd, %error, "not connected to the OSD");
                 }
-                self.starved |= starved;
+                self.out_of_files |= out_of_files;
                 self.core.handle_link_down(now, osd);
             }
         }
@@ -312,7 +312,7 @@ impl Driver {
                 Output::Connect { osd, addresses } => self.connect(osd, &addresses),
                 Output::Disconnect { osd } => drop(self.links.remove(&osd)),
                 Output::Send { to, request } => self.send(to, &request.into()),
-                Output::Drained { snapshot } => self.tell_drained(snapshot),
+                Output::Drained { snapshot } => self.spawn_drain_report(snapshot),
                 Output::Done { op, result } => {
                     if let Some(done) = self.waiting.remove(&op) {
                         // The caller may have gone; the operation is complete regardless.
@@ -333,7 +333,7 @@ impl Driver {
     }
 
     /// Reports in a task of its own: a snapshot waits for the report, and writes do not.
-    fn tell_drained(&mut self, snapshot: SnapId) {
+    fn spawn_drain_report(&mut self, snapshot: SnapId) {
         let Some(meta) = self.meta.clone() else { return };
         let (volume, generation) = (self.config.volume.0, self.config.generation.0);
         let mut outcomes = self.gate.as_mut().map(|gate| gate.take_outcomes(snapshot)).unwrap_or_default();

@@ -11,7 +11,7 @@ use cairn_types::{BLOCK_SIZE, Epoch, Generation, PoolId, SessionId, SnapId, Volu
 use uuid::Uuid;
 
 /// Delay between attempts to learn which pool a volume is in.
-const ASK_EVERY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A request to attach a volume.
 #[derive(Clone, Debug)]
@@ -121,7 +121,7 @@ impl Holding {
             match meta.enter_pool(request.clone()).await {
                 Err(error) if !error.is_decided() => {
                     tracing::warn!(%error, "cannot confirm the volume's pool yet; its I/O waits");
-                    tokio::time::sleep(ASK_EVERY).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
                 answer => break answer?,
             }
