@@ -22,16 +22,16 @@ pub(crate) struct Barriers {
     taking: Option<(SnapId, Duration)>,
     /// The newest snapshot that was skipped because draining took too long.
     given_up: SnapId,
-    halting: BTreeMap<SnapId, Halt>,
+    halting: BTreeMap<SnapId, Quiesce>,
 }
 
 /// The session's progress in quiescing for a snapshot in phase `Halting`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Halt {
+enum Quiesce {
     /// Waiting for in-flight writes until this deadline.
     Draining(Duration),
     /// The session has reported that it has drained.
-    Halted,
+    Quiesced,
     /// Draining timed out: writes continue, and this snapshot will not be taken.
     Declined,
 }
@@ -65,22 +65,22 @@ impl Barriers {
         }
         self.halting.retain(|id, _| snapshots.get(id) == Some(&SnapPhase::Halting));
         for (id, _) in snapshots.range(..=through).filter(|(_, phase)| **phase == SnapPhase::Halting) {
-            self.halting.entry(*id).or_insert(Halt::Draining(now + timing.halt));
+            self.halting.entry(*id).or_insert(Quiesce::Draining(now + timing.halt));
         }
     }
 
     /// The oldest snapshot for which writes are held back.
     pub(crate) fn oldest_open(&self) -> Option<SnapId> {
-        let halting = self.halting.iter().filter(|(_, halt)| **halt != Halt::Declined).map(|(id, _)| *id);
+        let halting = self.halting.iter().filter(|(_, halt)| **halt != Quiesce::Declined).map(|(id, _)| *id);
         halting.chain(self.taking.map(|(id, _)| id)).min()
     }
 
     /// Whether no write may be sent.
     pub(crate) fn hold(&self) -> bool {
-        let holds = |halt: &Halt| match halt {
-            Halt::Draining(_) => true,
-            Halt::Halted => !planted(Bug::ResumeEarly),
-            Halt::Declined => false,
+        let holds = |halt: &Quiesce| match halt {
+            Quiesce::Draining(_) => true,
+            Quiesce::Quiesced => !planted(Bug::ResumeEarly),
+            Quiesce::Declined => false,
         };
         self.taking.is_some() || self.halting.values().any(holds)
     }
@@ -99,15 +99,15 @@ impl Barriers {
             }
         }
         for (id, halt) in &mut self.halting {
-            let Halt::Draining(until) = *halt else { continue };
+            let Quiesce::Draining(until) = *halt else { continue };
             if drained {
-                *halt = Halt::Halted;
+                *halt = Quiesce::Quiesced;
                 passed.drained.push(*id);
                 if planted(Bug::ResumeEarly) {
                     passed.context = Some(*id);
                 }
             } else if now >= until {
-                *halt = Halt::Declined;
+                *halt = Quiesce::Declined;
             }
         }
         passed
@@ -116,8 +116,8 @@ impl Barriers {
     /// The earliest drain deadline.
     pub(crate) fn next_timer(&self) -> Option<Duration> {
         let draining = self.halting.values().filter_map(|halt| match halt {
-            Halt::Draining(until) => Some(*until),
-            Halt::Halted | Halt::Declined => None,
+            Quiesce::Draining(until) => Some(*until),
+            Quiesce::Quiesced | Quiesce::Declined => None,
         });
         draining.chain(self.taking.map(|(_, until)| until)).min()
     }

@@ -300,7 +300,7 @@ impl Core {
             if self.links.get(&to).is_some_and(|link| link.heard_at.is_none_or(|heard| heard < at)) {
                 // The OSD has sent nothing since this request: the connection may be silently dead.
                 self.redial(to);
-            } else if request.patience.ends() {
+            } else if request.backoff.ends() {
                 self.send(now, seq);
             } else {
                 // It is not resent yet, but the timer keeps its interval, to detect a dead connection just as quickly.
@@ -321,7 +321,7 @@ impl Core {
         let request = self.requests.get_mut(seq).expect("looked up before");
         let result = match (&request.what, body) {
             (ClientOp::Read { len, .. }, ReplyBody::Data(read)) => match verify(&read, *len) {
-                Ok(()) => match self.look_above(now, seq, read) {
+                Ok(()) => match self.read_from_parents(now, seq, read) {
                     Some(read) => Ok(read.data),
                     None => return,
                 },
@@ -336,7 +336,7 @@ impl Core {
             (ClientOp::Status { len, .. }, ReplyBody::Status(blocks))
                 if blocks.len() == (len / BLOCK_SIZE) as usize =>
             {
-                match self.look_above(now, seq, ReadData { data: Bytes::new(), blocks }) {
+                match self.read_from_parents(now, seq, ReadData { data: Bytes::new(), blocks }) {
                     Some(read) => Ok(read.blocks.iter().map(state_byte).collect()),
                     None => return,
                 }
@@ -375,10 +375,10 @@ impl Core {
     }
 
     /// Returns a piece that was read, unless some of its blocks must come from a parent. Those are fetched with a new request.
-    fn look_above(&mut self, now: Duration, seq: u64, read: ReadData) -> Option<ReadData> {
+    fn read_from_parents(&mut self, now: Duration, seq: u64, read: ReadData) -> Option<ReadData> {
         let request = self.requests.get_mut(seq).expect("looked up before");
         let alone = self.config.parents.is_empty() || self.let_go.is_some_and(|last| request.op > last);
-        if alone || !self.ops[&request.op].looks_above() {
+        if alone || !self.ops[&request.op].reads_parents() {
             return Some(read);
         }
         let (object, (at, _), level) = (request.what.object(), request.what.range(), request.level);

@@ -9,7 +9,7 @@ use cairn_types::{BLOCK_SIZE, ConfVersion, Epoch, OsdId, TraceId, block_checksum
 use crate::OpId;
 
 /// Upper bound of the resend backoff, in resend intervals.
-const LONGEST_PATIENCE: u32 = 8;
+const MAX_RESEND_INTERVALS: u32 = 8;
 
 /// What a request is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,27 +36,27 @@ pub(crate) enum State {
 /// Exponential backoff for resending to an OSD that is alive. Without it a slow OSD would receive the same requests faster
 /// than it answers them.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience {
+pub(crate) struct ResendBackoff {
     /// Intervals between two transmissions.
     whole: u32,
     /// Intervals until the next transmission.
     left: u32,
 }
 
-impl Default for Patience {
+impl Default for ResendBackoff {
     fn default() -> Self {
         Self { whole: 1, left: 1 }
     }
 }
 
-impl Patience {
+impl ResendBackoff {
     /// Counts an interval without a reply. Returns `true` if it is time to resend, and then lengthens the backoff.
     pub(crate) fn ends(&mut self) -> bool {
         self.left -= 1;
         if self.left > 0 {
             return false;
         }
-        self.whole = (self.whole * 2).min(LONGEST_PATIENCE);
+        self.whole = (self.whole * 2).min(MAX_RESEND_INTERVALS);
         self.left = self.whole;
         true
     }
@@ -82,7 +82,7 @@ pub(crate) struct Request {
     pub(crate) since: Option<Duration>,
     /// Answers whose data did not match its checksums.
     pub(crate) mismatches: u32,
-    pub(crate) patience: Patience,
+    pub(crate) backoff: ResendBackoff,
     timer: Option<Duration>,
 }
 
@@ -110,7 +110,7 @@ impl Requests {
             last_refusal: None,
             since: None,
             mismatches: 0,
-            patience: Patience::default(),
+            backoff: ResendBackoff::default(),
             timer: None,
         };
         self.table.insert(self.last_seq, request);

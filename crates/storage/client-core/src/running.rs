@@ -58,7 +58,7 @@ impl Running {
     }
 
     /// Whether the current pass reads the parents for blocks that the clone lacks.
-    pub(crate) fn looks_above(&self) -> bool {
+    pub(crate) fn reads_parents(&self) -> bool {
         !matches!((&self.op, self.pass), (Op::Status { parents: false, .. }, _) | (Op::CopyUp { .. }, Pass::Own))
     }
 

@@ -8,7 +8,7 @@ use cairn_types::{ConfVersion, OsdId, PgId, RequestId};
 
 use super::{Core, LinkState, Output};
 use crate::planted::{Bug, planted};
-use crate::request::{Patience, State};
+use crate::request::{ResendBackoff, State};
 
 /// Where the map sends a request.
 struct Target {
@@ -31,7 +31,7 @@ impl Core {
     /// Sends a request to where the map says, or notes what it waits for.
     pub(super) fn route(&mut self, now: Duration, seq: u64) {
         if let Some(request) = self.requests.get_mut(seq) {
-            request.patience = Patience::default();
+            request.backoff = ResendBackoff::default();
             request.since.get_or_insert(now);
         }
         self.send(now, seq);
