@@ -24,7 +24,7 @@ pub struct Limits {
     /// Maximum bytes queued for sending. One message may exceed it.
     pub queue_bytes: usize,
     /// Maximum bytes received in one loop iteration, so that other connections are served too.
-    pub turn_bytes: usize,
+    pub read_budget_bytes: usize,
     /// Bytes received ahead of decoding.
     pub staging_bytes: usize,
     /// Where payload checksums are verified.
@@ -35,7 +35,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             queue_bytes: 64 << 20,
-            turn_bytes: 4 << 20,
+            read_budget_bytes: 4 << 20,
             staging_bytes: 64 << 10,
             payload_check: PayloadCheck::AtDecode,
         }
@@ -132,7 +132,7 @@ pub enum ConnectionError {
     ClosedByPeer(CloseReason),
     /// This side closed it.
     #[error("this side closed the connection: {0}")]
-    HungUp(CloseReason),
+    ClosedLocally(CloseReason),
     /// The two builds cannot talk to each other.
     #[error("{0}")]
     Incompatible(Mismatch),
@@ -161,7 +161,7 @@ pub struct Connection {
     decoder: Decoder,
     outbox: Outbox,
     staging: Vec<u8>,
-    turn_bytes: usize,
+    read_budget_bytes: usize,
 }
 
 impl Connection {
@@ -186,7 +186,7 @@ impl Connection {
             decoder: Decoder::new(limits.payload_check),
             outbox: Outbox::new(limits.queue_bytes),
             staging: vec![0; limits.staging_bytes.max(cairn_wire::HEADER_LEN)],
-            turn_bytes: limits.turn_bytes,
+            read_budget_bytes: limits.read_budget_bytes,
         }
     }
 
@@ -244,7 +244,7 @@ impl Connection {
     /// # Errors
     /// When the connection is over.
     pub fn on_readable(&mut self, from: &mut impl Read, events: &mut Vec<Event>) -> Result<Reading, ConnectionError> {
-        let result = self.read_turn(from, events);
+        let result = self.read_within_budget(from, events);
         if let Err(ConnectionError::Wire(error)) = result {
             self.close(CloseReason::from(error));
             return Err(Mismatch::received(error).map_or(error.into(), ConnectionError::Incompatible));
@@ -252,11 +252,15 @@ impl Connection {
         result
     }
 
-    fn read_turn(&mut self, from: &mut impl Read, events: &mut Vec<Event>) -> Result<Reading, ConnectionError> {
-        let mut share = self.turn_bytes;
+    fn read_within_budget(
+        &mut self,
+        from: &mut impl Read,
+        events: &mut Vec<Event>,
+    ) -> Result<Reading, ConnectionError> {
+        let mut share = self.read_budget_bytes;
         while share > 0 {
             if let State::Closing(reason) = self.state {
-                return Err(ConnectionError::HungUp(reason));
+                return Err(ConnectionError::ClosedLocally(reason));
             }
             let received = match self.receive(from, events) {
                 Ok(received) => received,
@@ -330,14 +334,14 @@ impl Connection {
                 Err(reason @ CloseReason::MissingFeatures { missing }) => {
                     return Err(self.reject(reason, Mismatch::FeaturesMissingHere(missing)));
                 }
-                Err(reason) => return Err(self.hang_up(reason)),
+                Err(reason) => return Err(self.close_with_error(reason)),
             },
             (Frame::Welcome(welcome), State::AwaitWelcome(hello)) => {
                 if welcome.cluster != hello.cluster {
-                    return Err(self.hang_up(CloseReason::WrongCluster));
+                    return Err(self.close_with_error(CloseReason::WrongCluster));
                 }
                 if welcome.osd != hello.to {
-                    return Err(self.hang_up(CloseReason::WrongOsd { found: welcome.osd }));
+                    return Err(self.close_with_error(CloseReason::WrongOsd { found: welcome.osd }));
                 }
                 if !(hello.versions.min..=hello.versions.max).contains(&welcome.version) {
                     let (ours, found) = (hello.versions, welcome.version);
@@ -364,8 +368,8 @@ impl Connection {
         ConnectionError::Incompatible(mismatch)
     }
 
-    fn hang_up(&mut self, reason: CloseReason) -> ConnectionError {
+    fn close_with_error(&mut self, reason: CloseReason) -> ConnectionError {
         self.close(reason);
-        ConnectionError::HungUp(reason)
+        ConnectionError::ClosedLocally(reason)
     }
 }

@@ -20,9 +20,9 @@ const UNACKNOWLEDGED_MS: u32 = 3000;
 
 /// Idle time before TCP keepalive probes start. A host that loses power does not close its connections, and an OSD has a
 /// limited number of them.
-const QUIET: Duration = Duration::from_secs(10);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 /// Interval between keepalive probes.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A send of at most this many bytes is not expected to fill a unix socket's buffer.
 const SMALL_SEND: usize = 16 << 10;
@@ -34,8 +34,8 @@ const SMALL_SEND: usize = 16 << 10;
 pub fn tune(socket: &impl AsFd) -> io::Result<()> {
     rustix::net::sockopt::set_tcp_nodelay(socket, true)?;
     rustix::net::sockopt::set_tcp_user_timeout(socket, UNACKNOWLEDGED_MS)?;
-    rustix::net::sockopt::set_tcp_keepidle(socket, QUIET)?;
-    rustix::net::sockopt::set_tcp_keepintvl(socket, ASK_AGAIN)?;
+    rustix::net::sockopt::set_tcp_keepidle(socket, KEEPALIVE_IDLE)?;
+    rustix::net::sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL)?;
     rustix::net::sockopt::set_socket_keepalive(socket, true)?;
     Ok(())
 }

@@ -241,7 +241,7 @@ fn each_mismatch_is_refused_by_name_and_the_dialler_learns_it() {
     ];
     for (hello, expected) in cases {
         let (at_dialler, at_acceptor) = Pair::new(hello, Limits::default(), 4096, 8192).settle();
-        assert!(matches!(at_acceptor, Err(ConnectionError::HungUp(reason)) if reason == expected));
+        assert!(matches!(at_acceptor, Err(ConnectionError::ClosedLocally(reason)) if reason == expected));
         assert!(matches!(at_dialler, Err(ConnectionError::ClosedByPeer(reason)) if reason == expected));
     }
 }
