@@ -15,7 +15,7 @@ mod image;
 mod import;
 mod probe;
 mod reclaim;
-mod renew;
+mod rewrite;
 mod start;
 
 #[cfg(test)]
@@ -34,7 +34,7 @@ pub use image::ImageReader;
 pub use import::{Copied, apply_diff, clear_beyond, import_disk, import_raw};
 pub use probe::{Layout, probe};
 pub use reclaim::{reclaim, usage};
-pub use renew::{flatten, is_as, restore};
+pub use rewrite::{flatten, is_as, restore};
 pub use start::{Content, Start, start};
 
 /// Maximum pieces in flight.

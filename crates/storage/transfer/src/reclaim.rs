@@ -8,7 +8,7 @@ use futures::stream::{self, TryStreamExt as _};
 use crate::{Blocks, PIECE, Since, TransferError, WINDOW, extents};
 
 /// The shortest run of zeros that is worth a discard, in bytes.
-const WORTH: usize = 64 << 10;
+const MIN_DISCARD_BYTES: usize = 64 << 10;
 
 /// Bytes of the volume's own data, before replication. Data that a clone reads from its parents is not counted.
 ///
@@ -53,7 +53,7 @@ fn zeros(data: &[u8]) -> Vec<(u64, u64)> {
     let (mut runs, mut begun, mut at) = (Vec::new(), 0, 0);
     for is_zero in blocks.chain([false]) {
         if !is_zero {
-            if at - begun >= WORTH {
+            if at - begun >= MIN_DISCARD_BYTES {
                 runs.push((begun as u64, (at - begun) as u64));
             }
             begun = at + BLOCK_SIZE as usize;
