@@ -89,9 +89,9 @@ pub enum Error {
     /// The port for health probes could not be opened.
     #[error("cannot listen for health probes on {address}: {source}; choose another address with --health")]
     Health {
-        /// As configured.
+        /// The address given with `--health`.
         address: SocketAddr,
-        /// The cause.
+        /// The OS error.
         source: std::io::Error,
     },
     /// A socket stopped serving.

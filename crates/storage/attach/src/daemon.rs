@@ -702,7 +702,7 @@ mod tests {
         let daemon = Arc::new(daemon(dir.path(), NbdSocket::new(dir.path().join("nbd"))));
         daemon.start().await.unwrap();
         let removed = daemon.unexport(VolumeId(7), Removal::IfIdle, "");
-        tokio::time::timeout(Duration::from_secs(60), removed).await.expect("it has its turn").unwrap();
+        tokio::time::timeout(Duration::from_secs(60), removed).await.expect("it gets the lock").unwrap();
         assert!(daemon.records().await.is_empty());
         // Nothing is left to take over.
         daemon.leave().await;

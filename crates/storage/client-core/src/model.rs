@@ -93,7 +93,7 @@ pub(crate) fn map(epoch: u64) -> ClusterMap {
     }
 }
 
-/// All OSDs together: what is stored is what every in-sync member has, whoever is primary.
+/// All OSDs together: what is stored is what every in-sync member has, whichever is primary.
 #[derive(Default)]
 struct Store {
     objects: BTreeMap<ObjectId, Vec<u8>>,

@@ -134,7 +134,7 @@ impl Op {
 pub struct Config {
     /// The data session, fresh for this core.
     pub session: SessionId,
-    /// The volume.
+    /// The volume's id, as OSDs know it.
     pub volume: VolumeId,
     /// The pool that stores it.
     pub pool: PoolId,
@@ -167,11 +167,11 @@ pub struct Config {
 /// A snapshot from which a clone was created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Parent {
-    /// Its volume.
+    /// The volume that the snapshot belongs to.
     pub volume: VolumeId,
     /// The pool of that volume. The object size is the same as the clone's.
     pub pool: PoolId,
-    /// The snapshot.
+    /// The snapshot's id.
     pub snapshot: SnapId,
     /// Bytes of it that are visible in the clone; the rest counts as absent.
     pub size: u64,
@@ -258,11 +258,11 @@ pub enum BadAnswer {
         theirs.0, theirs.1, ours.0, ours.1
     )]
     Versions {
-        /// The OSD.
+        /// The incompatible OSD.
         osd: cairn_types::OsdId,
         /// This build's oldest and newest version.
         ours: (u16, u16),
-        /// The OSD's.
+        /// The OSD's oldest and newest version.
         theirs: (u16, u16),
     },
     /// One end uses a feature, frame or operation that the other lacks. The session fails likewise.

@@ -489,7 +489,7 @@ fn a_snapshot_stands_between_what_was_acknowledged_and_what_comes() {
     let sent = outputs.iter().position(|output| matches!(output, Output::Send { .. }));
     assert!(drained.is_some() && drained < sent, "{outputs:?}");
     let Some(Output::Send { request, .. }) = sent.map(|at| &outputs[at]) else { panic!("it was found") };
-    assert_eq!((request.snap_context, request.epoch), (SnapId(5), Epoch(3)), "whoever gets it knows the snapshot");
+    assert_eq!((request.snap_context, request.epoch), (SnapId(5), Epoch(3)), "the receiving OSD knows the snapshot");
 }
 
 #[test]
@@ -506,7 +506,7 @@ fn a_snapshot_that_would_hold_writes_back_for_too_long_is_not_taken() {
     let fresh = sent.iter().find(|(_, request)| request.id != before.id);
     assert_eq!(fresh.map(|(_, request)| request.snap_context), Some(SnapId(0)), "it goes on as before: {sent:?}");
     scenario.reply(osd, &before, DONE);
-    assert!(!scenario.outputs().contains(&Output::Drained { snapshot: SnapId(5) }), "nobody is told that it was taken");
+    assert!(!scenario.outputs().contains(&Output::Drained { snapshot: SnapId(5) }), "it is not reported as drained");
     scenario.map(with_snapshot(4, 5, SnapPhase::Going));
     scenario.map(with_snapshot(5, 6, SnapPhase::Taking));
     assert!(scenario.sent().is_empty(), "the next one is another matter");
@@ -548,7 +548,7 @@ fn one_of_several_holders_stands_still_until_all_have_stopped() {
 fn a_snapshot_of_several_that_comes_to_nothing_leaves_no_trace() {
     let mut scenario = Scenario::begun();
     scenario.map(with_snapshot(3, 5, SnapPhase::Halting));
-    assert!(scenario.outputs().contains(&Output::Drained { snapshot: SnapId(5) }), "nothing was under way");
+    assert!(scenario.outputs().contains(&Output::Drained { snapshot: SnapId(5) }), "no write was in flight");
     scenario.write(4096, 2, 4096);
     assert!(scenario.sent().is_empty());
     scenario.map(with_snapshot(4, 5, SnapPhase::Going));
@@ -560,7 +560,7 @@ fn a_snapshot_of_several_that_comes_to_nothing_leaves_no_trace() {
 fn a_snapshot_of_several_that_has_gone_again_is_written_above_all_the_same() {
     let mut scenario = Scenario::begun();
     scenario.map(with_snapshot(3, 5, SnapPhase::Halting));
-    assert!(scenario.outputs().contains(&Output::Drained { snapshot: SnapId(5) }), "nothing was under way");
+    assert!(scenario.outputs().contains(&Output::Drained { snapshot: SnapId(5) }), "no write was in flight");
     scenario.write(4096, 2, 4096);
     // The map that showed it complete never came here; others have written above it since.
     let mut gone = with_snapshot(5, 5, SnapPhase::Going);

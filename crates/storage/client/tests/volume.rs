@@ -110,7 +110,7 @@ impl Server {
                         // Executed, and the answer lost with the connection.
                         if store.cut_after.is_none_or(|limit| *count <= limit) {
                             let reply = ClientReply { id: request.id, result };
-                            connection.queue(&reply.into()).expect("there is room");
+                            connection.queue(&reply.into()).expect("the queue is not full");
                         }
                     }
                     let cut = store.cut_after.is_some_and(|limit| *count > limit);

@@ -14,7 +14,7 @@ pub enum Address {
     Tcp {
         /// Name or IP address; an IPv6 address without its brackets.
         host: String,
-        /// Port.
+        /// TCP port number.
         port: u16,
     },
 }

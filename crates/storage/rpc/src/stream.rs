@@ -145,7 +145,7 @@ fn when_ready(
 }
 
 impl Stream {
-    /// Connects.
+    /// Connects to a unix or TCP address.
     ///
     /// # Errors
     /// The OS error.

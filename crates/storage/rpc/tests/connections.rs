@@ -188,7 +188,7 @@ fn messages_of_any_size_pass_in_any_pieces() {
         let mut pair = Pair::open(Limits::default(), piece, room);
         let blocks: &[usize] = if room < 1000 { &[1, 0] } else { &[1, 3, 1024, 0, 40] };
         let sent: Vec<Message> = blocks.iter().enumerate().map(|(i, blocks)| write(i as u64, *blocks)).collect();
-        sent.iter().for_each(|message| pair.dialler.queue(message).expect("there is room"));
+        sent.iter().for_each(|message| pair.dialler.queue(message).expect("the queue is not full"));
         let (_, at_acceptor) = pair.settle();
         let got: Vec<Message> = at_acceptor.expect("valid").into_iter().filter_map(Event::into_message).collect();
         assert!(got == sent, "pieces of {piece}");
@@ -200,7 +200,7 @@ fn what_is_queued_together_leaves_together() {
     let mut pair = Pair::open(Limits::default(), 16 << 20, 64 << 20);
     pair.there.writes = 0;
     for seq in 0..20 {
-        pair.dialler.queue(&write(seq, 1)).expect("there is room");
+        pair.dialler.queue(&write(seq, 1)).expect("the queue is not full");
     }
     pair.dialler.on_writable(&mut pair.there).expect("the pipe does not fail");
     assert!(!pair.dialler.wants_write());
@@ -273,7 +273,7 @@ fn both_ends_of_an_incompatible_handshake_name_the_difference_and_the_remedy() {
 fn a_frame_of_another_version_is_not_delivered_and_both_ends_say_why() {
     let mut pair = Pair::open(Limits::default(), 4096, 8192);
     let mut frame = cairn_wire::FrameBuilder::new(9, 0);
-    frame.push(&write(1, 0)).expect("there is room");
+    frame.push(&write(1, 0)).expect("the frame is not full");
     pair.there.bytes.extend(&frame.finish().head[..]);
     let mut events = Vec::new();
     let received = pair.acceptor.on_readable(&mut pair.there, &mut events).unwrap_err().to_string();
@@ -300,7 +300,7 @@ fn noise_is_answered_with_a_reason() {
 #[test]
 fn what_came_before_the_end_still_counts() {
     let mut pair = Pair::open(Limits::default(), 16 << 20, 64 << 20);
-    pair.dialler.queue(&write(1, 1)).expect("there is room");
+    pair.dialler.queue(&write(1, 1)).expect("the queue is not full");
     pair.dialler.on_writable(&mut pair.there).expect("the pipe does not fail");
     pair.there.ended = true;
     let mut events = Vec::new();
@@ -342,7 +342,7 @@ impl Echo {
                     let mut events = Vec::new();
                     let alive = connection.on_readable(stream, &mut events).is_ok();
                     for message in events.into_iter().filter_map(Event::into_message) {
-                        connection.queue(&answer(&message)).expect("there is room");
+                        connection.queue(&answer(&message)).expect("the queue is not full");
                         *count += 1;
                         counter.fetch_add(1, Ordering::Relaxed);
                     }

@@ -42,7 +42,7 @@ async fn the_driver_says_what_it_can_besides() {
     let volume = cluster.create(wanted("pvc-1", GIB)).await.unwrap().volume_id;
     let reclaim = |volume_id: &str| ControllerReclaimSpaceRequest { volume_id: volume_id.into(), ..Default::default() };
     let reply = space.controller_reclaim_space(reclaim(&volume)).await.unwrap().into_inner();
-    assert_eq!(reply.pre_usage.unwrap().usage_bytes, 0, "nobody ever wrote to it");
+    assert_eq!(reply.pre_usage.unwrap().usage_bytes, 0, "it was never written");
     assert_eq!(reply.post_usage, reply.pre_usage);
     refused(space.controller_reclaim_space(reclaim("77")).await, Code::NotFound, &["77"]);
     refused(space.controller_reclaim_space(reclaim("")).await, Code::InvalidArgument, &["volume_id"]);
@@ -89,7 +89,7 @@ async fn whoever_asks_again_for_space_does_not_stand_in_a_queue() {
     let id = cairn_types::VolumeId(number(&volume));
     cluster.client.end_session(id, cairn_types::Generation(generation)).await.unwrap();
 
-    // No OSD says what it holds of the volume. Callers hang up, and the first one's pass goes on.
+    // No OSD reports the status of the volume. Callers disconnect, and the first pass continues.
     let space = ReclaimSpaceControllerClient::new(cluster.driver.channel.clone());
     let deadline = Instant::now() + Duration::from_secs(15);
     loop {

@@ -512,7 +512,7 @@ async fn what_is_asked_of_snapshots_must_make_sense() {
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     while let Err(status) = allocated(one, 0, 0).await {
         assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
-        assert!(std::time::Instant::now() < deadline, "who hangs up makes no room");
+        assert!(std::time::Instant::now() < deadline, "a disconnect does not free a stream");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     drop(streams);

@@ -67,7 +67,7 @@ pub(crate) async fn dial(path: PathBuf) -> Channel {
     loop {
         match Endpoint::from_static("http://test.invalid").connect_with_connector(connect.clone()).await {
             Ok(channel) => return channel,
-            Err(error) if Instant::now() > deadline => panic!("nobody listens: {error}"),
+            Err(error) if Instant::now() > deadline => panic!("the driver does not listen: {error}"),
             Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
         }
     }

@@ -83,7 +83,7 @@ pub enum KeeperError {
 }
 
 impl KeeperError {
-    /// For `map_err`.
+    /// For `map_err`: adds the failed step to an OS error.
     fn system<E: Into<std::io::Error>>(step: &'static str) -> impl FnOnce(E) -> Self {
         move |source| Self::System { step, source: source.into() }
     }

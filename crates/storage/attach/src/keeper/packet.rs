@@ -16,7 +16,7 @@ pub(super) enum Request {
     Put(Kept),
     /// Send a duplicate of the descriptor.
     Fetch(String),
-    /// Close it.
+    /// Close the descriptor with this name.
     Release(String),
     /// Names and metadata of all.
     List,

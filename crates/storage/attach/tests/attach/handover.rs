@@ -96,7 +96,7 @@ async fn a_filesystem_outlives_kills_of_the_daemon_and_loses_nothing() {
         let at = written.load(Ordering::Relaxed);
         place.start("attach");
         until("writing goes on", || written.load(Ordering::Relaxed) > at + 2).await;
-        assert_eq!(holder(&place.path("volumes"), 7), 1 + round, "each life has a generation of its own");
+        assert_eq!(holder(&place.path("volumes"), 7), 1 + round, "each restart gets a new generation");
     }
     place.stop("attach");
     place.start("attach");

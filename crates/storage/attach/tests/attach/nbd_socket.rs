@@ -41,7 +41,7 @@ impl Memory {
         if self.fenced.load(Ordering::Relaxed) {
             return Err(IoError::Fenced);
         }
-        Ok(work(&mut self.bytes.lock().expect("nobody panicked")))
+        Ok(work(&mut self.bytes.lock().expect("no thread panicked")))
     }
 }
 
@@ -117,7 +117,7 @@ impl Stage {
     }
 
     fn holds(&self, path: &Path) -> bool {
-        *self.memory.bytes.lock().expect("nobody panicked") == std::fs::read(path).expect("reads")
+        *self.memory.bytes.lock().expect("no thread panicked") == std::fs::read(path).expect("reads")
     }
 }
 
@@ -206,7 +206,7 @@ async fn qemu_converts_compares_and_pokes() {
     arguments.push(&uri);
     let said = good("qemu-io", &arguments).await;
     assert!(!said.contains("failed") && !said.contains("error"), "{said}");
-    assert!(*stage.memory.bytes.lock().expect("nobody panicked") == expected);
+    assert!(*stage.memory.bytes.lock().expect("no thread panicked") == expected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
