@@ -54,13 +54,13 @@ pub(crate) async fn run(options: Options, target: &Target) -> Outcome {
 fn restore_all(all: &[MemberRestore], put_aside: bool) -> Result<(), RestoreError> {
     let mut made: Vec<(&MemberRestore, Option<PathBuf>)> = Vec::new();
     for one in all {
-        let move_aside = if put_aside { move_aside(one)? } else { None };
-        made.push((one, move_aside));
+        let old_dir = if put_aside { move_aside(one)? } else { None };
+        made.push((one, old_dir));
         if let Err(error) = restore(one) {
-            for (one, move_aside) in made {
+            for (one, old_dir) in made {
                 let _ = std::fs::remove_dir_all(&one.dir);
-                if let Some(move_aside) = move_aside {
-                    let _ = std::fs::rename(move_aside, &one.dir);
+                if let Some(old_dir) = old_dir {
+                    let _ = std::fs::rename(old_dir, &one.dir);
                 }
             }
             return Err(error);

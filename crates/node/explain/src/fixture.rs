@@ -7,7 +7,7 @@ use cairn_types::map::{ClusterMap, FailureDomain, Location, Osd, PgConfig, Pool}
 use cairn_types::{Epoch, Incarnation, OsdId, PgId, PoolId};
 use serde_json::{Value, json};
 
-use crate::input::{Input, LocalExports, Kind, Objects, Storage, Subject};
+use crate::input::{Input, Kind, LocalExports, Objects, Storage, Subject};
 
 const DRIVER: &str = "csi.cairn.dev";
 /// The only placement group.

@@ -105,7 +105,11 @@ impl Cluster {
     }
 
     /// Attaches the volume exclusively. Takes over an attachment left by an earlier command on this host.
-    pub(super) async fn attach_exclusive(&self, volume: &meta::Volume, restores: Option<SnapId>) -> Result<Attached, Failure> {
+    pub(super) async fn attach_exclusive(
+        &self,
+        volume: &meta::Volume,
+        restores: Option<SnapId>,
+    ) -> Result<Attached, Failure> {
         let node = format!("{COMMAND_NODE}{}", rustix::system::uname().nodename().to_string_lossy());
         let (id, mode) = (VolumeId(volume.id), AttachMode::Exclusive);
         let claim = Claim { volume: id, node, mode, steal: false, replaces: None, restores };

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use super::protocol::{self, JoinReply, SERVER_NAME, FORMAT, JoiningHost, JoinRequest, Admission};
+use super::protocol::{self, Admission, FORMAT, JoinReply, JoinRequest, JoiningHost, SERVER_NAME};
 use super::token::Token;
 
 /// Timeout for the whole request.
@@ -212,7 +212,8 @@ mod tests {
     #[tokio::test]
     async fn a_door_that_is_not_there_is_named() {
         let endpoint = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
-        let error = request_join(&Token { endpoint, authority: [0; 32], secret: [0; 16] }, &newcomer()).await.unwrap_err();
+        let error =
+            request_join(&Token { endpoint, authority: [0; 32], secret: [0; 16] }, &newcomer()).await.unwrap_err();
         assert!(error.to_string().contains(&endpoint.to_string()), "{error}");
     }
 

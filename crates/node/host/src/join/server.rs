@@ -16,7 +16,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::invitations::{InvitationError, Invitations, Moment};
-use super::protocol::{self, JoinReply, FORMAT, JoiningHost, JoinRequest, NodeAssignment, Admission};
+use super::protocol::{self, Admission, FORMAT, JoinReply, JoinRequest, JoiningHost, NodeAssignment};
 use super::renewal;
 use crate::cluster::Network;
 use crate::orchestrator::Orchestrator;
