@@ -35,8 +35,7 @@ pub(crate) enum MetadataError {
     Gone,
     #[error(
         "no OSD answered for {} s about the block status at byte {at}; see `cairn health`, then resume after the last \
-         range that was \
-         received", waited.as_secs()
+         range that was received", waited.as_secs()
     )]
     Silent { at: u64, waited: Duration },
     #[error("cannot read the snapshot's block status at byte {at}: {error}")]

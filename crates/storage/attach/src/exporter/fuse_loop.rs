@@ -250,8 +250,7 @@ impl Exporter for FuseLoop {
             for (device, file) in this.loops_of(volume)? {
                 drop(loop_device::clear_views(&device.path())?);
                 if !device.clear(&file, CLOSE_TIMEOUT)? {
-                    tracing::warn!(%volume, device = %device.path().display(), "dead loop device is still open; it is \
-                        unbound at its last close");
+                    tracing::warn!(%volume, device = %device.path().display(), "dead loop device is unbound at its last close");
                 }
             }
             Ok(())

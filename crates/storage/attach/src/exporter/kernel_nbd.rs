@@ -156,8 +156,7 @@ impl Exporter for KernelNbd {
         let server = Server::start(spec, ours, Arc::clone(&device))?;
         let export = self.new_export(spec.volume, left, server, device);
         if let Err(error) = export.resize().await {
-            tracing::warn!(volume = %spec.volume, %error, "cannot resize the device; it keeps its size until the \
-                volume grows again");
+            tracing::warn!(volume = %spec.volume, %error, "device keeps its old size until the volume grows again");
         }
         Ok(Box::new(export))
     }
