@@ -467,6 +467,6 @@ mod tests {
         assert!(peers.is_down(ms(1), OsdId(2)));
         assert!(peers.handle_heard(ms(2), OsdId(2), Incarnation(2)));
         assert!(!peers.is_down(ms(2), OsdId(2)));
-        assert!(!peers.handle_heard(ms(3), OsdId(2), Incarnation(1)), "a delayed message of the life before");
+        assert!(!peers.handle_heard(ms(3), OsdId(2), Incarnation(1)), "a delayed message of the previous incarnation");
     }
 }

@@ -189,7 +189,7 @@ mod tests {
             assert!(throttle.take_spare(ms(at), PIECE, 20).is_err());
             copied(&mut throttle, at, 1, |_| 15);
         }
-        let Err(until) = throttle.take_spare(ms(1000), PIECE, 20) else { panic!("there is no room") };
+        let Err(until) = throttle.take_spare(ms(1000), PIECE, 20) else { panic!("the budget is used up") };
         assert!(throttle.take_spare(until, PIECE, 20).is_ok());
     }
 
@@ -255,7 +255,7 @@ mod tests {
         let mut throttle = Throttle::default();
         throttle.client(ms(0), ms(0));
         while throttle.take(ms(1), PIECE, 20).is_ok() {}
-        let Err(until) = throttle.take(ms(1), PIECE, 20) else { panic!("there is no room") };
+        let Err(until) = throttle.take(ms(1), PIECE, 20) else { panic!("the budget is used up") };
         assert_eq!(throttle.due(ms(1)), Some(until));
         assert!(throttle.take(until, PIECE, 20).is_ok());
     }

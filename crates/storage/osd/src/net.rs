@@ -597,7 +597,7 @@ mod tests {
         }
         let sides: Vec<Side> = network.connections.values().map(|open| open.side).collect();
         assert_eq!(sides, [Side::PeerIn(OsdId(2), Incarnation(1))]);
-        assert_eq!(network.client_slots, MAX_CLIENTS, "whoever has gone is counted no more");
+        assert_eq!(network.client_slots, MAX_CLIENTS, "a closed connection frees its slot");
     }
 
     #[test]

@@ -107,7 +107,7 @@ mod tests {
         let known = |c, seq| changed.since(point(c, seq), point(3, 7)).map(Iterator::count);
         assert_eq!([known(1, 4), known(1, 5), known(3, 6)], [Some(3), Some(2), Some(1)]);
         assert_eq!([known(1, 3), known(1, 6), known(2, 6), known(3, 5)], [None; 4], "before it, or of another log");
-        assert!(changed.since(point(3, 6), point(3, 9)).is_none(), "the log has begun anew");
+        assert!(changed.since(point(3, 6), point(3, 9)).is_none(), "the log was restarted");
         changed.fold(point(4, 20), [write(4, 21)].iter(), point(4, 21), 4 << 20);
         assert!(changed.since(point(3, 7), point(4, 21)).is_none(), "nothing is known of what was between");
     }

@@ -137,10 +137,10 @@ impl Primary {
 
     pub(super) fn invariants(&self, log: &Log) {
         if let Some(first) = self.waiting.keys().next() {
-            assert!(*first > log.commit(), "whoever waits for a committed entry was answered");
+            assert!(*first > log.commit(), "clients that wait for a committed entry were answered");
         }
         for member in self.members.values().filter(|member| member.is_streaming()) {
-            assert!(member.acked <= log.end().seq(), "nobody acknowledges what was not ordered");
+            assert!(member.acked <= log.end().seq(), "no member acknowledges beyond the log's end");
         }
     }
 }

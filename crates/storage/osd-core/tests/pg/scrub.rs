@@ -234,7 +234,7 @@ impl Cluster {
                 }
                 Output::ReportPurged { .. } => self.purged = true,
                 Output::AckEpoch { .. } | Output::NeedMap { .. } => {}
-                other => panic!("nobody fails in these stories: {other:?}"),
+                other => panic!("no OSD fails in these tests: {other:?}"),
             }
         }
     }

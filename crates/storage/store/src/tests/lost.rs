@@ -66,7 +66,7 @@ fn a_lost_write_is_refused_in_words_or_named_block_by_block() {
         for spot in SPOTS {
             let (opened, refused, bad) = seen.entry(spot).or_default();
             let mut blocks = overwritten(&disk, &past, spot);
-            // Late writes more often: most early ones are of no interest to anybody by now.
+            // Prefer late writes: most early ones are obsolete by now.
             for among in [16, 32, 64, usize::MAX].into_iter().take(blocks.len()) {
                 let (at, earlier) = blocks.remove(rng.below(among.min(blocks.len()) as u64) as usize);
                 match outcome(with_old_block(&disk, earlier, at), models.clone(), spot, seed, 1) {

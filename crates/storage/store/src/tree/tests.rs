@@ -43,7 +43,7 @@ impl Shelf {
 
     fn write(&mut self, rewrite: &mut Rewrite, cache: &mut NodeCache, last: bool) {
         let next = &mut self.next;
-        // Room comes in small portions: what found none goes on later.
+        // Blocks become free in small portions; nodes that got none are written later.
         let mut whole = false;
         while !whole {
             let mut portion = 3;
