@@ -129,7 +129,7 @@ fn shown(head: &str, plan: &ChangePlacementReply, json: bool, took: Option<Durat
     println!("{head}");
     if plan.to_come > 0 {
         println!(
-            "  to split    {} more placement groups will be created; their moves are planned after the split",
+            "  to split    {} more placement groups come from the split; their moves are planned afterwards",
             plan.to_come
         );
     }

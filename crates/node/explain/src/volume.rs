@@ -144,7 +144,7 @@ fn damaged(storage: &Storage, id: u64) -> Option<(PgId, u64)> {
 fn described(storage: &Storage, volume: &Volume) -> String {
     let holders = volume.attachments.iter().map(|one| format!("{} under generation {}", one.node, one.generation));
     let holders: Vec<String> = holders.collect();
-    let held = if holders.is_empty() { "nobody".to_owned() } else { holders.join(", ") };
+    let held = if holders.is_empty() { "no node".to_owned() } else { holders.join(", ") };
     let is_taken = |phase: SnapshotPhase| matches!(phase, SnapshotPhase::Taking | SnapshotPhase::Halting);
     let own = storage.snapshots.iter().filter(|one| one.volume == volume.id && is_taken(one.phase()));
     let under_way: Vec<&str> = own.map(|one| one.name.as_str()).collect();
@@ -153,5 +153,5 @@ fn described(storage: &Storage, volume: &Volume) -> String {
         false => format!("; writes may wait for {}, which is being taken", under_way.join(", ")),
     };
     let (name, size, snapshots) = (&volume.name, human(volume.size), volume.snapshots);
-    format!("{name}, {size} in pool {}, {snapshots} snapshots, held by {held}{waits}", volume.pool_name)
+    format!("{name}, {size} in pool {}, {snapshots} snapshots, attached to {held}{waits}", volume.pool_name)
 }

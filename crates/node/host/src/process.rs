@@ -108,7 +108,7 @@ mod tests {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let id = ProcessId::of(child.id()).unwrap();
         assert!(id.is_alive());
-        assert!(!ProcessId { start_ticks: id.start_ticks + 1, ..id }.is_alive(), "another life of the same pid");
+        assert!(!ProcessId { start_ticks: id.start_ticks + 1, ..id }.is_alive(), "another process with the same pid");
         assert!(id.signal(Signal::KILL));
         child.wait().unwrap();
         assert!(!id.is_alive());

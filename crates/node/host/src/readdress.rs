@@ -60,7 +60,7 @@ impl Cluster {
 /// Renews the certificates that name the host's address. `cluster` has the new one. It can be repeated.
 ///
 /// # Errors
-/// When another host has the address, or the first host, which keeps the authority's key, cannot be reached.
+/// When another host has the address, or the first host, which has the CA key, cannot be reached.
 pub async fn renew_certificates(layout: &Layout, cluster: &Cluster) -> Result<(), String> {
     let Some(network) = &cluster.network else { return Ok(()) };
     let control_plane = cluster.orchestrator.as_ref().is_some_and(|orchestrator| orchestrator.control_plane);

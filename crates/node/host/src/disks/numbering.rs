@@ -179,7 +179,7 @@ mod tests {
             assert_eq!(std::fs::read_to_string(layout.log_file(&disk.role_name())).unwrap(), disk.slot.to_string());
         }
 
-        // A crash after the files were renamed leaves the earlier description.
+        // A crash after the files were renamed leaves the earlier configuration.
         let mut interrupted = before;
         assert_eq!(survey(&layout, &mut interrupted), ids);
         apply(&layout, &mut interrupted, &slots, true).unwrap();
