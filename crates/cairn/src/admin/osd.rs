@@ -158,7 +158,7 @@ pub(crate) enum OsdVerb {
 /// Cluster-wide settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Setting {
-    /// Do not take down OSDs out automatically.
+    /// Keep an OSD in placement even if it stays down.
     Noout,
     /// Do not move placement groups that have all their copies.
     Norebalance,
