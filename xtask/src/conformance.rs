@@ -332,7 +332,7 @@ mod tests {
         refused(&[passed.clone(), spec("It", "failed", "got OK")], "NodeGetInfo should work: failed: got OK");
         refused(&[passed.clone(), spec("It", "timedout", "")], "1 specs failed");
         refused(&[passed.clone(), spec("BeforeSuite", "panicked", "boom")], "boom");
-        refused(&[passed, spec("It", "skipped", "NodeGetVolume not supported")], "still advertise");
+        refused(&[passed, spec("It", "skipped", "NodeGetVolume not supported")], "advertised capabilities");
         refused(&[], "no spec ran");
         assert!(Outcome::read("no JSON").is_err());
     }

@@ -94,8 +94,8 @@ fn who_keeps_apart_waits_and_says_why(cluster: &Cluster) -> Result<()> {
         let reasons = said(cluster, "FailedScheduling")?;
         Ok(reasons.into_iter().find(|(pod, _)| pod == "loner").map(|(_, why)| why))
     })?;
-    let expect = "0/1 nodes are available: 1 node(s) didn't match pod anti-affinity rules; add a node, or prefer to keep \
-                  apart instead of requiring it";
+    let expect = "0/1 nodes are available: 1 node(s) didn't match pod anti-affinity rules; add a node, or make the \
+                  anti-affinity rule preferred instead of required";
     assert_eq!(why, expect);
     kubectl(cluster, "delete -f examples/scheduling.yaml")?;
     runs(cluster, "loner")

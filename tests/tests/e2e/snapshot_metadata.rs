@@ -432,7 +432,7 @@ fn deleted_on_the_way(bench: &Bench, mut stream: Streaming<impl Message>, snapsh
     let answer = bench.rest(stream, answer)?;
     let error = answer.error.with_context(|| format!("{snapshot}: {} ranges ended well", answer.ranges.len()))?;
     ensure!(
-        error.code() == Code::NotFound && error.message().contains("was deleted on the way"),
+        error.code() == Code::NotFound && error.message().contains("was deleted during the stream"),
         "{snapshot}: {error}"
     );
     println!("{snapshot} was deleted: {} of 8001 ranges came", answer.ranges.len());

@@ -174,7 +174,7 @@ fn a_volume_goes_back_to_a_snapshot_and_a_clone_becomes_independent() -> Result<
     ensure!(words.contains("is attached to node") && words.contains("detach it there"), "{words}");
     bench.run(&["volume", "detach", "v"])?;
     let dry = capture(&mut bench.cairn(&["volume", "rollback", "v", "--to", "one", "--dry-run"]))?;
-    ensure!(dry.contains("as it was in snapshot one"), "{dry}");
+    ensure!(dry.contains("back to snapshot one"), "{dry}");
     bench.same(&["v"], &[&second[..], &first[second.len()..]].concat())?;
 
     // A rollback that is killed midway leaves the volume blocked. An I/O limit makes it slow enough to kill.
