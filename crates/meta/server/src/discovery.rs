@@ -71,13 +71,13 @@ pub(crate) async fn discover(config: &mut Config, listener: &TcpListener) -> std
     let is_first = config.peers.first() == Some(&own);
     let decided = CancellationToken::new();
     let deciding = async {
-        let decide_startup = decide(&config.dir, &own, is_first, &others).await;
+        let startup = decide(&config.dir, &own, is_first, &others).await;
         decided.cancel();
-        decide_startup
+        startup
     };
-    let (decide_startup, answered) = tokio::join!(deciding, answer(&config.dir, listener, decided.clone()));
+    let (startup, answered) = tokio::join!(deciding, answer(&config.dir, listener, decided.clone()));
     answered?;
-    match decide_startup {
+    match startup {
         Startup::Begin => (config.id, config.members) = (1, vec![(1, own)]),
         Startup::Join { replace } => (config.join, config.replace) = (others, replace),
     }
@@ -89,8 +89,8 @@ async fn decide(dir: &Path, own: &str, is_first: bool, others: &[String]) -> Sta
     loop {
         let said = futures::future::join_all(others.iter().map(|other| ask(other))).await;
         let trace = find_cluster_evidence(dir);
-        if let Some(decide_startup) = decide_startup(own, is_first && trace.is_none(), &said) {
-            return decide_startup;
+        if let Some(startup) = decide_startup(own, is_first && trace.is_none(), &said) {
+            return startup;
         }
         let silent = others.iter().zip(&said).filter(|(_, said)| matches!(said, PeerStatus::Nothing));
         let complaint = (silent.map(|(other, _)| other).collect(), trace);
@@ -232,7 +232,11 @@ mod tests {
 
     #[test]
     fn a_new_directory_takes_the_place_of_the_lost_one() {
-        let joins = |members| match decide_startup("a:1", true, &[PeerStatus::New, PeerStatus::Nothing, member("c", members)]) {
+        let joins = |members| match decide_startup(
+            "a:1",
+            true,
+            &[PeerStatus::New, PeerStatus::Nothing, member("c", members)],
+        ) {
             Some(Startup::Join { replace }) => replace,
             other => panic!("{other:?}"),
         };

@@ -5,7 +5,7 @@
 //! same step that removes the old member, so a dead member never counts towards the quorum size beside its successor.
 
 use cairn_meta_core::Refusal;
-use cairn_meta_raft::Following;
+use cairn_meta_raft::MemberProgress;
 use cairn_proto::meta::change_member_request::Change;
 use cairn_proto::meta::{AddMember, ErrorCode, MemberRecord, MembersRecord, PromoteMember};
 
@@ -19,7 +19,7 @@ pub(crate) struct View {
     pub(crate) leader: u64,
     pub(crate) members: MembersRecord,
     pub(crate) reachable: Vec<u64>,
-    pub(crate) following: Vec<Following>,
+    pub(crate) following: Vec<MemberProgress>,
     /// The commit index.
     pub(crate) committed: u64,
     /// Entries committed between the last two checks.
@@ -204,7 +204,7 @@ mod tests {
 
     fn view(members: &[MemberRecord], reachable: &[u64]) -> View {
         let next_id = members.iter().map(|m| m.id).max().unwrap_or(0) + 1;
-        let following = members.iter().map(|m| Following { id: m.id, voter: !m.learner, matched: 1000 }).collect();
+        let following = members.iter().map(|m| MemberProgress { id: m.id, voter: !m.learner, matched: 1000 }).collect();
         let members = MembersRecord { members: members.to_vec(), next_id, ..MembersRecord::default() };
         let (reachable, up_to_date) = (reachable.to_vec(), reachable.to_vec());
         View { leader: 1, members, reachable, following, committed: 1000, round: 0, changing: false, up_to_date }

@@ -24,7 +24,7 @@ use proptest::collection::vec;
 use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop_assert, prop_assert_eq, prop_oneof, proptest};
 use prost::Message;
 
-// ---- the key-value half
+// ---- the key-value store
 
 /// Every revision in full: what etcd's store means, without any index.
 #[derive(Clone, Default)]
