@@ -1,4 +1,4 @@
-//! Checks a package without installing it: the unit, the man pages, the completions, and the README's tour.
+//! Checks a package without installing it: the unit, the man pages, the completions, and the quick start's commands.
 
 use std::fs;
 use std::path::Path;
@@ -7,8 +7,9 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use cairn_tests::{capture, find_program, output, root};
 
-/// The heading above the README's tour.
-const TOUR: &str = "## Tour";
+/// The quick start page, and the heading above its commands.
+const QUICK_START: &str = "docs/operating/quick-start.md";
+const COMMANDS: &str = "## Commands";
 
 pub(super) fn run(package: &Path) -> Result<()> {
     // Short and on disk: the cluster's unix sockets and OSD files are below it.
@@ -19,7 +20,7 @@ pub(super) fn run(package: &Path) -> Result<()> {
     manual(&tree)?;
     let help = capture(Command::new(tree.join("usr/bin/kubectl-cairn")).arg("--help"))?;
     ensure!(help.contains("Usage: kubectl cairn"), "the kubectl plugin prints another help: {help}");
-    tour(&tree.join("usr/bin"), folder.path())?;
+    quick_start(&tree.join("usr/bin"), folder.path())?;
     println!("the package passed its checks");
     Ok(())
 }
@@ -47,14 +48,14 @@ fn manual(tree: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Runs the tour as printed, outside the checkout. Only its directory and ports are changed.
-fn tour(bin: &Path, folder: &Path) -> Result<()> {
-    let readme = fs::read_to_string(root().join("README.md"))?;
-    let block = readme.split_once(TOUR).and_then(|(_, rest)| rest.split_once("```sh\n")?.1.split_once("```"));
-    let (commands, _) = block.with_context(|| format!("README.md has no commands below `{TOUR}`"))?;
+/// Runs the quick start as printed, outside the checkout. Only its directory and ports are changed.
+fn quick_start(bin: &Path, folder: &Path) -> Result<()> {
+    let page = fs::read_to_string(root().join(QUICK_START))?;
+    let block = page.split_once(COMMANDS).and_then(|(_, rest)| rest.split_once("```sh\n")?.1.split_once("```"));
+    let (commands, _) = block.with_context(|| format!("{QUICK_START} has no commands below `{COMMANDS}`"))?;
     let has_kubectl = find_program("kubectl").is_some();
     if !has_kubectl {
-        println!("kubectl is missing: the tour's kubectl commands are NOT CHECKED");
+        println!("kubectl is missing: the quick start's kubectl commands are NOT CHECKED");
     }
     let lines: Vec<&str> = commands.lines().filter(|line| has_kubectl || !line.contains("kubectl")).collect();
     let script = lines.join("\n").replace("/var/lib/cairn", "$CAIRN_DIR").replace("cairn up", "cairn up --base-port 0");
@@ -72,7 +73,7 @@ fn tour(bin: &Path, folder: &Path) -> Result<()> {
     if left {
         cairn_tests::run(Command::new(bin.join("cairn")).args(["reset", "--yes", "--dir"]).arg(&dir))?;
     }
-    ensure!(status.context("cannot start bash")?.success(), "the README's tour failed at the last command above");
-    ensure!(!left, "the README's tour did not remove its cluster");
+    ensure!(status.context("cannot start bash")?.success(), "the quick start failed at the last command above");
+    ensure!(!left, "the quick start did not remove its cluster");
     Ok(())
 }

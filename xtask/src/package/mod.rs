@@ -32,7 +32,7 @@ const COMPLETIONS: [(&str, &str); 3] = [
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Only make the package. The check needs root, because it runs the README's tour.
+    /// Only build the package. The check needs root, because it runs the quick start.
     #[arg(long)]
     unchecked: bool,
 }
