@@ -57,10 +57,10 @@ impl ClusterService {
 }
 
 fn listed(reply: &ChangeMemberReply) -> Vec<Member> {
-    reply.members.iter().map(to_etcd_status).collect()
+    reply.members.iter().map(to_etcd_member).collect()
 }
 
-fn to_etcd_status(member: &cairn_proto::meta::Member) -> Member {
+fn to_etcd_member(member: &cairn_proto::meta::Member) -> Member {
     let url = format!("http://{}", member.address);
     Member {
         id: member.id,
@@ -84,7 +84,7 @@ impl Cluster for ClusterService {
         if request.into_inner().linearizable {
             self.gateway.read(|_, _| ()).await.map_err(etcd_status)?;
         }
-        let members = self.peers.members().iter().map(members::shown).map(|m| to_etcd_status(&m)).collect();
+        let members = self.peers.members().iter().map(members::shown).map(|m| to_etcd_member(&m)).collect();
         Ok(Response::new(MemberListResponse { header: self.headers.at(self.revision().await?), members }))
     }
 
@@ -97,7 +97,7 @@ impl Cluster for ClusterService {
             ..AddMember::default()
         };
         let (header, reply) = self.change(Change::Add(add)).await?;
-        let member = reply.member.as_ref().map(to_etcd_status);
+        let member = reply.member.as_ref().map(to_etcd_member);
         Ok(Response::new(MemberAddResponse { header, member, members: listed(&reply) }))
     }
 
