@@ -17,7 +17,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
-use crate::node::facts;
+use crate::node::machine;
 use wire::{Code, Data, Query, Record};
 use zone::Found;
 pub(super) use zone::Zone;
@@ -205,7 +205,7 @@ impl Names {
     /// The answer of the first of the node's resolvers that has one.
     async fn forward(&self, packet: &[u8], transport: Transport) -> Option<Vec<u8>> {
         // Read each time: a node may move to another network.
-        for server in servers(&facts::resolv_conf()).into_iter().filter(|server| *server != self.gateway) {
+        for server in servers(&machine::resolv_conf()).into_iter().filter(|server| *server != self.gateway) {
             let server = SocketAddr::new(server, PORT);
             let asked = async {
                 match transport {
