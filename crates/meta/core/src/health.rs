@@ -146,8 +146,8 @@ fn no_osds(map: &ClusterMap) -> Option<HealthCheck> {
 
 fn no_pools(map: &ClusterMap) -> Option<HealthCheck> {
     (map.pools.is_empty() && !map.osds.is_empty()).then(|| {
-        let summary = "there is no pool, so no volume can be made".to_owned();
-        check("NO_POOLS", false, summary, "make one: cairn pool create NAME", vec![])
+        let summary = "there is no pool, so no volume can be created".to_owned();
+        check("NO_POOLS", false, summary, "create one: cairn pool create NAME", vec![])
     })
 }
 
@@ -208,7 +208,7 @@ fn osds_slow(machine: &Machine) -> Option<HealthCheck> {
     let details: Vec<String> =
         slow.map(|(id, notes)| format!("{id}: a disk operation waits for {} ms", notes.oldest_io_ms)).collect();
     let summary = format!("{} with slow disk operations", counted(details.len(), "OSD", "OSDs"));
-    let remedy = "look at the disk and what else uses it; drain the OSD if it stays slow";
+    let remedy = "check the disk and what else uses it; drain the OSD if it stays slow";
     (!details.is_empty()).then(|| check("SLOW_OPS", false, summary, remedy, details))
 }
 
@@ -236,12 +236,12 @@ fn pgs_inactive(map: &ClusterMap) -> Option<HealthCheck> {
                 ([], []) => format!("{id} has 0 of {} members it needs", pool.min_size),
                 (up, []) => {
                     let (has, needs, alone) = (pg.isr.len(), pool.min_size, named(up));
-                    let filled = "until others are filled";
+                    let filled = "until others are backfilled";
                     format!("{id} has {has} of {needs} members it needs, {filled}; {alone} alone has every acknowledged write")
                 }
                 ([], missing) => {
                     let numbers = missing.iter().map(|osd| osd.0.to_string()).collect::<Vec<_>>().join(" ");
-                    format!("{id} waits for {}; only if they are gone for ever: cairn osd lost {numbers}", named(missing))
+                    format!("{id} waits for {}; only if they are permanently lost: cairn osd lost {numbers}", named(missing))
                 }
                 (up, missing) => {
                     format!("{id} waits for {}; {} alone has every acknowledged write", named(missing), named(up))
@@ -250,8 +250,8 @@ fn pgs_inactive(map: &ClusterMap) -> Option<HealthCheck> {
         }
     }
     let summary = format!("{} serving no I/O", counted(details.len(), "placement group is", "placement groups are"));
-    let remedy = "start the OSDs that are waited for, on any host that has their disk: they hold the newest data; where \
-                  a disk is gone for ever, take its OSD out (cairn osd out) and leave those alone that still have everything";
+    let remedy = "start the missing OSDs, on any host that has their disk: they hold the newest data; \
+            if a disk is permanently lost, take its OSD out (cairn osd out) and keep the OSDs that still have all the data";
     (!details.is_empty()).then(|| check("PG_AVAILABILITY", true, summary, remedy, details))
 }
 
@@ -263,7 +263,7 @@ fn pgs_degraded(map: &ClusterMap) -> Option<HealthCheck> {
     }
     let many = "placement groups have";
     let summary = format!("{} fewer copies than wanted", counted(details.len(), "placement group has", many));
-    let remedy = "nothing if an OSD has just come back: they are being filled; otherwise bring OSDs back or add some";
+    let remedy = "none if an OSD has just returned, because recovery is running; otherwise start or add OSDs";
     (!details.is_empty()).then(|| check("PG_DEGRADED", false, summary, remedy, details))
 }
 
@@ -295,7 +295,7 @@ fn pools_too_few_domains(map: &ClusterMap) -> Option<HealthCheck> {
         })
         .collect();
     let summary = counted(details.len(), "pool cannot place all its copies", "pools cannot place all their copies");
-    let remedy = "add what is missing: the placement groups are filled by themselves";
+    let remedy = "add the missing OSDs or hosts; backfill then starts automatically";
     (!details.is_empty()).then(|| check("POOL_TOO_FEW_DOMAINS", false, summary, remedy, details))
 }
 

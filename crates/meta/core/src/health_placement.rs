@@ -44,7 +44,7 @@ fn misplaced(map: &ClusterMap) -> Option<HealthCheck> {
         "{} all copies, but not where placement wants them",
         counted(count, "placement group has", "placement groups have")
     );
-    let remedy = "nothing: they are being moved; cairn osd moves shows how far they are";
+    let remedy = "none: they are being moved; cairn osd moves shows the progress";
     let found = || check("PG_MISPLACED", false, summary, remedy, Vec::new());
     (count > 0).then(|| HealthCheck { severity: NOTE.to_owned(), ..found() })
 }
@@ -56,7 +56,7 @@ fn backfill_full(map: &ClusterMap) -> Option<HealthCheck> {
     let wanted = |osd: &&Osd| unsettled().any(|pg| pg.up.contains(&osd.id) && !pg.isr.contains(&osd.id));
     let stopped = map.osds.values().filter(|osd| is_up(map, osd.id)).filter(full).filter(wanted);
     let details: Vec<String> = stopped.map(|osd| format!("{} takes no more", osd.id)).collect();
-    let summary = format!("{} too full to be filled", counted(details.len(), "OSD is", "OSDs are"));
+    let summary = format!("{} too full for backfill", counted(details.len(), "OSD is", "OSDs are"));
     let remedy = "add OSDs, or give the full ones less weight: cairn osd reweight ID WEIGHT";
     (!details.is_empty()).then(|| check("PG_BACKFILL_FULL", false, summary, remedy, details))
 }
