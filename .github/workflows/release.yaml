@@ -1,4 +1,4 @@
-# Publishes the image, the chart and the packages for a tag vX.Y.Z. docs/operating/install.md lists the repository's settings.
+# Publishes the image, the chart and the packages for a tag vX.Y.Z. docs/building.md lists the repository's settings.
 name: release
 
 on:
