@@ -11,7 +11,7 @@ use super::guard::View;
 use super::{Action, HostUpgrade, OPTIONAL_CALL_TIMEOUT, Step, UpgradeError, members, step};
 use crate::logs::LogMark;
 use crate::process::ProcessId;
-use crate::{Cluster, exit_reporter};
+use crate::{Cluster, exit_report};
 
 /// From SIGTERM to SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
