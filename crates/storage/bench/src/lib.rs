@@ -38,7 +38,7 @@ pub struct Job {
 
 /// The measurements of a run. Percentiles are accurate to 0.5 %.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct Figures {
+pub struct Measurements {
     /// Completed requests.
     pub requests: u64,
     /// Requests per second.
@@ -68,7 +68,7 @@ impl Job {
     /// Runs the job, and stops at the first failed request. Overwrites the volume's data.
     ///
     /// Boxed, so that the loop is compiled here, and optimised with the data path.
-    pub fn run(self, volume: &Volume) -> BoxFuture<'_, Result<Figures, VolumeError>> {
+    pub fn run(self, volume: &Volume) -> BoxFuture<'_, Result<Measurements, VolumeError>> {
         Box::pin(async move {
             let mut noise = vec![0u8; self.block as usize + PLACES * PAGE];
             SmallRng::seed_from_u64(self.seed).fill(&mut noise[..]);
@@ -85,7 +85,7 @@ impl Job {
             let iops = requests as f64 / began.elapsed().as_secs_f64();
             let (mb_s, mean_us) = (iops * self.block as f64 / 1e6, latencies.sum.as_secs_f64() * 1e6 / requests as f64);
             let [p50_us, p99_us, p999_us, max_us] = [500, 990, 999, 1000].map(|part| latencies.at(part));
-            Ok(Figures { requests, iops, mb_s, mean_us, p50_us, p99_us, p999_us, max_us })
+            Ok(Measurements { requests, iops, mb_s, mean_us, p50_us, p99_us, p999_us, max_us })
         })
     }
 

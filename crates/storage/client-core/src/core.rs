@@ -138,7 +138,7 @@ impl Core {
 
     /// Whether the limits allow another operation now.
     #[must_use]
-    pub fn has_room(&self) -> bool {
+    pub fn can_accept_op(&self) -> bool {
         self.ops.len() < self.config.max_ops && self.held_bytes < self.config.max_bytes
     }
 
@@ -165,9 +165,9 @@ impl Core {
     /// Starts an operation. It completes with an [`Output::Done`].
     ///
     /// # Panics
-    /// When the limits are reached: check [`Core::has_room`] first.
+    /// When the limits are reached: check [`Core::can_accept_op`] first.
     pub fn handle_op(&mut self, now: Duration, op: Op, trace: TraceId) -> OpId {
-        assert!(self.has_room(), "more operations than may be taken");
+        assert!(self.can_accept_op(), "more operations than may be taken");
         self.last_op += 1;
         let id = OpId(self.last_op);
         let early = self.fatal.map_or_else(|| op.check(&self.config, self.size), Err);

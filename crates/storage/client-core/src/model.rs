@@ -187,7 +187,7 @@ impl World {
     }
 
     fn ask(&mut self) {
-        if !self.core.has_room() {
+        if !self.core.can_accept_op() {
             return;
         }
         let len = [1, 512, 4096, 5000, 8192, 16384][self.below(6)];

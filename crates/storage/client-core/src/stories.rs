@@ -452,15 +452,15 @@ fn what_can_never_succeed_is_refused_at_once() {
 fn what_is_taken_and_what_is_in_flight_is_bounded() {
     let mut scenario = Scenario::begun();
     let mut taken = 0;
-    while scenario.core.has_room() {
+    while scenario.core.can_accept_op() {
         scenario.write(taken % 8 * 4096, 1, 4096);
         taken += 1;
     }
     assert_eq!(taken, 10, "40 000 bytes, and one more whole operation");
     assert_eq!(scenario.sent().len(), 6, "requests at once");
     let mut small = Scenario::begun();
-    (0..16).for_each(|_| assert!(small.core.has_room() && small.op(Op::Read { offset: 0, len: 1 }).0 > 0));
-    assert!(!small.core.has_room(), "sixteen operations");
+    (0..16).for_each(|_| assert!(small.core.can_accept_op() && small.op(Op::Read { offset: 0, len: 1 }).0 > 0));
+    assert!(!small.core.can_accept_op(), "sixteen operations");
 }
 
 /// A map in which the volume has this snapshot.

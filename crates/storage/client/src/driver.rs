@@ -171,7 +171,7 @@ impl Driver {
     /// submitted together are sent in one frame.
     async fn next_event(&mut self) -> Event {
         self.set_timer();
-        let takes_commands = self.core.has_room() && self.closing.is_empty() && self.is_admitted();
+        let takes_commands = self.core.can_accept_op() && self.closing.is_empty() && self.is_admitted();
         tokio::select! {
             biased;
             changed = self.maps.changed(), if self.maps_live => match changed {

@@ -219,7 +219,9 @@ impl Shard {
 
     /// Runs the store's background work, if possible while the disk is writing a record.
     fn run_background(&mut self, now: Time) -> Result<(), Ended> {
-        if self.store.upkeep_may_wait() && now < *self.background_due.get_or_insert(now.plus_ms(BACKGROUND_DELAY_MS)) {
+        if self.store.background_may_wait()
+            && now < *self.background_due.get_or_insert(now.plus_ms(BACKGROUND_DELAY_MS))
+        {
             return Ok(());
         }
         self.background_due = None;

@@ -34,7 +34,7 @@ pub use image::ImageReader;
 pub use import::{Copied, apply_diff, clear_beyond, import_disk, import_raw};
 pub use probe::{Layout, probe};
 pub use reclaim::{reclaim, usage};
-pub use rewrite::{flatten, is_as, restore};
+pub use rewrite::{flatten, matches_snapshot, restore};
 pub use start::{Content, Start, start};
 
 /// Maximum pieces in flight.

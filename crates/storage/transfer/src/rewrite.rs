@@ -58,7 +58,7 @@ pub async fn restore(
 ///
 /// # Errors
 /// [`TransferError`].
-pub async fn is_as(volume: &dyn Blocks, view: &dyn Blocks, snapshot: SnapId) -> Result<bool, TransferError> {
+pub async fn matches_snapshot(volume: &dyn Blocks, view: &dyn Blocks, snapshot: SnapId) -> Result<bool, TransferError> {
     let size = view.size();
     let changed = extents(volume, Since::Snapshot(snapshot)).map_ok(|extent| {
         let end = extent.offset + extent.len;

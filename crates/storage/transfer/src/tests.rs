@@ -16,8 +16,8 @@ use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert_eq, proptest}
 use crate::diff::{DiffReader, Header, MAGIC};
 use crate::start::Content;
 use crate::{
-    Blocks, Since, Sink, TransferError, apply_diff, export_diff, export_raw, flatten, import_raw, is_as, reclaim,
-    restore, start, usage,
+    Blocks, Since, Sink, TransferError, apply_diff, export_diff, export_raw, flatten, import_raw, matches_snapshot,
+    reclaim, restore, start, usage,
 };
 
 const BLOCK: u64 = 4096;
@@ -214,12 +214,12 @@ proptest! {
 
         // Back to where it was, and again from half way.
         let view = volume.view(1, SIZE);
-        prop_assert_eq!(wait(is_as(&volume, &view, SnapId(1))).unwrap(), after_is_before);
+        prop_assert_eq!(wait(matches_snapshot(&volume, &view, SnapId(1))).unwrap(), after_is_before);
         for _ in 0..2 {
             wait(restore(&volume, &view, SnapId(1), &mut |_| {})).unwrap();
             prop_assert_eq!(&volume.bytes()[..SIZE as usize], &before[..]);
             prop_assert_eq!(volume.bytes()[SIZE as usize..].iter().all(|byte| *byte == 0), true);
-            prop_assert_eq!(wait(is_as(&volume, &view, SnapId(1))).unwrap(), true);
+            prop_assert_eq!(wait(matches_snapshot(&volume, &view, SnapId(1))).unwrap(), true);
         }
     }
 

@@ -134,7 +134,7 @@ impl Engine {
         // As in the daemon, background work comes last. It waits only for I/O in flight, because there is no timer here.
         let waits = !self.jobs.is_empty();
         let next = |store: &mut Store| match store.poll_urgent_io() {
-            None if !(waits && store.upkeep_may_wait()) => store.poll_io(),
+            None if !(waits && store.background_may_wait()) => store.poll_io(),
             urgent => urgent,
         };
         while let Some(io) = self.store.as_mut().and_then(next) {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cairn_bench::{Figures, Job};
+use cairn_bench::{Job, Measurements};
 use cairn_client::MAX_DATA;
 use cairn_proto::meta;
 use clap::{Args, ValueEnum, value_parser};
@@ -76,7 +76,7 @@ pub(crate) async fn run(options: Bench) -> Outcome {
         }
         None => on_a_new_volume(&cluster, &options).await?,
     };
-    let Figures { iops, mb_s, mean_us, p50_us, p99_us, p999_us, max_us, .. } = results;
+    let Measurements { iops, mb_s, mean_us, p50_us, p99_us, p999_us, max_us, .. } = results;
     let rates = [format!("{iops:.0}"), format!("{mb_s:.1}"), format!("{mean_us:.0}")];
     let row = rates.into_iter().chain([p50_us, p99_us, p999_us, max_us].map(|us| us.to_string()));
     match options.target.output {
@@ -111,7 +111,7 @@ impl Bench {
     }
 }
 
-async fn on_a_new_volume(cluster: &Cluster, options: &Bench) -> Result<Figures, Failure> {
+async fn on_a_new_volume(cluster: &Cluster, options: &Bench) -> Result<Measurements, Failure> {
     let size = options.size.div_ceil(FILL.block).saturating_mul(FILL.block);
     let (job, pool) = (options.job(size)?, options.pool.clone().unwrap_or_default());
     let name = format!("bench-{}", uuid::Uuid::new_v4().simple());
@@ -125,7 +125,12 @@ async fn on_a_new_volume(cluster: &Cluster, options: &Bench) -> Result<Figures, 
     results.and_then(|results| Ok(deleted.map(|_| results)?))
 }
 
-async fn measure(cluster: &Cluster, volume: &meta::Volume, fill: Option<Job>, job: Job) -> Result<Figures, Failure> {
+async fn measure(
+    cluster: &Cluster,
+    volume: &meta::Volume,
+    fill: Option<Job>,
+    job: Job,
+) -> Result<Measurements, Failure> {
     let held = cluster.attach_exclusive(volume, None).await?;
     let volume = held.volume.with_deadline(REQUEST_TIMEOUT);
     let work = async {

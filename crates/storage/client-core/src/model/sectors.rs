@@ -99,7 +99,7 @@ impl<'a> World<'a> {
         }
         let sectors = first..first + len;
         let overlaps = |one: &Range<usize>, other: &Range<usize>| one.start < other.end && other.start < one.end;
-        if !self.core.has_room() || self.in_flight.values().any(|other| overlaps(&other.sectors, &sectors)) {
+        if !self.core.can_accept_op() || self.in_flight.values().any(|other| overlaps(&other.sectors, &sectors)) {
             return;
         }
         let (offset, len) = ((first * SECTOR) as u64, (len * SECTOR) as u64);

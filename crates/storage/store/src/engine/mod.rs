@@ -443,7 +443,7 @@ impl Store {
     /// Whether background work should wait for the next record: the last one was just acknowledged, nothing is waiting, and
     /// the CPU will be idle while the disk writes the next one.
     #[must_use]
-    pub fn upkeep_may_wait(&self) -> bool {
+    pub fn background_may_wait(&self) -> bool {
         let hurried = self.checkpoint_wanted || self.checkpoint.as_ref().is_some_and(checkpoint::Run::hurries);
         !self.apply.is_empty() && self.group.is_none() && self.stalled.is_empty() && self.planned.is_empty() && !hurried
     }

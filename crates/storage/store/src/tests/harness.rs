@@ -105,7 +105,7 @@ impl Bench {
     /// Performs one I/O, any; false when there is none.
     pub(super) fn step(&mut self) -> bool {
         self.waiting.extend(std::iter::from_fn(|| self.store.poll_urgent_io()));
-        if self.waiting.is_empty() || !self.store.upkeep_may_wait() {
+        if self.waiting.is_empty() || !self.store.background_may_wait() {
             self.waiting.extend(std::iter::from_fn(|| self.store.poll_io()));
         }
         if self.waiting.is_empty() {

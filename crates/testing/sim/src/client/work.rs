@@ -27,7 +27,7 @@ impl ClientHost {
         }
         let superseded = self.is_superseded();
         let (AttachState::Working { core }, Some(volume)) = (&mut self.attach_state, self.volume) else { return };
-        if !core.has_room() || core.fatal().is_some() {
+        if !core.can_accept_op() || core.fatal().is_some() {
             return;
         }
         let blocks = core.size() / u64::from(BLOCK_SIZE);

@@ -30,7 +30,7 @@ pub(super) async fn apply(
     let was_closed = volume.restoring != 0;
     let held = cluster.attach_exclusive(&volume, Some(base)).await?;
     let prepared = unless_interrupted(async {
-        let unchanged = cairn_transfer::is_as(&held.volume, &view, base).await.map_err(failed)?;
+        let unchanged = cairn_transfer::matches_snapshot(&held.volume, &view, base).await.map_err(failed)?;
         if !unchanged && !was_closed && !options.force {
             let message = format!(
                 "volume {name} was written since snapshot `{from}`, which the diff continues; --force discards those \
@@ -123,7 +123,7 @@ pub(super) async fn check_equal(job: &Job<'_>, volume: &meta::Volume, existing: 
     let cluster = &job.cluster;
     let reply = snapshot_of(&cluster.client, volume, &format!("id:{}", existing.id)).await?;
     let (view, held) = (cluster.open(&Holding::of_snapshot(&reply)?), cluster.attach_exclusive(volume, None).await?);
-    let equal = unless_interrupted(cairn_transfer::is_as(&held.volume, &view, SnapId(existing.id))).await;
+    let equal = unless_interrupted(cairn_transfer::matches_snapshot(&held.volume, &view, SnapId(existing.id))).await;
     held.release(Completed::Nothing).await?;
     match equal?.map_err(failed)? {
         true => Ok(()),
