@@ -1,5 +1,5 @@
-//! A file exerciser after Apple's and SGI's fsx: random writes, reads, holes and changes of length on one file or
-//! device, each held against a copy in memory. The seed decides everything; the last operations are told on a failure.
+//! A file exerciser modelled on Apple's and SGI's fsx: random writes, reads, hole punches and truncations on one file or
+//! device, checked against a copy in memory. A run is determined by its seed. A failure lists the last operations.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -14,30 +14,30 @@ use rustix::fs::{Advice, FallocateFlags};
 use crate::history::{Aligned, BLOCK, O_DIRECT};
 use crate::rng::Rng;
 
-/// What is exercised, and how.
+/// The configuration of one run.
 #[derive(Clone, Debug)]
 pub struct Fsx {
-    /// A file that is made, or a device whose bytes are zero.
+    /// A file to create, or a device that reads as zeros.
     pub path: PathBuf,
-    /// Decides every operation.
+    /// Determines every operation.
     pub seed: u64,
-    /// How many at least.
+    /// Minimum number of operations.
     pub operations: u64,
-    /// It goes on until this is set.
+    /// The run continues until this is set.
     pub enough: Arc<AtomicBool>,
-    /// Bytes that are touched.
+    /// Size of the exercised range, in bytes.
     pub len: u64,
-    /// Past the page cache, in whole blocks; otherwise through it, at any byte.
+    /// Use direct I/O in whole blocks. Otherwise I/O is buffered and unaligned.
     pub direct: bool,
     /// Whether the length changes too: files only.
     pub resize: bool,
 }
 
-/// Bytes of the longest operation.
-const LONGEST: u64 = 128 << 10;
+/// Maximum length of an operation, in bytes.
+const MAX_LEN: u64 = 128 << 10;
 
-/// Operations that are told when it fails.
-const TOLD: usize = 20;
+/// Number of recent operations that a failure lists.
+const RECENT_OPERATIONS: usize = 20;
 
 struct Run<'a> {
     options: &'a Fsx,
@@ -62,14 +62,14 @@ impl Fsx {
             file,
             model: vec![0; len as usize],
             told: VecDeque::new(),
-            buffer: Aligned::new(LONGEST as usize),
+            buffer: Aligned::new(MAX_LEN as usize),
         };
         let mut number = 0;
         while number < self.operations || !self.enough.load(Ordering::SeqCst) {
-            run.step().with_context(|| run.story(number))?;
+            run.step().with_context(|| run.failure_report(number))?;
             number += 1;
         }
-        run.read_all().with_context(|| run.story(number))
+        run.read_all().with_context(|| run.failure_report(number))
     }
 }
 
@@ -91,19 +91,19 @@ impl Run<'_> {
         }
     }
 
-    /// Somewhere below `limit`, in whole blocks where the page cache is passed by.
+    /// Picks a range below `limit`, block-aligned for direct I/O.
     fn range(&mut self, limit: u64) -> (u64, u64) {
         let unit = if self.options.direct { BLOCK as u64 } else { 1 };
         let at = self.rng.below(limit.div_ceil(unit)) * unit;
-        // Small ones as often as long ones.
+        // Short ranges are as likely as long ones.
         let longest = 1 << (self.rng.below(18));
-        let len = (1 + self.rng.below(longest)).next_multiple_of(unit).min(LONGEST).min(limit - at);
+        let len = (1 + self.rng.below(longest)).next_multiple_of(unit).min(MAX_LEN).min(limit - at);
         (at, len)
     }
 
     fn write(&mut self) -> Result<()> {
         let (at, len) = self.range(self.options.len);
-        self.tell(format!("write {at}+{len}"));
+        self.record(format!("write {at}+{len}"));
         let bytes = &mut self.buffer.bytes()[..len as usize];
         let first = self.rng.word();
         for (index, chunk) in bytes.chunks_mut(8).enumerate() {
@@ -125,7 +125,7 @@ impl Run<'_> {
             return Ok(());
         }
         let (at, len) = self.range(whole);
-        self.tell(format!("read {at}+{len}"));
+        self.record(format!("read {at}+{len}"));
         self.compare(at, len)
     }
 
@@ -160,7 +160,7 @@ impl Run<'_> {
         // A device takes whole blocks only; a file zeroes the parts of blocks.
         let (at, len) = if self.options.resize { (at, len) } else { (at / 4096 * 4096, len.next_multiple_of(4096)) };
         let len = len.min(whole - at);
-        self.tell(format!("punch {at}+{len}"));
+        self.record(format!("punch {at}+{len}"));
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         rustix::fs::fallocate(&self.file, flags, at, len)?;
         self.model[at as usize..(at + len) as usize].fill(0);
@@ -170,22 +170,22 @@ impl Run<'_> {
     fn truncate(&mut self) -> Result<()> {
         let len = self.rng.below(self.options.len + 1);
         let len = if self.options.direct { len / BLOCK as u64 * BLOCK as u64 } else { len };
-        self.tell(format!("truncate {len}"));
+        self.record(format!("truncate {len}"));
         self.file.set_len(len)?;
         self.model.resize(len as usize, 0);
         Ok(())
     }
 
-    /// To the device, and out of the cache, so that the next reads come from there.
+    /// Syncs the file and evicts it from the page cache, so that the next reads reach the device.
     fn sync(&mut self) -> Result<()> {
-        self.tell("sync".to_owned());
+        self.record("sync".to_owned());
         self.file.sync_all()?;
         rustix::fs::fadvise(&self.file, 0, None, Advice::DontNeed)?;
         Ok(())
     }
 
     fn reopen(&mut self) -> Result<()> {
-        self.tell("reopen".to_owned());
+        self.record("reopen".to_owned());
         self.file.sync_all()?;
         self.file = open(&self.options.path, self.options.direct)?;
         Ok(())
@@ -198,20 +198,20 @@ impl Run<'_> {
             bail!("the file has {found} bytes and not {}", self.model.len());
         }
         let whole = self.whole();
-        for at in (0..whole).step_by(LONGEST as usize) {
-            self.compare(at, LONGEST.min(whole - at))?;
+        for at in (0..whole).step_by(MAX_LEN as usize) {
+            self.compare(at, MAX_LEN.min(whole - at))?;
         }
         Ok(())
     }
 
-    fn tell(&mut self, what: String) {
-        if self.told.len() == TOLD {
+    fn record(&mut self, what: String) {
+        if self.told.len() == RECENT_OPERATIONS {
             self.told.pop_front();
         }
         self.told.push_back(what);
     }
 
-    fn story(&self, number: u64) -> String {
+    fn failure_report(&self, number: u64) -> String {
         let told: Vec<&str> = self.told.iter().map(String::as_str).collect();
         let Fsx { path, seed, .. } = self.options;
         format!("{} seed {seed} operation {number} (after {})", path.display(), told.join(", "))

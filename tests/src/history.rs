@@ -1,11 +1,11 @@
-//! A history of one block device: every block carries the number of the write that put it there, every acknowledged
-//! write is remembered, and every read is held against what was acknowledged before it began.
+//! A linearizability checker for one block device. Each block contains the number of the write that produced it, and each
+//! read is checked against the writes that were acknowledged before it began.
 //!
 //! Each block has one writer, so its numbers rise; any thread reads it. With `acked` (the newest acknowledged), `seen`
 //! (the newest that any finished read returned) and `issued` (the newest begun), a read is right when
 //! `max(acked, seen)` at its begin <= what it returned <= `issued` at its end. That is linearizability of a register
-//! with one writer (Lamport's atomic register), block by block. Observers read through other hosts: a server that was
-//! deposed and has not noticed would answer them with what has been overwritten.
+//! with one writer (Lamport's atomic register), block by block. Observers read through other hosts, to detect a stale
+//! primary that still serves overwritten data.
 
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -20,34 +20,34 @@ use anyhow::{Context, Result, bail};
 use crate::rng::{Rng, mix};
 use crate::shell::wait_for;
 
-/// Bytes of a block.
+/// Block size in bytes.
 pub const BLOCK: usize = 4096;
 
 /// O_DIRECT, as Linux numbers it on x86-64 and on most others (open(2)).
 pub const O_DIRECT: i32 = if cfg!(any(target_arch = "aarch64", target_arch = "arm")) { 0o200_000 } else { 0o40_000 };
 
-/// Blocks of the longest request.
-const LONGEST: u64 = 16;
+/// Maximum length of a request, in blocks.
+const MAX_BLOCKS: u64 = 16;
 
-/// Between two requests of one thread.
+/// Pause between two requests of one thread.
 const PAUSE: Duration = Duration::from_millis(3);
 
 const WRITERS: u64 = 4;
 const READERS: u64 = 2;
 
-/// Half of all requests go to so many blocks of each writer: a read soon follows a write, or runs beside it.
+/// Half of all requests go to this many hot blocks per writer, so that reads follow or overlap writes.
 const HOT: u64 = 32;
 
-/// Finished requests that are remembered: an hour of them.
+/// Number of finished requests to keep: about an hour's worth.
 const REMEMBERED: usize = 4 << 20;
 
-/// A running history.
+/// A running workload with its checker.
 pub struct History {
     shared: Arc<Shared>,
     threads: Vec<std::thread::JoinHandle<()>>,
 }
 
-/// Reads of the same volume through another device: on another host, which may not have heard what the writer's has.
+/// Reads the same volume through a device on another host, whose map may be older than the writer's.
 pub struct Observer {
     stop: Arc<AtomicBool>,
     reads: Arc<AtomicU64>,
@@ -62,9 +62,9 @@ struct Shared {
     stop: AtomicBool,
     finished: Mutex<VecDeque<Request>>,
     requests: AtomicU64,
-    /// Per thread: when its present request began, in microseconds and one; 0 between two.
-    under_way: Vec<AtomicU64>,
-    wrong: Mutex<Vec<Wrong>>,
+    /// Per thread: the start of its current request in microseconds, plus one. 0 if it has none.
+    in_flight: Vec<AtomicU64>,
+    wrong: Mutex<Vec<Violation>>,
 }
 
 #[derive(Default)]
@@ -81,34 +81,34 @@ struct Request {
     ended: Duration,
 }
 
-/// What may not be.
+/// A consistency violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wrong {
+pub enum Violation {
     /// An acknowledged write is gone.
     Lost(String),
     /// A read returned what had been overwritten.
     Stale(String),
-    /// A block holds what nobody wrote.
+    /// A block contains data that was never written.
     Corrupt(String),
     /// A request failed.
     Failed(String),
 }
 
-/// How long the requests of a time took.
+/// Request latencies over a period.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Latency {
-    /// Finished requests.
+    /// Number of finished requests.
     pub requests: usize,
-    /// The 99th of a hundred.
+    /// The 99th percentile.
     pub p99: Duration,
-    /// The 999th of a thousand.
+    /// The 99.9th percentile.
     pub p999: Duration,
-    /// The longest, one that is still under way included.
+    /// The maximum, including requests that are still in flight.
     pub longest: Duration,
 }
 
 impl History {
-    /// Begins to write and read a device whose bytes are zero.
+    /// Starts writing and reading a device that is initially all zeros.
     ///
     /// # Errors
     /// When it cannot be opened.
@@ -124,7 +124,7 @@ impl History {
             stop: AtomicBool::new(false),
             finished: Mutex::default(),
             requests: AtomicU64::new(0),
-            under_way: (0..threads).map(|_| AtomicU64::new(0)).collect(),
+            in_flight: (0..threads).map(|_| AtomicU64::new(0)).collect(),
             wrong: Mutex::default(),
         });
         let mut running = Vec::new();
@@ -136,17 +136,17 @@ impl History {
         Ok(Self { shared, threads: running })
     }
 
-    /// Since its begin.
+    /// Time since the start.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.shared.began.elapsed()
     }
 
-    /// The requests that were under way between two times.
+    /// Latency of the requests that were in flight between two times.
     #[must_use]
     pub fn latency(&self, from: Duration, to: Duration) -> Latency {
         let mut took: Vec<Duration> = {
-            let finished = self.shared.finished.lock().expect("no holder panics");
+            let finished = self.shared.finished.lock().expect("no thread panics while holding this lock");
             let of_that_time = finished.iter().rev().take_while(|one| one.ended >= from).filter(|one| one.began <= to);
             of_that_time.map(|one| one.ended - one.began).collect()
         };
@@ -154,22 +154,22 @@ impl History {
         took.sort_unstable();
         let of_a_thousand = |rank: usize| took.get(requests * rank / 1000).copied().unwrap_or_default();
         let (p99, p999) = (of_a_thousand(990), of_a_thousand(999));
-        let longest = took.last().copied().unwrap_or_default().max(self.oldest_under_way());
+        let longest = took.last().copied().unwrap_or_default().max(self.oldest_in_flight());
         Latency { requests, p99, p999, longest }
     }
 
     /// Age of the oldest unanswered request.
     #[must_use]
-    pub fn oldest_under_way(&self) -> Duration {
+    pub fn oldest_in_flight(&self) -> Duration {
         let now = self.now();
-        let begins = self.shared.under_way.iter().map(|began| began.load(Ordering::SeqCst)).filter(|began| *began > 0);
+        let begins = self.shared.in_flight.iter().map(|began| began.load(Ordering::SeqCst)).filter(|began| *began > 0);
         begins.map(|began| now.saturating_sub(Duration::from_micros(began - 1))).max().unwrap_or_default()
     }
 
-    /// What was wrong so far.
+    /// The violations found so far.
     #[must_use]
-    pub fn wrong(&self) -> Vec<Wrong> {
-        self.shared.wrong.lock().expect("no holder panics").clone()
+    pub fn wrong(&self) -> Vec<Violation> {
+        self.shared.wrong.lock().expect("no thread panics while holding this lock").clone()
     }
 
     /// Finished requests so far.
@@ -178,7 +178,7 @@ impl History {
         self.shared.requests.load(Ordering::SeqCst)
     }
 
-    /// Begins to read the volume through another device too. What it waits for is nobody's stall.
+    /// Starts reading the volume through another device. These reads do not count towards latency.
     ///
     /// # Errors
     /// When it cannot be opened.
@@ -193,9 +193,9 @@ impl History {
                 let floor = [shared.floor(at)];
                 match file.read_exact_at(buffer.bytes(), at * BLOCK as u64) {
                     Ok(()) => shared.judge(at, buffer.bytes(), &floor, false),
-                    // It ends on purpose, or it is wrong.
+                    // An error is a violation unless the device is expected to go away.
                     Err(_) if stopped.load(Ordering::SeqCst) => return,
-                    Err(error) => return shared.note(Wrong::Failed(format!("an observer's read: {error}"))),
+                    Err(error) => return shared.note(Violation::Failed(format!("an observer's read: {error}"))),
                 }
                 counted.fetch_add(1, Ordering::SeqCst);
                 std::thread::sleep(PAUSE);
@@ -204,13 +204,13 @@ impl History {
         Ok(Observer { stop, reads, thread: Some(thread) })
     }
 
-    /// Blocks whose newest write was acknowledged at least once.
+    /// Number of blocks with at least one acknowledged write.
     #[must_use]
     pub fn blocks_written(&self) -> usize {
         self.shared.blocks.iter().filter(|block| block.acked.load(Ordering::SeqCst) > 0).count()
     }
 
-    /// No new requests; returns when none is under way.
+    /// Stops issuing requests, and waits for those in flight.
     ///
     /// # Errors
     /// When one is not answered within `limit`.
@@ -219,7 +219,7 @@ impl History {
         let deadline = Instant::now() + limit;
         while self.threads.iter().any(|thread| !thread.is_finished()) {
             if Instant::now() > deadline {
-                bail!("a request is not answered after {:.1} s", self.oldest_under_way().as_secs_f64());
+                bail!("a request is not answered after {:.1} s", self.oldest_in_flight().as_secs_f64());
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -231,15 +231,15 @@ impl History {
         Ok(())
     }
 
-    /// Reads every block of a device that shows this volume, once the history has stopped, and adds to what is wrong.
+    /// After the workload has stopped, checks every block of a device of this volume and records any violations.
     ///
     /// # Errors
     /// When it cannot be opened or read.
     pub fn check_everything(&self, device: &Path) -> Result<()> {
         let file = open(device)?;
-        let mut buffer = Aligned::new(LONGEST as usize * BLOCK);
-        for at in (0..self.shared.blocks.len() as u64).step_by(LONGEST as usize) {
-            let count = LONGEST.min(self.shared.blocks.len() as u64 - at);
+        let mut buffer = Aligned::new(MAX_BLOCKS as usize * BLOCK);
+        for at in (0..self.shared.blocks.len() as u64).step_by(MAX_BLOCKS as usize) {
+            let count = MAX_BLOCKS.min(self.shared.blocks.len() as u64 - at);
             let bytes = &mut buffer.bytes()[..count as usize * BLOCK];
             file.read_exact_at(bytes, at * BLOCK as u64).context("cannot read the device back")?;
             let floors: Vec<u64> = (at..at + count).map(|block| self.shared.floor(block)).collect();
@@ -250,17 +250,17 @@ impl History {
 }
 
 impl Observer {
-    /// Expects its device to go away: a read that fails from here on is no fault.
-    pub fn expect_the_end(&self) {
+    /// Announces that the device will go away. Read errors from now on are not violations.
+    pub fn expect_device_removal(&self) {
         self.stop.store(true, Ordering::SeqCst);
     }
 
-    /// Ends it. How many reads it made.
+    /// Stops the observer and returns its number of reads.
     ///
     /// # Errors
     /// When its last read is not answered within `limit`.
     pub fn end(mut self, limit: Duration) -> Result<u64> {
-        self.expect_the_end();
+        self.expect_device_removal();
         let Some(thread) = self.thread.take() else { bail!("an observer has one thread") };
         wait_for("the last read of an observer", limit, || Ok(thread.is_finished().then_some(())))?;
         if thread.join().is_err() {
@@ -272,7 +272,7 @@ impl Observer {
 
 impl Drop for Observer {
     fn drop(&mut self) {
-        self.expect_the_end();
+        self.expect_device_removal();
     }
 }
 
@@ -284,9 +284,9 @@ impl Drop for History {
 
 impl Shared {
     fn work(&self, thread: u64, file: &File, mut rng: Rng) {
-        let mut buffer = Aligned::new(LONGEST as usize * BLOCK);
+        let mut buffer = Aligned::new(MAX_BLOCKS as usize * BLOCK);
         while !self.stop.load(Ordering::SeqCst) {
-            let count = 1 + if rng.below(4) == 0 { rng.below(LONGEST) } else { 0 };
+            let count = 1 + if rng.below(4) == 0 { rng.below(MAX_BLOCKS) } else { 0 };
             let outcome = if thread < WRITERS {
                 let at = self.somewhere(thread, &mut rng);
                 let (_, end) = self.part(thread);
@@ -296,20 +296,20 @@ impl Shared {
                 self.read(thread, file, at, count.min(self.blocks.len() as u64 - at), buffer.bytes())
             };
             if let Err(error) = outcome {
-                self.note(Wrong::Failed(error.to_string()));
+                self.note(Violation::Failed(error.to_string()));
                 std::thread::sleep(Duration::from_millis(100));
             }
             std::thread::sleep(PAUSE);
         }
     }
 
-    /// The blocks of a writer: from here to there.
+    /// The range of blocks that a writer owns.
     fn part(&self, writer: u64) -> (u64, u64) {
         let blocks = self.blocks.len() as u64;
         (blocks * writer / WRITERS, blocks * (writer + 1) / WRITERS)
     }
 
-    /// A block of a writer; every second time one of its first few.
+    /// Picks one of a writer's blocks; half of the time a hot one.
     fn somewhere(&self, writer: u64, rng: &mut Rng) -> u64 {
         let (first, end) = self.part(writer);
         let span = if rng.below(2) == 0 { HOT.min(end - first) } else { end - first };
@@ -346,11 +346,11 @@ impl Shared {
 
     fn timed(&self, thread: u64, request: impl FnOnce() -> std::io::Result<()>) -> std::io::Result<()> {
         let began = self.began.elapsed();
-        let mark = &self.under_way[thread as usize];
+        let mark = &self.in_flight[thread as usize];
         mark.store(began.as_micros() as u64 + 1, Ordering::SeqCst);
         let outcome = request();
         {
-            let mut finished = self.finished.lock().expect("no holder panics");
+            let mut finished = self.finished.lock().expect("no thread panics while holding this lock");
             if finished.len() == REMEMBERED {
                 finished.pop_front();
             }
@@ -361,7 +361,7 @@ impl Shared {
         outcome
     }
 
-    /// A read that begins now may return nothing older.
+    /// The oldest write that a read starting now may return.
     fn floor(&self, block: u64) -> u64 {
         let block = &self.blocks[block as usize];
         block.acked.load(Ordering::SeqCst).max(block.seen.load(Ordering::SeqCst))
@@ -372,21 +372,25 @@ impl Shared {
             let state = &self.blocks[block as usize];
             let issued = state.issued.load(Ordering::SeqCst);
             match number_in(slot, self.run, block) {
-                None => {
-                    self.note(Wrong::Corrupt(format!("block {block} holds what nobody wrote: {:02x?}", &slot[..32])))
-                }
+                None => self.note(Violation::Corrupt(format!(
+                    "block {block} contains data that was never written: {:02x?}",
+                    &slot[..32]
+                ))),
                 Some(found) if found > issued => {
-                    self.note(Wrong::Corrupt(format!(
-                        "block {block} holds write {found}, and only {issued} were made"
+                    self.note(Violation::Corrupt(format!(
+                        "block {block} holds write {found}, but only {issued} were issued"
                     )));
                 }
                 Some(found) if found < *floor && for_good => {
-                    self.note(Wrong::Lost(format!("block {block} holds write {found}, and {floor} was acknowledged")));
+                    self.note(Violation::Lost(format!(
+                        "block {block} holds write {found}, and {floor} was acknowledged"
+                    )));
                 }
                 Some(found) if found < *floor => {
                     let now = self.began.elapsed().as_secs_f64();
-                    let what = format!("block {block} read as of write {found} after {floor} was there, at {now:.2} s");
-                    self.note(Wrong::Stale(what));
+                    let what =
+                        format!("block {block} returned write {found} after write {floor} was visible, at {now:.2} s");
+                    self.note(Violation::Stale(what));
                 }
                 Some(found) => {
                     state.seen.fetch_max(found, Ordering::SeqCst);
@@ -395,8 +399,8 @@ impl Shared {
         }
     }
 
-    fn note(&self, wrong: Wrong) {
-        let mut all = self.wrong.lock().expect("no holder panics");
+    fn note(&self, wrong: Violation) {
+        let mut all = self.wrong.lock().expect("no thread panics while holding this lock");
         if all.len() < 100 {
             eprintln!("{}: {wrong:?}", self.device.display());
             all.push(wrong);
@@ -404,7 +408,7 @@ impl Shared {
     }
 }
 
-/// The bytes of a write: its block and number, and words that follow from them, so that no other bytes pass for it.
+/// Generates a write's data: its block and number, followed by words derived from them, so that corruption is detected.
 fn fill(slot: &mut [u8], run: u64, block: u64, number: u64) {
     let seed = mix(run ^ mix(block ^ mix(number)));
     for (index, word) in slot.chunks_exact_mut(8).enumerate() {
@@ -418,7 +422,7 @@ fn fill(slot: &mut [u8], run: u64, block: u64, number: u64) {
     }
 }
 
-/// Which write these bytes are; 0 for a block never written; nothing when they are no write to this block.
+/// The number of the write that produced this data: 0 if never written, `None` if it is not a valid write to this block.
 fn number_in(slot: &[u8], run: u64, block: u64) -> Option<u64> {
     if slot.iter().all(|byte| *byte == 0) {
         return Some(0);
@@ -429,7 +433,7 @@ fn number_in(slot: &[u8], run: u64, block: u64) -> Option<u64> {
     (slot == expected).then_some(number)
 }
 
-/// Memory that direct I/O takes: a vector with a block's room to begin at a whole block.
+/// A buffer for direct I/O: a vector with one spare block, so that its data can start at a block boundary.
 pub struct Aligned {
     memory: Vec<u8>,
     start: usize,
@@ -437,7 +441,7 @@ pub struct Aligned {
 }
 
 impl Aligned {
-    /// So many zero bytes.
+    /// Allocates `len` zero bytes.
     #[must_use]
     pub fn new(len: usize) -> Self {
         let memory = vec![0; len + BLOCK];
@@ -445,13 +449,13 @@ impl Aligned {
         Self { memory, start, len }
     }
 
-    /// The bytes.
+    /// The aligned bytes.
     pub fn bytes(&mut self) -> &mut [u8] {
         &mut self.memory[self.start..self.start + self.len]
     }
 }
 
-/// Opens a device past the page cache.
+/// Opens a device for direct I/O.
 fn open(device: &Path) -> Result<File> {
     let open = OpenOptions::new().read(true).write(true).custom_flags(O_DIRECT).open(device);
     open.with_context(|| format!("cannot open {}", device.display()))
@@ -499,11 +503,11 @@ mod tests {
         file.write_all_at(&bytes, other * BLOCK as u64).unwrap();
         history.check_everything(&device).unwrap();
         let wrong = history.wrong();
-        assert!(wrong.iter().any(|one| matches!(one, Wrong::Lost(_))), "{wrong:?}");
-        assert_eq!(wrong.iter().filter(|one| matches!(one, Wrong::Corrupt(_))).count(), 2, "{wrong:?}");
+        assert!(wrong.iter().any(|one| matches!(one, Violation::Lost(_))), "{wrong:?}");
+        assert_eq!(wrong.iter().filter(|one| matches!(one, Violation::Corrupt(_))).count(), 2, "{wrong:?}");
         let mut buffer = [0; BLOCK];
         history.shared.read(0, &file, written[0], 1, &mut buffer).unwrap();
-        assert!(history.wrong().iter().any(|one| matches!(one, Wrong::Stale(_))));
+        assert!(history.wrong().iter().any(|one| matches!(one, Violation::Stale(_))));
     }
 
     #[test]
@@ -520,7 +524,7 @@ mod tests {
         let late = history.observe(&old, 3).unwrap();
         until("a stale read", 10, || Ok((!history.wrong().is_empty()).then_some(()))).unwrap();
         late.end(Duration::from_secs(10)).unwrap();
-        assert!(history.wrong().iter().all(|one| matches!(one, Wrong::Stale(_))), "{:?}", history.wrong());
+        assert!(history.wrong().iter().all(|one| matches!(one, Violation::Stale(_))), "{:?}", history.wrong());
         history.stop(Duration::from_secs(10)).unwrap();
     }
 }

@@ -1,8 +1,8 @@
-//! Which volumes are being gone over for space that they do not need. That may take longer than a caller waits, and goes on
-//! without him. Whoever asks again is told that it is under way, and then what came of it, if nobody has heard that yet.
+//! Tracks the running space reclaim pass of each volume. A pass may outlast its caller's timeout, and continues anyway. A
+//! retry is told that the pass is in progress, or gets its result if no caller has received that yet.
 //!
-//! Elsewhere a call waits for the one before it (`turns`). Here callers who gave up and asked again would stand in a queue
-//! that only grows, and each would go over the whole volume.
+//! Other calls wait for the volume's lock (`locks`). Here, callers that time out and retry would form an ever longer queue,
+//! and each would scan the whole volume.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,30 +12,30 @@ use cairn_proto::csi_addons::reclaimspace::ControllerReclaimSpaceResponse as Ans
 use cairn_types::VolumeId;
 use tokio::time::Instant;
 
-/// How long an answer waits for somebody who asks: as long as CSI-Addons tries the same job again.
-const KEPT: Duration = Duration::from_secs(600);
+/// How long an uncollected result is kept: as long as CSI-Addons retries one job.
+const RESULT_RETENTION: Duration = Duration::from_secs(600);
 
-/// One pass for each volume at most. Bounded by those under way and the answers of the last minutes.
+/// At most one pass per volume. The size is bounded by the running passes and the recent results.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Passes(Arc<Mutex<HashMap<VolumeId, State>>>);
 
 #[derive(Debug)]
 enum State {
-    UnderWay,
+    InProgress,
     Done { answer: Answer, at: Instant },
 }
 
-/// What a call finds.
+/// The state of a volume's pass when a call arrives.
 #[derive(Debug)]
-pub(super) enum Found {
-    /// Nothing: the pass is its own.
+pub(super) enum PassStatus {
+    /// No pass exists, and the caller runs this new one.
     Free(Pass),
-    UnderWay,
-    /// Done, for a caller who did not wait.
+    InProgress,
+    /// The result of a pass whose caller did not wait.
     Done(Answer),
 }
 
-/// The right to go over a volume. Dropped before its end, it leaves nothing.
+/// The exclusive right to run a volume's pass. Dropping it before the end leaves no result.
 #[derive(Debug)]
 pub(super) struct Pass {
     passes: Passes,
@@ -43,21 +43,21 @@ pub(super) struct Pass {
 }
 
 impl Passes {
-    pub(super) fn begin(&self, volume: VolumeId) -> Found {
+    pub(super) fn begin(&self, volume: VolumeId) -> PassStatus {
         let mut states = self.states();
-        states.retain(|_, state| !matches!(state, State::Done { at, .. } if at.elapsed() > KEPT));
-        match states.insert(volume, State::UnderWay) {
-            None => Found::Free(Pass { passes: self.clone(), volume }),
-            Some(State::UnderWay) => Found::UnderWay,
+        states.retain(|_, state| !matches!(state, State::Done { at, .. } if at.elapsed() > RESULT_RETENTION));
+        match states.insert(volume, State::InProgress) {
+            None => PassStatus::Free(Pass { passes: self.clone(), volume }),
+            Some(State::InProgress) => PassStatus::InProgress,
             Some(State::Done { answer, .. }) => {
                 states.remove(&volume);
-                Found::Done(answer)
+                PassStatus::Done(answer)
             }
         }
     }
 
-    /// The caller was there until the end: the next one wants a new pass.
-    pub(super) fn heard(&self, volume: VolumeId) {
+    /// Discards a result that the caller has received, so that the next call starts a new pass.
+    pub(super) fn mark_delivered(&self, volume: VolumeId) {
         let mut states = self.states();
         if matches!(states.get(&volume), Some(State::Done { .. })) {
             states.remove(&volume);
@@ -78,7 +78,7 @@ impl Pass {
 impl Drop for Pass {
     fn drop(&mut self) {
         let mut states = self.passes.states();
-        if matches!(states.get(&self.volume), Some(State::UnderWay)) {
+        if matches!(states.get(&self.volume), Some(State::InProgress)) {
             states.remove(&self.volume);
         }
     }
@@ -94,7 +94,7 @@ mod tests {
 
     fn free(passes: &Passes) -> Pass {
         match passes.begin(ONE) {
-            Found::Free(pass) => pass,
+            PassStatus::Free(pass) => pass,
             other => panic!("{other:?}"),
         }
     }
@@ -105,17 +105,17 @@ mod tests {
         let answer = Answer { pre_usage: Some(StorageConsumption { usage_bytes: 7 }), post_usage: None };
         let pass = free(&passes);
         for _ in 0..2 {
-            assert!(matches!(passes.begin(ONE), Found::UnderWay));
-            passes.heard(ONE);
+            assert!(matches!(passes.begin(ONE), PassStatus::InProgress));
+            passes.mark_delivered(ONE);
         }
-        assert!(matches!(passes.begin(VolumeId(2)), Found::Free(_)), "another volume is free");
+        assert!(matches!(passes.begin(VolumeId(2)), PassStatus::Free(_)), "another volume is free");
         pass.end(answer);
-        assert!(matches!(passes.begin(ONE), Found::Done(found) if found == answer));
+        assert!(matches!(passes.begin(ONE), PassStatus::Done(found) if found == answer));
         free(&passes).end(answer);
-        passes.heard(ONE);
+        passes.mark_delivered(ONE);
         drop(free(&passes));
         free(&passes).end(answer);
-        tokio::time::advance(KEPT + Duration::from_secs(1)).await;
+        tokio::time::advance(RESULT_RETENTION + Duration::from_secs(1)).await;
         drop(free(&passes));
         assert!(passes.states().is_empty());
     }

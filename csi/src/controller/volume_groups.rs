@@ -1,4 +1,4 @@
-//! Groups of volumes, as the metadata service has them: a volume is in one at most, and no data ever go with a group.
+//! The CSI-Addons volume group service. A volume is in at most one group, and deleting a group never deletes data.
 
 use cairn_proto::csi_addons::volumegroup::controller_server::Controller;
 use cairn_proto::csi_addons::volumegroup::{
@@ -66,7 +66,7 @@ impl Calls {
         let name = checked_name(&request.name)?.to_owned();
         Parameters::check_class("VolumeGroupClass", &request.parameters)?;
         let volumes = self.members(&request.volume_ids).await?;
-        let _turn = self.turns.take(&format!("volume group {name}")).await;
+        let _guard = self.locks.lock(&format!("volume group {name}")).await;
         let create = meta::CreateVolumeGroupRequest { mutation: None, name, volumes };
         let volume_group = Some(self.reply(self.meta.create_volume_group(create).await?.group).await?);
         Ok(CreateVolumeGroupResponse { volume_group })
@@ -85,7 +85,7 @@ impl Calls {
 
     async fn delete_volume_group(&self, request: DeleteVolumeGroupRequest) -> Outcome<DeleteVolumeGroupResponse> {
         match self.volume_group(&request.volume_group_id).await {
-            // An id that is none was never given out: whatever it meant is gone.
+            // A malformed id was never issued, so the group counts as deleted.
             Err(CsiError::NoVolumeGroup(_)) => {}
             found => {
                 let group = Some(found.map_err(|error| error.with_remedy(FOREIGN_GROUP_REMEDY))?);
@@ -113,7 +113,8 @@ impl Calls {
             _ => error.into(),
         })?;
         let scope = self.handles.scope().await?;
-        let entries = reply.groups.iter().map(|group| Entry { volume_group: Some(whole(&scope, group)) }).collect();
+        let entries =
+            reply.groups.iter().map(|group| Entry { volume_group: Some(to_csi_group(&scope, group)) }).collect();
         Ok(ListVolumeGroupsResponse { entries, next_token: reply.next_page_token })
     }
 
@@ -128,12 +129,12 @@ impl Calls {
     }
 
     async fn reply(&self, group: Option<meta::VolumeGroup>) -> Outcome<VolumeGroup> {
-        let group = group.ok_or(CsiError::Unreadable("group of volumes"))?;
-        Ok(whole(&self.handles.scope().await?, &group))
+        let group = group.ok_or(CsiError::Unreadable("volume group"))?;
+        Ok(to_csi_group(&self.handles.scope().await?, &group))
     }
 }
 
-fn whole(scope: &HandleScope, group: &meta::VolumeGroup) -> VolumeGroup {
+fn to_csi_group(scope: &HandleScope, group: &meta::VolumeGroup) -> VolumeGroup {
     VolumeGroup {
         volume_group_id: scope.volume(group.id).to_string(),
         volume_group_context: Default::default(),

@@ -1,5 +1,5 @@
-//! The node half: devices from `attach`, filesystems on them, and mounts. Holds nothing itself: what is staged and published
-//! is read from the kernel's mount table each time, and each volume's cluster from a file, so that a restart forgets nothing.
+//! The node plugin: gets devices from `attach`, creates filesystems on them, and mounts them. A restart loses no state: each
+//! call reads what is staged and published from the kernel's mount table, and each volume's cluster from a file.
 
 mod attach;
 mod calls;
@@ -44,7 +44,7 @@ pub(crate) use safety::{delete_safety_snapshot, safety_snapshots};
 
 use crate::error::CsiError;
 use crate::handles::Handles;
-use crate::turns::Turns;
+use crate::locks::VolumeLocks;
 use crate::{call, topology};
 use attach::Attach;
 use calls::Calls;
@@ -52,17 +52,17 @@ use grow::GrowthFailures;
 use staged::StagingRecords;
 
 /// As many volumes as `attach` exports at once.
-const MOST_VOLUMES: i64 = 512;
+const MAX_VOLUMES: i64 = 512;
 
 /// Serves `csi.v1.Node`.
 #[derive(Clone)]
 pub(crate) struct NodeService {
     node: String,
     attach: Attach,
-    turns: Turns,
+    locks: VolumeLocks,
     records: StagingRecords,
     growth_failures: GrowthFailures,
-    /// Checks handles, takes safety snapshots, and tells what volumes take up.
+    /// Used to check handles, take safety snapshots, and measure the space usage of volumes.
     meta: Option<MetaClient>,
 }
 
@@ -70,15 +70,15 @@ impl NodeService {
     pub(crate) fn new(node: String, attach_socket: PathBuf, meta: Option<MetaClient>) -> Self {
         let records = StagingRecords::beside(&attach_socket);
         let (attach, growth_failures) = (Attach::new(attach_socket), GrowthFailures::default());
-        Self { node, attach, turns: Turns::default(), records, growth_failures, meta }
+        Self { node, attach, locks: VolumeLocks::default(), records, growth_failures, meta }
     }
 
     fn calls(&self, request_id: &str) -> Calls {
-        let (attach, turns) = (self.attach.clone(), self.turns.clone());
+        let (attach, locks) = (self.attach.clone(), self.locks.clone());
         let meta = self.meta.as_ref().map(|meta| meta.with_request_id(request_id));
         let (records, handles) = (self.records.clone(), meta.clone().map(Handles::new));
         let growth_failures = self.growth_failures.clone();
-        Calls { attach, turns, records, growth_failures, request_id: request_id.to_owned(), meta, handles }
+        Calls { attach, locks, records, growth_failures, request_id: request_id.to_owned(), meta, handles }
     }
 
     /// Returns once NodeGetInfo can be answered.
@@ -86,7 +86,7 @@ impl NodeService {
         self.attach.wait_until_up().await;
     }
 
-    /// As a network fence knows this node.
+    /// This node's id and addresses for network fencing.
     pub(crate) async fn as_fence_client(&self) -> Result<GetFenceClientsResponse, NodeError> {
         let alone = |address: String| {
             let bits = if address.contains(':') { 128 } else { 32 };
@@ -97,7 +97,7 @@ impl NodeService {
     }
 }
 
-/// The body of a call: its request id, its volume, and the function in `calls` that does it.
+/// The body of a call: takes its request id and volume, and runs the method of `Calls` that implements it.
 macro_rules! forward {
     ($self:ident, $request:ident, $call:ident) => {{
         let id = call::request_id(&$request);
@@ -168,7 +168,7 @@ impl Node for NodeService {
         Ok(Response::new(NodeGetCapabilitiesResponse { capabilities: able.into_iter().map(capability).collect() }))
     }
 
-    /// Fails while nobody knows where the node stands: what is answered becomes labels, which are not taken back.
+    /// Fails while the node's location is unknown, because the reply becomes node labels that are never removed.
     async fn node_get_info(
         &self,
         request: Request<NodeGetInfoRequest>,
@@ -180,7 +180,7 @@ impl Node for NodeService {
         let InfoReply { zone, rack, host, .. } = self.attach.info().await.map_err(CsiError::from)?;
         Ok(Response::new(NodeGetInfoResponse {
             node_id: self.node.clone(),
-            max_volumes_per_node: MOST_VOLUMES,
+            max_volumes_per_node: MAX_VOLUMES,
             accessible_topology: Some(topology::of(&Location { zone, rack, host })),
         }))
     }

@@ -17,7 +17,7 @@ use super::{NodeError, NodeService, reclaim};
 const SOON: Duration = Duration::from_secs(3600);
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
-/// Volumes in the schedule. Unmounted ones stay in it, so that a volume that is mounted only briefly gets its turn too.
+/// Volumes in the schedule. Unmounted ones stay in it, so that a volume that is mounted only briefly is trimmed too.
 const MAX_ENTRIES: usize = 4096;
 
 impl NodeService {
@@ -64,7 +64,7 @@ impl NodeService {
             save(schedule, path).await;
         }
         let Some(volume) = next else { return };
-        let _lock = self.turns.take(&reclaim::lock_key(volume)).await;
+        let _lock = self.locks.lock(&reclaim::lock_key(volume)).await;
         match self.calls(&format!("trim-{volume}")).trim_volume(VolumeId(volume), &PathBuf::new()).await {
             Ok(()) => {
                 tracing::info!(volume, "trimmed");

@@ -1,4 +1,4 @@
-//! What the two calls do: find the snapshots, look at them, and send what was found.
+//! Implements `GetMetadataAllocated` and `GetMetadataDelta`: finds the snapshots, reads their block status, and streams it.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_stream::StreamExt as _;
 use tracing::Instrument as _;
 
-use super::pages::{Feed, Left, Page, Pages, pages};
+use super::pages::{CallerGone, Page, PageSender, Pages, pages};
 use super::ranges::{Ranges, Window};
-use super::{MetadataError, STREAMS};
+use super::{MAX_STREAMS, MetadataError};
 use crate::controller::{find_snapshot, signed};
 use crate::error::CsiError;
 use crate::fields::present;
@@ -23,17 +23,17 @@ use crate::handles::Handles;
 
 type Outcome<T> = Result<T, CsiError>;
 
-/// How long the OSDs may take for one answer.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout of one OSD request.
+const IO_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One call's view: the metadata service under its request id.
+/// Context of one call. Its metadata client carries the call's request id.
 pub(super) struct Calls {
     pub(super) meta: MetaClient,
     pub(super) handles: Handles,
     pub(super) streams: Arc<Semaphore>,
 }
 
-/// A snapshot that can be looked at.
+/// A snapshot that is ready to be read.
 struct Snapshot {
     reply: meta::GetSnapshotReply,
     id: u64,
@@ -41,22 +41,22 @@ struct Snapshot {
     size: u64,
 }
 
-/// What is asked of one snapshot.
-pub(super) struct Question {
+/// Which ranges of a snapshot to report.
+pub(super) struct Query {
     pub(super) since: Since,
     pub(super) window: Window,
     pub(super) capacity: i64,
 }
 
-/// Why sending ended before its end.
+/// Why a stream ended early.
 #[derive(Debug)]
-pub(super) enum Short {
+pub(super) enum SendError {
     Failed(MetadataError),
-    Left(Left),
+    CallerGone(CallerGone),
 }
 
 impl Calls {
-    /// Everything that may be other than zeros, what a clone reads from its parents included.
+    /// All ranges that may be non-zero, including those that a clone reads from its parents.
     pub(super) async fn allocated<T>(&self, request: &csi::GetMetadataAllocatedRequest) -> Outcome<Pages<T>> {
         let id = present("snapshot_id", &request.snapshot_id)?;
         let snapshot = self.snapshot(id).await?;
@@ -69,7 +69,7 @@ impl Calls {
         let base = present("base_snapshot_id", &request.base_snapshot_id)?;
         let target = present("target_snapshot_id", &request.target_snapshot_id)?;
         let (base, target) = (self.snapshot(base).await?, self.snapshot(target).await?);
-        in_order(&base, &target)?;
+        check_order(&base, &target)?;
         let window = Window::of(request.starting_offset, request.max_results, target.size)?;
         self.stream(&target, Since::Snapshot(SnapId(base.id)), window)
     }
@@ -84,30 +84,30 @@ impl Calls {
         Ok(Snapshot { reply, id, volume, size })
     }
 
-    /// Begins to look, beside the call that asked: the answer is its stream.
+    /// Starts the scan in its own task, and returns the stream of its results.
     fn stream<T>(&self, snapshot: &Snapshot, since: Since, window: Window) -> Outcome<Pages<T>> {
-        let busy = MetadataError::TooMany { streams: STREAMS };
-        let turn = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| busy)?;
-        let question = Question { since, window, capacity: signed(snapshot.size) };
+        let busy = MetadataError::TooMany { streams: MAX_STREAMS };
+        let permit = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| busy)?;
+        let query = Query { since, window, capacity: signed(snapshot.size) };
         let view = self.open(&snapshot.reply)?;
         let (feed, pages) = pages();
-        tokio::spawn(answer(view, question, feed, turn).in_current_span());
+        tokio::spawn(answer(view, query, feed, permit).in_current_span());
         Ok(pages)
     }
 
-    /// The map is followed for as long as the session lasts, and no longer.
+    /// Opens a session on the snapshot. The cluster map is watched only while the session lasts.
     fn open(&self, reply: &meta::GetSnapshotReply) -> Outcome<Volume> {
         let holding = Holding::of_snapshot(reply).map_err(|error| match error {
             AttachError::Meta(error) => CsiError::from(error),
             AttachError::Unusable(what) => MetadataError::Unusable(what).into(),
         })?;
         let view = Volume::open(&holding, self.meta.watch_map(), None, Options::default());
-        Ok(view.with_deadline(PATIENCE))
+        Ok(view.with_deadline(IO_TIMEOUT))
     }
 }
 
-/// A delta goes forward, within one volume. Snapshots are numbered in the order in which they are taken.
-fn in_order(base: &Snapshot, target: &Snapshot) -> Result<(), MetadataError> {
+/// Checks that the base is an older snapshot of the target's volume. Snapshot ids increase over time.
+fn check_order(base: &Snapshot, target: &Snapshot) -> Result<(), MetadataError> {
     if base.volume != target.volume {
         let (base_volume, target_volume) = (base.volume, target.volume);
         return Err(MetadataError::OtherVolume { base: base.id, base_volume, target: target.id, target_volume });
@@ -118,35 +118,35 @@ fn in_order(base: &Snapshot, target: &Snapshot) -> Result<(), MetadataError> {
     Ok(())
 }
 
-/// The whole life of a stream. A caller who hangs up ends it, whatever is under way.
-async fn answer(view: Volume, question: Question, feed: Feed, _turn: OwnedSemaphorePermit) {
+/// Produces one stream. It stops at once if the caller disconnects.
+async fn answer(view: Volume, query: Query, feed: PageSender, _permit: OwnedSemaphorePermit) {
     let sent = tokio::select! {
-        sent = send(&view, &question, &feed) => sent,
-        () = feed.hung_up() => Err(Short::Left(Left::HungUp)),
+        sent = send(&view, &query, &feed) => sent,
+        () = feed.disconnected() => Err(SendError::CallerGone(CallerGone::Disconnected)),
     };
     let told = match sent {
         Ok(ranges) => {
-            tracing::info!(ranges, "all sent");
+            tracing::info!(ranges, "snapshot metadata stream complete");
             feed.end(Ok(())).await
         }
-        Err(Short::Failed(error)) => {
-            tracing::warn!(code = ?error.code(), %error, "ended early");
+        Err(SendError::Failed(error)) => {
+            tracing::warn!(code = ?error.code(), %error, "snapshot metadata stream failed");
             feed.end(Err(error)).await
         }
-        Err(Short::Left(left)) => Err(left),
+        Err(SendError::CallerGone(left)) => Err(left),
     };
     if let Err(left) = told {
-        tracing::info!(?left, "the caller did not take all of it");
+        tracing::info!(?left, "caller abandoned the snapshot metadata stream");
     }
 }
 
-/// Page after page; how many ranges there were. There is one page at least, which says how large the snapshot is.
-pub(super) async fn send(view: &dyn Blocks, question: &Question, feed: &Feed) -> Result<usize, Short> {
-    let page = |ranges| Page { capacity: question.capacity, ranges };
-    // Zeros are a change; in a snapshot by itself they are nothing.
-    let counts = |data| data || matches!(question.since, Since::Snapshot(_));
-    let (mut ranges, mut count) = (Ranges::new(question.window.most), 0);
-    let mut extents = pin!(extents_from(view, question.since, question.window.start));
+/// Sends all pages, and returns the number of ranges. There is at least one page, which gives the snapshot's size.
+pub(super) async fn send(view: &dyn Blocks, query: &Query, feed: &PageSender) -> Result<usize, SendError> {
+    let page = |ranges| Page { capacity: query.capacity, ranges };
+    // Zeroed ranges count as changes in a delta, but not as allocated.
+    let counts = |data| data || matches!(query.since, Since::Snapshot(_));
+    let (mut ranges, mut count) = (Ranges::new(query.window.page_size), 0);
+    let mut extents = pin!(extents_from(view, query.since, query.window.start));
     while let Some(extent) = extents.try_next().await? {
         if !counts(extent.data) {
             continue;
@@ -162,14 +162,14 @@ pub(super) async fn send(view: &dyn Blocks, question: &Question, feed: &Feed) ->
     Ok(count)
 }
 
-impl From<TransferError> for Short {
+impl From<TransferError> for SendError {
     fn from(error: TransferError) -> Self {
         Self::Failed(error.into())
     }
 }
 
-impl From<Left> for Short {
-    fn from(left: Left) -> Self {
-        Self::Left(left)
+impl From<CallerGone> for SendError {
+    fn from(left: CallerGone) -> Self {
+        Self::CallerGone(left)
     }
 }

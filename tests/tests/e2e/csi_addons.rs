@@ -1,5 +1,4 @@
-//! What CSI-Addons asks of the driver, with data on OSDs: space that is given back online and offline, and a node that is
-//! fenced off by its address.
+//! The driver's CSI-Addons services, with real data: online and offline space reclamation, and network fencing of a node.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -57,7 +56,7 @@ fn space_is_given_back_and_a_fenced_node_writes_no_more() -> Result<()> {
     cluster.reset()
 }
 
-/// Zeros that were written are given back while nobody has the volume, and what it holds stays.
+/// Written zeros are reclaimed while the volume is detached, and its content is unchanged.
 fn offline(runtime: &Runtime, cluster: &Cluster, channel: &Channel) -> Result<()> {
     let mut space = ReclaimSpaceControllerClient::new(channel.clone());
     let volume_id = id_of(cluster, "raw")?;
@@ -84,7 +83,7 @@ fn offline(runtime: &Runtime, cluster: &Cluster, channel: &Channel) -> Result<()
     run(&mut cluster.cairn(&["volume", "detach", "raw"]))
 }
 
-/// What a mounted filesystem has deleted is given back under its user.
+/// Space that a mounted filesystem has freed is reclaimed while it is in use.
 fn online(runtime: &Runtime, cluster: &Cluster, channel: &Channel) -> Result<()> {
     let (mut node, mut space) = (NodeClient::new(channel.clone()), ReclaimSpaceNodeClient::new(channel.clone()));
     let (volume_id, staging) = (id_of(cluster, "files")?, cluster.dir().join("staged"));
@@ -116,7 +115,7 @@ fn reclaimed_online(
     volume: &str,
     staging: &Path,
 ) -> Result<()> {
-    // As the sidecar of Kubernetes calls: without the path at which a pod has it.
+    // Call without the publish path, as the Kubernetes sidecar does.
     let staging_target_path = staging.display().to_string();
     let request = NodeReclaimSpaceRequest { volume_id: volume.into(), staging_target_path, ..Default::default() };
     let file = staging.join("large");
@@ -131,7 +130,7 @@ fn reclaimed_online(
     Ok(())
 }
 
-/// The node is fenced by the address that it says it has. Its device fails, and it gets the volume back only later.
+/// The node is fenced by the address that it reports. Its device fails, and it gets the volume back only later.
 fn fenced(runtime: &Runtime, cluster: &Cluster, channel: &Channel) -> Result<()> {
     let mut fences = FenceControllerClient::new(channel.clone());
     let device = attached(cluster, "raw")?;

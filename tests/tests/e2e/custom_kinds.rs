@@ -1,5 +1,4 @@
-//! A kind that a user defines, in a whole cluster: served, checked, shown to whom a role allows it, collected with its owner,
-//! counted by quotas, gone with its definition.
+//! Custom resources in a full cluster: serving, validation, RBAC, garbage collection, quotas, and deletion with their CRD.
 
 use anyhow::{Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, output, run, until};
@@ -38,7 +37,7 @@ fn a_kind_of_ones_own_is_a_kind_like_others() -> Result<()> {
     let changed = apply(&cluster, "nightly", None, &json!({"claim": "data", "keep": 3}))?;
     ensure!(changed.status.success(), "{changed:?}");
 
-    // Roles are about it as about any other kind, also through those that everybody knows.
+    // RBAC applies as for any other kind, including through the built-in roles.
     let stranger = output(&mut cluster.kube(&["get", "bp", "--as=ann"]))?;
     let why = String::from_utf8_lossy(&stranger.stderr).into_owned();
     ensure!(why.contains(r#"cannot list resource "backupplans" in API group "example.com""#), "{why}");
@@ -52,7 +51,7 @@ fn a_kind_of_ones_own_is_a_kind_like_others() -> Result<()> {
         Ok(seen.status.success().then_some(()))
     })?;
 
-    // The garbage collector knows the kind, though it came after it.
+    // The garbage collector handles the kind, although it was defined after the collector started.
     run(&mut cluster.kube(&["create", "configmap", "owner"]))?;
     let owner = cluster.object("configmap", "owner")?.unwrap_or_default();
     ensure!(
@@ -62,7 +61,7 @@ fn a_kind_of_ones_own_is_a_kind_like_others() -> Result<()> {
     run(&mut cluster.kube(&["delete", "configmap", "owner"]))?;
     until("the owned plan to go", 20, || Ok(cluster.object("backupplan", "owned")?.is_none().then_some(())))?;
 
-    // So does who counts for quotas.
+    // So does the quota controller.
     run(&mut cluster.kube(&["create", "quota", "few", "--hard=count/backupplans.example.com=1"]))?;
     until("the plan to be counted", 20, || {
         let quota = cluster.object("quota", "few")?.unwrap_or_default();
@@ -72,7 +71,7 @@ fn a_kind_of_ones_own_is_a_kind_like_others() -> Result<()> {
     let why = String::from_utf8_lossy(&refused.stderr).into_owned();
     ensure!(!refused.status.success() && why.contains("exceeded quota: few"), "{why}");
 
-    // A definition takes its objects along.
+    // Deleting a definition deletes its objects.
     run(&mut cluster.kube(&["delete", "--timeout=30s", DEFINITION]))?;
     let gone = output(&mut cluster.kube(&["get", "backupplans"]))?;
     ensure!(!gone.status.success(), "the kind is still served");

@@ -1,5 +1,5 @@
-//! What volumes cost, on real processes: the time to make, snapshot and clone one, the space of a snapshot, what deleting does
-//! to other clients, flushes for each write. Each is printed as a line that begins with `figure:`.
+//! Measures volumes on real processes: the time to create, snapshot and clone one, the space of a snapshot, the effect of
+//! deletion on other clients, and flushes per write. Each result is printed on a line that begins with `figure:`.
 
 use std::time::{Duration, Instant};
 
@@ -24,8 +24,8 @@ fn fio(uri: &str, args: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Holds the median of some rounds, each with a name of its own, against a bar. Returns what the last one made.
-fn timed(what: &str, bar_ms: u64, mut round: impl FnMut(String) -> Result<String>) -> Result<String> {
+/// Compares the median time of several rounds, each with a unique name, with a target. Returns the last round's result.
+fn timed(what: &str, target_ms: u64, mut round: impl FnMut(String) -> Result<String>) -> Result<String> {
     let (mut took, mut made) = (Vec::new(), String::new());
     for number in 0..ROUNDS {
         let began = Instant::now();
@@ -34,7 +34,7 @@ fn timed(what: &str, bar_ms: u64, mut round: impl FnMut(String) -> Result<String
     }
     took.sort_unstable();
     let what = format!("{what} ({:.1?} to {:.1?})", took[0], took[ROUNDS - 1]);
-    against_target(&what, took[ROUNDS / 2], Duration::from_millis(bar_ms)).map(|()| made)
+    against_target(&what, took[ROUNDS / 2], Duration::from_millis(target_ms)).map(|()| made)
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn snapshots_and_clones_cost_the_same_at_any_size() -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     let controller = ControllerClient::new(driver::dial(&runtime, &cluster)?);
     let stored = || cluster.counted(["cairn_osd_space_bytes{", "used"]);
-    // New OSDs keep the disk busy for a moment, which is not what is measured: something is written first.
+    // Warm up with a write, because new OSDs keep the disk busy for a moment.
     let mut written = stored()? + f64::from(3 * (256 << 20));
     run(&mut cluster.cairn(&["volume", "create", "first", "--size", "256Mi"]))?;
     fio(&nbd(&cluster, "first")?, "--rw=write --bs=1m --iodepth=4")?;
@@ -77,7 +77,7 @@ fn snapshots_and_clones_cost_the_same_at_any_size() -> Result<()> {
         timed(&format!("restore {mib} MiB"), 30, |name| create(name, of_snapshot.clone()))?;
         let of_volume = Some(Source::Volume(VolumeSource { volume_id: volume }));
         timed(&format!("clone {mib} MiB"), 30, |name| create(name, of_volume.clone()))?;
-        // OSDs count now and then. Once these 8 MiB are counted, so is whatever snapshots and clones took before.
+        // OSDs report usage periodically. Once these 8 MiB are counted, so is any space that snapshots and clones took before.
         fio(&uri, "--rw=write --bs=1m --size=8m")?;
         written += (3 * ((mib << 14) + (8 << 20))) as f64;
     }
@@ -119,7 +119,7 @@ fn writes_that_come_together_share_their_flushes() -> Result<()> {
     run(&mut cluster.cairn(&["volume", "create", "v", "--size", "64Mi"]))?;
     let uri = nbd(&cluster, "v")?;
     let flushes = || cluster.counted(["cairn_osd_disk_operations_total{", "flush"]);
-    // A write alone is flushed by two of three at least, also where one falls out of sync.
+    // A single write is flushed by at least two of three OSDs, even if one falls out of sync.
     for (depth, allowed) in [(1, 0.66..2.0), (32, 0.0..1.0)] {
         let before = flushes()?;
         fio(&uri, &format!("--rw=randwrite --bs=4k --iodepth={depth} --number_ios={WRITES}"))?;

@@ -1,5 +1,5 @@
-//! The orchestrator on four hosts, three of them its control plane: one network, restarts that no pod notices, and hosts
-//! that die. One cluster goes through all of it, because forming one takes longer than most of its stories.
+//! The orchestrator on four hosts, three of them in the control plane: pod networking, restarts that do not disturb pods, and
+//! host failures. All scenarios share one cluster, because forming it takes longer than most of them.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -14,9 +14,9 @@ const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const MEMBERS: usize = 3;
 /// The one address for load balancers.
 const BALANCED: &str = "10.98.0.200";
-const FAILOVER_BAR: Duration = Duration::from_secs(60);
+const FAILOVER_TARGET: Duration = Duration::from_secs(60);
 
-type Story = fn(&mut Site) -> Result<()>;
+type Scenario = fn(&mut Site) -> Result<()>;
 
 #[test]
 fn pods_span_hosts_and_outlive_them() -> Result<()> {
@@ -25,7 +25,7 @@ fn pods_span_hosts_and_outlive_them() -> Result<()> {
     let mut site = Site { hosts, desk: 0 };
     site.kubectl("apply -f examples/nodes.yaml -f examples/failover.yaml")?;
     site.whole()?;
-    let stories: [(&str, Story); 9] = [
+    let scenarios: [(&str, Scenario); 9] = [
         ("pods reach each other", pods_reach_each_other),
         ("services are on every node", services_are_on_every_node),
         ("pods reach the API and not the storage", pods_reach_the_api_and_not_the_storage),
@@ -36,9 +36,9 @@ fn pods_span_hosts_and_outlive_them() -> Result<()> {
         ("the leader's host loses power", the_leaders_host_loses_power),
         ("a host freezes and thaws", a_host_freezes_and_thaws),
     ];
-    for (name, story) in stories {
+    for (name, scenario) in scenarios {
         let began = Instant::now();
-        story(&mut site).with_context(|| {
+        scenario(&mut site).with_context(|| {
             format!("{name}:\n{}", site.kubectl("get nodes,pods,leases,events -A -o wide").unwrap_or_default())
         })?;
         println!("{name}: {:.1?}", began.elapsed());
@@ -48,7 +48,7 @@ fn pods_span_hosts_and_outlive_them() -> Result<()> {
     site.hosts.reset()
 }
 
-/// Across nodes and namespaces, under their own addresses, and with more than fits into one packet of the tunnel.
+/// Pods connect across nodes and namespaces with their own addresses, and with payloads larger than the tunnel's MTU.
 fn pods_reach_each_other(site: &mut Site) -> Result<()> {
     site.kubectl("create namespace other")?;
     let run = r#"--overrides={"spec":{"nodeName":"d","terminationGracePeriodSeconds":1}} -- sleep infinity"#;
@@ -80,7 +80,7 @@ fn services_are_on_every_node(site: &mut Site) -> Result<()> {
     all_answer(|| page(network.outside("busybox"), BALANCED))
 }
 
-/// Busybox speaks no TLS of today, so the real kubectl asks: from a pod's network, with what the pod was given.
+/// Busybox lacks modern TLS, so kubectl runs in a pod's network with that pod's credentials.
 fn pods_reach_the_api_and_not_the_storage(site: &mut Site) -> Result<()> {
     let pod = site.server_on("d")?;
     let shell = |line: &str| capture(&mut site.hosts.kubectl(0, &["exec", &pod, "--", "sh", "-c", line]));
@@ -119,7 +119,7 @@ fn pods_are_placed_as_they_ask(site: &mut Site) -> Result<()> {
     site.kubectl("delete -f examples/topology.yaml --cascade=foreground --timeout=120s").map(drop)
 }
 
-/// ReadOnlyMany and raw ReadWriteMany, by two replicas that the scheduler parts unasked.
+/// ReadOnlyMany and raw ReadWriteMany, with two replicas that the scheduler spreads by default.
 fn nodes_share_volumes(site: &mut Site) -> Result<()> {
     let shell = |pod: &str, line: &str| capture(&mut site.hosts.kubectl(0, &["exec", pod, "--", "sh", "-c", line]));
     site.kubectl("apply -f examples/claim.yaml -f examples/pod.yaml")?;
@@ -164,13 +164,13 @@ fn restarts_disturb_no_pod(site: &mut Site) -> Result<()> {
         patiently("a command in a pod", || site.kubectl(&format!("exec {} -- true", site.server_on(node)?)).map(Some))?;
     }
     site.whole()?;
-    ensure!(lives()? == before, "containers were started anew");
+    ensure!(lives()? == before, "containers were restarted");
     Ok(())
 }
 
-/// For longer than a node's lease. That nobody was taken for dead afterwards is seen in the next story.
+/// The outage outlasts a node's lease. The next scenario shows that no node was declared dead afterwards.
 fn pods_sit_out_a_lost_majority(site: &mut Site) -> Result<()> {
-    // Until it is renewed, the Lease may name a life that the last story ended.
+    // Until it is renewed, the Lease may name a process that the previous scenario ended.
     let renewed = || site.field("-n kube-system lease/cairn-controllers", ".spec.renewTime");
     let last = renewed()?;
     until("a leader", 60, || Ok((renewed()? != last).then_some(())))?;
@@ -191,24 +191,24 @@ fn pods_sit_out_a_lost_majority(site: &mut Site) -> Result<()> {
     Ok(())
 }
 
-/// The worst host to lose: it has the pod, a metadata member, an OSD, and the controllers that would notice.
+/// The worst host to lose: it runs the pod, a metadata member, an OSD, and the controllers that would detect the loss.
 fn the_leaders_host_loses_power(site: &mut Site) -> Result<()> {
     let victim = number(&site.field("-n kube-system lease/cairn-controllers", ".spec.holderIdentity")?)?;
     site.move_writer(victim)?;
     site.lose(victim, Signal::Kill, "failover after a power cut")?;
-    // A kernel that starts has no rules and no tunnel.
+    // A freshly booted kernel has no rules and no tunnel.
     capture(site.hosts.network().enter(victim, "sh").args(["-c", "nft flush ruleset && ip link delete cairn7402v"]))?;
     site.hosts.up(victim)?;
     site.whole()?;
     patiently("every node's pod to answer", || {
         all_answer(|| page(site.hosts.network().outside("busybox"), BALANCED)).map(Some)
     })?;
-    // Nothing that the last life left there is in the way of the next.
+    // Leftovers from before the restart must not get in the way.
     site.move_writer(victim)?;
     site.lines().map(drop)
 }
 
-/// The host that answers for the load balancer, and that still believes the volume to be its own when it wakes.
+/// Pauses the host that serves the load balancer address. When it resumes, it still believes that it has the volume.
 fn a_host_freezes_and_thaws(site: &mut Site) -> Result<()> {
     let victim = number(&site.field("service/where", r".metadata.annotations.cairn\.dev/answered-by")?)?;
     site.move_writer(victim)?;
@@ -227,12 +227,12 @@ fn a_host_freezes_and_thaws(site: &mut Site) -> Result<()> {
     ensure!(matches!(writer.join(), Ok(Err(_))), "the old node's write was taken");
     patiently("the old node to let go of the volume", || Ok(staged()?.is_none().then_some(())))?;
     site.whole()?;
-    // Mounted anew, it is read from the OSDs.
+    // After a fresh mount, the data comes from the OSDs.
     site.move_writer(victim)?;
     site.lines().map(drop)
 }
 
-/// The cluster, and the host at which its administrator sits.
+/// The cluster, and the host on which the administrator runs commands.
 struct Site {
     hosts: Hosts,
     desk: usize,
@@ -251,7 +251,7 @@ impl Site {
         self.kubectl(&format!("get pods -l app=where --field-selector spec.nodeName={node} -o name"))
     }
 
-    /// Waits until every node is there with its pods, and every copy of the data.
+    /// Waits until every node is ready with its pods, and all copies of the data are in sync.
     fn whole(&self) -> Result<()> {
         patiently("every node and pod to be ready", || {
             let ready = self.field("nodes,pods", r#".items[*].status.conditions[?(@.type=="Ready")].status"#)?;
@@ -270,7 +270,7 @@ impl Site {
         })
     }
 
-    /// By draining every other node.
+    /// Moves the writer by draining every other node.
     fn move_writer(&self, host: usize) -> Result<()> {
         let others = format!("-l kubernetes.io/hostname!={}", NAMES[host]);
         self.kubectl(&format!("drain {others} --pod-selector app=diary --timeout=120s"))?;
@@ -278,14 +278,14 @@ impl Site {
         self.kubectl(&format!("uncordon {others}")).map(drop)
     }
 
-    /// What is in the volume, if no line is missing or spoilt.
+    /// Reads the volume's content, and checks that no line is missing or corrupt.
     fn lines(&self) -> Result<String> {
         let lines = self.kubectl("exec diary-0 -- cat /data/lines")?;
         ensure!(lines.lines().enumerate().all(|(at, line)| line.starts_with(&format!("{at} "))), "{lines}");
         Ok(lines)
     }
 
-    /// The writer's host falls silent, and nobody lifts a finger.
+    /// The writer's host becomes unreachable, and the cluster recovers without an administrator.
     fn lose(&mut self, victim: usize, signal: Signal, figure: &str) -> Result<()> {
         self.desk = (victim + 1) % MEMBERS;
         let durable = self.kubectl("logs diary-0")?;
@@ -293,7 +293,7 @@ impl Site {
         self.hosts.network().plug(victim, false)?;
         self.hosts.signal_all(victim, signal);
         self.writes(|found| found != victim)?;
-        against_target(figure, began.elapsed(), FAILOVER_BAR)?;
+        against_target(figure, began.elapsed(), FAILOVER_TARGET)?;
         ensure!(self.lines()?.contains(&durable), "lost some of\n{durable}");
         for _ in 0..20 {
             page(self.hosts.network().outside("busybox"), BALANCED)?;
@@ -312,7 +312,7 @@ fn page(mut busybox: Command, url: &str) -> Result<String> {
     Ok(capture(busybox.args(["timeout", "10", "busybox", "wget", "-Y", "off", "-qO-", url]))?.trim().to_owned())
 }
 
-/// Asks until the pod of each node has answered. No call may fail.
+/// Sends requests until the pod of each node has answered. No call may fail.
 fn all_answer(mut ask: impl FnMut() -> Result<String>) -> Result<()> {
     let mut heard = BTreeSet::new();
     for _ in 0..200 {
@@ -324,7 +324,7 @@ fn all_answer(mut ask: impl FnMut() -> Result<String>) -> Result<()> {
     anyhow::bail!("only {heard:?} answered")
 }
 
-/// For questions that cost a kubectl each, and would take the processors from the cluster.
+/// Slow polling, for checks that each run kubectl and would take CPU time from the cluster.
 fn patiently<T>(what: &str, mut ask: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     until(what, 150, || {
         let answer = ask();

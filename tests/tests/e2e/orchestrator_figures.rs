@@ -1,5 +1,5 @@
-//! What the orchestrator costs, on real processes: its memory, the time until claims are bound and pods run, and what the API
-//! server gets through. Each is printed as a line that begins with `figure:`. A time runs from before the first request until a
+//! Measures the orchestrator on real processes: memory, the time until claims are bound and pods run, and API server
+//! throughput. Each result is printed on a line that begins with `figure:`. Times run from before the first request until a
 //! watch shows the outcome.
 
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ const BURST: usize = 100;
 const OBJECTS: usize = 10_000;
 const WRITERS: usize = 64;
 const WATCHERS: usize = 1000;
-/// A watch that is silent for so long has lost what it is waited for.
+/// Timeout for the next event of a watch.
 const SILENCE: Duration = Duration::from_secs(60);
 
 #[test]
@@ -132,7 +132,12 @@ async fn objects(client: &Client) -> Result<()> {
     Ok(())
 }
 
-async fn median(what: &str, rounds: usize, bar_ms: u64, mut round: impl AsyncFnMut(usize) -> Result<()>) -> Result<()> {
+async fn median(
+    what: &str,
+    rounds: usize,
+    target_ms: u64,
+    mut round: impl AsyncFnMut(usize) -> Result<()>,
+) -> Result<()> {
     let mut took = Vec::new();
     for number in 0..rounds {
         let began = Instant::now();
@@ -141,7 +146,7 @@ async fn median(what: &str, rounds: usize, bar_ms: u64, mut round: impl AsyncFnM
     }
     took.sort_unstable();
     let what = format!("{what}, p50 of {rounds} ({:.1?} to {:.1?})", took[0], took[rounds - 1]);
-    against_target(&what, took[rounds / 2], Duration::from_millis(bar_ms))
+    against_target(&what, took[rounds / 2], Duration::from_millis(target_ms))
 }
 
 fn claim(name: &str) -> Value {
@@ -169,7 +174,7 @@ impl Watch {
         Ok(serde_json::from_str::<Value>(&line)?["object"].take())
     }
 
-    /// Until each of them was seen in this phase.
+    /// Waits until each object was seen in this phase.
     async fn until(&mut self, phase: &str, mut names: BTreeSet<String>) -> Result<()> {
         while !names.is_empty() {
             let object = self.next().await.with_context(|| format!("not {phase}: {names:?}"))?;

@@ -1,4 +1,4 @@
-//! Who gets a node before whom, and who has to make room: priorities, preemption, distance, a scheduler of one's own.
+//! Scheduling: priorities, preemption, anti-affinity and a custom scheduler.
 
 use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, output, until};
@@ -38,7 +38,7 @@ fn runs(cluster: &Cluster, pod: &str) -> Result<()> {
     kubectl(cluster, &format!("wait --for=condition=ready pod/{pod} --timeout=60s")).map(drop)
 }
 
-/// What events with this reason say, each with its pod.
+/// The messages of events with this reason, each with its pod.
 fn said(cluster: &Cluster, reason: &str) -> Result<Vec<(String, String)>> {
     let events: Value = serde_json::from_str(&kubectl(cluster, "get events -o json")?)?;
     let with_reason = events["items"].as_array().into_iter().flatten().filter(|event| event["reason"] == reason);
@@ -94,8 +94,8 @@ fn who_keeps_apart_waits_and_says_why(cluster: &Cluster) -> Result<()> {
         let reasons = said(cluster, "FailedScheduling")?;
         Ok(reasons.into_iter().find(|(pod, _)| pod == "loner").map(|(_, why)| why))
     })?;
-    let expect = "0/1 nodes are available: 1 node(s) didn't match pod anti-affinity rules; add a node, or prefer to keep \
-                  apart instead of requiring it";
+    let expect = "0/1 nodes are available: 1 node(s) didn't match pod anti-affinity rules; add a node, or make the \
+                  anti-affinity rule preferred instead of required";
     assert_eq!(why, expect);
     kubectl(cluster, "delete -f examples/scheduling.yaml")?;
     runs(cluster, "loner")

@@ -1,5 +1,5 @@
-//! Bits flip in the files of running OSDs: a deep scrub finds and repairs every one of them, also when an OSD dies in
-//! the middle of it, and what was written is what is read.
+//! Flips bits in the files of running OSDs. A deep scrub finds and repairs all of them, even if an OSD is killed during it,
+//! and reads stay correct.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -19,7 +19,7 @@ fn device(cluster: &Cluster, osd: usize) -> PathBuf {
     cluster.dir().join(format!("osd-{osd}.img"))
 }
 
-/// Where the volume's blocks lie in an OSD's file: number of the block, byte of the file.
+/// Locates the volume's blocks in an OSD's file, as (block number, file offset).
 fn places(device: &Path, content: &[u8]) -> Result<BTreeMap<usize, u64>> {
     let wanted: BTreeMap<&[u8], usize> =
         content.chunks(BLOCK).enumerate().map(|(number, block)| (&block[..16], number)).collect();
@@ -40,7 +40,7 @@ fn places(device: &Path, content: &[u8]) -> Result<BTreeMap<usize, u64>> {
     Ok(places)
 }
 
-/// Flips a bit of every `step`th block, beginning with the one of this number; how many.
+/// Flips a bit in every `step`th block, starting from the given one. Returns the number of blocks changed.
 fn flip(device: &Path, places: &BTreeMap<usize, u64>, first: usize, step: usize) -> Result<u64> {
     let file = OpenOptions::new().read(true).write(true).open(device)?;
     let mut flipped = 0;
@@ -109,7 +109,7 @@ fn flipped_bits_are_found_and_repaired_while_osds_run_and_die() -> Result<()> {
     nbdcopy(&nbd(&cluster, "v")?, &read.to_string_lossy())?;
     assert!(std::fs::read(&read)? == content, "what was written is what is read");
 
-    // An OSD dies in the middle, and comes back with its own rot: after it nothing is left.
+    // An OSD is killed during the scrub, and returns with corruption of its own. None remains afterwards.
     flip(&devices[1], &places[1], 2, 5)?;
     run(&mut cluster.cairn(&["pool", "scrub", "default", "--deep"]))?;
     cluster.kill("osd-1")?;
@@ -134,7 +134,7 @@ fn flipped_bits_are_found_and_repaired_while_osds_run_and_die() -> Result<()> {
     nbdcopy(&nbd(&cluster, "v")?, &read.to_string_lossy())?;
     assert!(std::fs::read(&read)? == content, "a reader notices nothing");
 
-    // No good copy anywhere, of a block that nothing has touched before: that is said, and nothing is made up.
+    // Corrupt every copy of a so far untouched block. The damage is reported, and no data is invented.
     for (device, places) in devices.iter().zip(&places) {
         assert_eq!(flip(device, places, 4325, all)?, 1);
     }
@@ -145,7 +145,7 @@ fn flipped_bits_are_found_and_repaired_while_osds_run_and_die() -> Result<()> {
     let health = capture(&mut cluster.cairn(&["health", "-o", "json"])).err().map(|_| ());
     assert_eq!(health, Some(()), "a cluster that lost data is not healthy");
     assert!(nbdcopy(&nbd(&cluster, "v")?, &read.to_string_lossy()).is_err(), "the lost block is an error, not zeros");
-    // Written anew, it is well.
+    // Overwriting the block clears the damage.
     nbdcopy(&written.to_string_lossy(), &nbd(&cluster, "v")?)?;
     let last = scrub(&cluster, true)?;
     assert_eq!((number(&last, "damaged_blocks"), number(&last, "bad_copies")), (0, 0), "{last}");

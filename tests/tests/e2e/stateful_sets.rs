@@ -1,11 +1,11 @@
-//! A StatefulSet as people handle it: applied, rolled out, scaled, undone, with the real kubectl.
+//! A StatefulSet driven by kubectl: apply, rollout, scaling and undo.
 
 use anyhow::{Context, Result, ensure};
 use cairn_tests::{Cluster, UpOptions, capture, run, until};
 
 const SET: &str = "statefulset/counter";
 
-/// Waits until a pod's volume has a line of each of its lives, and none of another pod.
+/// Waits until a pod's volume has one line for each start of the pod, and none from another pod.
 fn has_started(cluster: &Cluster, pod: &str, times: usize) -> Result<()> {
     until(&format!("{times} starts of {pod}"), 10, || {
         let text = capture(&mut cluster.kube(&["exec", pod, "--", "cat", "/data/starts"]))?;
@@ -55,14 +55,14 @@ fn pods_keep_their_names_and_volumes_through_everything() -> Result<()> {
     rolled_out(&cluster)?;
     have_started(&cluster, 3, 3)?;
 
-    // Fewer, and more again: the claim was kept, and so was what is in it.
+    // Scale down and up again. The claim and its data were kept.
     run(&mut cluster.kube(&["scale", SET, "--replicas=1"]))?;
     until("counter-1 to be gone", 30, || Ok(cluster.object("pod", "counter-1")?.is_none().then_some(())))?;
     run(&mut cluster.kube(&["scale", SET, "--replicas=2", "--current-replicas=1"]))?;
     rolled_out(&cluster)?;
     has_started(&cluster, "counter-1", 4)?;
 
-    // What could not work is refused in words.
+    // An invalid spec is refused with an error message.
     let refused = cluster.kube(&["patch", SET, "-p", r#"{"spec":{"serviceName":"other"}}"#]).output()?;
     let said = String::from_utf8_lossy(&refused.stderr);
     ensure!(said.contains("updates to statefulset spec for fields other than"), "{said}");

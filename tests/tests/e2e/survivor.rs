@@ -1,5 +1,5 @@
-//! Two copies, of which both are demanded, and one disk is lost (`docs/decisions/0085`): who is left waits as long as the other
-//! may come back, goes on when an administrator says that it will not, and serves once another has joined.
+//! A pool with size 2 and min_size 2 loses one disk (`docs/decisions/0085`). The surviving OSD waits while the other may
+//! return, continues once an administrator declares the other lost, and serves I/O after a new OSD has joined.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use cairn_tests::{Cluster, UpOptions, capture, run, until};
 use serde_json::Value;
 
 const GROUPS: u64 = 16;
-/// Its process here; OSDs are numbered in the order in which they joined.
+/// The role of the OSD to lose. OSD ids are assigned in the order of joining, and may differ from it.
 const ROLE: &str = "osd-1";
-/// What is unanswered for so long is lost.
+/// A request that is pending for this long counts as lost.
 const ANSWERS: Duration = Duration::from_secs(120);
 
 fn pool(cluster: &Cluster) -> Result<Value> {
@@ -21,14 +21,14 @@ fn pool(cluster: &Cluster) -> Result<Value> {
     two.with_context(|| format!("there is no pool `two`: {pools}"))
 }
 
-/// The in-sync OSDs of each group of the pool.
+/// The in-sync OSDs of each PG of the pool.
 fn in_sync(cluster: &Cluster) -> Result<Vec<Vec<u64>>> {
     let pgs = cluster.cairn_json(&["pg", "ls", "--pool", "two"])?;
     let osds = |pg: &Value| pg["in_sync"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
     Ok(pgs.as_array().into_iter().flatten().map(osds).collect())
 }
 
-/// The number of the OSD that a process of this host is.
+/// The id of the OSD that a process of this host runs.
 fn number(cluster: &Cluster, role: &str) -> Result<u64> {
     let osds = cluster.cairn_json(&["osd", "ls"])?;
     let it = |osd: &&Value| osd["addresses"].to_string().contains(&format!("{role}."));
@@ -54,7 +54,7 @@ fn a_survivor_goes_on_without_a_lost_disk_and_serves_when_another_has_joined() -
     let stranded = in_sync(&cluster)?.iter().filter(|osds| osds.contains(&lost)).count() as u64;
     assert!((1..GROUPS).contains(&stranded), "{stranded} groups are on osd-{lost}");
 
-    // In the middle of writes, and nobody else is spared: all primaries begin anew, without the word of the lost one.
+    // The disk is lost during writes. The other OSDs are killed too, so every primary must activate without the lost one.
     cluster.kill(ROLE)?;
     // A disk that cannot be opened; a blank file would be made another OSD.
     let image = cluster.dir().join(format!("{ROLE}.img"));
@@ -64,15 +64,15 @@ fn a_survivor_goes_on_without_a_lost_disk_and_serves_when_another_has_joined() -
     let lives: Vec<u32> = others.iter().map(|osd| cluster.kill(&format!("osd-{osd}"))).collect::<Result<_>>()?;
     for (osd, before) in others.into_iter().zip(lives) {
         let role = format!("osd-{osd}");
-        until("another life", 60, || Ok(cluster.pid(&role)?.filter(|pid| *pid != before)))?;
+        until("a restart of the OSD", 60, || Ok(cluster.pid(&role)?.filter(|pid| *pid != before)))?;
     }
     until("the groups without the lost OSD to serve", 60, || {
         Ok((pool(&cluster)?["active_pgs"] == GROUPS - stranded).then_some(()))
     })?;
-    // It may come back, for all that is known: nobody goes on without it, and no write is acknowledged by one of two.
+    // The lost OSD may still return, so no PG continues without it and no write is acknowledged with one copy.
     until("a write to wait", 60, || {
         assert_eq!(pool(&cluster)?["active_pgs"], GROUPS - stranded);
-        Ok((history.oldest_under_way() > Duration::from_secs(6)).then_some(()))
+        Ok((history.oldest_in_flight() > Duration::from_secs(6)).then_some(()))
     })?;
     assert_eq!(in_sync(&cluster)?.iter().filter(|osds| osds.contains(&lost)).count() as u64, stranded);
 
@@ -82,8 +82,8 @@ fn a_survivor_goes_on_without_a_lost_disk_and_serves_when_another_has_joined() -
         Ok((pool["active_pgs"] == GROUPS && pool["degraded_pgs"] == 0).then_some(()))
     })?;
     assert!(in_sync(&cluster)?.iter().all(|osds| osds.len() == 2 && !osds.contains(&lost)));
-    until("whoever waited to be answered", 60, || {
-        Ok((history.oldest_under_way() < Duration::from_secs(2)).then_some(()))
+    until("the pending requests to complete", 60, || {
+        Ok((history.oldest_in_flight() < Duration::from_secs(2)).then_some(()))
     })?;
     let before = history.requests();
     until("requests again", 60, || Ok((history.requests() > before + 1000).then_some(())))?;

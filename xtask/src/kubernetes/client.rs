@@ -126,7 +126,7 @@ impl Kube {
                 Err(error) => format!("; last seen: {error:#}"),
             };
             if Instant::now() > deadline {
-                bail!("waited {seconds} s in vain for {what}{seen}");
+                bail!("timed out after {seconds} s waiting for {what}{seen}");
             }
             std::thread::sleep(POLL_INTERVAL);
         }

@@ -29,7 +29,7 @@ impl Pod {
     /// Pods of one node share a directory. All replace the socket of the cluster's own daemon, where the CLI looks.
     fn start(cluster: &Cluster, node: &str, name: &str, flags: &[&str]) -> Result<Self> {
         let own =
-            fs::read_to_string(format!("/proc/{}/cmdline", cluster.pid("attach")?.context("attach does not run")?))?;
+            fs::read_to_string(format!("/proc/{}/cmdline", cluster.pid("attach")?.context("attach is not running")?))?;
         let meta = own.split('\0').skip_while(|word| *word != "--meta").nth(1).context("attach has no --meta")?;
         let (socket, status_socket) =
             (cluster.dir().join("run/attach.sock"), format!("--status-socket=/tmp/{name}.sock"));
@@ -64,7 +64,7 @@ impl Pod {
                 failure.map_or(ended.status.success(), |words| !ended.status.success() && said.contains(words));
             Ok(expected.then_some(()))
         });
-        probed.with_context(|| format!("it last said {said:?}")).map(|()| said)
+        probed.with_context(|| format!("its last output was {said:?}")).map(|()| said)
     }
 }
 
@@ -103,14 +103,14 @@ pub(super) fn run(cluster: &Cluster, report: &mut Report) -> Result<()> {
         capture(Command::new("mkfs.ext4").arg("-q").arg(&device))?;
         mount(&device)?;
         let writer = Writer::start(&Path::new(MOUNT_POINT).join("numbers"))?;
-        writer.goes_on(20, TIMEOUT_SECONDS)?;
+        writer.wait_for_blocks(20, TIMEOUT_SECONDS)?;
         Ok(((device, writer), exported["device"].to_string()))
     })?;
     let new = report.step("a new pod takes the device over", None, || {
         let new = Pod::start(cluster, "node", "new", &[HOST_NETNS])?;
         new.wait_for_probe(None)?;
         drop(old);
-        let pause = writer.goes_on(20, TIMEOUT_SECONDS)?;
+        let pause = writer.wait_for_blocks(20, TIMEOUT_SECONDS)?;
         Ok((new, format!("longest pause {} ms", pause.as_millis())))
     })?;
     report.step("mounted again, every block is there; detached", None, || {

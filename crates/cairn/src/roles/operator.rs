@@ -1,24 +1,24 @@
-//! `cairn operator`: its flags, and from these the library's configuration.
+//! `cairn operator`: turns its flags into the library's configuration.
 
 use std::net::SocketAddr;
 
 use clap::{ArgAction, Args};
 use tokio_util::sync::CancellationToken;
 
-use super::Page;
+use super::MetricsArgs;
 
 /// Flags of the operator. The cluster is that of KUBECONFIG, or the one that this pod runs in.
 #[derive(Args)]
 pub(crate) struct Operator {
     #[command(flatten)]
-    pub(super) page: Page,
+    pub(super) page: MetricsArgs,
     /// The namespace that Cairn is installed in.
     #[arg(long)]
     namespace: String,
     /// This replica's name in the leader election, such as its pod's name.
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     leader_elect: String,
-    /// The metadata members.
+    /// Metadata members as host:port, separated by commas.
     #[arg(long, value_delimiter = ',', required = true)]
     meta: Vec<String>,
     /// Serve /healthz and /readyz on this address:port.

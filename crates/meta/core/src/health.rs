@@ -1,5 +1,5 @@
-//! Health: what is wrong, how badly, and what to do about it. Read off the map; members are the daemon's to add.
-//! The codes are Ceph's where they mean the same. What is muted is shown and does not count.
+//! Health checks computed from the map, each with a severity and a remedy. The daemon adds the checks that need live state.
+//! Codes that have a Ceph equivalent use Ceph's name. A muted check is shown but does not affect the status.
 
 use cairn_proto::meta::{HealthCheck, HealthReply};
 use cairn_types::OsdId;
@@ -22,14 +22,14 @@ pub const CODES: &[(&str, &str)] = &[
     ("META_DISK_FULL", "the filesystem of a metadata member is full"),
     ("META_DISK_LOW", "the filesystem of a metadata member is nearly full"),
     ("META_DOWN", "metadata members cannot be reached"),
-    ("META_EVEN", "an even number of metadata members votes"),
+    ("META_EVEN", "the number of voting metadata members is even"),
     ("META_LEARNER", "a metadata member has been added and does not vote yet"),
-    ("META_RESTORED", "the metadata came from a backup, and OSDs must say what they know"),
-    ("META_SINGLE", "one metadata member only"),
+    ("META_RESTORED", "the metadata was restored from a backup, and OSDs have yet to report their state"),
+    ("META_SINGLE", "there is only one metadata member"),
     ("NODE_FENCED", "nodes are fenced off, and can attach no volume"),
     ("NO_OSDS", "there is no OSD"),
     ("NO_POOLS", "there is no pool"),
-    ("OSDMAP_FLAGS", "a flag of maintenance is set"),
+    ("OSDMAP_FLAGS", "a maintenance flag is set"),
     ("OSD_DISK_ERROR", "disks of OSDs return errors"),
     ("OSD_DISK_UNUSED", "disks of OSDs have grown, and the new space is unused"),
     ("OSD_DOWN", "OSDs do not answer"),
@@ -40,15 +40,15 @@ pub const CODES: &[(&str, &str)] = &[
     ("OSD_OUT", "OSDs are out of placement and still hold copies"),
     ("OSD_SCRUB_ERRORS", "scrubs found bad copies on OSDs"),
     ("PG_AVAILABILITY", "placement groups serve no I/O"),
-    ("PG_BACKFILL_FULL", "OSDs that should be filled are full"),
+    ("PG_BACKFILL_FULL", "backfill target OSDs are full"),
     ("PG_DAMAGED", "blocks have no good copy"),
     ("PG_DEGRADED", "placement groups have fewer copies than wanted"),
     ("PG_MISPLACED", "placement groups have all copies, but not where placement wants them"),
-    ("POOL_NEAR_FULL", "a pool has nearly as many volumes, or bytes, as it may"),
-    ("POOL_SINGLE_HOST", "all copies of a pool lie on one host"),
+    ("POOL_NEAR_FULL", "a pool is close to its quota of volumes or bytes"),
+    ("POOL_SINGLE_HOST", "all copies of a pool are on one host"),
     ("POOL_TOO_FEW_DOMAINS", "a pool cannot place all its copies"),
     ("POOL_TOO_FEW_PGS", "a pool has far fewer placement groups than it would be given today"),
-    ("SLOW_OPS", "disk operations take long"),
+    ("SLOW_OPS", "disk operations are slow"),
     ("UPGRADE_MIXED_VERSIONS", "daemons run different builds"),
     ("UPGRADE_NOT_FINALIZED", "an upgrade is not finalized, so its new features are off"),
     ("VOLUME_DEVICE_FAILED", "devices of attached volumes have failed"),
@@ -66,10 +66,10 @@ pub fn check_code(code: &str) -> Result<(), Refusal> {
 
 const WARN: &str = "WARN";
 const ERROR: &str = "ERROR";
-/// Worth knowing; nothing is wrong, and the cluster is healthy with it.
+/// Severity of an informational check. It leaves the cluster healthy.
 pub(crate) const NOTE: &str = "NOTE";
 
-/// All checks that have something to say, the grave ones first.
+/// All active checks, the most severe first.
 #[must_use]
 pub fn health(machine: &Machine) -> HealthReply {
     let map = &machine.map;
@@ -91,19 +91,19 @@ pub fn health(machine: &Machine) -> HealthReply {
     checks.extend(pools_crowded(map));
     checks.extend(pools_too_few_domains(map));
     checks.extend(crate::health_placement::checks(machine));
-    summed_up(checks)
+    summarize(checks)
 }
 
-/// The reply of some checks: sorted, with the worst as the status. Notes alone leave it OK.
+/// Builds a reply from checks: sorted, with the worst severity as the status. Notes alone leave it OK.
 #[must_use]
-pub fn summed_up(mut checks: Vec<HealthCheck>) -> HealthReply {
+pub fn summarize(mut checks: Vec<HealthCheck>) -> HealthReply {
     checks.sort_by_key(|check| (check.muted, check.severity != ERROR, check.severity == NOTE, check.code.clone()));
     let worst = checks.first().filter(|worst| worst.severity != NOTE && !worst.muted);
     let status = worst.map_or("OK", |worst| &worst.severity).to_owned();
     HealthReply { status, checks }
 }
 
-/// Marks what is muted at this time (seconds since 1970).
+/// Marks the checks that are muted at `now_s` (seconds since 1970).
 pub fn mute(machine: &Machine, checks: &mut [HealthCheck], now_s: u64) {
     for check in checks {
         if let Some(until_s) =
@@ -114,13 +114,13 @@ pub fn mute(machine: &Machine, checks: &mut [HealthCheck], now_s: u64) {
     }
 }
 
-/// One that is worth knowing and nothing worse.
+/// Builds an informational check.
 #[must_use]
 pub fn note(code: &str, summary: String, remedy: &str, details: Vec<String>) -> HealthCheck {
     HealthCheck { severity: NOTE.to_owned(), ..check(code, false, summary, remedy, details) }
 }
 
-/// One check, its details cut to a bound.
+/// Builds a warning or an error, with its details truncated.
 #[must_use]
 pub fn check(code: &str, severe: bool, summary: String, remedy: &str, mut details: Vec<String>) -> HealthCheck {
     if details.len() > DETAILS {
@@ -146,8 +146,8 @@ fn no_osds(map: &ClusterMap) -> Option<HealthCheck> {
 
 fn no_pools(map: &ClusterMap) -> Option<HealthCheck> {
     (map.pools.is_empty() && !map.osds.is_empty()).then(|| {
-        let summary = "there is no pool, so no volume can be made".to_owned();
-        check("NO_POOLS", false, summary, "make one: cairn pool create NAME", vec![])
+        let summary = "there is no pool, so no volume can be created".to_owned();
+        check("NO_POOLS", false, summary, "create one: cairn pool create NAME", vec![])
     })
 }
 
@@ -159,7 +159,7 @@ fn osds_down(map: &ClusterMap) -> Option<HealthCheck> {
     (!down.is_empty()).then(|| check("OSD_DOWN", down.len() == map.osds.len(), summary, remedy, details))
 }
 
-/// Being out is what was asked for; what is still to move is worth knowing.
+/// Only a note, because being out was requested. It reports the data that still has to move.
 fn osds_out(machine: &Machine) -> Option<HealthCheck> {
     let map = machine.map();
     let copies = |osd: &Osd| machine.pgs_on(osd.id).filter(|(_, pg)| pg.acting.contains(&osd.id)).count();
@@ -174,10 +174,11 @@ fn osds_out(machine: &Machine) -> Option<HealthCheck> {
 
 fn restored(machine: &Machine) -> Option<HealthCheck> {
     let awaited = machine.awaited_osds();
-    let details = awaited.iter().map(|osd| format!("{osd} has not said what its disk knows")).collect();
-    let summary = format!("the metadata came from a backup: {} awaited", counted(awaited.len(), "OSD is", "OSDs are"));
-    let remedy = "start these OSDs; if one is lost for ever, stop and restore all members again: cairn meta restore FILE \
-                  --lost-osd ID";
+    let details = awaited.iter().map(|osd| format!("{osd} has not reported the state of its disk")).collect();
+    let summary =
+        format!("the metadata was restored from a backup: {} awaited", counted(awaited.len(), "OSD is", "OSDs are"));
+    let remedy = "start these OSDs; if one is permanently lost, stop and restore all members again: \
+                  cairn meta restore FILE --lost-osd ID";
     (!awaited.is_empty()).then(|| check("META_RESTORED", true, summary, remedy, details))
 }
 
@@ -187,15 +188,16 @@ fn members(machine: &Machine) -> Vec<HealthCheck> {
     let mut checks = Vec::new();
     if let Some(learner) = all.iter().find(|m| m.learner) {
         let summary = format!("metadata member {} at {} does not vote yet", learner.id, learner.address);
-        let remedy = "start it, if it does not run: cairn meta --dir DIR --listen ADDRESS --join MEMBERS";
+        let remedy = "start it if it is not running: cairn meta --dir DIR --listen ADDRESS --join MEMBERS";
         checks.push(note("META_LEARNER", summary, remedy, vec![]));
     }
     if voters == 1 && !machine.map.osds.is_empty() {
-        let summary = "one metadata member: nothing can be decided while it is away".to_owned();
+        let summary = "one metadata member: the metadata service is unavailable while it is down".to_owned();
         let remedy = "add two on other hosts: cairn meta add ADDRESS";
         checks.push(note("META_SINGLE", summary, remedy, vec![]));
     } else if voters > 0 && voters.is_multiple_of(2) {
-        let summary = format!("{voters} metadata members vote: one more, or one fewer, survives as many losses");
+        let summary =
+            format!("{voters} metadata members vote: an even number tolerates no more failures than one member fewer");
         checks.push(note("META_EVEN", summary, "add one: cairn meta add ADDRESS", vec![]));
     }
     checks
@@ -206,7 +208,7 @@ fn osds_slow(machine: &Machine) -> Option<HealthCheck> {
     let details: Vec<String> =
         slow.map(|(id, notes)| format!("{id}: a disk operation waits for {} ms", notes.oldest_io_ms)).collect();
     let summary = format!("{} with slow disk operations", counted(details.len(), "OSD", "OSDs"));
-    let remedy = "look at the disk and what else uses it; drain the OSD if it stays slow";
+    let remedy = "check the disk and what else uses it; drain the OSD if it stays slow";
     (!details.is_empty()).then(|| check("SLOW_OPS", false, summary, remedy, details))
 }
 
@@ -234,12 +236,12 @@ fn pgs_inactive(map: &ClusterMap) -> Option<HealthCheck> {
                 ([], []) => format!("{id} has 0 of {} members it needs", pool.min_size),
                 (up, []) => {
                     let (has, needs, alone) = (pg.isr.len(), pool.min_size, named(up));
-                    let filled = "until others are filled";
+                    let filled = "until others are backfilled";
                     format!("{id} has {has} of {needs} members it needs, {filled}; {alone} alone has every acknowledged write")
                 }
                 ([], missing) => {
                     let numbers = missing.iter().map(|osd| osd.0.to_string()).collect::<Vec<_>>().join(" ");
-                    format!("{id} waits for {}; only if they are gone for ever: cairn osd lost {numbers}", named(missing))
+                    format!("{id} waits for {}; only if they are permanently lost: cairn osd lost {numbers}", named(missing))
                 }
                 (up, missing) => {
                     format!("{id} waits for {}; {} alone has every acknowledged write", named(missing), named(up))
@@ -248,8 +250,8 @@ fn pgs_inactive(map: &ClusterMap) -> Option<HealthCheck> {
         }
     }
     let summary = format!("{} serving no I/O", counted(details.len(), "placement group is", "placement groups are"));
-    let remedy = "start the OSDs that are waited for, on any host that has their disk: they hold the newest data; where \
-                  a disk is gone for ever, take its OSD out (cairn osd out) and leave those alone that still have everything";
+    let remedy = "start the missing OSDs, on any host that has their disk: they hold the newest data; \
+            if a disk is permanently lost, take its OSD out (cairn osd out) and keep the OSDs that still have all the data";
     (!details.is_empty()).then(|| check("PG_AVAILABILITY", true, summary, remedy, details))
 }
 
@@ -261,7 +263,7 @@ fn pgs_degraded(map: &ClusterMap) -> Option<HealthCheck> {
     }
     let many = "placement groups have";
     let summary = format!("{} fewer copies than wanted", counted(details.len(), "placement group has", many));
-    let remedy = "nothing if an OSD has just come back: they are being filled; otherwise bring OSDs back or add some";
+    let remedy = "none if an OSD has just returned, because recovery is running; otherwise start or add OSDs";
     (!details.is_empty()).then(|| check("PG_DEGRADED", false, summary, remedy, details))
 }
 
@@ -293,7 +295,7 @@ fn pools_too_few_domains(map: &ClusterMap) -> Option<HealthCheck> {
         })
         .collect();
     let summary = counted(details.len(), "pool cannot place all its copies", "pools cannot place all their copies");
-    let remedy = "add what is missing: the placement groups are filled by themselves";
+    let remedy = "add the missing OSDs or hosts; backfill then starts automatically";
     (!details.is_empty()).then(|| check("POOL_TOO_FEW_DOMAINS", false, summary, remedy, details))
 }
 
@@ -316,7 +318,7 @@ mod tests {
             include_str!("rules.rs"),
             include_str!("scrub.rs"),
             include_str!("upgrade.rs"),
-            include_str!("../../server/src/doors/health.rs"),
+            include_str!("../../server/src/services/health.rs"),
         ];
         let mut raised: Vec<&str> = Vec::new();
         // Put together here, so that this test does not find its own words.

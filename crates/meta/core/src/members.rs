@@ -1,11 +1,10 @@
-//! The metadata members, as the state machine knows them: who they are, where they are reached, what becomes of them.
-//! raft's own configuration says who votes; a command that changes it lies in the same log entry as the change, and the
-//! two are carried out together or not at all.
+//! The metadata members in the state machine: ids, addresses and roles. Raft's own configuration determines who votes. A
+//! command that changes it shares a log entry with the configuration change, and the two are applied together or not at all.
 //!
-//! A number is given once. A member that lost its disk comes back under a new one, so nobody ever votes as its old
-//! self; whoever has a number below `next_id` and is not listed was removed, for ever.
+//! Ids are never reused. A member that lost its disk returns under a new id, so it never votes under the old one. An id below
+//! `next_id` that is not listed was removed permanently.
 //!
-//! Whether a majority would be left is not decided here: only the leader knows who can be reached.
+//! The leader checks whether a quorum would remain, because only it knows which members are reachable.
 
 use cairn_proto::meta::change_member_request::Change;
 use cairn_proto::meta::{
@@ -13,22 +12,26 @@ use cairn_proto::meta::{
     MemberRecord, MembersRecord, PromoteMember, UpdateMember,
 };
 
-use crate::machine::{Event, Machine, Turn};
+use crate::machine::{ApplyCtx, Event, Machine};
 use crate::refusal::{Outcome, Refusal};
 use crate::{keys, record};
 
 /// The most voting members: each write waits for a majority of them.
-pub const MOST_VOTERS: usize = 7;
-const LONGEST_ADDRESS: usize = 256;
+pub const MAX_VOTERS: usize = 7;
+const MAX_ADDRESS_BYTES: usize = 256;
 
 impl Machine {
-    /// The metadata members; empty until the first leader has named them.
+    /// The metadata members; empty until the first leader has recorded them.
     #[must_use]
     pub fn members(&self) -> &MembersRecord {
         &self.members
     }
 
-    pub(crate) fn begin_members(&mut self, turn: &mut Turn<'_>, request: BeginMembers) -> Outcome<BeginMembersReply> {
+    pub(crate) fn begin_members(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: BeginMembers,
+    ) -> Outcome<BeginMembersReply> {
         if !self.members.members.is_empty() {
             return Ok(BeginMembersReply {});
         }
@@ -45,13 +48,13 @@ impl Machine {
         let genesis: Vec<u64> = members.iter().map(|m| m.id).collect();
         let next_id = genesis.last().expect("there is one") + 1;
         let record = MembersRecord { members, next_id, genesis, lineage: request.lineage, leaving: Vec::new() };
-        self.write_members(turn, record);
+        self.write_members(ctx, record);
         Ok(BeginMembersReply {})
     }
 
     pub(crate) fn change_member(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ChangeMemberRequest,
     ) -> Outcome<ChangeMemberReply> {
         if self.members.members.is_empty() {
@@ -59,10 +62,10 @@ impl Machine {
             return Err(Refusal::precondition(words).remedy("try again in a moment").into());
         }
         let (member, words) = match &request.change {
-            Some(Change::Add(add)) => self.add_member(turn, add)?,
-            Some(Change::Remove(id)) => self.drop_member(turn, *id)?,
-            Some(Change::Promote(promote)) => self.promote_member(turn, promote)?,
-            Some(Change::Update(update)) => self.update_member(turn, update)?,
+            Some(Change::Add(add)) => self.add_member(ctx, add)?,
+            Some(Change::Remove(id)) => self.drop_member(ctx, *id)?,
+            Some(Change::Promote(promote)) => self.promote_member(ctx, promote)?,
+            Some(Change::Update(update)) => self.update_member(ctx, update)?,
             None => return Err(Refusal::invalid("the request names no change").into()),
         };
         Ok(ChangeMemberReply {
@@ -74,24 +77,24 @@ impl Machine {
         })
     }
 
-    /// What a change of members would answer; nothing is changed.
+    /// A dry run of a membership change.
     ///
     /// # Errors
-    /// As carrying it out would be refused.
-    pub fn rehearse_member(
+    /// When the change would be refused.
+    pub fn dry_run_member_change(
         &self,
         state: &dyn crate::StateRead,
         request: &ChangeMemberRequest,
     ) -> Result<ChangeMemberReply, crate::Failure> {
         let mut copy = self.clone();
-        let mut turn = Turn::on(state);
-        copy.change_member(&mut turn, request)
+        let mut ctx = ApplyCtx::on(state);
+        copy.change_member(&mut ctx, request)
     }
 
-    fn write_members(&mut self, turn: &mut Turn<'_>, members: MembersRecord) {
-        record::store(&mut turn.state, keys::MEMBERS.to_vec(), &members);
+    fn write_members(&mut self, ctx: &mut ApplyCtx<'_>, members: MembersRecord) {
+        record::store(&mut ctx.state, keys::MEMBERS.to_vec(), &members);
         self.members = members;
-        turn.events.push(Event::Members(self.members.clone()));
+        ctx.events.push(Event::Members(self.members.clone()));
     }
 
     fn member(&self, id: u64) -> Result<&MemberRecord, Refusal> {
@@ -102,25 +105,25 @@ impl Machine {
         })
     }
 
-    /// A new member, or one that was announced and begins. A new one has the next number in the request; one that begins
-    /// has none, because it has it here: the number is what raft adds, in the same entry.
-    fn add_member(&mut self, turn: &mut Turn<'_>, add: &AddMember) -> Result<(MemberRecord, String), Refusal> {
+    /// Adds a new member, or starts one that was added in advance. A request for a new member carries the next id, which Raft
+    /// adds in the same entry. A request for a member added in advance carries no id, because it already has one.
+    fn add_member(&mut self, ctx: &mut ApplyCtx<'_>, add: &AddMember) -> Result<(MemberRecord, String), Refusal> {
         check_address(&add.address)?;
         let all = &self.members.members;
         if let Some(known) = all.iter().find(|m| !add.directory.is_empty() && m.directory == add.directory) {
             return match known.learner {
-                // The answer was lost on the way.
+                // A retry after a lost reply.
                 true => Ok((known.clone(), format!("member {} is there already", known.id))),
                 false => Err(votes_already(known)),
             };
         }
         if let Some(expected) = all.iter().find(|m| m.address == add.address && m.learner) {
-            // A number would make raft add somebody whom nothing here names.
+            // An id in the request would make Raft add a member that is not recorded here.
             if add.id != 0 {
                 let words = format!("member {} was announced at {} meanwhile", expected.id, add.address);
                 return Err(Refusal::new(ErrorCode::Conflict, words).remedy("try again"));
             }
-            return self.claim_member(turn, add, expected.clone());
+            return self.claim_member(ctx, add, expected.clone());
         }
         if add.replaces != 0 {
             self.member(add.replaces)?;
@@ -136,8 +139,8 @@ impl Machine {
             return Err(Refusal::precondition(words).remedy(remedy));
         }
         let voters = all.len() - usize::from(add.replaces != 0);
-        if voters >= MOST_VOTERS {
-            let words = format!("there are {} members, and more than {MOST_VOTERS} only make writes slower", all.len());
+        if voters >= MAX_VOTERS {
+            let words = format!("there are {} members, and more than {MAX_VOTERS} only make writes slower", all.len());
             return Err(Refusal::precondition(words).remedy("replace one instead: cairn meta replace ID ADDRESS"));
         }
         if add.id != self.members.next_id {
@@ -156,7 +159,7 @@ impl Machine {
         members.members.push(added.clone());
         members.next_id += 1;
         members.leaving.clear();
-        self.write_members(turn, members);
+        self.write_members(ctx, members);
         let what = match (add.replaces, add.stay_learner) {
             (0, true) => "and stays a learner until it is promoted".to_owned(),
             (0, false) => "and votes once it has caught up".to_owned(),
@@ -165,10 +168,10 @@ impl Machine {
         Ok((added, format!("member {} at {} is a learner, {what}", add.id, add.address)))
     }
 
-    /// A learner that was announced begins: from now on it is that directory and no other.
+    /// Binds a learner that was added in advance to the directory with which it starts.
     fn claim_member(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         add: &AddMember,
         mut expected: MemberRecord,
     ) -> Result<(MemberRecord, String), Refusal> {
@@ -184,11 +187,11 @@ impl Machine {
         }
         expected.directory = add.directory.clone();
         let claimed = expected.clone();
-        self.rewrite(turn, id, |member| *member = claimed);
+        self.rewrite(ctx, id, |member| *member = claimed);
         Ok((expected, format!("member {id} has begun")))
     }
 
-    fn drop_member(&mut self, turn: &mut Turn<'_>, id: u64) -> Result<(MemberRecord, String), Refusal> {
+    fn drop_member(&mut self, ctx: &mut ApplyCtx<'_>, id: u64) -> Result<(MemberRecord, String), Refusal> {
         let gone = self.member(id)?.clone();
         let mut members = self.members.clone();
         members.members.retain(|m| m.id != id);
@@ -197,16 +200,16 @@ impl Machine {
             return Err(Refusal::precondition(words).remedy("add another member first: cairn meta add ADDRESS"));
         }
         settle(&mut members, &gone);
-        // One step without a joint configuration: raft has let go of it already.
+        // A single step without a joint configuration: Raft has already removed it.
         members.leaving.clear();
-        self.write_members(turn, members);
+        self.write_members(ctx, members);
         let words = format!("member {id} at {} is removed; its number is never used again", gone.address);
         Ok((gone, words))
     }
 
     fn promote_member(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         promote: &PromoteMember,
     ) -> Result<(MemberRecord, String), Refusal> {
         let (id, old) = (promote.id, promote.instead_of);
@@ -228,7 +231,7 @@ impl Machine {
         promoted.learner = false;
         promoted.stay_learner = false;
         let promoted = promoted.clone();
-        self.write_members(turn, members);
+        self.write_members(ctx, members);
         let words = match left {
             Some(_) => format!("member {id} votes, and member {old} is removed"),
             None => format!("member {id} votes"),
@@ -236,7 +239,11 @@ impl Machine {
         Ok((promoted, words))
     }
 
-    fn update_member(&mut self, turn: &mut Turn<'_>, update: &UpdateMember) -> Result<(MemberRecord, String), Refusal> {
+    fn update_member(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        update: &UpdateMember,
+    ) -> Result<(MemberRecord, String), Refusal> {
         check_address(&update.address)?;
         let mut member = self.member(update.id)?.clone();
         if let Some(there) = self.members.members.iter().find(|m| m.address == update.address && m.id != update.id) {
@@ -244,21 +251,21 @@ impl Machine {
             return Err(Refusal::new(ErrorCode::AlreadyExists, words));
         }
         member.address = update.address.clone();
-        self.rewrite(turn, update.id, |m| m.address = update.address.clone());
+        self.rewrite(ctx, update.id, |m| m.address = update.address.clone());
         let words = format!("member {} is reached at {}", update.id, update.address);
         Ok((member, words))
     }
 
-    fn rewrite(&mut self, turn: &mut Turn<'_>, id: u64, change: impl FnOnce(&mut MemberRecord)) {
+    fn rewrite(&mut self, ctx: &mut ApplyCtx<'_>, id: u64, change: impl FnOnce(&mut MemberRecord)) {
         let mut members = self.members.clone();
         if let Some(member) = members.members.iter_mut().find(|m| m.id == id) {
             change(member);
         }
-        self.write_members(turn, members);
+        self.write_members(ctx, members);
     }
 }
 
-/// A directory asks only before it is made: one that votes and asks has lost what it was.
+/// A member asks to join only before its directory is created. So a voter that asks again has lost its directory.
 fn votes_already(known: &MemberRecord) -> Refusal {
     let words = format!(
         "member {} votes already, and its directory begins anew: what it had promised is lost with the old contents",
@@ -269,14 +276,14 @@ fn votes_already(known: &MemberRecord) -> Refusal {
     Refusal::new(ErrorCode::IdentityMismatch, words).remedy(remedy)
 }
 
-/// Nobody replaces a member that is gone, and its address is kept until raft has let go of it.
+/// Clears references to a removed member as the one to replace, and keeps its address until Raft has removed it.
 fn settle(members: &mut MembersRecord, gone: &MemberRecord) {
     members.members.iter_mut().filter(|m| m.replaces == gone.id).for_each(|m| m.replaces = 0);
     members.leaving = vec![gone.clone()];
 }
 
 fn check_address(address: &str) -> Result<(), Refusal> {
-    let sound = address.len() <= LONGEST_ADDRESS
+    let sound = address.len() <= MAX_ADDRESS_BYTES
         && address
             .rsplit_once(':')
             .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0))
@@ -290,7 +297,7 @@ fn check_address(address: &str) -> Result<(), Refusal> {
     }
 }
 
-/// As the API shows it.
+/// Converts a member record to its API form.
 #[must_use]
 pub fn shown(member: &MemberRecord) -> Member {
     Member {

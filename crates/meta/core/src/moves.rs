@@ -1,11 +1,11 @@
-//! What makes data move: OSDs in and out of placement, other weights, one OSD in place of another, removal, balance; and
-//! other copies for a pool (`copies`).
+//! Commands that move data: marking OSDs in or out, reweighting, replacing and removing OSDs, balancing, and changing a
+//! pool's copies (`copies`).
 //!
-//! Nothing here copies a byte. A command changes where placement wants PGs (`up`); their primaries fill the new members
-//! and swap them for the old ones, so that a planned move never costs a copy. What would cost one, or could end nowhere,
-//! is refused in words.
+//! This module copies no data. A command changes the placement of PGs (`up`). Their primaries then backfill the new members
+//! before they drop the old ones, so a planned move never reduces redundancy. A command that would reduce it, or whose data
+//! would have no destination, is refused.
 //!
-//! A dry run is the same command carried out on a copy of the machine: it cannot differ from what would happen.
+//! A dry run applies the same command to a copy of the machine, so it cannot differ from the real one.
 
 use std::collections::BTreeSet;
 
@@ -21,20 +21,20 @@ use cairn_types::{OsdId, PgId};
 use prost::Message;
 
 use crate::capacity::{self, FULL_PERCENT};
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::pg::is_up;
 use crate::refusal::{Failure, Outcome, Refusal};
 use crate::state::StateRead;
 use crate::{copies, plan};
 
-/// Copies that balance moves with one command, if nobody says otherwise.
+/// The default number of copies that one balance command moves.
 const BALANCE_STEPS: u32 = 16;
-/// The same by itself: few at a time.
+/// The number that automatic balancing moves at a time.
 const AUTOMATIC_STEPS: u32 = 4;
-/// The most with one command.
-const MOST_STEPS: u32 = 1024;
+/// The most copies that one balance command moves.
+const MAX_BALANCE_STEPS: u32 = 1024;
 
-/// Answers a request without carrying it out: what would be to move if it were.
+/// Returns what a request would move, without applying it.
 ///
 /// # Errors
 /// Those of the command.
@@ -44,11 +44,11 @@ pub fn dry_run(
     request: &ChangePlacementRequest,
 ) -> Outcome<ChangePlacementReply> {
     let mut copy = machine.clone();
-    let before = machine.standing(false);
+    let before = machine.pending_moves(false);
     let mut rescues = Vec::new();
     if let Some(change) = &request.change {
         let payload = match change {
-            Change::Add(add) => Payload::RegisterOsd(newcomer(machine, add)),
+            Change::Add(add) => Payload::RegisterOsd(simulated_registration(machine, add)),
             _ => {
                 let request = ChangePlacementRequest { dry_run: false, mutation: None, ..request.clone() };
                 Payload::ChangePlacement(request)
@@ -70,8 +70,8 @@ pub fn dry_run(
             _ => {}
         }
     }
-    let mut after = copy.standing(true);
-    let mut notes = copies::given_up(&machine.map, &copy.map);
+    let mut after = copy.pending_moves(true);
+    let mut notes = copies::reduced_redundancy(&machine.map, &copy.map);
     notes.append(&mut after.notes);
     Ok(ChangePlacementReply {
         bytes_before: before.bytes,
@@ -82,10 +82,10 @@ pub fn dry_run(
     })
 }
 
-/// What a new disk would say of itself.
-fn newcomer(machine: &Machine, add: &AddOsd) -> RegisterOsdRequest {
+/// The registration that a new disk would send.
+fn simulated_registration(machine: &Machine, add: &AddOsd) -> RegisterOsdRequest {
     RegisterOsdRequest {
-        // Of no disk that there is.
+        // A uuid that no real disk has.
         uuid: vec![0xff; 16].into(),
         addresses: vec!["nowhere".to_owned()],
         location: add.location.clone(),
@@ -96,8 +96,8 @@ fn newcomer(machine: &Machine, add: &AddOsd) -> RegisterOsdRequest {
     }
 }
 
-/// What the leader should propose by itself at this time, if anything. `balance`: look at that too, which takes longer
-/// and gives nothing new while the map is the same.
+/// The automatic placement change that the leader should propose now, if any. `balance`: also consider balancing, which is
+/// slower and gives the same result while the map is unchanged.
 #[must_use]
 pub fn due(machine: &Machine, now_s: u64, balance: bool) -> Option<ChangePlacementRequest> {
     let even = BalancePgs { most: AUTOMATIC_STEPS, automatic: true };
@@ -116,30 +116,30 @@ pub fn due(machine: &Machine, now_s: u64, balance: bool) -> Option<ChangePlaceme
 impl Machine {
     pub(crate) fn change_placement(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ChangePlacementRequest,
     ) -> Outcome<ChangePlacementReply> {
         if request.dry_run {
             return Err(Refusal::invalid("a dry run is no command").into());
         }
-        let before = self.standing(false);
+        let before = self.pending_moves(false);
         let mut rescues = Vec::new();
         match request.change.as_ref().ok_or_else(|| Refusal::invalid("the request names no change"))? {
-            Change::Place(place) => self.place_osd(turn, *place, request.force)?,
-            Change::Replace(replace) => self.replace_osd(turn, *replace, request.force)?,
-            Change::Remove(remove) => self.drop_osd(turn, *remove)?,
-            Change::Balance(balance) => self.balance(turn, balance),
-            Change::OutSilent(_) => self.out_silent(turn),
-            Change::SetPgs(set) => self.set_pgs(turn, set)?,
-            Change::SetCopies(set) => self.set_copies(turn, set, request.force)?,
-            Change::Lose(lose) => rescues = self.lose_osds(turn, lose)?,
+            Change::Place(place) => self.place_osd(ctx, *place, request.force)?,
+            Change::Replace(replace) => self.replace_osd(ctx, *replace, request.force)?,
+            Change::Remove(remove) => self.drop_osd(ctx, *remove)?,
+            Change::Balance(balance) => self.balance(ctx, balance),
+            Change::OutSilent(_) => self.out_silent(ctx),
+            Change::SetPgs(set) => self.set_pgs(ctx, set)?,
+            Change::SetCopies(set) => self.set_copies(ctx, set, request.force)?,
+            Change::Lose(lose) => rescues = self.lose_osds(ctx, lose)?,
             Change::Add(_) => {
                 let refusal = Refusal::invalid("an OSD is added when it registers");
                 return Err(refusal.remedy("cairn osd create DEVICE, on its host").into());
             }
         }
-        let after = self.standing(false);
-        let changed = turn.touched != crate::history::Touched::default();
+        let after = self.pending_moves(false);
+        let changed = ctx.touched != crate::history::Touched::default();
         let epoch = if changed { self.coming_epoch() } else { self.map.epoch };
         Ok(ChangePlacementReply {
             epoch: epoch.0,
@@ -150,23 +150,27 @@ impl Machine {
         })
     }
 
-    pub(crate) fn set_osd_placed(&mut self, turn: &mut Turn<'_>, request: &SetOsdPlaced) -> Outcome<SetOsdPlacedReply> {
+    pub(crate) fn set_osd_placed(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: &SetOsdPlaced,
+    ) -> Outcome<SetOsdPlacedReply> {
         let place = PlaceOsd { id: request.id, placed: Some(request.placed), weight: request.weight };
-        let before = turn.touched.clone();
-        self.place_osd(turn, place, true)?;
-        let epoch = if turn.touched == before { self.map.epoch } else { self.coming_epoch() };
+        let before = ctx.touched.clone();
+        self.place_osd(ctx, place, true)?;
+        let epoch = if ctx.touched == before { self.map.epoch } else { self.coming_epoch() };
         Ok(SetOsdPlacedReply { epoch: epoch.0 })
     }
 
-    pub(crate) fn remove_osd(&mut self, turn: &mut Turn<'_>, request: &RemoveOsd) -> Outcome<RemoveOsdReply> {
+    pub(crate) fn remove_osd(&mut self, ctx: &mut ApplyCtx<'_>, request: &RemoveOsd) -> Outcome<RemoveOsdReply> {
         if !self.map.osds.contains_key(&OsdId(request.id)) {
             return Ok(RemoveOsdReply { epoch: self.map.epoch.0 });
         }
-        self.drop_osd(turn, DropOsd { id: request.id })?;
+        self.drop_osd(ctx, DropOsd { id: request.id })?;
         Ok(RemoveOsdReply { epoch: self.coming_epoch().0 })
     }
 
-    /// Whether an OSD that arrives counts for placement at once.
+    /// Whether a registering OSD is included in placement at once.
     pub(crate) fn is_placed_on_arrival(&self, before: Option<&Osd>) -> bool {
         match before {
             Some(osd) => osd.placed || self.notes.get(&osd.id).is_some_and(|notes| notes.out_by_itself),
@@ -179,7 +183,7 @@ impl Machine {
         self.map.osds.get(&id).ok_or_else(|| Refusal::not_found(format!("there is no {id}")))
     }
 
-    fn place_osd(&mut self, turn: &mut Turn<'_>, request: PlaceOsd, force: bool) -> Result<(), Refusal> {
+    fn place_osd(&mut self, ctx: &mut ApplyCtx<'_>, request: PlaceOsd, force: bool) -> Result<(), Refusal> {
         let osd = self.known(request.id)?.clone();
         let weight = request.weight.unwrap_or(osd.weight);
         if weight == 0 {
@@ -198,17 +202,17 @@ impl Machine {
         let settled = notes.out_by_itself && request.placed.is_some();
         notes.out_by_itself &= !settled;
         if next != osd {
-            self.write_osd(turn, next);
-            self.place_pgs(turn);
+            self.write_osd(ctx, next);
+            self.place_pgs(ctx);
         } else if settled {
-            self.write_osd_quietly(turn, next);
+            self.write_osd_quietly(ctx, next);
         }
         Ok(())
     }
 
     fn check_not_replaced(&self, id: OsdId) -> Result<(), Refusal> {
-        let name = self.name_of_place(id);
-        let in_place = |other: &&Osd| other.id != id && other.placed && self.name_of_place(other.id) == name;
+        let name = self.placement_id(id);
+        let in_place = |other: &&Osd| other.id != id && other.placed && self.placement_id(other.id) == name;
         match self.map.osds.values().find(in_place) {
             Some(other) => Err(Refusal::precondition(format!("{} took the place of {id}", other.id))
                 .remedy(format!("remove it (cairn osd remove {}), wipe its disk and add it as a new OSD", id.0))),
@@ -216,12 +220,12 @@ impl Machine {
         }
     }
 
-    /// The number under which an OSD draws.
-    fn name_of_place(&self, id: OsdId) -> OsdId {
+    /// The id that placement hashes for an OSD. A replacement uses the id of the OSD that it replaced.
+    fn placement_id(&self, id: OsdId) -> OsdId {
         self.notes.get(&id).and_then(|notes| notes.stands_for).unwrap_or(id)
     }
 
-    /// Refuses to take an OSD out where its copies could go nowhere.
+    /// Refuses to mark an OSD out if its copies would have no destination.
     fn check_without(&self, osd: &Osd, instead: Option<OsdId>) -> Result<(), Refusal> {
         let mut osds = self.map.osds.clone();
         osds.insert(osd.id, Osd { placed: false, ..osd.clone() });
@@ -237,16 +241,16 @@ impl Machine {
         }
         let holds = self.pgs_on(osd.id).next().is_some();
         let others = without.osds.values().filter(|other| other.placed && is_up(&without, other.id));
-        let room: u64 = others.map(|o| (o.capacity / 100 * FULL_PERCENT).saturating_sub(o.used)).sum();
-        if holds && osd.used > room {
-            let (used, room) = (capacity::human(osd.used), capacity::human(room));
-            let message = format!("{} holds {used}, and the others have room for {room}", osd.id);
+        let free_space: u64 = others.map(|o| (o.capacity / 100 * FULL_PERCENT).saturating_sub(o.used)).sum();
+        if holds && osd.used > free_space {
+            let (used, free_space) = (capacity::human(osd.used), capacity::human(free_space));
+            let message = format!("{} holds {used}, and the others have room for {free_space}", osd.id);
             return Err(Refusal::new(ErrorCode::NoSpace, message).remedy("add OSDs first"));
         }
         Ok(())
     }
 
-    fn replace_osd(&mut self, turn: &mut Turn<'_>, request: ReplaceOsd, force: bool) -> Result<(), Refusal> {
+    fn replace_osd(&mut self, ctx: &mut ApplyCtx<'_>, request: ReplaceOsd, force: bool) -> Result<(), Refusal> {
         let (old, new) = (self.known(request.old)?.clone(), self.known(request.with)?.clone());
         if old.id == new.id {
             return Err(Refusal::invalid(format!("{} cannot take its own place", old.id)));
@@ -266,18 +270,18 @@ impl Machine {
         if !force {
             self.check_without(&old, Some(new.id))?;
         }
-        let name = self.name_of_place(old.id);
+        let name = self.placement_id(old.id);
         let same = old.capacity == new.capacity;
         self.notes.entry(new.id).or_default().stands_for = Some(name);
         self.notes.entry(old.id).or_default().out_by_itself = false;
         let weight = if same { old.weight } else { new.weight };
-        self.write_osd(turn, Osd { placed: true, weight, ..new });
-        self.write_osd(turn, Osd { placed: false, ..old });
-        self.place_pgs(turn);
+        self.write_osd(ctx, Osd { placed: true, weight, ..new });
+        self.write_osd(ctx, Osd { placed: false, ..old });
+        self.place_pgs(ctx);
         Ok(())
     }
 
-    fn drop_osd(&mut self, turn: &mut Turn<'_>, request: DropOsd) -> Result<(), Refusal> {
+    fn drop_osd(&mut self, ctx: &mut ApplyCtx<'_>, request: DropOsd) -> Result<(), Refusal> {
         let osd = self.known(request.id)?;
         let (id, number) = (osd.id, osd.id.0);
         let member: Vec<(&PgId, &PgConfig)> = self.pgs_on(id).collect();
@@ -301,42 +305,42 @@ impl Machine {
         }
         self.map.osds.remove(&id);
         self.notes.remove(&id);
-        turn.state.delete(crate::keys::osd(id));
-        turn.touched.osds.insert(id);
-        self.await_no_longer(turn, id);
-        self.place_pgs(turn);
+        ctx.state.delete(crate::keys::osd(id));
+        ctx.touched.osds.insert(id);
+        self.stop_awaiting(ctx, id);
+        self.place_pgs(ctx);
         Ok(())
     }
 
-    // ------------------------------------------------------------------------------------------------- by itself
+    // ------------------------------------------------------------------------------------------------- automatic
 
-    /// An OSD that has been down for longer than it may, and whose copies could be made elsewhere.
+    /// An OSD that has been down for too long, and whose copies can be recreated elsewhere.
     fn silent_for_too_long(&self, now_s: u64) -> Option<OsdId> {
         let settings = &self.map.settings;
         let late = |osd: &&Osd| {
             let since = self.notes.get(&osd.id).map_or(0, |notes| notes.down_since_s);
             osd.placed && !osd.up && since > 0 && since + u64::from(settings.down_out_s) <= now_s
         };
-        // When half of them are gone it is not their disks.
+        // If half of the OSDs are down, the cause is not their disks.
         let placed = self.map.osds.values().filter(|osd| osd.placed).count();
         let enough = (placed.saturating_sub(1)) * 2 >= self.map.osds.len();
         let helps = |osd: &&Osd| self.check_without(osd, None).is_ok();
         self.map.osds.values().filter(late).find(helps).filter(|_| enough && !settings.noout).map(|osd| osd.id)
     }
 
-    fn out_silent(&mut self, turn: &mut Turn<'_>) {
-        if self.silent_for_too_long(turn.now_s).is_none() {
+    fn out_silent(&mut self, ctx: &mut ApplyCtx<'_>) {
+        if self.silent_for_too_long(ctx.now_s).is_none() {
             return;
         }
-        while let Some(id) = self.silent_for_too_long(turn.now_s) {
+        while let Some(id) = self.silent_for_too_long(ctx.now_s) {
             self.notes.entry(id).or_default().out_by_itself = true;
             let osd = Osd { placed: false, ..self.map.osds[&id].clone() };
-            self.write_osd(turn, osd);
+            self.write_osd(ctx, osd);
         }
-        self.place_pgs(turn);
+        self.place_pgs(ctx);
     }
 
-    /// The exceptions that balance would change, and to what.
+    /// The placement exceptions that balancing would change, with their new values.
     fn balanced(&self, request: &BalancePgs) -> Vec<(PgId, Vec<cairn_placement::Exception>)> {
         let settings = &self.map.settings;
         let busy = || !self.map.pgs.values().all(plan::is_settled);
@@ -344,11 +348,11 @@ impl Machine {
             return Vec::new();
         }
         let asked = if request.most == 0 { BALANCE_STEPS } else { request.most };
-        let mut left = asked.min(MOST_STEPS) as usize;
+        let mut left = asked.min(MAX_BALANCE_STEPS) as usize;
         let mut changes = Vec::new();
         for pool in self.map.pools.values() {
             let (placer, now) = (self.placer(pool), self.exceptions_of(pool.id));
-            // What is split is balanced when all of it is.
+            // A pool that is splitting is balanced only after all its PGs have split.
             if placer.domains() < pool.size as usize
                 || left == 0
                 || pool.is_splitting()
@@ -368,13 +372,13 @@ impl Machine {
         changes
     }
 
-    fn balance(&mut self, turn: &mut Turn<'_>, request: &BalancePgs) {
+    fn balance(&mut self, ctx: &mut ApplyCtx<'_>, request: &BalancePgs) {
         let mut changed = BTreeSet::new();
         for (id, exceptions) in self.balanced(request) {
-            self.write_exceptions(turn, id, exceptions);
+            self.write_exceptions(ctx, id, exceptions);
             changed.insert(id);
         }
-        self.place_some(turn, |id| changed.contains(id));
+        self.place_some(ctx, |id| changed.contains(id));
     }
 }
 

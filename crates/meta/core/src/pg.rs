@@ -1,21 +1,21 @@
-//! Placement groups: who may change a configuration, and to what.
+//! The rules for changing a placement group's configuration.
 //!
 //! A configuration changes in four ways, each raising its version `c` by one:
-//! - its primary proposes, by compare-and-swap ([`judge`]): members join the in-sync set from `acting` only, slow ones
-//!   leave it, but never so far that fewer than the pool's `min_size` remain; only those that are down and out leave
-//!   further, where its primary cannot go on without: such a group serves nothing until others have joined;
-//! - an OSD is gone ([`without`]): it leaves every set, the in-sync set only where `min_size` allows, and a new primary
-//!   comes from the in-sync set and from nowhere else;
-//! - an OSD is back ([`elect`]): a PG that had no living in-sync member gets it as its primary;
-//! - all who were in sync are lost, as a person says: what is left is in sync from then on (`lost`).
+//! - Its primary proposes a change by compare-and-swap ([`check_change`]). Members join the in-sync set only from `acting`. Slow
+//!   members leave it, but never so that fewer than the pool's `min_size` remain. Only members that are down and out may
+//!   leave below that, if the primary cannot continue otherwise. Such a PG serves no I/O until others have joined.
+//! - An OSD fails ([`without`]). It leaves every set, but the in-sync set only if `min_size` allows. A new primary always
+//!   comes from the in-sync set.
+//! - An OSD returns ([`elect`]). It becomes the primary of each PG in which it is in sync and no in-sync member was up.
+//! - An administrator declares all in-sync members lost. The best remaining copy becomes the in-sync set (`lost`).
 //!
-//! A returned OSD is not put back by these rules: the primary knows whether its log and dirty maps reach back far enough,
-//! so the primary proposes it as `acting` (catching up) or as `backfill` (from nothing). `up`, what placement wants, is
-//! advice to the primary: it changes without a new `c`, and an OSD may join a set only while it is in `up`. How many groups
-//! are filled from nothing at once is bounded at both ends (`fills`).
+//! These rules do not add a returned OSD back. Only the primary knows whether its log and dirty maps reach back far enough,
+//! so the primary proposes the OSD as `acting` (catch-up) or as `backfill` (full copy). `up`, the result of placement, is
+//! advice to the primary: it changes without a new `c`, and an OSD may join a set only while it is in `up`. Concurrent
+//! backfills are limited at both ends (`backfills`).
 //!
-//! Invariants: the in-sync set is never emptied, and nobody whose disk may come back is put out of it below `min_size`;
-//! `acting` contains it; the primary is in it; `interval` is the `c` under which the present primary began.
+//! Invariants: the in-sync set is never empty, and a member whose disk may come back never leaves it below `min_size`;
+//! `acting` contains the in-sync set; the primary is in it; `interval` is the `c` at which the current primary started.
 
 use std::collections::BTreeSet;
 
@@ -23,8 +23,8 @@ use cairn_proto::meta::{ChangePgsReply, ChangePgsRequest, PgChange, PgOutcome};
 use cairn_types::map::{ClusterMap, PgConfig};
 use cairn_types::{Incarnation, OsdId, PgId};
 
-use crate::fills;
-use crate::machine::{Machine, Turn};
+use crate::backfills;
+use crate::machine::{ApplyCtx, Machine};
 use crate::planted::{Bug, planted};
 use crate::refusal::{Outcome, Refusal};
 
@@ -33,8 +33,8 @@ pub(crate) fn is_up(map: &ClusterMap, osd: OsdId) -> bool {
     map.osds.get(&osd).is_some_and(|o| o.up && o.incarnation > o.dead_through)
 }
 
-/// Judges a proposal of a PG's primary: the next configuration, or why not.
-pub(crate) fn judge(
+/// Validates a primary's proposal. Returns the next configuration, or the reason for refusing it.
+pub(crate) fn check_change(
     map: &ClusterMap,
     now: &PgConfig,
     min_size: u32,
@@ -58,9 +58,9 @@ pub(crate) fn judge(
     }
     let needed = now.isr.iter().find(|osd| !has(&isr, osd) && !map.is_gone(**osd));
     if let Some(osd) = needed.filter(|_| (isr.len() as u32) < min_size) {
-        let wish = isr.len();
+        let proposed_len = isr.len();
         return Err(format!(
-            "the in-sync set would have {wish} of at least {min_size} members; \
+            "the in-sync set would have {proposed_len} of at least {min_size} members; \
              without {osd}, which is not out for good, no write may be acknowledged"
         ));
     }
@@ -101,7 +101,7 @@ fn distinct(what: &str, osds: &[u32]) -> Result<Vec<OsdId>, String> {
     }
 }
 
-/// The in-sync member that should lead: the first in placement's order that is up; `avoid` only if nobody else is.
+/// The next primary: the first in-sync member in placement order that is up. `avoid` is chosen only as the last resort.
 pub(crate) fn elect(map: &ClusterMap, pg: &PgConfig, avoid: Option<OsdId>) -> Option<OsdId> {
     let may_lead = |osd: &OsdId| pg.isr.contains(osd) || planted(Bug::ElectAnybody);
     let ranked = || pg.up.iter().chain(&pg.acting).filter(|osd| may_lead(osd) && is_up(map, **osd));
@@ -136,51 +136,51 @@ fn renewed(now: &PgConfig, mut next: PgConfig) -> Option<PgConfig> {
 }
 
 impl Machine {
-    pub(crate) fn change_pgs(&mut self, turn: &mut Turn<'_>, request: ChangePgsRequest) -> Outcome<ChangePgsReply> {
+    pub(crate) fn change_pgs(&mut self, ctx: &mut ApplyCtx<'_>, request: ChangePgsRequest) -> Outcome<ChangePgsReply> {
         let reporter = OsdId(request.reporter);
         self.check_alive(reporter, Incarnation(request.incarnation))?;
-        self.confirm(turn, reporter);
+        self.confirm(ctx, reporter);
         let mut outcomes = Vec::with_capacity(request.changes.len());
         let before = self.map.pgs.len();
         for change in request.changes {
-            outcomes.push(self.change_pg(turn, reporter, change));
+            outcomes.push(self.change_pg(ctx, reporter, change));
         }
         if self.map.pgs.len() != before {
-            self.count_halves(turn);
-            let split = turn.touched.pgs.clone();
-            self.place_some(turn, |id| split.contains(id));
+            self.update_pg_counts(ctx);
+            let split = ctx.touched.pgs.clone();
+            self.place_some(ctx, |id| split.contains(id));
         }
         let applied = outcomes.iter().any(|outcome| outcome.applied);
         let epoch = if applied { self.coming_epoch() } else { self.map.epoch };
         Ok(ChangePgsReply { epoch: epoch.0, outcomes })
     }
 
-    fn change_pg(&mut self, turn: &mut Turn<'_>, reporter: OsdId, change: PgChange) -> PgOutcome {
+    fn change_pg(&mut self, ctx: &mut ApplyCtx<'_>, reporter: OsdId, change: PgChange) -> PgOutcome {
         let id: PgId = change.pg.unwrap_or_default().into();
         let (Some(now), Some(pool)) = (self.map.pgs.get(&id), self.map.pools.get(&id.pool)) else {
             let refused = format!("there is no placement group {id}");
             return PgOutcome { pg: change.pg, applied: false, now: None, refused };
         };
         if let Some(at) = change.split_at {
-            return self.split_pg(turn, (id, now.clone()), reporter, (&change, at.into()));
+            return self.split_pg(ctx, (id, now.clone()), reporter, (&change, at.into()));
         }
-        let judged = judge(&self.map, now, pool.min_size, reporter, &change)
-            .and_then(|next| fills::check(self, (id, now), &next, reporter).map(|()| next));
+        let judged = check_change(&self.map, now, pool.min_size, reporter, &change)
+            .and_then(|next| backfills::check(self, (id, now), &next, reporter).map(|()| next));
         let judged = judged.and_then(|next| self.check_lost(now, pool.min_size, next));
-        let judged = judged.and_then(|next| self.check_heir(reporter, next, turn.now_s));
+        let judged = judged.and_then(|next| self.check_handover(reporter, next, ctx.now_s));
         match judged {
             Ok(next) => {
                 let now = Some((id, &next).into());
-                self.write_pg(turn, id, next);
+                self.write_pg(ctx, id, next);
                 PgOutcome { pg: change.pg, applied: true, now, refused: String::new() }
             }
             Err(refused) => PgOutcome { pg: change.pg, applied: false, now: Some((id, now).into()), refused },
         }
     }
 
-    /// A primary that stays in sync does not hand over to one that has lost another in-sync member: that one could not serve, or
-    /// only with a copy less. The primary cannot know it, because it hears both.
-    fn check_heir(&self, reporter: OsdId, next: PgConfig, now_s: u64) -> Result<PgConfig, String> {
+    /// Refuses a handover to a member that cannot reach another in-sync member, if the old primary stays in sync. The new
+    /// primary could not serve, or only with one copy fewer. The old primary cannot detect this, because it reaches both.
+    fn check_handover(&self, reporter: OsdId, next: PgConfig, now_s: u64) -> Result<PgConfig, String> {
         let Some(heir) = next.primary.filter(|heir| *heir != reporter && next.isr.contains(&reporter)) else {
             return Ok(next);
         };
@@ -191,19 +191,19 @@ impl Machine {
     }
 
     /// Takes an OSD out of every PG that `concerns` holds for.
-    pub(crate) fn leave_pgs(&mut self, turn: &mut Turn<'_>, osd: OsdId, concerns: impl Fn(&PgConfig) -> bool) {
+    pub(crate) fn leave_pgs(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId, concerns: impl Fn(&PgConfig) -> bool) {
         let mut changes = Vec::new();
         for (id, pg) in self.pgs_on(osd).filter(|(_, pg)| concerns(pg)) {
             let min_size = self.map.pools.get(&id.pool).map_or(1, |pool| pool.min_size);
             changes.extend(without(&self.map, pg, min_size, osd).map(|next| (*id, next)));
         }
         for (id, next) in changes {
-            self.write_pg(turn, id, next);
+            self.write_pg(ctx, id, next);
         }
     }
 
-    /// An OSD has a new life: what its earlier one led needs a new interval, and what waited for it gets it.
-    pub(crate) fn renew_pgs(&mut self, turn: &mut Turn<'_>, osd: OsdId) {
+    /// Handles a new incarnation of an OSD: PGs that it led start a new interval, and PGs that waited for it get it as primary.
+    pub(crate) fn renew_pgs(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId) {
         let mut changes = Vec::new();
         for (id, pg) in self.pgs_on(osd).filter(|(_, pg)| pg.isr.contains(&osd)) {
             if pg.primary.is_some_and(|primary| primary != osd) {
@@ -214,23 +214,23 @@ impl Machine {
             changes.push((*id, PgConfig { c, interval: c, primary, ..pg.clone() }));
         }
         for (id, next) in changes {
-            self.write_pg(turn, id, next);
+            self.write_pg(ctx, id, next);
         }
     }
 
-    /// An OSD is heard of again in the same life: PGs without a primary may have one now.
-    pub(crate) fn revive_pgs(&mut self, turn: &mut Turn<'_>, osd: OsdId) {
+    /// Handles an OSD that is up again in the same incarnation: PGs without a primary may get one now.
+    pub(crate) fn revive_pgs(&mut self, ctx: &mut ApplyCtx<'_>, osd: OsdId) {
         let mut changes = Vec::new();
         for (id, pg) in self.pgs_on(osd).filter(|(_, pg)| pg.primary.is_none() && pg.isr.contains(&osd)) {
             let next = PgConfig { primary: elect(&self.map, pg, None), ..pg.clone() };
             changes.extend(renewed(pg, next).map(|next| (*id, next)));
         }
         for (id, next) in changes {
-            self.write_pg(turn, id, next);
+            self.write_pg(ctx, id, next);
         }
     }
 
-    /// That an OSD speaks under its present, living incarnation.
+    /// Checks that `incarnation` is the OSD's current one and is not dead.
     pub(crate) fn check_alive(&self, id: OsdId, incarnation: Incarnation) -> Result<(), Refusal> {
         let Some(osd) = self.map.osds.get(&id) else {
             return Err(Refusal::not_found(format!("there is no {id}")));

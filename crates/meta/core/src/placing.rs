@@ -1,4 +1,4 @@
-//! Asking placement: where each PG belongs, with the exceptions that were made for balance, and who stands for whom.
+//! Computes the placement of PGs, including balancing exceptions and replaced OSDs.
 //!
 //! `up` is what placement wants. It changes without a new `c`; the PG's primary follows it (see `pg`).
 
@@ -10,7 +10,7 @@ use cairn_types::map::{PgConfig, Pool};
 use cairn_types::{OsdId, PgId, PoolId};
 
 use crate::keys;
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::pg::is_up;
 use crate::query::pgs_of;
 use crate::record::{self, name_of};
@@ -25,7 +25,7 @@ impl Machine {
         Placer::standing_in(&self.map, pool, &names)
     }
 
-    /// How evenly placement wants a pool's PGs to lie.
+    /// How evenly placement spreads a pool's PGs.
     pub(crate) fn spread(&self, placer: &Placer, pool: &Pool) -> Spread {
         let whole = pgs_of(&self.map, pool.id).take(pool.pg_count as usize);
         placer.spread_of(pool.pg_count, whole.map(|(_, pg)| &pg.up))
@@ -47,27 +47,27 @@ impl Machine {
         })
     }
 
-    pub(crate) fn write_exceptions(&mut self, turn: &mut Turn<'_>, id: PgId, exceptions: Vec<Exception>) {
+    pub(crate) fn write_exceptions(&mut self, ctx: &mut ApplyCtx<'_>, id: PgId, exceptions: Vec<Exception>) {
         if exceptions.is_empty() {
             if self.exceptions.remove(&id).is_some() {
-                turn.state.delete(keys::exceptions(id));
+                ctx.state.delete(keys::exceptions(id));
             }
             return;
         }
         let one = |e: &Exception| meta::Exception { from: e.from.0, to: e.to.0 };
         let record = ExceptionsRecord { exceptions: exceptions.iter().map(one).collect() };
-        record::store(&mut turn.state, keys::exceptions(id), &record);
+        record::store(&mut ctx.state, keys::exceptions(id), &record);
         self.exceptions.insert(id, exceptions);
     }
 
-    /// Asks placement again: `up` of every PG, and the first members of PGs that never had any. Exceptions that have
-    /// no effect any more are dropped.
-    pub(crate) fn place_pgs(&mut self, turn: &mut Turn<'_>) {
-        self.place_some(turn, |_| true);
+    /// Recomputes `up` for every PG, and assigns the first members of PGs that never had any. Drops exceptions that no longer
+    /// have an effect.
+    pub(crate) fn place_pgs(&mut self, ctx: &mut ApplyCtx<'_>) {
+        self.place_some(ctx, |_| true);
     }
 
-    /// The same where no OSD changed, so that only these, and those without a place, can lie elsewhere.
-    pub(crate) fn place_some(&mut self, turn: &mut Turn<'_>, meant: impl Fn(&PgId) -> bool) {
+    /// The same when no OSD has changed: only the selected PGs and unplaced ones are recomputed.
+    pub(crate) fn place_some(&mut self, ctx: &mut ApplyCtx<'_>, meant: impl Fn(&PgId) -> bool) {
         let (mut changes, mut outgrown) = (Vec::new(), Vec::new());
         for pool in self.map.pools.values() {
             let placer = self.placer(pool);
@@ -99,14 +99,14 @@ impl Machine {
             }
         }
         for (id, next) in changes {
-            self.write_pg(turn, id, next);
+            self.write_pg(ctx, id, next);
         }
         for (id, exceptions) in outgrown {
-            self.write_exceptions(turn, id, exceptions);
+            self.write_exceptions(ctx, id, exceptions);
         }
     }
 
-    /// A PG that never had a member holds nothing, so that whoever is up is in sync.
+    /// A PG that never had a member is empty, so every placed OSD that is up is in sync.
     fn first_members(&self, pg: PgConfig) -> PgConfig {
         let isr: Vec<OsdId> = pg.up.iter().copied().filter(|osd| is_up(&self.map, *osd)).collect();
         let c = pg.c.next();

@@ -1,7 +1,7 @@
-//! What is allowed in a pool: how many volumes, of how many bytes together, and how long deleted ones are kept. Volumes in
-//! the trash count like the others, because they take up room like them.
+//! Pool rules: quotas on the number and total size of volumes, and the trash retention. Volumes in the trash count towards
+//! quotas, because they still use space.
 //!
-//! Rules are no part of the map: no OSD and no client has to know them. They bound what is added, and take nothing away.
+//! Rules are not part of the map, because OSDs and clients do not need them. They limit additions and never remove anything.
 
 use cairn_proto::meta::{
     ChangePoolReply, ChangePoolRequest, ErrorCode, HealthCheck, PoolRules, PoolRulesRecord, Volume,
@@ -11,7 +11,7 @@ use cairn_types::map::Pool;
 
 use crate::capacity::{NEARFULL_PERCENT, human};
 use crate::health::{check, counted};
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
 use crate::trash::check_retention;
@@ -25,7 +25,11 @@ impl Machine {
         })
     }
 
-    pub(crate) fn change_pool(&mut self, turn: &mut Turn<'_>, request: &ChangePoolRequest) -> Outcome<ChangePoolReply> {
+    pub(crate) fn change_pool(
+        &mut self,
+        ctx: &mut ApplyCtx<'_>,
+        request: &ChangePoolRequest,
+    ) -> Outcome<ChangePoolReply> {
         let pool = self.map.pools.values().find(|pool| pool.name == request.pool).map(|pool| pool.id);
         let pool = pool.ok_or_else(|| {
             let message = format!("there is no pool `{}`", request.pool.escape_debug());
@@ -39,14 +43,14 @@ impl Machine {
             retention_s: request.retention_s.unwrap_or(now.retention_s),
             ..now
         };
-        self.write_rules(turn, pool, rules);
+        self.write_rules(ctx, pool, rules);
         Ok(ChangePoolReply { rules: Some(rules) })
     }
 
-    pub(crate) fn write_rules(&mut self, turn: &mut Turn<'_>, pool: PoolId, rules: PoolRules) {
+    pub(crate) fn write_rules(&mut self, ctx: &mut ApplyCtx<'_>, pool: PoolId, rules: PoolRules) {
         if rules != self.rules.get(&pool).copied().unwrap_or_default() {
             let record = PoolRulesRecord { pool: pool.0, rules: Some(rules) };
-            record::store(&mut turn.state, keys::pool_rules(pool), &record);
+            record::store(&mut ctx.state, keys::pool_rules(pool), &record);
             self.rules.insert(pool, rules);
         }
     }
@@ -57,7 +61,7 @@ impl Machine {
         volume.retention_s.unwrap_or_else(of_pool)
     }
 
-    /// Whether so many volumes and bytes more are allowed; `what` wants them.
+    /// Checks that the quotas allow `volumes` and `bytes` more. `what` describes the request in the error.
     pub(crate) fn check_rules(&self, pool: &Pool, volumes: u64, bytes: u64, what: &str) -> Result<(), Refusal> {
         let rules = self.rules.get(&pool.id).copied().unwrap_or_default();
         let tally = self.tallies.get(&pool.id).copied().unwrap_or_default();
@@ -98,7 +102,7 @@ impl Machine {
     }
 }
 
-/// Pools that are nearly as full as they may be.
+/// Pools that are close to a quota.
 pub(crate) fn checks(machine: &Machine) -> Option<HealthCheck> {
     let mut details = Vec::new();
     for (id, rules) in &machine.rules {

@@ -1,8 +1,8 @@
-//! Snapshots: deleted, cloned from; and when the layers above a deleted one are joined with those below. How they are taken
-//! is in `taking`, what is taken and deleted as one in `group`.
+//! Snapshot deletion and cloning, and tracking the merge of a deleted snapshot's layer. `taking` creates snapshots, and
+//! `group` handles snapshot groups.
 //!
-//! A snapshot that clones were made of, and a volume that has snapshots, lose their names when they are deleted, and go
-//! when the last of those has gone.
+//! A deleted snapshot that has clones, and a deleted volume that has snapshots, lose their names at once. They are purged
+//! when the last clone or snapshot is gone.
 
 pub(crate) mod group;
 mod names;
@@ -17,7 +17,7 @@ use cairn_types::map::SnapPhase;
 use cairn_types::{Feature, PgId, PoolId, SnapId, VolumeId};
 
 pub(crate) use self::taking::Options;
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
 use crate::{keys, record, version};
@@ -60,7 +60,7 @@ pub(crate) fn known(state: &dyn StateRead, by: Option<&SnapshotRef>) -> Outcome<
     Ok(find(state, by)?.ok_or_else(missing)?)
 }
 
-/// The part of a record that everybody sees.
+/// The public part of a record.
 pub(crate) fn shown(record: &SnapshotRecord) -> Snapshot {
     record.snapshot.clone().unwrap_or_default()
 }
@@ -82,7 +82,7 @@ fn volume_of(record: &SnapshotRecord) -> VolumeId {
 }
 
 /// Whether any OSD may know the volume.
-pub(crate) fn was_held(volume: &VolumeRecord) -> bool {
+pub(crate) fn was_attached(volume: &VolumeRecord) -> bool {
     volume.next_generation > 1
 }
 
@@ -97,8 +97,8 @@ fn set_phase(snapshot: &mut SnapshotRecord, phase: SnapPhase) {
     snapshot.snapshot.get_or_insert_default().phase = mark.phase;
 }
 
-/// The record of a snapshot that another record speaks of.
-fn certain(state: &dyn StateRead, id: SnapId) -> Result<SnapshotRecord, Corrupt> {
+/// The record of a snapshot that another record refers to. A missing one is corruption.
+fn referenced_record(state: &dyn StateRead, id: SnapId) -> Result<SnapshotRecord, Corrupt> {
     record::snapshot(state, id)?
         .ok_or_else(|| Corrupt::new(record::name_of(&keys::snapshot(id)), "a snapshot of a volume", "nothing"))
 }
@@ -113,7 +113,7 @@ fn check_unused(state: &dyn StateRead, snapshot: &SnapshotRecord) -> Outcome<()>
     let volume = volume_record(state, volume_of(snapshot))?;
     let restoring = volume.volume.as_ref().map_or(0, |volume| volume.restoring);
     if restoring == id_of(snapshot).0 && !volume.retired {
-        return Err(crate::attach::half_restored(state, &volume).into());
+        return Err(crate::attach::rollback_in_progress(state, &volume).into());
     }
     Ok(())
 }
@@ -121,40 +121,40 @@ fn check_unused(state: &dyn StateRead, snapshot: &SnapshotRecord) -> Outcome<()>
 impl Machine {
     pub(crate) fn delete_snapshot(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &DeleteSnapshotRequest,
     ) -> Outcome<DeleteSnapshotReply> {
-        let Some(mut snapshot) = find(&turn.state, request.snapshot.as_ref())? else {
+        let Some(mut snapshot) = find(&ctx.state, request.snapshot.as_ref())? else {
             return Ok(DeleteSnapshotReply { existed: false });
         };
-        if let Some(group) = group::of(&turn.state, &snapshot)? {
+        if let Some(group) = group::of(&ctx.state, &snapshot)? {
             return Err(group::inseparable(&shown(&snapshot), &group).into());
         }
-        check_unused(&turn.state, &snapshot)?;
-        self.delete_one(turn, &mut snapshot)?;
+        check_unused(&ctx.state, &snapshot)?;
+        self.delete_one(ctx, &mut snapshot)?;
         Ok(DeleteSnapshotReply { existed: true })
     }
 
-    /// It loses its name, and goes at once or with the last that reads it.
-    fn delete_one(&mut self, turn: &mut Turn<'_>, snapshot: &mut SnapshotRecord) -> Outcome<()> {
+    /// Removes the snapshot's name. Its data is deleted at once, or when its last clone is gone.
+    fn delete_one(&mut self, ctx: &mut ApplyCtx<'_>, snapshot: &mut SnapshotRecord) -> Outcome<()> {
         let id = id_of(snapshot);
-        turn.state.delete(names::key(snapshot));
+        ctx.state.delete(names::key(snapshot));
         if shown(snapshot).children > 0 {
             snapshot.retired = true;
-            record::store(&mut turn.state, keys::snapshot(id), &*snapshot);
+            record::store(&mut ctx.state, keys::snapshot(id), &*snapshot);
             return Ok(());
         }
-        self.drop_snapshot(turn, snapshot)
+        self.drop_snapshot(ctx, snapshot)
     }
 
-    /// Nobody reads it any more.
-    fn drop_snapshot(&mut self, turn: &mut Turn<'_>, snapshot: &mut SnapshotRecord) -> Outcome<()> {
-        let mut volume = volume_record(&turn.state, volume_of(snapshot))?;
+    /// Starts deleting the data of a snapshot that has no readers.
+    fn drop_snapshot(&mut self, ctx: &mut ApplyCtx<'_>, snapshot: &mut SnapshotRecord) -> Outcome<()> {
+        let mut volume = volume_record(&ctx.state, volume_of(snapshot))?;
         if !snapshot.retired {
-            turn.state.delete(names::key(snapshot));
+            ctx.state.delete(names::key(snapshot));
         }
-        if !was_held(&volume) {
-            return self.forget_snapshot(turn, &mut volume, snapshot);
+        if !was_attached(&volume) {
+            return self.forget_snapshot(ctx, &mut volume, snapshot);
         }
         let id = id_of(snapshot);
         snapshot.awaited.clear();
@@ -162,33 +162,33 @@ impl Machine {
         snapshot.unfenced = false;
         set_phase(snapshot, SnapPhase::Going);
         set_mark(&mut volume, id, SnapPhase::Going);
-        record::store(&mut turn.state, keys::snapshot(id), &*snapshot);
-        self.write_volume(turn, &volume);
+        record::store(&mut ctx.state, keys::snapshot(id), &*snapshot);
+        self.write_volume(ctx, &volume);
         Ok(())
     }
 
-    /// Nothing of it is left anywhere.
+    /// Removes the record of a snapshot that has no data left.
     fn forget_snapshot(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         volume: &mut VolumeRecord,
         snapshot: &SnapshotRecord,
     ) -> Outcome<()> {
         let id = id_of(snapshot);
-        turn.state.delete(keys::snapshot(id));
+        ctx.state.delete(keys::snapshot(id));
         volume.snapshots.retain(|mark| mark.id != id.0);
         if volume.retired && volume.snapshots.is_empty() {
-            self.purge_volume(turn, volume);
+            self.purge_volume(ctx, volume);
         } else {
-            self.write_volume(turn, volume);
+            self.write_volume(ctx, volume);
         }
-        self.unpin(turn, &snapshot.parents)
+        self.unpin(ctx, &snapshot.parents)
     }
 
-    /// A primary has joined the layers above these snapshots with those below.
+    /// Handles a primary's report that it has merged the layers above these snapshots into those below.
     pub(crate) fn snapshots_joined(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         pg: PgId,
         request: &ReportPurgedRequest,
     ) -> Outcome<()> {
@@ -198,7 +198,7 @@ impl Machine {
             return Err(Refusal::precondition(message).into());
         }
         for id in request.snapshots.iter().map(|id| SnapId(*id)) {
-            let Some(mut snapshot) = record::snapshot(&turn.state, id)? else { continue };
+            let Some(mut snapshot) = record::snapshot(&ctx.state, id)? else { continue };
             let pool = PoolId(shown(&snapshot).pool);
             if shown(&snapshot).phase() != SnapshotPhase::Going || pg.pool != pool {
                 continue;
@@ -207,7 +207,7 @@ impl Machine {
             snapshot.joined.retain(|joined| joined.index != pg.index);
             snapshot.joined.push(JoinedPg { index: pg.index, interval: request.interval });
             snapshot.joined.sort_unstable_by_key(|joined| joined.index);
-            // A primary that came after the report does not know of it, and may have written above the snapshot again.
+            // A primary that took over after the report does not know of it, and may have written above the snapshot again.
             let joined = |pg: &PgId, interval: u64| {
                 snapshot
                     .joined
@@ -216,16 +216,16 @@ impl Machine {
             };
             let all = PgId { pool, index: 0 }..=PgId { pool, index: u32::MAX };
             if self.map.pgs.range(all).all(|(pg, config)| joined(pg, config.interval.0)) {
-                let mut volume = volume_record(&turn.state, volume_of(&snapshot))?;
-                self.forget_snapshot(turn, &mut volume, &snapshot)?;
+                let mut volume = volume_record(&ctx.state, volume_of(&snapshot))?;
+                self.forget_snapshot(ctx, &mut volume, &snapshot)?;
             } else if snapshot.joined != before {
-                record::store(&mut turn.state, keys::snapshot(id), &snapshot);
+                record::store(&mut ctx.state, keys::snapshot(id), &snapshot);
             }
         }
         Ok(())
     }
 
-    /// What a clone of a snapshot reads where it knows nothing itself.
+    /// The parents of a clone of this snapshot, from which it reads blocks that it has not written.
     pub(crate) fn parents_of(&self, source: &SnapshotRecord) -> Result<Vec<Parent>, Refusal> {
         let snapshot = shown(source);
         if snapshot.phase() != SnapshotPhase::Ready {
@@ -242,27 +242,27 @@ impl Machine {
         Ok(parents)
     }
 
-    /// Somebody reads these snapshots.
-    pub(crate) fn pin(&mut self, turn: &mut Turn<'_>, parents: &[Parent]) -> Outcome<()> {
+    /// Adds a reference to each of these snapshots.
+    pub(crate) fn pin(&mut self, ctx: &mut ApplyCtx<'_>, parents: &[Parent]) -> Outcome<()> {
         for parent in parents {
-            let mut snapshot = certain(&turn.state, SnapId(parent.snapshot))?;
+            let mut snapshot = referenced_record(&ctx.state, SnapId(parent.snapshot))?;
             snapshot.snapshot.get_or_insert_default().children += 1;
-            record::store(&mut turn.state, keys::snapshot(SnapId(parent.snapshot)), &snapshot);
+            record::store(&mut ctx.state, keys::snapshot(SnapId(parent.snapshot)), &snapshot);
         }
         Ok(())
     }
 
-    /// Not any more.
-    pub(crate) fn unpin(&mut self, turn: &mut Turn<'_>, parents: &[Parent]) -> Outcome<()> {
+    /// Removes a reference from each of these snapshots.
+    pub(crate) fn unpin(&mut self, ctx: &mut ApplyCtx<'_>, parents: &[Parent]) -> Outcome<()> {
         for parent in parents {
             let id = SnapId(parent.snapshot);
-            let mut snapshot = certain(&turn.state, id)?;
+            let mut snapshot = referenced_record(&ctx.state, id)?;
             let children = &mut snapshot.snapshot.get_or_insert_default().children;
             *children = children.saturating_sub(1);
             let last = *children == 0;
-            record::store(&mut turn.state, keys::snapshot(id), &snapshot);
+            record::store(&mut ctx.state, keys::snapshot(id), &snapshot);
             if last && snapshot.retired {
-                self.drop_snapshot(turn, &mut snapshot)?;
+                self.drop_snapshot(ctx, &mut snapshot)?;
             }
         }
         Ok(())

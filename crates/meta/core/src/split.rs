@@ -1,9 +1,8 @@
-//! More placement groups for a pool: each group splits in two when it is ready, which its primary knows; when all have,
-//! the pool has twice as many. Nothing is copied for it: the half lies where the whole does, until placement wants it
-//! elsewhere.
+//! PG splitting. Each PG splits in two when its primary reports that it is ready; when all have split, the pool's PG count
+//! doubles. A split copies no data: the new PG stays on its parent's OSDs until placement moves it.
 //!
-//! A pool whose groups became too few for its OSDs is given more by itself. There is no way back to fewer: two groups with
-//! different members would have to become one.
+//! A pool with too few PGs for its OSDs is split automatically. PGs are never merged, because two PGs with different members
+//! would have to become one.
 
 use cairn_proto::meta::{PgChange, PgOutcome, SetPgs};
 use cairn_types::map::{Born, ClusterMap, PgConfig, Pool};
@@ -11,20 +10,20 @@ use cairn_types::peer::LogPoint;
 use cairn_types::{OsdId, PgId};
 
 use crate::health_placement::too_few_pgs;
-use crate::machine::{Machine, Turn};
-use crate::pg::judge;
+use crate::machine::{ApplyCtx, Machine};
+use crate::pg::check_change;
 use crate::pool;
 use crate::refusal::Refusal;
 
-/// Judges the split of a PG at the end of its log: the half that comes of it, with both configurations, or why not.
-fn judge_split(
+/// Validates the split of a PG at the end of its log. Returns the new PG and both configurations, or the reason for refusing.
+fn check_split(
     map: &ClusterMap,
     (id, now): (PgId, &PgConfig),
     reporter: OsdId,
     (change, at): (&PgChange, LogPoint),
 ) -> Result<(PgId, PgConfig, PgConfig), String> {
     let pool = map.pools.get(&id.pool).ok_or("there is no such pool")?;
-    let next = judge(map, now, pool.min_size, reporter, change)?;
+    let next = check_change(map, now, pool.min_size, reporter, change)?;
     let half = PgId { index: id.index + pool.pg_count, ..id };
     if map.pgs.contains_key(&half) {
         return Err(format!("{id} has split already: {half} is the other half"));
@@ -45,40 +44,40 @@ fn judge_split(
 }
 
 impl Machine {
-    /// Where every PG of a pool has split there are twice as many; and so on until they are as many as they are to be.
-    pub(crate) fn count_halves(&mut self, turn: &mut Turn<'_>) {
+    /// Doubles the PG count of each pool whose PGs have all split, until it reaches the pool's target.
+    pub(crate) fn update_pg_counts(&mut self, ctx: &mut ApplyCtx<'_>) {
         let all = |machine: &Self, pool: &Pool| {
             let id = |index| PgId { pool: pool.id, index };
             let halves = id(pool.pg_count)..id(pool.next_pg_count());
             pool.is_splitting() && machine.map.pgs.range(halves).count() == pool.pg_count as usize
         };
         while let Some(pool) = self.map.pools.values().find(|pool| all(self, pool)).cloned() {
-            self.write_pool(turn, Pool { pg_count: pool.next_pg_count(), ..pool });
+            self.write_pool(ctx, Pool { pg_count: pool.next_pg_count(), ..pool });
         }
     }
 
-    /// A primary says that its PG is ready to be two.
+    /// Handles a primary's report that its PG is ready to split.
     pub(crate) fn split_pg(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         (id, now): (PgId, PgConfig),
         reporter: OsdId,
         (change, at): (&PgChange, LogPoint),
     ) -> PgOutcome {
-        match judge_split(&self.map, (id, &now), reporter, (change, at)) {
+        match check_split(&self.map, (id, &now), reporter, (change, at)) {
             Ok((half, one, other)) => {
                 let now = Some((id, &one).into());
-                self.put_pg(turn, id, one);
-                self.put_pg(turn, half, other);
-                self.scrub_half_as(turn, id, half);
+                self.put_pg(ctx, id, one);
+                self.put_pg(ctx, half, other);
+                self.inherit_scrub(ctx, id, half);
                 PgOutcome { pg: change.pg, applied: true, now, refused: String::new() }
             }
             Err(refused) => PgOutcome { pg: change.pg, applied: false, now: Some((id, &now).into()), refused },
         }
     }
 
-    /// A pool is to have so many placement groups.
-    pub(crate) fn set_pgs(&mut self, turn: &mut Turn<'_>, request: &SetPgs) -> Result<(), Refusal> {
+    /// Sets a pool's target PG count.
+    pub(crate) fn set_pgs(&mut self, ctx: &mut ApplyCtx<'_>, request: &SetPgs) -> Result<(), Refusal> {
         let now = pool::named(&self.map, &request.pool)?;
         let next = Pool { pg_target: request.pgs, ..now.clone() };
         pool::check_pgs(next.pg_target)?;
@@ -94,12 +93,12 @@ impl Machine {
         }
         pool::check_load(&self.map, now, next.pg_target)?;
         if next != *now {
-            self.write_pool(turn, next);
+            self.write_pool(ctx, next);
         }
         Ok(())
     }
 
-    /// The pool that should have more groups by itself, and how many.
+    /// A pool that should be split automatically, with its new PG count.
     pub(crate) fn pool_that_outgrew_its_pgs(&self) -> Option<SetPgs> {
         if self.map.settings.noautoscale || self.map.settings.norebalance {
             return None;

@@ -1,9 +1,8 @@
-//! Volumes: created once per name, grown, deleted (into the trash, see [`crate::trash`], or at once); and when a deleted
-//! one is gone from every PG.
+//! Volumes: idempotent creation by name, resizing, deletion (at once, or into [`crate::trash`]), and tracking the purge of a
+//! deleted volume from every PG.
 //!
-//! A volume enters the map with its first attachment: until then no OSD has to know it, and nothing can have been written
-//! to it. From then on its fence stays in the map, empty while nobody holds it, until it is purged. Generations are never
-//! reused, and neither are ids.
+//! A volume enters the map with its first attachment. Before that it has no data, and no OSD needs to know it. Its fence then
+//! stays in the map until it is purged, and is empty while the volume is detached. Generations and ids are never reused.
 
 use cairn_proto::convert::{attach_mode_from, snap_phase};
 use cairn_proto::meta::{
@@ -15,18 +14,18 @@ use cairn_types::map::{Pool, VolumeFence};
 use cairn_types::volume::AttachMode;
 use cairn_types::{BLOCK_SIZE, Feature, Generation, Incarnation, OsdId, PgId, PoolId, SnapId, VolumeId};
 
-use crate::capacity::{available, has_room, human};
+use crate::capacity::{available, has_space, human};
 use crate::change;
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::StateRead;
 use crate::trash::check_retention;
 use crate::{keys, record, snapshot, volume_group};
 
 /// The largest volume: 1 PiB.
-const LARGEST: u64 = 1 << 50;
+const MAX_SIZE: u64 = 1 << 50;
 
-/// What the OSDs let through for a volume; `None` while nobody ever held it.
+/// The fence that OSDs enforce for a volume; `None` if it was never attached.
 pub(crate) fn fence_of(record: &VolumeRecord) -> Option<VolumeFence> {
     let volume = record.volume.as_ref()?;
     if record.next_generation <= 1 && record.snapshots.is_empty() {
@@ -34,8 +33,8 @@ pub(crate) fn fence_of(record: &VolumeRecord) -> Option<VolumeFence> {
     }
     let read_only = |mode| attach_mode_from(mode) == Ok(AttachMode::ReadOnly);
     let readers = volume.attachments.iter().filter(|a| read_only(a.mode));
-    // One that holds a volume alone may still write below a snapshot that is being taken, but since a restore never below
-    // what disks may hold.
+    // An exclusive writer may still write below a snapshot that is being taken. After a restore, it must never write below a
+    // layer that disks may hold.
     let shared = volume.attachments.iter().any(|a| attach_mode_from(a.mode) == Ok(AttachMode::Shared));
     Some(VolumeFence {
         pool: PoolId(volume.pool),
@@ -54,18 +53,18 @@ pub(crate) fn data_of(record: &VolumeRecord) -> VolumeId {
     record.volume.as_ref().map_or(VolumeId(0), Volume::data_id)
 }
 
-/// Nothing is left of it, and nothing leads to it any more.
-fn erase(turn: &mut Turn<'_>, record: &VolumeRecord) {
+/// Removes the record of a purged volume, and the index entry that points to it.
+fn erase(ctx: &mut ApplyCtx<'_>, record: &VolumeRecord) {
     let data = data_of(record);
-    turn.state.delete(keys::volume(data));
+    ctx.state.delete(keys::volume(data));
     let lead = keys::volume_data(VolumeId(record.volume.as_ref().map_or(0, |volume| volume.id)));
-    // Where a volume lay before it moved, its id leads elsewhere by now.
-    if turn.state.get(&lead).is_some_and(|value| value[..] == data.0.to_be_bytes()) {
-        turn.state.delete(lead);
+    // If this is the old location of a moved volume, the volume's id already points elsewhere.
+    if ctx.state.get(&lead).is_some_and(|value| value[..] == data.0.to_be_bytes()) {
+        ctx.state.delete(lead);
     }
 }
 
-/// A living volume by id or name, with its record.
+/// The record of a volume by id or name, unless it is deleted.
 pub(crate) fn find(state: &dyn StateRead, by: Option<&VolumeRef>) -> Result<Option<VolumeRecord>, Corrupt> {
     let id = match by.and_then(|by| by.by.as_ref()) {
         Some(volume_ref::By::Id(id)) => Some(VolumeId(*id)),
@@ -83,8 +82,10 @@ pub(crate) fn required(state: &dyn StateRead, by: Option<&VolumeRef>) -> Outcome
     }
     Err(match by.and_then(|by| by.by.as_ref()) {
         Some(volume_ref::By::Id(id)) => match record::volume_known_as(state, VolumeId(*id))? {
-            Some(record) if !record.deleting => Refusal::not_found(format!("{} is in the trash", called(&record)))
-                .remedy(format!("to have it back: cairn volume undelete id:{id}")),
+            Some(record) if !record.deleting => {
+                Refusal::not_found(format!("{} is in the trash", describe_volume(&record)))
+                    .remedy(format!("to have it back: cairn volume undelete id:{id}"))
+            }
             _ => Refusal::not_found(format!("there is no volume with id {id}")),
         },
         Some(volume_ref::By::Name(name)) => Refusal::not_found(format!("there is no volume `{}`", name.escape_debug())),
@@ -98,7 +99,7 @@ pub(crate) fn trashed(record: &VolumeRecord) -> Option<Trashed> {
     record.volume.as_ref().and_then(|volume| volume.trashed)
 }
 
-/// The part of a record that everybody sees.
+/// The public part of a record.
 pub(crate) fn shown(record: &VolumeRecord) -> Volume {
     let mut volume = record.volume.clone().unwrap_or_default();
     volume.published_nodes = record.publications.iter().map(|p| p.node.clone()).collect();
@@ -106,8 +107,8 @@ pub(crate) fn shown(record: &VolumeRecord) -> Volume {
     volume
 }
 
-/// A short name of a volume in a sentence.
-pub(crate) fn called(record: &VolumeRecord) -> String {
+/// Describes a volume in a message.
+pub(crate) fn describe_volume(record: &VolumeRecord) -> String {
     format!("volume `{}`", record.volume.as_ref().map_or("", |volume| &volume.name))
 }
 
@@ -115,7 +116,7 @@ impl Machine {
     /// `sector_size` is as stored; `None`: that of the source.
     pub(crate) fn create_volume(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: CreateVolumeRequest,
         sector_size: Option<u32>,
     ) -> Outcome<CreateVolumeReply> {
@@ -127,18 +128,18 @@ impl Machine {
             (Some(snapshot), snapshot_ref::By::Id(id)) => snapshot == *id,
             _ => false,
         };
-        // Asked again for a clone whose source is deleted by now.
+        // A retry for a clone whose source has been deleted since.
         if let (Some(by), Some(id)) = (
             request.source.as_ref().and_then(|source| source.by.as_ref()),
-            record::volume_named(&turn.state, &request.name)?,
+            record::volume_named(&ctx.state, &request.name)?,
         ) {
-            let existing = record::volume_known_as(&turn.state, id)?.map(|record| shown(&record)).unwrap_or_default();
+            let existing = record::volume_known_as(&ctx.state, id)?.map(|record| shown(&record)).unwrap_or_default();
             if same_source(&existing, by) && (request.size == 0 || whole_blocks(request.size)? == existing.size) {
                 return Ok(CreateVolumeReply { volume: Some(existing), existed: true });
             }
         }
         let source = match &request.source {
-            Some(source) => Some(snapshot::known(&turn.state, Some(source))?),
+            Some(source) => Some(snapshot::known(&ctx.state, Some(source))?),
             None => None,
         };
         let source = source.as_ref();
@@ -150,8 +151,8 @@ impl Machine {
             Some(snapshot) if request.size == 0 => snapshot.size,
             _ => whole_blocks(request.size)?,
         };
-        if let Some(id) = record::volume_named(&turn.state, &request.name)? {
-            let existing = record::volume_known_as(&turn.state, id)?
+        if let Some(id) = record::volume_named(&ctx.state, &request.name)? {
+            let existing = record::volume_known_as(&ctx.state, id)?
                 .ok_or_else(|| Corrupt::new(record::name_of(&keys::volume(id)), "the named volume", "nothing"))?;
             check_same(&shown(&existing), &request, source.map_or(0, source_id), &pool, size)?;
             return Ok(CreateVolumeReply { volume: Some(shown(&existing)), existed: true });
@@ -166,7 +167,7 @@ impl Machine {
             }
             None => Vec::new(),
         };
-        self.pin(turn, &parents)?;
+        self.pin(ctx, &parents)?;
         let id = VolumeId(self.cluster.next_volume);
         self.cluster.next_volume += 1;
         let volume = Volume {
@@ -176,7 +177,7 @@ impl Machine {
             pool_name: pool.name.clone(),
             size,
             labels: request.labels,
-            created_at_s: turn.now_s,
+            created_at_s: ctx.now_s,
             object_size: pool.object_size,
             parents,
             retention_s: request.retention_s,
@@ -185,9 +186,9 @@ impl Machine {
             sector_size: sector_size.unwrap_or(source.map_or(0, |source| snapshot::shown(source).sector_size)),
             ..Volume::default()
         };
-        turn.state.put(keys::volume_name(&volume.name), id.0.to_be_bytes().to_vec());
+        ctx.state.put(keys::volume_name(&volume.name), id.0.to_be_bytes().to_vec());
         let record = VolumeRecord { volume: Some(volume), next_generation: 1, ..VolumeRecord::default() };
-        self.write_volume(turn, &record);
+        self.write_volume(ctx, &record);
         self.tallies.entry(pool.id).or_default().add(&shown(&record));
         Ok(CreateVolumeReply { volume: record.volume, existed: false })
     }
@@ -212,7 +213,7 @@ impl Machine {
         })
     }
 
-    /// A clone is at least as large as its source, and cut in the same way.
+    /// A clone must be at least as large as its source, and have the same object size.
     fn check_source(&self, source: &SnapshotRecord, name: &str, pool: &Pool, size: u64) -> Result<(), Refusal> {
         let snapshot = snapshot::shown(source);
         if size < snapshot.size {
@@ -235,10 +236,9 @@ impl Machine {
         Ok(())
     }
 
-    /// Volumes are thin, so several may promise the same space; but one that could not be filled even if it were alone
-    /// is refused.
+    /// Volumes are thin, so the pool may be overcommitted. But a request that alone exceeds the free space is refused.
     pub(crate) fn check_space(&self, pool: &Pool, more: u64, what: &str) -> Result<(), Refusal> {
-        if has_room(&self.map, pool, more) {
+        if has_space(&self.map, pool, more) {
             return Ok(());
         }
         let free = available(&self.map, pool);
@@ -248,12 +248,12 @@ impl Machine {
 
     pub(crate) fn resize_volume(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ResizeVolumeRequest,
     ) -> Outcome<ResizeVolumeReply> {
-        let mut record = required(&turn.state, request.volume.as_ref())?;
+        let mut record = required(&ctx.state, request.volume.as_ref())?;
         let size = whole_blocks(request.size)?;
-        let name = called(&record);
+        let name = describe_volume(&record);
         let volume = record.volume.get_or_insert_default();
         let now = volume.size;
         if size < now {
@@ -268,87 +268,86 @@ impl Machine {
             self.check_space(pool, size - now, &what)?;
             volume.size = size;
             self.tallies.entry(PoolId(volume.pool)).or_default().provisioned += size - now;
-            self.write_volume(turn, &record);
+            self.write_volume(ctx, &record);
         }
         Ok(ResizeVolumeReply { volume: Some(shown(&record)) })
     }
 
     pub(crate) fn delete_volume(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &DeleteVolumeRequest,
     ) -> Outcome<DeleteVolumeReply> {
-        let Some(record) = find(&turn.state, request.volume.as_ref())? else {
+        let Some(record) = find(&ctx.state, request.volume.as_ref())? else {
             return Ok(DeleteVolumeReply::default());
         };
         let volume = shown(&record);
-        if let Some(holder) = volume.attachments.first() {
-            let message = format!("{} is attached to node `{}`", called(&record), holder.node);
+        if let Some(attachment) = volume.attachments.first() {
+            let message = format!("{} is attached to node `{}`", describe_volume(&record), attachment.node);
             return Err(Refusal::precondition(message).remedy("detach it first").into());
         }
         if let Some(node) = volume.published_nodes.first() {
-            let message = format!("{} is published to node `{node}`", called(&record));
+            let message = format!("{} is published to node `{node}`", describe_volume(&record));
             return Err(Refusal::precondition(message).remedy("unpublish it first").into());
         }
-        volume_group::check_free(&turn.state, &volume)?;
-        turn.state.delete(keys::volume_name(&volume.name));
+        volume_group::check_free(&ctx.state, &volume)?;
+        ctx.state.delete(keys::volume_name(&volume.name));
         let retention_s = if request.now { 0 } else { self.retention_of(&volume) };
         if retention_s > 0 {
-            let trashed = Some(self.put_in_trash(turn, record, retention_s));
+            let trashed = Some(self.put_in_trash(ctx, record, retention_s));
             return Ok(DeleteVolumeReply { existed: true, trashed });
         }
-        self.destroy(turn, record)?;
+        self.destroy(ctx, record)?;
         Ok(DeleteVolumeReply { existed: true, trashed: None })
     }
 
-    /// The volume is gone, its data as soon as every primary has removed it; where it has snapshots, when those have gone.
-    /// Its name was taken from it before.
-    pub(crate) fn destroy(&mut self, turn: &mut Turn<'_>, mut record: VolumeRecord) -> Outcome<()> {
+    /// Deletes a volume whose name is already released. Primaries purge its data, after its snapshots are gone.
+    pub(crate) fn destroy(&mut self, ctx: &mut ApplyCtx<'_>, mut record: VolumeRecord) -> Outcome<()> {
         let volume = shown(&record);
         self.tallies.entry(PoolId(volume.pool)).or_default().remove(&volume);
         if volume.snapshots > 0 {
             record.retired = true;
-            self.write_volume(turn, &record);
+            self.write_volume(ctx, &record);
         } else {
-            self.purge_volume(turn, &mut record);
+            self.purge_volume(ctx, &mut record);
         }
-        // What a retired volume's snapshots read they hold themselves.
-        self.unpin(turn, &volume.parents)
+        // The snapshots of a retired volume hold their own references to its parents.
+        self.unpin(ctx, &volume.parents)
     }
 
-    /// Nobody needs anything of it any more.
-    pub(crate) fn purge_volume(&mut self, turn: &mut Turn<'_>, record: &mut VolumeRecord) {
+    /// Starts purging a volume that nothing references.
+    pub(crate) fn purge_volume(&mut self, ctx: &mut ApplyCtx<'_>, record: &mut VolumeRecord) {
         let id = data_of(record);
         if record.next_generation <= 1 {
-            erase(turn, record);
+            erase(ctx, record);
             if self.map.volumes.remove(&id).is_some() {
-                turn.touched.volumes.insert(id);
+                ctx.touched.volumes.insert(id);
             }
         } else {
             record.deleting = true;
-            self.write_volume(turn, record);
+            self.write_volume(ctx, record);
         }
     }
 
     pub(crate) fn report_purged(
         &mut self,
-        turn: &mut Turn<'_>,
+        ctx: &mut ApplyCtx<'_>,
         request: &ReportPurgedRequest,
     ) -> Outcome<ReportPurgedReply> {
         let (id, reporter) = (VolumeId(request.volume), OsdId(request.reporter));
         self.check_alive(reporter, Incarnation(request.incarnation))?;
         let pg: PgId = request.pg.unwrap_or_default().into();
-        let Some(mut record) = record::volume(&turn.state, id)? else {
+        let Some(mut record) = record::volume(&ctx.state, id)? else {
             return Ok(ReportPurgedReply {});
         };
         let pool = PoolId(record.volume.as_ref().map_or(0, |volume| volume.pool));
         if !request.snapshots.is_empty() && !record.deleting {
             self.check_primary(pg, reporter)?;
-            self.snapshots_joined(turn, pg, request)?;
+            self.snapshots_joined(ctx, pg, request)?;
             return Ok(ReportPurgedReply {});
         }
         if !record.deleting || pg.pool != pool || !request.snapshots.is_empty() {
-            let message = format!("{} is not being purged from placement group {pg}", called(&record));
+            let message = format!("{} is not being purged from placement group {pg}", describe_volume(&record));
             return Err(Refusal::precondition(message).into());
         }
         self.check_primary(pg, reporter)?;
@@ -358,18 +357,18 @@ impl Machine {
         }
         let all = PgId { pool, index: 0 }..=PgId { pool, index: u32::MAX };
         if record.purged.len() < self.map.pgs.range(all).count() {
-            self.write_volume(turn, &record);
+            self.write_volume(ctx, &record);
             return Ok(ReportPurgedReply {});
         }
-        // Snapshots that were on their way out went with it.
+        // Snapshots that were being deleted were purged with it.
         for mark in &record.snapshots {
-            let snapshot = record::snapshot(&turn.state, SnapId(mark.id))?;
-            turn.state.delete(keys::snapshot(SnapId(mark.id)));
-            self.unpin(turn, &snapshot.unwrap_or_default().parents)?;
+            let snapshot = record::snapshot(&ctx.state, SnapId(mark.id))?;
+            ctx.state.delete(keys::snapshot(SnapId(mark.id)));
+            self.unpin(ctx, &snapshot.unwrap_or_default().parents)?;
         }
-        erase(turn, &record);
+        erase(ctx, &record);
         self.map.volumes.remove(&id);
-        turn.touched.volumes.insert(id);
+        ctx.touched.volumes.insert(id);
         Ok(ReportPurgedReply {})
     }
 
@@ -382,8 +381,8 @@ impl Machine {
 }
 
 fn whole_blocks(size: u64) -> Result<u64, Refusal> {
-    if size == 0 || size > LARGEST {
-        let message = format!("a volume has 1 byte to {}, and not {size} bytes", human(LARGEST));
+    if size == 0 || size > MAX_SIZE {
+        let message = format!("a volume has 1 byte to {}, and not {size} bytes", human(MAX_SIZE));
         return Err(Refusal::new(ErrorCode::OutOfRange, message));
     }
     Ok(size.next_multiple_of(BLOCK_SIZE.into()))
@@ -407,7 +406,7 @@ fn source_id(source: &SnapshotRecord) -> u64 {
     source.snapshot.as_ref().map_or(0, |snapshot| snapshot.id)
 }
 
-/// A name is taken: by the same volume, asked for again, or by another one.
+/// Handles a name that is in use: accepts a retry of the same request, and refuses anything else.
 fn check_same(
     existing: &Volume,
     request: &CreateVolumeRequest,

@@ -1,7 +1,7 @@
-//! One member of the metadata service without I/O: raft-rs, the state machine, and what it keeps on disk as a trait.
+//! One sans-io member of the metadata service: raft-rs, the state machine, and a trait for its storage.
 //! The daemon drives it with RocksDB, sockets and a clock; the simulation with [`MemoryStore`] and a virtual network.
 //!
-//! It never opens a file or a socket, never looks at a clock, and knows no tokio.
+//! It opens no file or socket, reads no clock, and does not depend on tokio.
 
 #![forbid(unsafe_code)]
 
@@ -17,7 +17,7 @@ pub mod suite;
 mod terms;
 
 pub use memory::{MemoryStore, manifest_of, piece_of};
-pub use node::{Following, Node, NodeConfig, NodeError, NotTaken, Output, Role};
+pub use node::{MemberProgress, Node, NodeConfig, NodeError, NotTaken, Output, Role};
 pub use reads::Ticket;
 pub use snapshots::{SNAPSHOT_FORMAT, digest_records};
 pub use store::{Piece, Position, Store, StoreError, position_of};

@@ -14,7 +14,7 @@ use crate::store::{Position, position_of};
 /// The version of manifests and chunks.
 pub const SNAPSHOT_FORMAT: u32 = 1;
 /// Ticks without a chunk after which it is asked for again.
-const ASK_AGAIN_TICKS: u32 = 10;
+const RETRY_TICKS: u32 = 10;
 /// Ticks without an answer after which the receiver gives up and lets the leader offer again.
 const GIVE_UP_TICKS: u32 = 60;
 /// Ticks without a request from a receiver after which the leader tells raft that the snapshot failed.
@@ -35,7 +35,7 @@ pub(crate) fn digest_of(records: &[Record]) -> u32 {
     digest_records(0, records.iter().map(|r| (r.key.as_ref(), r.value.as_ref())))
 }
 
-/// A snapshot on its way to this member.
+/// A snapshot that this member is receiving.
 #[derive(Debug)]
 pub(crate) struct Incoming {
     /// Stepped into raft when everything has arrived.
@@ -70,32 +70,32 @@ impl Incoming {
         }
     }
 
-    pub(crate) fn tick(&mut self) -> Quiet {
+    pub(crate) fn tick(&mut self) -> TimeoutAction {
         self.quiet_ticks += 1;
         match self.quiet_ticks {
-            GIVE_UP_TICKS.. => Quiet::GiveUp,
-            n if n % ASK_AGAIN_TICKS == 0 => Quiet::AskAgain,
-            _ => Quiet::Wait,
+            GIVE_UP_TICKS.. => TimeoutAction::GiveUp,
+            n if n % RETRY_TICKS == 0 => TimeoutAction::AskAgain,
+            _ => TimeoutAction::Wait,
         }
     }
 }
 
-/// What a receiver does about silence.
+/// What a receiver does while no chunk arrives.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Quiet {
+pub(crate) enum TimeoutAction {
     Wait,
     AskAgain,
     GiveUp,
 }
 
-/// The leader's watch over who is receiving a snapshot.
+/// The leader's timers for the members that are receiving a snapshot.
 #[derive(Debug, Default)]
 pub(crate) struct Outgoing {
     quiet_ticks: BTreeMap<u64, u32>,
 }
 
 impl Outgoing {
-    /// Somebody is receiving a snapshot and has not fallen silent.
+    /// Whether a member is receiving a snapshot and has not timed out.
     pub(crate) fn is_active(&self) -> bool {
         !self.quiet_ticks.is_empty()
     }
@@ -106,7 +106,7 @@ impl Outgoing {
         }
     }
 
-    /// `receiving`: whom raft believes to be receiving one. Answers those that fell silent.
+    /// `receiving`: the members that Raft believes to be receiving a snapshot. Returns those that timed out.
     pub(crate) fn tick(&mut self, receiving: impl IntoIterator<Item = u64>) -> Vec<u64> {
         let mut old = std::mem::take(&mut self.quiet_ticks);
         let mut silent = Vec::new();

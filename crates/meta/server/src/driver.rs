@@ -1,8 +1,8 @@
-//! The one owner of the member: a thread that feeds the node ticks, messages and calls, and carries out its orders.
+//! The driver thread, which owns the Raft node. It feeds the node ticks, messages and calls, and executes its outputs.
 //!
-//! It waits for input, takes everything that waits, and then drains the node: what arrived together shares one sync of
-//! the disk. A proposal is kept until it is seen applied here, and proposed again after a change of leadership; the
-//! state machine applies it once. No call outlives its deadline.
+//! Each iteration waits for input, takes all pending input and then drains the node, so inputs that arrive together share one
+//! disk sync. A proposal is kept until it is applied locally, and is proposed again after a leader change; the state machine
+//! applies it only once. No call outlives its deadline.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,47 +20,47 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock;
-use crate::figures::{Counts, count};
-use crate::gateway::{Asker, Call, CallError, Gateway, Leadership, Node, Progress, Proposal, Read};
+use crate::gateway::{Call, CallError, Gateway, Leadership, Node, Progress, Proposal, Proposer, Read};
+use crate::metrics::{Counts, count};
 use crate::own_session::{Name, OwnSessions};
 use crate::park;
-use crate::peers::{End, Peers};
+use crate::peers::{Exclusion, Peers};
 use crate::ticker::Ticker;
 use cairn_proto::meta::command_reply::Result as Answer;
 
-/// Calls and messages that wait for the driver.
+/// Capacity of the driver's input queues.
 const CALLS: usize = 8192;
 const PEER_INPUTS: usize = 1024;
-/// Inputs taken in one turn, of each kind.
-const TURN: usize = 512;
-/// Ticks without a leader after which waiting calls are told so. Longer than an election.
+/// The most inputs of each kind taken in one iteration.
+const MAX_BATCH_INPUTS: usize = 512;
+/// Ticks without a leader after which waiting calls fail. Longer than an election.
 const LEADERLESS_TICKS: u32 = 30;
 /// Ticks without a leader after which this member believes another's report that there is one.
 const CUT_OFF_TICKS: u32 = 10;
 /// Reports from the first of those ticks do not count: their sender may have heard the dead leader a little later.
 const STALE_REPORT_TICKS: u32 = 5;
-/// Ticks after which a proposal that was not seen is proposed again.
-const AGAIN_TICKS: u32 = 20;
-/// Ticks between looks for what can be given back.
+/// Ticks after which a proposal that has not been applied is proposed again.
+const REPROPOSE_TICKS: u32 = 20;
+/// Ticks between releases of unused store resources.
 const TIDY_TICKS: u64 = 50;
 
-/// Ticks between the times at which is written down how far the others were, where they got on.
-const REMEMBER_TICKS: u64 = 600;
+/// Ticks between saves of the peers' synced batch numbers, if they have changed.
+const SAVE_SYNCED_TICKS: u64 = 600;
 
-/// Something from another member.
+/// Input from another member.
 pub(crate) enum FromPeer {
     Messages {
         from: u64,
         messages: Vec<PeerMessage>,
     },
     Unreachable(u64),
-    /// The others say that this member never comes back.
-    Ended(End),
+    /// A peer reports that this member is permanently excluded.
+    Ended(Exclusion),
 }
 
-/// Whoever must hear what was applied.
-pub(crate) trait Audience: Send {
-    /// In order, on the driver's thread: must be quick.
+/// Receives the events of applied commands.
+pub(crate) trait EventSink: Send {
+    /// Called in log order on the driver's thread, so it must be quick.
     fn applied(&mut self, events: Vec<Event>);
     /// The state was replaced: earlier events are missing.
     fn replaced(&mut self, node: &Node);
@@ -74,20 +74,20 @@ pub(crate) struct Driver<A> {
     from_peers: mpsc::Receiver<FromPeer>,
     leadership: watch::Sender<Leadership>,
     progress: watch::Sender<Progress>,
-    audience: A,
+    sink: A,
     sessions: OwnSessions,
     next_ticket: Ticket,
     proposals: BTreeMap<Ticket, Waiting>,
     reads: BTreeMap<Ticket, Read>,
     leaderless_ticks: u32,
     ticks: u64,
-    /// Leadership changed: what waits is to be proposed again.
+    /// The leader changed, so pending proposals must be proposed again.
     renew: bool,
     counts: Arc<Counts>,
 }
 
-/// What leads into the driver.
-pub(crate) struct Inlets {
+/// The sending ends of the driver's input queues.
+pub(crate) struct DriverInputs {
     pub(crate) gateway: Gateway,
     pub(crate) from_peers: mpsc::Sender<FromPeer>,
 }
@@ -98,24 +98,24 @@ struct Waiting {
     /// What it changes in raft's configuration.
     change: Option<ConfChangeV2>,
     own: Option<Name>,
-    /// Said by the leader: given up when this member leads no more.
+    /// Proposed by this member as the leader; abandoned when it loses leadership.
     leaders: bool,
     deadline: Instant,
     reply: oneshot::Sender<Result<Answer, CallError>>,
-    /// Ticks since it was proposed; `None`: it was not taken yet, or is to be proposed again.
+    /// Ticks since it was proposed. `None`: Raft has not accepted it yet, or it must be proposed again.
     proposed: Option<u32>,
-    /// How often it was taken.
+    /// How many times Raft has accepted it.
     times: u32,
 }
 
-impl<A: Audience> Driver<A> {
-    pub(crate) fn new(node: Node, heartbeat: Duration, peers: Arc<Peers>, audience: A) -> (Self, Inlets) {
+impl<A: EventSink> Driver<A> {
+    pub(crate) fn new(node: Node, heartbeat: Duration, peers: Arc<Peers>, sink: A) -> (Self, DriverInputs) {
         let (to_calls, calls) = mpsc::channel(CALLS);
         let (to_peers, from_peers) = mpsc::channel(PEER_INPUTS);
         let (leadership, leaderships) = watch::channel(Leadership::default());
-        // Never less than is true: the others would take the directory for an older copy.
+        // Never report too low a number: peers would mistake the directory for an older copy.
         let (progress, progresses) = watch::channel(progress_of(&node));
-        let inlets = Inlets { gateway: Gateway::new(to_calls, leaderships, progresses), from_peers: to_peers };
+        let inputs = DriverInputs { gateway: Gateway::new(to_calls, leaderships, progresses), from_peers: to_peers };
         let driver = Self {
             node,
             heartbeat,
@@ -124,7 +124,7 @@ impl<A: Audience> Driver<A> {
             from_peers,
             leadership,
             progress,
-            audience,
+            sink,
             sessions: OwnSessions::new(),
             next_ticket: 1,
             proposals: BTreeMap::new(),
@@ -134,17 +134,17 @@ impl<A: Audience> Driver<A> {
             renew: false,
             counts: Arc::default(),
         };
-        (driver, inlets)
+        (driver, inputs)
     }
 
-    /// What it counts.
+    /// The driver's counters.
     pub(crate) fn counts(&self) -> Arc<Counts> {
         Arc::clone(&self.counts)
     }
 
-    /// Until it is told to stop, or cannot go on. A member that never comes back writes that down.
+    /// Runs until shutdown or a fatal error. A permanent exclusion is recorded in the MEMBER file.
     pub(crate) fn run(mut self, shutdown: &CancellationToken) -> Result<(), NodeError> {
-        let ended = self.turn_after_turn(shutdown);
+        let ended = self.event_loop(shutdown);
         match &ended {
             Err(NodeError::Removed { .. }) => self.node.store_mut().update_member(|file| file.removed = true)?,
             Err(NodeError::LostMemory { .. }) => self.node.store_mut().update_member(|file| file.lost_memory = true)?,
@@ -154,12 +154,12 @@ impl<A: Audience> Driver<A> {
         ended
     }
 
-    fn turn_after_turn(&mut self, shutdown: &CancellationToken) -> Result<(), NodeError> {
+    fn event_loop(&mut self, shutdown: &CancellationToken) -> Result<(), NodeError> {
         let mut ticker =
             Ticker::new(self.node.store().member().member, self.heartbeat, Instant::now(), clock::uptime());
-        let (mut messages, mut calls) = (Vec::with_capacity(TURN), Vec::with_capacity(TURN));
+        let (mut messages, mut calls) = (Vec::with_capacity(MAX_BATCH_INPUTS), Vec::with_capacity(MAX_BATCH_INPUTS));
         self.peers.in_joint(self.node.is_joint());
-        self.audience.replaced(&self.node);
+        self.sink.replaced(&self.node);
         self.drain()?;
         loop {
             let due = ticker.after(self.node.ticks_to_spare(ticker.margin()), self.node.role().leading);
@@ -167,8 +167,8 @@ impl<A: Audience> Driver<A> {
                 tokio::select! {
                     biased;
                     () = shutdown.cancelled() => {}
-                    _ = self.from_peers.recv_many(&mut messages, TURN) => {}
-                    _ = self.calls.recv_many(&mut calls, TURN) => {}
+                    _ = self.from_peers.recv_many(&mut messages, MAX_BATCH_INPUTS) => {}
+                    _ = self.calls.recv_many(&mut calls, MAX_BATCH_INPUTS) => {}
                 }
             });
             if shutdown.is_cancelled() {
@@ -178,13 +178,13 @@ impl<A: Audience> Driver<A> {
             for _ in 0..ticks {
                 self.tick()?;
             }
-            // Whatever else waits by now shares the sync.
-            while messages.len() < TURN
+            // Take all other pending input, so that it shares the sync.
+            while messages.len() < MAX_BATCH_INPUTS
                 && let Ok(message) = self.from_peers.try_recv()
             {
                 messages.push(message);
             }
-            while calls.len() < TURN
+            while calls.len() < MAX_BATCH_INPUTS
                 && let Ok(call) = self.calls.try_recv()
             {
                 calls.push(call);
@@ -205,14 +205,14 @@ impl<A: Audience> Driver<A> {
     fn tick(&mut self) -> Result<(), NodeError> {
         self.node.handle_tick()?;
         self.ticks += 1;
-        self.peers.show_life();
+        self.peers.send_keepalives();
         if self.ticks.is_multiple_of(TIDY_TICKS) {
             self.node.store_mut().tidy()?;
             if cairn_metrics::installed().is_some() {
                 self.counts.db_bytes.store(self.node.store().bytes(), Ordering::Relaxed);
             }
         }
-        if self.ticks.is_multiple_of(REMEMBER_TICKS) {
+        if self.ticks.is_multiple_of(SAVE_SYNCED_TICKS) {
             self.remember()?;
         }
         self.check_state()?;
@@ -223,13 +223,13 @@ impl<A: Audience> Driver<A> {
         }
         self.end_late_calls();
         for waiting in self.proposals.values_mut() {
-            waiting.proposed = waiting.proposed.map(|ticks| ticks + 1).filter(|ticks| *ticks < AGAIN_TICKS);
+            waiting.proposed = waiting.proposed.map(|ticks| ticks + 1).filter(|ticks| *ticks < REPROPOSE_TICKS);
         }
         self.propose_waiting();
         Ok(())
     }
 
-    /// Writes down how far the others were. One that comes back with less has lost what it promised since.
+    /// Saves the peers' synced batch numbers. A peer that returns with a lower number has lost synced writes.
     fn remember(&mut self) -> Result<(), NodeError> {
         let synced = self.peers.synced();
         Ok(self.node.store_mut().update_member(|file| file.synced = synced)?)
@@ -244,7 +244,7 @@ impl<A: Audience> Driver<A> {
         match input {
             FromPeer::Unreachable(member) => {
                 self.node.handle_unreachable(member);
-                // Whoever puts back its directory stops it first.
+                // Save its synced batch now: a member has to stop before its directory can be replaced with an older copy.
                 if let Some(synced) = self.peers.synced().remove(&member) {
                     self.node.store_mut().update_member(|file| {
                         file.synced.insert(member, synced);
@@ -254,8 +254,8 @@ impl<A: Audience> Driver<A> {
             FromPeer::Ended(end) => {
                 let id = self.node.store().member().member;
                 return Err(match end {
-                    End::Removed => NodeError::Removed { id },
-                    End::LostMemory | End::OlderCopy { .. } => NodeError::LostMemory { id },
+                    Exclusion::Removed => NodeError::Removed { id },
+                    Exclusion::LostMemory | Exclusion::OlderCopy { .. } => NodeError::LostMemory { id },
                 });
             }
             FromPeer::Messages { from, messages } => {
@@ -301,15 +301,15 @@ impl<A: Audience> Driver<A> {
     }
 
     fn take_proposal(&mut self, proposal: Proposal) {
-        let Proposal { mut command, asker, deadline, reply } = proposal;
+        let Proposal { mut command, proposer, deadline, reply } = proposal;
         count(&self.counts.proposals);
-        let own = (asker == Asker::Sessionless).then(|| self.sessions.name());
+        let own = (proposer == Proposer::Sessionless).then(|| self.sessions.name());
         if let Some(name) = own {
             sign(&mut command, name);
         }
         let ticket = self.ticket();
         let (change, command) = (membership::conf_change(&command), command.encode_to_vec());
-        let leaders = asker == Asker::Leader;
+        let leaders = proposer == Proposer::Leader;
         let waiting = Waiting { command, change, own, leaders, deadline, reply, proposed: None, times: 0 };
         self.proposals.insert(ticket, waiting);
         match leaders && !self.node.role().leading {
@@ -338,7 +338,7 @@ impl<A: Audience> Driver<A> {
         }
     }
 
-    /// Nothing may be waited for beyond its deadline, nor for long while nobody leads.
+    /// Fails calls that are past their deadline, or have waited long without a leader.
     fn end_late_calls(&mut self) {
         let leaderless = self.leaderless_ticks >= LEADERLESS_TICKS || self.cut_off_from() != 0;
         let now = Instant::now();
@@ -369,7 +369,7 @@ impl<A: Audience> Driver<A> {
         }
     }
 
-    /// The leader that others follow and that this member does not hear; 0: there is none, as far as is known.
+    /// The leader that other members follow but this member cannot hear; 0: none known.
     fn cut_off_from(&self) -> u64 {
         if self.leaderless_ticks < CUT_OFF_TICKS {
             return 0;
@@ -388,7 +388,7 @@ impl<A: Audience> Driver<A> {
 
     fn answer(&mut self, ticket: Ticket, answer: Answer) {
         let Some(mut waiting) = self.proposals.remove(&ticket) else { return };
-        // The first leader is about to name the cluster, and this refusal is not remembered: again at the next tick.
+        // The first leader is about to initialize the cluster. This refusal is not stored, so retry at the next tick.
         if has_code(&answer, ErrorCode::NotInitialised) {
             (waiting.proposed, waiting.times) = (None, 0);
             self.proposals.insert(ticket, waiting);
@@ -398,8 +398,8 @@ impl<A: Audience> Driver<A> {
             let _ = waiting.reply.send(Ok(answer));
             return;
         };
-        // A session of ours that was idle for long may be forgotten for the sake of others. What was taken once only
-        // was surely not carried out: once more, under another session.
+        // An idle session of this member may have been evicted. A proposal that Raft accepted only once was certainly not
+        // applied, so retry it under a new session.
         if has_code(&answer, ErrorCode::SessionExpired) {
             self.sessions.abandon(name);
             if waiting.times == 1 && self.sign_again(&mut waiting) {
@@ -421,7 +421,7 @@ impl<A: Audience> Driver<A> {
         true
     }
 
-    // ---- carrying out orders
+    // ---- executing outputs
 
     fn drain(&mut self) -> Result<(), NodeError> {
         loop {
@@ -444,9 +444,9 @@ impl<A: Audience> Driver<A> {
             Output::Applied { ticket, applied, .. } => {
                 count(&self.counts.applied);
                 if !applied.events.is_empty() {
-                    // First: who leaves is not to be told so while it is still needed.
+                    // Do this first: a leaving member must not be told that it was removed while Raft still needs it.
                     self.peers.in_joint(self.node.is_joint());
-                    self.audience.applied(applied.events);
+                    self.sink.applied(applied.events);
                 }
                 if let (Some(ticket), Some(answer)) = (ticket, applied.reply.result) {
                     self.answer(ticket, answer);
@@ -461,13 +461,13 @@ impl<A: Audience> Driver<A> {
             Output::StateReplaced { .. } => {
                 count(&self.counts.snapshots_installed);
                 self.peers.in_joint(self.node.is_joint());
-                self.audience.replaced(&self.node);
+                self.sink.replaced(&self.node);
             }
         }
     }
 
-    /// After a change of leadership nobody knows which proposals the old leader had: all are made again, but for what
-    /// this member said as the leader. A lease that seemed to have ended may have been renewed with another.
+    /// After a leader change it is unknown which proposals the old leader had, so all are proposed again. Those that this
+    /// member made as the leader are dropped: a lease that seemed expired may have been renewed at the new leader.
     fn notice(&mut self, role: Role) {
         count(&self.counts.leader_changes);
         tracing::info!(leader = role.leader, term = role.term, leading = role.leading, "leadership");

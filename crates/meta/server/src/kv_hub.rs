@@ -1,9 +1,9 @@
-//! Watches of the key-value half. The driver's thread puts each new revision into the queues of the watches it concerns;
-//! the stream that owns a watch takes them out at its own pace.
+//! Distributes key-value events to watches. The driver's thread puts each new revision into the queues of the matching
+//! watches. The stream that owns a watch drains its queue at its own pace.
 //!
-//! A queue is bounded. A watch whose queue overflows is marked as lagging from that revision on, and hears nothing more
-//! until its stream has read what it missed from the history and asked to be put level again. So a slow watcher costs
-//! memory to nobody, and misses nothing that compaction leaves.
+//! Queues are bounded. A watch whose queue overflows is marked as lagging from that revision. It receives nothing more until
+//! its stream has read the missed events from the history and caught up. So a slow watcher uses bounded memory, and misses no
+//! event that has not been compacted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,9 +15,9 @@ use tokio::sync::Notify;
 const QUEUE_EVENTS: usize = 4096;
 const QUEUE_BYTES: usize = 4 << 20;
 
-/// Which changes a watch wants to hear of.
+/// The filter of a watch.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Interest {
+pub(crate) struct WatchFilter {
     pub(crate) key: Vec<u8>,
     /// As in etcd: empty for one key, one zero byte for all from `key` on, else the end.
     pub(crate) range_end: Vec<u8>,
@@ -26,7 +26,7 @@ pub(crate) struct Interest {
     pub(crate) prev_kv: bool,
 }
 
-impl Interest {
+impl WatchFilter {
     pub(crate) fn wants_key(&self, key: &[u8]) -> bool {
         match self.range_end.as_slice() {
             [] => key == self.key,
@@ -35,7 +35,7 @@ impl Interest {
         }
     }
 
-    /// The event as this watch wants it, if it does.
+    /// The event in the form that this watch requested, or `None` if it does not match.
     pub(crate) fn shaped(&self, event: &Event) -> Option<Event> {
         let unwanted = match event.r#type() {
             EventType::Put => self.no_put,
@@ -57,9 +57,9 @@ pub(crate) struct Change {
 /// Names a watch in the hub.
 pub(crate) type WatchKey = u64;
 
-/// What a stream finds when it looks at one of its watches.
+/// The pending changes of one watch.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct Found {
+pub(crate) struct PendingChanges {
     pub(crate) changes: Vec<Change>,
     /// Everything from this revision on is missing here and must be read from the history.
     pub(crate) lagging_from: Option<i64>,
@@ -68,7 +68,7 @@ pub(crate) struct Found {
 }
 
 struct Watch {
-    interest: Interest,
+    interest: WatchFilter,
     queue: VecDeque<Change>,
     queued: usize,
     queued_bytes: usize,
@@ -96,9 +96,9 @@ impl KvHub {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A watch from `start` on; 0: from the next revision. Answers its name and the revision it is level with: what
-    /// lies between `start` and that is to be read from the history.
-    pub(crate) fn add(&self, interest: Interest, start: i64, wake: Arc<Notify>) -> (WatchKey, i64) {
+    /// Adds a watch from revision `start`; 0: from the next revision. Returns its key and the hub's current revision. The
+    /// caller reads the revisions between `start` and that one from the history.
+    pub(crate) fn add(&self, interest: WatchFilter, start: i64, wake: Arc<Notify>) -> (WatchKey, i64) {
         let mut state = self.lock();
         state.next_key += 1;
         let (key, level) = (state.next_key, state.revision);
@@ -115,28 +115,30 @@ impl KvHub {
         self.lock().watches.remove(&key);
     }
 
-    /// What came for a watch since the last look.
-    pub(crate) fn take(&self, key: WatchKey) -> Found {
+    /// Takes the changes queued for a watch.
+    pub(crate) fn take(&self, key: WatchKey) -> PendingChanges {
         let mut state = self.lock();
         let level = state.revision;
-        let Some(watch) = state.watches.get_mut(&key) else { return Found { level, ..Found::default() } };
+        let Some(watch) = state.watches.get_mut(&key) else {
+            return PendingChanges { level, ..PendingChanges::default() };
+        };
         (watch.queued, watch.queued_bytes) = (0, 0);
-        Found { changes: watch.queue.drain(..).collect(), lagging_from: watch.lagging_from, level }
+        PendingChanges { changes: watch.queue.drain(..).collect(), lagging_from: watch.lagging_from, level }
     }
 
-    /// The stream has read everything before `next` from the history. `true`: the watch hears of new changes again;
-    /// otherwise more came meanwhile, and is to be read too.
+    /// Records that the stream has read everything before `next` from the history. `true`: the watch receives new changes
+    /// again. `false`: more revisions arrived meanwhile and must be read too.
     pub(crate) fn catch_up(&self, key: WatchKey, next: i64) -> bool {
         let mut state = self.lock();
         let level = state.revision;
         let Some(watch) = state.watches.get_mut(&key) else { return true };
-        // The history may have been read beyond what was published: that is not to be said twice.
+        // The history may have been read past the last published revision. Do not deliver those events twice.
         watch.start = watch.start.max(next);
         watch.lagging_from = (next <= level).then_some(next);
         watch.lagging_from.is_none()
     }
 
-    /// The newest revision heard of.
+    /// The newest published revision.
     pub(crate) fn revision(&self) -> i64 {
         self.lock().revision
     }
@@ -166,7 +168,7 @@ impl KvHub {
         }
     }
 
-    /// The whole state was replaced and stands at `revision`: what lies between is only in the history.
+    /// The whole state was replaced and is now at `revision`. The skipped revisions are only in the history.
     pub(crate) fn jump(&self, revision: i64) {
         let mut state = self.lock();
         let missed_from = state.revision + 1;
@@ -197,11 +199,11 @@ mod tests {
         Event { r#type: EventType::Put.into(), kv: Some(kv(revision)), prev_kv: Some(kv(revision - 1)) }
     }
 
-    fn prefix(key: &str, end: &str) -> Interest {
-        Interest { key: key.into(), range_end: end.into(), ..Interest::default() }
+    fn prefix(key: &str, end: &str) -> WatchFilter {
+        WatchFilter { key: key.into(), range_end: end.into(), ..WatchFilter::default() }
     }
 
-    fn revisions(found: &Found) -> Vec<i64> {
+    fn revisions(found: &PendingChanges) -> Vec<i64> {
         found.changes.iter().map(|c| c.revision).collect()
     }
 
@@ -211,19 +213,19 @@ mod tests {
         let (range, _) = hub.add(prefix("a", "b"), 0, Arc::default());
         let (one, _) = hub.add(prefix("b", ""), 0, Arc::default());
         let (from, _) = hub.add(prefix("b", "\0"), 0, Arc::default());
-        let (none, _) = hub.add(Interest { no_put: true, ..prefix("a", "\0") }, 0, Arc::default());
+        let (none, _) = hub.add(WatchFilter { no_put: true, ..prefix("a", "\0") }, 0, Arc::default());
         for (revision, key) in [(2, "a1"), (3, "b"), (4, "b1")] {
             hub.publish(revision, &[put(key, revision)]);
         }
         assert_eq!(revisions(&hub.take(range)), [2]);
         assert_eq!(revisions(&hub.take(one)), [3]);
         assert_eq!(revisions(&hub.take(from)), [3, 4]);
-        assert_eq!(hub.take(none), Found { level: 4, ..Found::default() });
+        assert_eq!(hub.take(none), PendingChanges { level: 4, ..PendingChanges::default() });
     }
 
     #[test]
     fn previous_values_come_only_when_asked_for() {
-        let with = Interest { prev_kv: true, ..prefix("a", "") };
+        let with = WatchFilter { prev_kv: true, ..prefix("a", "") };
         assert!(with.shaped(&put("a", 5)).unwrap().prev_kv.is_some());
         assert!(prefix("a", "").shaped(&put("a", 5)).unwrap().prev_kv.is_none());
     }

@@ -1,5 +1,5 @@
-//! What only the leader's memory knows: when leases end, which OSDs report, and how far the other members are. Any member
-//! is asked; one that does not lead asks the leader. The tasks here turn that memory into commands while this member leads.
+//! State that only the leader keeps, in memory: lease expiry times, OSD reports, and the other members' progress. A follower
+//! forwards calls that need it to the leader. While this member leads, the tasks here turn that state into commands.
 
 mod members;
 mod probes;
@@ -26,31 +26,31 @@ use tonic::{Code, Status};
 use uuid::Uuid;
 
 use crate::clock;
-use crate::doors::errors;
 use crate::gateway::{CallError, DEADLINE, Gateway, Node};
 use crate::leases::Leases;
-use crate::liveness::{Facts, Liveness};
+use crate::liveness::{Liveness, OsdMapState};
+use crate::maintenance::Maintenance;
 use crate::peers::Peers;
-use crate::tend::Tended;
+use crate::services::errors;
 use members::Pace;
 
 /// Reports of several OSDs share one command: the first waits this long for others, and two commands are at least
-/// [`NEWS_PAUSE`] apart. Those that complete a fence go at once.
-const NEWS_GATHER: Duration = Duration::from_millis(3);
-const NEWS_PAUSE: Duration = Duration::from_millis(50);
-/// Between looks for silent OSDs, ended leases and what else is due: at least, and at most.
-const LOOK_SOONEST: Duration = Duration::from_millis(400);
-const LOOK_LATEST: Duration = Duration::from_millis(600);
-/// A snapshot that is not complete after so long is given up.
-const TAKING: Duration = Duration::from_secs(30);
-/// So is one whose holders stand still.
-const HALTING: Duration = Duration::from_secs(9);
-/// One attempt to ask the leader.
-const ASK: Duration = Duration::from_secs(2);
+/// [`REPORT_BATCH_INTERVAL`] apart. Those that complete a fence go at once.
+const REPORT_BATCH_DELAY: Duration = Duration::from_millis(3);
+const REPORT_BATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// Minimum and maximum interval between checks for silent OSDs, expired leases and other due work.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(400);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(600);
+/// A snapshot that is not complete after this long is aborted.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for a snapshot whose attached nodes have paused their writes.
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(9);
+/// Timeout of one call to the leader.
+const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The data-path protocol that every OSD of a new cluster must speak.
 const MIN_PROTOCOL: u32 = 2;
 
-/// A handle of the leader's memory, wherever the leader is.
+/// Access to the leader's in-memory state, on this member or another.
 #[derive(Clone)]
 pub(crate) struct Leader {
     gateway: Gateway,
@@ -83,12 +83,12 @@ impl Leader {
         self.ask(here, there).await
     }
 
-    /// The same, if this member leads.
+    /// The times of leases, or `None` if this member is not the leader.
     pub(crate) async fn lease_times_here(&self, question: LeaseQuestion) -> Result<Option<LeaseTimes>, CallError> {
         if !self.gateway.leadership().surely {
             return Ok(None);
         }
-        // A leader that was deposed without knowing it must not promise time: a quorum confirms it first.
+        // A deposed leader must not extend leases, so confirm leadership with a quorum first.
         self.gateway.read(|_, _| ()).await?;
         if !self.gateway.leadership().surely {
             return Ok(None);
@@ -97,9 +97,9 @@ impl Leader {
         Ok(Some(LeaseTimes { times }))
     }
 
-    /// An OSD's report, to the leader.
-    pub(crate) async fn hear_osd(&self, report: ReportOsdRequest) -> Result<ReportOsdReply, CallError> {
-        let here = || self.hear_osd_here(report);
+    /// Delivers an OSD's report to the leader.
+    pub(crate) async fn handle_osd_report(&self, report: ReportOsdRequest) -> Result<ReportOsdReply, CallError> {
+        let here = || self.handle_osd_report_here(report);
         self.ask(here, |mut leader: RaftClient<Channel>| async move {
             let reply = leader.report_osd(report).await?.into_inner();
             Ok(ReportOsdReply { leader: self.peers.address(self.gateway.leadership().role.leader), ..reply })
@@ -107,28 +107,31 @@ impl Leader {
         .await
     }
 
-    /// The same, if this member leads.
-    pub(crate) async fn hear_osd_here(&self, report: ReportOsdRequest) -> Result<Option<ReportOsdReply>, CallError> {
+    /// Handles an OSD's report. `None`: this member is not the leader.
+    pub(crate) async fn handle_osd_report_here(
+        &self,
+        report: ReportOsdRequest,
+    ) -> Result<Option<ReportOsdReply>, CallError> {
         if !self.gateway.leadership().surely {
             return Ok(None);
         }
         let (id, incarnation) = (OsdId(report.id), Incarnation(report.incarnation));
         let known = self.gateway.local(move |machine, _| {
             let map = machine.map();
-            let facts = |osd: &Osd| Facts { up: osd.up, capacity: osd.capacity };
+            let map_state = |osd: &Osd| OsdMapState { up: osd.up, capacity: osd.capacity };
             let alive = map.osds.get(&id).filter(|o| o.incarnation == incarnation && o.dead_through < incarnation);
             (
                 map.epoch,
                 machine.fenced_at(),
-                alive.map(facts),
+                alive.map(map_state),
                 cairn_meta_core::scrub::orders(machine, id, clock::now_s()),
             )
         });
-        let (epoch, fenced_at, facts, scrubs) = known.await?;
-        let Some(facts) = facts else {
+        let (epoch, fenced_at, map_state, scrubs) = known.await?;
+        let Some(map_state) = map_state else {
             return Ok(Some(ReportOsdReply { epoch: epoch.0, dead: true, ..ReportOsdReply::default() }));
         };
-        if self.liveness().hear(report, facts, Instant::now()) {
+        if self.liveness().hear(report, map_state, Instant::now()) {
             self.news.notify_one();
             if self.liveness().completes(fenced_at.0, Instant::now()) {
                 self.hurry.notify_one();
@@ -137,7 +140,7 @@ impl Leader {
         Ok(Some(ReportOsdReply { epoch: epoch.0, scrubs, ..ReportOsdReply::default() }))
     }
 
-    /// Asks here if this member leads, else the leader, again while leadership changes.
+    /// Runs a call locally if this member leads, and forwards it otherwise. Retries during a leader change.
     async fn ask<T, Here, There>(
         &self,
         mut here: impl FnMut() -> Here,
@@ -156,13 +159,13 @@ impl Leader {
                     return Ok(answer);
                 }
             } else if let Some(channel) = self.peers.channel(leader) {
-                match tokio::time::timeout(ASK, there(RaftClient::new(channel))).await {
+                match tokio::time::timeout(LEADER_CALL_TIMEOUT, there(RaftClient::new(channel))).await {
                     Ok(Ok(answer)) => return Ok(answer),
                     Ok(Err(status)) if errors::refused(&status).is_some() => {
                         return Err(CallError::Refused(errors::refused(&status).unwrap_or_default()));
                     }
                     Ok(Err(status)) if status.code() == Code::DataLoss => {
-                        tracing::warn!(leader, "the leader could not answer: {}", status.message());
+                        tracing::warn!(leader, error = %status.message(), "call to the leader failed");
                     }
                     Ok(Err(_)) | Err(_) => {}
                 }
@@ -188,10 +191,15 @@ impl Leader {
 
     // ---- while this member leads
 
-    /// Turns what is remembered into commands, until shutdown.
+    /// Runs the leader's background tasks until shutdown.
     pub(crate) async fn run(self, osd_silence: Duration, shutdown: CancellationToken) {
         let work = async {
-            tokio::join!(self.follow_leadership(), self.tell_news(), self.look_around(osd_silence), self.stay_awake());
+            tokio::join!(
+                self.follow_leadership(),
+                self.replicate_reports(),
+                self.run_checks(osd_silence),
+                self.stay_awake()
+            );
         };
         tokio::select! {
             () = shutdown.cancelled() => {}
@@ -216,7 +224,7 @@ impl Leader {
         }
     }
 
-    /// A new cluster gets its name, and its members are written down; again, until both are.
+    /// Initializes a new cluster and records its members. Called repeatedly until both are done.
     async fn begin_cluster(&self) {
         let cluster = self.gateway.local(|machine, _| machine.cluster()).await;
         if cluster == Ok(None) {
@@ -231,69 +239,70 @@ impl Leader {
                 min_protocol: MIN_PROTOCOL,
                 cluster_version: version.to_wire(),
             });
-            self.tell("name the cluster", payload).await;
+            self.propose_decision("initialize the cluster", payload).await;
         }
         let known = self.gateway.local(|machine, _| !machine.members().members.is_empty()).await;
         if known == Ok(false) {
             let members = self.peers.members().into_iter().filter(|m| !m.learner);
             let members = members.map(|m| Member { id: m.id, address: m.address, ..Member::default() }).collect();
             let lineage = Uuid::new_v4().as_bytes().to_vec().into();
-            self.tell("write down the members", Payload::BeginMembers(BeginMembers { members, lineage })).await;
+            self.propose_decision("record the members", Payload::BeginMembers(BeginMembers { members, lineage })).await;
         }
     }
 
-    /// Whether it was carried out. What this member concluded while it led is nobody's word once another leads.
-    async fn tell(&self, what: &str, payload: Payload) -> bool {
+    /// Proposes a command as the leader, and returns whether it was applied. It is abandoned if the leader changes.
+    async fn propose_decision(&self, what: &str, payload: Payload) -> bool {
         let told = self.gateway.propose_as_leader(command(payload, String::new())).await;
         if let Err(error) = &told {
-            tracing::debug!("could not {what}: {error}");
+            tracing::debug!(what, %error, "leader command failed");
         }
         told.is_ok()
     }
 
-    async fn tell_news(&self) {
+    async fn replicate_reports(&self) {
         let mut rested = Instant::now();
         loop {
             self.news.notified().await;
-            let _ = tokio::time::timeout_at(rested.max(Instant::now() + NEWS_GATHER), self.hurry.notified()).await;
-            let reports = self.liveness().take_news(Instant::now());
+            let _ =
+                tokio::time::timeout_at(rested.max(Instant::now() + REPORT_BATCH_DELAY), self.hurry.notified()).await;
+            let reports = self.liveness().take_changed(Instant::now());
             if reports.is_empty() || !self.gateway.leadership().surely {
                 continue;
             }
             let payload = Payload::OsdReports(OsdReports { reports: reports.clone() });
-            if !self.tell("tell what the OSDs reported", payload).await {
-                self.liveness().untold(&reports);
+            if !self.propose_decision("record OSD reports", payload).await {
+                self.liveness().requeue(&reports);
                 self.news.notify_one();
             }
-            rested = Instant::now() + NEWS_PAUSE;
+            rested = Instant::now() + REPORT_BATCH_INTERVAL;
         }
     }
 
-    /// However long the other work takes: only a pause of the whole process is one.
+    /// Reads the clock regularly, so that slow work is not mistaken for a pause of the whole process.
     async fn stay_awake(&self) {
         loop {
-            self.next_look().await;
+            self.next_check().await;
             self.notice_pause(Instant::now());
         }
     }
 
-    /// Only a leader looks. It shares the wake-up of its heartbeats, unless they are late.
-    async fn next_look(&self) {
+    /// Waits for the next check, which only a leader runs. It shares the wake-up of the heartbeats, unless they are late.
+    async fn next_check(&self) {
         if !self.gateway.leadership().surely {
             let _ = self.gateway.leaderships().wait_for(|leadership| leadership.surely).await;
             self.notice_pause(Instant::now());
         }
         let since = Instant::now();
         let beat = async {
-            while since.elapsed() < LOOK_SOONEST {
+            while since.elapsed() < MIN_CHECK_INTERVAL {
                 self.peers.next_beat().await;
             }
         };
-        let _ = tokio::time::timeout(LOOK_LATEST, beat).await;
+        let _ = tokio::time::timeout(MAX_CHECK_INTERVAL, beat).await;
     }
 
-    /// This process itself was paused: what it did not hear meanwhile says nothing. Another member may have led since, and
-    /// whoever was silent here may have reported there, and renewed its leases.
+    /// Resets the timers after a pause of this process. Another member may have led meanwhile, and received the OSD reports
+    /// and lease renewals that this one missed.
     fn notice_pause(&self, now: Instant) {
         let mut liveness = self.liveness();
         if liveness.was_paused(now) {
@@ -302,51 +311,51 @@ impl Leader {
         }
     }
 
-    async fn look_around(&self, osd_silence: Duration) {
-        let mut tended = Tended::default();
+    async fn run_checks(&self, osd_silence: Duration) {
+        let mut maintenance = Maintenance::default();
         let mut taking = BTreeMap::new();
-        let mut seen = Seen::default();
+        let mut seen = CheckState::default();
         let mut probes = JoinSet::new();
         loop {
-            self.next_look().await;
+            self.next_check().await;
             if !self.gateway.leadership().surely {
                 continue;
             }
-            // All that is decided by time is decided as of this moment, or a pause after it would count.
+            // Use this one instant for all timeouts, so that a later pause does not count towards them.
             let now = Instant::now();
             self.notice_pause(now);
             let ids = self.leases.take_expired(now);
             if !ids.is_empty() {
-                self.tell("end leases", Payload::LeaseExpire(LeaseExpire { ids })).await;
+                self.propose_decision("expire leases", Payload::LeaseExpire(LeaseExpire { ids })).await;
             }
             if seen.applied != self.gateway.progress().applied.index {
-                let Ok(newer) = self.gateway.look(Seen::of).await else { continue };
+                let Ok(newer) = self.gateway.inspect(CheckState::of).await else { continue };
                 seen = newer;
             }
             self.probe_unreported(&seen.up, &mut probes);
             self.report_silent(&seen.up, osd_silence, now).await;
-            if let Some(payload) = tended.due(&self.gateway).await {
-                self.tell("tend placement and the trash", payload).await;
+            if let Some(payload) = maintenance.due(&self.gateway).await {
+                self.propose_decision("maintain placement and the trash", payload).await;
             }
             if !seen.begun {
                 self.begin_cluster().await;
             }
-            self.tend_members().await;
+            self.maintain_members().await;
             self.end_forgotten_snapshots(&seen.taking, &mut taking).await;
         }
     }
 
-    /// Whoever asked for a snapshot gave up waiting for it: it is given up too.
+    /// Aborts snapshots that have been incomplete for so long that their callers have stopped waiting.
     async fn end_forgotten_snapshots(
         &self,
         taking: &BTreeMap<SnapId, Duration>,
         since: &mut BTreeMap<SnapId, Instant>,
     ) {
         since.retain(|id, _| taking.contains_key(id));
-        for (&id, &patience) in taking {
-            if since.entry(id).or_insert_with(Instant::now).elapsed() > patience {
+        for (&id, &snapshot_timeout) in taking {
+            if since.entry(id).or_insert_with(Instant::now).elapsed() > snapshot_timeout {
                 let payload = Payload::FinishSnapshot(FinishSnapshot { snapshot: id.0, taken: false });
-                self.tell("give up a snapshot", payload).await;
+                self.propose_decision("abort a snapshot", payload).await;
             }
         }
     }
@@ -357,27 +366,27 @@ impl Leader {
             up.iter().copied().filter(|(id, incarnation)| liveness.is_silent(*id, *incarnation, limit, now)).collect()
         };
         for (osd, incarnation) in silent {
-            tracing::warn!(osd, incarnation, "no report for {limit:?}: the OSD is declared down");
+            tracing::warn!(osd, incarnation, timeout = ?limit, "no report from OSD; marking it down");
             let evidence = DownEvidence::Silent.into();
             let request = ReportDownRequest { mutation: None, reporter: None, osd, incarnation, evidence };
-            self.tell("declare an OSD down", Payload::ReportDown(request)).await;
+            self.propose_decision("declare an OSD down", Payload::ReportDown(request)).await;
         }
     }
 }
 
-/// What a look needs of the state. While nothing is applied, the driver is not woken for it.
+/// The part of the state that the periodic check needs. Cached, so the driver is not woken while nothing is applied.
 #[derive(Default)]
-struct Seen {
+struct CheckState {
     applied: u64,
-    /// The cluster has its name and its members.
+    /// The cluster is initialized and its members are recorded.
     begun: bool,
-    /// OSDs, each with its life.
+    /// The OSDs that are up, each with its incarnation.
     up: Vec<(u32, u64)>,
-    /// Snapshots on their way, and how long each may take.
+    /// Incomplete snapshots, each with its timeout.
     taking: BTreeMap<SnapId, Duration>,
 }
 
-impl Seen {
+impl CheckState {
     fn of(node: &Node) -> Self {
         let machine = node.machine();
         let snapshots = machine.volumes_in_transit().flat_map(|(_, fence)| &fence.snapshots);
@@ -385,16 +394,16 @@ impl Seen {
             applied: node.applied().index,
             begun: machine.cluster().is_some() && !machine.members().members.is_empty(),
             up: machine.map().osds.values().filter(|osd| osd.up).map(|osd| (osd.id.0, osd.incarnation.0)).collect(),
-            taking: snapshots.filter_map(|(id, phase)| Some((*id, patience(*phase)?))).collect(),
+            taking: snapshots.filter_map(|(id, phase)| Some((*id, snapshot_timeout(*phase)?))).collect(),
         }
     }
 }
 
-/// How long a snapshot may be on its way.
-fn patience(phase: SnapPhase) -> Option<Duration> {
+/// The timeout of a snapshot in this phase.
+fn snapshot_timeout(phase: SnapPhase) -> Option<Duration> {
     match phase {
-        SnapPhase::Taking => Some(TAKING),
-        SnapPhase::Halting => Some(HALTING),
+        SnapPhase::Taking => Some(SNAPSHOT_TIMEOUT),
+        SnapPhase::Halting => Some(QUIESCE_TIMEOUT),
         SnapPhase::Ready | SnapPhase::Going => None,
     }
 }

@@ -1,10 +1,10 @@
 //! The metadata daemon: one member of the Raft-replicated service that holds the cluster map, volumes, attachments and
 //! the key-value space of API objects.
 //!
-//! One thread drives the member (`driver`), which itself knows no I/O beyond its store (`meta-raft`); RocksDB stands
-//! behind it (`disk`); one TCP listener serves Cairn's own API, the etcd v3 API and the other members (`doors`).
+//! One thread (`driver`) runs the sans-io Raft node of `meta-raft`, which stores its data in RocksDB (`disk`). One TCP
+//! listener serves Cairn's own API, the etcd v3 API and the other members (`services`).
 //!
-//! It decides nothing that the state machine (`meta-core`) should: a door checks, proposes, reads and answers.
+//! Decisions belong in the state machine (`meta-core`). A gRPC service only validates, proposes, reads and responds.
 
 #![forbid(unsafe_code)]
 
@@ -12,26 +12,26 @@ mod announcements;
 pub mod backup;
 mod clock;
 mod config;
+mod discovery;
 pub mod disk;
-mod doors;
 mod driver;
-mod figures;
 mod gateway;
-mod gather;
 mod identity;
 mod join;
 mod kv_hub;
 mod leader;
 mod leases;
 mod liveness;
+mod maintenance;
 mod membership;
+mod metrics;
 mod own_session;
 mod park;
 mod peers;
 mod raft_log;
 pub mod restore;
 mod server;
-mod tend;
+mod services;
 mod ticker;
 mod upgrade;
 

@@ -1,6 +1,6 @@
-//! What the leader remembers of the OSDs' reports, and what of it is worth a command. Reports come all the time; the
-//! replicated state changes only when something did that others depend on: a new life, a newer acknowledged epoch (the
-//! fences wait for it), a disk that began or ceased to hang, space that moved noticeably.
+//! The leader's record of OSD reports, and the choice of which reports to replicate. Reports arrive constantly. The
+//! replicated state changes only for a new incarnation, a newer acknowledged epoch (fences wait for it), a disk that starts
+//! or stops hanging, or a significant change in used space.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,27 +8,27 @@ use std::time::Duration;
 use cairn_proto::meta::ReportOsdRequest;
 use tokio::time::Instant;
 
-/// A disk operation older than this is worth telling.
+/// A disk operation older than this counts as slow.
 const SLOW_IO_MS: u64 = 1000;
-/// Used space that moved by this part of the capacity is told at once, by any less after [`DRIFT`].
+/// A change in used space of one such fraction of the capacity is replicated at once; a smaller one after [`DRIFT`].
 const NOTICEABLE_PART: u64 = 256;
 const DRIFT: Duration = Duration::from_secs(10);
 /// An OSD reports every two seconds at least.
 const LATELY: Duration = Duration::from_secs(3);
-/// A process that looks at the clock twice a second and finds this much gone was paused.
+/// The clock is read twice a second. A gap this long means that the process was paused.
 const PAUSE: Duration = Duration::from_secs(1);
 /// For this long after a member begins to lead, an OSD that listens but has not reported yet is not silent. Twice the 30 s
 /// for which Kubernetes' DNS caches an answer by default.
 const DISCOVERY_GRACE: Duration = Duration::from_secs(60);
 
-/// What the map says of the OSD that reports.
+/// The map's state for the reporting OSD.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Facts {
+pub(crate) struct OsdMapState {
     pub(crate) up: bool,
     pub(crate) capacity: u64,
 }
 
-struct Known {
+struct LastReport {
     heard: Instant,
     incarnation: u64,
     latest: ReportOsdRequest,
@@ -37,33 +37,33 @@ struct Known {
     dirty: bool,
 }
 
-/// The reports since this member leads.
+/// The reports received since this member became the leader.
 #[derive(Default)]
 pub(crate) struct Liveness {
     since: Option<Instant>,
-    /// When the clock was looked at last.
+    /// When the clock was last read.
     awake: Option<Instant>,
-    osds: BTreeMap<u32, Known>,
+    osds: BTreeMap<u32, LastReport>,
     /// When each probed OSD last accepted a connection.
     listening: BTreeMap<u32, Instant>,
 }
 
 impl Liveness {
-    /// This member begins to lead: nothing is known, and nobody is late yet.
+    /// Called when this member becomes the leader: forgets all reports and restarts the timeouts.
     pub(crate) fn begin(&mut self, now: Instant) {
         *self = Self { since: Some(now), awake: self.awake, ..Self::default() };
     }
 
-    /// Whether this process stood still since it was asked last.
+    /// Whether this process was paused since the last call.
     pub(crate) fn was_paused(&mut self, now: Instant) -> bool {
         let last = self.awake.replace(now);
         last.is_some_and(|last| now.saturating_duration_since(last) > PAUSE)
     }
 
-    /// Takes in a report of a living incarnation. `true`: something is to be told.
-    pub(crate) fn hear(&mut self, report: ReportOsdRequest, facts: Facts, now: Instant) -> bool {
+    /// Records a report of a current incarnation. `true`: there is a change to replicate.
+    pub(crate) fn hear(&mut self, report: ReportOsdRequest, map_state: OsdMapState, now: Instant) -> bool {
         let id = report.id;
-        let known = self.osds.entry(id).or_insert_with(|| Known {
+        let known = self.osds.entry(id).or_insert_with(|| LastReport {
             heard: now,
             incarnation: report.incarnation,
             latest: report,
@@ -77,19 +77,19 @@ impl Liveness {
         known.incarnation = report.incarnation;
         known.latest = report;
         known.dirty |=
-            !facts.up || known.told.as_ref().is_none_or(|told| is_news(&told.0, told.1, &report, facts, now));
+            !map_state.up || known.told.as_ref().is_none_or(|told| is_change(&told.0, told.1, &report, map_state, now));
         known.dirty
     }
 
-    /// Whether all who report have acknowledged this epoch, and that is not told yet: gathering longer would bring nothing.
+    /// Whether all reporting OSDs have acknowledged this epoch and that is not replicated yet, so batching can stop.
     pub(crate) fn completes(&self, epoch: u64, now: Instant) -> bool {
         let reporting = || self.osds.values().filter(|known| now.saturating_duration_since(known.heard) < LATELY);
         reporting().all(|known| known.latest.acked_epoch >= epoch)
             && reporting().any(|known| known.told.is_none_or(|(told, _)| told.acked_epoch < epoch))
     }
 
-    /// What is to be told, once.
-    pub(crate) fn take_news(&mut self, now: Instant) -> Vec<ReportOsdRequest> {
+    /// Takes the reports that need to be replicated.
+    pub(crate) fn take_changed(&mut self, now: Instant) -> Vec<ReportOsdRequest> {
         let mut news = Vec::new();
         for known in self.osds.values_mut().filter(|known| known.dirty) {
             known.dirty = false;
@@ -99,8 +99,8 @@ impl Liveness {
         news
     }
 
-    /// The command that told them failed: tell again.
-    pub(crate) fn untold(&mut self, reports: &[ReportOsdRequest]) {
+    /// Queues the reports again after their command failed.
+    pub(crate) fn requeue(&mut self, reports: &[ReportOsdRequest]) {
         for report in reports {
             if let Some(known) = self.osds.get_mut(&report.id) {
                 known.told = None;
@@ -131,12 +131,18 @@ impl Liveness {
     }
 }
 
-fn is_news(told: &ReportOsdRequest, told_at: Instant, report: &ReportOsdRequest, facts: Facts, now: Instant) -> bool {
+fn is_change(
+    told: &ReportOsdRequest,
+    told_at: Instant,
+    report: &ReportOsdRequest,
+    map_state: OsdMapState,
+    now: Instant,
+) -> bool {
     let moved = told.used.abs_diff(report.used);
     told.incarnation != report.incarnation
         || report.acked_epoch > told.acked_epoch
         || (told.oldest_io_ms >= SLOW_IO_MS) != (report.oldest_io_ms >= SLOW_IO_MS)
-        || moved > facts.capacity / NOTICEABLE_PART
+        || moved > map_state.capacity / NOTICEABLE_PART
         || (moved > 0 && now.saturating_duration_since(told_at) >= DRIFT)
 }
 
@@ -144,7 +150,7 @@ fn is_news(told: &ReportOsdRequest, told_at: Instant, report: &ReportOsdRequest,
 mod tests {
     use super::*;
 
-    const UP: Facts = Facts { up: true, capacity: 1 << 30 };
+    const UP: OsdMapState = OsdMapState { up: true, capacity: 1 << 30 };
 
     fn report(acked_epoch: u64) -> ReportOsdRequest {
         ReportOsdRequest { id: 4, incarnation: 2, acked_epoch, used: 100, oldest_io_ms: 3 }
@@ -159,7 +165,7 @@ mod tests {
         assert!(liveness.completes(7, now + LATELY), "a silent one is not waited for");
         liveness.hear(ReportOsdRequest { id: 5, ..report(7) }, UP, now + LATELY);
         assert!(liveness.completes(7, now + LATELY));
-        liveness.take_news(now + LATELY);
+        liveness.take_changed(now + LATELY);
         assert!(!liveness.completes(7, now + LATELY));
     }
 
@@ -177,18 +183,18 @@ mod tests {
         let (mut liveness, start) = (Liveness::default(), Instant::now());
         liveness.begin(start);
         assert!(liveness.hear(report(7), UP, start), "the first sign of life");
-        assert_eq!(liveness.take_news(start), [report(7)]);
+        assert_eq!(liveness.take_changed(start), [report(7)]);
         let mut now = start;
         for _ in 0..100 {
             now += Duration::from_millis(500);
             assert!(!liveness.hear(ReportOsdRequest { oldest_io_ms: 9, ..report(7) }, UP, now));
         }
-        assert!(liveness.take_news(now).is_empty(), "an idle OSD costs no command");
+        assert!(liveness.take_changed(now).is_empty(), "an idle OSD costs no command");
         assert!(liveness.hear(report(8), UP, now), "a newer epoch");
-        assert_eq!(liveness.take_news(now).len(), 1);
+        assert_eq!(liveness.take_changed(now).len(), 1);
         assert!(liveness.hear(ReportOsdRequest { oldest_io_ms: 5000, ..report(8) }, UP, now), "a hanging disk");
-        liveness.take_news(now);
-        assert!(liveness.hear(report(8), Facts { up: false, ..UP }, now), "the map thinks that it is down");
+        liveness.take_changed(now);
+        assert!(liveness.hear(report(8), OsdMapState { up: false, ..UP }, now), "the map thinks that it is down");
     }
 
     #[test]
@@ -196,11 +202,11 @@ mod tests {
         let (mut liveness, start) = (Liveness::default(), Instant::now());
         liveness.begin(start);
         liveness.hear(report(7), UP, start);
-        liveness.take_news(start);
+        liveness.take_changed(start);
         let used = |used| ReportOsdRequest { used, ..report(7) };
         assert!(!liveness.hear(used(4096), UP, start));
         assert!(liveness.hear(used(16 << 20), UP, start));
-        liveness.take_news(start);
+        liveness.take_changed(start);
         assert!(liveness.hear(used(17 << 20), UP, start + DRIFT));
     }
 

@@ -1,14 +1,14 @@
-//! The member's own sessions: commands of clients that have none (etcd's) are made to happen once under these.
+//! The member's own sessions. They give exactly-once semantics to commands from clients without a session (etcd clients).
 //!
-//! The state machine keeps a bounded number of unacknowledged replies per session. One slow command would hold back
-//! the acknowledgement of all that came after it; so a session with a long tail is left to drain, and a new one begun.
+//! The state machine keeps a bounded number of unacknowledged replies per session. One slow command delays the
+//! acknowledgement of all later ones. So a session with a long tail is left to drain, and a new one is started.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
 /// Commands after the oldest unanswered one, at which a new session is begun. Well below the state machine's bound.
-const LONGEST_TAIL: u64 = cairn_meta_core::REPLIES as u64 / 2;
+const MAX_TAIL: u64 = cairn_meta_core::REPLIES as u64 / 2;
 
 #[derive(Debug)]
 pub(crate) struct OwnSessions {
@@ -17,7 +17,7 @@ pub(crate) struct OwnSessions {
     open: BTreeMap<Uuid, BTreeSet<u64>>,
 }
 
-/// Names one command for ever.
+/// Identifies one command uniquely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Name {
     pub(crate) session: Uuid,
@@ -32,7 +32,7 @@ impl OwnSessions {
 
     pub(crate) fn name(&mut self) -> Name {
         let oldest = self.open.get(&self.current).and_then(BTreeSet::first).copied();
-        if oldest.is_some_and(|oldest| self.next_seq - oldest >= LONGEST_TAIL) {
+        if oldest.is_some_and(|oldest| self.next_seq - oldest >= MAX_TAIL) {
             self.begin_another();
         }
         let seq = self.next_seq;
@@ -48,9 +48,8 @@ impl OwnSessions {
         self.next_seq = 1;
     }
 
-    /// Nobody waits for the command any more, and whether it was or will be carried out is unknown. Its session
-    /// acknowledges nothing further: the state machine may never have heard of it, and takes an acknowledgement from
-    /// a session that it does not know for one that it has forgotten.
+    /// Gives up on a command whose outcome is unknown. Its session acknowledges nothing further: the state machine may never
+    /// have seen the session, and treats an acknowledgement from an unknown session as an expired session.
     pub(crate) fn abandon(&mut self, name: Name) {
         if name.session == self.current {
             self.begin_another();
@@ -69,7 +68,7 @@ impl OwnSessions {
     }
 }
 
-/// 64 bits that nobody can foresee, and no other member draws.
+/// 64 random bits: unpredictable, and distinct from those of other members.
 pub(crate) fn random() -> u64 {
     // A version 4 uuid has 122 random bits; mixed, the fixed six do not show.
     let (high, low) = Uuid::new_v4().as_u64_pair();
@@ -109,7 +108,7 @@ mod tests {
         let slow = sessions.name();
         for _ in 0..cairn_meta_core::REPLIES * 3 {
             let name = sessions.name();
-            assert!(name.seq - name.acked_through <= LONGEST_TAIL + 1);
+            assert!(name.seq - name.acked_through <= MAX_TAIL + 1);
             sessions.close(name);
         }
         assert_ne!(sessions.name().session, slow.session);

@@ -1,4 +1,4 @@
-//! Volumes that are to be made: which pool a class means, and the command that lets the storage make what it refused.
+//! Provisioning: the pool that a class selects, and the command that resolves a refusal to create or grow a volume.
 
 use std::collections::BTreeSet;
 
@@ -7,26 +7,26 @@ use cairn_quantity::bytes;
 use cairn_types::map::Pool;
 use serde_json::Value;
 
-use crate::facts::{Facts, Kind, Storage};
+use crate::input::{Input, Kind, Storage};
 use crate::object::{class_name, text};
 use crate::storage::status;
 
 const GIB: u64 = 1 << 30;
 
 /// The class that a claim names, if there is one.
-pub(crate) fn class_of<'a>(facts: &'a Facts, claim: &Value) -> Option<&'a Value> {
-    facts.objects.named(Kind::Class, class_name(claim)?)
+pub(crate) fn class_of<'a>(input: &'a Input, claim: &Value) -> Option<&'a Value> {
+    input.objects.named(Kind::Class, class_name(claim)?)
 }
 
-/// What a class asks of the pool of its volumes.
-struct Wanted<'a> {
-    /// Its name; empty: any that fits.
+/// A class's requirements for the pool of its volumes.
+struct PoolRequirements<'a> {
+    /// The pool's name; empty for any pool that fits.
     pool: &'a str,
     copies: Option<u32>,
     domain: Option<&'a str>,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> PoolRequirements<'a> {
     fn of(class: &'a Value) -> Self {
         let domain = Some(text(class, "/parameters/failureDomain")).filter(|domain| !domain.is_empty());
         let copies = text(class, "/parameters/replicas").parse().ok();
@@ -41,9 +41,9 @@ impl<'a> Wanted<'a> {
 
 /// Where the claim's volume would go, as the driver chooses: the pool that its class names, the only one that fits, or the
 /// default.
-pub(crate) fn pool_for<'a>(facts: &Facts, storage: &'a Storage, claim: &Value) -> Option<&'a Pool> {
-    let class = class_of(facts, claim).filter(|class| text(class, "/provisioner") == facts.driver)?;
-    let wanted = Wanted::of(class);
+pub(crate) fn pool_for<'a>(input: &Input, storage: &'a Storage, claim: &Value) -> Option<&'a Pool> {
+    let class = class_of(input, claim).filter(|class| text(class, "/provisioner") == input.driver)?;
+    let wanted = PoolRequirements::of(class);
     let mut pools = storage.map.pools.values();
     if !wanted.pool.is_empty() {
         return pools.find(|pool| pool.name == wanted.pool);
@@ -55,30 +55,30 @@ pub(crate) fn pool_for<'a>(facts: &Facts, storage: &'a Storage, claim: &Value) -
     }
 }
 
-/// The command after which the storage makes (or grows) the claim's volume, judged by what it has and may have. What is none
-/// of these is in the event's own words.
-pub(crate) fn permit(facts: &Facts, claim: &Value) -> String {
-    let look = || {
+/// The command that lets Cairn create or grow the claim's volume, chosen from the pools and their quotas. For any other cause
+/// it is `kubectl describe`, which shows the event.
+pub(crate) fn provisioning_remedy(input: &Input, claim: &Value) -> String {
+    let describe = || {
         let (namespace, name) = (text(claim, "/metadata/namespace"), text(claim, "/metadata/name"));
         format!("kubectl -n {namespace} describe pvc {name}")
     };
-    let (Some(storage), Some(class)) = (facts.metadata(), class_of(facts, claim)) else { return look() };
-    if text(class, "/provisioner") != facts.driver {
-        return look();
+    let (Some(storage), Some(class)) = (input.metadata(), class_of(input, claim)) else { return describe() };
+    if text(class, "/provisioner") != input.driver {
+        return describe();
     }
-    let pool = pool_for(facts, storage, claim);
-    if let Some(remedy) = demands(facts, storage, class, pool) {
+    let pool = pool_for(input, storage, claim);
+    if let Some(remedy) = pool_remedy(input, storage, class, pool) {
         return remedy;
     }
-    let Some((pool, status)) = pool.and_then(|pool| Some((pool, status(storage, pool)?))) else { return look() };
+    let Some((pool, status)) = pool.and_then(|pool| Some((pool, status(storage, pool)?))) else { return describe() };
     let asked = bytes(text(claim, "/spec/resources/requests/storage")).unwrap_or(0);
     let has = bytes(text(claim, "/status/capacity/storage")).unwrap_or(0);
-    room(pool, status, asked.saturating_sub(has), has == 0).unwrap_or_else(look)
+    capacity_remedy(pool, status, asked.saturating_sub(has), has == 0).unwrap_or_else(describe)
 }
 
-/// Gives the class a pool as it asks for one, where there is none.
-fn demands(facts: &Facts, storage: &Storage, class: &Value, pool: Option<&Pool>) -> Option<String> {
-    let wanted = Wanted::of(class);
+/// The command that provides a pool that meets the class's requirements, if none does.
+fn pool_remedy(input: &Input, storage: &Storage, class: &Value, pool: Option<&Pool>) -> Option<String> {
+    let wanted = PoolRequirements::of(class);
     if pool.is_some_and(|pool| wanted.fits(pool)) {
         return None;
     }
@@ -86,8 +86,8 @@ fn demands(facts: &Facts, storage: &Storage, class: &Value, pool: Option<&Pool>)
         storage.map.osds.values().filter(|osd| osd.placed).map(|osd| osd.location.host.as_str()).collect();
     let apart = wanted.domain.is_none_or(|domain| domain == "host");
     if apart && wanted.copies.is_some_and(|copies| hosts.len() < copies as usize) {
-        // It prints what another host is to be told.
-        return Some(if facts.up.is_some() { "cairn token create" } else { "cairn osd tree" }.to_owned());
+        // It prints the token with which another host joins.
+        return Some(if input.up.is_some() { "cairn token create" } else { "cairn osd tree" }.to_owned());
     }
     let size = wanted.copies.map(|copies| format!(" --size {copies}")).unwrap_or_default();
     let domain = wanted.domain.map(|domain| format!(" --failure-domain {domain}")).unwrap_or_default();
@@ -98,14 +98,14 @@ fn demands(facts: &Facts, storage: &Storage, class: &Value, pool: Option<&Pool>)
     };
     match pool {
         None => Some(format!("cairn pool create {name}{size}{domain}")),
-        // Where its copies are kept apart is a pool's for ever.
+        // A pool's failure domain cannot be changed.
         Some(pool) if wanted.domain.is_some_and(|domain| domain != pool.failure_domain.as_str()) => None,
         Some(_) => Some(format!("cairn pool set {name}{size}")),
     }
 }
 
-/// Room for so many bytes more, and for one more volume where it is new.
-fn room(pool: &Pool, status: &PoolStatus, more: u64, new: bool) -> Option<String> {
+/// The command that provides space for `more` bytes and, if `new`, for one more volume.
+fn capacity_remedy(pool: &Pool, status: &PoolStatus, more: u64, new: bool) -> Option<String> {
     let (name, rules) = (&pool.name, status.rules.unwrap_or_default());
     let needed = status.provisioned.saturating_add(more);
     if rules.quota > 0 && needed > rules.quota {
@@ -120,7 +120,7 @@ fn room(pool: &Pool, status: &PoolStatus, more: u64, new: bool) -> Option<String
     })
 }
 
-/// Bytes in the largest unit that keeps them whole.
+/// Formats bytes in the largest unit that divides them.
 pub(crate) fn human(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let power = if bytes == 0 { 0 } else { (bytes.trailing_zeros() / 10).min(5) };

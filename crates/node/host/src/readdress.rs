@@ -1,11 +1,11 @@
-//! Gives a host another IP address: in its description, its certificates and the first host's list of hosts.
+//! Changes a host's IP address in its configuration, its certificates and the first host's list of hosts.
 //!
 //! The rest follows when the daemons start. OSDs and the agent register their addresses, the supervisor updates its
 //! members' addresses in the metadata service, and the other hosts read them from there.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
-use crate::join::{self, Invitations, Newcomer};
+use crate::join::{self, Invitations, JoiningHost};
 use crate::pki::Credentials;
 use crate::{Cluster, Layout};
 
@@ -15,7 +15,7 @@ pub fn is_local(address: IpAddr) -> bool {
     !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }
 
-/// The cause and the remedy, if the host no longer has the address in its description.
+/// The cause and the remedy, if the host no longer has its configured address.
 #[must_use]
 pub fn missing_address(cluster: &Cluster) -> Option<String> {
     let address = cluster.network.as_ref().map(|network| network.address).filter(|address| !is_local(*address))?;
@@ -34,7 +34,7 @@ pub fn planned_address(cluster: &Cluster) -> Option<IpAddr> {
 }
 
 impl Cluster {
-    /// Replaces this host's address everywhere in the description. All ports stay.
+    /// Replaces this host's address everywhere in the configuration. All ports stay.
     pub fn readdress(&mut self, address: IpAddr) {
         let Some(network) = &mut self.network else { return };
         network.address = address;
@@ -60,11 +60,11 @@ impl Cluster {
 /// Renews the certificates that name the host's address. `cluster` has the new one. It can be repeated.
 ///
 /// # Errors
-/// When another host has the address, or the first host, which keeps the authority's key, cannot be reached.
+/// When another host has the address, or the first host, which has the CA key, cannot be reached.
 pub async fn renew_certificates(layout: &Layout, cluster: &Cluster) -> Result<(), String> {
     let Some(network) = &cluster.network else { return Ok(()) };
     let control_plane = cluster.orchestrator.as_ref().is_some_and(|orchestrator| orchestrator.control_plane);
-    let host = Newcomer { node: cluster.node.clone(), address: network.address, control_plane };
+    let host = JoiningHost { node: cluster.node.clone(), address: network.address, control_plane };
     if let Some(orchestrator) = &cluster.orchestrator {
         orchestrator.networks.check(&host.node, host.address)?;
     }

@@ -1,4 +1,4 @@
-//! The pods that the API server has bound to this node, and its static ones, as last seen. Read by everybody.
+//! A shared cache of the pods bound to this node, including its static pods.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use crate::pod::PodKey;
 
 type Pods = BTreeMap<(String, String), Arc<Pod>>;
 
-/// A pod that a client asks for may be a moment ahead of the watch, above all when the agent has just started.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// How long a lookup waits: a client may know of a pod before the watch does, especially just after startup.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Shared by clones.
 #[derive(Clone, Debug, Default)]
@@ -24,7 +24,7 @@ impl Directory {
         self.0.send_modify(|pods| drop(pods.insert(name, pod)));
     }
 
-    /// A newer picture of this life of the pod, unless it was removed.
+    /// Updates the pod with this UID, unless it was removed.
     pub(crate) fn renew(&self, key: &PodKey, pod: Arc<Pod>) {
         let name = (key.namespace.clone(), key.name.clone());
         self.0.send_modify(|pods| {
@@ -38,7 +38,7 @@ impl Directory {
         self.0.send_modify(Pods::clear);
     }
 
-    /// Removes this life of the pod; a successor under the same name stays.
+    /// Removes the pod with this UID. A newer pod of the same name stays.
     pub(crate) fn remove(&self, key: &PodKey) {
         let name = (key.namespace.clone(), key.name.clone());
         self.0.send_if_modified(|pods| {
@@ -51,11 +51,11 @@ impl Directory {
     pub(crate) async fn find(&self, namespace: &str, name: &str) -> Option<Arc<Pod>> {
         let key = (namespace.to_owned(), name.to_owned());
         let mut pods = self.0.subscribe();
-        let found = tokio::time::timeout(PATIENCE, pods.wait_for(|pods| pods.contains_key(&key))).await;
+        let found = tokio::time::timeout(LOOKUP_TIMEOUT, pods.wait_for(|pods| pods.contains_key(&key))).await;
         found.ok()?.ok()?.get(&key).cloned()
     }
 
-    /// Tells of every change from now on.
+    /// Subscribes to changes.
     pub(crate) fn changes(&self) -> watch::Receiver<Pods> {
         self.0.subscribe()
     }

@@ -1,9 +1,8 @@
-//! The node agent: registers this machine as a Node, runs the pods that are bound to it through CRI, and their volumes
-//! through CSI; serves logs, exec and attach to the API server; leads callers of Services to pods, and answers for names.
+//! The node agent. It registers this machine as a Node, runs its pods through CRI and mounts their volumes through CSI. It
+//! serves logs, exec and attach to the API server, and provides Service routing and cluster DNS.
 //!
-//! It keeps no truth of its own: what is wanted is in the API, what is runs in the container runtime (found by labels)
-//! and stands on disk (volume records), so an agent may be killed and started again at any moment without disturbing
-//! a pod. It knows storage only through CSI, and containers only through CRI.
+//! The agent holds no authoritative state in memory. Desired state is in the API; actual state is in the container runtime
+//! (found by labels) and in volume records on disk. It can be killed and restarted at any time without disturbing a pod.
 
 #![forbid(unsafe_code)]
 
@@ -45,12 +44,12 @@ use tokio_util::sync::CancellationToken;
 use cri::Runtime;
 use directory::Directory;
 use drivers::Drivers;
-use node::facts::{self, Machine};
+use node::machine::{self, Machine};
 use node::object::Identity;
-use pod::{ClusterDns, Context, Images, NodeFacts};
-use volumes::{Kept, Volumes};
+use pod::{ClusterDns, Context, Images, NodeInfo};
+use volumes::{VolumeState, Volumes};
 
-/// How often a container runtime that is not there yet is asked for.
+/// Poll interval while waiting for the container runtime.
 const RUNTIME_RETRY: Duration = Duration::from_millis(200);
 
 /// Runs the agent until `shutdown`. Pods keep running when it ends.
@@ -64,17 +63,21 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let (client, api_server) = config.client().await?;
     let runtime = Runtime::new(&config.cri_socket);
     let Some(version) = first_version(&runtime, &shutdown).await else { return Ok(()) };
-    tracing::info!(runtime = version.runtime_name, version = version.runtime_version, "the container runtime answers");
+    tracing::info!(
+        runtime = version.runtime_name,
+        version = version.runtime_version,
+        "connected to the container runtime"
+    );
 
-    let machine = Machine::look(&root);
+    let machine = Machine::measure(&root);
     let drivers = Drivers::default();
     let directory = Directory::default();
-    let kept = Kept::open(&root, &config.node_name, drivers.clone())
+    let kept = VolumeState::open(&root, &config.node_name, drivers.clone())
         .map_err(|source| Error::Root { path: root.clone(), source })?;
     let volumes = Volumes::new(kept.clone(), &config.node_name, client.clone());
     let recorder = Recorder::new(client.clone(), "cairn-agent", Some(&config.node_name));
     let events = report::Events::start(recorder);
-    let host_address = config.node_address.unwrap_or_else(facts::address).to_string();
+    let host_address = config.node_address.unwrap_or_else(machine::address).to_string();
     let identity = Identity {
         name: config.node_name.clone(),
         address: host_address.clone(),
@@ -85,7 +88,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         runtime: format!("{}://{}", version.runtime_name, version.runtime_version.trim_start_matches('v')),
     };
     let context = Arc::new(Context {
-        node: NodeFacts {
+        node: NodeInfo {
             name: config.node_name.clone(),
             hostname: machine.hostname.clone(),
             cgroup_parent: config.cgroup_parent.clone(),
@@ -94,7 +97,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
                 servers: config.cluster_dns.iter().map(ToString::to_string).collect(),
                 domain: config.cluster_domain.clone(),
             },
-            resolv_conf: facts::resolv_conf(),
+            resolv_conf: machine::resolv_conf(),
         },
         client: client.clone(),
         runtime: runtime.clone(),
@@ -109,7 +112,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
         volumes: volumes.clone(),
     });
     let (uid, node_uid) = watch::channel(None);
-    let (network_ready, mut network) = watch::channel(Err("the rules are not written yet".to_owned()));
+    let (network_ready, mut network) = watch::channel(Err("the nftables rules are not loaded yet".to_owned()));
     let registrar = node::Registrar {
         client: client.clone(),
         runtime: runtime.clone(),
@@ -124,7 +127,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let manifests = statics::Manifests::new(root.join("manifests"), config.node_name.clone());
     let mirrors =
         mirrors::Mirrors { context: Arc::clone(&context), seen: Directory::default(), node_uid: node_uid.clone() };
-    let relief = node::relief::Relief { context: Arc::clone(&context), pods: directory.clone(), root };
+    let eviction = node::eviction::Evictor { context: Arc::clone(&context), pods: directory.clone(), root };
     let services = services::run(
         config.services.clone(),
         config.node_name.clone(),
@@ -148,12 +151,12 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     tokio::join!(
         server::serve(listener, tls, endpoint, shutdown.clone()),
         registrar.run(shutdown.clone()),
-        relief.run(shutdown.clone()),
+        eviction.run(shutdown.clone()),
         registry.run(shutdown.clone()),
         shutdown.run_until_cancelled(mirrors.keep()),
         kept.tidy(shutdown.clone()),
         async {
-            // Without the rules a pod would have no way out, and an open one to the storage.
+            // Without the rules, a pod would have no outbound connectivity and unrestricted access to the storage ports.
             shutdown.run_until_cancelled(network.wait_for(Result::is_ok)).await;
             pods.run(node_uid, shutdown.clone()).await;
         },
@@ -163,7 +166,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     Ok(())
 }
 
-/// Waits for the runtime; None when told to stop before it came.
+/// Waits for the runtime. Returns `None` on shutdown.
 async fn first_version(runtime: &Runtime, shutdown: &CancellationToken) -> Option<cairn_proto::cri::VersionResponse> {
     let mut complained = false;
     loop {

@@ -1,6 +1,6 @@
-//! Every way a request can fail, and the `Status` object that says so in Kubernetes' own words.
+//! Request errors and their `Status` objects, in Kubernetes' wording.
 //!
-//! Clients decide by `reason` and `details`, people read `message`: both are worded here and nowhere else.
+//! Clients act on `reason` and `details`, and users read `message`. All are built here.
 
 use crate::limits::MAX_REPORTED;
 use serde_json::{Value, json};
@@ -112,7 +112,7 @@ pub(crate) enum ApiError {
     Forbidden {
         /// The object.
         subject: Subject,
-        /// Why, for a person.
+        /// The reason, for the user.
         why: String,
     },
     /// No such object.
@@ -133,12 +133,12 @@ pub(crate) enum ApiError {
         /// The object.
         subject: Subject,
     },
-    /// Somebody else changed it, or a precondition fails.
+    /// A concurrent write or a failed precondition.
     #[error("Operation cannot be fulfilled on {} {:?}: {why}", subject.qualified(), subject.name)]
     Conflict {
         /// The object.
         subject: Subject,
-        /// Why, for a person.
+        /// The reason, for the user.
         why: String,
     },
     /// Server-side apply would take fields that others own.
@@ -182,9 +182,9 @@ pub(crate) enum ApiError {
     /// The revision asked for is not there yet.
     #[error("Too large resource version: {asked}, current: {current}")]
     TooLargeResourceVersion {
-        /// By the client.
+        /// The revision that the client requested.
         asked: i64,
-        /// The store's.
+        /// The store's current revision.
         current: i64,
     },
     /// What was read back makes no sense.
@@ -273,8 +273,8 @@ impl ApiError {
         }
     }
 
-    /// Whether the same request may well succeed in a moment. Clients that are told so repeat it without a word.
-    pub(crate) fn passes_soon(&self) -> bool {
+    /// Whether the error is transient. Clients retry such requests silently.
+    pub(crate) fn is_transient(&self) -> bool {
         matches!(self, ApiError::TooManyRequests | ApiError::Unavailable(_))
     }
 
@@ -312,7 +312,7 @@ impl ApiError {
                 "retryAfterSeconds": 1,
             }),
             ApiError::Disrupts { why } => json!({"causes": [{"reason": "DisruptionBudget", "message": why}]}),
-            _ if self.passes_soon() => json!({"retryAfterSeconds": 1}),
+            _ if self.is_transient() => json!({"retryAfterSeconds": 1}),
             _ => json!({}),
         }
     }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// One object as clients see it, with what selectors look at drawn out.
+/// An object as clients see it, with its labels and selectable fields extracted.
 #[derive(Debug)]
 pub(crate) struct Stored {
     /// `namespace/name`, or `name`.
@@ -84,7 +84,7 @@ fn scalar(value: Option<&Value>) -> String {
     }
 }
 
-/// Puts the revision into text that `encode` made, without printing it anew.
+/// Inserts the revision into text from `encode`, without serializing it again.
 fn splice(value: &[u8], revision: i64) -> Option<Bytes> {
     const OPENING: &[u8] = b"\"metadata\":{";
     let head = value.get(..value.len().min(400))?;

@@ -1,4 +1,4 @@
-//! The decision for one pod: a node, or one sentence why not.
+//! The scheduling decision for one pod: a node, or the reason why none fits.
 
 use std::cmp::Reverse;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -10,9 +10,9 @@ use kube::ResourceExt;
 use crate::affinity;
 use crate::filter;
 use crate::neighbours::Neighbours;
-use crate::preempt::{self, Room};
-use crate::reason::Obstacles;
-use crate::snapshot::{NodeFacts, Snapshot, requests};
+use crate::preempt::{self, Preemption};
+use crate::reason::Rejections;
+use crate::snapshot::{NodeInfo, Snapshot, requests};
 use crate::storage;
 use crate::volumes::{self, Claims};
 
@@ -28,11 +28,11 @@ pub(crate) enum Decision {
         /// The claims, as (namespace, name), that do not name it yet.
         claims: Vec<(String, String)>,
     },
-    /// It gets this node as soon as less important pods have gone from it.
-    MakeRoom {
+    /// Nominate this node; the pod is bound once the preempted pods are gone.
+    Preempt {
         /// The node.
         node: String,
-        /// Those that must be told to go; others may be going already.
+        /// The pods to delete. Others may already be terminating.
         victims: Vec<Arc<Pod>>,
         /// Why it has no node yet.
         why: String,
@@ -44,8 +44,8 @@ pub(crate) enum Decision {
 /// Decides. The same snapshot and pod always give the same answer.
 pub(crate) fn decide(snapshot: &Snapshot, pod: &Pod) -> Decision {
     let claims = volumes::claims(snapshot, pod);
-    if let Some(obstacle) = claims.obstacle {
-        return Decision::Unschedulable(obstacle);
+    if let Some(blocker) = claims.blocker {
+        return Decision::Unschedulable(blocker);
     }
     if let Some(claim) = volumes::taken_by_another_pod(snapshot, pod) {
         let why = format!("persistentvolumeclaim \"{claim}\" has access mode ReadWriteOncePod and another pod uses it");
@@ -58,27 +58,27 @@ pub(crate) fn decide(snapshot: &Snapshot, pod: &Pod) -> Decision {
             let claims = untold.map(|(namespace, name, _)| (namespace, name)).collect();
             Decision::SelectNode { node, claims }
         }
-        Err(obstacles) => match preempt::room(snapshot, pod, &claims) {
-            Some(Room { node, victims }) => {
-                let why = obstacles.with_remedy(&format!("less important pods make room on node {node}"));
-                Decision::MakeRoom { node, victims, why }
+        Err(rejections) => match preempt::preemption(snapshot, pod, &claims) {
+            Some(Preemption { node, victims }) => {
+                let why = rejections.with_remedy(&format!("preempting lower-priority pods on node {node}"));
+                Decision::Preempt { node, victims, why }
             }
-            None => Decision::Unschedulable(obstacles.sentence()),
+            None => Decision::Unschedulable(rejections.sentence()),
         },
     }
 }
 
 /// The best node that nothing rejects. A node chosen before for a claim is kept while it fits.
-fn choose(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Result<String, Obstacles> {
+fn choose(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Result<String, Rejections> {
     let neighbours = Neighbours::of(snapshot, pod);
-    let mut obstacles = Obstacles::default();
-    let mut fitting: Vec<(&String, &NodeFacts)> = Vec::new();
+    let mut rejections = Rejections::default();
+    let mut fitting: Vec<(&String, &NodeInfo)> = Vec::new();
     for (name, facts) in &snapshot.nodes {
         let reason = filter::rejects(pod, facts)
             .or_else(|| volumes::rejects(snapshot, pod, claims, facts))
             .or_else(|| neighbours.rejects(&facts.node));
         match reason {
-            Some(reason) => obstacles.add(reason),
+            Some(reason) => rejections.add(reason),
             None => fitting.push((name, facts)),
         }
     }
@@ -90,27 +90,27 @@ fn choose(snapshot: &Snapshot, pod: &Pod, claims: &Claims) -> Result<String, Obs
     }
     let best =
         fitting.into_iter().max_by_key(|(name, facts)| (score(snapshot, pod, &neighbours, facts), tie(pod, name)));
-    best.map(|(name, _)| name.clone()).ok_or(obstacles)
+    best.map(|(name, _)| name.clone()).ok_or(rejections)
 }
 
-/// What a node is worth to a pod; what comes first decides.
+/// A node's score for a pod. Fields are compared in order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Score {
-    /// Its volumes that are in use there, and so can be on no other node.
+    /// The pod's single-node volumes that are already in use there.
     held: usize,
-    /// Taints that would rather keep the pod away.
+    /// Untolerated PreferNoSchedule taints.
     discouraged: Reverse<usize>,
     /// The weights of the preferences that are met.
     preferred: i64,
-    /// Pods that it had better be away from.
+    /// Nearby pods that it should be spread away from.
     crowd: Reverse<i64>,
-    /// Pods of the same maker: the loss of one node should not take them all.
+    /// Pods with the same controller, so that one node failure does not take them all.
     siblings: Reverse<usize>,
     /// What is left of what the pod asks for, in thousandths, less the pods that are there.
     free: i128,
 }
 
-fn score(snapshot: &Snapshot, pod: &Pod, neighbours: &Neighbours<'_>, facts: &NodeFacts) -> Score {
+fn score(snapshot: &Snapshot, pod: &Pod, neighbours: &Neighbours<'_>, facts: &NodeInfo) -> Score {
     let mut wanted = requests(pod);
     for resource in ["cpu", "memory"] {
         wanted.entry(resource.to_owned()).or_default();
@@ -130,13 +130,13 @@ fn score(snapshot: &Snapshot, pod: &Pod, neighbours: &Neighbours<'_>, facts: &No
     }
 }
 
-fn siblings(pod: &Pod, facts: &NodeFacts) -> usize {
+fn siblings(pod: &Pod, facts: &NodeInfo) -> usize {
     let Some(maker) = pod.owner_references().iter().find(|owner| owner.controller == Some(true)) else { return 0 };
     let staying = facts.pods.iter().filter(|other| other.metadata.deletion_timestamp.is_none());
     staying.filter(|other| other.owner_references().iter().any(|owner| owner.uid == maker.uid)).count()
 }
 
-/// Equal nodes are taken in an order that differs from pod to pod, so that load spreads.
+/// Breaks ties in an order that differs from pod to pod, to spread the load.
 fn tie(pod: &Pod, node: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     (pod.uid(), node).hash(&mut hasher);
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn why_not_is_one_sentence() {
         let snapshot = snapshot(&[node("a", "1"), node("b", "1")]);
-        let why = "0/2 nodes are available: 2 Insufficient cpu; ask for less, delete pods, or add a node";
+        let why = "0/2 nodes are available: 2 Insufficient cpu; lower the pod's requests, delete pods, or add a node";
         assert_eq!(decide(&snapshot, &wants("2")), Decision::Unschedulable(why.into()));
         let Decision::Unschedulable(why) = decide(&Snapshot::default(), &wants("1")) else {
             panic!("there is no node")
@@ -248,7 +248,7 @@ mod tests {
 
     fn no_volumes() -> Decision {
         let why = "0/2 nodes are available: 2 node(s) didn't find available persistent volumes to bind; add a volume, or \
-                   a class that makes them there";
+                   a class that provisions volumes there";
         Decision::Unschedulable(why.into())
     }
 

@@ -1,4 +1,4 @@
-//! Watches what decisions depend on, decides for each pod that has no node, and carries it out.
+//! The scheduling loop: watches the cluster, decides for each unscheduled pod, and executes the decision.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,29 +26,29 @@ use crate::decide::{Decision, decide};
 use crate::snapshot::{Snapshot, claims_of, has_ended, node_name, priority};
 use crate::volumes::SELECTED_NODE;
 
-/// How the scheduler is started.
+/// The scheduler's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Credentials for the API server.
     pub kubeconfig: PathBuf,
 }
 
-/// Why it cannot run.
+/// Why the scheduler cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The credentials cannot be read.
     #[error("cannot read the credentials in {0}: {1}")]
     Kubeconfig(PathBuf, String),
-    /// No client can be made of them.
-    #[error("cannot make an API client: {0}")]
+    /// No API client can be built from the credentials.
+    #[error("cannot create an API client: {0}")]
     Client(#[from] kube::Error),
 }
 
-/// The name pods ask for when they ask for none.
+/// The default `schedulerName`.
 const NAME: &str = "default-scheduler";
 
-/// Pods that found no node are looked at again at least this often, because a write that failed changes nothing.
-const SECOND_LOOK: Duration = Duration::from_secs(2);
+/// Retry interval for unscheduled pods. A failed write produces no watch event.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Schedules until `shutdown`.
 ///
@@ -62,7 +62,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let client = Client::try_from(client_config.map_err(|error| unreadable(error.to_string()))?)?;
     let mut tasks = JoinSet::new();
     let changed = Arc::new(Notify::new());
-    let world = World {
+    let cache = Cache {
         nodes: follow(&mut tasks, &client, &changed),
         namespaces: follow(&mut tasks, &client, &changed),
         pods: follow(&mut tasks, &client, &changed),
@@ -76,7 +76,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     let recorder = Recorder::new(client.clone(), NAME, None);
     let mut scheduler = Scheduler {
         client,
-        world,
+        cache,
         recorder,
         assumed: BTreeMap::new(),
         promised: BTreeMap::new(),
@@ -88,11 +88,11 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     }
     loop {
         let pending = scheduler.pass().await;
-        let second_look =
-            async { if pending { tokio::time::sleep(SECOND_LOOK).await } else { std::future::pending().await } };
+        let retry =
+            async { if pending { tokio::time::sleep(RETRY_INTERVAL).await } else { std::future::pending().await } };
         tokio::select! {
             () = changed.notified() => {}
-            () = second_look => {}
+            () = retry => {}
             () = shutdown.cancelled() => return Ok(()),
         }
     }
@@ -121,7 +121,7 @@ where
                 Ok(_) => changed.notify_one(),
                 Err(error) => {
                     let kind = <K as Resource>::kind(&());
-                    tracing::debug!(%error, %kind, "the watch broke off; it is tried again");
+                    tracing::debug!(%error, %kind, "watch failed; retrying");
                 }
             }
         }
@@ -129,7 +129,7 @@ where
     store
 }
 
-struct World {
+struct Cache {
     nodes: Store<Node>,
     namespaces: Store<Namespace>,
     pods: Store<Pod>,
@@ -143,19 +143,19 @@ struct World {
 
 struct Scheduler {
     client: Client,
-    world: World,
+    cache: Cache,
     recorder: Recorder,
     /// Pods bound by us whose binding the watch has not shown yet, by uid.
     assumed: BTreeMap<String, String>,
     /// Pods to which the last pass gave a node, by uid, with their places in it.
     promised: BTreeMap<String, usize>,
-    /// What was said last of each pod, by uid: said once, not at every pass.
+    /// The last reason reported for each pod, by UID, to avoid repeating it on every pass.
     said: BTreeMap<String, String>,
 }
 
-/// The most important first. Among equals, who was promised a node keeps its turn: an older pod whose claim came later would
-/// take the place for which its volume is being made. Then the oldest.
-fn line_up(waiting: &mut [&Arc<Pod>], promised: &BTreeMap<String, usize>) {
+/// Sorts by priority, then pods that were given a node in the last pass, then age. Otherwise an older pod whose claim
+/// appeared later could take the place for which another pod's volume is being provisioned.
+fn sort_queue(waiting: &mut [&Arc<Pod>], promised: &BTreeMap<String, usize>) {
     waiting.sort_by_cached_key(|pod| {
         let turn = pod.uid().and_then(|uid| promised.get(&uid).copied()).unwrap_or(usize::MAX);
         (Reverse(priority(pod)), turn, pod.creation_timestamp().map(|time| time.0), pod.name_any())
@@ -164,47 +164,47 @@ fn line_up(waiting: &mut [&Arc<Pod>], promised: &BTreeMap<String, usize>) {
 
 impl Scheduler {
     async fn ready(&self) {
-        let world = &self.world;
+        let cache = &self.cache;
         let _ = tokio::join!(
-            world.nodes.wait_until_ready(),
-            world.namespaces.wait_until_ready(),
-            world.pods.wait_until_ready(),
-            world.claims.wait_until_ready(),
-            world.volumes.wait_until_ready(),
-            world.classes.wait_until_ready(),
-            world.drivers.wait_until_ready(),
-            world.csi_nodes.wait_until_ready(),
-            world.capacities.wait_until_ready(),
+            cache.nodes.wait_until_ready(),
+            cache.namespaces.wait_until_ready(),
+            cache.pods.wait_until_ready(),
+            cache.claims.wait_until_ready(),
+            cache.volumes.wait_until_ready(),
+            cache.classes.wait_until_ready(),
+            cache.drivers.wait_until_ready(),
+            cache.csi_nodes.wait_until_ready(),
+            cache.capacities.wait_until_ready(),
         );
     }
 
     fn snapshot(&self, pods: &[Arc<Pod>]) -> Snapshot {
         let key = |claim: &PersistentVolumeClaim| (claim.namespace().unwrap_or_default(), claim.name_any());
-        let mut snapshot = Snapshot::new(self.world.nodes.state(), pods, &self.assumed);
-        let namespaces = self.world.namespaces.state();
+        let mut snapshot = Snapshot::new(self.cache.nodes.state(), pods, &self.assumed);
+        let namespaces = self.cache.namespaces.state();
         snapshot.namespaces = namespaces.into_iter().map(|namespace| (namespace.name_any(), namespace)).collect();
-        snapshot.claims = self.world.claims.state().into_iter().map(|claim| (key(&claim), claim)).collect();
-        snapshot.volumes = self.world.volumes.state().into_iter().map(|volume| (volume.name_any(), volume)).collect();
-        snapshot.classes = self.world.classes.state().into_iter().map(|class| (class.name_any(), class)).collect();
-        snapshot.drivers = self.world.drivers.state().into_iter().map(|driver| (driver.name_any(), driver)).collect();
-        snapshot.csi_nodes = self.world.csi_nodes.state().into_iter().map(|node| (node.name_any(), node)).collect();
-        snapshot.capacities = self.world.capacities.state();
+        snapshot.claims = self.cache.claims.state().into_iter().map(|claim| (key(&claim), claim)).collect();
+        snapshot.volumes = self.cache.volumes.state().into_iter().map(|volume| (volume.name_any(), volume)).collect();
+        snapshot.classes = self.cache.classes.state().into_iter().map(|class| (class.name_any(), class)).collect();
+        snapshot.drivers = self.cache.drivers.state().into_iter().map(|driver| (driver.name_any(), driver)).collect();
+        snapshot.csi_nodes = self.cache.csi_nodes.state().into_iter().map(|node| (node.name_any(), node)).collect();
+        snapshot.capacities = self.cache.capacities.state();
         snapshot
     }
 
-    /// Decides for every pod without a node, each in its turn. Whether one is left without.
+    /// Decides for every unscheduled pod in order. Returns whether any remains unscheduled.
     async fn pass(&mut self) -> bool {
-        let pods = self.world.pods.state();
+        let pods = self.cache.pods.state();
         let alive = |uid: &String| pods.iter().any(|pod| pod.uid().as_ref() == Some(uid) && node_name(pod).is_none());
         self.assumed.retain(|uid, _| alive(uid));
         self.said.retain(|uid, _| alive(uid));
         let mut snapshot = self.snapshot(&pods);
         let mut waiting: Vec<&Arc<Pod>> = pods.iter().filter(|pod| self.is_ours(pod)).collect();
-        line_up(&mut waiting, &std::mem::take(&mut self.promised));
+        sort_queue(&mut waiting, &std::mem::take(&mut self.promised));
         let mut told = BTreeSet::new();
         for pod in &waiting {
             let node = self.carry_out(pod, decide(&snapshot, pod), &mut told).await;
-            // Whoever comes after it finds the room taken: also while its volume is made, or if an answer was lost.
+            // Reserve the resources for the rest of the pass, also while its volume is provisioned or if a response was lost.
             if let Some(facts) = node.and_then(|node| snapshot.nodes.get_mut(&node)) {
                 facts.add(pod);
                 self.promised.insert(pod.uid().unwrap_or_default(), self.promised.len());
@@ -231,12 +231,12 @@ impl Scheduler {
                 self.select_node(&node, &claims).await;
                 Some(node)
             }
-            Decision::MakeRoom { node, victims, why } => {
-                self.make_room(pod, &node, &victims, &why).await;
+            Decision::Preempt { node, victims, why } => {
+                self.nominate_and_preempt(pod, &node, &victims, &why).await;
                 Some(node)
             }
             Decision::Unschedulable(why) => {
-                self.say_why(pod, &why).await;
+                self.report_unschedulable(pod, &why).await;
                 None
             }
         }
@@ -268,7 +268,7 @@ impl Scheduler {
         let answer: Result<serde_json::Value, _> =
             self.pods(pod).create_subresource("binding", &name, &PostParams::default(), &binding).await;
         if let Err(error) = answer {
-            tracing::warn!(pod = name, node, %error, "could not bind; the next change tries again");
+            tracing::warn!(pod = name, node, %error, "cannot bind pod; will retry");
             return;
         }
         self.assumed.insert(pod.uid().unwrap_or_default(), node.to_owned());
@@ -281,13 +281,13 @@ impl Scheduler {
             let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), namespace);
             let patch = json!({"metadata": {"annotations": {SELECTED_NODE: node}}});
             if let Err(error) = api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await {
-                tracing::warn!(claim = name, node, %error, "could not name the node; the next change tries again");
+                tracing::warn!(claim = name, node, %error, "cannot set the claim's selected node; will retry");
             }
         }
     }
 
     /// One event and one condition for each new reason.
-    async fn say_why(&mut self, pod: &Pod, why: &str) {
+    async fn report_unschedulable(&mut self, pod: &Pod, why: &str) {
         let uid = pod.uid().unwrap_or_default();
         if self.said.get(&uid).is_some_and(|said| said == why) {
             return;
@@ -299,9 +299,9 @@ impl Scheduler {
         }
     }
 
-    /// First the pod is promised the node, then those in its way are told to go. Both name the versions that this was
-    /// decided from: a decision made twice, because the watch lags behind, does nothing the second time.
-    async fn make_room(&mut self, pod: &Pod, node: &str, victims: &[Arc<Pod>], why: &str) {
+    /// Nominates the node, then deletes the victims. Both writes carry the resource versions that the decision was based on,
+    /// so a decision repeated from a stale cache has no effect.
+    async fn nominate_and_preempt(&mut self, pod: &Pod, node: &str, victims: &[Arc<Pod>], why: &str) {
         let promised = pod.status.as_ref().and_then(|status| status.nominated_node_name.as_deref());
         if promised != Some(node) {
             let version = json!({"resourceVersion": pod.resource_version()});
@@ -317,13 +317,13 @@ impl Scheduler {
         }
     }
 
-    /// The victim gets the time that it asks for to end.
+    /// Deletes the victim with its own grace period.
     async fn preempt(&self, victim: &Pod, pod: &Pod, node: &str) {
         let exactly = Preconditions { uid: victim.uid(), resource_version: victim.resource_version() };
         let params = DeleteParams::default().preconditions(exactly);
         let name = victim.name_any();
         if let Err(error) = self.pods(victim).delete(&name, &params).await {
-            tracing::debug!(pod = name, %error, "could not preempt; the next change tries again");
+            tracing::debug!(pod = name, %error, "cannot preempt pod; will retry");
             return;
         }
         let message = format!(
@@ -340,13 +340,13 @@ impl Scheduler {
         let (name, patch) = (pod.name_any(), Patch::Strategic(patch));
         let answer = self.pods(pod).patch_status(&name, &PatchParams::default(), &patch).await;
         if let Err(error) = &answer {
-            tracing::debug!(pod = name, %error, "could not write the status; the next change tries again");
+            tracing::debug!(pod = name, %error, "cannot write pod status; will retry");
         }
         answer.is_ok()
     }
 }
 
-/// The status of a pod without a node, but perhaps with the promise of one.
+/// The status of an unscheduled pod, with its nominated node if it has one.
 fn unscheduled(promised: Option<&str>, why: &str) -> serde_json::Value {
     let condition = json!({"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": why});
     json!({"nominatedNodeName": promised, "conditions": [condition]})
@@ -364,7 +364,7 @@ mod tests {
             Arc::new(serde_json::from_value::<Pod>(pod).unwrap())
         });
         let mut waiting = pods.each_ref();
-        line_up(&mut waiting, &[("c".into(), 0), ("b".into(), 1)].into());
+        sort_queue(&mut waiting, &[("c".into(), 0), ("b".into(), 1)].into());
         assert_eq!(waiting.map(|pod| pod.name_any()), ["d", "c", "b", "a"]);
     }
 }

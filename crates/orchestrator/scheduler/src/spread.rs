@@ -1,4 +1,4 @@
-//! Topology spread constraints: how evenly pods lie over nodes, zones, or whatever a label divides the cluster into.
+//! Topology spread constraints: keep pods evenly distributed over nodes, zones or other label domains.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::affinity;
 use crate::filter;
 use crate::reason::Reason;
 use crate::selector::means;
-use crate::snapshot::{NodeFacts, Snapshot};
+use crate::snapshot::{NodeInfo, Snapshot};
 
 /// A pod's constraints, with the pods that count for each.
 pub(crate) struct Spread<'a> {
@@ -32,12 +32,12 @@ impl<'a> Spread<'a> {
         Self { divisions: constraints.map(|constraint| Division::of(snapshot, pod, constraint)).collect() }
     }
 
-    /// Why the pod cannot be on this node: it would lie too unevenly.
+    /// Why the pod cannot be on this node: a constraint would be violated.
     pub(crate) fn rejects(&self, node: &Node) -> Option<Reason> {
         self.divisions.iter().filter(|division| division.is_strict()).find_map(|division| division.rejects(node))
     }
 
-    /// How many pods are near the node that had better be elsewhere.
+    /// The number of matching pods in this node's domains, as a scoring penalty.
     pub(crate) fn crowd(&self, node: &Node) -> i64 {
         self.divisions.iter().filter(|division| !division.is_strict()).map(|division| division.crowd(node)).sum()
     }
@@ -90,7 +90,7 @@ impl<'a> Division<'a> {
 }
 
 /// Whether a node's domain takes part: by default if the pod's selector and affinity allow the node, whatever its taints.
-fn is_open(constraint: &TopologySpreadConstraint, pod: &Pod, facts: &NodeFacts) -> bool {
+fn is_open(constraint: &TopologySpreadConstraint, pod: &Pod, facts: &NodeInfo) -> bool {
     let any_labels = constraint.node_affinity_policy.as_deref() == Some("Ignore");
     let any_taints = constraint.node_taints_policy.as_deref() != Some("Honor");
     (any_labels || affinity::satisfied(pod, &facts.node))

@@ -1,5 +1,5 @@
-//! What a process on the block I/O path tells the kernel about itself, so that reclaiming memory never waits for
-//! the very process that must write the memory out.
+//! Kernel settings for a process on the block I/O path, so that memory reclaim never waits for the process that must write
+//! the memory out.
 //!
 //! None of it is required to work: without the privileges a warning says what is missing. The keeper's stop signals are here too.
 
@@ -10,9 +10,9 @@ use std::sync::Once;
 /// Marks the calling thread, and threads and children it makes later, as one that serves block I/O: its own
 /// allocations must not wait for I/O.
 pub fn mark_io_thread() {
-    static TOLD: Once = Once::new();
+    static WARNED: Once = Once::new();
     if let Err(error) = rustix::process::configure_io_flusher_behavior(true) {
-        TOLD.call_once(|| {
+        WARNED.call_once(|| {
             tracing::warn!(
                 %error,
                 "cannot become an I/O flusher (needs CAP_SYS_RESOURCE); memory pressure may stall I/O"
@@ -21,8 +21,8 @@ pub fn mark_io_thread() {
     }
 }
 
-/// Marks the calling thread, keeps the process's pages in memory once they were touched, and has the kernel's
-/// out-of-memory killer choose somebody else.
+/// Marks the calling thread as an I/O thread, locks the process's pages in memory once they are touched, and lowers its score
+/// for the out-of-memory killer.
 pub fn protect(role: &str) {
     use rustix::mm::{MlockAllFlags, mlockall};
     mark_io_thread();

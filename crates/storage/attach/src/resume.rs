@@ -1,7 +1,7 @@
-//! A start after a restart or a kill: what the records name is taken over, what they do not name is cleared away.
+//! Startup after a restart or a kill: takes over the recorded exports, and removes leftovers that have no record.
 //!
-//! Whoever uses a device meanwhile waits. Weather is waited out without limit (giving up would turn a pause into
-//! I/O errors); only a holding that has ended makes the device fail.
+//! I/O to a device waits meanwhile. Transient errors are retried without limit, because giving up would turn a pause into I/O
+//! errors. A device fails only if its attachment has ended.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -13,21 +13,21 @@ use bytes::Bytes;
 use cairn_types::VolumeId;
 use tonic::Code;
 
-use crate::daemon::{Active, Daemon, DaemonError, Turn, continued, spec, take_back};
+use crate::daemon::{Active, Daemon, DaemonError, VolumeGuard, continued, remove_unrecorded, spec};
 use crate::device::{BlockDevice, IoError};
 use crate::exporter::{ExportError, Exporter};
 use crate::health::LostDevice;
 use crate::record::{Record, RecordedEndpoint};
-use crate::source::{Held, HeldDevice, SourceError, Want};
+use crate::source::{AttachRequest, AttachedDevice, Attachment, SourceError};
 
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-/// How often the keeper's holdings are looked at: one packet each way for each of them.
-const KEEP_EVERY: Duration = Duration::from_secs(1);
+/// How often the keeper's descriptors are checked, at the cost of one round trip each.
+const KEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Daemon {
-    /// Clears away what no record names, and takes over the rest in tasks, each of which has its volume's turn
-    /// before this returns.
+    /// Removes unrecorded leftovers, and takes over the recorded exports in tasks. Each task holds its volume's lock before
+    /// this returns.
     pub(crate) async fn start(self: &Arc<Self>) -> Result<(), DaemonError> {
         for (volume, record) in self.records().await {
             if let Some(original) = record.directory.filter(|original| is_in_use(Path::new(original), &self.dir)) {
@@ -39,63 +39,68 @@ impl Daemon {
         for exporter in &self.exporters.0 {
             for volume in exporter.remains().await? {
                 if records.get(&volume).is_none_or(|record| record.endpoint.is_none()) {
-                    tracing::warn!(%volume, exporter = exporter.name(), "clearing away what nobody exports");
+                    tracing::warn!(%volume, exporter = exporter.name(), "removing leftovers of an unrecorded export");
                     exporter.sweep(volume).await?;
                 }
             }
         }
         for (volume, record) in records {
-            let turn = self.turn(volume).await?;
+            let lock = self.lock(volume).await?;
             let request_id = format!("restart-{volume}-{}", record.generation);
             let daemon = self.clone();
             self.tasks.spawn(async move {
                 let shutdown = daemon.shutdown.clone();
                 tokio::select! {
                     () = shutdown.cancelled() => {}
-                    _ = daemon.taken_over(turn, volume, &request_id) => {}
+                    _ = daemon.taken_over(lock, volume, &request_id) => {}
                 }
             });
         }
         Ok(())
     }
 
-    /// Waits until everything that a predecessor left of a volume is taken over, or removed by somebody else meanwhile.
+    /// Waits until a predecessor's export of the volume has been taken over, or has been removed by another request.
     ///
     /// # Errors
-    /// What was in the way when the daemon had to stop.
+    /// The last error, if the daemon is stopped first.
     pub(crate) async fn taken_over(
         &self,
-        mut turn: Turn,
+        mut lock: VolumeGuard,
         volume: VolumeId,
         request_id: &str,
-    ) -> Result<Turn, DaemonError> {
+    ) -> Result<VolumeGuard, DaemonError> {
         let mut pause = FIRST_PAUSE;
-        while let Err(error) = self.go_on(&turn, volume, request_id).await {
-            tracing::warn!(%volume, %error, "could not go on with it yet");
-            turn.set_takeover_error(Some(error.to_string()));
+        while let Err(error) = self.try_resume(&lock, volume, request_id).await {
+            tracing::warn!(%volume, %error, "cannot resume the export yet");
+            lock.set_takeover_error(Some(error.to_string()));
             if self.shutdown.is_cancelled() {
                 return Err(error);
             }
-            turn = turn.give_way(pause).await;
+            lock = lock.release_for(pause).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
         }
-        turn.set_takeover_error(None);
-        Ok(turn)
+        lock.set_takeover_error(None);
+        Ok(lock)
     }
 
     /// One attempt to take over what a predecessor left of a volume, unless that has been done. The record is read each time:
     /// an attempt that fails half way may have begun a generation, which the next one continues.
-    pub(crate) async fn go_on(&self, turn: &Turn, volume: VolumeId, request_id: &str) -> Result<(), DaemonError> {
+    pub(crate) async fn try_resume(
+        &self,
+        lock: &VolumeGuard,
+        volume: VolumeId,
+        request_id: &str,
+    ) -> Result<(), DaemonError> {
         match self.record(volume).await {
-            Some(record) if !turn.is_served() => match record.endpoint {
-                Some(_) => self.resume(turn, volume, record, request_id).await,
+            Some(record) if !lock.is_served() => match record.endpoint {
+                Some(_) => self.resume(lock, volume, record, request_id).await,
                 None => self.finish(volume, &record, request_id).await,
             },
             _ => Ok(()),
         }
     }
 
-    /// An export that was being made or removed: its holding ends.
+    /// Detaches a volume whose export was being created or removed.
     async fn finish(&self, volume: VolumeId, record: &Record, request_id: &str) -> Result<(), DaemonError> {
         match self.detach(volume, record, request_id).await {
             Err(error) if error.is_transient() => Err(error.into()),
@@ -105,7 +110,7 @@ impl Daemon {
 
     async fn resume(
         &self,
-        turn: &Turn,
+        lock: &VolumeGuard,
         volume: VolumeId,
         mut record: Record,
         request_id: &str,
@@ -114,18 +119,18 @@ impl Daemon {
         if !self.is_of_this_cluster(&record) {
             let message = format!("it was exported from cluster {}", record.cluster.as_deref().unwrap_or_default());
             let why = SourceError::Refused { code: Code::FailedPrecondition, message };
-            return self.fail(turn, volume, &record, exporter.as_ref(), &why).await;
+            return self.fail(lock, volume, &record, exporter.as_ref(), &why).await;
         }
-        let want = Want {
+        let request = AttachRequest {
             volume,
             mode: record.mode,
             steal: false,
             continues: continued(&record),
             request_id: request_id.to_owned(),
         };
-        let mut held = match self.source.attach(&want).await {
-            Err(error) if error.ends_holding() => {
-                return self.fail(turn, volume, &record, exporter.as_ref(), &error).await;
+        let mut held = match self.source.attach(&request).await {
+            Err(error) if error.ends_attachment() => {
+                return self.fail(lock, volume, &record, exporter.as_ref(), &error).await;
             }
             held => held?,
         };
@@ -136,30 +141,30 @@ impl Daemon {
         if record.overlay {
             held.device = crate::overlay::wrap(&self.dir, volume, held.device.clone(), true).await?;
         }
-        let (export, lost) = match self.show_again(volume, &mut record, exporter.as_ref(), &held).await {
+        let (export, lost) = match self.export_again(volume, &mut record, exporter.as_ref(), &held).await {
             Err(DaemonError::Choice(why)) => {
-                tracing::error!(%volume, %why, "is not exported any more");
+                tracing::error!(%volume, %why, "volume is no longer exported");
                 crate::daemon::close(held.device.as_ref()).await;
                 return self.finish(volume, &record, request_id).await;
             }
             shown => shown?,
         };
-        // Only a new device makes this another record, and nobody uses that yet.
+        // The record changes only if the device is new, and that has no users yet.
         if let Err(error) = self.write(volume, Some(record.clone())).await {
-            take_back(volume, export.as_ref()).await;
+            remove_unrecorded(volume, export.as_ref()).await;
             return Err(error);
         }
-        self.activate(turn, volume, Active::new(held.device, export, lost));
+        self.activate(lock, volume, Active::new(held.device, export, lost));
         tracing::info!(%volume, generation = %record.generation, endpoint = ?record.endpoint, "exported again");
         Ok(())
     }
 
-    async fn show_again(
+    async fn export_again(
         &self,
         volume: VolumeId,
         record: &mut Record,
         exporter: &dyn Exporter,
-        held: &Held,
+        held: &Attachment,
     ) -> Result<(Box<dyn crate::exporter::Export>, Option<LostDevice>), DaemonError> {
         let endpoint = record.endpoint.as_ref().expect("only exports with an endpoint are resumed").into();
         let spec = spec(volume, record);
@@ -168,7 +173,7 @@ impl Daemon {
             Err(why @ ExportError::NothingToResume { .. }) => why,
             Err(other) => return Err(other.into()),
         };
-        tracing::error!(%volume, %why, "cannot be taken over; whoever had it open sees I/O errors, a new device is made");
+        tracing::error!(%volume, %why, "cannot take over the device; its users see I/O errors, and a new device is created");
         exporter.sweep(volume).await?;
         let lost = match &record.endpoint {
             Some(RecordedEndpoint::Device(path)) if exporter.remains().await?.contains(&volume) => LostDevice::at(path),
@@ -183,22 +188,22 @@ impl Daemon {
         Ok((export, lost.filter(|lost| record.endpoint != Some(RecordedEndpoint::Device(lost.path.clone())))))
     }
 
-    /// The holding has ended: the device answers every request with an error, until it is unexported.
+    /// The attachment has ended: the device fails every request until it is unexported.
     async fn fail(
         &self,
-        turn: &Turn,
+        lock: &VolumeGuard,
         volume: VolumeId,
         record: &Record,
         exporter: &dyn Exporter,
         why: &SourceError,
     ) -> Result<(), DaemonError> {
-        tracing::error!(%volume, %why, "fenced while this daemon was away; I/O fails now");
-        let device: Arc<dyn HeldDevice> = Arc::new(Fenced { size: record.size });
+        tracing::error!(%volume, %why, "volume was fenced while this daemon was down; I/O fails now");
+        let device: Arc<dyn AttachedDevice> = Arc::new(Fenced { size: record.size });
         let endpoint = record.endpoint.as_ref().expect("only exports with an endpoint are resumed").into();
         match exporter.resume(&spec(volume, record), &endpoint, device.clone()).await {
             Ok(export) => {
                 export.fence();
-                self.activate(turn, volume, Active::new(device, export, None));
+                self.activate(lock, volume, Active::new(device, export, None));
                 Ok(())
             }
             Err(ExportError::NothingToResume { .. }) => {
@@ -209,10 +214,10 @@ impl Daemon {
         }
     }
 
-    /// Has the keeper hold what it should, for as long as the daemon runs.
+    /// Periodically makes sure that the keeper has every export's descriptor, until the daemon stops.
     pub(crate) async fn keep(self: Arc<Self>) {
         let mut well = true;
-        let mut clock = tokio::time::interval(KEEP_EVERY);
+        let mut clock = tokio::time::interval(KEEP_INTERVAL);
         clock.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -226,7 +231,7 @@ impl Daemon {
                 }
             }
             if let Some((volume, error)) = failure.as_ref().filter(|_| well) {
-                tracing::error!(%volume, %error, "a restart of this daemon would now cost I/O errors");
+                tracing::error!(%volume, %error, "keeper lacks a descriptor; a daemon restart would cause I/O errors");
             }
             well = failure.is_none();
         }
@@ -241,7 +246,7 @@ fn is_in_use(original: &Path, own: &Path) -> bool {
     identity(original) != identity(own) && std::fs::File::open(original.join("lock")).is_ok_and(is_locked)
 }
 
-/// A device that somebody else holds now.
+/// The device of a volume that this node no longer has attached. All I/O fails.
 pub(crate) struct Fenced {
     pub(crate) size: u64,
 }
@@ -270,7 +275,7 @@ impl BlockDevice for Fenced {
 }
 
 #[async_trait]
-impl HeldDevice for Fenced {
+impl AttachedDevice for Fenced {
     async fn refresh(&self, _: &str) -> Result<u64, SourceError> {
         Ok(self.size)
     }
@@ -279,8 +284,8 @@ impl HeldDevice for Fenced {
         Err(SourceError::Refused { code: Code::FailedPrecondition, message: IoError::Fenced.to_string() })
     }
 
-    /// That is for who holds it now.
-    async fn bring(&self, _: &str) -> Result<bool, SourceError> {
+    /// The node that has the volume now moves it.
+    async fn move_to_pool(&self, _: &str) -> Result<bool, SourceError> {
         Ok(false)
     }
 

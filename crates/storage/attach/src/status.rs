@@ -1,4 +1,4 @@
-//! What went wrong, as gRPC says it: the one table of codes of this door.
+//! Maps the daemon's errors to gRPC status codes.
 
 use tonic::{Code, Status};
 
@@ -12,9 +12,9 @@ impl From<DaemonError> for Status {
         let code = match &error {
             DaemonError::Choice(ChoiceError::Unknown { .. }) => Code::InvalidArgument,
             DaemonError::Choice(_) => Code::FailedPrecondition,
-            DaemonError::OtherWay { .. } => Code::AlreadyExists,
+            DaemonError::ConflictingExport { .. } => Code::AlreadyExists,
             DaemonError::NotExported { .. } => Code::NotFound,
-            DaemonError::NotAlone { .. } => Code::FailedPrecondition,
+            DaemonError::NotExclusive { .. } => Code::FailedPrecondition,
             DaemonError::TooMany => Code::ResourceExhausted,
             DaemonError::Source(SourceError::Ended { .. }) => Code::FailedPrecondition,
             DaemonError::Source(SourceError::Unreachable(_)) => Code::Unavailable,

@@ -1,9 +1,10 @@
-//! What holds writes back while snapshots are taken. The map says which are; this room knows what the session owes each.
+//! Holds writes back while snapshots are taken. The map lists the snapshots; this module tracks the session's part in each.
 //!
-//! Before a snapshot every write that is on its way is waited for, for a while: then the session says that it has none, or
-//! lets the snapshot go by. Of a snapshot with one holder it goes on at once, above it. Of one that is *halting* others
-//! must stop too, here or on other volumes: a session that said that it has nothing under way sends no write until the map
-//! shows the snapshot complete, or gone. That it would rather go on it can no longer say: the others may be told already.
+//! Before a snapshot the session waits a limited time for its in-flight writes. Then it either reports that it has drained,
+//! or skips the snapshot. If it is the only writer, it resumes at once under the new snapshot context. A snapshot in phase
+//! `Halting` needs other sessions to quiesce too, on this volume or on others. Then a session that has reported sends no
+//! write until the map shows the snapshot complete or gone. It cannot withdraw its report, because the others may already
+//! rely on it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,38 +15,38 @@ use cairn_types::map::{SnapPhase, VolumeFence};
 use crate::op::Timing;
 use crate::planted::{Bug, planted};
 
-/// See the file's head.
+/// The snapshots for which this session holds writes back.
 #[derive(Debug, Default)]
 pub(crate) struct Barriers {
-    /// The newest snapshot that is being taken, and until when writes wait for it. Those before it are taken with it.
+    /// The newest snapshot that is being taken, and how long writes wait for it. Earlier ones are taken with it.
     taking: Option<(SnapId, Duration)>,
-    /// One that came too late to be taken.
+    /// The newest snapshot that was skipped because draining took too long.
     given_up: SnapId,
-    halting: BTreeMap<SnapId, Halt>,
+    halting: BTreeMap<SnapId, Quiesce>,
 }
 
-/// What a session owes a snapshot that is halting.
+/// The session's progress in quiescing for a snapshot in phase `Halting`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Halt {
-    /// Writes are on their way, and are waited for until then.
+enum Quiesce {
+    /// Waiting for in-flight writes until this deadline.
     Draining(Duration),
-    /// It has said that it has none.
-    Halted,
-    /// They took too long: it goes on, and this snapshot will not be taken.
+    /// The session has reported that it has drained.
+    Quiesced,
+    /// Draining timed out: writes continue, and this snapshot will not be taken.
     Declined,
 }
 
-/// What follows when nothing is on its way.
+/// The effects of passing the barriers.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Passed {
-    /// What writes carry from now on.
+    /// The snapshot context of writes from now on.
     pub(crate) context: Option<SnapId>,
-    /// The metadata service is to be told of these.
+    /// Snapshots to report to the metadata service as drained.
     pub(crate) drained: Vec<SnapId>,
 }
 
 impl Barriers {
-    /// A map has come. Snapshots after `through` are ignored for now. `context` is what writes carry now.
+    /// Applies a new map. Snapshots after `through` are ignored for now. `context` is the current snapshot context of writes.
     pub(crate) fn follow(
         &mut self,
         now: Duration,
@@ -64,27 +65,27 @@ impl Barriers {
         }
         self.halting.retain(|id, _| snapshots.get(id) == Some(&SnapPhase::Halting));
         for (id, _) in snapshots.range(..=through).filter(|(_, phase)| **phase == SnapPhase::Halting) {
-            self.halting.entry(*id).or_insert(Halt::Draining(now + timing.halt));
+            self.halting.entry(*id).or_insert(Quiesce::Draining(now + timing.halt));
         }
     }
 
     /// The oldest snapshot for which writes are held back.
     pub(crate) fn oldest_open(&self) -> Option<SnapId> {
-        let halting = self.halting.iter().filter(|(_, halt)| **halt != Halt::Declined).map(|(id, _)| *id);
+        let halting = self.halting.iter().filter(|(_, halt)| **halt != Quiesce::Declined).map(|(id, _)| *id);
         halting.chain(self.taking.map(|(id, _)| id)).min()
     }
 
     /// Whether no write may be sent.
     pub(crate) fn hold(&self) -> bool {
-        let holds = |halt: &Halt| match halt {
-            Halt::Draining(_) => true,
-            Halt::Halted => !planted(Bug::ResumeEarly),
-            Halt::Declined => false,
+        let holds = |halt: &Quiesce| match halt {
+            Quiesce::Draining(_) => true,
+            Quiesce::Quiesced => !planted(Bug::ResumeEarly),
+            Quiesce::Declined => false,
         };
         self.taking.is_some() || self.halting.values().any(holds)
     }
 
-    /// What is owed is paid if nothing is on its way, or let go if that took too long.
+    /// Passes the barriers if no write is in flight, or gives up those whose deadline has passed.
     pub(crate) fn pass(&mut self, now: Duration, drained: bool) -> Passed {
         let mut passed = Passed::default();
         if let Some((snapshot, until)) = self.taking {
@@ -98,25 +99,25 @@ impl Barriers {
             }
         }
         for (id, halt) in &mut self.halting {
-            let Halt::Draining(until) = *halt else { continue };
+            let Quiesce::Draining(until) = *halt else { continue };
             if drained {
-                *halt = Halt::Halted;
+                *halt = Quiesce::Quiesced;
                 passed.drained.push(*id);
                 if planted(Bug::ResumeEarly) {
                     passed.context = Some(*id);
                 }
             } else if now >= until {
-                *halt = Halt::Declined;
+                *halt = Quiesce::Declined;
             }
         }
         passed
     }
 
-    /// When the first of them loses patience.
+    /// The earliest drain deadline.
     pub(crate) fn next_timer(&self) -> Option<Duration> {
         let draining = self.halting.values().filter_map(|halt| match halt {
-            Halt::Draining(until) => Some(*until),
-            Halt::Halted | Halt::Declined => None,
+            Quiesce::Draining(until) => Some(*until),
+            Quiesce::Quiesced | Quiesce::Declined => None,
         });
         draining.chain(self.taking.map(|(_, until)| until)).min()
     }

@@ -1,17 +1,17 @@
-//! The requests under way, for the log only: which trace is whose, and what took long.
+//! Tracks client requests in flight for logging and metrics: their trace ids and durations.
 
 use cairn_osd_core::{ConnId, Time};
 use cairn_types::io::{ClientReply, ClientRequest};
 use cairn_types::{PgId, TraceId};
 use rustc_hash::FxHashMap;
 
-use crate::figures::{Figures, Work};
+use crate::metrics::{Metrics, Work};
 
-/// A request that took this long is worth a line.
+/// Requests that take at least this long are logged.
 const SLOW_MS: u64 = 1000;
 
-/// Requests that are followed; the core refuses before there are as many.
-const MOST: usize = 1 << 16;
+/// Maximum number of tracked requests. The core refuses requests before this is reached.
+const MAX_TRACKED: usize = 1 << 16;
 
 #[derive(Debug)]
 struct Request {
@@ -21,20 +21,20 @@ struct Request {
     work: Work,
 }
 
-/// By connection and sequence; a client uses one session per connection.
+/// Requests in flight, by connection and sequence number. A client uses one session per connection.
 #[derive(Default)]
 pub(crate) struct Requests {
     under_way: FxHashMap<(ConnId, u64), Request>,
-    figures: Option<Figures>,
+    metrics: Option<Metrics>,
 }
 
 impl Requests {
-    pub(crate) fn counted(figures: Option<Figures>) -> Self {
-        Self { figures, ..Self::default() }
+    pub(crate) fn counted(metrics: Option<Metrics>) -> Self {
+        Self { metrics, ..Self::default() }
     }
 
-    pub(crate) fn figures(&self) -> Option<&Figures> {
-        self.figures.as_ref()
+    pub(crate) fn metrics(&self) -> Option<&Metrics> {
+        self.metrics.as_ref()
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -43,7 +43,7 @@ impl Requests {
 
     pub(crate) fn begin(&mut self, now: Time, conn: ConnId, request: &ClientRequest) {
         tracing::debug!(trace = %request.trace, pg = %request.pg, seq = request.id.seq, "request");
-        if self.under_way.len() < MOST {
+        if self.under_way.len() < MAX_TRACKED {
             let work = Work::of(&request.op);
             let followed = Request { trace: request.trace, pg: request.pg, since: now, work };
             self.under_way.insert((conn, request.id.seq), followed);
@@ -54,19 +54,19 @@ impl Requests {
         let Some(request) = self.under_way.remove(&(conn, reply.id.seq)) else { return };
         let Request { trace, pg, since, work } = request;
         let ms = now.ms_since(since);
-        if let Some(figures) = &self.figures {
-            figures.done(work, now.0.saturating_sub(since.0), reply.result.is_err());
+        if let Some(metrics) = &self.metrics {
+            metrics.done(work, now.0.saturating_sub(since.0), reply.result.is_err());
         }
         if let Err(refusal) = &reply.result {
             tracing::debug!(%trace, %pg, ms, %refusal, "refused");
         } else if ms >= SLOW_MS {
-            tracing::warn!(%trace, %pg, ms, "a slow request");
+            tracing::warn!(%trace, %pg, ms, "slow request");
         } else {
             tracing::debug!(%trace, %pg, ms, "done");
         }
     }
 
-    /// The connection is gone, and the replies with it.
+    /// Forgets the requests of a closed connection.
     pub(crate) fn forget(&mut self, conn: ConnId) {
         self.under_way.retain(|(of, _), _| *of != conn);
     }

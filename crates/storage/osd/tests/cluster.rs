@@ -1,5 +1,5 @@
-//! A metadata member, three OSDs on files, and a client, in this process, over real sockets: what is written is read
-//! back through stops and returns of OSDs.
+//! Runs a metadata member, three file-backed OSDs and a client in one process, over real sockets. Written data must be
+//! readable across OSD stops and restarts.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 /// Nothing here takes longer, on a busy machine either.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const MIB: u64 = 1 << 20;
 
 struct Running<E> {
@@ -29,7 +29,7 @@ struct Running<E> {
 impl<E: std::fmt::Display> Running<E> {
     async fn stop(self) {
         self.stop.cancel();
-        if let Err(error) = tokio::time::timeout(PATIENCE, self.task).await.unwrap().unwrap() {
+        if let Err(error) = tokio::time::timeout(TIMEOUT, self.task).await.unwrap().unwrap() {
             panic!("{error}");
         }
     }
@@ -97,7 +97,7 @@ impl Cluster {
 
     async fn wait(&self, what: &str, mut holds: impl FnMut(&ClusterMap) -> bool) -> Arc<ClusterMap> {
         let mut maps = self.maps.clone();
-        let found = tokio::time::timeout(PATIENCE, maps.wait_for(|map| holds(map))).await;
+        let found = tokio::time::timeout(TIMEOUT, maps.wait_for(|map| holds(map))).await;
         match found {
             Ok(map) => Arc::clone(&map.unwrap()),
             Err(_) => panic!("{what}: {:?}", self.maps.borrow().pgs),
@@ -143,7 +143,7 @@ impl Cluster {
         };
         let holding = Holding::attach(&self.client, &claim).await.unwrap();
         Volume::open(&holding, self.client.watch_map(), Some(self.client.clone()), Options::default())
-            .with_deadline(PATIENCE)
+            .with_deadline(TIMEOUT)
     }
 
     async fn shut_down(self) {
@@ -233,8 +233,8 @@ async fn what_is_written_survives_stops_and_returns() {
     assert!(!dir.exists());
 }
 
-/// Whoever hears of an OSD dials it at once, and takes a refusal for its end: such an OSD was put out of its groups when
-/// it had just come.
+/// Peers dial a new OSD as soon as it is in the map, and treat a refused connection as a failure. An OSD that did not listen
+/// yet would be removed from its PGs right after starting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_osd_listens_before_anybody_knows_of_it() {
     let nobody = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -258,7 +258,7 @@ async fn an_osd_listens_before_anybody_knows_of_it() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, dialled).await.expect("it never listened");
+    tokio::time::timeout(TIMEOUT, dialled).await.expect("it never listened");
     Running { stop, task }.stop().await;
 }
 

@@ -14,12 +14,12 @@ pub enum Address {
     Tcp {
         /// Name or IP address; an IPv6 address without its brackets.
         host: String,
-        /// Port.
+        /// TCP port number.
         port: u16,
     },
 }
 
-/// Text that is no address.
+/// A string that is not a valid address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not an address; write unix:/path or tcp:host:port")]
 pub struct AddressError(String);

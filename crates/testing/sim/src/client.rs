@@ -1,5 +1,5 @@
-//! A client: the real client core over links that break, holding one volume at a time, making operations and noting
-//! what it saw.
+//! A simulated client: the real client core over faulty links. It attaches one volume at a time, issues operations and
+//! records their results in the history.
 
 mod snapshots;
 mod stale;
@@ -26,15 +26,15 @@ use crate::caller::Caller;
 use crate::history::{Block, History};
 use crate::osd::Directory;
 use crate::profile::Profile;
-use crate::tenant::{Got, Tenant};
+use crate::tenant::{Tenant, TenantResponse};
 
-/// Operations under way at once.
+/// Maximum number of operations in flight.
 const WINDOW: usize = 4;
 const PULSE: Nanos = 200 * MS;
 
-/// Blocks of each volume that are worked on.
+/// Number of blocks in use per volume.
 pub(crate) const BLOCKS: u64 = 80;
-/// In a sweep: not a block, but the states of all of them.
+/// A pseudo block number in a sweep, which requests the states of all blocks.
 pub(crate) const STATES: u64 = BLOCKS;
 
 fn parent_of(parent: &meta::Parent) -> Parent {
@@ -46,25 +46,25 @@ fn parent_of(parent: &meta::Parent) -> Parent {
     }
 }
 
-/// One operation under way: its blocks, in order, with where they are noted.
+/// An operation in flight: its blocks in order, each with its index in the history.
 #[derive(Debug)]
 struct Running {
     begun: Nanos,
     blocks: Vec<(Block, usize)>,
     is_read: bool,
-    /// It asked for states: all of them, or what changed since this snapshot.
+    /// Set for a status request: all block states, or the changes since this snapshot.
     states: Option<SnapId>,
     flattens: Option<Flattens>,
 }
 
-/// What an operation does for a clone to need its parents no more.
+/// An operation's role in flattening a clone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flattens {
     CopiesUp,
     LetsGo,
 }
 
-/// What a call to the metadata service was for.
+/// The purpose of a call to the metadata service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Asked {
     Attach,
@@ -73,14 +73,14 @@ enum Asked {
     Other,
 }
 
-/// A snapshot, with the moment at which everything acknowledged before was in it.
+/// A snapshot and its cut time: it contains every write acknowledged before then.
 pub(crate) type Taken = (VolumeId, SnapId, Nanos);
 
 #[derive(Debug)]
-enum Holding {
+enum AttachState {
     Nothing,
     Asking,
-    /// Attached in Raft; the fence need not hold yet.
+    /// The attachment is committed in Raft, but its fence may not be in effect yet.
     Fencing {
         reply: Box<AttachReply>,
     },
@@ -95,15 +95,15 @@ struct Link {
     up: bool,
 }
 
-/// See the file's head.
+/// One simulated client.
 #[derive(Debug)]
 pub(crate) struct ClientHost {
     pub(crate) index: usize,
     pub(crate) profile: Profile,
     pub(crate) volume: Option<VolumeId>,
-    /// It holds the volume beside others.
+    /// The volume is attached in shared mode.
     pub(crate) shared: bool,
-    holding: Holding,
+    attach_state: AttachState,
     caller: Caller<Asked>,
     session: u128,
     pub(crate) generation: u64,
@@ -112,47 +112,47 @@ pub(crate) struct ClientHost {
     links: BTreeMap<OsdId, Link>,
     serial: u64,
     ops: BTreeMap<OpId, Running>,
-    /// What an earlier session of this client had under way when it ended.
+    /// Operations that were in flight when an earlier session of this client ended.
     pub(crate) orphans: Vec<(Block, usize)>,
     timer_serial: u64,
     timer_at: Option<Nanos>,
-    /// Another session was told that it holds the volume, under this generation: an older one is over. One that was given
-    /// out later is not, however long the other had to wait for its fence.
+    /// The generation under which another session completed its attach. Older generations are fenced. Newer ones are not,
+    /// however long that session waited for its fence.
     superseded: u64,
-    /// This session was told that it holds the volume: the world takes note.
+    /// This session has completed its attach, and the world has yet to record that.
     pub(crate) took_over: bool,
-    /// Makes no new operations.
+    /// The client issues no new operations.
     pub(crate) resting: bool,
     /// Blocks still to be read at the end.
     pub(crate) sweep: Vec<u64>,
     ask: u64,
     pub(crate) failure: Option<String>,
-    /// What it holds is a clone that reads from parents.
+    /// The attached volume is a clone that reads from its parents.
     inherits: bool,
-    /// It makes what it inherits its own: the next block.
+    /// While flattening: the next block to copy.
     copying: Option<u64>,
-    /// It does so in use, and stays attached.
+    /// The clone is flattened online, and stays attached.
     stays: bool,
-    /// It holds no volume and reads snapshots.
+    /// The client attaches no volume and only reads snapshots.
     pub(crate) views: bool,
-    /// Those that it may read, with the parents of those that are of clones.
+    /// The snapshots that it may read, with the parent chain of each snapshot of a clone.
     pub(crate) lineage: BTreeMap<SnapId, Vec<meta::Parent>>,
     view: SnapId,
-    /// The one before that which it reads, if there is one.
+    /// The snapshot before the one being read, if any.
     since: SnapId,
-    /// Blocks that are said to be the same in two snapshots.
+    /// Blocks that were reported as equal in two snapshots.
     pub(crate) unchanged: Vec<(Block, SnapId, SnapId)>,
     /// Snapshots to be read whole at the end.
     pub(crate) to_view: Vec<(VolumeId, SnapId)>,
     /// Blocks that were read of snapshots.
     pub(crate) viewed: Vec<(Block, SnapId, u64)>,
-    /// Snapshots of the volume it holds.
+    /// Snapshots taken of the attached volume.
     pub(crate) taken: Vec<Taken>,
     taking: bool,
     snapshots: u64,
     /// From this time on, each write is followed by a copy with a stale snapshot context.
     stale_from: Option<Nanos>,
-    /// It does what this one wants and nothing else, until that has ended.
+    /// While set, the client only executes this tenant's requests.
     pub(crate) tenant: Option<Tenant>,
 }
 
@@ -163,7 +163,7 @@ impl ClientHost {
             profile,
             volume: None,
             shared: false,
-            holding: Holding::Nothing,
+            attach_state: AttachState::Nothing,
             caller: Caller::new(Node::Client(index), 0xc11e_0000 + index as u128, members),
             session: 0,
             generation: 0,
@@ -203,37 +203,39 @@ impl ClientHost {
         Node::Client(self.index)
     }
 
-    /// What it is about, for a failure's text.
-    pub(crate) fn holding(&self) -> String {
-        match &self.holding {
-            Holding::Nothing => "it holds nothing".to_owned(),
-            Holding::Asking => format!("it asks for {:?}", self.volume),
-            Holding::Fencing { reply } => format!("it waits for the fence of {reply:?}"),
-            Holding::Working { .. } => format!("it works on {:?}", self.volume),
+    /// Describes the attachment state, for failure messages.
+    pub(crate) fn attach_state(&self) -> String {
+        match &self.attach_state {
+            AttachState::Nothing => "no volume attached".to_owned(),
+            AttachState::Asking => format!("attaching {:?}", self.volume),
+            AttachState::Fencing { reply } => format!("waiting for the fence of {reply:?}"),
+            AttachState::Working { .. } => format!("doing I/O on {:?}", self.volume),
         }
     }
 
     pub(crate) fn is_working(&self) -> bool {
-        matches!(self.holding, Holding::Working { .. })
+        matches!(self.attach_state, AttachState::Working { .. })
     }
 
-    pub(crate) fn holds_nothing(&self) -> bool {
-        matches!(self.holding, Holding::Nothing)
+    pub(crate) fn is_detached(&self) -> bool {
+        matches!(self.attach_state, AttachState::Nothing)
     }
 
-    /// Blocks of the volume it holds.
+    /// The size of the attached volume, in blocks.
     pub(crate) fn blocks(&self) -> u64 {
-        if let Holding::Working { core } = &self.holding { core.size() / u64::from(BLOCK_SIZE) } else { 0 }
+        if let AttachState::Working { core } = &self.attach_state { core.size() / u64::from(BLOCK_SIZE) } else { 0 }
     }
 
-    /// A volume has grown: whoever holds it hears so.
+    /// Tells the client that a volume has grown.
     pub(crate) fn grow(&mut self, volume: VolumeId, size: u64) {
-        if let (Holding::Working { core }, true) = (&mut self.holding, self.volume == Some(volume) && !self.views) {
+        if let (AttachState::Working { core }, true) =
+            (&mut self.attach_state, self.volume == Some(volume) && !self.views)
+        {
             core.handle_size(size);
         }
     }
 
-    /// It stood still. What it had under way is not slow for that.
+    /// Excludes a pause of this client from the latency of its in-flight operations.
     pub(crate) fn handle_pause(&mut self, now: Nanos) {
         self.ops.values_mut().for_each(|running| running.begun = now);
     }
@@ -243,12 +245,12 @@ impl ClientHost {
     }
 
     pub(crate) fn start(&mut self, bus: &mut Bus) {
-        bus.set_life(self.node(), 1, true);
+        bus.set_boot(self.node(), 1, true);
         let serial = u64::MAX;
-        bus.after(PULSE, Event::Timer { at: self.node(), life: 1, serial });
+        bus.after(PULSE, Event::Timer { at: self.node(), boot: 1, serial });
     }
 
-    /// Takes a volume, from whoever holds it; `shared`: beside whoever shares it already.
+    /// Attaches a volume, taking it over from any other client. With `shared`, joins the clients that already share it.
     pub(crate) fn take(&mut self, bus: &mut Bus, volume: VolumeId, shared: bool) {
         self.orphans.clear();
         self.volume = Some(volume);
@@ -267,11 +269,10 @@ impl ClientHost {
             address: String::new(),
         };
         self.caller.call(bus, Payload::Attach(request), Asked::Attach);
-        self.holding = Holding::Asking;
+        self.attach_state = AttachState::Asking;
     }
 
-    /// Lets the volume go, with what is under way. Not while it is only being taken: an attachment that is on its way would
-    /// be nobody's.
+    /// Detaches the volume and abandons in-flight operations. Does nothing during an attach, which would leak the attachment.
     pub(crate) fn release(&mut self, bus: &mut Bus) {
         if !self.is_working() {
             return;
@@ -280,13 +281,13 @@ impl ClientHost {
         let volume = Some(VolumeRef { by: Some(volume_ref::By::Id(volume.0)) });
         let request = DetachRequest { volume, generation: self.generation, ..DetachRequest::default() };
         self.caller.call(bus, Payload::Detach(request), Asked::Other);
-        self.holding = Holding::Nothing;
+        self.attach_state = AttachState::Nothing;
         self.ops.clear();
         self.links.clear();
     }
 
-    /// Everything it inherited is its own: it needs its parents no more, and goes on without them.
-    fn let_go_of_parents(&mut self, bus: &mut Bus, volume: VolumeId) {
+    /// Releases the parents of a fully flattened clone, and continues without them.
+    fn detach_from_parents(&mut self, bus: &mut Bus, volume: VolumeId) {
         bus.stats.sometimes("a clone lets go of its parents");
         let completed = Completed::Flatten.into();
         let of = Some(VolumeRef { by: Some(volume_ref::By::Id(volume.0)) });
@@ -296,7 +297,7 @@ impl ClientHost {
         self.take(bus, volume, false);
     }
 
-    /// The same in use: nothing of this session reads the parents any more, and it goes on.
+    /// Releases the parents online, once this session has no more reads from them.
     fn release_parents(&mut self, bus: &mut Bus) {
         let Some(volume) = self.volume else { return };
         bus.stats.sometimes("a clone in use lets go of its parents");
@@ -305,29 +306,29 @@ impl ClientHost {
         self.caller.call(bus, Payload::ReleaseParents(request), Asked::Other);
     }
 
-    /// Its session ends without a word, whatever is on its way; the next takes the volume on the same node.
+    /// Ends the session abruptly, even with operations in flight. A new session attaches the volume on the same node.
     pub(crate) fn renew(&mut self, bus: &mut Bus) {
         let (Some(volume), true) = (self.volume, self.is_working()) else { return };
         bus.stats.sometimes("a session is followed by another on its node");
-        let orphans = self.under_way();
+        let orphans = self.in_flight();
         self.ops.clear();
         self.links.clear();
         self.take(bus, volume, self.shared);
         self.orphans = orphans;
     }
 
-    fn under_way(&self) -> Vec<(Block, usize)> {
+    fn in_flight(&self) -> Vec<(Block, usize)> {
         self.ops.values().flat_map(|running| running.blocks.iter().copied()).collect()
     }
 
-    /// Somebody else was told that it holds the volume under `generation`, `shared` or alone. Gives what is over with that.
+    /// Handles another client's completed attach under `generation`. Returns the operations that this fences.
     pub(crate) fn supersede(&mut self, volume: VolumeId, shared: bool, generation: u64) -> Vec<(Block, usize)> {
         if self.views || self.volume != Some(volume) || (shared && self.shared) {
             return Vec::new();
         }
-        // It may have no generation yet; what it is given is compared then.
+        // This client may have no generation yet. It is compared when it arrives.
         self.superseded = self.superseded.max(generation);
-        if self.is_superseded() { self.under_way() } else { Vec::new() }
+        if self.is_superseded() { self.in_flight() } else { Vec::new() }
     }
 
     fn is_superseded(&self) -> bool {
@@ -338,18 +339,18 @@ impl ClientHost {
         if serial == u64::MAX {
             self.caller.tick(bus);
             self.tenant.iter_mut().for_each(Tenant::handle_pulse);
-            if let Holding::Fencing { reply } = &self.holding {
+            if let AttachState::Fencing { reply } = &self.attach_state {
                 let (pool, epoch) = (reply.volume.as_ref().map_or(0, |volume| volume.pool), Epoch(reply.epoch));
                 self.ask += 1;
                 let member = self.caller.member();
                 bus.send(self.node(), member, Body::Fence { pool: PoolId(pool), epoch, ask: self.ask });
                 if self.ask.is_multiple_of(3) {
-                    self.caller.turn_away();
+                    self.caller.switch_member();
                 }
             }
             if bus.now.saturating_sub(self.map_at) > SECOND {
                 self.map_at = bus.now;
-                self.caller.turn_away();
+                self.caller.switch_member();
                 self.watch(bus);
             }
             if self.views {
@@ -359,10 +360,10 @@ impl ClientHost {
             for osd in silent {
                 self.dial(bus, directory, osd);
             }
-            bus.after(PULSE, Event::Timer { at: self.node(), life: 1, serial });
+            bus.after(PULSE, Event::Timer { at: self.node(), boot: 1, serial });
         } else if serial == self.timer_serial {
             self.timer_at = None;
-            if let Holding::Working { core } = &mut self.holding {
+            if let AttachState::Working { core } = &mut self.attach_state {
                 core.handle_timeout(Duration::from_nanos(bus.now));
             }
         }
@@ -389,17 +390,17 @@ impl ClientHost {
                 let missed = self.profile.missed_maps > 0 && bus.rng.chance(self.profile.missed_maps);
                 if map.epoch > self.map.epoch && !missed {
                     self.map = map;
-                    if let Holding::Working { core } = &mut self.holding {
+                    if let AttachState::Working { core } = &mut self.attach_state {
                         core.handle_map(now, Arc::clone(&self.map));
                     }
                 }
             }
             Body::Answer { session, seq, reply } => self.answered(bus, session, seq, &reply),
-            Body::NotTaken => self.caller.turn_away(),
+            Body::NotTaken => self.caller.switch_member(),
             Body::FenceHolds { ask, holds } if holds && ask == self.ask => self.begin(bus),
             Body::Dialled { link } => {
                 let found = self.links.iter_mut().find(|(_, known)| known.serial == link && !known.up);
-                if let (Some((osd, link)), Holding::Working { core }) = (found, &mut self.holding) {
+                if let (Some((osd, link)), AttachState::Working { core }) = (found, &mut self.attach_state) {
                     link.up = true;
                     core.handle_link_up(now, *osd);
                 }
@@ -407,7 +408,7 @@ impl ClientHost {
             Body::Reply { link, reply } => {
                 self.count_stale_reply(bus, &reply);
                 let osd = self.links.iter().find(|(_, known)| known.serial == link && known.up).map(|(osd, _)| *osd);
-                if let (Some(osd), Holding::Working { core }) = (osd, &mut self.holding) {
+                if let (Some(osd), AttachState::Working { core }) = (osd, &mut self.attach_state) {
                     core.handle_reply(now, osd, reply);
                 }
             }
@@ -421,26 +422,26 @@ impl ClientHost {
     fn answered(&mut self, bus: &mut Bus, session: u128, seq: u64, reply: &CommandReply) {
         let asked = self.caller.answered(session, seq);
         if let (Some(Asked::Tenant), Some(tenant)) = (asked, &self.tenant) {
-            tenant.give(Got::Answer(reply.result.clone().map(Box::new)));
+            tenant.give(TenantResponse::Answer(reply.result.clone().map(Box::new)));
         }
         if asked == Some(Asked::Snapshot) {
             self.taking = false;
         }
-        if asked != Some(Asked::Attach) || !matches!(self.holding, Holding::Asking) {
+        if asked != Some(Asked::Attach) || !matches!(self.attach_state, AttachState::Asking) {
             return;
         }
         match &reply.result {
             Some(Answer::Attach(reply)) => {
                 bus.say(|| format!("client {} attached g{} at e{}", self.index, reply.generation, reply.epoch));
-                self.holding = Holding::Fencing { reply: Box::new(reply.clone()) };
+                self.attach_state = AttachState::Fencing { reply: Box::new(reply.clone()) };
             }
             other => self.failure = Some(format!("attach was refused: {other:?}")),
         }
     }
 
-    /// The fence holds: the session may work.
+    /// Starts I/O, now that the fence is in effect.
     fn begin(&mut self, bus: &mut Bus) {
-        let Holding::Fencing { reply } = &self.holding else { return };
+        let AttachState::Fencing { reply } = &self.attach_state else { return };
         let Some(volume) = reply.volume.as_ref() else { return };
         let config = Config {
             session: SessionId(self.session),
@@ -459,16 +460,16 @@ impl ClientHost {
             max_requests: 64,
             timing: Timing { resend: Duration::from_secs(2), ..Timing::default() },
         };
-        bus.say(|| format!("client {} works under g{}", self.index, reply.generation));
+        bus.say(|| format!("client {} starts I/O under g{}", self.index, reply.generation));
         self.generation = reply.generation;
         (self.inherits, self.copying) = (!config.parents.is_empty(), None);
         let mut core = Box::new(Core::new(config, bus.rng.next()));
         core.handle_map(Duration::from_nanos(bus.now), Arc::clone(&self.map));
         self.links.clear();
         self.ops.clear();
-        self.holding = Holding::Working { core };
+        self.attach_state = AttachState::Working { core };
         if let Some(tenant) = &self.tenant {
-            return tenant.give(Got::Nothing);
+            return tenant.give(TenantResponse::Nothing);
         }
         self.took_over = true;
         for _ in 0..WINDOW {
@@ -480,7 +481,7 @@ impl ClientHost {
     pub(crate) fn handle_reset(&mut self, bus: &mut Bus, history: &mut History, directory: &Directory, peer: Node) {
         let Node::Osd(index) = peer else { return };
         let osd = directory.index.iter().rev().find(|(_, i)| **i == index).map(|(osd, _)| *osd);
-        if let (Some(osd), Holding::Working { core }) = (osd, &mut self.holding)
+        if let (Some(osd), AttachState::Working { core }) = (osd, &mut self.attach_state)
             && let Some(link) = self.links.get_mut(&osd)
         {
             link.up = false;
@@ -499,7 +500,7 @@ impl ClientHost {
 
     fn drain(&mut self, bus: &mut Bus, history: &mut History, directory: &Directory) {
         loop {
-            let Holding::Working { core } = &mut self.holding else { return };
+            let AttachState::Working { core } = &mut self.attach_state else { return };
             let Some(output) = core.poll_output() else { break };
             match output {
                 Output::Connect { osd, .. } => self.dial(bus, directory, osd),
@@ -519,7 +520,7 @@ impl ClientHost {
                 Output::Drained { snapshot } => {
                     bus.stats.sometimes("a snapshot is taken between writes");
                     let Some(volume) = self.volume else { continue };
-                    bus.say(|| format!("client {} has nothing under way before {snapshot} of {volume}", self.index));
+                    bus.say(|| format!("client {} has no writes in flight before {snapshot} of {volume}", self.index));
                     self.taken.push((volume, snapshot, bus.now));
                     let (volume, generation, snapshot) = (volume.0, self.generation, snapshot.0);
                     let request = ReportDrainedRequest { mutation: None, volume, generation, snapshot };
@@ -528,7 +529,7 @@ impl ClientHost {
                 Output::Done { op, result } => self.done(bus, history, op, result),
             }
         }
-        let Holding::Working { core } = &mut self.holding else { return };
+        let AttachState::Working { core } = &mut self.attach_state else { return };
         core.invariants();
         if core.fatal().is_some() {
             bus.say(|| format!("client {} is fenced", self.index));
@@ -538,7 +539,7 @@ impl ClientHost {
                 self.sweep.clear();
                 self.ops.clear();
             }
-            self.holding = Holding::Nothing;
+            self.attach_state = AttachState::Nothing;
             self.volume = None;
             self.links.clear();
             return;
@@ -548,7 +549,7 @@ impl ClientHost {
             if self.timer_at.is_none_or(|set| at < set) {
                 self.timer_at = Some(at);
                 self.timer_serial += 1;
-                bus.at(at, Event::Timer { at: self.node(), life: 1, serial: self.timer_serial });
+                bus.at(at, Event::Timer { at: self.node(), boot: 1, serial: self.timer_serial });
             }
         }
     }

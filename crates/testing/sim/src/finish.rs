@@ -1,4 +1,4 @@
-//! After healing: what must be whole again within a bound, and what is compared when all is at rest.
+//! The end of a run: the liveness conditions after healing, and the final comparisons once the cluster is idle.
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use crate::rebalance;
 use crate::world::{DOOMED, World};
 
 impl World {
-    /// Every group serves with all the members placement wants, and every client is at work.
-    pub(crate) fn is_whole(&self) -> bool {
+    /// Whether every PG serves with all the members that placement selects, and every client is making progress.
+    pub(crate) fn is_recovered(&self) -> bool {
         let map = self.newest_map();
         let whole = |config: &PgConfig| {
             let whole = config.primary.is_some() && config.isr.len() == self.options.size as usize;
@@ -41,7 +41,7 @@ impl World {
     }
 
     fn sessions_settle(&self) -> bool {
-        self.clients.iter().all(|client| client.is_working() || client.holds_nothing())
+        self.clients.iter().all(|client| client.is_working() || client.is_detached())
             && self.clients.iter().any(|client| client.is_working() && !client.views)
     }
 
@@ -50,8 +50,8 @@ impl World {
         let map = Arc::clone(self.newest_map());
         let all = map.volumes.iter().flat_map(|(volume, fence)| fence.snapshots.iter().map(|s| (*volume, s)));
         let ready = all.filter(|(_, (_, phase))| **phase == SnapPhase::Ready).map(|(volume, (id, _))| (volume, *id));
-        // What was deleted and only lives on for its clones, nobody can ask for.
-        self.tell_lineage();
+        // A deleted volume that is only retained for its clones cannot be read directly.
+        self.update_lineage();
         let lineage = &self.clients[self.options.clients].lineage;
         let ready = ready.filter(|(_, id)| lineage.contains_key(id)).collect::<Vec<_>>();
         for index in 0..self.clients.len() {
@@ -69,11 +69,11 @@ impl World {
     }
 
     pub(crate) fn is_swept(&self) -> bool {
-        let done = |client: &ClientHost| client.holds_nothing() || (client.sweep.is_empty() && client.is_idle());
+        let done = |client: &ClientHost| client.is_detached() || (client.sweep.is_empty() && client.is_idle());
         self.clients.iter().all(|client| done(client) && client.to_view.is_empty())
     }
 
-    pub(crate) fn ailments(&self) -> String {
+    pub(crate) fn diagnostics(&self) -> String {
         let map = self.newest_map();
         let mut lines = vec![format!("map {}", map.epoch)];
         for (pg, config) in &map.pgs {
@@ -105,14 +105,14 @@ impl World {
         for (volume, fence) in map.volumes.iter().filter(|(_, fence)| fence.snapshots.values().any(on_their_way)) {
             lines.push(format!("{volume} has snapshots {:?}", fence.snapshots));
         }
-        for client in self.clients.iter().filter(|client| !client.is_working() && !client.holds_nothing()) {
-            lines.push(format!("client {} neither works nor rests: {}", client.index, client.holding()));
+        for client in self.clients.iter().filter(|client| !client.is_working() && !client.is_detached()) {
+            lines.push(format!("client {} is stuck: {}", client.index, client.attach_state()));
         }
         lines.extend(self.clients.iter().filter_map(|client| Some(format!("{:?}", client.tenant.as_ref()?))));
         lines.join("\n  ")
     }
 
-    /// Nothing is left of a deleted volume, nor of groups that live elsewhere now.
+    /// Checks that no OSD keeps data of a deleted volume, or of a PG that has moved away.
     fn check_cleared(&mut self, map: &ClusterMap) -> Result<(), Violation> {
         let is_deleted = |object: &ObjectId| !map.volumes.contains_key(&object.volume);
         for host in self.osds.iter_mut().filter(|osd| osd.core.is_some()) {
@@ -127,7 +127,7 @@ impl World {
                 if let Some((left, _)) = content.blocks.keys().find(|(object, _)| !known(object)) {
                     return Err(Violation::new(
                         Check::Cleared,
-                        format!("{id} has {left:?} of {pg}, a layer of nothing"),
+                        format!("{id} has {left:?} of {pg}, a layer that belongs to no snapshot"),
                     ));
                 }
                 if let Some(left) = content.blocks.keys().find(|(object, _)| !member || is_deleted(object)) {

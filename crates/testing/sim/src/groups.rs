@@ -1,5 +1,5 @@
-//! Groups of snapshots in a run: what an administrator and the leader do about them (take and delete some, give up what its
-//! holders stand still for too long), and what the checkers know of them: one moment for all their snapshots.
+//! Snapshot groups in a run. An administrator creates and deletes them, and the leader aborts those that quiesce for too
+//! long. The checkers use one cut time for all snapshots of a group.
 
 use std::collections::BTreeMap;
 
@@ -17,32 +17,32 @@ use crate::meta::MetaHost;
 use crate::plan::SHARED;
 use crate::world::{Setup, World};
 
-/// What the leader waits before it gives a snapshot up whose holders stand still.
-const PATIENCE: Nanos = 3 * SECOND;
-/// Groups that stay.
-const LIVING: usize = 2;
+/// How long the leader lets a snapshot quiesce before it aborts it.
+const QUIESCE_TIMEOUT: Nanos = 3 * SECOND;
+/// Number of snapshot groups to keep.
+const MAX_GROUPS: usize = 2;
 
-/// See the file's head.
+/// The snapshot groups of one run.
 #[derive(Default)]
 pub(crate) struct Groups {
-    /// Those whose holders stand still.
-    halting: BTreeMap<SnapId, Halting>,
-    /// One is being taken.
+    /// Snapshots that are quiescing.
+    quiescing: BTreeMap<SnapId, Quiescing>,
+    /// A snapshot group is being created.
     asked: bool,
     made: u64,
     living: Vec<u64>,
-    /// One that goes as soon as it is complete, before everybody has heard that it is.
+    /// A group to delete as soon as it is complete, before every client has learned of its completion.
     short_lived: Option<(u64, SnapId)>,
-    /// What was taken as of one moment with each.
+    /// For each snapshot, all snapshots of its group.
     together: BTreeMap<SnapId, Vec<(VolumeId, SnapId)>>,
 }
 
-/// Since when the leader knows that its holders are to stand still, and what it does about it.
-struct Halting {
+/// The leader's state for one quiescing snapshot.
+struct Quiescing {
     since: Nanos,
-    /// Whoever was fenced before this map cannot write any more once every OSD knows it.
+    /// Once every OSD has this epoch, clients that were fenced earlier cannot write.
     epoch: Epoch,
-    /// It has said that nobody else can write.
+    /// The leader has declared that no other client can write.
     finished: bool,
 }
 
@@ -52,7 +52,7 @@ impl Groups {
         self.together.get(&snapshot).cloned().unwrap_or_else(|| vec![(volume, snapshot)])
     }
 
-    /// A group is being taken: these go together or not at all.
+    /// Records a new snapshot group, whose snapshots are deleted together.
     pub(crate) fn taken(&mut self, group: Option<SnapshotGroup>, short_lived: bool) {
         self.asked = false;
         let Some(group) = group else { return };
@@ -66,14 +66,14 @@ impl Groups {
 }
 
 impl World {
-    /// Now and then a group is taken or deleted; what halts for too long is given up.
-    pub(crate) fn tend_groups(&mut self) {
-        self.tend_halting();
+    /// Occasionally creates or deletes a snapshot group, and aborts those that quiesce for too long.
+    pub(crate) fn poll_groups(&mut self) {
+        self.poll_quiescing();
         self.end_short_lived();
         if self.healed || !self.options.groups || !self.bus.rng.chance(60) {
             return;
         }
-        if self.groups.living.len() >= LIVING {
+        if self.groups.living.len() >= MAX_GROUPS {
             let oldest = self.groups.living.remove(0);
             self.delete_group(oldest);
         } else if let (false, Some(alone), Some(shared)) =
@@ -107,22 +107,22 @@ impl World {
         self.delete_group(group);
     }
 
-    /// Those whose holders stand still: once a fence holds against all earlier ones nobody else is waited for. As in the
-    /// daemon, the leader looks whenever something has changed.
-    pub(crate) fn tend_halting(&mut self) {
+    /// Advances quiescing snapshots. Once earlier generations are fenced, the leader stops waiting for them. As in the
+    /// daemon, it checks after every change.
+    pub(crate) fn poll_quiescing(&mut self) {
         let awake = |(index, _): &(usize, &MetaHost)| !self.paused.contains_key(&Node::Meta(*index));
         let mut awake = self.metas.iter().enumerate().filter(awake);
         let Some(map) = awake.find_map(|(_, member)| member.knows()) else { return };
         let all =
             map.volumes.values().flat_map(|fence| fence.snapshots.iter().map(|(id, phase)| (*id, fence.pool, phase)));
-        let halting: BTreeMap<SnapId, PoolId> =
+        let quiescing: BTreeMap<SnapId, PoolId> =
             all.filter(|(_, _, phase)| **phase == SnapPhase::Halting).map(|(id, pool, _)| (id, pool)).collect();
-        self.groups.halting.retain(|id, _| halting.contains_key(id));
+        self.groups.quiescing.retain(|id, _| quiescing.contains_key(id));
         let mut finished = Vec::new();
-        for (id, pool) in halting {
-            let new = Halting { since: self.bus.now, epoch: map.epoch, finished: false };
-            let one = self.groups.halting.entry(id).or_insert(new);
-            if self.bus.now - one.since >= PATIENCE {
+        for (id, pool) in quiescing {
+            let new = Quiescing { since: self.bus.now, epoch: map.epoch, finished: false };
+            let one = self.groups.quiescing.entry(id).or_insert(new);
+            if self.bus.now - one.since >= QUIESCE_TIMEOUT {
                 one.since = self.bus.now;
                 self.bus.stats.sometimes("a snapshot of several holders is given up");
                 finished.push(FinishSnapshot { snapshot: id.0, taken: false });
@@ -136,9 +136,9 @@ impl World {
         }
     }
 
-    /// When a snapshot was taken: with a group, when the last of its holders had stopped.
+    /// A snapshot's cut time. For a group, the time at which the last client had quiesced.
     pub(crate) fn moment_of(&self, volume: VolumeId, snapshot: SnapId) -> Option<Nanos> {
-        // Whoever is ready for a later snapshot was so for the earlier ones at that moment.
+        // A client that is ready for a later snapshot was also ready for the earlier ones at that time.
         let one = |(volume, snapshot)| self.taken.range((volume, snapshot)..=(volume, SnapId::HEAD)).next();
         let all = self.groups.with(volume, snapshot).into_iter().filter_map(one).map(|(_, at)| *at);
         one((volume, snapshot)).and_then(|_| all.max())

@@ -1,5 +1,5 @@
-//! An OSD: the real core, a disk that survives its process, a clock of its own, and its side of the metadata
-//! service. It decides nothing. It is one room because each output of the core is carried out beside the state it touches.
+//! A simulated OSD: the real core, a disk that survives restarts, a local clock, and its calls to the metadata service.
+//! It is kept in one file so that each output of the core is executed next to the state that it touches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,19 +25,19 @@ use crate::caller::Caller;
 use crate::check::flush::Synced;
 use crate::check::once::Logs;
 use crate::engine::Engine;
-use crate::faults::Moment;
+use crate::faults::Trigger;
 use crate::medium::{Done, Image, Medium};
 use crate::profile::Profile;
 use crate::rng::Rng;
 
-/// Between looks at the metadata service.
+/// Interval for polling the metadata service.
 const PULSE: Nanos = 200 * MS;
-/// Between reports.
+/// Interval between status reports.
 const REPORT: Nanos = SECOND;
-/// A proposal without an answer is given up as unknown after this, in some lives.
-const GIVE_UP: Nanos = 600 * MS;
+/// In some incarnations, an unanswered proposal is abandoned after this long, with an unknown outcome.
+const PROPOSAL_TIMEOUT: Nanos = 600 * MS;
 
-/// What a call was for.
+/// The purpose of a call to the metadata service.
 #[derive(Debug)]
 enum Call {
     Register,
@@ -46,20 +46,20 @@ enum Call {
     Other,
 }
 
-/// Who is who: OSD numbers are given by the metadata service.
+/// Maps OSD ids, which the metadata service assigns, to simulated hosts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Directory {
     pub(crate) index: BTreeMap<OsdId, usize>,
 }
 
-/// What the disk remembers beside the store.
+/// The identity that is stored on the disk, outside the store.
 #[derive(Clone, Copy, Debug, Default)]
 struct Identity {
     id: Option<OsdId>,
     incarnation: u64,
 }
 
-/// A disk as it once was.
+/// A point-in-time copy of a disk and its identity.
 #[derive(Clone, Debug)]
 pub(crate) struct DiskImage {
     image: Image,
@@ -71,7 +71,7 @@ pub(crate) struct DiskImage {
 struct Clock {
     rate: u64,
     since: Nanos,
-    /// What it showed then.
+    /// Its reading at that instant.
     then: u64,
 }
 
@@ -87,11 +87,11 @@ impl Clock {
     }
 }
 
-/// See the file's head.
+/// One simulated OSD.
 pub(crate) struct OsdHost {
     pub(crate) index: usize,
     pub(crate) uuid: u128,
-    pub(crate) life: u32,
+    pub(crate) boot: u32,
     pub(crate) alive: bool,
     identity: Identity,
     incarnations: BTreeMap<u32, (OsdId, u64)>,
@@ -99,7 +99,7 @@ pub(crate) struct OsdHost {
     pub(crate) core: Option<OsdCore>,
     caller: Option<Caller<Call>>,
     clock: Clock,
-    /// What its calendar is wrong by, seconds.
+    /// Offset of its wall clock, in seconds.
     skew: i64,
     timer_serial: u64,
     timer_at: Option<Nanos>,
@@ -120,25 +120,25 @@ pub(crate) struct OsdHost {
     pub(crate) stopped: bool,
     /// Why its store failed.
     pub(crate) failure: Option<String>,
-    /// Its disk was made to fail: that the store fails is right.
+    /// A disk failure was injected, so the store is expected to fail.
     pub(crate) expects_failure: bool,
-    /// Its disk has broken its promises: what is on it may be damaged.
-    pub(crate) ill: bool,
+    /// A disk fault was injected, so its data may be damaged.
+    pub(crate) faulty: bool,
     /// Its log reports always say that no block is missing.
     pub(crate) hides_missing: bool,
-    /// Its disk cannot be used any more, or may not.
+    /// Why its disk is unusable or was refused.
     pub(crate) unusable: Option<String>,
-    told_room: Room,
-    /// The PG of each write that came, by the newest map under which it was sent: a copy of an older frame that comes late
-    /// names the whole of what has split since.
+    reported_room: Room,
+    /// The PG of each received write, according to the newest map it was sent under. A late copy of an older frame names the
+    /// parent of a PG that has split since.
     requests: BTreeMap<RequestId, (Epoch, PgId)>,
-    /// Acknowledged since the world looked last.
+    /// Writes acknowledged since the last check.
     pub(crate) acks: Vec<(RequestId, PgId, PgConfig)>,
-    /// What a fault may have waited for since the world looked last, and who comes to this OSD.
-    pub(crate) moments: Vec<(Moment, PgId, OsdId)>,
-    /// Scrubs that ended since the world looked last.
+    /// Events since the last check that may trigger a fault, each with the joining OSD.
+    pub(crate) moments: Vec<(Trigger, PgId, OsdId)>,
+    /// Scrubs that finished since the last check.
     pub(crate) scrubbed: Vec<ScrubOutcome>,
-    /// Blocks that were put in place by recovery or repair since the world looked last.
+    /// Blocks written by recovery or repair since the last check.
     pub(crate) landed: Vec<(ObjectId, u32)>,
 }
 
@@ -149,7 +149,7 @@ impl OsdHost {
         Self {
             index,
             uuid,
-            life: 0,
+            boot: 0,
             alive: false,
             identity: Identity::default(),
             incarnations: BTreeMap::new(),
@@ -176,10 +176,10 @@ impl OsdHost {
             stopped: false,
             failure: None,
             expects_failure: false,
-            ill: false,
+            faulty: false,
             hides_missing: false,
             unusable: None,
-            told_room: Room::ForData,
+            reported_room: Room::ForData,
             requests: BTreeMap::new(),
             acks: Vec::new(),
             moments: Vec::new(),
@@ -192,12 +192,12 @@ impl OsdHost {
         Node::Osd(self.index)
     }
 
-    /// An empty disk, of another identity, for the next life.
+    /// Installs an empty disk with a new identity for the next start.
     pub(crate) fn replace_disk(&mut self, rng: &mut Rng, model: bool) {
         self.uuid += 0x100;
         self.identity = Identity::default();
         self.synced = Synced::default();
-        self.ill = false;
+        self.faulty = false;
         self.logs = Logs::default();
         self.medium = new_medium(self.uuid, rng, model);
     }
@@ -210,9 +210,9 @@ impl OsdHost {
         self.identity.incarnation
     }
 
-    /// Who a life of this process was, once it was registered.
-    pub(crate) fn identity_of(&self, life: u32) -> Option<(OsdId, u64)> {
-        self.incarnations.get(&life).copied()
+    /// The OSD id and incarnation of one run of this process, if it registered.
+    pub(crate) fn identity_of(&self, boot: u32) -> Option<(OsdId, u64)> {
+        self.incarnations.get(&boot).copied()
     }
 
     fn local(&self, now: Nanos) -> Time {
@@ -228,7 +228,7 @@ impl OsdHost {
         self.clock = Clock { rate, since: now, then: self.clock.local(now).0 };
     }
 
-    /// Its calendar is wrong from now on.
+    /// Skews its wall clock.
     pub(crate) fn jump(&mut self, seconds: i64) {
         self.skew += seconds;
         if let Some(caller) = &mut self.caller {
@@ -236,18 +236,18 @@ impl OsdHost {
         }
     }
 
-    /// The disk as it is, with what it remembers.
+    /// Copies the disk and its identity.
     pub(crate) fn image(&self) -> DiskImage {
         DiskImage { image: self.medium.image(), identity: self.identity }
     }
 
-    /// The disk is an older image of itself.
+    /// Rolls the disk back to an older image.
     pub(crate) fn restore(&mut self, image: &DiskImage) {
         self.medium.restore(&image.image);
         self.identity = image.identity;
     }
 
-    /// Each of two dead OSDs gets the other's disk, with all it remembers.
+    /// Swaps the disks and identities of two stopped OSDs.
     pub(crate) fn swap_disks(&mut self, other: &mut Self) {
         std::mem::swap(&mut self.uuid, &mut other.uuid);
         std::mem::swap(&mut self.identity, &mut other.identity);
@@ -255,21 +255,21 @@ impl OsdHost {
         std::mem::swap(&mut self.synced, &mut other.synced);
         std::mem::swap(&mut self.logs, &mut other.logs);
         std::mem::swap(&mut self.expects_failure, &mut other.expects_failure);
-        std::mem::swap(&mut self.ill, &mut other.ill);
+        std::mem::swap(&mut self.faulty, &mut other.faulty);
     }
 
-    // --------------------------------------------------------------------------------------------- life and death
+    // --------------------------------------------------------------------------------------------- start and stop
 
     pub(crate) fn start(&mut self, bus: &mut Bus, members: usize) {
-        self.life += 1;
+        self.boot += 1;
         self.alive = true;
         self.stopped = false;
         self.timer_at = None;
-        bus.set_life(self.node(), self.life, true);
+        bus.set_boot(self.node(), self.boot, true);
         let session = u128::from(bus.rng.next()) << 64 | u128::from(bus.rng.next());
         let mut caller = Caller::new(self.node(), session, members);
         caller.skew = self.skew;
-        self.told_room = Room::ForData;
+        self.reported_room = Room::ForData;
         let request = RegisterOsdRequest {
             mutation: None,
             uuid: self.uuid.to_be_bytes().to_vec().into(),
@@ -299,14 +299,14 @@ impl OsdHost {
         self.caller = None;
         self.conns.clear();
         self.acked = Epoch(0);
-        bus.set_life(self.node(), self.life, false);
+        bus.set_boot(self.node(), self.boot, false);
         bus.reset_connections(self.node());
     }
 
     fn registered(&mut self, bus: &mut Bus, reply: &meta::RegisterOsdReply, directory: &mut Directory) {
         let id = OsdId(reply.id);
         self.identity = Identity { id: Some(id), incarnation: reply.incarnation };
-        self.incarnations.insert(self.life, (id, reply.incarnation));
+        self.incarnations.insert(self.boot, (id, reply.incarnation));
         directory.index.retain(|_, index| *index != self.index);
         directory.index.insert(id, self.index);
         let config = Config {
@@ -338,12 +338,12 @@ impl OsdHost {
         assert!(epoch <= Epoch(reply.epoch), "an OSD has seen an epoch that no registration follows");
         let (core, damaged) = OsdCore::load(config, bus.rng.next(), self.local(bus.now), epoch, pgs);
         if !damaged.is_empty() {
-            assert!(self.ill, "a disk that keeps its promises loads: {damaged:?}");
+            assert!(self.faulty, "a healthy disk must load: {damaged:?}");
             bus.stats.sometimes("a damaged group is filled anew");
         }
         let mut core = core;
-        self.told_room = self.medium.room(Room::ForData);
-        core.handle_space(self.local(bus.now), self.told_room);
+        self.reported_room = self.medium.room(Room::ForData);
+        core.handle_space(self.local(bus.now), self.reported_room);
         self.core = Some(core);
         bus.say(|| format!("osd {} is {id} i{}", self.index, reply.incarnation));
         self.watch(bus);
@@ -368,26 +368,26 @@ impl OsdHost {
     fn arm_pulse(&mut self, bus: &mut Bus) {
         self.pulse_serial += 1;
         let serial = self.pulse_serial | 1 << 63;
-        bus.after(PULSE, Event::Timer { at: self.node(), life: self.life, serial });
+        bus.after(PULSE, Event::Timer { at: self.node(), boot: self.boot, serial });
     }
 
-    /// What a daemon does beside its core: calls again, reports, follows the map.
+    /// The daemon's periodic work outside the core: retrying calls, reporting and watching the map.
     fn pulse(&mut self, bus: &mut Bus) {
         let now = self.local(bus.now);
-        let room = self.medium.room(self.told_room);
+        let room = self.medium.room(self.reported_room);
         if let Some(core) = &mut self.core
-            && room != self.told_room
+            && room != self.reported_room
         {
-            if room < std::mem::replace(&mut self.told_room, room) {
+            if room < std::mem::replace(&mut self.reported_room, room) {
                 bus.stats.sometimes("an OSD says that it is full");
             }
             core.handle_space(now, room);
         }
-        if self.told_room < Room::ForData {
+        if self.reported_room < Room::ForData {
             self.medium.look_for_room();
         }
         let Some(caller) = &mut self.caller else { return };
-        let limit = if self.gives_up { bus.now.saturating_sub(GIVE_UP) } else { 0 };
+        let limit = if self.gives_up { bus.now.saturating_sub(PROPOSAL_TIMEOUT) } else { 0 };
         for call in caller.abandon(|call| matches!(call, Call::Cas(_, at) if *at < limit)) {
             if let (Call::Cas(token, _), Some(core)) = (call, &mut self.core) {
                 bus.stats.sometimes("a proposal's outcome is unknown");
@@ -401,7 +401,7 @@ impl OsdHost {
         }
         if bus.now.saturating_sub(self.map_at) > SECOND {
             self.map_at = bus.now;
-            self.caller.as_mut().expect("alive").turn_away();
+            self.caller.as_mut().expect("alive").switch_member();
             self.watch(bus);
         }
     }
@@ -480,7 +480,7 @@ impl OsdHost {
     ) {
         let now = self.local(bus.now);
         match body {
-            // Who is meant was settled when the connection was made.
+            // The peer's identity was fixed when the connection was made.
             Body::Peer { to, message } if Some(to) == self.identity.id => {
                 if let (Some(core), Some((id, incarnation))) = (&mut self.core, speaker) {
                     core.handle_peer(now, id, Incarnation(incarnation), *message);
@@ -507,7 +507,7 @@ impl OsdHost {
             Body::Answer { session, seq, reply } => self.handle_answer(bus, directory, session, seq, &reply),
             Body::NotTaken => {
                 if let Some(caller) = &mut self.caller {
-                    caller.turn_away();
+                    caller.switch_member();
                 }
             }
             _ => {}
@@ -555,9 +555,9 @@ impl OsdHost {
                 self.unusable = Some(error.message.clone());
             }
             (Call::Register, _) => {
-                // The cluster has no name yet: again, as a new call.
+                // The cluster has no id yet. Retry as a new call.
                 let members = 3;
-                self.life -= 1;
+                self.boot -= 1;
                 self.start(bus, members);
             }
             (Call::Cas(token, _), Some(Answer::ChangePgs(reply))) => {
@@ -569,7 +569,7 @@ impl OsdHost {
                 }
             }
             (Call::Cas(token, _), other) => {
-                // The life is over, as its map will say; or else it is as good as unknown.
+                // Either this incarnation is dead, which the map will show, or the outcome is unknown.
                 bus.say(|| format!("osd {}: a proposal was answered with {other:?}", self.index));
                 if let Some(core) = &mut self.core {
                     core.handle_cas(now, token, &CasOutcome::Unknown);
@@ -579,7 +579,7 @@ impl OsdHost {
         }
     }
 
-    // ------------------------------------------------------------------------------------------------------ orders
+    // ----------------------------------------------------------------------------------------------------- outputs
 
     fn drain(&mut self, bus: &mut Bus, directory: &Directory) {
         loop {
@@ -598,7 +598,7 @@ impl OsdHost {
             let base = if is_flush { bus.rng.between(100_000, 900_000) } else { bus.rng.between(20_000, 200_000) };
             bus.stats.flushes += u64::from(is_flush);
             let slow = if self.disk_delay > 0 { bus.rng.between(self.disk_delay / 2, self.disk_delay) } else { 0 };
-            bus.after(base + slow, Event::Disk { osd: self.index, life: self.life, job });
+            bus.after(base + slow, Event::Disk { osd: self.index, boot: self.boot, job });
         }
     }
 
@@ -608,16 +608,16 @@ impl OsdHost {
         if self.timer_at.is_none_or(|set| at < set) {
             self.timer_at = Some(at);
             self.timer_serial += 1;
-            bus.at(at, Event::Timer { at: self.node(), life: self.life, serial: self.timer_serial });
+            bus.at(at, Event::Timer { at: self.node(), boot: self.boot, serial: self.timer_serial });
         }
     }
 
     fn carry_out(&mut self, bus: &mut Bus, directory: &Directory, output: Output) {
-        let id = self.identity.id.expect("a core has a number");
+        let id = self.identity.id.expect("an OSD with a core has an id");
         match output {
             Output::Persist { token, transaction } => {
                 bus.say(|| format!("{id} stores {}", describe(&transaction)));
-                if self.orders_zeros(&transaction) && self.told_room < Room::ForData {
+                if self.orders_zeros(&transaction) && self.reported_room < Room::ForData {
                     bus.stats.sometimes("a full disk takes zeros");
                 }
                 self.logs.follow(&transaction);
@@ -635,7 +635,7 @@ impl OsdHost {
                 if let Some(index) = directory.index.get(&to) {
                     crate::scripts::handle_log_report(bus, &mut message, self.hides_missing);
                     note_peer(bus, &message);
-                    let joiner = |moment| if moment == Moment::Copied { id } else { to };
+                    let joiner = |moment| if moment == Trigger::Copied { id } else { to };
                     self.moments.extend(beginning(&message).map(|(moment, pg)| (moment, pg, joiner(moment))));
                     bus.send(self.node(), Node::Osd(*index), Body::Peer { to, message: Box::new(message) });
                 }
@@ -687,13 +687,13 @@ impl OsdHost {
                 self.caller.as_mut().expect("alive").call(bus, Payload::ReportDown(request), Call::Other);
             }
             Output::ReportPurged { volume, pg, snapshots, interval } => {
-                if !snapshots.is_empty() && self.told_room < Room::ForData {
+                if !snapshots.is_empty() && self.reported_room < Room::ForData {
                     bus.stats.sometimes("a full disk joins layers");
                 }
                 bus.stats.sometimes(if snapshots.is_empty() {
                     "a group is purged"
                 } else {
-                    self.moments.push((Moment::Joined, pg, id));
+                    self.moments.push((Trigger::Joined, pg, id));
                     "layers of a group are joined"
                 });
                 let request = ReportPurgedRequest {
@@ -729,13 +729,13 @@ impl OsdHost {
         }
     }
 
-    /// Whom these proposals take into in-sync sets, as this OSD knows them.
-    fn joiners(&self, changes: &[PgChange]) -> Vec<(Moment, PgId, OsdId)> {
+    /// The OSDs that these proposals add to in-sync sets, by this OSD's map.
+    fn joiners(&self, changes: &[PgChange]) -> Vec<(Trigger, PgId, OsdId)> {
         let pgs = self.core.as_ref().map(|core| &core.map().pgs);
         let joins = |change: &PgChange| {
             let now = pgs.and_then(|pgs| pgs.get(&change.pg));
             let osd = change.isr.iter().find(|osd| now.is_some_and(|now| !now.isr.contains(osd)));
-            osd.map(|osd| (Moment::Joins, change.pg, *osd))
+            osd.map(|osd| (Trigger::Joins, change.pg, *osd))
         };
         changes.iter().filter_map(joins).collect()
     }
@@ -749,7 +749,7 @@ impl OsdHost {
         }
     }
 
-    /// Zeros of a client that nobody else has ordered.
+    /// Whether the transaction has a client's zeroing that this OSD ordered itself.
     fn orders_zeros(&self, transaction: &Transaction) -> bool {
         let config = self.core.as_ref().and_then(|core| core.map().pgs.get(&transaction.pg));
         let is_zero = |entry: &LogEntry| {
@@ -777,7 +777,7 @@ fn osd_of(directory: &Directory, node: Node) -> Option<OsdId> {
     directory.index.iter().rev().find(|(_, i)| **i == index).map(|(id, _)| *id)
 }
 
-/// A transaction in one line, for whoever replays a seed.
+/// Describes a transaction in one line, for verbose output.
 fn describe(transaction: &Transaction) -> String {
     use std::fmt::Write as _;
     let mut line = format!("{} commit {}", transaction.pg, transaction.commit);
@@ -800,15 +800,15 @@ fn describe(transaction: &Transaction) -> String {
     line
 }
 
-/// The moment at which this message is sent.
-fn beginning(message: &PeerMessage) -> Option<(Moment, PgId)> {
+/// The fault trigger that sending this message represents, if any.
+fn beginning(message: &PeerMessage) -> Option<(Trigger, PgId)> {
     use cairn_types::peer::{Missing, PgMessage};
     match message {
         PeerMessage::Pg { pg, body: PgMessage::StartRecovery(start), .. } => match start.missing {
-            Missing::Everything | Missing::Rest(_) => Some((Moment::Fills, *pg)),
-            Missing::Blocks(_) => Some((Moment::Returns, *pg)),
+            Missing::Everything | Missing::Rest(_) => Some((Trigger::Fills, *pg)),
+            Missing::Blocks(_) => Some((Trigger::Returns, *pg)),
         },
-        PeerMessage::Pg { pg, body: PgMessage::PushAck { .. }, .. } => Some((Moment::Copied, *pg)),
+        PeerMessage::Pg { pg, body: PgMessage::PushAck { .. }, .. } => Some((Trigger::Copied, *pg)),
         _ => None,
     }
 }

@@ -1,6 +1,5 @@
-//! Data on the move: an administrator drains, adds, weighs and replaces OSDs while clients work. Everything ends where
-//! placement wants it, nothing acknowledged is lost, and in a run in which nothing goes wrong besides, no group ever has a
-//! copy less.
+//! Data movement: an administrator drains, adds, reweights and replaces OSDs under client load. All data must end where
+//! placement selects, and no acknowledged write may be lost. In a run without faults, no PG may ever lose a copy.
 
 use cairn_proto::meta::change_placement_request::Change;
 use cairn_proto::meta::command::Payload;
@@ -19,22 +18,22 @@ use crate::world::{Setup, World};
 pub(crate) enum Move {
     /// Takes an OSD out of placement.
     Out(Pick),
-    /// Puts it in again.
+    /// Puts an OSD back into placement.
     In(Pick),
-    /// Gives it another weight.
+    /// Changes an OSD's weight.
     Weigh(Pick, u32),
-    /// Puts one in the place of another.
+    /// Replaces one OSD with another.
     Replace(Pick, Pick),
-    /// So many copies for the pool, and so many that it needs.
+    /// Sets the pool's `size` and `min_size`.
     Copies(u32, u32),
-    /// Evens out.
+    /// Runs the balancer.
     Balance,
     /// Starts the OSDs that were late.
     Join,
 }
 
 impl Move {
-    /// As a command. `Join` is none: the OSD itself registers.
+    /// The metadata command. `Join` has none, because the OSD registers itself.
     fn payload(&self, id: impl Fn(Pick) -> u32) -> Payload {
         let place = |osd, placed, weight| Change::Place(PlaceOsd { id: id(osd), placed, weight });
         let change = match *self {
@@ -69,12 +68,12 @@ impl World {
     }
 }
 
-/// Everybody that placement wants is in sync, and nobody else has a part in it.
+/// Whether exactly the OSDs that placement selects are members, and all are in sync.
 pub(crate) fn is_settled(config: &PgConfig) -> bool {
     config.up.iter().all(|osd| config.isr.contains(osd)) && config.acting.iter().all(|osd| config.up.contains(osd))
 }
 
-/// In a steady run: a group that has lost a copy, on purpose or not.
+/// In a steady run, checks that no PG has lost a copy.
 pub(crate) fn check(map: &ClusterMap, options: &Options) -> Result<(), Violation> {
     let thin = |config: &PgConfig| !config.isr.is_empty() && config.isr.len() < options.size as usize;
     let found = map.pgs.iter().find(|(_, config)| options.steady && thin(config));
@@ -96,7 +95,7 @@ mod tests {
         Options { safety: 20 * SECOND, osds: 5 + late, late, steady: true, ..Options::default() }
     }
 
-    fn story(seed: u64, options: Options, plan: Vec<(u64, Fault)>) -> Report {
+    fn scenario(seed: u64, options: Options, plan: Vec<(u64, Fault)>) -> Report {
         let report = run_plan(seed, options, Some(plan));
         assert_eq!(report.failure, None, "seed {seed}");
         assert!(report.stats.ops > 400, "the clients were at work: {} operations", report.stats.ops);
@@ -111,7 +110,7 @@ mod tests {
     /// Clients notice a move by a hand-over of the lead at most.
     fn unnoticed(report: &Report, seed: u64) {
         let slowest = report.stats.slowest / MS;
-        assert!(slowest <= 500, "seed {seed}: somebody waited for {slowest} ms");
+        assert!(slowest <= 500, "seed {seed}: a client waited for {slowest} ms");
         assert!(report.stats.sometimes.contains_key("a fill from nothing"), "seed {seed}: nothing moved");
     }
 
@@ -119,14 +118,14 @@ mod tests {
     fn a_drained_osd_is_left_by_everything_and_no_copy_is_missing_meanwhile() {
         for seed in 1..=6 {
             let osd = if seed % 2 == 0 { Pick::PrimaryOf(1) } else { Pick::Index(0) };
-            unnoticed(&story(seed, steady(0), moves(&[(3 * SECOND, Move::Out(osd))])), seed);
+            unnoticed(&scenario(seed, steady(0), moves(&[(3 * SECOND, Move::Out(osd))])), seed);
         }
     }
 
     #[test]
     fn an_added_osd_takes_its_share_and_no_copy_is_missing_meanwhile() {
         for seed in 1..=6 {
-            unnoticed(&story(seed, steady(1), moves(&[(3 * SECOND, Move::Join)])), seed);
+            unnoticed(&scenario(seed, steady(1), moves(&[(3 * SECOND, Move::Join)])), seed);
         }
     }
 
@@ -134,7 +133,7 @@ mod tests {
     fn a_replaced_osd_gives_its_place_to_another() {
         for seed in 1..=4 {
             let replace = Move::Replace(Pick::Index(1), Pick::Index(5));
-            unnoticed(&story(seed, steady(1), moves(&[(2 * SECOND, Move::Join), (9 * SECOND, replace)])), seed);
+            unnoticed(&scenario(seed, steady(1), moves(&[(2 * SECOND, Move::Join), (9 * SECOND, replace)])), seed);
         }
     }
 
@@ -142,8 +141,8 @@ mod tests {
     fn a_pool_gets_a_copy_more_and_gives_it_back_and_no_copy_is_missing_meanwhile() {
         for seed in 1..=6 {
             let plan = [(3 * SECOND, Move::Copies(4, 4)), (10 * SECOND + seed * 90 * MS, Move::Copies(3, 2))];
-            let report = story(seed, steady(0), moves(&plan));
-            assert!(report.stats.sometimes.contains_key("a fill from nothing"), "seed {seed}: nobody was filled");
+            let report = scenario(seed, steady(0), moves(&plan));
+            assert!(report.stats.sometimes.contains_key("a fill from nothing"), "seed {seed}: no OSD was backfilled");
         }
     }
 
@@ -158,7 +157,7 @@ mod tests {
                 (11 * SECOND, Fault::Move(Move::Copies(3, 2))),
                 (11 * SECOND + seed * 40 * MS, kill(Pick::ReplicaOf(2))),
             ];
-            story(seed, Options { steady: false, ..steady(0) }, plan);
+            scenario(seed, Options { steady: false, ..steady(0) }, plan);
         }
     }
 
@@ -173,7 +172,7 @@ mod tests {
                 (4 * SECOND + 200 * MS, Move::Balance),
                 (9 * SECOND, Move::In(Pick::Index(3))),
             ];
-            story(seed, steady(0), moves(&plan));
+            scenario(seed, steady(0), moves(&plan));
         }
     }
 
@@ -189,7 +188,7 @@ mod tests {
                 (9 * SECOND + seed * 40 * MS, kill(Pick::ReplicaOf(2), None)),
                 (14 * SECOND, Fault::Pause { osd: Pick::PrimaryOf(3), lasts: 3 * SECOND }),
             ];
-            story(seed, Options { steady: false, ..steady(1) }, plan);
+            scenario(seed, Options { steady: false, ..steady(1) }, plan);
         }
     }
 }

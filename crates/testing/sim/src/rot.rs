@@ -1,5 +1,5 @@
-//! Bits that flip on disks, and writes that went astray: a deep scrub finds every one, repairs what has a good copy
-//! left, writes nowhere else, and says which blocks have none.
+//! Tests bit flips and misdirected writes. A deep scrub must find all of them, repair every block that has a good copy, write
+//! nothing else, and report the blocks that have no good copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ type Copies = BTreeMap<(OsdId, PgId), BTreeMap<Block, BlockCopy>>;
 /// The first byte behind the log.
 const AREA: u64 = (1 << 20) + crate::engine::RING;
 
-/// A cluster that has worked for a while and now rests.
+/// Builds a cluster that has done some work and is now idle.
 fn rested(seed: u64) -> World {
     let options = Options { safety: 4 * SECOND, ..Options::default() };
     let mut world = World::new(seed, options);
@@ -34,14 +34,14 @@ fn rested(seed: u64) -> World {
 
 fn rest(world: &mut World) {
     world.heal();
-    world.demand_whole();
+    world.require_recovered();
     world.sweep();
     let limit = world.bus.now + 20 * SECOND;
     assert!(world.until(limit, World::is_swept), "{:?}", world.failure);
     settle(world);
 }
 
-/// Everything that is committed is in its place.
+/// Runs until every committed write has been applied in place.
 fn settle(world: &mut World) {
     let pause = world.bus.now + SECOND;
     world.until(pause, |_| false);
@@ -63,7 +63,7 @@ fn engine(world: &World, osd: OsdId) -> &Engine {
     }
 }
 
-/// Every copy of every in-sync member, held against its bytes.
+/// Verifies every copy of every in-sync member against its data.
 fn survey(world: &World) -> Copies {
     let map = world.newest_map();
     let osds = map.pgs.values().flat_map(|config| config.isr.iter().copied()).collect::<BTreeSet<_>>();
@@ -139,7 +139,7 @@ fn counted(bad: &BTreeSet<(OsdId, Block)>) -> BTreeMap<OsdId, u64> {
     counts
 }
 
-/// What was put in place since the last look, per OSD.
+/// The blocks written by repair since the last check, per OSD.
 fn landed(world: &World) -> BTreeSet<(OsdId, Block)> {
     let osds = world.osds.iter().filter_map(|host| Some((host.id()?, &host.landed)));
     osds.flat_map(|(osd, blocks)| blocks.iter().map(move |block| (osd, *block))).collect()
@@ -149,7 +149,7 @@ fn landed(world: &World) -> BTreeSet<(OsdId, Block)> {
 fn scrubbed_away(world: &mut World, before: &Copies, rotten: &BTreeSet<(OsdId, Block)>) {
     let outcomes = world.scrub(true);
     assert_eq!(world.failure, None);
-    assert_eq!(outcomes.len(), PGS as usize, "every group ends: {}", world.ailments());
+    assert_eq!(outcomes.len(), PGS as usize, "every group ends: {}", world.diagnostics());
     assert_eq!(found(&outcomes), counted(rotten), "exactly what rotted is found");
     assert!(outcomes.iter().all(|outcome| outcome.damaged_count == 0), "{outcomes:?}");
     assert_eq!(outcomes.iter().map(|outcome| outcome.repaired).sum::<u64>(), rotten.len() as u64);
@@ -234,7 +234,7 @@ fn a_block_without_a_good_copy_is_named_and_not_invented() {
     let blocks = rotten.iter().map(|(_, block)| *block).collect::<BTreeSet<_>>();
     assert!(!blocks.is_empty() && rotten.len() == 3 * blocks.len());
     let outcomes = world.scrub(true);
-    assert_eq!(outcomes.len(), PGS as usize, "{}", world.ailments());
+    assert_eq!(outcomes.len(), PGS as usize, "{}", world.diagnostics());
     let named = outcomes.iter().flat_map(|outcome| &outcome.damaged).copied().collect::<BTreeSet<_>>();
     let damaged = blocks.iter().map(|(object, offset)| DamagedBlock {
         object: *object,
@@ -260,14 +260,14 @@ fn bits_flip_under_load_while_osds_die_and_no_reader_notices() {
             let start = 10 * SECOND + round * 14 * SECOND;
             world.until(start, |_| false);
             let limit = world.bus.now + 12 * SECOND;
-            if !world.until(limit, |world| round == 0 || world.is_whole()) {
+            if !world.until(limit, |world| round == 0 || world.is_recovered()) {
                 continue;
             }
             flip(&world, &mut rng, 1, 300);
             let osd = Pick::Index(rng.below(5) as usize);
             let fault = Fault::Kill { osd, power: rng.chance(500), back: 2 * SECOND, exited: Some(5 * MS) };
             world.bus.at(world.bus.now + rng.between(20 * MS, SECOND), Event::Fault(fault));
-            // One that is under way when the member dies; and one after it came back, before more rots.
+            // One scrub is running when the member dies. Another follows its return, before more blocks rot.
             let outcomes = [world.scrub(true), world.scrub(true)].concat();
             repaired += outcomes.iter().map(|outcome| outcome.repaired).sum::<u64>();
             assert_eq!(world.failure, None, "seed {seed}");
@@ -276,7 +276,7 @@ fn bits_flip_under_load_while_osds_die_and_no_reader_notices() {
         for _ in 0..2 {
             world.scrub(true);
         }
-        world.demand_clean();
+        world.require_clean_scrubs();
         world.check_end();
         assert_eq!(world.failure, None, "seed {seed}");
     }

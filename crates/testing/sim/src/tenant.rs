@@ -1,11 +1,11 @@
-//! A tenant, in some runs: it has a volume to itself and does to it, amid the faults, what can be done to a volume. Nobody else
-//! writes there, so it knows what every block must be, also across a rollback or a move, of which a history knows nothing.
+//! A tenant, in some runs: a client that applies every volume operation to its own volume during the faults. As the only
+//! writer it knows what each block must contain, also across a rollback or a move, which the history cannot model.
 //!
-//! These are long procedures of one step after the other. They are written as such, as a future that its client polls after
-//! each event; as a state machine they would be mostly states. There is no runtime, and nothing wakes anything.
+//! These procedures are long and sequential, so they are written as a future that the client polls after each event. There is
+//! no async runtime and no waker.
 
-mod chapters;
 mod owner;
+mod procedures;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -26,91 +26,91 @@ use cairn_types::map::ClusterMap;
 use crate::Options;
 use crate::rng::Rng;
 
-/// The names of its volumes and snapshots begin so.
+/// Name prefix of the tenant's volumes and snapshots.
 pub(crate) const PREFIX: &str = "tenant";
 
-/// What is wrong, in words.
+/// A result whose error is a message.
 type Outcome<T = ()> = Result<T, String>;
 
-/// What it asks of its client, one at a time.
+/// A request from the tenant to its client. One is outstanding at a time.
 #[derive(Debug)]
-pub(crate) enum Want {
+pub(crate) enum TenantRequest {
     /// A command to the metadata service.
     Call(Box<Payload>),
-    /// A data session; with `fence`, once that holds.
+    /// Opens a data session. With `fence`, waits until the fence is in effect.
     Open { reply: Box<AttachReply>, session: u128, view: SnapId, fence: bool },
-    /// Its end.
+    /// Closes the session.
     Close,
-    /// Operations, all at once, on a volume that has so many bytes by now.
+    /// Runs operations concurrently, on a volume whose current size is `size` bytes.
     Io { size: u64, ops: Vec<Op> },
-    /// A little time.
+    /// Waits for the next pulse.
     Pulse,
-    /// What should happen sometimes has.
+    /// Counts an expected event.
     Count(&'static str),
 }
 
-/// What came of it.
+/// The client's response to a request.
 #[derive(Debug)]
-pub(crate) enum Got {
+pub(crate) enum TenantResponse {
     Nothing,
     Answer(Option<Box<Answer>>),
     Done(Vec<Result<Bytes, IoError>>),
 }
 
-/// What it knows without asking.
+/// The state that the tenant can read without a request.
 #[derive(Clone, Default)]
-pub(crate) struct Sight {
+pub(crate) struct TenantView {
     pub(crate) now: Duration,
     pub(crate) map: Arc<ClusterMap>,
     pub(crate) healed: bool,
 }
 
-/// Between the procedure and the client.
+/// State shared between the tenant's future and its client.
 #[derive(Default)]
-struct Desk {
-    want: Option<Want>,
-    got: Option<Got>,
-    sight: Sight,
-    /// For a failure's text.
+struct Mailbox {
+    request: Option<TenantRequest>,
+    got: Option<TenantResponse>,
+    sight: TenantView,
+    /// The steps so far, for failure messages.
     doing: String,
 }
 
-/// See the file's head.
+/// A running tenant.
 pub(crate) struct Tenant {
-    life: Pin<Box<dyn Future<Output = Outcome>>>,
-    desk: Rc<RefCell<Desk>>,
+    boot: Pin<Box<dyn Future<Output = Outcome>>>,
+    mailbox: Rc<RefCell<Mailbox>>,
     /// It waits for the next pulse.
     pub(crate) sleeps: bool,
-    /// It waits for so many operations.
+    /// Number of operations that it is waiting for.
     pub(crate) awaited: usize,
     done: BTreeMap<OpId, Result<Bytes, IoError>>,
 }
 
 impl Tenant {
     pub(crate) fn new(rng: Rng, client: usize, options: &Options) -> Self {
-        let desk = Rc::default();
-        let life = Box::pin(owner::Owner::new(Rc::clone(&desk), rng, client).live(options.size, options.min_size));
-        Self { life, desk, sleeps: false, awaited: 0, done: BTreeMap::new() }
+        let mailbox = Rc::default();
+        let boot = Box::pin(owner::Owner::new(Rc::clone(&mailbox), rng, client).live(options.size, options.min_size));
+        Self { boot, mailbox, sleeps: false, awaited: 0, done: BTreeMap::new() }
     }
 
-    /// Goes on until it wants something, or has ended.
-    pub(crate) fn advance(&mut self, sight: Sight) -> Poll<Outcome> {
-        self.desk.borrow_mut().sight = sight;
-        let polled = self.life.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    /// Polls the tenant until it makes a request or finishes.
+    pub(crate) fn advance(&mut self, sight: TenantView) -> Poll<Outcome> {
+        self.mailbox.borrow_mut().sight = sight;
+        let polled = self.boot.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         polled.map_err(|what| format!("{self:?}: {what}"))
     }
 
-    pub(crate) fn take_want(&self) -> Option<Want> {
-        self.desk.borrow_mut().want.take()
+    pub(crate) fn take_request(&self) -> Option<TenantRequest> {
+        self.mailbox.borrow_mut().request.take()
     }
 
-    pub(crate) fn give(&self, got: Got) {
-        self.desk.borrow_mut().got = Some(got);
+    pub(crate) fn give(&self, got: TenantResponse) {
+        self.mailbox.borrow_mut().got = Some(got);
     }
 
     pub(crate) fn handle_pulse(&mut self) {
         if std::mem::take(&mut self.sleeps) {
-            self.give(Got::Nothing);
+            self.give(TenantResponse::Nothing);
         }
     }
 
@@ -118,13 +118,13 @@ impl Tenant {
         self.done.insert(op, result);
         if self.done.len() == self.awaited {
             let all = std::mem::take(&mut self.done);
-            self.give(Got::Done(all.into_values().collect()));
+            self.give(TenantResponse::Done(all.into_values().collect()));
         }
     }
 }
 
 impl std::fmt::Debug for Tenant {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(out, "the tenant, at{}", self.desk.borrow().doing)
+        write!(out, "the tenant, at{}", self.mailbox.borrow().doing)
     }
 }

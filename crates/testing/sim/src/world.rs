@@ -1,8 +1,8 @@
-//! One run: the cluster, its clients, what goes wrong, and the checks, from one seed.
+//! One run: the cluster, its clients, the faults and the checks, all from one seed.
 //!
-//! First safety: anything in the plan happens while clients work. Then everything is healed, and liveness is
-//! demanded: within a bound all groups are whole again, all operations end, and everything can be read.
-//! It is one room: the order in which the parts take their turns is what makes a run repeatable.
+//! In the safety phase the planned faults are injected under client load. In the liveness phase all faults are healed, and
+//! within a bound all PGs must recover, all operations must finish and all data must be readable.
+//! The run is kept in one file because the order in which its parts execute is what makes it repeatable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use crate::check::states::States;
 use crate::check::{Check, Violation};
 use crate::client::{BLOCKS, ClientHost, clients_of};
 use crate::clones::Clones;
-use crate::faults::{Fault, Moment};
+use crate::faults::{Fault, Trigger};
 use crate::groups::Groups;
 use crate::history::History;
 use crate::meta::MetaHost;
@@ -41,12 +41,12 @@ use crate::{Options, Report};
 /// Clients write imitations in the seeds that are multiples of this. No random number is drawn for it.
 const IMITATE_EVERY: u64 = 8;
 const PULSE: Nanos = 200 * MS;
-/// Between looks of the checkers at what an OSD says of its groups.
-const LOOK: Nanos = 2 * MS;
+/// Interval at which the checkers inspect an OSD's PG status.
+const CHECK_INTERVAL: Nanos = 2 * MS;
 pub(crate) const OBJECT_SIZE: u32 = 64 << 10;
 pub(crate) const BLOCKS_PER_OBJECT: u64 = OBJECT_SIZE as u64 / BLOCK_SIZE as u64;
 pub(crate) const PGS: u32 = 8;
-/// The last one is deleted on the way.
+/// Number of volumes. The last one is deleted during the run.
 const VOLUMES: usize = 3;
 pub(crate) const DOOMED: usize = VOLUMES - 1;
 
@@ -76,32 +76,32 @@ pub(crate) struct World {
     oracle: Oracle,
     prefix: Prefix,
     once: Once,
-    next_look: Vec<Nanos>,
+    next_check: Vec<Nanos>,
     pub(crate) epochs: Epochs,
     pub(crate) volumes: BTreeMap<usize, VolumeId>,
     pub(crate) lost: BTreeMap<OsdId, Synced>,
-    /// A disk was lost and still counts somewhere: nothing else goes wrong until it does not.
+    /// A lost disk that is still a member of some PG. No other fault is injected until it has been replaced.
     pub(crate) losing: Option<OsdId>,
-    /// No message of bad weather is on its way any more from then on.
+    /// The time after which no message affected by a network fault is in flight.
     pub(crate) calm_from: Nanos,
-    /// A disk may turn out to be lost until then: likewise.
+    /// Until this time a disk may turn out to be lost, so other faults are held back.
     pub(crate) doubtful: Nanos,
     /// The one disk whose blocks rot in this run.
     pub(crate) rotten: Option<usize>,
     /// Disks that may turn out to be lost.
     pub(crate) suspect: BTreeSet<usize>,
     pub(crate) images: BTreeMap<usize, DiskImage>,
-    /// Who stands still, and what came meanwhile.
+    /// Paused nodes, with the events deferred for each.
     pub(crate) paused: BTreeMap<Node, Vec<Event>>,
-    /// The OSD that stands still until it is declared dead.
+    /// The OSD that is paused until it is declared dead.
     pub(crate) given_up: Option<usize>,
-    /// What waits for its moment.
-    pub(crate) traps: Vec<(Moment, usize, Fault)>,
+    /// Faults that are waiting for their trigger.
+    pub(crate) pending_triggers: Vec<(Trigger, usize, Fault)>,
     setup_done: bool,
     /// Clients write blocks that imitate the structures of each OSD in turn.
     imitates: bool,
     primaries: BTreeMap<PgId, OsdId>,
-    /// When each snapshot was taken, as far as its holder said so.
+    /// The cut time of each snapshot, as reported by its client.
     pub(crate) taken: BTreeMap<(VolumeId, SnapId), Nanos>,
     pub(crate) groups: Groups,
     pub(crate) clones: Clones,
@@ -135,7 +135,7 @@ impl World {
             oracle: Oracle::default(),
             prefix: Prefix::default(),
             once: Once::default(),
-            next_look: vec![0; options.osds],
+            next_check: vec![0; options.osds],
             epochs: Epochs::default(),
             volumes: BTreeMap::new(),
             lost: BTreeMap::new(),
@@ -147,7 +147,7 @@ impl World {
             images: BTreeMap::new(),
             paused: BTreeMap::new(),
             given_up: None,
-            traps: Vec::new(),
+            pending_triggers: Vec::new(),
             setup_done: false,
             imitates: false,
             primaries: BTreeMap::new(),
@@ -182,10 +182,10 @@ impl World {
             self.bus.at(at, Event::Fault(fault));
         }
         if drawn {
-            self.draw_besides(seed, start, end);
+            self.draw_extras(seed, start, end);
         }
         self.until(start, |_| false);
-        // How long the first operations wait for the first leases is not what is measured.
+        // Exclude the wait for the first leases from the measured latency.
         self.bus.stats.slowest = 0;
         self.until(end, |_| false);
         if drawn {
@@ -193,33 +193,33 @@ impl World {
         }
         self.heal();
         self.finish_upgrade();
-        self.demand_whole();
+        self.require_recovered();
         if drawn {
             self.make_up_operations();
         }
         self.sweep();
         let limit = self.bus.now + 20 * SECOND;
         if !self.until(limit, Self::is_swept) {
-            self.fail(Check::Liveness, |w| format!("reading everything at the end did not end: {}", w.ailments()));
+            self.fail(Check::Liveness, |w| format!("the final read of all data did not finish: {}", w.diagnostics()));
         }
         // Let commit points and idle records settle.
         let rest = self.bus.now + 2 * SECOND;
         self.until(rest, |_| false);
-        // What was on its way when all was healed may have been taken for a failure since.
-        self.demand_whole();
+        // Messages in flight at the time of healing may have caused further failovers.
+        self.require_recovered();
         self.check_early_scrubs();
-        self.demand_clean();
+        self.require_clean_scrubs();
         self.check_end();
         self.bus.stats.simulated = self.bus.now;
         let trace = self.bus.trace();
         Report { seed, trace, stats: self.bus.stats, failure: self.failure }
     }
 
-    pub(crate) fn demand_whole(&mut self) {
+    pub(crate) fn require_recovered(&mut self) {
         let limit = self.bus.now + self.options.liveness;
-        if !self.until(limit, Self::is_whole) {
+        if !self.until(limit, Self::is_recovered) {
             let seconds = self.options.liveness / SECOND;
-            self.fail(Check::Liveness, |w| format!("not whole {seconds} s after healing: {}", w.ailments()));
+            self.fail(Check::Liveness, |w| format!("not recovered {seconds} s after healing: {}", w.diagnostics()));
         }
     }
 
@@ -230,7 +230,7 @@ impl World {
         }
     }
 
-    /// The first broken promise ends the run.
+    /// Ends the run at the first violation.
     pub(crate) fn demand(&mut self, result: Result<(), Violation>) {
         if let Err(violation) = result
             && self.failure.is_none()
@@ -247,23 +247,23 @@ impl World {
         for index in 0..self.osds.len() - self.options.late {
             self.bus.after(1500 * MS, Event::Restart(Node::Osd(index)));
         }
-        self.bus.set_life(Node::Keeper, 1, true);
+        self.bus.set_boot(Node::Keeper, 1, true);
         for client in &mut self.clients {
             client.start(&mut self.bus);
         }
-        self.bus.after(PULSE, Event::Timer { at: Node::Keeper, life: 1, serial: 0 });
+        self.bus.after(PULSE, Event::Timer { at: Node::Keeper, boot: 1, serial: 0 });
     }
 
-    /// Runs until a moment, or until something holds; gives whether it does.
+    /// Runs until `end` or until `holds` is true, and returns whether it is.
     pub(crate) fn until(&mut self, end: Nanos, holds: impl Fn(&Self) -> bool) -> bool {
         self.bus.at(end, Event::Check);
-        let mut next_look = self.bus.now;
+        let mut next_check = self.bus.now;
         while self.failure.is_none() {
-            if self.bus.now >= next_look {
+            if self.bus.now >= next_check {
                 if holds(self) {
                     return true;
                 }
-                next_look = self.bus.now + 50 * MS;
+                next_check = self.bus.now + 50 * MS;
             }
             let Some(event) = self.bus.next() else { return false };
             let at_end = matches!(event, Event::Check) && self.bus.now >= end;
@@ -283,13 +283,13 @@ impl World {
             return;
         }
         match event {
-            Event::Deliver { from, from_life, to, to_life, body } => self.deliver(from, from_life, to, to_life, body),
-            Event::Refused { at, life, peer } if self.bus.life(at) == Some(life) => self.refused(at, peer),
-            Event::Reset { at, life, peer } if self.bus.life(at) == Some(life) => self.reset(at, peer),
-            Event::Timer { at, life, serial } if self.bus.life(at) == Some(life) => self.timer(at, life, serial),
-            Event::Disk { osd, life, job } if self.osds[osd].life == life && self.osds[osd].alive => {
+            Event::Deliver { from, from_boot, to, to_boot, body } => self.deliver(from, from_boot, to, to_boot, body),
+            Event::Refused { at, boot, peer } if self.bus.boot(at) == Some(boot) => self.refused(at, peer),
+            Event::Reset { at, boot, peer } if self.bus.boot(at) == Some(boot) => self.reset(at, peer),
+            Event::Timer { at, boot, serial } if self.bus.boot(at) == Some(boot) => self.timer(at, boot, serial),
+            Event::Disk { osd, boot, job } if self.osds[osd].boot == boot && self.osds[osd].alive => {
                 self.osds[osd].handle_disk(&mut self.bus, &mut self.directory, job);
-                self.look(osd);
+                self.check_osd(osd);
             }
             Event::Fault(fault) => self.inflict(fault),
             Event::Undo(fault) => self.undo(&fault),
@@ -308,30 +308,30 @@ impl World {
         }
     }
 
-    fn deliver(&mut self, from: Node, from_life: u32, to: Node, to_life: u32, body: Body) {
-        if self.bus.life(to) != Some(to_life) {
+    fn deliver(&mut self, from: Node, from_boot: u32, to: Node, to_boot: u32, body: Body) {
+        if self.bus.boot(to) != Some(to_boot) {
             return;
         }
         match to {
             Node::Meta(index) if matches!(from, Node::Meta(sender) if !self.members_may_talk(sender, index)) => {}
             Node::Meta(index) => {
                 self.metas[index].handle_body(&mut self.bus, from, body);
-                self.tend_halting();
+                self.poll_quiescing();
             }
             Node::Osd(index) => {
-                // A connection is made by one life of one OSD.
+                // A connection belongs to one incarnation of one OSD.
                 let speaker = match from {
-                    Node::Osd(sender) => self.osds[sender].identity_of(from_life),
+                    Node::Osd(sender) => self.osds[sender].identity_of(from_boot),
                     _ => None,
                 };
                 self.osds[index].handle_body(&mut self.bus, &mut self.directory, from, speaker, body);
-                self.look(index);
+                self.check_osd(index);
             }
             Node::Client(index) => {
                 self.clients[index].handle_body(&mut self.bus, &mut self.history, &self.directory, from, body);
-                self.look_at_client(index);
+                self.check_client(index);
             }
-            Node::Keeper => self.keeper_hears(body),
+            Node::Keeper => self.handle_keeper_message(body),
         }
     }
 
@@ -339,7 +339,7 @@ impl World {
         match at {
             Node::Osd(index) => {
                 self.osds[index].handle_refused(&mut self.bus, &mut self.directory, peer);
-                self.look(index);
+                self.check_osd(index);
             }
             Node::Client(index) => {
                 self.clients[index].handle_reset(&mut self.bus, &mut self.history, &self.directory, peer);
@@ -352,7 +352,7 @@ impl World {
         match at {
             Node::Osd(index) => {
                 self.osds[index].handle_reset(&mut self.bus, &mut self.directory, peer);
-                self.look(index);
+                self.check_osd(index);
             }
             Node::Client(index) => {
                 self.clients[index].handle_reset(&mut self.bus, &mut self.history, &self.directory, peer);
@@ -361,7 +361,7 @@ impl World {
         }
     }
 
-    fn timer(&mut self, at: Node, life: u32, serial: u64) {
+    fn timer(&mut self, at: Node, boot: u32, serial: u64) {
         match at {
             Node::Meta(index) => {
                 self.metas[index].handle_timer(&mut self.bus, serial);
@@ -369,28 +369,28 @@ impl World {
             }
             Node::Osd(index) => {
                 self.osds[index].handle_timer(&mut self.bus, &mut self.directory, serial);
-                self.look(index);
+                self.check_osd(index);
             }
             Node::Client(index) => {
                 self.clients[index].handle_timer(&mut self.bus, &mut self.history, &self.directory, serial);
-                self.look_at_client(index);
+                self.check_client(index);
             }
             Node::Keeper => {
                 self.keeper.tick(&mut self.bus);
                 self.set_up();
-                self.tend_groups();
-                self.tend_clones();
-                self.tend_upgrade();
-                self.tell_lineage();
-                self.bus.after(PULSE, Event::Timer { at, life, serial });
+                self.poll_groups();
+                self.poll_clones();
+                self.poll_upgrade();
+                self.update_lineage();
+                self.bus.after(PULSE, Event::Timer { at, boot, serial });
             }
         }
     }
 
-    /// What the checkers want to know after an OSD did something.
-    fn look(&mut self, index: usize) {
+    /// Runs the checkers after an OSD has handled an event.
+    fn check_osd(&mut self, index: usize) {
         for (moment, pg, joiner) in std::mem::take(&mut self.osds[index].moments) {
-            self.spring(moment, pg, index, joiner);
+            self.fire_triggers(moment, pg, index, joiner);
         }
         let acks = std::mem::take(&mut self.osds[index].acks);
         if !acks.is_empty() {
@@ -401,7 +401,7 @@ impl World {
             let min_size = self.options.min_size as usize;
             let (oracle, osds) = (&mut self.oracle, &self.osds);
             let result = acks.into_iter().try_for_each(|(request, pg, mut config)| {
-                // Who knows that the newest one is in force, and is not in it, keeps nothing for the one before.
+                // An OSD that knows that the newest configuration excludes it keeps nothing for the previous one.
                 if let Some(now) = newest.pgs.get(&pg).filter(|now| now.c > config.c) {
                     let follows = |osd: &OsdHost| {
                         let known = osd.core.as_ref().and_then(|core| core.map().pgs.get(&pg).map(|config| config.c));
@@ -419,10 +419,10 @@ impl World {
         if let Some(why) = self.osds[index].unusable.take() {
             return self.give_up_disk(index, &why);
         }
-        if self.osds[index].failure.is_none() && !self.osds[index].stopped && self.bus.now < self.next_look[index] {
+        if self.osds[index].failure.is_none() && !self.osds[index].stopped && self.bus.now < self.next_check[index] {
             return;
         }
-        self.next_look[index] = self.bus.now + LOOK;
+        self.next_check[index] = self.bus.now + CHECK_INTERVAL;
         let host = &self.osds[index];
         let Some(core) = &host.core else { return };
         let (node, epoch) = (Node::Osd(index), core.map().epoch);
@@ -447,7 +447,7 @@ impl World {
         }
     }
 
-    fn look_at_client(&mut self, index: usize) {
+    fn check_client(&mut self, index: usize) {
         if self.volumes.len() == VOLUMES {
             self.clients[index].serve_tenant(&mut self.bus, &mut self.history, &self.directory, self.healed);
         }
@@ -465,7 +465,9 @@ impl World {
             self.states.see(block, view, value);
             match self.moment_of(block.0, view) {
                 Some(at) => self.history.held(block, value, at),
-                None => self.fail(Check::Client, |_| format!("{view} is complete although nobody said so")),
+                None => {
+                    self.fail(Check::Client, |_| format!("{view} is complete although no client reported it ready"))
+                }
             }
         }
         if std::mem::take(&mut self.clients[index].took_over)
@@ -483,7 +485,7 @@ impl World {
     fn follow_failovers(&mut self, member: usize) {
         let map = Arc::clone(self.metas[member].map());
         self.demand(rebalance::check(&map, &self.options));
-        // Not of a member that lags, and not where the lead was handed over by one that stays.
+        // Ignore maps of lagging members, and handovers by a primary that stays in sync.
         let map = Arc::clone(self.newest_map());
         for (pg, config) in &map.pgs {
             let Some(primary) = config.primary else { continue };
@@ -496,8 +498,8 @@ impl World {
         }
     }
 
-    /// Whoever reads snapshots asks what they are read with.
-    pub(crate) fn tell_lineage(&mut self) {
+    /// Gives the snapshot reader the parent chains of the snapshots.
+    pub(crate) fn update_lineage(&mut self) {
         if let Some(lineage) = self.metas.iter().find_map(MetaHost::lineage) {
             self.clients[self.options.clients].lineage = lineage;
         }
@@ -538,10 +540,10 @@ impl World {
         }
     }
 
-    fn keeper_hears(&mut self, body: Body) {
+    fn handle_keeper_message(&mut self, body: Body) {
         let (session, seq, reply) = match body {
             Body::Answer { session, seq, reply } => (session, seq, reply),
-            Body::NotTaken => return self.keeper.turn_away(),
+            Body::NotTaken => return self.keeper.switch_member(),
             _ => return,
         };
         match (self.keeper.answered(session, seq), reply.result) {
@@ -570,12 +572,12 @@ impl World {
                 self.bus.after(SECOND, Event::Doom);
             }
             (Some(Setup::Delete), Some(Answer::Error(_))) => {
-                // Still held: the detachment is on its way.
+                // Still attached: the detach is in flight.
                 self.bus.after(SECOND, Event::Doom);
             }
             (Some(Setup::Group), Some(Answer::CreateSnapshotGroup(reply))) => {
                 self.bus.stats.sometimes("a group of snapshots is begun");
-                // Deleted before everybody has heard that it is complete.
+                // Delete it before every client has learned that it is complete.
                 let short_lived = self.profile.missed_maps > 0 && self.bus.rng.chance(500);
                 self.groups.taken(reply.group, short_lived);
             }
@@ -597,7 +599,7 @@ impl World {
         fence.is_some_and(|fence| !fence.purging)
     }
 
-    /// The doomed volume is let go and deleted, with its snapshots.
+    /// Detaches the last volume, and deletes it with its snapshots.
     fn doom(&mut self) {
         let Some(volume) = self.volumes.get(&DOOMED).copied() else { return };
         let fence = self.newest_map().volumes.get(&volume);

@@ -1,4 +1,4 @@
-//! The controller service over its socket, before a real metadata member with three registered OSDs.
+//! Tests of the controller service over its socket, with a real metadata member and three registered OSDs.
 
 mod addons;
 pub(crate) mod cluster;
@@ -171,7 +171,7 @@ async fn a_deleted_volume_with_a_retention_stays_in_the_trash_and_its_name_is_fr
         csi::CreateVolumeRequest { parameters, ..wanted("pvc-1", GIB) }
     };
     let first = cluster.create(kept()).await.unwrap();
-    refused(cluster.create(wanted("pvc-1", GIB)).await, Code::AlreadyExists, &["kept for another time"]);
+    refused(cluster.create(wanted("pvc-1", GIB)).await, Code::AlreadyExists, &["a different delete retention"]);
     for _ in 0..2 {
         cluster.delete(&first.volume_id).await.unwrap();
     }
@@ -243,7 +243,7 @@ async fn limits_are_set_at_the_beginning_and_changed_later() {
     };
     let volume = cluster.create(limited()).await.unwrap();
     assert_eq!(cluster.create(limited()).await.unwrap(), volume);
-    refused(cluster.create(wanted("pvc-1", GIB)).await, Code::AlreadyExists, &["its limits are others"]);
+    refused(cluster.create(wanted("pvc-1", GIB)).await, Code::AlreadyExists, &["it has different limits"]);
     let limits = async || {
         let by = Some(meta::volume_ref::By::Name("pvc-1".into()));
         let request = meta::GetVolumeRequest { volume: Some(meta::VolumeRef { by }) };
@@ -273,7 +273,7 @@ async fn limits_are_set_at_the_beginning_and_changed_later() {
     modify(id, &[("iops", "none"), ("bandwidth", "none"), ("burst", "0")]).await.unwrap();
     assert_eq!(limits().await, (0, 0, 0));
 
-    // It can lie in another pool. Nobody ever had it, so that it is there at once.
+    // It can move to another pool. It was never attached, so the move completes at once.
     let (name, failure_domain) = ("fast".to_owned(), "osd".to_owned());
     let pool = Some(meta::Pool { name, size: 3, min_size: 2, failure_domain, ..Default::default() });
     cluster.client.create_pool(meta::CreatePoolRequest { pool, ..Default::default() }).await.unwrap();
@@ -318,7 +318,7 @@ async fn the_driver_says_who_it_is() {
 }
 
 /// A volume that is made of something.
-fn made_of(name: &str, source: Source) -> csi::CreateVolumeRequest {
+fn existing_clone(name: &str, source: Source) -> csi::CreateVolumeRequest {
     let source = csi::VolumeContentSource { r#type: Some(source) };
     csi::CreateVolumeRequest { volume_content_source: Some(source), ..wanted(name, GIB) }
 }
@@ -363,7 +363,7 @@ async fn a_group_is_found_again_and_goes_whole() {
     let alone = csi::DeleteSnapshotRequest { snapshot_id: member.snapshot_id.clone(), ..Default::default() };
     refused(controller.delete_snapshot(alone.clone()).await, Code::InvalidArgument, &["group"]);
     let source = Source::Snapshot(SnapshotSource { snapshot_id: member.snapshot_id.clone() });
-    cluster.create(made_of("restored", source)).await.unwrap();
+    cluster.create(existing_clone("restored", source)).await.unwrap();
 
     let ids: Vec<String> = group.snapshots.iter().rev().map(|snapshot| snapshot.snapshot_id.clone()).collect();
     let get = |group: &str, ids: &[String]| csi::GetVolumeGroupSnapshotRequest {
@@ -413,9 +413,10 @@ async fn a_clone_may_be_asked_for_again_when_its_source_is_gone() {
     refused(take("first", &other).await, Code::AlreadyExists, &["first", "source"]);
     refused(take("second", "77").await, Code::NotFound, &["77"]);
 
-    let by_snapshot =
-        |name: &str| made_of(name, Source::Snapshot(SnapshotSource { snapshot_id: snapshot.snapshot_id.clone() }));
-    let by_volume = |name: &str| made_of(name, Source::Volume(VolumeSource { volume_id: volume.clone() }));
+    let by_snapshot = |name: &str| {
+        existing_clone(name, Source::Snapshot(SnapshotSource { snapshot_id: snapshot.snapshot_id.clone() }))
+    };
+    let by_volume = |name: &str| existing_clone(name, Source::Volume(VolumeSource { volume_id: volume.clone() }));
     let restored = cluster.create(by_snapshot("restored")).await.unwrap();
     assert!(restored.content_source.is_some());
     let cloned = cluster.create(by_volume("cloned")).await.unwrap();
@@ -430,7 +431,7 @@ async fn a_clone_may_be_asked_for_again_when_its_source_is_gone() {
     let all = cluster.client.list_snapshots(meta::ListSnapshotsRequest::default()).await.unwrap().snapshots;
     assert_eq!(all.len(), 1, "nor does one stay of a clone that could not be made: {all:?}");
     refused(
-        cluster.create(made_of("none", Source::Snapshot(SnapshotSource { snapshot_id: "77".into() }))).await,
+        cluster.create(existing_clone("none", Source::Snapshot(SnapshotSource { snapshot_id: "77".into() }))).await,
         Code::NotFound,
         &["77"],
     );
@@ -487,7 +488,7 @@ async fn what_is_asked_of_snapshots_must_make_sense() {
     refused(delta("", two, 0, 0).await, invalid, &["no base_snapshot_id"]);
     refused(delta(one, "", 0, 0).await, invalid, &["no target_snapshot_id"]);
     refused(delta(one, two, 0, i32::MIN).await, invalid, &["max_results is -2147483648"]);
-    refused(delta(two, one, 0, 0).await, invalid, &["is not older than", "exchange the two"]);
+    refused(delta(two, one, 0, 0).await, invalid, &["is not older than", "swap the two"]);
     refused(delta(one, one, 0, 0).await, invalid, &["is not older than"]);
     refused(delta(one, other, 0, 0).await, invalid, &["of volume", "only two of the same volume"]);
     for missing in ["999", "07", "x"] {
@@ -501,7 +502,7 @@ async fn what_is_asked_of_snapshots_must_make_sense() {
         refused(delta(one, two, offset, 0).await, Code::OutOfRange, &words);
     }
 
-    // No OSD answers here. What is under way is bounded, and whoever hangs up makes room.
+    // No OSD answers here. The number of streams is bounded, and a caller that disconnects frees one.
     let mut streams = Vec::new();
     for _ in 0..32 {
         streams.push(allocated(one, 0, 0).await.unwrap());
@@ -511,7 +512,7 @@ async fn what_is_asked_of_snapshots_must_make_sense() {
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     while let Err(status) = allocated(one, 0, 0).await {
         assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
-        assert!(std::time::Instant::now() < deadline, "who hangs up makes no room");
+        assert!(std::time::Instant::now() < deadline, "a disconnect does not free a stream");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     drop(streams);

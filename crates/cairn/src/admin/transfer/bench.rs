@@ -1,49 +1,50 @@
-//! `cairn bench`: one job on a volume in the hands of this program, and its figures. It writes to nobody's volume unasked.
+//! `cairn bench`: runs one job through the client library and prints the results. It writes to an existing volume only with
+//! `--overwrite`.
 
 use std::time::Duration;
 
-use cairn_bench::{Figures, Job};
+use cairn_bench::{Job, Measurements};
 use cairn_client::MAX_DATA;
 use cairn_proto::meta;
 use clap::{Args, ValueEnum, value_parser};
 
-use super::hold::{Cluster, unless_interrupted};
+use super::attachment::{Cluster, unless_interrupted};
 use crate::admin::{Target, find_volume};
 use crate::failure::{Code, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::size;
 
-/// Writes all of a new volume: what was never written is read without the disks.
+/// Fills a new volume, because reads of unwritten ranges do not touch the disks.
 const FILL: Job = Job { block: 1 << 20, depth: 8, read_percent: 0, random: false, time: None, seed: 0 };
 
-/// A cluster that leaves a request unanswered for so long is not measured.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// The benchmark fails if a request takes this long.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The flags, in fio's words.
+/// Flags of `cairn bench`, named as in fio.
 #[derive(Args)]
 pub(crate) struct Bench {
-    /// What is asked.
+    /// I/O pattern.
     #[arg(long, value_enum, default_value = "randwrite")]
     rw: Pattern,
-    /// Bytes of each request; 4k is 4096, as in fio.
+    /// Request size in bytes; 4k is 4096, as in fio.
     #[arg(long, default_value = "4Ki", value_parser = size::parse_block)]
     bs: u64,
-    /// Requests at once.
+    /// Number of concurrent requests, 1 to 256.
     #[arg(long, default_value_t = 16, value_parser = value_parser!(u16).range(1..=256))]
     iodepth: u16,
-    /// For how many seconds.
+    /// Duration in seconds.
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
     runtime: u64,
-    /// Of the volume that is made, filled, and deleted afterwards.
+    /// Size of the temporary volume, which is filled first and deleted afterwards.
     #[arg(long, default_value = "1Gi", value_parser = size::parse)]
     size: u64,
-    /// Its pool.
+    /// Pool of the temporary volume.
     #[arg(long)]
     pool: Option<String>,
-    /// Use this volume as it is, instead of making one.
+    /// Use this existing volume instead of a temporary one.
     #[arg(long, conflicts_with_all = ["size", "pool"])]
     volume: Option<String>,
-    /// Allow writes to --volume: what it holds is lost.
+    /// Allow writes to --volume. This destroys its data.
     #[arg(long, requires = "volume")]
     overwrite: bool,
     #[command(flatten)]
@@ -56,30 +57,30 @@ enum Pattern {
     Write,
     Randread,
     Randwrite,
-    /// 70 % reads.
+    /// Random I/O with 70% reads.
     Randrw,
 }
 
-/// Runs the job and prints its figures.
+/// Runs the job and prints the results.
 pub(crate) async fn run(options: Bench) -> Outcome {
     let cluster = Cluster::new(options.target.connect()?.0);
-    let figures = match &options.volume {
+    let results = match &options.volume {
         Some(name) => {
             let volume = find_volume(&cluster.client, name).await?;
-            // Another command of this host would be taken for one that has died, and fenced.
+            // Otherwise another command on this host would be treated as dead, and fenced.
             if let Some(holder) = volume.attachments.first() {
-                let message = format!("volume {name} is held by {}; detach it, or leave out --volume", holder.node);
+                let message = format!("volume {name} is attached to {}; detach it, or leave out --volume", holder.node);
                 return Err(Failure::new(Code::Failed, message));
             }
             measure(&cluster, &volume, None, options.job(volume.size)?).await?
         }
         None => on_a_new_volume(&cluster, &options).await?,
     };
-    let Figures { iops, mb_s, mean_us, p50_us, p99_us, p999_us, max_us, .. } = figures;
+    let Measurements { iops, mb_s, mean_us, p50_us, p99_us, p999_us, max_us, .. } = results;
     let rates = [format!("{iops:.0}"), format!("{mb_s:.1}"), format!("{mean_us:.0}")];
     let row = rates.into_iter().chain([p50_us, p99_us, p999_us, max_us].map(|us| us.to_string()));
     match options.target.output {
-        Format::Json => output::json(&figures),
+        Format::Json => output::json(&results),
         Format::Table => {
             output::table(&["IOPS", "MB/S", "MEAN us", "P50 us", "P99 us", "P99.9 us", "MAX us"], [row.collect()])
         }
@@ -98,11 +99,11 @@ impl Bench {
         };
         let largest = volume_size.min(MAX_DATA);
         if !(1..=largest).contains(&self.bs) {
-            return Err(Failure::new(Code::Failed, format!("--bs is between 1 byte and {} here", size::show(largest))));
+            return Err(Failure::new(Code::Failed, format!("--bs must be between 1 byte and {}", size::show(largest))));
         }
         if let Some(name) = self.volume.as_ref().filter(|_| read_percent < 100 && !self.overwrite) {
             let message =
-                format!("this would destroy what volume {name} holds; say --overwrite, or leave out --volume");
+                format!("this would destroy the data of volume {name}; pass --overwrite, or leave out --volume");
             return Err(Failure::new(Code::Failed, message));
         }
         let (time, seed) = (Some(Duration::from_secs(self.runtime)), std::process::id().into());
@@ -110,7 +111,7 @@ impl Bench {
     }
 }
 
-async fn on_a_new_volume(cluster: &Cluster, options: &Bench) -> Result<Figures, Failure> {
+async fn on_a_new_volume(cluster: &Cluster, options: &Bench) -> Result<Measurements, Failure> {
     let size = options.size.div_ceil(FILL.block).saturating_mul(FILL.block);
     let (job, pool) = (options.job(size)?, options.pool.clone().unwrap_or_default());
     let name = format!("bench-{}", uuid::Uuid::new_v4().simple());
@@ -118,23 +119,28 @@ async fn on_a_new_volume(cluster: &Cluster, options: &Bench) -> Result<Figures, 
         cluster.client.create_volume(meta::CreateVolumeRequest { name, pool, size, ..Default::default() }).await?;
     let volume = made.volume.unwrap_or_default();
     eprintln!("filling volume {} with {}, then measuring for {} s", volume.name, size::show(size), options.runtime);
-    let figures = measure(cluster, &volume, Some(FILL), job).await;
+    let results = measure(cluster, &volume, Some(FILL), job).await;
     let volume = Some(meta::VolumeRef { by: Some(meta::volume_ref::By::Id(volume.id)) });
     let deleted = cluster.client.delete_volume(meta::DeleteVolumeRequest { mutation: None, volume, now: true }).await;
-    figures.and_then(|figures| Ok(deleted.map(|_| figures)?))
+    results.and_then(|results| Ok(deleted.map(|_| results)?))
 }
 
-async fn measure(cluster: &Cluster, volume: &meta::Volume, fill: Option<Job>, job: Job) -> Result<Figures, Failure> {
-    let held = cluster.hold(volume, None).await?;
-    let volume = held.volume.with_deadline(PATIENCE);
+async fn measure(
+    cluster: &Cluster,
+    volume: &meta::Volume,
+    fill: Option<Job>,
+    job: Job,
+) -> Result<Measurements, Failure> {
+    let held = cluster.attach_exclusive(volume, None).await?;
+    let volume = held.volume.with_deadline(REQUEST_TIMEOUT);
     let work = async {
         if let Some(fill) = fill {
             fill.run(&volume).await?;
         }
         job.run(&volume).await
     };
-    let figures = unless_interrupted(work).await;
+    let results = unless_interrupted(work).await;
     drop(volume);
     held.release(meta::Completed::Nothing).await?;
-    figures?.map_err(|error| Failure::new(Code::Failed, format!("{error}; `cairn health` may say why")))
+    results?.map_err(|error| Failure::new(Code::Failed, format!("{error}; `cairn health` may show the cause")))
 }

@@ -1,4 +1,4 @@
-//! `cairn volume import`: makes a volume of raw bytes, a diff or an rbd image, or applies a diff to an existing one.
+//! `cairn volume import`: creates a volume from raw bytes, a diff or an rbd image, or applies a diff to an existing one.
 
 mod incremental;
 mod sectors;
@@ -12,9 +12,9 @@ use cairn_types::{BLOCK_SIZE, Feature};
 use clap::Args;
 
 use self::staging::Staging;
+use super::attachment::{Attached, Cluster, bar, done, unless_interrupted};
 use super::failed;
 use super::files::{self, Input, Source};
-use super::hold::{Cluster, Held, bar, done, unless_interrupted};
 use crate::admin::Target;
 use crate::admin::volume::{by_id, find, sector_size};
 use crate::failure::{Code, Failure, Outcome};
@@ -29,15 +29,15 @@ const MAX_LABEL: usize = 256;
 /// The arguments of `import`.
 #[derive(Args)]
 pub(crate) struct Import {
-    /// A file or a device: raw bytes, a diff (`export --from`, `rbd export-diff`) or an image with its snapshots
-    /// (`rbd export --export-format 2`); `-`: standard input.
+    /// Input file or device, or `-` for standard input: raw bytes, a diff (`export --from`, `rbd export-diff`) or an image
+    /// with its snapshots (`rbd export --export-format 2`).
     file: String,
-    /// The volume: a new one, or the one that the diff continues.
+    /// Name of the new volume, or of the volume to apply the diff to.
     volume: String,
-    /// The volume's size, if it is to be larger than the input. Required for raw bytes from a pipe.
+    /// Volume size, if it should be larger than the input. Required for raw bytes from a pipe.
     #[arg(long, value_parser = size::parse)]
     size: Option<u64>,
-    /// The pool of a new volume; may be left out when there is only one.
+    /// Pool of the new volume; optional if there is only one pool.
     #[arg(long, default_value = "")]
     pool: String,
     /// Take a snapshot of this name at the end. A diff that ends at a snapshot gives its own name by default.
@@ -49,7 +49,7 @@ pub(crate) struct Import {
     /// Copy the input byte for byte, whatever format it seems to have.
     #[arg(long)]
     raw: bool,
-    /// The logical sector size. By default it is what the imported partition table or filesystem needs, or else 4096.
+    /// Logical sector size in bytes. By default what the imported partition table or filesystem needs, or else 4096.
     #[arg(long, value_name = "512|4096", value_parser = sector_size)]
     sector_size: Option<u32>,
     /// Receive the input from `kubectl cairn`, which reads the file.
@@ -110,14 +110,14 @@ impl Job<'_> {
         let size = options.size.or(len).ok_or_else(|| Failure::new(Code::Failed, unknown))?;
         let staging = Staging::create(self, size).await?;
         let fill = async {
-            let held = self.cluster.hold(&staging.volume, None).await?;
+            let held = self.cluster.attach_exclusive(&staging.volume, None).await?;
             let progress = bar(len.unwrap_or(size), "imported");
-            let mut tell = |at| progress.set_position(at);
+            let mut on_progress = |at| progress.set_position(at);
             let copied = match options.raw {
-                true => {
-                    cairn_transfer::import_raw(&held.volume, first, &mut input, &mut tell).await.map(|n| (n, false))
-                }
-                false => cairn_transfer::import_disk(&held.volume, first, &mut input, &mut tell)
+                true => cairn_transfer::import_raw(&held.volume, first, &mut input, &mut on_progress)
+                    .await
+                    .map(|n| (n, false)),
+                false => cairn_transfer::import_disk(&held.volume, first, &mut input, &mut on_progress)
                     .await
                     .map(|copied| (copied.bytes, copied.vhd_footer)),
             };
@@ -203,7 +203,7 @@ impl Job<'_> {
         header: &Header,
         diff: &mut DiffReader<Input>,
     ) -> Result<Option<String>, Failure> {
-        let held = self.cluster.hold(volume, None).await?;
+        let held = self.cluster.attach_exclusive(volume, None).await?;
         let layout = write_diff(&held, header, diff).await?;
         held.end(meta::Completed::Nothing).await?;
         sectors::adjust(self, volume, layout.as_ref()).await
@@ -309,7 +309,7 @@ impl Job<'_> {
 
 /// Applies a diff's records, and tells what the volume holds afterwards.
 async fn write_diff(
-    held: &Held,
+    held: &Attached,
     header: &Header,
     diff: &mut DiffReader<Input>,
 ) -> Result<Option<cairn_transfer::Layout>, Failure> {

@@ -1,7 +1,7 @@
-//! Compaction: history below a revision may not be read any more at once, and is removed little by little.
+//! Compaction. History below the compacted revision becomes unreadable at once, and is removed incrementally.
 //!
-//! Removal is part of `apply`: a bounded piece with every command, so that no command stalls the log and every member
-//! holds the same bytes. What stays is, per key, the newest version at the compacted revision, and everything after it.
+//! Each `apply` removes a bounded piece, so no command stalls the log and every member holds the same bytes. For each key,
+//! the newest version at the compacted revision and all later versions remain.
 
 use cairn_proto::etcdserverpb::{CompactionRequest, CompactionResponse};
 use cairn_proto::meta::RevisionRecord;
@@ -9,12 +9,12 @@ use cairn_proto::meta::RevisionRecord;
 use super::write::Writer;
 use super::{compacted, future, header};
 use crate::keys::{self, Step};
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::record::{self, name_of};
 use crate::refusal::{Corrupt, Outcome};
 use crate::state::{Overlay, StateRead};
 
-/// Steps looked at with one command; a revision is never split.
+/// Steps examined per command. A revision is never split.
 const PIECE: usize = 64;
 
 pub(super) fn compact(writer: &mut Writer<'_>, request: &CompactionRequest) -> Outcome<CompactionResponse> {
@@ -29,14 +29,14 @@ pub(super) fn compact(writer: &mut Writer<'_>, request: &CompactionRequest) -> O
 }
 
 /// Removes the next piece of compacted history.
-pub(crate) fn prune(machine: &mut Machine, turn: &mut Turn<'_>) -> Result<(), Corrupt> {
+pub(crate) fn prune(machine: &mut Machine, ctx: &mut ApplyCtx<'_>) -> Result<(), Corrupt> {
     let (from, target) = (machine.kv.pruned, machine.kv.compacted);
     if from >= target {
         return Ok(());
     }
     let mut piece: Vec<(Step, RevisionRecord)> = Vec::new();
     let mut reached = target;
-    record::each(&turn.state, b"r", &keys::revision(Step { revision: from, sub: 0 }), &mut |key, record| {
+    record::each(&ctx.state, b"r", &keys::revision(Step { revision: from, sub: 0 }), &mut |key, record| {
         let step = keys::parse_revision(key).ok_or_else(|| Corrupt::new(name_of(key), "a revision's key", ""))?;
         if step.revision > target {
             return Ok(false);
@@ -49,12 +49,12 @@ pub(crate) fn prune(machine: &mut Machine, turn: &mut Turn<'_>) -> Result<(), Co
         Ok(true)
     })?;
     for (step, record) in piece {
-        if let Some(before) = predecessor(&turn.state, &record.key, step)? {
-            remove(&mut turn.state, &record.key, before);
+        if let Some(before) = predecessor(&ctx.state, &record.key, step)? {
+            remove(&mut ctx.state, &record.key, before);
         }
         // A deletion at the compacted revision itself can still be watched.
         if record.deleted && step.revision < target {
-            remove(&mut turn.state, &record.key, step);
+            remove(&mut ctx.state, &record.key, step);
         }
     }
     machine.kv.pruned = reached;

@@ -1,8 +1,7 @@
-//! The key-value half: etcd's multi-version store, transactions, leases, compaction and history, as a part of the
-//! machine.
+//! The key-value store in the state machine: etcd's multi-version model, with transactions, leases, compaction and history.
 //!
-//! Revisions start at 1 and rise by one with every command that changes a key; the changes of one command are steps of
-//! one revision. Error messages are the very texts of etcd, because its clients match on them.
+//! Revisions start at 1 and increase by one with every command that changes a key. The changes of one command are the steps
+//! of one revision. Error messages copy etcd's exactly, because its clients match on them.
 
 mod compact;
 mod history;
@@ -20,10 +19,10 @@ pub(crate) use compact::prune;
 pub use history::{Past, history, history_of};
 pub use lease::{lease, lease_keys, leases};
 pub use range::{check_range, range, range_of};
-pub use txn::{MOST_OPS, check_txn};
+pub use txn::{MAX_OPS, check_txn};
 pub use write::{check_delete_range, check_put};
 
-use crate::machine::{Machine, Turn};
+use crate::machine::{ApplyCtx, Machine};
 use crate::refusal::{Corrupt, Outcome, Refusal};
 use crate::state::{Overlay, StateRead};
 use crate::{keys, record};
@@ -36,7 +35,7 @@ enum End<'a> {
     Single,
     /// Every key from there on.
     Open,
-    /// Up to and without this key.
+    /// Up to this key, exclusive.
     Before(&'a [u8]),
 }
 
@@ -65,13 +64,13 @@ pub fn in_range(key: &[u8], begin: &[u8], range_end: &[u8]) -> bool {
     key >= begin && End::of(range_end).covers(begin, key)
 }
 
-/// Where the key-value half stands, as its record says.
-pub(crate) fn standing(state: &dyn StateRead) -> Result<KvRecord, Corrupt> {
-    Ok(record::load(state, keys::KV)?.unwrap_or_else(nothing_yet))
+/// The key-value store's record, with its current and compacted revisions.
+pub(crate) fn kv_record(state: &dyn StateRead) -> Result<KvRecord, Corrupt> {
+    Ok(record::load(state, keys::KV)?.unwrap_or_else(empty_record))
 }
 
-/// Before anything was written.
-pub(crate) fn nothing_yet() -> KvRecord {
+/// The record of an empty store.
+pub(crate) fn empty_record() -> KvRecord {
     KvRecord { revision: 1, compacted: 0, pruned: 0 }
 }
 
@@ -91,15 +90,15 @@ fn future() -> Refusal {
     Refusal::new(ErrorCode::OutOfRange, "etcdserver: mvcc: required revision is a future revision")
 }
 
-/// Carries out a command of this half. What it wrote is taken over only when all of it succeeded.
-pub(crate) fn perform(machine: &mut Machine, turn: &mut Turn<'_>, payload: Payload) -> Outcome<Answer> {
-    let mut writer = Writer::new(Overlay::new(&turn.state), machine.kv);
+/// Applies a key-value command. Its writes take effect only if all of it succeeds.
+pub(crate) fn perform(machine: &mut Machine, ctx: &mut ApplyCtx<'_>, payload: Payload) -> Outcome<Answer> {
+    let mut writer = Writer::new(Overlay::new(&ctx.state), machine.kv);
     let answer = match payload {
         Payload::KvPut(request) => Answer::KvPut(writer.put(request)?),
         Payload::KvDeleteRange(request) => Answer::KvDeleteRange(writer.delete_range(&request)?),
         Payload::KvTxn(request) => Answer::KvTxn(txn::run(&mut writer, request)?),
         Payload::KvCompact(request) => Answer::KvCompact(compact::compact(&mut writer, &request)?),
-        Payload::LeaseGrant(request) => Answer::LeaseGrant(lease::grant(&mut writer, &request, turn.now_s)?),
+        Payload::LeaseGrant(request) => Answer::LeaseGrant(lease::grant(&mut writer, &request, ctx.now_s)?),
         Payload::LeaseRevoke(request) => Answer::LeaseRevoke(lease::revoke(&mut writer, request.id)?),
         Payload::LeaseExpire(request) => {
             lease::expire(&mut writer, &request.ids)?;
@@ -109,7 +108,7 @@ pub(crate) fn perform(machine: &mut Machine, turn: &mut Turn<'_>, payload: Paylo
     };
     let (kv, events, batch) = writer.finish();
     machine.kv = kv;
-    turn.events.extend(events);
-    turn.state.absorb(batch);
+    ctx.events.extend(events);
+    ctx.state.absorb(batch);
     Ok(answer)
 }

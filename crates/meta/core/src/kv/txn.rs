@@ -15,11 +15,11 @@ use super::{check_delete_range, check_put, check_range, empty_key, header, in_ra
 use crate::refusal::{Corrupt, Outcome, Refusal};
 
 /// The most comparisons, and the most operations of one branch.
-pub const MOST_OPS: usize = 128;
+pub const MAX_OPS: usize = 128;
 /// The deepest nesting of transactions in transactions.
-const DEEPEST: usize = 8;
+const MAX_NESTING: usize = 8;
 
-/// What can be said against a transaction without looking at the store.
+/// Validates a transaction without reading the store.
 ///
 /// # Errors
 /// When it is too large, malformed in any branch, or writes a key twice.
@@ -32,7 +32,7 @@ pub fn check_txn(request: &TxnRequest) -> Result<(), Refusal> {
 
 fn check_shape(request: &TxnRequest, depth: usize) -> Result<(), Refusal> {
     let most = request.compare.len().max(request.success.len()).max(request.failure.len());
-    if most > MOST_OPS || depth > DEEPEST {
+    if most > MAX_OPS || depth > MAX_NESTING {
         return Err(Refusal::invalid("etcdserver: too many operations in txn request"));
     }
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
@@ -63,8 +63,8 @@ impl Writes {
     }
 }
 
-/// Collects the writes of a branch. The two branches of a nested transaction exclude each other, so that a key may be
-/// written in both, but not in one of them and beside it.
+/// Collects the writes of a branch. The two branches of a nested transaction are mutually exclusive, so both may write the
+/// same key. A key may not be written both inside and outside a nested transaction.
 fn writes_of(ops: &[RequestOp]) -> Result<Writes, Refusal> {
     let mut all = Writes::default();
     for op in ops {

@@ -120,7 +120,7 @@ fn health_notes_a_learner_an_even_number_and_a_single_member_while_they_last() {
 fn a_rehearsal_changes_nothing() {
     let cluster = begun();
     let request = ChangeMemberRequest { dry_run: true, change: Some(add(4, "h4:1", 0, 0)), mutation: None };
-    let reply = cluster.machine.rehearse_member(&cluster.state, &request).unwrap();
+    let reply = cluster.machine.dry_run_member_change(&cluster.state, &request).unwrap();
     assert_eq!((reply.members.len(), cluster.machine.members().members.len()), (4, 3));
 }
 
@@ -135,7 +135,7 @@ fn what_is_muted_is_shown_and_does_not_count_until_its_time() {
     let status = |cluster: &Cluster, now_s| {
         let mut checks = health::health(&cluster.machine).checks;
         health::mute(&cluster.machine, &mut checks, now_s);
-        let reply = health::summed_up(checks);
+        let reply = health::summarize(checks);
         (reply.status.clone(), reply.checks.iter().filter(|check| check.muted).count())
     };
     assert_eq!(status(&cluster, 1000), ("WARN".to_owned(), 0), "there is no pool");
@@ -363,7 +363,7 @@ fn a_group_that_must_have_been_and_that_no_disk_knows_is_led_by_nobody() {
         let born = Some(PgBorn { from, c: 9, at: Some(LogPoint { c: 3, seq: 70, hash: 5 }) });
         PgMemory { pg: Some(PgId { pool, index }.into()), c: 9, isr, born }
     };
-    // Of four became eight, and of those some split again; nobody has 6.
+    // Four PGs became eight, and some of those split again. No OSD has PG 6.
     let memories = vec![known(4, 0), known(5, 1), known(7, 3), known(13, 5)];
     for (index, name) in ["b", "c", "a"].into_iter().enumerate() {
         let memories = if name == "b" { Vec::new() } else { memories.clone() };

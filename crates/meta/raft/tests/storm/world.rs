@@ -1,5 +1,5 @@
-//! Members on disks that forget and a network that loses, doubles and delays, from a seed: members are cut off,
-//! and killed between any two of their orders; an administrator adds, removes and replaces some.
+//! A seeded simulation of members. Disks lose unsynced writes; the network loses, duplicates and delays messages. Members are
+//! partitioned, killed between any two outputs, and added, removed or replaced by an administrator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ const CLIENTS: usize = 4;
 pub(crate) struct World {
     pub(crate) dice: u64,
     pub(crate) now: u64,
-    life: u64,
+    incarnation: u64,
     pub(crate) nodes: BTreeMap<u64, Node<MemoryStore>>,
     pub(crate) disks: BTreeMap<u64, MemoryStore>,
     pub(crate) network: BTreeMap<(u64, u64), (u64, u64, PeerMessage)>,
@@ -56,7 +56,7 @@ impl World {
         let mut world = Self {
             dice: mix(seed),
             now: 0,
-            life: 0,
+            incarnation: 0,
             nodes: BTreeMap::new(),
             disks: MEMBERS.iter().map(|id| (*id, MemoryStore::new(&MEMBERS))).collect(),
             network: BTreeMap::new(),
@@ -85,12 +85,12 @@ impl World {
     }
 
     pub(crate) fn start(&mut self, id: u64) {
-        self.life += 1;
+        self.incarnation += 1;
         let config = NodeConfig {
             checkpoint_entries: 25,
             keep_entries: 5,
             chunk_bytes: 200,
-            ..NodeConfig::new(id, self.life * 1000 + id)
+            ..NodeConfig::new(id, self.incarnation * 1000 + id)
         };
         let disk = self.disks.remove(&id).expect("it is down");
         let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -103,7 +103,7 @@ impl World {
         let keep = self.roll(disk.unsynced() as u64 + 1) as usize;
         self.disks.insert(id, disk.crash(keep));
         self.crashes += 1;
-        // Whoever waited for this member asks another one.
+        // Clients that waited for this member retry at another one.
         let lost: Vec<usize> = self.tickets.iter().filter(|((at, _), _)| *at == id).map(|(_, c)| *c).collect();
         for client in lost.into_iter().filter(|client| *client != ADMIN) {
             self.clients[client].waiting = false;
@@ -208,7 +208,7 @@ impl World {
     pub(crate) fn step(&mut self, storm: bool) {
         self.now += 1;
         if storm {
-            self.weather();
+            self.inject_faults();
         }
         self.deliver(storm);
         self.tick();
@@ -245,7 +245,7 @@ impl World {
         self.nodes.keys().nth(at).copied()
     }
 
-    fn weather(&mut self) {
+    fn inject_faults(&mut self) {
         match self.roll(150) {
             0 => {
                 if let Some(id) = self.any_up() {
@@ -314,7 +314,7 @@ impl World {
             down.into_iter().for_each(|id| self.start(id));
             self.step(false);
         }
-        // The last questions are answered, and whoever is being sent a snapshot gets all of it.
+        // Let the last requests be answered and running snapshot transfers finish.
         for quiet in 0..8000 {
             let first = self.nodes.values().next().map(Node::applied);
             if quiet > 400 && self.nodes.values().all(|node| Some(node.applied()) == first) {

@@ -19,14 +19,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-use crate::support::{Cluster, PATIENCE, get, put, put_request, retry};
+use crate::support::{Cluster, TIMEOUT, get, put, put_request, retry};
 
 async fn change(cluster: &Cluster, at: usize, change: Change) -> Result<ChangeMemberReply, Status> {
     let request = ChangeMemberRequest { change: Some(change), ..ChangeMemberRequest::default() };
     cluster.meta(at).change_member(request).await.map(tonic::Response::into_inner)
 }
 
-/// Clients that count up, each under a key of its own, for as long as they may, asking whoever answers.
+/// Clients that each increment their own key until they are stopped, using any member that answers.
 struct Writers {
     /// Who can be asked, as it is known by now.
     addresses: Arc<Mutex<Vec<SocketAddr>>>,
@@ -93,7 +93,7 @@ async fn count_up(
         };
         let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
         // As patient as the service: an answer says what became of the one before.
-        let mut kv = KvClient::new(endpoint.timeout(PATIENCE).connect_lazy());
+        let mut kv = KvClient::new(endpoint.timeout(TIMEOUT).connect_lazy());
         loop {
             if stop.is_cancelled() {
                 return;
@@ -122,7 +122,7 @@ async fn a_cluster_grows_from_one_to_five_and_shrinks_again_under_load() {
         writers.may_ask(&cluster.addresses);
     }
     assert!(writers.sum() > 50, "the writers got on: {}", writers.sum());
-    // The first one goes, which led when it began; then two more. Whoever asked it asks the others.
+    // Remove the first member, the initial leader, and then two more. Its clients fail over to the others.
     for gone in [1u64, 2, 3] {
         writers.get_on().await;
         let asked = (gone as usize + 1) % 5;
@@ -195,7 +195,7 @@ async fn who_is_announced_first_begins_under_that_number() {
         cluster.voters(&voters).await;
     }
     assert!(cluster.ended((leader + 1) % 3).await.contains("was removed"));
-    // raft knows nobody else: whoever is asked says so, and the next one has the next number.
+    // Raft knows no other member: every member confirms that, and the next new one gets the next id.
     let at = cluster.join(0, None).await;
     assert_eq!(at + 1, 6);
     retry("the next one votes", async || {

@@ -1,4 +1,4 @@
-//! Who may come in, and who came: the first host's list, in a file of mode 0600. Secrets are kept as hashes.
+//! The first host's list of valid tokens and joined hosts, in a file of mode 0600. Secrets are stored as hashes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::protocol::Newcomer;
+use super::protocol::JoiningHost;
 use crate::format::{self, ParseError};
 use crate::orchestrator::Networks;
 use crate::{Layout, pki, process};
@@ -21,15 +21,15 @@ use crate::{Layout, pki, process};
 /// The formats that this build reads. Format 1 is written without a `format` field.
 const SUPPORTED: RangeInclusive<u32> = 1..=1;
 
-/// The list.
+/// The valid tokens and the joined hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitations {
-    /// Hash of the secret, and until when it counts (seconds since 1970).
+    /// Expiry time (Unix seconds) by hash of the secret.
     open: BTreeMap<String, u64>,
-    /// For the same hashes: when each was made, and for how long. Release 0.1.0 does not write it.
+    /// Creation time and lifetime for the same hashes. Release 0.1.0 does not write it.
     #[serde(default)]
     issued: BTreeMap<String, Issued>,
-    /// Hosts by name, with the address they came from.
+    /// Each host's address, by name.
     hosts: BTreeMap<String, IpAddr>,
     /// The pod network of each host that joined.
     #[serde(default)]
@@ -68,58 +68,59 @@ impl Moment {
     }
 }
 
-/// Why somebody is not let in, or the list not kept.
+/// Why a host is refused, or the list cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum InvitationError {
-    /// A secret that was never given, or was forgotten since.
+    /// The secret was never issued, or has been dropped from the list.
     #[error(
-        "this cluster did not make that token, or has forgotten it; `cairn token create` on the first host makes another"
+        "this cluster did not make that token, or has forgotten it; `cairn token create` on the first host prints a \
+         new one"
     )]
     Unknown,
-    /// Too late.
-    #[error("the token has expired; `cairn token create` on the first host makes another")]
+    /// The token's lifetime is over.
+    #[error("the token has expired; `cairn token create` on the first host prints a new one")]
     Expired,
-    /// Two hosts of one name would be one failure domain, and take each other's volumes away.
+    /// Two hosts with one name would share a failure domain, and take over each other's attachments.
     #[error(
-        "a host named `{name}` has joined from {address} already; choose another name with --node, or, if that host is \
-         gone for good, `cairn token forget {name}` on the first host"
+        "a host named `{name}` has joined from {address} already; choose another name with --node, or, if that host \
+         was removed permanently, run `cairn token forget {name}` on the first host"
     )]
     NameTaken {
-        /// The name.
+        /// The requested name.
         name: String,
-        /// Whose it is.
+        /// The address of the host that has it.
         address: IpAddr,
     },
-    /// One address, two hosts.
+    /// Another host has the address.
     #[error(
-        "the host `{name}` has joined from {address} already; choose another --address, or, if that host is gone for good, \
-         `cairn token forget {name}` on the first host"
+        "the host `{name}` has joined from {address} already; choose another --address, or, if that host was removed \
+         permanently, run `cairn token forget {name}` on the first host"
     )]
     AddressTaken {
-        /// Whose it is.
+        /// The host that has the address.
         name: String,
-        /// The address.
+        /// The requested address.
         address: IpAddr,
     },
-    /// A name that nothing else could carry.
+    /// The name is not a valid host name.
     #[error(
-        "`{}` cannot be a host's name: up to 63 letters, digits, `-`, `.` and `_`; say another with --node",
+        "`{}` is not a valid host name: use up to 63 letters, digits, `-`, `.` and `_`; choose another with --node",
         .0.escape_debug()
     )]
     BadName(String),
-    /// It cannot be a node.
+    /// The host cannot become a node of the orchestrator.
     #[error("{0}")]
-    NoSeat(String),
+    NotAssignable(String),
     /// Another release wrote the file.
     #[error(transparent)]
     Unsupported(UnsupportedFormat),
-    /// The file.
-    #[error("cannot use {0}: {1}; moved away, it is made anew by `cairn token create`, which then knows no host")]
+    /// The file cannot be read or written.
+    #[error("cannot use {0}: {1}; if it is moved away, `cairn token create` recreates it with an empty list of hosts")]
     File(PathBuf, String),
 }
 
 impl Invitations {
-    /// Reads the list; an empty one where there is none.
+    /// Reads the list, which is empty if the file does not exist.
     ///
     /// # Errors
     /// When the file cannot be read.
@@ -136,7 +137,7 @@ impl Invitations {
         })
     }
 
-    /// Writes it: beside it, then renamed, so that a reader never sees half of it.
+    /// Writes the list atomically.
     ///
     /// # Errors
     /// When it cannot be written.
@@ -150,10 +151,10 @@ impl Invitations {
             .map_err(|error| InvitationError::File(file, error))
     }
 
-    /// Changes it on disk: the door and a command change it one after the other.
+    /// Updates the file under a lock, because both the join endpoint and commands change it.
     ///
     /// # Errors
-    /// When it cannot be read or written, or the change refuses; then it stays as it was.
+    /// When the file cannot be read or written, or `change` fails. The file is then unchanged.
     pub fn change<T>(
         layout: &Layout,
         change: impl FnOnce(&mut Self) -> Result<T, InvitationError>,
@@ -170,7 +171,7 @@ impl Invitations {
         Ok(outcome)
     }
 
-    /// A secret counts for so many seconds. What has expired is forgotten.
+    /// Adds a secret that is valid for `valid_s` seconds, and drops expired ones.
     pub fn invite(&mut self, secret: &[u8], valid_s: u64, now: &Moment) {
         let expired: Vec<String> = self.open.keys().filter(|hash| !self.is_valid(hash, now)).cloned().collect();
         self.open.retain(|hash, _| !expired.contains(hash));
@@ -186,11 +187,11 @@ impl Invitations {
         }
     }
 
-    /// Lets a newcomer in, or not. The same host may come again: its first answer may have been lost.
+    /// Checks the secret and records the host. A host may repeat its request, since the reply may have been lost.
     ///
     /// # Errors
-    /// The reason, in words for the newcomer.
-    pub fn admit(&mut self, secret: &[u8], newcomer: &Newcomer, now: &Moment) -> Result<(), InvitationError> {
+    /// When the token is unknown or expired, or the name or address is invalid or taken.
+    pub fn admit(&mut self, secret: &[u8], newcomer: &JoiningHost, now: &Moment) -> Result<(), InvitationError> {
         newcomer.check()?;
         let hash = hashed(secret);
         if !self.open.contains_key(&hash) {
@@ -206,7 +207,7 @@ impl Invitations {
     }
 
     /// Records a host's address, unless another host has it.
-    pub(crate) fn move_host(&mut self, host: &Newcomer) -> Result<(), InvitationError> {
+    pub(crate) fn move_host(&mut self, host: &JoiningHost) -> Result<(), InvitationError> {
         let (name, address) = (host.node.clone(), host.address);
         if let Some((other, _)) = self.hosts.iter().find(|(other, theirs)| **theirs == address && **other != name) {
             return Err(InvitationError::AddressTaken { name: other.clone(), address });
@@ -220,13 +221,13 @@ impl Invitations {
     }
 
     /// Whether the list has `host`'s name or address in another pair.
-    pub(super) fn conflicts_with(&self, host: &Newcomer) -> bool {
+    pub(super) fn conflicts_with(&self, host: &JoiningHost) -> bool {
         self.hosts.iter().any(|(name, address)| (*name == host.node) != (*address == host.address))
     }
 
     /// A host without certificates is readdressed without asking the first host. This updates the entries that stand in
     /// `host`'s way from the addresses that the metadata service has for each host.
-    pub(crate) fn follow_moves(&mut self, host: &Newcomer, registered: &BTreeMap<String, Vec<IpAddr>>) {
+    pub(crate) fn follow_moves(&mut self, host: &JoiningHost, registered: &BTreeMap<String, Vec<IpAddr>>) {
         // Hosts on loopback addresses all connect from 127.0.0.1.
         for (name, address) in self.hosts.iter_mut().filter(|(_, address)| !address.is_loopback()) {
             let Some(current) = registered.get(name).filter(|current| !current.contains(address)) else { continue };
@@ -238,7 +239,7 @@ impl Invitations {
         }
     }
 
-    /// A host's pod network: the one that it had, or the next that is free. The very first is the first host's.
+    /// A host's pod network: its previous one, or the next free one. The first /24 belongs to the first host.
     pub(super) fn share(&mut self, node: &str, networks: &Networks) -> Option<Ipv4Net> {
         let free = || networks.shares().skip(1).find(|share| self.pods.values().all(|taken| taken != share));
         let share = self.pods.get(node).copied().or_else(free)?;
@@ -246,20 +247,20 @@ impl Invitations {
         Some(share)
     }
 
-    /// Forgets a host that is gone for good: its name and address may come again. Whether it was known.
+    /// Removes a host, so that its name and address can join again. Returns whether it was known.
     pub fn forget(&mut self, node: &str) -> bool {
         self.pods.remove(node);
         self.hosts.remove(node).is_some()
     }
 
-    /// The first host itself, which needs no invitation.
-    pub fn founded_by(&mut self, node: &str, address: IpAddr) {
+    /// Records the first host, which needs no token.
+    pub fn add_first_host(&mut self, node: &str, address: IpAddr) {
         self.hosts.insert(node.to_owned(), address);
     }
 }
 
-impl Newcomer {
-    /// Its name becomes a failure domain, a node and a line in logs.
+impl JoiningHost {
+    /// Validates the host's name, which is used as a failure domain, as a node name and in logs.
     ///
     /// # Errors
     /// [`InvitationError::BadName`].
@@ -280,8 +281,8 @@ fn hashed(secret: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn newcomer(node: &str, last: u8) -> Newcomer {
-        Newcomer { node: node.into(), address: [10, 0, 0, last].into(), control_plane: false }
+    fn newcomer(node: &str, last: u8) -> JoiningHost {
+        JoiningHost { node: node.into(), address: [10, 0, 0, last].into(), control_plane: false }
     }
 
     fn at(seconds: u64) -> Moment {
@@ -316,11 +317,11 @@ mod tests {
     #[test]
     fn who_was_invited_comes_in_as_often_as_it_likes_and_nobody_else() {
         let mut list = Invitations::default();
-        list.founded_by("a", [10, 0, 0, 1].into());
+        list.add_first_host("a", [10, 0, 0, 1].into());
         list.invite(b"secret", 100, &at(0));
         list.admit(b"secret", &newcomer("b", 2), &at(50)).unwrap();
         list.admit(b"secret", &newcomer("b", 2), &at(60)).unwrap();
-        let refused = |list: &mut Invitations, secret: &[u8], who: Newcomer, now: u64| {
+        let refused = |list: &mut Invitations, secret: &[u8], who: JoiningHost, now: u64| {
             list.admit(secret, &who, &at(now)).unwrap_err().to_string()
         };
         assert!(refused(&mut list, b"guess", newcomer("c", 3), 50).contains("did not make that token"));
@@ -351,7 +352,7 @@ mod tests {
                 let layout = &layout;
                 scope.spawn(move || {
                     let added = |list: &mut Invitations| {
-                        list.founded_by(&format!("n{n}"), [10, 0, 0, n].into());
+                        list.add_first_host(&format!("n{n}"), [10, 0, 0, n].into());
                         Ok(())
                     };
                     Invitations::change(layout, added).unwrap();

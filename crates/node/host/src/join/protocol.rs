@@ -1,4 +1,4 @@
-//! What is said at the door, inside TLS: one question, one answer, each a length and JSON.
+//! The join protocol: one request and one reply over TLS, each a length followed by JSON.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -18,55 +18,55 @@ use crate::pki::Credentials;
 pub(super) const FORMAT: u32 = 2;
 const SUPPORTED: RangeInclusive<u32> = 2..=FORMAT;
 
-/// The name in the door's certificate: the same for every cluster, whatever its address.
-pub(super) const DOOR_NAME: &str = "cairn-join";
+/// The server name in the join endpoint's certificate. It is the same for every cluster and address.
+pub(super) const SERVER_NAME: &str = "cairn-join";
 
-/// No message is longer.
-const LONGEST: usize = 64 << 10;
+/// Maximum message size in bytes.
+const MAX_MESSAGE_LEN: usize = 64 << 10;
 
 /// A host that wants to join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Newcomer {
-    /// Its name.
+pub struct JoiningHost {
+    /// The host's name.
     pub node: String,
-    /// Its address, as the others reach it.
+    /// The address at which other hosts reach it.
     pub address: IpAddr,
-    /// It wants to be of the control plane, also if it is no metadata member yet.
+    /// Whether it asks to run the control plane even if it is not a metadata member yet.
     #[serde(default)]
     pub control_plane: bool,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Question {
+pub(super) struct JoinRequest {
     pub(super) format: u32,
     pub(super) secret: Vec<u8>,
-    pub(super) newcomer: Newcomer,
+    pub(super) newcomer: JoiningHost,
 }
 
-/// What a host that was let in learns.
+/// What an admitted host receives.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Welcome {
-    /// Every metadata member; the newcomer knows itself by its address.
+pub struct Admission {
+    /// Every metadata member. The joining host finds itself by its address.
     pub members: Vec<Member>,
-    /// The authority's certificate (PEM).
+    /// The CA certificate (PEM).
     pub authority: String,
-    /// Where the cluster runs pods.
-    pub seat: Option<Seat>,
+    /// Present if the cluster runs pods.
+    pub seat: Option<NodeAssignment>,
 }
 
-/// A newcomer's place in the orchestrator.
+/// A joining host's part of the orchestrator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seat {
+pub struct NodeAssignment {
     pub(super) control_plane: bool,
     pub(super) pods: Ipv4Net,
     pub(super) networks: Networks,
     pub(super) load_balancer_pool: Option<String>,
-    /// What it shows to the others.
+    /// The host's certificates and keys.
     pub credentials: Credentials,
 }
 
-impl Seat {
-    /// The orchestrator's part of the newcomer's description.
+impl NodeAssignment {
+    /// The orchestrator section of the joining host's configuration.
     #[must_use]
     pub fn orchestrator(&self, network: &Network) -> Orchestrator {
         let like_the_first = Orchestrator::first(network, self.networks, self.load_balancer_pool.clone());
@@ -75,10 +75,10 @@ impl Seat {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Answer {
+pub(super) struct JoinReply {
     pub(super) format: u32,
-    pub(super) welcome: Option<Welcome>,
-    /// Why not, when there is no welcome.
+    pub(super) welcome: Option<Admission>,
+    /// The reason for the refusal, if `welcome` is absent.
     pub(super) refused: String,
 }
 
@@ -95,8 +95,10 @@ pub(super) async fn read<T: DeserializeOwned>(
     what: &str,
 ) -> std::io::Result<Result<T, UnsupportedFormat>> {
     let len = stream.read_u32_le().await? as usize;
-    if len > LONGEST {
-        return Err(std::io::Error::other(format!("a message of {len} bytes; at most {LONGEST} are taken")));
+    if len > MAX_MESSAGE_LEN {
+        return Err(std::io::Error::other(format!(
+            "the message has {len} bytes; at most {MAX_MESSAGE_LEN} are allowed"
+        )));
     }
     let mut text = vec![0; len];
     stream.read_exact(&mut text).await?;
@@ -114,16 +116,16 @@ mod tests {
     #[tokio::test]
     async fn a_length_beyond_the_bound_is_refused_before_it_is_believed() {
         let mut bytes = &u32::MAX.to_le_bytes()[..];
-        let error = read::<Answer>(&mut bytes, "the reply").await.err().unwrap();
+        let error = read::<JoinReply>(&mut bytes, "the reply").await.err().unwrap();
         assert!(error.to_string().contains("at most"), "{error}");
     }
 
     #[tokio::test]
     async fn a_reply_of_another_format_is_not_used_although_it_parses() {
         let mut bytes = Vec::new();
-        let welcome = Some(Welcome { members: Vec::new(), authority: String::new(), seat: None });
-        write(&mut bytes, &Answer { format: 99, welcome, refused: String::new() }).await.unwrap();
-        let error = read::<Answer>(&mut &bytes[..], "the reply").await.unwrap().err().unwrap();
+        let welcome = Some(Admission { members: Vec::new(), authority: String::new(), seat: None });
+        write(&mut bytes, &JoinReply { format: 99, welcome, refused: String::new() }).await.unwrap();
+        let error = read::<JoinReply>(&mut &bytes[..], "the reply").await.unwrap().err().unwrap();
         format::assert_names_versions(error, FORMAT);
     }
 }

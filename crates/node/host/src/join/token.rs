@@ -1,4 +1,4 @@
-//! The join token as text: one word that survives copying, and says so when it did not.
+//! The join token's text form: a single word with a checksum that detects copying errors.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -17,48 +17,50 @@ const PREFIX: &str = "cairn-join-";
 const FORMAT: u32 = 1;
 const SUPPORTED: RangeInclusive<u32> = 1..=FORMAT;
 
-/// Bytes of the hash, of the secret, and of the sum over all that is before it.
+/// Lengths in bytes of the CA hash, the secret and the checksum.
 const HASH: usize = 32;
 const SECRET: usize = 16;
 const SUM: usize = 4;
 
-/// Everything a newcomer needs to find the cluster, to know it, and to be let in.
+/// What a joining host needs to find the cluster, verify it and authenticate itself.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
-    /// Where the door is.
-    pub door: SocketAddr,
-    /// SHA-256 of the authority's certificate (DER).
+    /// The address of the join endpoint.
+    pub endpoint: SocketAddr,
+    /// SHA-256 of the CA certificate (DER).
     pub authority: [u8; HASH],
-    /// Who shows it was invited.
+    /// Authenticates the joining host.
     pub secret: [u8; SECRET],
 }
 
-/// Text that is no token.
+/// Why a text is not a valid token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Something else altogether.
-    #[error("this is no join token: one begins with `{PREFIX}`; `cairn token create` on the first host prints one")]
-    NotOne,
+    /// It does not have the token prefix.
+    #[error(
+        "no join token was given: a token begins with `{PREFIX}`; `cairn token create` on the first host prints one"
+    )]
+    NotAToken,
     /// Another release made it.
     #[error(transparent)]
     Unsupported(#[from] UnsupportedFormat),
     /// A part is missing or changed.
-    #[error("the join token is damaged; copy the whole of it, as `cairn token create` on the first host prints it")]
+    #[error("the join token is damaged; copy all of it, as `cairn token create` on the first host prints it")]
     Damaged,
 }
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut bytes = [&self.authority[..], &self.secret[..], self.door.to_string().as_bytes()].concat();
+        let mut bytes = [&self.authority[..], &self.secret[..], self.endpoint.to_string().as_bytes()].concat();
         bytes.extend_from_slice(&sum(&bytes));
         write!(f, "{PREFIX}{FORMAT}-{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 }
 
-/// Never the secret.
+/// Omits the secret.
 impl fmt::Debug for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Token({})", self.door)
+        write!(f, "Token({})", self.endpoint)
     }
 }
 
@@ -66,7 +68,7 @@ impl FromStr for Token {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let rest = text.trim().strip_prefix(PREFIX).ok_or(TokenError::NotOne)?;
+        let rest = text.trim().strip_prefix(PREFIX).ok_or(TokenError::NotAToken)?;
         let (format, word) = rest.split_once('-').ok_or(TokenError::Damaged)?;
         let format = format.parse().map_err(|_| TokenError::Damaged)?;
         UnsupportedFormat::check(format, SUPPORTED, || "the join token".to_owned())?;
@@ -77,16 +79,16 @@ impl FromStr for Token {
             return Err(TokenError::Damaged);
         }
         let damaged = |_| TokenError::Damaged;
-        let door = std::str::from_utf8(&body[HASH + SECRET..]).map_err(|_| TokenError::Damaged)?;
+        let endpoint = std::str::from_utf8(&body[HASH + SECRET..]).map_err(|_| TokenError::Damaged)?;
         Ok(Self {
-            door: door.parse().map_err(|_| TokenError::Damaged)?,
+            endpoint: endpoint.parse().map_err(|_| TokenError::Damaged)?,
             authority: body[..HASH].try_into().map_err(damaged)?,
             secret: body[HASH..HASH + SECRET].try_into().map_err(damaged)?,
         })
     }
 }
 
-/// Finds slips of the hand, nothing more.
+/// A checksum against copying errors; it gives no security.
 fn sum(bytes: &[u8]) -> [u8; SUM] {
     let digest = Sha256::digest(bytes);
     [digest[0], digest[1], digest[2], digest[3]]
@@ -97,13 +99,13 @@ mod tests {
     use super::*;
 
     fn token() -> Token {
-        Token { door: "10.0.0.1:7401".parse().unwrap(), authority: [7; HASH], secret: [9; SECRET] }
+        Token { endpoint: "10.0.0.1:7401".parse().unwrap(), authority: [7; HASH], secret: [9; SECRET] }
     }
 
     #[test]
     fn a_token_reads_as_it_prints() {
         assert_eq!(token().to_string().parse(), Ok(token()));
-        let six = Token { door: "[fd00::1]:7401".parse().unwrap(), ..token() };
+        let six = Token { endpoint: "[fd00::1]:7401".parse().unwrap(), ..token() };
         assert_eq!(format!(" {six}\n").parse(), Ok(six));
     }
 
@@ -117,7 +119,7 @@ mod tests {
             let changed = String::from_utf8(changed).unwrap();
             assert_eq!(changed.parse::<Token>(), Err(TokenError::Damaged), "changed at {cut}");
         }
-        assert_eq!("hello".parse::<Token>(), Err(TokenError::NotOne));
+        assert_eq!("hello".parse::<Token>(), Err(TokenError::NotAToken));
     }
 
     #[test]

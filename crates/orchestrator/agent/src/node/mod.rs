@@ -1,12 +1,12 @@
-//! This node in the API: registers its Node, keeps a Lease alive, writes the status when something about it changes.
+//! Registers the Node, renews its Lease, and writes its status when it changes.
 //!
-//! The heartbeat is the Lease alone; the Node object is left as it is for as long as nothing changed, so that a large
-//! cluster is not kept busy by nodes that are fine.
+//! The Lease is the only heartbeat. The Node object is not rewritten while nothing changes, so healthy nodes put little load
+//! on a large cluster.
 
-pub(crate) mod facts;
+pub(crate) mod eviction;
+pub(crate) mod machine;
 pub(crate) mod object;
 mod pressure;
-pub(crate) mod relief;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -26,17 +26,17 @@ use tokio_util::sync::CancellationToken;
 use crate::cri::Runtime;
 use crate::pod::merge_patch;
 use crate::volumes::InUse;
-use facts::Machine;
+use machine::Machine;
 use object::{Identity, Readiness};
-use pressure::Room;
+use pressure::FreeResources;
 
 const LEASE_NAMESPACE: &str = "kube-node-lease";
-/// Of the heartbeat.
-const BEAT: Duration = Duration::from_secs(4);
+/// Lease renewal interval.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 /// A node is unreachable when its lease is older than this.
 const LEASE_SECONDS: i32 = 20;
-/// The status is written at least this often, as a sign that somebody looks after it.
-const STATUS_LONGEST: Duration = Duration::from_secs(300);
+/// Maximum interval between status writes, even if nothing changes.
+const MAX_STATUS_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Keeps the Node object.
@@ -44,7 +44,7 @@ pub(crate) struct Registrar {
     pub(crate) client: Client,
     pub(crate) runtime: Runtime,
     pub(crate) identity: Identity,
-    /// Whether the pod network stands, or why not.
+    /// Whether the pod network is ready, or why not.
     pub(crate) network: watch::Receiver<Result<(), String>>,
     pub(crate) machine: Machine,
     pub(crate) in_use: InUse,
@@ -57,7 +57,7 @@ pub(crate) struct Registrar {
 }
 
 impl Registrar {
-    /// Until told to stop. The Node stays; it becomes unreachable when its lease runs out.
+    /// Runs until shutdown. The Node is kept, and becomes unreachable when its lease expires.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
         tokio::select! {
             () = shutdown.cancelled() => {}
@@ -67,8 +67,8 @@ impl Registrar {
 
     async fn keep(&self) {
         let (mut wanted, mut network) = (self.in_use.wanted(), self.network.clone());
-        // An agent that comes back does not call its node unready for the moment that its first rules take.
-        let _ = tokio::time::timeout(BEAT, network.wait_for(Result::is_ok)).await;
+        // A restarted agent must not report NotReady just because its first rules are still loading.
+        let _ = tokio::time::timeout(HEARTBEAT_INTERVAL, network.wait_for(Result::is_ok)).await;
         let (mut lease_due, mut status_written) = (Instant::now(), None::<Instant>);
         loop {
             let names = wanted.borrow_and_update().clone();
@@ -76,7 +76,7 @@ impl Registrar {
             let pause = match result {
                 Ok(()) => lease_due.saturating_duration_since(Instant::now()),
                 Err(error) => {
-                    tracing::warn!(%error, node = self.identity.name, "the Node could not be kept up to date");
+                    tracing::warn!(%error, node = self.identity.name, "cannot update the Node");
                     RETRY
                 }
             };
@@ -88,7 +88,7 @@ impl Registrar {
         }
     }
 
-    /// One look: registration, lease when it is due, status when it differs.
+    /// One iteration: registers the Node, renews the lease if due, and writes the status if it changed.
     async fn round(
         &self,
         names: &BTreeSet<String>,
@@ -105,13 +105,14 @@ impl Registrar {
         };
         if Instant::now() >= *lease_due {
             self.renew(node.metadata.uid.as_deref().unwrap_or_default()).await?;
-            *lease_due = Instant::now() + BEAT;
+            *lease_due = Instant::now() + HEARTBEAT_INTERVAL;
         }
         let old = node.status.clone().unwrap_or_default();
         let in_use = names.iter().cloned().collect();
-        let (readiness, room) = (self.readiness().await, Room::look(&self.root, &self.cgroup));
-        let new = object::status(&old, &self.identity, &self.machine, &readiness, &room, in_use, Timestamp::now());
-        let stale = status_written.is_none_or(|at| at.elapsed() >= STATUS_LONGEST);
+        let (readiness, resources_left) = (self.readiness().await, FreeResources::measure(&self.root, &self.cgroup));
+        let new =
+            object::status(&old, &self.identity, &self.machine, &readiness, &resources_left, in_use, Timestamp::now());
+        let stale = status_written.is_none_or(|at| at.elapsed() >= MAX_STATUS_INTERVAL);
         if stale || object::differs(&old, &new) {
             if let Some(change) = merge_patch(&json!(old), &json!(new)) {
                 let patch = Patch::Merge(json!({"status": change}));
@@ -128,10 +129,10 @@ impl Registrar {
         Ok(())
     }
 
-    /// A Node that is there keeps what others put on it; our labels and annotations are set again.
+    /// Reapplies the agent's labels and annotations to an existing Node, keeping all others.
     async fn adopt(&self, nodes: &Api<Node>, node: Node) -> Result<Node, kube::Error> {
         let Node { metadata: ours, spec, .. } = object::node(&self.identity, &self.machine);
-        // A host that has joined anew may have another share of the pod network.
+        // A host that has rejoined may have a different pod CIDR.
         let known = node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_ref());
         let moved = self.identity.pod_cidr.as_ref().is_some_and(|pods| Some(pods) != known);
         let missing = |own: &Option<std::collections::BTreeMap<String, String>>, there: &Option<_>| {

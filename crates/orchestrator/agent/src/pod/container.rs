@@ -1,4 +1,4 @@
-//! A container in the words of CRI: command, environment, mounts, resources, rights. Pure.
+//! Builds a container's CRI configuration: command, environment, mounts, resources and security context. No I/O.
 
 use std::collections::HashMap;
 
@@ -6,23 +6,23 @@ use cairn_proto::cri;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, SecurityContext};
 
 use super::env::expand;
-use super::sandbox::{self, NodeFacts};
+use super::sandbox::{self, NodeInfo};
 use super::spec::PodKey;
 use crate::names::{annotation, label};
 use crate::quantity;
 
-/// What was found out for this container before it could be described.
+/// The resolved inputs for a container's configuration.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Ingredients {
+pub(crate) struct ContainerInputs {
     /// The reference under which the runtime knows the image.
     pub(crate) image: String,
-    /// Whom the image runs as: a number, a name, or nothing for root.
+    /// The image's user: a number, a name, or empty for root.
     pub(crate) image_user: String,
     pub(crate) environment: Vec<(String, String)>,
     pub(crate) mounts: Vec<cri::Mount>,
     pub(crate) devices: Vec<cri::Device>,
     pub(crate) attempt: u32,
-    /// Bytes of memory of the node, for the kernel's choice of victims.
+    /// The node's memory in bytes, for the OOM score.
     pub(crate) node_memory: i64,
 }
 
@@ -47,12 +47,12 @@ const MASKED: [&str; 11] = [
 ];
 const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// The log file of one life of a container, relative to the pod's log directory.
+/// The log file of one attempt of a container, relative to the pod's log directory.
 pub(crate) fn log_path(name: &str, attempt: u32) -> String {
     format!("{name}/{attempt}.log")
 }
 
-/// Where a container leaves its last words.
+/// The container's termination message path.
 pub(crate) fn termination_path(container: &Container) -> &str {
     container.termination_message_path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/dev/termination-log")
 }
@@ -62,8 +62,8 @@ pub(crate) fn container_config(
     pod: &Pod,
     key: &PodKey,
     container: &Container,
-    node: &NodeFacts,
-    with: Ingredients,
+    node: &NodeInfo,
+    with: ContainerInputs,
 ) -> cri::ContainerConfig {
     let empty = PodSpec::default();
     let pod_spec = pod.spec.as_ref().unwrap_or(&empty);
@@ -126,7 +126,7 @@ fn resources(pod: &Pod, container: &Container, node_memory: i64) -> cri::LinuxCo
     }
 }
 
-/// Best-effort pods go first, guaranteed ones last, those in between by how little of the node they asked for.
+/// The OOM score: best-effort pods are killed first, guaranteed pods last, the others by their share of node memory requested.
 fn oom_score(pod: &Pod, request: i64, node_memory: i64) -> i64 {
     match pod.status.as_ref().and_then(|status| status.qos_class.as_deref()) {
         Some("Guaranteed") => -997,
@@ -185,16 +185,16 @@ pub(crate) fn non_root(pod_spec: &PodSpec, container: &Container) -> (bool, Opti
 
 #[cfg(test)]
 mod tests {
-    use super::{Ingredients, container_config};
+    use super::{ContainerInputs, container_config};
     use crate::pod::dns::ClusterDns;
-    use crate::pod::sandbox::{NodeFacts, sandbox_config};
+    use crate::pod::sandbox::{NodeInfo, sandbox_config};
     use crate::pod::spec::PodKey;
     use cairn_proto::cri;
     use k8s_openapi::api::core::v1::Pod;
     use serde_json::json;
 
-    fn node() -> NodeFacts {
-        NodeFacts {
+    fn node() -> NodeInfo {
+        NodeInfo {
             name: "k1".into(),
             hostname: "host".into(),
             cgroup_parent: "/cairn".into(),
@@ -212,7 +212,7 @@ mod tests {
         .expect("a pod");
         let key = PodKey::of(&pod).expect("complete");
         let container = pod.spec.as_ref().expect("a spec").containers[0].clone();
-        let with = Ingredients {
+        let with = ContainerInputs {
             image: "i".into(),
             environment: vec![("A".into(), "1".into())],
             attempt: 2,

@@ -1,5 +1,5 @@
-//! One pod on this node: what it is (`spec`), what is (`observe`), what to do (`plan`), what to say (`status`), and
-//! the worker that does it.
+//! Runs one pod: reads its spec (`spec`), observes the runtime (`observe`), plans steps (`plan`), computes its status
+//! (`status`), and executes the steps (`worker`).
 
 mod backoff;
 mod container;
@@ -20,15 +20,15 @@ mod spec;
 mod start;
 mod status;
 mod steps;
+mod termination_message;
 mod unverified;
-mod words;
 mod worker;
 
 pub(crate) use context::{Context, Shared};
 pub(crate) use dns::ClusterDns;
-pub(crate) use env::{ConfigError, Surroundings, field, resource};
+pub(crate) use env::{ConfigError, PodEnvironment, field, resource};
 pub(crate) use image::Images;
 pub(crate) use patch::merge_patch;
-pub(crate) use sandbox::{NodeFacts, log_owner};
+pub(crate) use sandbox::{NodeInfo, log_owner};
 pub(crate) use spec::{EVICTED, PodKey, container, is_evicted};
 pub(crate) use worker::{Desired, Worker};

@@ -19,8 +19,8 @@ use super::spec;
 use crate::cri::Runtime;
 use crate::report::{Events, about};
 
-/// A probe that keeps failing in the same way is an event this often.
-const SAY_AGAIN: Duration = Duration::from_secs(10);
+/// Minimum interval between events for a probe that keeps failing in the same way.
+const EVENT_REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What the probes of one container say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,26 +50,29 @@ impl Drop for Watched {
 }
 
 impl Probes {
-    /// `nudge` is rung when something changed.
+    /// `nudge` is notified when a result changes.
     pub(crate) fn new(runtime: Runtime, events: Events, nudge: Arc<Notify>) -> Probes {
         Probes { runtime, events, nudge, watched: BTreeMap::new() }
     }
 
     /// Starts probing what runs, stops probing what does not.
     pub(crate) fn follow(&mut self, pod: &Arc<Pod>, observed: &Observed, address: &str) {
-        let running: BTreeSet<&str> =
-            observed.containers.iter().filter(|life| life.is_running()).map(|life| life.id.as_str()).collect();
+        let running: BTreeSet<&str> = observed
+            .containers
+            .iter()
+            .filter(|instance| instance.is_running())
+            .map(|instance| instance.id.as_str())
+            .collect();
         self.watched.retain(|id, _| running.contains(id.as_str()));
         let Some(pod_spec) = pod.spec.as_ref() else { return };
-        for life in observed.containers.iter().filter(|life| life.is_running()) {
-            let Some((_, container)) = spec::container(pod_spec, &life.name) else { continue };
+        for instance in observed.containers.iter().filter(|instance| instance.is_running()) {
+            let Some((_, container)) = spec::container(pod_spec, &instance.name) else { continue };
             let any = [&container.liveness_probe, &container.readiness_probe, &container.startup_probe];
-            if any.iter().all(|probe| probe.is_none()) || self.watched.contains_key(&life.id) {
+            if any.iter().all(|probe| probe.is_none()) || self.watched.contains_key(&instance.id) {
                 continue;
             }
-            // What an agent before this one found out goes on until a probe says otherwise: a restart of the agent does
-            // not take a pod out of service.
-            let (was_started, was_ready) = recorded(pod, &life.id);
+            // Start from the results that a previous agent recorded, so that an agent restart does not take a pod out of service.
+            let (was_started, was_ready) = recorded(pod, &instance.id);
             let started = container.startup_probe.is_none() || was_started;
             let ready = container.readiness_probe.is_none() || was_ready;
             let health = Arc::new(Mutex::new(Health { started, ready, dead: false }));
@@ -79,12 +82,12 @@ impl Probes {
                 nudge: Arc::clone(&self.nudge),
                 pod: Arc::clone(pod),
                 container: container.clone(),
-                id: life.id.clone(),
+                id: instance.id.clone(),
                 address: address.to_owned(),
                 health: Arc::clone(&health),
             };
             let task = tokio::spawn(prober.run()).abort_handle();
-            self.watched.insert(life.id.clone(), Watched { health, task });
+            self.watched.insert(instance.id.clone(), Watched { health, task });
         }
     }
 
@@ -112,7 +115,7 @@ impl Probes {
     }
 }
 
-/// Whether the API has this life of a container as started and as ready.
+/// Whether the API reports this container as started and as ready.
 fn recorded(pod: &Pod, id: &str) -> (bool, bool) {
     let status = pod.status.as_ref();
     let mut entries = status
@@ -196,7 +199,7 @@ impl Prober {
         tokio::join!(liveness, readiness);
     }
 
-    /// Probes in the probe's rhythm; each decision is applied, until one ends it.
+    /// Probes periodically and applies each decision until `apply` breaks.
     async fn watch(&self, probe: &Probe, name: &str, apply: impl Fn(&mut Health, Decision) -> ControlFlow<()>) {
         let seconds = |value: Option<i32>, otherwise: i32| {
             Duration::from_secs(value.unwrap_or(otherwise).max(0).unsigned_abs().into())
@@ -210,8 +213,8 @@ impl Prober {
         loop {
             let answer = action.run(&self.runtime, &self.id, limit).await;
             if let Err(message) = answer.as_ref().map_err(String::clone) {
-                // The same words again are said again only after a while.
-                if said.as_ref().is_none_or(|(words, at)| *words != message || at.elapsed() >= SAY_AGAIN) {
+                // Rate limit identical events.
+                if said.as_ref().is_none_or(|(words, at)| *words != message || at.elapsed() >= EVENT_REPEAT_INTERVAL) {
                     let event = format!("{name} probe failed: {message}");
                     self.events.warning(about(&self.pod, Some(&self.container.name)), "Unhealthy", event);
                     said = Some((message, Instant::now()));

@@ -1,7 +1,7 @@
-//! The worker of one pod: looks at what is, asks for a plan, says how it stands, does the steps, and waits for news.
+//! The per-pod worker loop: observe, plan, report status, execute the steps, wait for a change.
 //!
-//! One worker for each pod, one step at a time. It holds nothing that the runtime, the disk or the API does not also
-//! hold, but back-offs and last words: an agent that is killed and started again goes on where it was.
+//! A worker runs one step at a time. Apart from backoffs and termination messages, all its state is also in the runtime, on
+//! disk or in the API, so a restarted agent resumes where it stopped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,20 +20,20 @@ use super::backoff::{Hold, crash_streak};
 use super::context::Shared;
 use super::observe::Observed;
 use super::patch::merge_patch;
-use super::plan::{Facts, Gate, Plan, Step, Volumes, plan};
+use super::plan::{Gate, Inputs, Plan, Step, Volumes, plan};
 use super::probes::Probes;
 use super::spec::{self, PodKey};
 use super::status::{self, Report};
-use super::words;
+use super::termination_message;
 use crate::statics::is_static;
 use crate::volumes::Mounted;
 
 /// What the API server wants of a pod.
 #[derive(Clone, Debug)]
 pub(crate) enum Desired {
-    /// It exists; its deletion timestamp says whether it has to go.
+    /// The pod exists. Its deletion timestamp says whether it must stop.
     Present(Arc<Pod>),
-    /// It is not there any more; what is left here has to go.
+    /// The pod was deleted from the API; clean up what is left on this node.
     Gone(Arc<Pod>),
 }
 
@@ -53,7 +53,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Volumes that are files are compared with their sources this often.
 const REFRESH: Duration = Duration::from_secs(60);
 
-/// See the module's words.
+/// Manages one pod.
 pub(crate) struct Worker {
     pub(super) context: Shared,
     pub(super) key: PodKey,
@@ -65,7 +65,7 @@ pub(crate) struct Worker {
     pub(super) holds: BTreeMap<Gate, Hold>,
     pub(super) streaks: BTreeMap<String, u32>,
     messages: BTreeMap<String, String>,
-    /// The attempt whose wait was an event, by container.
+    /// The last attempt for which a back-off event was recorded, by container.
     told: BTreeMap<String, u32>,
     pub(super) probes: Probes,
     refreshed: Instant,
@@ -110,14 +110,14 @@ impl Worker {
             let observed = match self.context.observe(&self.key).await {
                 Ok(observed) => observed,
                 Err(error) => {
-                    tracing::warn!(pod = %self.key, %error, "the runtime did not answer");
+                    tracing::warn!(pod = %self.key, %error, "cannot query the container runtime");
                     self.wait(Some(RETRY)).await;
                     continue;
                 }
             };
             self.notice(&pod, &observed);
             let plan = self.plan(&desired, &pod, &observed);
-            self.tell_waits(&pod, &observed, &plan);
+            self.report_backoffs(&pod, &observed, &plan);
             let reported = match &desired {
                 Desired::Present(_) => self.report(&pod, &observed, &plan).await,
                 Desired::Gone(_) => true,
@@ -139,7 +139,7 @@ impl Worker {
             last = Some(tried);
             for step in plan.steps {
                 if step == Step::Forget && !reported {
-                    // The last states are said before the object goes.
+                    // Report the final states before deleting the object.
                     self.wait(Some(RETRY)).await;
                     break;
                 }
@@ -164,21 +164,26 @@ impl Worker {
         }
     }
 
-    /// Takes over what an observation tells: last words, probes to start.
+    /// Processes an observation: reads termination messages and starts probes.
     fn notice(&mut self, pod: &Arc<Pod>, observed: &Observed) {
-        let alive: Vec<&String> = observed.containers.iter().map(|life| &life.id).collect();
+        let alive: Vec<&String> = observed.containers.iter().map(|instance| &instance.id).collect();
         self.messages.retain(|id, _| alive.contains(&id));
         let pod_dir = self.context.volumes.pod_dir(&self.key.uid);
         let logs = super::sandbox::log_directory(&self.context.node.log_root, &self.key);
-        let ended = observed.containers.iter().filter_map(|life| Some((life, life.exit()?)));
-        for (life, exit) in ended.filter(|(life, _)| !self.messages.contains_key(&life.id)).collect::<Vec<_>>() {
-            let container = pod.spec.as_ref().and_then(|pod_spec| spec::container(pod_spec, &life.name));
+        let ended = observed.containers.iter().filter_map(|instance| Some((instance, instance.exit()?)));
+        for (instance, exit) in
+            ended.filter(|(instance, _)| !self.messages.contains_key(&instance.id)).collect::<Vec<_>>()
+        {
+            let container = pod.spec.as_ref().and_then(|pod_spec| spec::container(pod_spec, &instance.name));
             let from_log = container.is_some_and(|(_, container)| {
                 container.termination_message_policy.as_deref() == Some("FallbackToLogsOnError") && exit.code != 0
             });
-            let log = from_log.then(|| logs.join(super::container::log_path(&life.name, life.attempt)));
-            if let Some(said) = words::read(&words::file(&pod_dir, &life.name, life.attempt), log.as_deref()) {
-                self.messages.insert(life.id.clone(), said);
+            let log = from_log.then(|| logs.join(super::container::log_path(&instance.name, instance.attempt)));
+            if let Some(said) = termination_message::read(
+                &termination_message::file(&pod_dir, &instance.name, instance.attempt),
+                log.as_deref(),
+            ) {
+                self.messages.insert(instance.id.clone(), said);
             }
         }
         let around = self.context.surroundings(observed, spec::host_network(pod));
@@ -191,7 +196,7 @@ impl Worker {
             None if self.context.volumes.is_present(&self.key.uid) => Volumes::Partial,
             None => Volumes::Gone,
         };
-        plan(&Facts {
+        plan(&Inputs {
             pod,
             now: Timestamp::now(),
             observed,
@@ -205,9 +210,9 @@ impl Worker {
     }
 
     /// One event for each wait after a crash.
-    fn tell_waits(&mut self, pod: &Pod, observed: &Observed, plan: &Plan) {
+    fn report_backoffs(&mut self, pod: &Pod, observed: &Observed, plan: &Plan) {
         for (name, waiting) in plan.waiting.iter().filter(|(_, waiting)| waiting.reason == "CrashLoopBackOff") {
-            let attempt = observed.newest(name).map(|life| life.attempt);
+            let attempt = observed.newest(name).map(|instance| instance.attempt);
             if self.told.get(name) != attempt.as_ref() {
                 self.told.extend(attempt.map(|attempt| (name.clone(), attempt)));
                 let message = waiting.message.clone().unwrap_or_default();
@@ -239,7 +244,7 @@ impl Worker {
             self.written = Some(pod);
             return true;
         }
-        // The version makes it a conflict when somebody else wrote a condition meanwhile; we come back with theirs.
+        // The resource version turns a concurrent write of a condition into a conflict; the retry includes that condition.
         let meta = json!({"uid": self.key.uid, "resourceVersion": pod.metadata.resource_version});
         let patch = Patch::Merge(json!({"metadata": meta, "status": change}));
         let written = self.pods().patch_status(&self.key.name, &PatchParams::default(), &patch).await;
@@ -251,7 +256,7 @@ impl Worker {
             // Gone, or newer than what we saw: the watch brings it.
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => status.code == 404,
             Err(error) => {
-                tracing::warn!(pod = %self.key, %error, "the status could not be written");
+                tracing::warn!(pod = %self.key, %error, "cannot write the pod status");
                 false
             }
         }
@@ -261,7 +266,7 @@ impl Worker {
         Api::namespaced(self.context.client.clone(), &self.key.namespace)
     }
 
-    /// Books a step's outcome: a failure holds its gate. True when the next step may follow.
+    /// Records a step's outcome; a failure puts its gate into backoff. Returns true if the next step may run.
     fn settle(&mut self, gate: Gate, done: Result<(), Failure>, pod: &Pod) -> bool {
         let Err(failure) = done else {
             self.holds.remove(&gate);
@@ -270,7 +275,7 @@ impl Worker {
         if failure.reason == Failure::INTERRUPTED {
             return false;
         }
-        tracing::warn!(pod = %self.key, reason = failure.reason, message = failure.message, "a step failed");
+        tracing::warn!(pod = %self.key, reason = failure.reason, message = failure.message, "pod sync step failed");
         let container = if let Gate::Container(name) = &gate { Some(name.as_str()) } else { None };
         let whom = crate::report::about(pod, container);
         self.context.events.warning(whom, failure.event, failure.message.clone());
@@ -282,7 +287,7 @@ impl Worker {
         go_on
     }
 
-    /// How long to wait without news.
+    /// How long to wait if nothing changes.
     fn pause(&self, pod: &Pod, plan: &Plan, reported: bool) -> Option<Duration> {
         let until = plan.wake_at.map(|at| at.duration_since(Timestamp::now()).max(SignedDuration::from_millis(1)));
         let until = until.and_then(|wait| Duration::try_from(wait).ok());
@@ -306,7 +311,7 @@ impl Worker {
         };
         tokio::select! {
             changed = self.desired.changed() => if changed.is_err() {
-                // Whoever steers the workers is gone, and this task with it in a moment.
+                // The pod manager has stopped, and this task is about to be dropped.
                 std::future::pending::<()>().await;
             },
             () = self.nudge.notified() => {}
@@ -324,7 +329,7 @@ impl Worker {
         let around = self.context.surroundings(observed, spec::host_network(pod));
         match self.context.volumes.refresh(pod, &self.key, &around).await {
             Ok(()) => {}
-            Err(error) => tracing::debug!(pod = %self.key, %error, "a volume was not refreshed"),
+            Err(error) => tracing::debug!(pod = %self.key, %error, "cannot refresh a volume"),
         }
     }
 
@@ -340,14 +345,14 @@ impl Worker {
         self.streaks.insert(name.to_owned(), crash_streak(streak, ran));
     }
 
-    /// Removes the object, this life of it and no other.
+    /// Deletes the API object with this pod's UID.
     pub(super) async fn delete(&self) -> Result<(), Failure> {
         let preconditions = Preconditions { uid: Some(self.key.uid.clone()), resource_version: None };
         let params =
             DeleteParams { grace_period_seconds: Some(0), preconditions: Some(preconditions), ..Default::default() };
         match self.pods().delete(&self.key.name, &params).await {
             Ok(_) => Ok(()),
-            // Gone already, or another life of the name.
+            // Already deleted, or replaced by a pod of the same name.
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
             Err(error) => Err(Failure::teardown(format!("deleting the pod's object: {error}"))),
         }
@@ -367,7 +372,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// Not a failure: the pod has to go, so the step was left.
+    /// Not a failure: the step was abandoned because the pod must stop.
     pub(super) const INTERRUPTED: &'static str = "Interrupted";
 
     pub(super) fn interrupted() -> Failure {

@@ -1,15 +1,15 @@
-//! Services on this node: rules of the kernel that lead whoever calls one to a pod of it, the addresses of load balancers
-//! that the node answers for, the names of Services, and the way to the pods of other nodes.
+//! Service networking on this node: nftables rules that route Service traffic to pods, load balancer addresses, cluster DNS,
+//! and routes to the pods of other nodes.
 //!
-//! All follow from one picture of the Services and their EndpointSlices. The rules stand in a table of their own, which is
-//! replaced as a whole and stays when the agent ends: pods go on finding each other while another agent starts.
+//! All are derived from one cached view of Services and EndpointSlices. The rules have their own table, which is replaced
+//! atomically and survives the agent, so pod traffic continues during an agent restart.
 
 mod answered;
 mod dns;
 mod overlay;
 mod peers;
-mod picture;
 mod rules;
+mod service_view;
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -38,21 +38,21 @@ use dns::{Names, Zone};
 pub(crate) use overlay::device as overlay_device;
 use peers::Peer;
 pub use peers::Ports;
-use picture::Picture;
+use service_view::ServiceView;
 
-/// Changes often come in crowds; the rules are written once for those of this time.
-const CROWD: Duration = Duration::from_millis(20);
-/// Between two looks whether the table is still there: whoever loads a firewall anew removes it.
-const LOOK: Duration = Duration::from_secs(10);
-/// After rules that the kernel did not take.
+/// Changes within this window are batched into one rule update.
+const DEBOUNCE: Duration = Duration::from_millis(20);
+/// How often to check that the table still exists. Reloading a firewall removes it.
+const TABLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Retry delay after the kernel rejects the rules.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// The networks between which this node leads.
+/// The networks that this node routes between.
 #[derive(Clone, Debug)]
 pub struct ServiceNetwork {
     /// The pods' bridge. The table of rules has the same name.
     pub bridge: String,
-    /// The bridge's own address, at which pods ask for names.
+    /// The bridge's address, which is also the pods' DNS server.
     pub gateway: Ipv4Addr,
     /// This node's pods: 10.88.3.0/24.
     pub pods: Ipv4Net,
@@ -65,13 +65,13 @@ pub struct ServiceNetwork {
 }
 
 impl ServiceNetwork {
-    /// What the other nodes read of this on the Node.
+    /// The Node annotation that publishes the closed ports to other nodes.
     pub(crate) fn annotation(&self) -> Option<(String, String)> {
         Some((CLOSED_PORTS.to_owned(), self.closed.as_ref()?.to_string()))
     }
 }
 
-/// Leads callers and answers for names until `shutdown`. `domain` is the cluster's.
+/// Runs Service routing and cluster DNS until `shutdown`. `domain` is the cluster domain.
 pub(crate) async fn run(
     network: Option<ServiceNetwork>,
     node: String,
@@ -88,13 +88,13 @@ pub(crate) async fn run(
     let changed = Notify::new();
     let (zone, zones) = watch::channel(None);
     let names = Arc::new(Names { domain: domain.clone(), gateway: network.gateway, zone: zones });
-    let keeper = Keeper { network, node, domain, api_server, services, slices, nodes, zone, ready };
+    let syncer = Syncer { network, node, domain, api_server, services, slices, nodes, zone, ready };
     let work = async {
         tokio::join!(
             follow::<Service>(Api::all(client.clone()), services_writer, &changed),
             follow::<EndpointSlice>(Api::all(client.clone()), slices_writer, &changed),
             follow::<Node>(Api::all(client.clone()), nodes_writer, &changed),
-            keeper.keep(&changed),
+            syncer.keep(&changed),
             dns::serve(names),
         )
     };
@@ -104,7 +104,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Keeps a store like the API server's, for ever.
+/// Keeps a store in sync with the API server until dropped.
 async fn follow<K>(api: Api<K>, mut writer: reflector::store::Writer<K>, changed: &Notify)
 where
     K: Resource<DynamicType = ()>
@@ -125,7 +125,7 @@ where
                     changed.notify_one();
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "the watch broke off; it is tried again");
+                    tracing::debug!(%error, "watch failed; retrying");
                     if is_expired(&error) {
                         break;
                     }
@@ -135,8 +135,8 @@ where
     }
 }
 
-/// Makes the rules and the names what the Services say.
-struct Keeper {
+/// Keeps the rules and the DNS zone in sync with the Services.
+struct Syncer {
     network: ServiceNetwork,
     node: String,
     domain: String,
@@ -149,9 +149,9 @@ struct Keeper {
     ready: watch::Sender<Result<(), String>>,
 }
 
-impl Keeper {
+impl Syncer {
     async fn keep(&self, changed: &Notify) {
-        // From half of them the rules would forget Services that are there.
+        // Rules built from a partial cache would drop existing Services.
         let _ = tokio::join!(
             self.services.wait_until_ready(),
             self.slices.wait_until_ready(),
@@ -160,13 +160,13 @@ impl Keeper {
         let (mut loaded, mut routed) = (String::new(), Vec::new());
         let mut complained = false;
         loop {
-            let mut picture =
-                Picture::new(&self.services.state(), &self.slices.state(), &self.node, self.network.gateway);
-            picture.lead_to_api(self.api_server);
+            let mut service_view =
+                ServiceView::new(&self.services.state(), &self.slices.state(), &self.node, self.network.gateway);
+            service_view.route_api_service(self.api_server);
             let peers = self.network.cluster.map(|cluster| peers::of(self.nodes.state(), cluster)).unwrap_or_default();
-            let (rules, answered) = (rules::table(&self.network, &picture, &peers), picture.answered());
-            self.zone.send_replace(Some(Arc::new(Zone::new(picture, &self.domain))));
-            let mut pause = LOOK;
+            let (rules, answered) = (rules::table(&self.network, &service_view, &peers), service_view.answered());
+            self.zone.send_replace(Some(Arc::new(Zone::new(service_view, &self.domain))));
+            let mut pause = TABLE_CHECK_INTERVAL;
             let mut led = self.load(rules, &answered, &peers, &mut loaded).await;
             if led.is_ok() {
                 led = overlay::keep(&self.network, &peers, &mut routed).await;
@@ -176,24 +176,24 @@ impl Keeper {
                 Ok(()) => complained = false,
                 Err(error) => {
                     if !complained {
-                        tracing::error!(error, "callers of Services and pods are not led as they should be");
+                        tracing::error!(error, "cannot configure Service and pod routing");
                     }
                     (complained, pause) = (true, RETRY);
                 }
             }
             tokio::select! {
-                () = changed.notified() => tokio::time::sleep(CROWD).await,
+                () = changed.notified() => tokio::time::sleep(DEBOUNCE).await,
                 () = tokio::time::sleep(pause) => {}
             }
         }
     }
 
-    /// Once it has worked, the kernel keeps what it took last: a later failure drives no pod away.
+    /// Reports readiness. After the first success it stays ready, because the kernel keeps the last rules that it accepted.
     fn tell(&self, led: &Result<(), String>) {
         self.ready.send_if_modified(|known| known.is_err() && std::mem::replace(known, led.clone()) != *led);
     }
 
-    /// Makes the kernel lead callers so, and answer for these addresses. `loaded` are the rules that it took last.
+    /// Loads the rules and configures these addresses. `loaded` holds the last rules that the kernel accepted.
     async fn load(
         &self,
         rules: String,
@@ -206,19 +206,19 @@ impl Keeper {
             tool("nft", &["-f", "-"], &rules).await?;
             *loaded = rules;
         }
-        // After the rules: whoever finds the node by a new address is led on.
+        // Add addresses after the rules, so that traffic to a new address is routed from the start.
         let own = peers.iter().find(|peer| peer.pods == self.network.pods).map(|own| own.address);
         answered::keep(bridge, answered, own).await?;
         self.open_loopback().await
     }
 
-    /// Lets node ports answer on 127.0.0.1, and pods be led to the API there. The table keeps them from what else listens.
+    /// Allows routing to 127.0.0.1, for node ports and the API server. The table blocks other loopback listeners.
     async fn open_loopback(&self) -> Result<(), String> {
         let bridge = &self.network.bridge;
         let setting = format!("conf/{bridge}/route_localnet");
         if set(&setting).is_err() {
-            // The network plugin would make it with the first pod, which may call at once. Without a hardware address of
-            // its own it would change that as pods come and go.
+            // The CNI plugin would create the bridge with the first pod, which may connect at once. Without a fixed MAC
+            // address, the bridge's would change as pods come and go.
             let hardware = hardware_address(self.network.gateway);
             tool("ip", &["link", "add", bridge, "address", &hardware, "type", "bridge"], "").await?;
         }
@@ -226,13 +226,13 @@ impl Keeper {
     }
 }
 
-/// One that is ours to give, and follows from the interface's address.
+/// A locally administered MAC address derived from the interface's IP address.
 fn hardware_address(of: Ipv4Addr) -> String {
     let [a, b, c, d] = of.octets();
     format!("02:ca:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
 }
 
-/// Turns on a setting of the kernel's IPv4.
+/// Enables an IPv4 sysctl.
 fn set(setting: &str) -> Result<(), String> {
     let file = format!("/proc/sys/net/ipv4/{setting}");
     if std::fs::read_to_string(&file).is_ok_and(|value| value.trim() == "1") {
@@ -251,16 +251,14 @@ async fn interface_of(address: Ipv4Addr) -> Result<String, String> {
         .ok_or_else(|| format!("no interface has the node's address {address}"))
 }
 
-/// Runs a program; what it printed.
+/// Runs a program and returns its output.
 async fn tool(program: &str, args: &[&str], input: &str) -> Result<String, String> {
-    let failed = |error: std::io::Error| {
-        format!("{program}: {error}; Debian's packages nftables and iproute2 have what is needed here")
-    };
+    let failed = |error: std::io::Error| format!("{program}: {error}; install the packages nftables and iproute2");
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().map_err(failed)?;
     if let Some(mut stdin) = child.stdin.take() {
-        // One that ends before it has read everything says why.
+        // If the program exits before reading all input, its output explains why.
         let _ = stdin.write_all(input.as_bytes()).await;
     }
     let output = child.wait_with_output().await.map_err(failed)?;

@@ -1,8 +1,7 @@
-//! The table of rules as nft reads it: one transaction that puts the new table in the place of the old one. Pure.
+//! Renders the nftables table as one transaction that replaces the old table. No I/O.
 //!
-//! A call to a Service's address, or to a node port, gets a pod's address as its destination; the kernel remembers that for
-//! the rest of the connection. The answer must come back through this node, or its sender would be a stranger to the
-//! caller: where it would take another way, the call gets this node as its source too.
+//! A connection to a Service address or node port is DNATed to a pod. Replies must return through this node for the
+//! translation to be reversed, so connections whose replies would take another path are also masqueraded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -10,9 +9,9 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::ServiceNetwork;
 use super::peers::Peer;
-use super::picture::{Picture, Port, Reach, Served};
+use super::service_view::{Port, Reach, Served, ServiceView};
 
-/// Makes a client's share of a hash the same after each change of the table.
+/// A fixed hash seed keeps session affinity stable across table updates.
 const SEED: u32 = 0x0ca1_2700;
 
 /// The longest comment that nft takes has 128 bytes.
@@ -20,16 +19,16 @@ const COMMENT: usize = 120;
 
 #[derive(Default)]
 struct Table {
-    /// Address, protocol and port of Services, and the chain that leads on.
+    /// Maps a Service's address, protocol and port to its chain.
     addresses: BTreeMap<String, String>,
     /// Protocol and port of nodes.
     ports: BTreeMap<String, String>,
     chains: String,
-    /// Every address that anybody is led to.
+    /// All backend addresses.
     targets: BTreeSet<Ipv4Addr>,
 }
 
-/// Who is led on by a chain: everybody, or callers from these networks and the node itself.
+/// The rule that restricts a chain to these source networks and the node itself. Empty if all are allowed.
 fn guard(callers: &[String]) -> String {
     if callers.is_empty() {
         return String::new();
@@ -38,7 +37,7 @@ fn guard(callers: &[String]) -> String {
 }
 
 impl Table {
-    /// A chain that leads to one of `targets`; its name.
+    /// Adds a chain that balances over `targets`, and returns its name.
     fn chain(&mut self, service: &Served, port: &Port, targets: &BTreeSet<SocketAddrV4>, guard: &str) -> String {
         let (protocol, port) = (&port.protocol, port.port);
         let name = format!("to-{}", self.addresses.len() + self.ports.len());
@@ -66,7 +65,7 @@ impl Table {
         for port in &service.ports {
             let (protocol, number) = (port.protocol.as_str(), port.port);
             let key = format!("{address} . {protocol} . {number}");
-            // Nobody is led to a port without pods: the call is refused at once. Of two with one key the first has it.
+            // A port without backends gets no chain, so connections are refused at once. For duplicate keys, the first wins.
             if !port.inside.is_empty() && !self.addresses.contains_key(&key) {
                 let chain = self.chain(service, port, &port.inside, "");
                 self.addresses.insert(key, chain);
@@ -93,20 +92,20 @@ fn elements(of: impl Iterator<Item = String>) -> String {
 }
 
 /// The whole table.
-pub(super) fn table(network: &ServiceNetwork, picture: &Picture, peers: &[Peer]) -> String {
+pub(super) fn table(network: &ServiceNetwork, service_view: &ServiceView, peers: &[Peer]) -> String {
     let ServiceNetwork { bridge, pods, services, .. } = network;
     let mut table = Table::default();
-    picture.services.iter().for_each(|service| table.add(service));
+    service_view.services.iter().for_each(|service| table.add(service));
     let verdicts =
         |map: &BTreeMap<String, String>| elements(map.iter().map(|(key, chain)| format!("{key} : goto {chain}")));
     let (addresses, ports) = (verdicts(&table.addresses), verdicts(&table.ports));
     let targets = elements(table.targets.iter().map(ToString::to_string));
-    let answered = elements(picture.answered().iter().map(ToString::to_string));
+    let answered = elements(service_view.answered().iter().map(ToString::to_string));
     let (cluster, overlay) = (network.cluster.unwrap_or(*pods), super::overlay_device(bridge));
     let close = |peer: &Peer| {
         Some(format!("\t\tip daddr {} tcp dport {{ {} }} reject with tcp reset\n", peer.address, peer.closed.as_ref()?))
     };
-    // Through a tunnel of its own a pod could be anybody.
+    // A pod that could send VXLAN packets could spoof any address.
     let tunnel = |peer: &Peer| format!("\t\tip daddr {} udp dport {} drop\n", peer.address, super::overlay::PORT);
     let closed: String = peers.iter().filter_map(close).chain(peers.iter().map(tunnel)).collect();
     let local = network.cluster.map(|_| format!("\t\tfib daddr type local udp dport {} drop\n", super::overlay::PORT));
@@ -191,7 +190,7 @@ mod tests {
     use serde_json::json;
 
     use super::super::ServiceNetwork;
-    use super::super::picture::given::picture;
+    use super::super::service_view::given::service_view;
     use super::table;
 
     fn network() -> ServiceNetwork {
@@ -209,7 +208,7 @@ mod tests {
     fn callers_are_spread_over_the_pods() {
         let endpoints = [("10.88.3.2", "", "k", true), ("10.88.4.2", "", "other", true)];
         let spec = json!({"clusterIP": "10.96.0.7", "ports": [{"port": 80, "nodePort": 30080}]});
-        let rules = table(&network(), &picture(&[("hello", spec, &endpoints)]), &[]);
+        let rules = table(&network(), &service_view(&[("hello", spec, &endpoints)]), &[]);
         for line in [
             "elements = { 10.88.3.2, 10.88.4.2 }",
             "elements = { 10.96.0.7 . tcp . 80 : goto to-0 }",
@@ -225,7 +224,7 @@ mod tests {
     #[test]
     fn a_sticky_service_leads_by_the_callers_address() {
         let spec = json!({"clusterIP": "10.96.0.7", "sessionAffinity": "ClientIP", "ports": [{"port": 80}]});
-        let rules = table(&network(), &picture(&[("hello", spec, &[("10.88.3.2", "", "k", true)])]), &[]);
+        let rules = table(&network(), &service_view(&[("hello", spec, &[("10.88.3.2", "", "k", true)])]), &[]);
         assert!(
             rules.contains("dnat ip to jhash ip saddr mod 1 seed 0xca12700 map { 0 : 10.88.3.2 . 8080 }"),
             "{rules}"
@@ -237,7 +236,7 @@ mod tests {
         let ranges = json!(["192.0.2.0/24", "nonsense"]);
         let spec = json!({"clusterIP": "10.96.0.7", "loadBalancerIP": "192.0.2.8", "loadBalancerSourceRanges": ranges,
             "ports": [{"port": 80}]});
-        let rules = table(&network(), &picture(&[("hello", spec, &[("10.88.3.2", "", "k", true)])]), &[]);
+        let rules = table(&network(), &service_view(&[("hello", spec, &[("10.88.3.2", "", "k", true)])]), &[]);
         for line in [
             "set answered {\n\t\ttype ipv4_addr\n\t\telements = { 192.0.2.8 }",
             "elements = { 10.96.0.7 . tcp . 80 : goto to-0, 192.0.2.8 . tcp . 80 : goto to-1 }",
@@ -251,7 +250,7 @@ mod tests {
     #[test]
     fn nobody_is_led_to_a_service_without_pods() {
         let spec = json!({"clusterIP": "10.96.0.7", "ports": [{"port": 80, "nodePort": 30080}]});
-        let rules = table(&network(), &picture(&[("hello", spec, &[("10.88.3.2", "", "k", false)])]), &[]);
+        let rules = table(&network(), &service_view(&[("hello", spec, &[("10.88.3.2", "", "k", false)])]), &[]);
         assert!(!rules.contains("elements") && !rules.contains("dnat ip to"), "{rules}");
         assert!(rules.contains("ip daddr 10.96.0.0/16 meta l4proto tcp reject with tcp reset"), "{rules}");
     }

@@ -1,5 +1,5 @@
-//! What is on this node of pods' volumes, and how it is undone. Needs the records on disk and the drivers, and not the
-//! API server: a node can always be cleared.
+//! Finds and tears down the pod volumes on this node. Uses only the on-disk records and the drivers, so a node can be cleaned
+//! up without the API server.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,16 +16,16 @@ use crate::mounts;
 /// A driver that is not registered yet is waited for.
 const TIDY_RETRY: std::time::Duration = std::time::Duration::from_secs(3);
 
-/// See the module's words.
+/// The volume state on this node's disk.
 #[derive(Clone)]
-pub(crate) struct Kept {
+pub(crate) struct VolumeState {
     pub(super) layout: Layout,
     pub(super) csi: CsiVolumes,
 }
 
-impl Kept {
+impl VolumeState {
     /// Finds what an earlier agent left beneath `root`; the volumes in use start with it.
-    pub(crate) fn open(root: &Path, node: &str, drivers: Drivers) -> std::io::Result<Kept> {
+    pub(crate) fn open(root: &Path, node: &str, drivers: Drivers) -> std::io::Result<VolumeState> {
         let layout = Layout { root: root.to_owned() };
         let mut names = BTreeSet::new();
         for (_, record) in layout.staged()? {
@@ -41,7 +41,7 @@ impl Kept {
             in_use: InUse::new(names),
             locks: Locks::default(),
         };
-        Ok(Kept { layout, csi })
+        Ok(VolumeState { layout, csi })
     }
 
     /// Uids of pods of which something is on this node's disk.
@@ -84,7 +84,7 @@ impl Kept {
     /// Unstages what an earlier agent left staged and no pod has any more; tried until it is done once.
     pub(crate) async fn tidy(&self, shutdown: CancellationToken) {
         while let Err(error) = self.csi.unstage_orphans().await {
-            tracing::warn!(%error, "a volume without pods stays staged for now");
+            tracing::warn!(%error, "cannot unstage orphaned volume; retrying");
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(TIDY_RETRY) => {}

@@ -1,4 +1,4 @@
-//! Volumes that are nothing but this node's disk and memory: emptyDir, hostPath, and who owns the files of a volume.
+//! Node-local volumes (emptyDir and hostPath), and fsGroup ownership.
 
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ pub(super) fn empty_dir(
             return Err(VolumeError::Unsupported { volume: name.to_owned(), what, remedy: "; use medium Memory" });
         }
     };
-    let doing = || VolumeError::io(format!("making emptyDir \"{name}\""));
+    let doing = || VolumeError::io(format!("creating emptyDir \"{name}\""));
     if path.exists() && (!in_memory || mounts::is_mounted(path).map_err(doing())?) {
         return Ok(());
     }
@@ -46,7 +46,7 @@ pub(super) fn fs_group(pod: &Pod) -> Option<u32> {
 }
 
 /// Gives a tree to a group, readable and writable for it, unless its top shows that this was done before.
-pub(super) fn give_to(tree: &Path, group: u32) -> std::io::Result<()> {
+pub(super) fn change_group(tree: &Path, group: u32) -> std::io::Result<()> {
     const SET_GID: u32 = 0o2000;
     let top = std::fs::metadata(tree)?;
     if top.gid() == group && top.permissions().mode() & SET_GID != 0 {
@@ -65,7 +65,7 @@ pub(super) fn give_to(tree: &Path, group: u32) -> std::io::Result<()> {
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode))?;
         }
     }
-    // The top comes last: it is the sign that all is done.
+    // Change the top directory last: it marks the tree as done.
     for dir in dirs.iter().rev() {
         let mode = std::fs::metadata(dir)?.permissions().mode() | 0o770 | SET_GID;
         std::fs::set_permissions(dir, std::fs::Permissions::from_mode(mode))?;
@@ -91,7 +91,7 @@ pub(super) fn disk_bytes(tree: &Path) -> u64 {
 pub(super) fn host_path(name: &str, source: &HostPathVolumeSource) -> Result<PathBuf, VolumeError> {
     let path = PathBuf::from(&source.path);
     let kind = source.type_.as_deref().unwrap_or_default();
-    let doing = || VolumeError::io(format!("making {} for volume \"{name}\"", path.display()));
+    let doing = || VolumeError::io(format!("creating {} for volume \"{name}\"", path.display()));
     match kind {
         "DirectoryOrCreate" => std::fs::create_dir_all(&path).map_err(doing())?,
         "FileOrCreate" if !path.exists() => drop(std::fs::File::create(&path).map_err(doing())?),
@@ -112,12 +112,12 @@ pub(super) fn host_path(name: &str, source: &HostPathVolumeSource) -> Result<Pat
         "BlockDevice" => meta.is_block_device(),
         _ => true,
     };
-    if fits { Ok(path) } else { Err(problem("is not what the volume's type says it is")) }
+    if fits { Ok(path) } else { Err(problem("does not match the volume's hostPath type")) }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{disk_bytes, give_to, host_path};
+    use super::{change_group, disk_bytes, host_path};
     use std::os::unix::fs::MetadataExt as _;
 
     #[test]
@@ -156,7 +156,7 @@ mod tests {
         std::fs::write(inner.join("f"), "x").expect("written");
         std::os::unix::fs::symlink("/etc/passwd", inner.join("link")).expect("linked");
         let passwd = std::fs::metadata("/etc/passwd").expect("there").gid();
-        give_to(&dir.path().join("v"), 2000).expect("given (this test needs root)");
+        change_group(&dir.path().join("v"), 2000).expect("given (this test needs root)");
         let meta = |name: &str| std::fs::symlink_metadata(dir.path().join(name)).expect("there");
         for name in ["v", "v/sub", "v/sub/f", "v/sub/link"] {
             assert_eq!(meta(name).gid(), 2000, "{name}");
@@ -165,7 +165,7 @@ mod tests {
         assert_eq!(std::fs::metadata("/etc/passwd").expect("there").gid(), passwd, "links are not followed");
         std::fs::write(inner.join("later"), "x").expect("written");
         std::os::unix::fs::lchown(inner.join("later"), None, Some(7)).expect("changed");
-        give_to(&dir.path().join("v"), 2000).expect("given");
+        change_group(&dir.path().join("v"), 2000).expect("given");
         assert_eq!(meta("v/sub/later").gid(), 7, "done before, so it is not walked again");
     }
 }

@@ -1,4 +1,4 @@
-//! What is on disk about volumes, so that an agent that comes back, or one that died half way, knows what it owes.
+//! On-disk volume records, from which a restarted or crashed agent learns what it has staged and published.
 //!
 //! A record is written before the call that it describes and removed after the call that undoes it: a record without
 //! a mount is harmless, a mount without a record would be a leak. Layout beneath the agent's root:
@@ -216,7 +216,7 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
         let layout = Layout { root: root.path().to_owned() };
         let volume = VolumeId { driver: "d".into(), handle: "h".into() };
-        let open = || crate::volumes::Kept::open(root.path(), "node", crate::drivers::Drivers::default());
+        let open = || crate::volumes::VolumeState::open(root.path(), "node", crate::drivers::Drivers::default());
         for dir in [layout.stage(&volume), layout.volume("u1", "csi", "pv-1")] {
             let (file, newer) = (dir.join("record.json"), r#"{"version":9,"volume":"something new"}"#);
             std::fs::create_dir_all(&dir).expect("made");

@@ -1,7 +1,7 @@
-//! What a namespace allows its objects: its LimitRanges each of them, its ResourceQuotas all together.
+//! Enforces LimitRanges (per object) and ResourceQuotas (per namespace).
 //!
-//! A quota is charged in the transaction that writes the object. So nobody is let in without it, nothing is charged that
-//! was not made, and of two who would take the last place one looks again.
+//! A quota is charged in the transaction that writes the object. So every admitted object is charged, a failed write is not,
+//! and of two requests that race for the last unit, one retries.
 
 use super::Api;
 use super::list::Selection;
@@ -10,13 +10,13 @@ use crate::object;
 use crate::registry::{self, Refusal, Resource};
 use crate::store::Stored;
 use crate::store::encode;
-use crate::store::etcd::Along;
+use crate::store::etcd::ExtraKey;
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The controllers count what a new quota is about within this time, or do not run.
+/// How long to wait for the controllers to compute a new quota's usage.
 const COUNTED_WITHIN: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -31,13 +31,13 @@ impl Api {
         registry::hold_to_limits(resource, object, &ranges).map_err(|why| forbidden(resource, object, why))
     }
 
-    /// What the quotas become that pay for `new` in the place of `old`; an error where one has no room.
+    /// The quotas after charging for replacing `old` with `new`. Fails if one would be exceeded.
     pub(super) async fn charge(
         &self,
         resource: &Resource,
         new: &Value,
         old: Option<&Value>,
-    ) -> Result<Vec<Along>, ApiError> {
+    ) -> Result<Vec<ExtraKey>, ApiError> {
         if !registry::costs_otherwise(resource, new, old) {
             return Ok(Vec::new());
         }
@@ -47,7 +47,7 @@ impl Api {
             match charge_all(&quotas, resource, new, old) {
                 Ok(charged) => {
                     let prefix = self.core("resourcequotas").resource.prefix();
-                    let along = |(quota, value): (&Stored, Value)| Along {
+                    let along = |(quota, value): (&Stored, Value)| ExtraKey {
                         key: format!("{prefix}{}", quota.key),
                         seen: quota.revision,
                         value: Some(encode(&value)),

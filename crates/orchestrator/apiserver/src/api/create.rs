@@ -8,7 +8,7 @@ use crate::limits;
 use crate::object;
 use crate::owners;
 use crate::registry::{self, Resource};
-use crate::store::etcd::{Along, Written};
+use crate::store::etcd::{ExtraKey, Written};
 use crate::store::{Stored, encode};
 use crate::time;
 use http::Response;
@@ -56,7 +56,7 @@ impl Api {
             if let Some(prefix) = &generated {
                 object::metadata(&mut object).insert("name".to_owned(), json!(generate(prefix)));
             }
-            let mut along = self.turn(resource.gate).await?;
+            let mut along = self.allocation_guard(resource.gate).await?;
             along.extend(self.check_namespace(resource, object::namespace(&object), attempt == 0).await?);
             let ready = self.prepare(served, object.clone(), manager).await?;
             along.extend(self.charge(resource, &ready, None).await?);
@@ -71,7 +71,7 @@ impl Api {
             let lease = self.lease(resource).await?;
             match self.etcd.put_if(&format!("{}{key}", resource.prefix()), 0, value.clone(), lease, &along).await? {
                 Written::Done(revision) => return Stored::new(resource, key, revision, &value),
-                // The name is free: somebody else was given an address, or a place in the quota, or changed the namespace.
+                // The name is free, so the conflict was on an address, a quota or the namespace.
                 Written::Lost(None) => {}
                 Written::Lost(_) if generated.is_some() && attempt < NAME_TRIES => {}
                 Written::Lost(_) => {
@@ -102,7 +102,7 @@ impl Api {
         let given = object.clone();
         resource.complete(&mut object);
         let mut causes = Vec::new();
-        if resource.gate.looks_at_create(&object) {
+        if resource.gate.checks_create(&object) {
             let facts = self.facts(resource.gate, &object).await?;
             causes = resource.gate.create(&mut object, &facts);
         }
@@ -126,7 +126,7 @@ impl Api {
         Err(ApiError::Invalid { subject: resource.kind_subject(object::name(&object)), causes })
     }
 
-    /// Nothing new of a kind whose definition is going.
+    /// Rejects new objects of a kind whose definition is being deleted.
     fn check_definition(&self, resource: &Resource) -> Result<(), ApiError> {
         if resource.custom.is_none() {
             return Ok(());
@@ -140,13 +140,14 @@ impl Api {
         Err(ApiError::Forbidden { subject: resource.subject(""), why })
     }
 
-    /// Nothing new in a namespace that is absent or going. Memory will do at first, because the write compares what it said.
+    /// Rejects new objects in a missing or terminating namespace. A cached read suffices at first, because the write checks
+    /// its revision.
     async fn check_namespace(
         &self,
         resource: &Resource,
         namespace: &str,
         from_memory: bool,
-    ) -> Result<Option<Along>, ApiError> {
+    ) -> Result<Option<ExtraKey>, ApiError> {
         if !resource.namespaced {
             return Ok(None);
         }
@@ -158,7 +159,7 @@ impl Api {
         };
         if is_open(&found) {
             let key = format!("{}{namespace}", namespaces.resource.prefix());
-            return Ok(Some(Along { key, seen: found.revision, value: None }));
+            return Ok(Some(ExtraKey { key, seen: found.revision, value: None }));
         }
         let why = format!("unable to create new content in namespace {namespace} because it is being terminated");
         let subject =
@@ -177,7 +178,7 @@ fn without_revision(mut stored: Stored) -> Stored {
 /// Checks that a body is of the kind that the path names, and brings it into its shape. Returns warnings.
 pub(super) fn accept(resource: &Resource, object: &mut Value, call: &Call) -> Result<Vec<String>, ApiError> {
     if !object.is_object() {
-        return Err(ApiError::BadRequest(format!("the body is no {} object", resource.kind)));
+        return Err(ApiError::BadRequest(format!("the body is not a {} object", resource.kind)));
     }
     let version = resource.api_version();
     let given = object::text(object, "/apiVersion");
@@ -209,7 +210,7 @@ pub(super) fn place(resource: &Resource, object: &mut Value, namespace: Option<&
             if resource.namespaced {
                 let causes = vec![Cause::required(
                     "metadata.namespace",
-                    "an object of this kind is in a namespace: post it there",
+                    "this kind is namespaced: post the object to a namespace",
                 )];
                 return Err(ApiError::Invalid { subject: resource.kind_subject(object::name(object)), causes });
             }

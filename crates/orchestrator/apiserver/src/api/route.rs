@@ -1,4 +1,4 @@
-//! From a request to the verb that answers it.
+//! Routes a request to its handler.
 
 use super::authorize::attributes;
 use super::change::Part;
@@ -21,9 +21,9 @@ use std::time::Instant;
 use tracing::Instrument;
 
 /// The handler of every connection.
-pub(crate) struct Door(pub(crate) Arc<Api>);
+pub(crate) struct ApiHandler(pub(crate) Arc<Api>);
 
-impl Handler for Door {
+impl Handler for ApiHandler {
     async fn handle(&self, user: Option<User>, request: Request<Incoming>) -> Response<Body> {
         let id = request.headers().get("x-request-id").and_then(|id| id.to_str().ok()).filter(|id| id.len() <= 128);
         let id = id.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
@@ -74,12 +74,12 @@ impl Api {
         }
     }
 
-    /// What everybody may ask: whether the server is alive, and its version.
+    /// The paths that need no authentication: health and version.
     fn open_to_all(&self, path: &str) -> Option<Response<Body>> {
         match path {
             "/version" | "/version/" => Some(respond::json(200, &discovery::version())),
             "/livez" => Some(respond::text(200, "ok")),
-            "/healthz" | "/readyz" if self.check_in_touch().is_err() => {
+            "/healthz" | "/readyz" if self.check_store_reachable().is_err() => {
                 Some(respond::text(503, "not ready: no member of the object store answers"))
             }
             "/healthz" | "/readyz" if self.is_ready() => Some(respond::text(200, "ok")),

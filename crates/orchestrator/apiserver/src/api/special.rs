@@ -1,4 +1,4 @@
-//! Subresources that are not objects of their own: binding a pod to a node, letting a namespace go.
+//! The `binding` subresource of pods and the `finalize` subresource of namespaces.
 
 use super::change::{Edit, Part};
 use super::create::accept;
@@ -121,7 +121,7 @@ mod tests {
             "Operation cannot be fulfilled on pods/binding \"p\": pod p is already assigned to node \"n\""
         );
         assert!(bound(&pod, "n", "other").is_err());
-        let going = json!({"metadata": {"name": "p", "deletionTimestamp": "t"}});
-        assert!(bound(&going, "n", "").is_err());
+        let deleting = json!({"metadata": {"name": "p", "deletionTimestamp": "t"}});
+        assert!(bound(&deleting, "n", "").is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Deployments and ReplicaSets: what they get where their author said nothing, and what they must obey.
+//! Defaults and validation for Deployments and ReplicaSets.
 
 use super::pod;
 use super::template::{self, check_counts, validate_restart};
@@ -7,12 +7,12 @@ use crate::object::{child, default, labels, list, text};
 use crate::selector::{Labels, spelled};
 use serde_json::{Map, Value, json};
 
-/// Nothing is known of a new one's pods yet.
+/// Resets the status of a new workload.
 pub(super) fn new_workload(workload: &mut Value) {
     workload["status"] = json!({});
 }
 
-/// One pod, replaced a quarter at a time.
+/// Defaults to one replica and rolling updates of 25%.
 pub(super) fn default_deployment(deployment: &mut Value) {
     let spec = child(deployment, "spec");
     default(spec, "replicas", 1);
@@ -35,7 +35,7 @@ pub(super) fn default_deployment(deployment: &mut Value) {
     default_inner(spec);
 }
 
-/// One pod.
+/// Defaults to one replica.
 pub(super) fn default_replica_set(set: &mut Value) {
     let spec = child(set, "spec");
     default(spec, "replicas", 1);
@@ -119,7 +119,7 @@ pub(super) fn validate_template(template: &Value, causes: &mut Vec<Cause>) {
     template::validate_template(template, "spec.template", causes);
     validate_restart(template, "spec.template", &["Always"], causes);
     if template["spec"].get("activeDeadlineSeconds").is_some() {
-        let why = "pods that are kept running have no deadline";
+        let why = "may not be set for pods that are kept running";
         causes.push(Cause::forbidden("spec.template.spec.activeDeadlineSeconds", why));
     }
 }
@@ -165,7 +165,7 @@ fn amount(value: &Value) -> Option<i64> {
     (number >= 0).then_some(number)
 }
 
-/// Whose pods they are stays.
+/// The selector is immutable.
 pub(super) fn validate_workload_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     let selector = &new["spec"]["selector"];
     if *selector != old["spec"]["selector"] {

@@ -1,4 +1,4 @@
-//! Daemon sets: what they get by themselves, and what they must obey.
+//! Defaults and validation for DaemonSets.
 
 use super::pod::default_template;
 use super::template::{check_counts, check_fixed, validate_restart, validate_selector, validate_template};
@@ -6,7 +6,7 @@ use crate::error::Cause;
 use crate::object::{child, default, text};
 use serde_json::{Value, json};
 
-/// Pods are replaced one after the other.
+/// Defaults to a rolling update of one pod at a time.
 pub(super) fn default_daemon_set(set: &mut Value) {
     let spec = child(set, "spec");
     default(spec, "revisionHistoryLimit", 10);
@@ -22,7 +22,7 @@ pub(super) fn default_daemon_set(set: &mut Value) {
     default_template(spec.entry("template").or_insert_with(|| json!({})));
 }
 
-/// Nothing runs yet.
+/// Resets the status of a new DaemonSet.
 pub(super) fn new_daemon_set(set: &mut Value) {
     set["status"] = json!({"currentNumberScheduled": 0, "numberMisscheduled": 0, "desiredNumberScheduled": 0,
         "numberReady": 0});
@@ -71,7 +71,7 @@ fn amount(value: &Value) -> Option<u64> {
     }
 }
 
-/// Which pods are its own stays.
+/// The selector is immutable.
 pub(super) fn validate_daemon_set_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     check_fixed(new, old, &["selector"], causes);
 }

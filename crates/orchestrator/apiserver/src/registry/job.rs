@@ -1,4 +1,4 @@
-//! Jobs and cron jobs: what they get by themselves, and what they must obey.
+//! Defaults and validation for Jobs and CronJobs.
 
 use super::pod::default_template;
 use super::template::{check_counts, check_fixed, validate_restart, validate_template};
@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 
 /// The label by which a job's pods are found; its value is the job's uid.
 const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
-/// What else of Kubernetes' jobs there is, and is not done here.
+/// Kubernetes Job fields that are not supported.
 const UNSERVED: [&str; 5] =
     ["podFailurePolicy", "successPolicy", "backoffLimitPerIndex", "maxFailedIndexes", "managedBy"];
 /// A cron job's jobs are named after it and the minute.
 const CRON_NAME_LIMIT: usize = 52;
 
-/// One pod that must succeed, tried again six times.
+/// Defaults to one completion and a backoff limit of six.
 pub(super) fn default_job(job: &mut Value) {
     let spec = child(job, "spec");
     if !spec.contains_key("completions") && !spec.contains_key("parallelism") {
@@ -67,10 +67,10 @@ fn validate_spec(spec: &Value, path: &str, causes: &mut Vec<Cause>) {
     let counts = ["parallelism", "completions", "activeDeadlineSeconds", "backoffLimit", "ttlSecondsAfterFinished"];
     check_counts(spec, path, &counts, causes);
     for field in UNSERVED.iter().filter(|field| spec.get(**field).is_some()) {
-        causes.push(Cause::forbidden(format!("{path}.{field}"), "it is not served here: leave it out"));
+        causes.push(Cause::forbidden(format!("{path}.{field}"), "not supported by this cluster: remove the field"));
     }
     if spec["manualSelector"] == true {
-        let why = "a job finds its pods by itself here: leave out selector and manualSelector";
+        let why = "manual selectors are not supported: remove selector and manualSelector";
         causes.push(Cause::forbidden(format!("{path}.manualSelector"), why));
     }
     for (field, allowed) in
@@ -88,7 +88,7 @@ fn validate_spec(spec: &Value, path: &str, causes: &mut Vec<Cause>) {
     validate_restart(&spec["template"], &template, &["OnFailure", "Never"], causes);
 }
 
-/// What a job does stays; how many do it at once, how long and how often they try may change.
+/// A job's work is immutable; its parallelism, deadline and backoff limit may change.
 pub(super) fn validate_job_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     check_fixed(new, old, &["completions", "completionMode", "selector", "template"], causes);
 }
@@ -108,7 +108,7 @@ pub(super) fn default_cron_job(cron_job: &mut Value) {
     default_template(job.entry("template").or_insert_with(|| json!({})));
 }
 
-/// Nothing was started yet.
+/// Resets the status of a new CronJob.
 pub(super) fn new_cron_job(cron_job: &mut Value) {
     cron_job["status"] = json!({});
 }

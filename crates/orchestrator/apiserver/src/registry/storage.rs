@@ -1,7 +1,7 @@
-//! Claims, volumes, classes, attachments and what nodes and drivers say of themselves.
+//! Defaults and validation for claims, volumes, StorageClasses, VolumeAttachments, CSINodes and CSIDrivers.
 //!
-//! Only what the object alone shows to be wrong is refused here; what depends on the cluster is an event of the
-//! controller that meets it.
+//! Only errors that are visible in the object itself are rejected here. Controllers report those that depend on cluster state
+//! as events.
 
 use crate::error::Cause;
 use crate::names;
@@ -74,13 +74,13 @@ fn quantity(object: &Value, pointer: &str) -> Option<Quantity> {
     Quantity::parse(text(object, pointer))
 }
 
-/// A claim waits, and is protected while a pod uses it.
+/// A new claim is Pending and has the protection finalizer.
 pub(super) fn new_claim(claim: &mut Value) {
     add_finalizer(claim, "kubernetes.io/pvc-protection");
     claim["status"] = json!({"phase": "Pending"});
 }
 
-/// A filesystem is what most want; a data source is the same in both of its spellings.
+/// The volume mode defaults to Filesystem. `dataSource` and `dataSourceRef` are kept in sync.
 pub(super) fn default_claim(claim: &mut Value) {
     let spec = child(claim, "spec");
     default(spec, "volumeMode", "Filesystem");
@@ -181,13 +181,13 @@ pub(super) fn validate_claim_update(new: &Value, old: &Value, causes: &mut Vec<C
     }
 }
 
-/// A volume waits, and is protected while it is bound.
+/// A new volume is Pending and has the protection finalizer.
 pub(super) fn new_volume(volume: &mut Value) {
     add_finalizer(volume, "kubernetes.io/pv-protection");
     volume["status"] = json!({"phase": "Pending"});
 }
 
-/// A volume made by hand is kept, and holds a filesystem.
+/// Defaults to the Retain reclaim policy and Filesystem mode.
 pub(super) fn default_volume(volume: &mut Value) {
     let spec = child(volume, "spec");
     default(spec, "persistentVolumeReclaimPolicy", "Retain");
@@ -250,7 +250,7 @@ pub(super) fn validate_volume(volume: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// What a volume is made of stays.
+/// A volume's source, mode and node affinity are immutable.
 pub(super) fn validate_volume_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     if SOURCES.iter().any(|source| new["spec"].get(source) != old["spec"].get(source)) {
         causes.push(Cause::forbidden(
@@ -266,7 +266,7 @@ pub(super) fn validate_volume_update(new: &Value, old: &Value, causes: &mut Vec<
     }
 }
 
-/// Volumes of a class go with their claims and are made at once.
+/// Defaults to the Delete reclaim policy and Immediate binding.
 pub(super) fn default_class(class: &mut Value) {
     if let Some(class) = class.as_object_mut() {
         default(class, "reclaimPolicy", "Delete");
@@ -274,7 +274,7 @@ pub(super) fn default_class(class: &mut Value) {
     }
 }
 
-/// Who provisions, and how.
+/// Validates a StorageClass.
 pub(super) fn validate_class(class: &Value, causes: &mut Vec<Cause>) {
     match text(class, "/provisioner") {
         "" => causes.push(Cause::required("provisioner", "")),
@@ -292,7 +292,7 @@ pub(super) fn validate_class(class: &Value, causes: &mut Vec<Cause>) {
     one_of(class, "/volumeBindingMode", "volumeBindingMode", &modes, true, causes);
 }
 
-/// What volumes have already been made by stays.
+/// The fields that volumes were provisioned with are immutable.
 pub(super) fn validate_class_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     if new.get("parameters").unwrap_or(&json!({})) != old.get("parameters").unwrap_or(&json!({})) {
         causes.push(Cause::forbidden("parameters", "updates to parameters are forbidden."));
@@ -307,7 +307,7 @@ pub(super) fn validate_class_update(new: &Value, old: &Value, causes: &mut Vec<C
     }
 }
 
-/// Who attaches what to which node.
+/// Validates the attacher, source and node.
 pub(super) fn validate_attachment(attachment: &Value, causes: &mut Vec<Cause>) {
     let spec = &attachment["spec"];
     if text(spec, "/attacher").is_empty() {
@@ -331,14 +331,14 @@ pub(super) fn validate_attachment(attachment: &Value, causes: &mut Vec<Cause>) {
     }
 }
 
-/// An attachment's spec stays.
+/// An attachment's spec is immutable.
 pub(super) fn validate_attachment_update(new: &Value, old: &Value, causes: &mut Vec<Cause>) {
     if new["spec"] != old["spec"] {
         causes.push(Cause::invalid("spec", &new["spec"], "field is immutable"));
     }
 }
 
-/// A driver attaches, for the life of its volumes, unless it says otherwise.
+/// By default a driver requires attachment and serves persistent volumes.
 pub(super) fn default_driver(driver: &mut Value) {
     let spec = child(driver, "spec");
     default(spec, "attachRequired", true);
@@ -350,7 +350,7 @@ pub(super) fn default_driver(driver: &mut Value) {
     default(spec, "seLinuxMount", false);
 }
 
-/// What a driver may say of itself.
+/// Validates a CSIDriver.
 pub(super) fn validate_driver(driver: &Value, causes: &mut Vec<Cause>) {
     let policies = ["ReadWriteOnceWithFSType", "File", "None"];
     one_of(driver, "/spec/fsGroupPolicy", "spec.fsGroupPolicy", &policies, false, causes);

@@ -24,10 +24,10 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
-/// One attempt may take this long.
-const ATTEMPT: Duration = Duration::from_secs(5);
-/// All attempts of one call together.
-const PATIENCE: Duration = Duration::from_secs(12);
+/// Timeout of one attempt.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Total timeout of one call, including retries.
+const CALL_TIMEOUT: Duration = Duration::from_secs(12);
 const PAUSE: Duration = Duration::from_millis(100);
 
 tokio::task_local! {
@@ -72,9 +72,9 @@ pub(crate) enum Written {
     Lost(Option<KeyValue>),
 }
 
-/// Another key that a write was decided from, and what becomes of it by the write.
+/// An additional key in a write's transaction: its expected revision and, optionally, its new value.
 #[derive(Debug, Clone)]
-pub(crate) struct Along {
+pub(crate) struct ExtraKey {
     pub(crate) key: String,
     /// The revision at which it was seen; 0: absent.
     pub(crate) seen: i64,
@@ -94,7 +94,7 @@ fn kv(channel: Channel) -> KvClient<Channel> {
 
 fn traced<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(ATTEMPT);
+    request.set_timeout(ATTEMPT_TIMEOUT);
     if let Some(id) = REQUEST_ID.try_with(|id| id.parse().ok()).ok().flatten() {
         request.metadata_mut().insert("x-request-id", id);
     }
@@ -107,7 +107,7 @@ impl Etcd {
         Ok(Etcd { members: Members::new(endpoints)? })
     }
 
-    /// Leads calls and watches away from members that fall silent. Does not end.
+    /// Moves calls and watches away from unresponsive members. Runs until dropped.
     pub(crate) async fn listen(&self) {
         self.members.listen().await;
     }
@@ -117,20 +117,23 @@ impl Etcd {
         self.members.cut_off.subscribe()
     }
 
-    /// Calls until it succeeds, fails for good, or patience ends; another endpoint each time.
+    /// Retries until success, a permanent error or the total timeout, on another endpoint each time.
     async fn retry<T, F, R>(&self, mut call: F) -> Result<T, StoreError>
     where
         F: FnMut(Channel) -> R,
         R: Future<Output = Result<T, Status>>,
     {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + CALL_TIMEOUT;
         loop {
             let member = self.members.current();
-            let status = match tokio::time::timeout(ATTEMPT, member.unless_silent(call(member.channel.clone()))).await {
-                Ok(Ok(reply)) => return Ok(reply),
-                Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("no answer in time"),
-            };
+            let status =
+                match tokio::time::timeout(ATTEMPT_TIMEOUT, member.unless_unresponsive(call(member.channel.clone())))
+                    .await
+                {
+                    Ok(Ok(reply)) => return Ok(reply),
+                    Ok(Err(status)) => status,
+                    Err(_) => Status::deadline_exceeded("request timed out"),
+                };
             if status.code() == Code::OutOfRange {
                 let compacted = status.message().contains("compacted");
                 return Err(if compacted { StoreError::Compacted } else { StoreError::Future });
@@ -150,7 +153,7 @@ impl Etcd {
             if !transient || tokio::time::Instant::now() + PAUSE > deadline {
                 return Err(StoreError::Unavailable(status.message().to_owned()));
             }
-            tracing::debug!(code = ?status.code(), message = status.message(), "store call failed, trying again");
+            tracing::debug!(code = ?status.code(), message = status.message(), "store call failed; retrying");
             self.members.leave(member);
             tokio::time::sleep(PAUSE).await;
         }
@@ -183,16 +186,15 @@ impl Etcd {
         Ok(Page { kvs: reply.kvs, more: reply.more, count: reply.count, revision })
     }
 
-    /// Writes `value` if `key` is at `expected` (0: absent), and with it all that goes along, if that is as it was seen. Of
-    /// those who decided from the same state of affairs, one writes. The others lose, though `key` may still be as they
-    /// expect it.
+    /// Writes `value` and the additional keys in one transaction, if `key` is at `expected` (0: absent) and the others are at
+    /// their expected revisions. A write can therefore lose although `key` itself is unchanged.
     pub(crate) async fn put_if(
         &self,
         key: &str,
         expected: i64,
         value: Bytes,
         lease: i64,
-        along: &[Along],
+        along: &[ExtraKey],
     ) -> Result<Written, StoreError> {
         if value.len() > MAX_OBJECT_BYTES {
             return Err(StoreError::TooLarge);
@@ -277,7 +279,8 @@ impl Etcd {
         let mut request = Request::new(tokio_stream::wrappers::ReceiverStream::new(receiver));
         // A member that has lost its leader ends the watch instead of letting it go stale.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let reply = member.unless_silent(client.watch(request)).await.inspect_err(|_| self.members.leave(member))?;
+        let reply =
+            member.unless_unresponsive(client.watch(request)).await.inspect_err(|_| self.members.leave(member))?;
         Ok(Watching { member, replies: reply.into_inner(), _requests: requests })
     }
 }
@@ -292,7 +295,7 @@ pub(crate) struct Watching<'a> {
 impl Watching<'_> {
     /// The next batch, or the end.
     pub(crate) async fn next(&mut self) -> Result<Option<WatchResponse>, Status> {
-        self.member.unless_silent(self.replies.message()).await
+        self.member.unless_unresponsive(self.replies.message()).await
     }
 }
 

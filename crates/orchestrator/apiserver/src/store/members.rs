@@ -1,8 +1,8 @@
-//! The members of the store: which one is asked, and which have fallen silent.
+//! Selects the store member to use, and detects unresponsive members.
 //!
-//! A member whose machine lost its power refuses nothing: calls to it wait, and its watches look like those of a quiet
-//! cluster. So each that is in use is asked for a read all the time. Pings of HTTP/2 would not do: etcd hangs up on frequent
-//! ones, and a member without a quorum answers them.
+//! A member that lost power returns no errors: calls hang, and its watches look idle. Members in use are therefore probed
+//! continuously with a read. HTTP/2 pings would not work: etcd closes connections that ping often, and a member without
+//! quorum still answers them.
 
 use bytes::Bytes;
 use cairn_proto::etcdserverpb::RangeRequest;
@@ -15,12 +15,12 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-/// Between two rounds of questions.
-const PULSE: Duration = Duration::from_secs(1);
-/// When one that is in use takes longer, all are asked.
+/// Probe interval.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// If a member in use takes longer than this, all members are probed.
 const PROMPT: Duration = Duration::from_millis(250);
-/// A member that takes longer, while another one does not, is given up.
-const SILENCE: Duration = Duration::from_secs(2);
+/// A member that takes longer than this while another responds is abandoned.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 /// When none has answered for so long, this server is cut off.
 const CUT_OFF: Duration = Duration::from_secs(10);
 
@@ -36,7 +36,7 @@ pub(super) struct Members {
 pub(super) struct Member {
     pub(super) channel: Channel,
     number: usize,
-    /// Has a receiver for each who waits for this member.
+    /// Has one receiver per call that is waiting for this member.
     silent: watch::Sender<()>,
 }
 
@@ -68,16 +68,16 @@ impl Members {
         let _ = self.current.compare_exchange(failed.number, by, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Keeps asking. Does not end.
+    /// Probes the members until dropped.
     pub(super) async fn listen(&self) {
         let mut heard = Instant::now();
         loop {
-            if self.those_in_use_answer().await || self.leave_the_silent().await {
+            if self.those_in_use_answer().await || self.drop_unresponsive().await {
                 heard = Instant::now();
             }
             let cut_off = heard.elapsed() > CUT_OFF;
             self.cut_off.send_if_modified(|was| std::mem::replace(was, cut_off) != cut_off);
-            tokio::time::sleep(PULSE).await;
+            tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 
@@ -89,7 +89,7 @@ impl Members {
     }
 
     /// Whether any has answered.
-    async fn leave_the_silent(&self) -> bool {
+    async fn drop_unresponsive(&self) -> bool {
         let answers = join_all(self.all.iter().map(Member::answers)).await;
         let Some(alive) = answers.iter().position(|answered| *answered) else { return false };
         for member in self.all.iter().filter(|member| !answers[member.number]) {
@@ -101,20 +101,23 @@ impl Members {
 }
 
 impl Member {
-    /// Waits for an answer of this member until it is found silent.
-    pub(super) async fn unless_silent<T>(&self, answer: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    /// Waits for this member's response, or fails once the member is found unresponsive.
+    pub(super) async fn unless_unresponsive<T>(
+        &self,
+        answer: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
         let mut silent = self.silent.subscribe();
         tokio::select! {
             biased;
             answer = answer => answer,
-            _ = silent.changed() => Err(Status::unavailable("the member has fallen silent")),
+            _ = silent.changed() => Err(Status::unavailable("the store member is not responding")),
         }
     }
 
     async fn answers(&self) -> bool {
         let mut client = KvClient::new(self.channel.clone());
         let read = client.range(RangeRequest { key: Bytes::from_static(b"/pulse"), ..Default::default() });
-        matches!(tokio::time::timeout(SILENCE, read).await, Ok(Ok(_)))
+        matches!(tokio::time::timeout(MEMBER_TIMEOUT, read).await, Ok(Ok(_)))
     }
 }
 

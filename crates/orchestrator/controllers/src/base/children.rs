@@ -1,7 +1,7 @@
-//! What an object has made, pods most of all: how it is found, made and removed. Whose it is says `owned`.
+//! Finds, creates and deletes the objects (mostly pods) that a controller owns. The ownership rules are in `owned`.
 //!
-//! Their names follow from what is there. A decision that is taken twice, because the store lags behind what was just
-//! written, makes the same name again, and that comes to nothing.
+//! Child names are deterministic. If a stale cache causes a decision to be repeated, the second create uses the same name and
+//! has no effect.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use sha2::{Digest, Sha256};
 
 use crate::base::key::Key;
 use crate::base::owned;
-use crate::base::reconcile::{Context, Obstacle};
+use crate::base::reconcile::{Context, ReconcileError};
 
-/// Who must look when this object changes.
+/// The key of the owner to reconcile when this object changes.
 pub(crate) fn owner_key(meta: &ObjectMeta) -> Option<Key> {
     let owner = owned::controller(meta)?;
     let (namespace, name) = (meta.namespace.clone().unwrap_or_default(), owner.name.clone());
@@ -39,12 +39,12 @@ pub(crate) fn of<K: Resource>(owner: &ObjectMeta, all: Vec<Arc<K>>) -> Vec<Arc<K
     children
 }
 
-/// Ten digits that stand for a text.
+/// A ten-digit hash of `text`.
 pub(crate) fn digest(text: &str) -> String {
     Sha256::digest(text).iter().take(5).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A pod after a template, controlled by `owner`.
+/// Builds a pod from a template, controlled by `owner`.
 pub(crate) fn pod<O: Resource<DynamicType = ()>>(owner: &O, template: &PodTemplateSpec, name: String) -> Pod {
     let given = template.metadata.clone().unwrap_or_default();
     let metadata = ObjectMeta {
@@ -59,8 +59,8 @@ pub(crate) fn pod<O: Resource<DynamicType = ()>>(owner: &O, template: &PodTempla
     Pod { metadata, spec: template.spec.clone(), status: None }
 }
 
-/// Makes something for its owner, and says so. False if the name is taken.
-pub(crate) async fn make<O, K>(context: &Context, owner: &O, new: &K) -> Result<bool, Obstacle>
+/// Creates a child of `owner` and records an event. Returns false if the name is taken.
+pub(crate) async fn make<O, K>(context: &Context, owner: &O, new: &K) -> Result<bool, ReconcileError>
 where
     O: Resource<DynamicType = ()>,
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + Serialize + DeserializeOwned,
@@ -69,7 +69,7 @@ where
     let api = context.within::<K>(new.meta().namespace.as_deref().unwrap_or_default());
     match api.create(&PostParams::default(), new).await {
         Ok(_) => {
-            context.say(owner, Severity::Normal, "SuccessfulCreate", &format!("Created {what}")).await;
+            context.record_event(owner, Severity::Normal, "SuccessfulCreate", &format!("Created {what}")).await;
             Ok(true)
         }
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(false),
@@ -78,15 +78,17 @@ where
                 kube::Error::Api(status) => status.message.clone(),
                 other => other.to_string(),
             };
-            context.say(owner, Severity::Warning, "FailedCreate", &format!("Error creating {what}: {why}")).await;
+            context
+                .record_event(owner, Severity::Warning, "FailedCreate", &format!("Error creating {what}: {why}"))
+                .await;
             Err(error.into())
         }
     }
 }
 
-/// Deletes exactly this object, within its own grace if none is given; with a grace of 0 a pod's node is not asked. False if
-/// it is gone already, and perhaps another one has its name.
-pub(crate) async fn remove<K>(context: &Context, old: &K, grace: Option<u32>) -> Result<bool, Obstacle>
+/// Deletes this exact object (by UID). `grace` overrides its grace period; 0 does not wait for a pod's node. Returns false if
+/// the object is already gone, even if another one now has its name.
+pub(crate) async fn remove<K>(context: &Context, old: &K, grace: Option<u32>) -> Result<bool, ReconcileError>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
 {
@@ -101,8 +103,8 @@ where
     }
 }
 
-/// Deletes some of what `owner` made, and says so.
-pub(crate) async fn remove_all<O, K>(context: &Context, owner: &O, old: &[Arc<K>]) -> Result<(), Obstacle>
+/// Deletes children of `owner` and records events.
+pub(crate) async fn remove_all<O, K>(context: &Context, owner: &O, old: &[Arc<K>]) -> Result<(), ReconcileError>
 where
     O: Resource<DynamicType = ()>,
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
@@ -110,14 +112,14 @@ where
     for one in old {
         if remove(context, one.as_ref(), None).await? {
             let message = format!("Deleted {} {}", K::kind(&()).to_lowercase(), one.name_any());
-            context.say(owner, Severity::Normal, "SuccessfulDelete", &message).await;
+            context.record_event(owner, Severity::Normal, "SuccessfulDelete", &message).await;
         }
     }
     Ok(())
 }
 
-/// Writes an object's status; refused with a conflict if somebody wrote in between.
-pub(crate) async fn tell<K>(context: &Context, object: &K) -> Result<(), Obstacle>
+/// Writes an object's status. Fails with a conflict if the object changed since it was read.
+pub(crate) async fn write_status<K>(context: &Context, object: &K) -> Result<(), ReconcileError>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + Serialize + DeserializeOwned,
 {
@@ -126,8 +128,8 @@ where
     Ok(())
 }
 
-/// Whether the server still has the object as it was when a decision was made: what cannot be taken back needs that.
-pub(crate) async fn is_current<K>(context: &Context, object: &K) -> Result<bool, Obstacle>
+/// Whether the object is unchanged on the API server. Check this before an irreversible action.
+pub(crate) async fn is_current<K>(context: &Context, object: &K) -> Result<bool, ReconcileError>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + Debug + DeserializeOwned,
 {

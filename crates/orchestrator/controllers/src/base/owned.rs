@@ -1,4 +1,4 @@
-//! Whose an object is: what a controller takes in, keeps and lets go.
+//! Ownership rules: which objects a controller adopts, keeps and releases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,19 +10,19 @@ use kube::{Resource, ResourceExt};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use crate::base::reconcile::{Context, Obstacle, patch};
+use crate::base::reconcile::{Context, ReconcileError, patch};
 
-/// The reference that says whose an object is.
+/// The object's controlling owner reference.
 pub(crate) fn controller(meta: &ObjectMeta) -> Option<&OwnerReference> {
     meta.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
 }
 
-/// Whether an object is `owner`'s.
+/// Whether `owner` controls the object.
 pub(crate) fn is_of(meta: &ObjectMeta, owner: &ObjectMeta) -> bool {
     owner.uid.is_some() && controller(meta).map(|one| &one.uid) == owner.uid.as_ref()
 }
 
-/// The reference by which an object is `owner`'s.
+/// A controlling owner reference to `owner`.
 pub(crate) fn reference<K: Resource<DynamicType = ()>>(owner: &K) -> OwnerReference {
     OwnerReference {
         api_version: K::api_version(&()).into_owned(),
@@ -34,12 +34,12 @@ pub(crate) fn reference<K: Resource<DynamicType = ()>>(owner: &K) -> OwnerRefere
     }
 }
 
-/// A selector that selects something; one without conditions would select everything, and is taken for none.
+/// Parses a selector. An empty one would match everything, so it yields `None`.
 pub(crate) fn selector(given: &LabelSelector) -> Option<Selector> {
     Selector::try_from(given.clone()).ok().filter(|selector| !selector.selects_all())
 }
 
-/// Whether an object's labels are those that are selected.
+/// Whether the object's labels match the selector.
 pub(crate) fn matches(selector: &Selector, meta: &ObjectMeta) -> bool {
     match &meta.labels {
         Some(labels) => selector.matches(labels),
@@ -47,36 +47,38 @@ pub(crate) fn matches(selector: &Selector, meta: &ObjectMeta) -> bool {
     }
 }
 
-/// What an object is to a controller.
+/// How an object relates to a controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Tie {
+enum Relation {
     Ours,
-    /// Nobody's, and selected.
-    TakeIn,
-    /// Ours, and not selected any more.
-    LetGo,
-    /// None of our business.
+    /// Has no controller and matches the selector.
+    Adopt,
+    /// Owned, but no longer matches the selector.
+    Release,
+    /// Unrelated to this controller.
     None,
 }
 
-fn tie(owner: &ObjectMeta, selector: &Selector, object: &ObjectMeta) -> Tie {
+fn relation(owner: &ObjectMeta, selector: &Selector, object: &ObjectMeta) -> Relation {
     let ending = owner.deletion_timestamp.is_some();
     match (is_of(object, owner), matches(selector, object)) {
-        (true, true) => Tie::Ours,
-        (true, false) if ending => Tie::Ours,
-        (true, false) => Tie::LetGo,
-        (false, true) if !ending && controller(object).is_none() && object.deletion_timestamp.is_none() => Tie::TakeIn,
-        (false, _) => Tie::None,
+        (true, true) => Relation::Ours,
+        (true, false) if ending => Relation::Ours,
+        (true, false) => Relation::Release,
+        (false, true) if !ending && controller(object).is_none() && object.deletion_timestamp.is_none() => {
+            Relation::Adopt
+        }
+        (false, _) => Relation::None,
     }
 }
 
-/// The objects of `all` that are `owner`'s, after those were taken in and let go that have to be.
+/// Adopts and releases objects as needed, then returns those of `all` that `owner` controls.
 pub(crate) async fn claim<O, K>(
     context: &Context,
     owner: &O,
     selector: &Selector,
     all: Vec<Arc<K>>,
-) -> Result<Vec<Arc<K>>, Obstacle>
+) -> Result<Vec<Arc<K>>, ReconcileError>
 where
     O: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + std::fmt::Debug,
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope> + Clone + DeserializeOwned + std::fmt::Debug,
@@ -85,17 +87,17 @@ where
     let mut ours = Vec::new();
     let mut is_there = None;
     for object in all.into_iter().filter(|object| object.meta().namespace == owner.meta().namespace) {
-        match tie(owner.meta(), selector, object.meta()) {
-            Tie::Ours => ours.push(object),
-            Tie::None => {}
-            Tie::LetGo => {
+        match relation(owner.meta(), selector, object.meta()) {
+            Relation::Ours => ours.push(object),
+            Relation::None => {}
+            Relation::Release => {
                 let others = object.owner_references().iter().filter(|one| Some(&one.uid) != owner.meta().uid.as_ref());
                 let others: Vec<&OwnerReference> = others.collect();
                 let change = json!({"metadata": {"ownerReferences": others}});
                 patch(&context.within::<K>(&namespace), object.as_ref(), change).await?;
             }
-            Tie::TakeIn => {
-                // Whoever was deleted a moment ago takes nothing in.
+            Relation::Adopt => {
+                // An owner that was just deleted must not adopt anything.
                 if is_there.is_none() {
                     let live = context.within::<O>(&namespace).get_opt(&owner.name_any()).await?;
                     let same =
@@ -132,14 +134,14 @@ mod tests {
         let owner = |uid: &str| json!([{"apiVersion": "v1", "kind": "K", "name": "n", "uid": uid, "controller": true}]);
         let (label, other) = (json!({"app": "web"}), json!({"app": "db"}));
         let us = meta(json!({"uid": "1"}));
-        let tie = |object: Value| tie(&us, &web, &meta(object));
-        assert_eq!(tie(json!({"labels": label, "ownerReferences": owner("1")})), Tie::Ours);
-        assert_eq!(tie(json!({"labels": other, "ownerReferences": owner("1")})), Tie::LetGo);
-        assert_eq!(tie(json!({"labels": label, "ownerReferences": owner("2")})), Tie::None);
-        assert_eq!(tie(json!({"labels": label})), Tie::TakeIn);
-        assert_eq!(tie(json!({"labels": label, "deletionTimestamp": "2026-01-01T00:00:00Z"})), Tie::None);
-        assert_eq!(tie(json!({"labels": other})), Tie::None);
+        let relation = |object: Value| relation(&us, &web, &meta(object));
+        assert_eq!(relation(json!({"labels": label, "ownerReferences": owner("1")})), Relation::Ours);
+        assert_eq!(relation(json!({"labels": other, "ownerReferences": owner("1")})), Relation::Release);
+        assert_eq!(relation(json!({"labels": label, "ownerReferences": owner("2")})), Relation::None);
+        assert_eq!(relation(json!({"labels": label})), Relation::Adopt);
+        assert_eq!(relation(json!({"labels": label, "deletionTimestamp": "2026-01-01T00:00:00Z"})), Relation::None);
+        assert_eq!(relation(json!({"labels": other})), Relation::None);
         let ending = meta(json!({"uid": "1", "deletionTimestamp": "2026-01-01T00:00:00Z"}));
-        assert_eq!(super::tie(&ending, &web, &meta(json!({"labels": label}))), Tie::None);
+        assert_eq!(super::relation(&ending, &web, &meta(json!({"labels": label}))), Relation::None);
     }
 }

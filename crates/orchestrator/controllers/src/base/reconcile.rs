@@ -1,4 +1,4 @@
-//! What every controller has at hand, and how the outcome of its step is told: settled, later, or failed with an event.
+//! The context, result and error types shared by all reconcile functions, with helpers for events, patches and finalizers.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -14,41 +14,41 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::base::address_pool::Pool;
+use crate::base::cache::Cache;
 use crate::base::csi::{Csi, CsiError};
 use crate::base::queue::Verdict;
-use crate::base::world::World;
 
-/// A cause that persists is said again no sooner than this.
-const SAY_AGAIN: Duration = Duration::from_secs(30);
+/// Minimum interval between two identical events.
+const EVENT_REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What every controller has at hand.
+/// Clients and state shared by all controllers.
 pub(crate) struct Context {
     pub(crate) client: Client,
-    pub(crate) world: World,
+    pub(crate) cache: Cache,
     pub(crate) csi: Csi,
     /// Addresses for load balancers.
     pub(crate) pool: Option<Pool>,
-    /// Of each node, by its name.
+    /// Lease heartbeats by node name.
     pub(crate) heartbeats: Mutex<BTreeMap<String, Heartbeat>>,
-    /// Held by the node that is choosing what is attached to it.
+    /// Serializes attach decisions across nodes.
     pub(crate) attaching: tokio::sync::Mutex<()>,
     recorder: Recorder,
     said: Mutex<BTreeMap<String, (String, Instant)>>,
 }
 
-/// Why a step could not be taken. It is taken again, later.
+/// Why a reconcile failed. It is retried later.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Obstacle {
+pub(crate) enum ReconcileError {
     /// The API server refused or could not be reached.
     #[error(transparent)]
     Api(#[from] kube::Error),
-    /// The CSI driver refused or could not be reached; its user was told by an event.
+    /// The CSI driver refused or could not be reached. An event has been recorded for the user.
     #[error("{}: {}", .0.call, .0.message)]
     Csi(#[from] CsiError),
 }
 
-impl Obstacle {
-    /// Somebody else wrote first: the next look decides anew, at once.
+impl ReconcileError {
+    /// Whether a concurrent write came first. The reconcile is then retried promptly.
     pub(crate) fn is_conflict(&self) -> bool {
         matches!(self, Self::Api(kube::Error::Api(status)) if status.code == 409)
     }
@@ -59,15 +59,15 @@ impl Obstacle {
     }
 }
 
-/// What a controller's look at an object gives.
-pub(crate) type Look = Result<Verdict, Obstacle>;
+/// The result of reconciling one object.
+pub(crate) type ReconcileResult = Result<Verdict, ReconcileError>;
 
 impl Context {
-    pub(crate) fn new(client: Client, world: World, csi: Csi, pool: Option<Pool>) -> Self {
+    pub(crate) fn new(client: Client, cache: Cache, csi: Csi, pool: Option<Pool>) -> Self {
         let recorder = Recorder::new(client.clone(), "cairn-controllers", None);
         Self {
             client,
-            world,
+            cache,
             csi,
             pool,
             heartbeats: Mutex::default(),
@@ -77,22 +77,28 @@ impl Context {
         }
     }
 
-    /// An event about an object: at once if the cause is new, otherwise counted from time to time.
-    pub(crate) async fn say<K>(&self, about: &K, severity: Severity, reason: &str, message: &str)
+    /// Records an event about an object. Repeats of the same event are rate limited.
+    pub(crate) async fn record_event<K>(&self, about: &K, severity: Severity, reason: &str, message: &str)
     where
         K: Resource<DynamicType = ()>,
     {
-        self.say_about(&reference(about), severity, reason, message).await;
+        self.record_event_for(&reference(about), severity, reason, message).await;
     }
 
-    /// The same for an object that has no Rust type.
-    pub(crate) async fn say_about(&self, about: &ObjectReference, severity: Severity, reason: &str, message: &str) {
+    /// Like [`Self::record_event`], for an object that has no Rust type.
+    pub(crate) async fn record_event_for(
+        &self,
+        about: &ObjectReference,
+        severity: Severity,
+        reason: &str,
+        message: &str,
+    ) {
         let cause = format!("{reason}: {message}");
         {
-            let mut said = self.said.lock().expect("nothing panics while it holds what was said");
+            let mut said = self.said.lock().expect("event lock is not poisoned");
             let object = format!("{:?}/{:?}/{reason}", about.kind, about.uid);
             let now = Instant::now();
-            said.retain(|_, (_, at)| now.duration_since(*at) < SAY_AGAIN);
+            said.retain(|_, (_, at)| now.duration_since(*at) < EVENT_REPEAT_INTERVAL);
             if said.get(&object).is_some_and(|(last, _)| *last == cause) {
                 return;
             }
@@ -101,7 +107,7 @@ impl Context {
         self.recorder.record(about, severity, reason, message).await;
     }
 
-    /// The kind's interface in one namespace.
+    /// The API for kind `K` in one namespace.
     pub(crate) fn within<K>(&self, namespace: &str) -> Api<K>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
@@ -109,14 +115,14 @@ impl Context {
         Api::namespaced(self.client.clone(), namespace)
     }
 
-    /// The kind's interface over the whole cluster.
+    /// The cluster-wide API for kind `K`.
     pub(crate) fn cluster<K: Resource<DynamicType = ()>>(&self) -> Api<K> {
         Api::all(self.client.clone())
     }
 }
 
-/// A merge patch on an object as it was read: refused with a conflict if somebody wrote in between.
-pub(crate) async fn patch<K>(api: &Api<K>, object: &K, change: Value) -> Result<K, Obstacle>
+/// Applies a merge patch. Fails with a conflict if the object changed since it was read.
+pub(crate) async fn patch<K>(api: &Api<K>, object: &K, change: Value) -> Result<K, ReconcileError>
 where
     K: Resource + Clone + DeserializeOwned + std::fmt::Debug,
 {
@@ -124,8 +130,8 @@ where
     Ok(api.patch(&name, &PatchParams::default(), &Patch::Merge(guarded(object, change))).await?)
 }
 
-/// The same on its status.
-pub(crate) async fn patch_status<K>(api: &Api<K>, object: &K, change: Value) -> Result<K, Obstacle>
+/// Like [`patch`], for the status subresource.
+pub(crate) async fn patch_status<K>(api: &Api<K>, object: &K, change: Value) -> Result<K, ReconcileError>
 where
     K: Resource + Clone + DeserializeOwned + std::fmt::Debug,
 {
@@ -140,7 +146,7 @@ fn guarded<K: Resource>(object: &K, mut change: Value) -> Value {
     change
 }
 
-/// The finalizers of an object with one more.
+/// The object's finalizers with `finalizer` added.
 pub(crate) fn with_finalizer<K: Resource>(object: &K, finalizer: &str) -> Vec<String> {
     let mut all = object.meta().finalizers.clone().unwrap_or_default();
     if !all.iter().any(|one| one == finalizer) {
@@ -149,7 +155,7 @@ pub(crate) fn with_finalizer<K: Resource>(object: &K, finalizer: &str) -> Vec<St
     all
 }
 
-/// The finalizers of an object without some.
+/// The object's finalizers with `gone` removed.
 pub(crate) fn without_finalizers<K: Resource>(object: &K, gone: &[&str]) -> Vec<String> {
     let all = object.meta().finalizers.iter().flatten();
     all.filter(|one| !gone.contains(&one.as_str())).cloned().collect()
@@ -160,7 +166,7 @@ pub(crate) fn has_finalizer<K: Resource>(object: &K, finalizer: &str) -> bool {
     object.meta().finalizers.iter().flatten().any(|one| one == finalizer)
 }
 
-/// What every test of a decision shares: typed objects from JSON.
+/// Test helper that builds typed objects from JSON.
 #[cfg(test)]
 pub(crate) mod given {
     use std::sync::Arc;

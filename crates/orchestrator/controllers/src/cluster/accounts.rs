@@ -1,7 +1,7 @@
-//! What every namespace has from its beginning, so that pods in it can talk to the API server: the service account `default`,
-//! and the authority that signed the server's certificate.
+//! Gives every namespace what its pods need to reach the API server: the `default` service account and a ConfigMap with the
+//! cluster's CA certificate.
 //!
-//! It looks after nothing else, and needs no other controller: its watches show the namespaces, and only these objects.
+//! Independent of the other controllers: it has its own watches on namespaces and on these two objects.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,25 +23,25 @@ use tokio::sync::Notify;
 const ACCOUNT: &str = "default";
 /// The ConfigMap whose `ca.crt` pods get beside their token.
 const AUTHORITY: &str = "kube-root-ca.crt";
-/// What could not be made is tried again after this.
+/// Retry delay after a failed write.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Keeps both in every namespace, for ever. `authority`: certificates as a PEM file has them.
+/// Maintains both objects in every namespace until dropped. `authority` holds the CA certificates as PEM.
 pub(crate) async fn run(client: Client, authority: String) {
     let (namespaces, namespaces_writer) = reflector::store();
     let (accounts, accounts_writer) = reflector::store();
     let (maps, maps_writer) = reflector::store();
     let changed = Notify::new();
-    let keeper = Keeper { client: client.clone(), authority, namespaces, accounts, maps };
+    let reconciler = Reconciler { client: client.clone(), authority, namespaces, accounts, maps };
     tokio::join!(
         follow::<Namespace>(Api::all(client.clone()), "", namespaces_writer, &changed),
         follow::<ServiceAccount>(Api::all(client.clone()), ACCOUNT, accounts_writer, &changed),
         follow::<ConfigMap>(Api::all(client), AUTHORITY, maps_writer, &changed),
-        keeper.keep(&changed),
+        reconciler.keep(&changed),
     );
 }
 
-/// The authorities that a client trusts, as a PEM file.
+/// Encodes CA certificates as PEM.
 pub(crate) fn pem(authorities: &[Vec<u8>]) -> String {
     let mut pem = String::new();
     for certificate in authorities {
@@ -78,12 +78,12 @@ where
                 writer.apply_watcher_event(&event);
                 changed.notify_one();
             }
-            Err(error) => tracing::debug!(%error, "the watch broke off; it is tried again"),
+            Err(error) => tracing::debug!(%error, "watch failed; retrying"),
         }
     }
 }
 
-struct Keeper {
+struct Reconciler {
     client: Client,
     authority: String,
     namespaces: Store<Namespace>,
@@ -91,7 +91,7 @@ struct Keeper {
     maps: Store<ConfigMap>,
 }
 
-impl Keeper {
+impl Reconciler {
     async fn keep(&self, changed: &Notify) {
         let _ = tokio::join!(
             self.namespaces.wait_until_ready(),
@@ -102,14 +102,14 @@ impl Keeper {
             match self.complete().await {
                 Ok(()) => changed.notified().await,
                 Err(error) => {
-                    tracing::debug!(%error, "a namespace lacks its service account or authority; it is tried again");
+                    tracing::debug!(%error, "cannot create a namespace's service account or CA ConfigMap; retrying");
                     tokio::time::sleep(RETRY).await;
                 }
             }
         }
     }
 
-    /// Makes what is missing, and puts right what others changed.
+    /// Creates missing objects and reverts changes to them.
     async fn complete(&self) -> Result<(), kube::Error> {
         let accounts: BTreeSet<String> =
             self.accounts.state().iter().filter_map(|one| one.metadata.namespace.clone()).collect();
@@ -122,7 +122,7 @@ impl Keeper {
             .filter_map(|map| map.metadata.namespace.clone())
             .collect();
         let mut failed = Ok(());
-        for namespace in living(&self.namespaces.state()) {
+        for namespace in active(&self.namespaces.state()) {
             if !accounts.contains(&namespace) {
                 let made = self.apply::<ServiceAccount>(&namespace, ACCOUNT, json!({})).await;
                 failed = failed.and(made);
@@ -151,15 +151,15 @@ impl Keeper {
     }
 }
 
-/// Nothing is made in namespaces that are on their way out.
-fn living(namespaces: &[Arc<Namespace>]) -> Vec<String> {
+/// The namespaces that are not terminating.
+fn active(namespaces: &[Arc<Namespace>]) -> Vec<String> {
     let stays = |namespace: &&Arc<Namespace>| namespace.metadata.deletion_timestamp.is_none();
     namespaces.iter().filter(stays).map(|namespace| namespace.name_any()).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Arc, Namespace, living, pem};
+    use super::{Arc, Namespace, active, pem};
     use crate::base::reconcile::given;
     use serde_json::json;
 
@@ -169,7 +169,7 @@ mod tests {
             given::object(json!({"metadata": {"name": "a"}})),
             given::object(json!({"metadata": {"name": "b", "deletionTimestamp": "2026-11-23T00:00:00Z"}})),
         ];
-        assert_eq!(living(&namespaces), ["a"]);
+        assert_eq!(active(&namespaces), ["a"]);
     }
 
     #[test]

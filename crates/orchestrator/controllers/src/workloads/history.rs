@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::base::children::digest;
 use crate::base::owned;
-use crate::base::reconcile::{Context, Obstacle, patch};
+use crate::base::reconcile::{Context, ReconcileError, patch};
 
 /// Why a template was changed, as `kubectl rollout history` shows it.
 const CAUSE: &str = "kubernetes.io/change-cause";
@@ -25,7 +25,7 @@ pub(crate) struct Revision {
     pub(crate) template: PodTemplateSpec,
 }
 
-/// The set's history, with what counts now.
+/// The set's revisions.
 #[derive(Debug)]
 pub(crate) struct History {
     /// What pods below the partition are made from.
@@ -51,14 +51,14 @@ fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     serde_json::from_value(template.clone()).ok()
 }
 
-/// Brings the history up to date with the set's template. `None`: a revision of that name belongs to a set of the same
-/// name that is going; it has to be gone first. `said`: the revision that its status calls the current one.
+/// Updates the history with the set's template. Returns `None` while a revision of that name still belongs to a deleted set
+/// of the same name. `said` is the current revision according to the set's status.
 pub(crate) async fn history(
     context: &Context,
     set: &impl Resource<DynamicType = ()>,
     now: &PodTemplateSpec,
     said: &str,
-) -> Result<Option<History>, Obstacle> {
+) -> Result<Option<History>, ReconcileError> {
     let api: Api<ControllerRevision> = context.within(&set.namespace().unwrap_or_default());
     let mut kept = api.list(&ListParams::default()).await?.items;
     kept.retain(|one| owned::is_of(&one.metadata, set.meta()));
@@ -94,7 +94,7 @@ async fn create(
     set: &impl Resource<DynamicType = ()>,
     template: &PodTemplateSpec,
     number: i64,
-) -> Result<Option<ControllerRevision>, Obstacle> {
+) -> Result<Option<ControllerRevision>, ReconcileError> {
     let data = data(template);
     let name = format!("{}-{}", set.name_any(), digest(&data.to_string()));
     let labels = template.metadata.as_ref().and_then(|meta| meta.labels.clone());
@@ -133,7 +133,7 @@ impl History {
         namespace: &str,
         limit: Option<i32>,
         in_use: &BTreeSet<&str>,
-    ) -> Result<(), Obstacle> {
+    ) -> Result<(), ReconcileError> {
         let limit = limit.unwrap_or(10);
         let api: Api<ControllerRevision> = context.within(namespace);
         let names: Vec<String> = self.kept.iter().map(ResourceExt::name_any).collect();
@@ -148,7 +148,7 @@ impl History {
     }
 }
 
-/// The oldest of what nobody needs, beyond `limit`. `names` has the oldest first.
+/// The oldest unused revisions beyond `limit`. `names` is ordered oldest first.
 fn surplus(names: &[String], live: impl Fn(&str) -> bool, limit: usize) -> Vec<&str> {
     let spare: Vec<&str> = names.iter().map(String::as_str).filter(|name| !live(name)).collect();
     let gone = spare.len().saturating_sub(limit);

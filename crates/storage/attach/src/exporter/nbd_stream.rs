@@ -1,7 +1,7 @@
-//! The socket of an NBD connection, watched for room only while it has none.
+//! The socket of an NBD connection, polled for writability only while its send buffer is full.
 //!
-//! tokio's own stream is always watched both ways, and a unix socket reports room whenever its peer has read: each
-//! answer would wake our thread once more, for nothing.
+//! tokio's own stream is always polled in both directions, and a unix socket reports writability whenever its peer has read.
+//! So each reply would cause a needless wakeup.
 
 use std::io::{self, IoSlice, Write};
 use std::os::unix::net::UnixStream;
@@ -17,7 +17,7 @@ const SEND_BUFFER: usize = 1 << 20;
 /// A socket that never blocks, watched by the runtime within which it was made.
 pub(super) struct Stream {
     socket: AsyncFd<UnixStream>,
-    awaits_room: bool,
+    awaits_writable: bool,
 }
 
 impl Stream {
@@ -27,9 +27,13 @@ impl Stream {
         Self::watched(socket, false)
     }
 
-    /// The same socket, watched for room or not.
-    pub(super) fn awaiting_room(self, awaits_room: bool) -> io::Result<Self> {
-        if awaits_room == self.awaits_room { Ok(self) } else { Self::watched(self.socket.into_inner(), awaits_room) }
+    /// The same socket, with or without interest in writability.
+    pub(super) fn awaiting_writable(self, awaits_writable: bool) -> io::Result<Self> {
+        if awaits_writable == self.awaits_writable {
+            Ok(self)
+        } else {
+            Self::watched(self.socket.into_inner(), awaits_writable)
+        }
     }
 
     /// Writes what fits now, which may be nothing.
@@ -41,11 +45,11 @@ impl Stream {
     }
 
     /// Waits until it is worth trying to send again.
-    pub(super) async fn room(&self) -> io::Result<()> {
+    pub(super) async fn writable(&self) -> io::Result<()> {
         self.socket.writable().await.map(|mut ready| ready.clear_ready())
     }
 
-    /// Appends to `input`, which must have room; 0 at the end of the stream. Loses nothing when it is cancelled.
+    /// Appends to `input`, which must have spare capacity. Returns 0 at the end of the stream. Cancel-safe.
     pub(super) async fn receive(&self, input: &mut BytesMut) -> io::Result<usize> {
         loop {
             let mut ready = self.socket.readable().await?;
@@ -54,7 +58,7 @@ impl Stream {
             let len = read?;
             // SAFETY: the kernel has filled that many bytes at the start of the spare capacity.
             unsafe { input.set_len(input.len() + len) };
-            // It had no more: asking again would only say so.
+            // The socket is drained, so another read would only block.
             if input.len() < input.capacity() {
                 ready.clear_ready();
             }
@@ -62,10 +66,10 @@ impl Stream {
         }
     }
 
-    fn watched(socket: UnixStream, awaits_room: bool) -> io::Result<Self> {
-        let interest = if awaits_room { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
+    fn watched(socket: UnixStream, awaits_writable: bool) -> io::Result<Self> {
+        let interest = if awaits_writable { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
         // SAFETY: the descriptor is owned by what is registered and stays open as long as it lives.
         let socket = unsafe { AsyncFd::register_with_interest(socket, interest) }?;
-        Ok(Self { socket, awaits_room })
+        Ok(Self { socket, awaits_writable })
     }
 }

@@ -21,13 +21,14 @@ use tokio::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::abi::{self, Attributes, FILE, FOLDER, Op, ROOT, Request, WRITE_DATA};
-use super::landing::Landing;
+use super::buffer::RequestBuffer;
 use crate::device::{IoError, SharedDevice};
 use crate::exporter::{ExportError, ExportState};
 
-/// Requests that are answered at once; the kernel keeps the rest.
+/// Maximum concurrent requests; the kernel queues the rest.
 const IN_FLIGHT: usize = 256;
-/// Of these, reads and writes: the rest is left to flushes and questions, which must not wait behind stuck I/O.
+/// How many of these may be reads and writes. The rest is for flushes and metadata requests, which must not wait behind stuck
+/// I/O.
 const KERNEL_BACKGROUND: u16 = 192;
 
 /// A connection that the kernel ended is in error, and not readable.
@@ -37,9 +38,9 @@ const SERVING: u8 = 0;
 const FENCED: u8 = 1;
 const GONE: u8 = 2;
 
-/// How far the connection has come.
+/// The state of the `FUSE_INIT` handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Greeting {
+enum Handshake {
     Awaited,
     Done,
     /// The kernel lacks what we need.
@@ -50,7 +51,7 @@ enum Greeting {
 #[derive(Debug)]
 pub struct Session {
     server: Arc<Server>,
-    greeting: watch::Receiver<Greeting>,
+    greeting: watch::Receiver<Handshake>,
     ended: watch::Receiver<bool>,
 }
 
@@ -86,17 +87,17 @@ impl Session {
     /// # Errors
     /// When the descriptor cannot be polled.
     pub fn start(fd: Arc<OwnedFd>, file: &str, read_only: bool, device: SharedDevice) -> Result<Self, ExportError> {
-        Self::serve(fd, file, read_only, device, Greeting::Awaited)
+        Self::serve(fd, file, read_only, device, Handshake::Awaited)
     }
 
-    /// Serves on after a predecessor. What it read and did not answer comes again, and comes first: nothing is read
-    /// before, so that no old write can overtake a newer one.
+    /// Takes over a predecessor's connection. Its unanswered requests are resent before anything else is read, so that no old
+    /// write can overtake a newer one.
     ///
     /// # Errors
     /// When the connection is dead.
     pub fn resume(fd: Arc<OwnedFd>, file: &str, read_only: bool, device: SharedDevice) -> Result<Self, ExportError> {
-        rustix::io::write(&fd, &abi::resend()).map_err(ExportError::system("having the kernel resend"))?;
-        Self::serve(fd, file, read_only, device, Greeting::Done)
+        rustix::io::write(&fd, &abi::resend()).map_err(ExportError::system("asking the kernel to resend requests"))?;
+        Self::serve(fd, file, read_only, device, Handshake::Done)
     }
 
     fn serve(
@@ -104,7 +105,7 @@ impl Session {
         file: &str,
         read_only: bool,
         device: SharedDevice,
-        greeted: Greeting,
+        greeted: Handshake,
     ) -> Result<Self, ExportError> {
         let runtime = device.runtime();
         let _within = runtime.enter();
@@ -140,14 +141,14 @@ impl Session {
     /// When the kernel lacks what we need, or the connection ended.
     pub async fn greeted(&mut self) -> Result<(), ExportError> {
         let unavailable = |reason: &str| ExportError::Unavailable { exporter: "fuse-loop", reason: reason.to_owned() };
-        match self.greeting.wait_for(|greeting| *greeting != Greeting::Awaited).await.map(|greeting| *greeting) {
-            Ok(Greeting::Done) => Ok(()),
-            Ok(Greeting::Refused | Greeting::Awaited) => Err(unavailable(super::TOO_OLD)),
+        match self.greeting.wait_for(|greeting| *greeting != Handshake::Awaited).await.map(|greeting| *greeting) {
+            Ok(Handshake::Done) => Ok(()),
+            Ok(Handshake::Refused | Handshake::Awaited) => Err(unavailable(super::TOO_OLD)),
             Err(_) => Err(unavailable("the kernel closed the connection before its first request")),
         }
     }
 
-    /// How it fares.
+    /// The current state of the connection.
     #[must_use]
     pub fn state(&self) -> ExportState {
         match self.server.state.load(Ordering::Acquire) {
@@ -162,20 +163,23 @@ impl Session {
         self.server.fence();
     }
 
-    /// Waits until the kernel has ended the connection, or for `patience`; whether it has.
-    pub async fn ended_within(&self, patience: Duration) -> bool {
+    /// Waits up to `timeout` until the kernel has ended the connection. Returns whether it has.
+    pub async fn ended_within(&self, timeout: Duration) -> bool {
         let mut ended = self.ended.clone();
-        tokio::time::timeout(patience, ended.wait_for(|ended| *ended)).await.is_ok()
+        tokio::time::timeout(timeout, ended.wait_for(|ended| *ended)).await.is_ok()
     }
 
-    /// Reads no further request, answers what is in flight, and stops. What cannot be answered within `patience` is
+    /// Reads no further request, answers what is in flight, and stops. What cannot be answered within `timeout` is
     /// dropped: the successor gets it again.
-    pub async fn leave(&self, patience: Duration) {
+    pub async fn leave(&self, timeout: Duration) {
         self.server.stop.cancel();
-        let drained = self.ended_within(patience).await;
+        let drained = self.ended_within(timeout).await;
         self.end();
         if !drained {
-            tracing::warn!(file = self.server.file, "left with requests in flight; the successor gets them again");
+            tracing::warn!(
+                file = self.server.file,
+                "stopping with requests in flight; the kernel resends them to the successor"
+            );
         }
     }
 
@@ -194,11 +198,11 @@ impl Drop for Session {
 
 impl Server {
     /// Until `stop`, and what was in flight then is answered; or until the connection fails.
-    async fn run(&self, greet: &watch::Sender<Greeting>) -> std::io::Result<()> {
-        let (mut landing, mut running) = (Landing::new(), FuturesUnordered::new());
+    async fn run(&self, greet: &watch::Sender<Handshake>) -> std::io::Result<()> {
+        let (mut buffer, mut running) = (RequestBuffer::new(), FuturesUnordered::new());
         let mut stopped = pin!(self.stop.cancelled());
         loop {
-            // Others on this thread get their turn here, and not amid the first polls, whose order is that of the writes.
+            // Yield to other tasks here and not between the first polls, whose order is the order of the writes.
             consume_budget().await;
             tokio::select! {
                 biased;
@@ -209,11 +213,11 @@ impl Server {
                 ready = self.fd.ready(INTEREST), if running.len() < IN_FLIGHT => {
                     let mut ready = ready?;
                     for _ in running.len()..IN_FLIGHT {
-                        let Some(len) = self.read(&mut landing)? else {
+                        let Some(len) = self.read(&mut buffer)? else {
                             ready.clear_ready();
                             break;
                         };
-                        if let Some((unique, work)) = self.accept(&mut landing, len, greet) {
+                        if let Some((unique, work)) = self.accept(&mut buffer, len, greet) {
                             running.push(self.perform(unique, work));
                         }
                     }
@@ -225,9 +229,9 @@ impl Server {
     }
 
     /// The length of the next request, if one waits.
-    fn read(&self, landing: &mut Landing) -> std::io::Result<Option<usize>> {
+    fn read(&self, buffer: &mut RequestBuffer) -> std::io::Result<Option<usize>> {
         loop {
-            match rustix::io::read(&self.fd.get_ref().0, &mut landing.0[..]) {
+            match rustix::io::read(&self.fd.get_ref().0, &mut buffer.0[..]) {
                 // Interrupted before it was read, or by a signal.
                 Err(Errno::NOENT | Errno::INTR) => {}
                 Err(Errno::AGAIN) => return Ok(None),
@@ -245,9 +249,9 @@ impl Server {
         }
     }
 
-    /// Answers what has landed, or returns its number and what there is to do.
-    fn accept(&self, landing: &mut Landing, len: usize, greet: &watch::Sender<Greeting>) -> Option<(u64, Work)> {
-        let request = Request::decode(&landing.0[..len])
+    /// Answers the received request at once, or returns its id and the work to do.
+    fn accept(&self, buffer: &mut RequestBuffer, len: usize, greet: &watch::Sender<Handshake>) -> Option<(u64, Work)> {
+        let request = Request::decode(&buffer.0[..len])
             .inspect_err(|error| tracing::error!(file = self.file, %error, "ignored a FUSE request"))
             .ok()?;
         let unique = request.unique;
@@ -265,7 +269,7 @@ impl Server {
             Op::Read { offset, len } => return Some((unique, Work::Read { offset, len })),
             Op::Write { offset, data } => {
                 let range = WRITE_DATA..WRITE_DATA + data.len();
-                return Some((unique, Work::Write { offset, data: landing.keep(range) }));
+                return Some((unique, Work::Write { offset, data: buffer.keep(range) }));
             }
             Op::Allocate { offset, len, mode } => match Work::of_allocate(offset, len, mode) {
                 Some(work) => return Some((unique, work)),
@@ -273,21 +277,21 @@ impl Server {
             },
             Op::Sync => return Some((unique, Work::Flush)),
             Op::Other { opcode } => {
-                tracing::trace!(file = self.file, opcode, "not served");
+                tracing::trace!(file = self.file, opcode, "unsupported FUSE request");
                 self.answer(unique, Err(libc::ENOSYS));
             }
         }
         None
     }
 
-    fn greet(&self, unique: u64, version: (u32, u32), flags: u64, greet: &watch::Sender<Greeting>) {
+    fn greet(&self, unique: u64, version: (u32, u32), flags: u64, greet: &watch::Sender<Handshake>) {
         if version.0 == 7 && abi::can_resend(flags) {
             self.answer(unique, Ok(&abi::init_reply(flags, KERNEL_BACKGROUND)));
-            greet.send_replace(Greeting::Done);
+            greet.send_replace(Handshake::Done);
         } else {
             tracing::error!(?version, "the kernel's FUSE is too old");
             self.answer(unique, Err(libc::EPROTO));
-            greet.send_replace(Greeting::Refused);
+            greet.send_replace(Handshake::Refused);
         }
     }
 
@@ -327,7 +331,7 @@ impl Server {
 
     fn fence(&self) {
         if self.state.swap(FENCED, Ordering::AcqRel) != FENCED {
-            tracing::error!(file = self.file, "fenced: another holder took the volume over; I/O fails now");
+            tracing::error!(file = self.file, "fenced: another attachment took the volume over; I/O fails now");
         }
     }
 
@@ -347,7 +351,7 @@ impl Server {
     }
 }
 
-/// A request that takes its time.
+/// A request that needs device I/O.
 enum Work {
     Read { offset: u64, len: u32 },
     Write { offset: u64, data: Bytes },

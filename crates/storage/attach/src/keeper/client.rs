@@ -1,4 +1,4 @@
-//! What `attach` asks of the keeper. Blocking, a few microseconds each: called from blocking threads only.
+//! Client for the keeper. Calls block for a few microseconds: call them from blocking threads only.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -37,7 +37,7 @@ pub fn keeper_readiness(socket: &Path) -> Result<(), String> {
 }
 
 impl KeeperClient {
-    /// Nothing is dialled yet.
+    /// Does not connect yet.
     #[must_use]
     pub fn new(socket: &Path) -> Self {
         Self { socket: socket.to_owned(), timeout: TIMEOUT, falls_back: true }
@@ -54,7 +54,7 @@ impl KeeperClient {
 
     pub(super) fn is_running(&self) -> Result<bool, KeeperError> {
         match self.dial() {
-            Err(error) if error.is_absence() => Ok(false),
+            Err(error) if error.is_not_running() => Ok(false),
             dialled => dialled.map(|_| true),
         }
     }
@@ -126,13 +126,13 @@ impl KeeperClient {
 
     fn dial(&self) -> Result<OwnedFd, KeeperError> {
         match self.connect(&self.socket) {
-            Err(error) if self.falls_back && error.is_absence() => {}
+            Err(error) if self.falls_back && error.is_not_running() => {}
             connected => return connected,
         }
         let unreachable = |source| KeeperError::Unreachable { socket: self.socket.display().to_string(), source };
         for number in sockets::numbers(&self.socket).map_err(unreachable)? {
             match self.connect(&sockets::numbered(&self.socket, number)) {
-                Err(error) if error.is_absence() => {}
+                Err(error) if error.is_not_running() => {}
                 connected => return connected,
             }
         }

@@ -74,7 +74,7 @@ impl Instance {
     /// for its connection to end.
     pub(super) fn mirror(&self, change: impl Fn(&KeeperClient) -> Result<(), KeeperError>) {
         for error in self.predecessors.iter().filter_map(|predecessor| change(predecessor).err()) {
-            if !error.is_absence() {
+            if !error.is_not_running() {
                 tracing::warn!(%error, "keeper: cannot repeat a change at an earlier keeper");
             }
         }
@@ -146,7 +146,7 @@ fn copy(from: &KeeperClient, entries: &mut Entries, replace: bool) -> Result<Opt
     loop {
         attempts += 1;
         match attempt() {
-            Err(error) if error.is_absence() => return Ok(None),
+            Err(error) if error.is_not_running() => return Ok(None),
             // A keeper that is being killed resets connections before it refuses them.
             Err(_) if attempts < COPY_ATTEMPTS => std::thread::sleep(POLL_INTERVAL),
             copied => return copied.map(Some),
@@ -158,7 +158,7 @@ fn listen_on(path: &Path) -> Result<OwnedFd, KeeperError> {
     let socket = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)
         .map_err(KeeperError::system("making a socket"))?;
     let address = SocketAddrUnix::new(path).map_err(KeeperError::system("the socket's path"))?;
-    // The mode is set before anybody can connect: connecting needs a listener.
+    // Set the mode before `listen`, while no client can connect.
     bind(&socket, &address).map_err(KeeperError::system("binding the socket"))?;
     let mode = rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR;
     rustix::fs::chmod(path, mode).map_err(KeeperError::system("restricting the socket"))?;

@@ -1,4 +1,4 @@
-//! The tenant's single steps: commands, sessions, and operations that are held against what each block must be.
+//! The tenant's basic steps: commands, sessions, and I/O that is checked against the expected block values.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -14,49 +14,49 @@ use cairn_proto::meta::{
 use cairn_types::map::ClusterMap;
 use cairn_types::{BLOCK_SIZE, SnapId, VolumeId};
 
-use super::{Desk, Got, Outcome, PREFIX, Sight, Want};
+use super::{Mailbox, Outcome, PREFIX, TenantRequest, TenantResponse, TenantView};
 use crate::history::{block_of, value_of};
 use crate::rng::Rng;
 
 pub(super) const BLOCK: u64 = BLOCK_SIZE as u64;
 
-/// See the file's head.
+/// The tenant's volume and its expected content.
 pub(super) struct Owner {
-    pub(super) desk: Rc<RefCell<Desk>>,
+    pub(super) mailbox: Rc<RefCell<Mailbox>>,
     pub(super) rng: Rng,
     node: String,
     /// As the metadata service showed it last.
     pub(super) volume: Volume,
     pub(super) generation: u64,
-    /// What each block of it must be.
+    /// The expected value of each block.
     pub(super) blocks: Vec<u64>,
-    /// Parents that were deleted, and places that it has moved from: they go with the last that reads them.
+    /// Deleted parents, and the sources of pool moves. Each is removed with the last volume that reads from it.
     pub(super) retired: Vec<VolumeId>,
 }
 
 impl Owner {
-    pub(super) fn new(desk: Rc<RefCell<Desk>>, rng: Rng, client: usize) -> Self {
+    pub(super) fn new(mailbox: Rc<RefCell<Mailbox>>, rng: Rng, client: usize) -> Self {
         let node = format!("node{client}");
-        Self { desk, rng, node, volume: Volume::default(), generation: 0, blocks: Vec::new(), retired: Vec::new() }
+        Self { mailbox, rng, node, volume: Volume::default(), generation: 0, blocks: Vec::new(), retired: Vec::new() }
     }
 
-    pub(super) async fn want(&self, want: Want) -> Got {
-        self.desk.borrow_mut().want = Some(want);
-        std::future::poll_fn(|_| self.desk.borrow_mut().got.take().map_or(Poll::Pending, Poll::Ready)).await
+    pub(super) async fn request(&self, request: TenantRequest) -> TenantResponse {
+        self.mailbox.borrow_mut().request = Some(request);
+        std::future::poll_fn(|_| self.mailbox.borrow_mut().got.take().map_or(Poll::Pending, Poll::Ready)).await
     }
 
     pub(super) async fn count(&self, what: &'static str) {
-        self.want(Want::Count(what)).await;
+        self.request(TenantRequest::Count(what)).await;
     }
 
-    pub(super) fn sight(&self) -> Sight {
-        self.desk.borrow().sight.clone()
+    pub(super) fn sight(&self) -> TenantView {
+        self.mailbox.borrow().sight.clone()
     }
 
-    /// Where that never comes, the run is not whole in time.
+    /// Waits for a condition on the map. If it never holds, the run fails its liveness check.
     pub(super) async fn until(&self, holds: impl Fn(&ClusterMap) -> bool) {
         while !holds(&self.sight().map) {
-            self.want(Want::Pulse).await;
+            self.request(TenantRequest::Pulse).await;
         }
     }
 
@@ -69,13 +69,13 @@ impl Owner {
     }
 
     async fn ask(&self, payload: Payload) -> Answer {
-        let Got::Answer(Some(answer)) = self.want(Want::Call(Box::new(payload))).await else {
+        let TenantResponse::Answer(Some(answer)) = self.request(TenantRequest::Call(Box::new(payload))).await else {
             unreachable!("a command has an answer")
         };
         *answer
     }
 
-    /// A command that must be carried out.
+    /// Sends a command that must succeed.
     pub(super) async fn call(&self, payload: Payload) -> Outcome<Answer> {
         match self.ask(payload).await {
             Answer::Error(error) => Err(format!("refused: {}", error.message)),
@@ -83,7 +83,7 @@ impl Owner {
         }
     }
 
-    /// One that must not.
+    /// Sends a command that must be refused with `code`.
     pub(super) async fn refused(&self, payload: Payload, code: ErrorCode) -> Outcome {
         match self.ask(payload).await {
             Answer::Error(error) if error.code() == code => Ok(()),
@@ -105,25 +105,25 @@ impl Owner {
         (Payload::Attach(request), session)
     }
 
-    /// In the place of the session that it had, if it had one.
+    /// Attaches the volume, replacing the previous session if there was one.
     pub(super) async fn attach(&mut self, mode: AttachMode, restores: u64) -> Outcome {
-        self.want(Want::Close).await;
+        self.request(TenantRequest::Close).await;
         let (payload, session) = self.attachment(mode, restores);
-        let Answer::Attach(reply) = self.call(payload).await? else { unreachable!("an answer is of its command") };
+        let Answer::Attach(reply) = self.call(payload).await? else { unreachable!("a reply matches its command") };
         (self.volume, self.generation) = (reply.volume.clone().unwrap_or_default(), reply.generation);
-        self.want(Want::Open { reply: Box::new(reply), session, view: SnapId::HEAD, fence: true }).await;
+        self.request(TenantRequest::Open { reply: Box::new(reply), session, view: SnapId::HEAD, fence: true }).await;
         Ok(())
     }
 
-    /// A session that replaces nobody.
+    /// Opens a session that supersedes no other.
     pub(super) async fn open(&mut self, generation: u64, epoch: u64, view: SnapId) {
         let reply = Box::new(AttachReply { volume: Some(self.volume.clone()), generation, epoch });
         let session = u128::from(self.rng.next());
-        self.want(Want::Open { reply, session, view, fence: false }).await;
+        self.request(TenantRequest::Open { reply, session, view, fence: false }).await;
     }
 
     pub(super) async fn detach(&self, completed: Completed) -> Outcome {
-        self.want(Want::Close).await;
+        self.request(TenantRequest::Close).await;
         let (volume, generation, completed) = (self.by_id(), self.generation, completed.into());
         self.call(Payload::Detach(DetachRequest { volume, generation, completed, ..Default::default() }))
             .await
@@ -132,13 +132,14 @@ impl Owner {
 
     /// Operations that must succeed. Where they overlap they take effect in this order.
     pub(super) async fn io(&self, ops: Vec<Op>) -> Outcome<Vec<Bytes>> {
-        let Got::Done(results) = self.want(Want::Io { size: self.volume.size, ops }).await else {
+        let TenantResponse::Done(results) = self.request(TenantRequest::Io { size: self.volume.size, ops }).await
+        else {
             unreachable!("operations have results")
         };
         results.into_iter().map(|result| result.map_err(|error| format!("an operation failed: {error}"))).collect()
     }
 
-    /// Some writes and discards, and this amid them.
+    /// Issues some writes and discards, with `amid` in between.
     pub(super) async fn work(&mut self, amid: Option<Op>) -> Outcome {
         let mut ops = Vec::new();
         for _ in 0..4 {
@@ -152,7 +153,7 @@ impl Owner {
         self.io(ops).await.map(drop)
     }
 
-    /// Everything is read, and is what it must be.
+    /// Reads the whole volume and compares it with the expected values.
     pub(super) async fn verify(&self) -> Outcome {
         let data = self.io(vec![Op::Read { offset: 0, len: self.blocks.len() as u64 * BLOCK }]).await?.remove(0);
         for (block, wanted) in self.blocks.iter().enumerate() {
@@ -165,7 +166,7 @@ impl Owner {
     }
 }
 
-/// Gives a block a value; zeros by a discard.
+/// The operation that sets a block to `value`: a discard for 0, otherwise a write.
 pub(super) fn put(block: usize, value: u64) -> Op {
     let offset = block as u64 * BLOCK;
     if value == 0 { Op::Zero { offset, len: BLOCK, unmap: true } } else { Op::Write { offset, data: block_of(value) } }

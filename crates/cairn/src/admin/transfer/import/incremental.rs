@@ -8,8 +8,8 @@ use cairn_types::SnapId;
 
 use super::{IMPORTED_AS, Job, sectors, write_diff};
 use crate::admin::snapshot;
+use crate::admin::transfer::attachment::{Attached, bar, unless_interrupted};
 use crate::admin::transfer::files::Input;
-use crate::admin::transfer::hold::{Held, bar, unless_interrupted};
 use crate::admin::transfer::{failed, snapshot_of};
 use crate::admin::volume::find;
 use crate::failure::{Code, Failure, Outcome};
@@ -28,12 +28,13 @@ pub(super) async fn apply(
         cluster.open(&Holding::of_snapshot(&snapshot_of(&cluster.client, &volume, &format!("id:{}", base.0)).await?)?);
 
     let was_closed = volume.restoring != 0;
-    let held = cluster.hold(&volume, Some(base)).await?;
+    let held = cluster.attach_exclusive(&volume, Some(base)).await?;
     let prepared = unless_interrupted(async {
-        let unchanged = cairn_transfer::is_as(&held.volume, &view, base).await.map_err(failed)?;
+        let unchanged = cairn_transfer::matches_snapshot(&held.volume, &view, base).await.map_err(failed)?;
         if !unchanged && !was_closed && !options.force {
             let message = format!(
-                "volume {name} was written since snapshot `{from}`, which the diff continues; --force: what was written is lost"
+                "volume {name} was written since snapshot `{from}`, which the diff continues; --force discards those \
+                 writes"
             );
             return Err(Failure::new(Code::Failed, message));
         }
@@ -63,7 +64,8 @@ pub(super) async fn apply(
     let written = written.await.and_then(|written| written);
     let layout = release(held, written).await.map_err(|failure| {
         let message = format!(
-            "{failure}; volume {name} stays closed until a whole diff is imported, or: cairn volume rollback {name} --to id:{}",
+            "{failure}; volume {name} cannot be attached until a complete diff is imported, or it is rolled back: \
+             cairn volume rollback {name} --to id:{}",
             base.0
         );
         Failure::new(failure.code, message)
@@ -75,7 +77,7 @@ pub(super) async fn apply(
 }
 
 /// Detaches the volume, and opens it to other clients if the diff was written.
-async fn release<T>(held: Held, written: Result<T, Failure>) -> Result<T, Failure> {
+async fn release<T>(held: Attached, written: Result<T, Failure>) -> Result<T, Failure> {
     let ended = match &written {
         Ok(_) => held.end(Completed::Restore).await,
         Err(_) => held.release(Completed::Nothing).await,
@@ -99,7 +101,7 @@ async fn check_target(job: &Job<'_>, volume: &meta::Volume, header: &Header, fro
     let bases = snapshots.iter().filter(|taken| taken.name == from || imported_as(taken, from));
     let Some(base) = bases.map(|taken| taken.id).max() else {
         let message = format!(
-            "the diff continues snapshot `{from}`, which volume {name} does not have; import what comes before it first"
+            "the diff continues snapshot `{from}`, which volume {name} does not have; import the earlier diffs first"
         );
         return Err(Failure::new(Code::NotFound, message));
     };
@@ -120,8 +122,8 @@ async fn check_target(job: &Job<'_>, volume: &meta::Volume, header: &Header, fro
 pub(super) async fn check_equal(job: &Job<'_>, volume: &meta::Volume, existing: &meta::Snapshot) -> Outcome {
     let cluster = &job.cluster;
     let reply = snapshot_of(&cluster.client, volume, &format!("id:{}", existing.id)).await?;
-    let (view, held) = (cluster.open(&Holding::of_snapshot(&reply)?), cluster.hold(volume, None).await?);
-    let equal = unless_interrupted(cairn_transfer::is_as(&held.volume, &view, SnapId(existing.id))).await;
+    let (view, held) = (cluster.open(&Holding::of_snapshot(&reply)?), cluster.attach_exclusive(volume, None).await?);
+    let equal = unless_interrupted(cairn_transfer::matches_snapshot(&held.volume, &view, SnapId(existing.id))).await;
     held.release(Completed::Nothing).await?;
     match equal?.map_err(failed)? {
         true => Ok(()),

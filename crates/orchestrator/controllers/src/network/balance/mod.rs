@@ -1,7 +1,7 @@
-//! Services of type LoadBalancer: each gets an address of the administrator's pool, and a node that answers for it.
+//! Assigns each LoadBalancer Service an address from the pool and a node that announces it.
 //!
-//! Both stand in the Service itself and nowhere else: what is deleted has given its address back. All of them are looked at
-//! together, so that no two looks choose the same address.
+//! Both are stored only in the Service, so deleting it frees the address. All Services are reconciled together, so that an
+//! address is never assigned twice.
 
 mod decide;
 
@@ -14,27 +14,27 @@ use kube::api::ListParams;
 use serde_json::json;
 
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle, patch_status};
-use decide::{ANSWERED_BY, Scene, Step, place, steps};
+use crate::base::reconcile::{Context, ReconcileError, ReconcileResult, patch_status};
+use decide::{ANSWERED_BY, ClusterState, Step, place, steps};
 
-/// Looks at every Service.
-pub(crate) async fn look(context: &Context) -> Look {
-    let world = &context.world;
-    let (nodes, slices) = (world.nodes.state(), world.slices.state());
-    let scene = Scene { pool: context.pool.as_ref(), nodes: &nodes, slices: &slices };
-    if steps(&world.services.state(), &scene).is_empty() {
+/// Reconciles all Services.
+pub(crate) async fn reconcile(context: &Context) -> ReconcileResult {
+    let cache = &context.cache;
+    let (nodes, slices) = (cache.nodes.state(), cache.slices.state());
+    let cluster_state = ClusterState { pool: context.pool.as_ref(), nodes: &nodes, slices: &slices };
+    if steps(&cache.services.state(), &cluster_state).is_empty() {
         return Ok(Verdict::Settled);
     }
-    // The watch may not show yet what the last look gave away.
+    // The cache may not yet show the addresses that the last reconcile assigned.
     let listed = context.cluster::<Service>().list(&ListParams::default()).await?;
     let services: Vec<Arc<Service>> = listed.items.into_iter().map(Arc::new).collect();
-    for step in steps(&services, &scene) {
+    for step in steps(&services, &cluster_state) {
         take(context, &step).await?;
     }
     Ok(Verdict::Settled)
 }
 
-async fn take(context: &Context, step: &Step) -> Result<(), Obstacle> {
+async fn take(context: &Context, step: &Step) -> Result<(), ReconcileError> {
     let Step { service, should, lacks } = step;
     if *should != place(service) {
         let ingress = should.address.map(|address| json!([{"ip": address, "ipMode": "VIP"}]));
@@ -46,7 +46,7 @@ async fn take(context: &Context, step: &Step) -> Result<(), Obstacle> {
         patch_status(&api, service.as_ref(), change).await?;
     }
     if let Some(why) = lacks {
-        context.say(service.as_ref(), Severity::Warning, "AllocationFailed", why).await;
+        context.record_event(service.as_ref(), Severity::Warning, "AllocationFailed", why).await;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! From a Service and the pods of its namespace to the slices there should be. Pure.
+//! Computes a Service's desired EndpointSlices from the pods in its namespace. No I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,17 +10,17 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt;
 use sha2::{Digest, Sha256};
 
-use crate::base::world::{has_ended, node_of};
+use crate::base::cache::{has_ended, node_of};
 
 /// The label that names the Service of a slice.
 pub(super) const SERVICE_NAME: &str = "kubernetes.io/service-name";
-/// The label that names who keeps a slice.
+/// The label that names the controller of a slice.
 pub(super) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-/// Us.
+/// This controller's value for `MANAGED_BY`.
 pub(super) const MANAGER: &str = "endpoints.cairn.dev";
 
-/// Endpoints of one slice: no API server takes more.
-const LARGEST: usize = 1000;
+/// The API's limit on endpoints per slice.
+const MAX_ENDPOINTS_PER_SLICE: usize = 1000;
 
 /// A port as a slice has it: name, protocol, number, application protocol.
 type Port = (String, String, i32, Option<String>);
@@ -33,13 +33,13 @@ pub(super) fn selects(service: &Service, pod: &Pod) -> bool {
     })
 }
 
-/// The slices of a Service; `None`: somebody else keeps them, or it has none.
+/// The desired slices of a Service; `None` if it has none or they are managed elsewhere.
 pub(super) fn slices(service: &Service, pods: &[Arc<Pod>]) -> Option<Vec<EndpointSlice>> {
     let spec = service.spec.as_ref()?;
     if spec.selector.as_ref().is_none_or(BTreeMap::is_empty) || spec.type_.as_deref() == Some("ExternalName") {
         return None;
     }
-    // A port that pods know by name may have a number of its own in each.
+    // A named port may resolve to a different number in each pod.
     let mut groups: BTreeMap<Vec<Port>, Vec<Endpoint>> = BTreeMap::new();
     let mut selected: Vec<&Arc<Pod>> = pods.iter().filter(|pod| selects(service, pod) && !has_ended(pod)).collect();
     selected.sort_by_key(|pod| pod.name_any());
@@ -51,7 +51,7 @@ pub(super) fn slices(service: &Service, pods: &[Arc<Pod>]) -> Option<Vec<Endpoin
     }
     let mut slices = Vec::new();
     for (ports, endpoints) in groups {
-        for (part, endpoints) in endpoints.chunks(LARGEST).enumerate() {
+        for (part, endpoints) in endpoints.chunks(MAX_ENDPOINTS_PER_SLICE).enumerate() {
             slices.push(slice(service, &ports, part, endpoints.to_vec()));
         }
     }
@@ -65,7 +65,7 @@ fn endpoint(service: &Service, pod: &Pod) -> Option<Endpoint> {
     let terminating = pod.metadata.deletion_timestamp.is_some();
     let always = service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses).unwrap_or(false);
     let spec = pod.spec.as_ref()?;
-    // Such a pod has a name of its own below the Service's.
+    // Such a pod gets its own DNS name under the Service's.
     let named = spec.subdomain.as_deref() == Some(service.name_any().as_str());
     Some(Endpoint {
         addresses: vec![address],
@@ -156,7 +156,7 @@ mod tests {
     }
 
     /// `port: address[!]..` of each slice; `!` where it is not ready.
-    fn story(service: &Service, pods: &[Arc<Pod>]) -> Vec<String> {
+    fn scenario(service: &Service, pods: &[Arc<Pod>]) -> Vec<String> {
         let told = |slice: &EndpointSlice| {
             let ports = slice.ports.iter().flatten().map(|port| port.port.unwrap_or(0).to_string());
             let endpoints = slice.endpoints.iter().map(|endpoint| {
@@ -174,9 +174,9 @@ mod tests {
         let stranger = object(json!({"metadata": {"name": "x", "namespace": "n"}, "status": {"podIP": "10.0.0.9"}}));
         let pods =
             [pod("b", "10.0.0.2", "False", 1), pod("a", "10.0.0.1", "True", 1), pod("c", "", "True", 1), stranger];
-        assert_eq!(story(&hello, &pods), ["8080: 10.0.0.1 10.0.0.2!"]);
+        assert_eq!(scenario(&hello, &pods), ["8080: 10.0.0.1 10.0.0.2!"]);
         let all = json!({"selector": {"app": "hello"}, "publishNotReadyAddresses": true, "ports": [{"port": 80}]});
-        assert_eq!(story(&service(all), &pods), ["80: 10.0.0.1 10.0.0.2"]);
+        assert_eq!(scenario(&service(all), &pods), ["80: 10.0.0.1 10.0.0.2"]);
         let endpoint = slices(&hello, &pods).unwrap().remove(0).endpoints.remove(0);
         assert_eq!((endpoint.hostname.as_deref(), endpoint.node_name.as_deref()), (Some("a"), Some("k")));
     }
@@ -184,20 +184,20 @@ mod tests {
     #[test]
     fn a_pod_that_ends_or_is_going_is_not_ready() {
         let hello = service(json!({"selector": {"app": "hello"}, "ports": [{"port": 80}]}));
-        let mut going = pod("a", "10.0.0.1", "True", 1);
+        let mut deleting = pod("a", "10.0.0.1", "True", 1);
         let at = "2026-01-01T00:00:00Z".parse().unwrap();
         let time = k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(at);
-        Arc::make_mut(&mut going).metadata.deletion_timestamp = Some(time);
+        Arc::make_mut(&mut deleting).metadata.deletion_timestamp = Some(time);
         let mut ended = pod("b", "10.0.0.2", "True", 1);
         Arc::make_mut(&mut ended).status.as_mut().unwrap().phase = Some("Succeeded".into());
-        assert_eq!(story(&hello, &[going, ended]), ["80: 10.0.0.1!"]);
+        assert_eq!(scenario(&hello, &[deleting, ended]), ["80: 10.0.0.1!"]);
     }
 
     #[test]
     fn ports_known_by_name_may_differ_between_pods() {
         let hello = service(json!({"selector": {"app": "hello"}, "ports": [{"port": 80, "targetPort": "http"}]}));
         let pods = [pod("a", "10.0.0.1", "True", 8080), pod("b", "10.0.0.2", "True", 9090)];
-        assert_eq!(story(&hello, &pods), ["8080: 10.0.0.1", "9090: 10.0.0.2"]);
+        assert_eq!(scenario(&hello, &pods), ["8080: 10.0.0.1", "9090: 10.0.0.2"]);
         let names: Vec<String> = slices(&hello, &pods).unwrap().iter().map(ResourceExt::name_any).collect();
         assert!(names[0] != names[1] && names.iter().all(|name| name.starts_with("hello-")), "{names:?}");
     }

@@ -1,4 +1,4 @@
-//! Takes the step that was decided for a claim.
+//! Executes the step chosen for a claim.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +12,16 @@ use super::decide::Step;
 use super::names::{BIND_COMPLETED, PROTECTION, PROVISIONER, PROVISIONER_BETA, SELECTED_NODE};
 use super::{attributes, expand, provision};
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle, patch, patch_status, with_finalizer, without_finalizers};
+use crate::base::reconcile::{
+    Context, ReconcileError, ReconcileResult, patch, patch_status, with_finalizer, without_finalizers,
+};
 use crate::storage::volume::names::{BOUND_BY_CONTROLLER, PROVISIONED_BY};
 
-/// Whoever waits for something that no watch shows is looked at again after this.
-const SECOND_LOOK: Duration = Duration::from_secs(60);
+/// Requeue delay for a claim that waits for something that no watch reports.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Takes a step. Steps that change the claim itself bring it back by its watch.
-pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, step: Step<'_>) -> Look {
+/// Executes a step. A step that modifies the claim requeues it through the watch.
+pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, step: Step<'_>) -> ReconcileResult {
     let claims = context.within::<PersistentVolumeClaim>(&claim.namespace().unwrap_or_default());
     match step {
         Step::Rest => {}
@@ -27,7 +29,7 @@ pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, 
             let change = json!({"metadata": {"finalizers": with_finalizer(claim.as_ref(), PROTECTION)}});
             patch(&claims, claim.as_ref(), change).await?;
         }
-        Step::LetGo => let_go(context, claim).await?,
+        Step::LetGo => remove_finalizers(context, claim).await?,
         Step::SetClass(name) => {
             patch(&claims, claim.as_ref(), json!({"spec": {"storageClassName": name}})).await?;
         }
@@ -35,7 +37,7 @@ pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, 
         Step::Lose(_) if has_its_volume(context, claim).await? => {}
         Step::Lose(message) => {
             patch_status(&claims, claim.as_ref(), json!({"status": {"phase": "Lost"}})).await?;
-            context.say(claim.as_ref(), Severity::Warning, "ClaimLost", &message).await;
+            context.record_event(claim.as_ref(), Severity::Warning, "ClaimLost", &message).await;
         }
         Step::Unselect => {
             patch(&claims, claim.as_ref(), json!({"metadata": {"annotations": {SELECTED_NODE: null}}})).await?;
@@ -43,7 +45,7 @@ pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, 
         Step::MeetDriver => match context.csi.driver().await {
             Ok(_) => return Ok(Verdict::After(Duration::ZERO)),
             Err(error) => {
-                context.say(claim.as_ref(), Severity::Warning, "ProvisioningFailed", &error.message).await;
+                context.record_event(claim.as_ref(), Severity::Warning, "ProvisioningFailed", &error.message).await;
                 return Err(error.into());
             }
         },
@@ -54,35 +56,35 @@ pub(crate) async fn take(context: &Context, claim: &Arc<PersistentVolumeClaim>, 
         Step::Provision(class) => {
             let volume = provision::provision(context, claim, class).await?;
             let message = format!("Successfully provisioned volume {}", volume.name_any());
-            let told = context.say(claim.as_ref(), Severity::Normal, "ProvisioningSucceeded", &message);
+            let told = context.record_event(claim.as_ref(), Severity::Normal, "ProvisioningSucceeded", &message);
             tokio::join!(bind(context, claim, &volume), told).0?;
         }
         Step::Expand(volume, to) => expand::expand(context, claim, volume, to).await?,
         Step::Modify(volume) => attributes::modify(context, claim, volume).await?,
         Step::Wait { severity, reason, message } => {
-            context.say(claim.as_ref(), severity, reason, &message).await;
-            return Ok(Verdict::After(SECOND_LOOK));
+            context.record_event(claim.as_ref(), severity, reason, &message).await;
+            return Ok(Verdict::After(RESYNC_INTERVAL));
         }
     }
     Ok(Verdict::Settled)
 }
 
-/// The watch of volumes may lag behind that of claims; when it catches up, it brings the claim back.
-async fn has_its_volume(context: &Context, claim: &PersistentVolumeClaim) -> Result<bool, Obstacle> {
+/// The volume cache may lag behind the claim cache. When it catches up, the claim is requeued.
+async fn has_its_volume(context: &Context, claim: &PersistentVolumeClaim) -> Result<bool, ReconcileError> {
     let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref());
     let Some(name) = named.filter(|name| !name.is_empty()) else { return Ok(false) };
     let volume = context.cluster::<PersistentVolume>().get_opt(name).await?;
     Ok(volume.is_some_and(|volume| crate::storage::matching::is_for(&volume, claim)))
 }
 
-/// The store may not know of a pod that was made a moment ago: the server is asked before the hold is lifted.
-async fn let_go(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), Obstacle> {
+/// Removes the protection finalizer. Checks with the API server first, because the cache may miss a new pod.
+async fn remove_finalizers(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), ReconcileError> {
     let namespace = claim.namespace().unwrap_or_default();
     let pods = context.within::<k8s_openapi::api::core::v1::Pod>(&namespace).list(&Default::default()).await?;
     let name = claim.name_any();
     let used =
         pods.items.iter().filter(|pod| !crate::storage::ephemeral::is_in_the_way(claim, pod)).any(|pod| {
-            !crate::base::world::has_ended(pod) && crate::base::world::claims_of(pod).any(|used| used == name)
+            !crate::base::cache::has_ended(pod) && crate::base::cache::claims_of(pod).any(|used| used == name)
         });
     if !used {
         provision::abandon(context, claim).await?;
@@ -93,13 +95,13 @@ async fn let_go(context: &Context, claim: &PersistentVolumeClaim) -> Result<(), 
     Ok(())
 }
 
-/// Ties claim and volume together: volume first, so that no other claim can take it, then its phase, then the claim.
-/// Each write is left out when it was made before, so that a bind that broke off is finished by the next look.
+/// Binds claim and volume: first the volume, so that no other claim can take it, then its phase, then the claim. Writes
+/// already done are skipped, so the next reconcile completes an interrupted bind.
 pub(crate) async fn bind(
     context: &Context,
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReconcileError> {
     let volumes = context.cluster::<PersistentVolume>();
     let mut volume = volume.clone();
     if let Some(change) = volume_side(claim, &volume) {
@@ -125,7 +127,7 @@ pub(crate) async fn bind(
     Ok(())
 }
 
-/// What the volume must still say.
+/// The patch that the volume still needs, if any.
 fn volume_side(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Value> {
     let present = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
     if present.is_some_and(|present| present.uid == claim.metadata.uid) {
@@ -138,7 +140,7 @@ fn volume_side(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Opti
     Some(change)
 }
 
-/// What the claim must still say.
+/// The patch that the claim still needs, if any.
 fn claim_side(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Value> {
     let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.clone()).filter(|name| !name.is_empty());
     let completed = claim.annotations().get(BIND_COMPLETED).is_some_and(|value| value == "yes");

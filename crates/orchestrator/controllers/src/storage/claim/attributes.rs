@@ -1,4 +1,4 @@
-//! Gives a claim's volume what its VolumeAttributesClass says: by CSI, then in the volume's object, then in the claim's status.
+//! Applies a claim's VolumeAttributesClass: the CSI call, then the PersistentVolume, then the claim's status.
 
 use std::collections::HashMap;
 
@@ -11,20 +11,20 @@ use serde_json::json;
 use tonic::Code;
 
 use crate::base::csi::CsiError;
-use crate::base::reconcile::{Context, Obstacle, patch, patch_status};
+use crate::base::reconcile::{Context, ReconcileError, patch, patch_status};
 
 /// The class that a claim asks for.
 fn asked(claim: &PersistentVolumeClaim) -> Option<&str> {
     claim.spec.as_ref()?.volume_attributes_class_name.as_deref().filter(|name| !name.is_empty())
 }
 
-/// Whether its volume has another class, or was left on the way to one.
+/// Whether the volume has a different class, or a modification is unfinished.
 pub(super) fn is_due(claim: &PersistentVolumeClaim) -> bool {
     let Some(status) = &claim.status else { return false };
     asked(claim) != status.current_volume_attributes_class_name.as_deref() || status.modify_volume_status.is_some()
 }
 
-/// What the claim's class tells the driver; nothing where it names none.
+/// The driver parameters of the claim's class; empty if it names none.
 pub(super) async fn parameters(
     context: &Context,
     claim: &PersistentVolumeClaim,
@@ -39,7 +39,7 @@ pub(super) async fn parameters(
     let kind = ApiResource::from_gvk(&GroupVersionKind::gvk("storage.k8s.io", "v1", "VolumeAttributesClass"));
     let class = Api::<DynamicObject>::all_with(context.client.clone(), &kind).get_opt(name).await;
     let class = class.map_err(|error| failed(Code::Unavailable, &format!("cannot be read: {error}")))?;
-    let class = class.ok_or_else(|| failed(Code::NotFound, "does not exist; make it, or name another"))?.data;
+    let class = class.ok_or_else(|| failed(Code::NotFound, "does not exist; create it, or name another"))?.data;
     let driver = &context.csi.driver().await?.name;
     if class["driverName"] != *driver {
         return Err(failed(Code::InvalidArgument, &format!("is for another driver; name one for {driver}")));
@@ -52,7 +52,7 @@ pub(super) async fn modify(
     context: &Context,
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReconcileError> {
     let claims = context.within::<PersistentVolumeClaim>(&claim.namespace().unwrap_or_default());
     let class = asked(claim);
     if let Err(error) = tell_driver(context, claim, volume).await {
@@ -62,7 +62,7 @@ pub(super) async fn modify(
             _ if error.is_final() => ("Infeasible", Severity::Warning, "VolumeModifyFailed"),
             _ => ("InProgress", Severity::Warning, "VolumeModifyFailed"),
         };
-        context.say(claim, severity, reason, &error.message).await;
+        context.record_event(claim, severity, reason, &error.message).await;
         let state = json!({"targetVolumeAttributesClassName": class, "status": status});
         patch_status(&claims, claim, json!({"status": {"modifyVolumeStatus": state}})).await?;
         return Err(error.into());

@@ -1,4 +1,4 @@
-//! What the next step for a claim is: a pure function of what is known of it.
+//! Chooses the next step for a claim. No I/O.
 
 use std::sync::Arc;
 
@@ -12,22 +12,22 @@ use super::class::{self, Class};
 use super::names::{BIND_COMPLETED, PROTECTION, PROVISIONER};
 use super::source::{self, Origin};
 use crate::base::csi::NO_DRIVER;
-use crate::storage::matching::{best, capacity, is_for, misfit, requested};
+use crate::storage::matching::{best, capacity, is_for, mismatch, requested};
 use crate::storage::quantity;
 
-/// The picture from which a step is decided.
+/// The input state for the decision.
 #[derive(Clone, Copy)]
-pub(crate) struct Facts<'a> {
+pub(crate) struct Inputs<'a> {
     pub(crate) claim: &'a Arc<PersistentVolumeClaim>,
     pub(crate) volumes: &'a [Arc<PersistentVolume>],
     pub(crate) classes: &'a [Arc<StorageClass>],
     /// Pods that use the claim and have not ended.
     pub(crate) users: &'a [Arc<Pod>],
-    /// Snapshots and clones that are just being made of its volume; asked for only when it is being deleted.
-    pub(crate) takers: &'a [String],
+    /// Snapshots and clones of its volume that are in progress. Computed only while the claim is being deleted.
+    pub(crate) copies_in_progress: &'a [String],
     /// The node that the scheduler chose: none chosen, chosen and gone, or there.
     pub(crate) selected: Option<Option<&'a Node>>,
-    /// The CSI driver at hand, once it has said its name.
+    /// The CSI driver's name, once known.
     pub(crate) driver: Option<&'a str>,
 }
 
@@ -36,19 +36,19 @@ pub(crate) struct Facts<'a> {
 pub(crate) enum Step<'a> {
     /// Nothing is left to do.
     Rest,
-    /// Keep it from vanishing under its pods.
+    /// Add the protection finalizer.
     Protect,
-    /// No pod uses it any more.
+    /// Remove the finalizer: no pod uses the claim.
     LetGo,
     /// Write the default class into it.
     SetClass(String),
-    /// Make both sides say that they belong together.
+    /// Bind it to this volume.
     Bind(&'a Arc<PersistentVolume>),
-    /// Its volume is gone or somebody else's.
+    /// Mark it Lost: its volume is gone or bound to another claim.
     Lose(String),
     /// The node chosen for it is gone: let the scheduler choose again.
     Unselect,
-    /// Ask the driver who it is, then decide again.
+    /// Query the driver's identity, then decide again.
     MeetDriver,
     /// Leave it to the provisioner of its class, which is not ours.
     Announce(String),
@@ -56,15 +56,15 @@ pub(crate) enum Step<'a> {
     Provision(&'a Arc<StorageClass>),
     /// Make its volume larger.
     Expand(&'a Arc<PersistentVolume>, u64),
-    /// Give its volume what its VolumeAttributesClass says.
+    /// Apply its VolumeAttributesClass.
     Modify(&'a Arc<PersistentVolume>),
-    /// Something must happen first, and this is what.
+    /// The claim is blocked; report why in an event.
     Wait {
-        /// Whether somebody should look.
+        /// Event type.
         severity: Severity,
-        /// For programs.
+        /// Event reason.
         reason: &'static str,
-        /// For people: cause and remedy.
+        /// Event message, with cause and remedy.
         message: String,
     },
 }
@@ -77,19 +77,19 @@ fn note<'a>(reason: &'static str, message: String) -> Step<'a> {
     Step::Wait { severity: Severity::Normal, reason, message }
 }
 
-/// Decides.
-pub(crate) fn decide<'a>(facts: &Facts<'a>) -> Step<'a> {
-    let claim = facts.claim;
+/// Chooses the next step.
+pub(crate) fn decide<'a>(inputs: &Inputs<'a>) -> Step<'a> {
+    let claim = inputs.claim;
     let protected = claim.finalizers().iter().any(|one| one == PROTECTION);
     if claim.metadata.deletion_timestamp.is_some() {
-        return match (protected, facts.users.first(), facts.takers.first()) {
+        return match (protected, inputs.users.first(), inputs.copies_in_progress.first()) {
             (true, None, None) => Step::LetGo,
             (true, Some(pod), _) => {
-                let message = format!("deleted when pod {} no longer uses it", pod.name_any());
+                let message = format!("the claim will be deleted when pod {} no longer uses it", pod.name_any());
                 note("InUse", message)
             }
             (true, None, Some(taker)) => {
-                let message = format!("deleted when {taker} has been made of it, or is deleted");
+                let message = format!("the claim will be deleted when {taker} has been created from it, or is deleted");
                 note("InUse", message)
             }
             (false, ..) => Step::Rest,
@@ -100,8 +100,8 @@ pub(crate) fn decide<'a>(facts: &Facts<'a>) -> Step<'a> {
     }
     let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).filter(|name| !name.is_empty());
     match named {
-        Some(name) => with_volume(facts, name),
-        None => without_volume(facts),
+        Some(name) => with_volume(inputs, name),
+        None => without_volume(inputs),
     }
 }
 
@@ -114,17 +114,17 @@ fn phase(claim: &PersistentVolumeClaim) -> &str {
 }
 
 /// The claim names its volume: the user did, or we bound the two.
-fn with_volume<'a>(facts: &Facts<'a>, name: &str) -> Step<'a> {
-    let claim = facts.claim;
+fn with_volume<'a>(inputs: &Inputs<'a>, name: &str) -> Step<'a> {
+    let claim = inputs.claim;
     let completed = is_marked(claim, BIND_COMPLETED);
-    let Some(volume) = facts.volumes.iter().find(|volume| volume.metadata.name.as_deref() == Some(name)) else {
+    let Some(volume) = inputs.volumes.iter().find(|volume| volume.metadata.name.as_deref() == Some(name)) else {
         return match (completed, phase(claim)) {
             (true, "Lost") => Step::Rest,
             (true, _) => Step::Lose(format!("Bound claim has lost its PersistentVolume: \"{name}\" does not exist")),
             (false, _) => warn(
                 "FailedBinding",
                 format!(
-                    "volume \"{name}\" that the claim names does not exist; make it, or leave spec.volumeName empty"
+                    "volume \"{name}\" that the claim names does not exist; create it, or leave spec.volumeName empty"
                 ),
             ),
         };
@@ -141,7 +141,7 @@ fn with_volume<'a>(facts: &Facts<'a>, name: &str) -> Step<'a> {
             (false, _) => warn("FailedBinding", format!("volume \"{name}\" already belongs to claim {other}")),
         };
     }
-    if !completed && let Some(why) = misfit(claim, volume, None) {
+    if !completed && let Some(why) = mismatch(claim, volume, None) {
         return warn("FailedBinding", format!("volume \"{name}\" does not fit the claim: {why}"));
     }
     let agreed = reference.is_some_and(|reference| reference.uid == claim.metadata.uid);
@@ -150,18 +150,18 @@ fn with_volume<'a>(facts: &Facts<'a>, name: &str) -> Step<'a> {
         return Step::Bind(volume);
     }
     let driver = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map(|csi| csi.driver.as_str());
-    match (grown(facts, volume), driver.filter(|_| attributes::is_due(claim)), facts.driver) {
+    match (grown(inputs, volume), driver.filter(|_| attributes::is_due(claim)), inputs.driver) {
         (Step::Rest, Some(_), None) => Step::MeetDriver,
         (Step::Rest, Some(theirs), Some(ours)) if theirs == ours => Step::Modify(volume),
-        (Step::Rest, ..) => unretained(facts, volume).unwrap_or(Step::Rest),
+        (Step::Rest, ..) => unretained(inputs, volume).unwrap_or(Step::Rest),
         (step, ..) => step,
     }
 }
 
 /// Release 0.1.0 gave the default class to a claim that names its class by annotation. Its volume may still be set to be
 /// deleted with it.
-fn unretained<'a>(facts: &Facts<'a>, volume: &PersistentVolume) -> Option<Step<'a>> {
-    let Class::Known(class) = class::of(facts.claim, facts.classes) else { return None };
+fn unretained<'a>(inputs: &Inputs<'a>, volume: &PersistentVolume) -> Option<Step<'a>> {
+    let Class::Known(class) = class::of(inputs.claim, inputs.classes) else { return None };
     let policy = volume.spec.as_ref()?.persistent_volume_reclaim_policy.as_deref();
     let (asked, has, name) = (class.name_any(), volume_class(volume), volume.name_any());
     if asked == has || class.reclaim_policy.as_deref() != Some("Retain") || policy != Some("Delete") {
@@ -175,9 +175,9 @@ fn unretained<'a>(facts: &Facts<'a>, volume: &PersistentVolume) -> Option<Step<'
     Some(warn("StorageClassMismatch", message))
 }
 
-/// Both are bound; does the claim ask for more than it has?
-fn grown<'a>(facts: &Facts<'a>, volume: &'a Arc<PersistentVolume>) -> Step<'a> {
-    let claim = facts.claim;
+/// For a bound claim: expands the volume if the claim requests more than it has.
+fn grown<'a>(inputs: &Inputs<'a>, volume: &'a Arc<PersistentVolume>) -> Step<'a> {
+    let claim = inputs.claim;
     let (asked, status) = (requested(claim), claim.status.as_ref());
     let has = status.and_then(|s| s.capacity.as_ref()?.get("storage")).and_then(quantity::bytes).unwrap_or(0);
     if asked <= has {
@@ -190,36 +190,39 @@ fn grown<'a>(facts: &Facts<'a>, volume: &'a Arc<PersistentVolume>) -> Step<'a> {
         return Step::Rest;
     }
     let driver = volume.spec.as_ref().and_then(|spec| spec.csi.as_ref()).map(|csi| csi.driver.as_str());
-    match (driver, facts.driver) {
+    match (driver, inputs.driver) {
         (None, _) => {
-            return warn("VolumeResizeFailed", "the claim's volume was made by hand and cannot be grown".to_owned());
+            return warn(
+                "VolumeResizeFailed",
+                "the claim's volume was created manually and cannot be expanded".to_owned(),
+            );
         }
         (Some(_), None) => return Step::MeetDriver,
         (Some(theirs), Some(ours)) if theirs != ours => return Step::Rest,
         _ => {}
     }
-    match class::of(claim, facts.classes) {
+    match class::of(claim, inputs.classes) {
         Class::Known(class) if class.allow_volume_expansion == Some(true) => Step::Expand(volume, asked),
         Class::Known(class) => {
             let name = class.name_any();
             let message = format!(
-                "storage class \"{name}\" does not allow volumes to grow; set allowVolumeExpansion: true on it, \
+                "storage class \"{name}\" does not allow volume expansion; set allowVolumeExpansion: true on it, \
                  or set the claim back to {}",
                 quantity::quantity(has).0
             );
             warn("VolumeResizeFailed", message)
         }
         _ => {
-            let message = "without a storage class that allows it, a volume cannot be grown".to_owned();
+            let message = "a volume cannot be expanded without a storage class that allows expansion".to_owned();
             warn("VolumeResizeFailed", message)
         }
     }
 }
 
-/// The claim has no volume: one that exists, or one that is made.
-fn without_volume<'a>(facts: &Facts<'a>) -> Step<'a> {
-    let claim = facts.claim;
-    let class = match class::of(claim, facts.classes) {
+/// For a claim without a volume: binds an existing one or provisions a new one.
+fn without_volume<'a>(inputs: &Inputs<'a>) -> Step<'a> {
+    let claim = inputs.claim;
+    let class = match class::of(claim, inputs.classes) {
         Class::Default(name) => return Step::SetClass(name),
         class => class,
     };
@@ -231,45 +234,46 @@ fn without_volume<'a>(facts: &Facts<'a>) -> Step<'a> {
     }
     let late = matches!(&class, Class::Known(class) if is_late(class));
     // A volume that is reserved for the claim is bound at once; free ones wait for the node as new ones do.
-    let reserved = || facts.volumes.iter().find(|v| is_for(v, claim) && misfit(claim, v, None).is_none());
-    if late && facts.selected.is_none() {
+    let reserved = || inputs.volumes.iter().find(|v| is_for(v, claim) && mismatch(claim, v, None).is_none());
+    if late && inputs.selected.is_none() {
         if let Some(volume) = reserved() {
             return Step::Bind(volume);
         }
-        return match facts.users.first() {
+        return match inputs.users.first() {
             None => note("WaitForFirstConsumer", "waiting for first consumer to be created before binding".to_owned()),
             Some(pod) => note("WaitForPodScheduled", format!("waiting for pod {} to be scheduled", pod.name_any())),
         };
     }
-    if late && facts.selected == Some(None) {
+    if late && inputs.selected == Some(None) {
         return Step::Unselect;
     }
-    // A free volume does not hold what the claim wants to begin with.
+    // An existing free volume does not contain the data source's contents.
     let filled = !matches!(source::origin(claim), Ok(None));
-    if let Some(volume) = best(claim, facts.volumes, facts.selected.flatten()).filter(|v| !filled || is_for(v, claim)) {
+    if let Some(volume) = best(claim, inputs.volumes, inputs.selected.flatten()).filter(|v| !filled || is_for(v, claim))
+    {
         return Step::Bind(volume);
     }
     match class {
-        Class::Known(class) => make(facts, class),
+        Class::Known(class) => make(inputs, class),
         Class::Unknown(name) => warn(
             "ProvisioningFailed",
             format!(
-                "storageclass.storage.k8s.io \"{name}\" not found; there are: {}. Create it, or name another class",
-                class::names(facts.classes)
+                "storageclass.storage.k8s.io \"{name}\" not found; available classes: {}. Create it, or name another class",
+                class::names(inputs.classes)
             ),
         ),
         Class::Refused => warn(
             "FailedBinding",
-            "no persistent volume fits this claim, and it wants no storage class (storageClassName: \"\"); make a volume \
+            "no persistent volume fits this claim, and it requests no storage class (storageClassName: \"\"); create a volume \
              that fits, or name a class"
                 .to_owned(),
         ),
         Class::Undecided | Class::Default(_) => warn(
             "FailedBinding",
             format!(
-                "no persistent volumes available for this claim and no storage class is set; name one (there are: {}) \
+                "no persistent volumes available for this claim and no storage class is set; name one (available: {}) \
                  or mark one as the default",
-                class::names(facts.classes)
+                class::names(inputs.classes)
             ),
         ),
     }
@@ -279,49 +283,49 @@ fn is_late(class: &StorageClass) -> bool {
     class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
 }
 
-/// The class can make a volume, if its provisioner is ours.
-fn make<'a>(facts: &Facts<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
+/// Provisions from the class, if its provisioner is our driver.
+fn make<'a>(inputs: &Inputs<'a>, class: &'a Arc<StorageClass>) -> Step<'a> {
     if class.provisioner == "kubernetes.io/no-provisioner" {
         let message = format!(
-            "no persistent volume fits this claim, and storage class \"{}\" makes none; make one by hand",
+            "no persistent volume fits this claim, and storage class \"{}\" does not provision volumes; create one manually",
             class.name_any()
         );
         return warn("FailedBinding", message);
     }
-    let Some(ours) = facts.driver else { return Step::MeetDriver };
-    if class.provisioner != ours && facts.claim.annotations().get(PROVISIONER) != Some(&class.provisioner) {
+    let Some(ours) = inputs.driver else { return Step::MeetDriver };
+    if class.provisioner != ours && inputs.claim.annotations().get(PROVISIONER) != Some(&class.provisioner) {
         return Step::Announce(class.provisioner.clone());
     }
     if ours == NO_DRIVER {
         let message = format!(
             "Waiting for a volume to be created by the external provisioner '{}'; this cluster runs with --external-csi. If \
-             none comes, see that csi-provisioner runs",
+             none is created, check that csi-provisioner is running",
             class.provisioner
         );
         return note("ExternalProvisioning", message);
     }
     if class.provisioner != ours {
         let message = format!(
-            "Waiting for a volume to be created by the external provisioner '{}'; this cluster runs '{ours}'. Start the \
-             other, or use a class whose provisioner is '{ours}'",
+            "Waiting for a volume to be created by the external provisioner '{}'; this cluster runs '{ours}'. Start that \
+             provisioner, or use a class whose provisioner is '{ours}'",
             class.provisioner
         );
         return note("ExternalProvisioning", message);
     }
-    match source::origin(facts.claim) {
+    match source::origin(inputs.claim) {
         Ok(Some(Origin::Foreign(kind))) => {
             let message = format!(
-                "Assuming an external populator will provision the volume; here volumes are made of a PersistentVolumeClaim \
-                 or a VolumeSnapshot, and not of a {kind}"
+                "Assuming an external populator will provision the volume; this cluster populates volumes only from a \
+                 PersistentVolumeClaim or a VolumeSnapshot, not from a {kind}"
             );
             return note("Provisioning", message);
         }
         Ok(_) => {}
         Err(message) => return warn("ProvisioningFailed", message),
     }
-    let spec = facts.claim.spec.as_ref();
+    let spec = inputs.claim.spec.as_ref();
     if spec.is_some_and(|spec| spec.selector.is_some()) {
-        let message = "a selector chooses among existing volumes and none fits; make one, or remove spec.selector";
+        let message = "no existing volume fits the claim and its selector; create one, or remove spec.selector";
         return warn("ProvisioningFailed", message.to_owned());
     }
     Step::Provision(class)

@@ -1,37 +1,37 @@
-//! VolumeSnapshots: a content is made for each, its driver takes the snapshot, and both go as the deletion policy says.
+//! The VolumeSnapshot controller: creates a content per snapshot, calls the driver, and applies the deletion policy.
 //!
-//! Elsewhere a snapshot controller and a sidecar of the driver share this work; here one process does both. Contents of
-//! other drivers are made and marked all the same, for the sidecars of those drivers.
+//! It does the work of both Kubernetes' snapshot controller and the snapshotter sidecar. Contents for other drivers are
+//! created and annotated too, for those drivers' sidecars.
 //!
-//! A snapshot whose content is gone stays lost: another one would hold what the volume holds now, and not what it held then.
-//! A content whose snapshot is gone stays too, because it may have been brought here from another cluster: what it stands for
-//! is deleted only with a snapshot, or when somebody deletes the content himself.
+//! A missing content is never recreated, because it would capture the volume's current data. A content whose snapshot is
+//! missing is kept, because it may have been imported from another cluster. The driver's snapshot is deleted only with its
+//! VolumeSnapshot, or when a user deletes the content.
 
 mod act;
 mod content;
 mod decide;
 mod names;
 
-pub(crate) use content::look as look_at_content;
+pub(crate) use content::reconcile as reconcile_content;
 
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look};
+use crate::base::reconcile::{Context, ReconcileResult};
 use crate::storage::claim::source::{Origin, made_of};
 
-/// Looks at a snapshot and takes the next step.
-pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
-    let world = &context.world;
-    let Some(snapshot) = world.snapshot(namespace, name) else { return Ok(Verdict::Settled) };
-    let content = world.content(&snapshot.content_name());
+/// Reconciles a snapshot.
+pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> ReconcileResult {
+    let cache = &context.cache;
+    let Some(snapshot) = cache.snapshot(namespace, name) else { return Ok(Verdict::Settled) };
+    let content = cache.content(&snapshot.content_name());
     let source = snapshot.spec.source.persistent_volume_claim_name.as_deref();
-    let claim = source.and_then(|source| world.claim(namespace, source));
-    let volume = source.and_then(|source| world.volume_of(namespace, source));
+    let claim = source.and_then(|source| cache.claim(namespace, source));
+    let volume = source.and_then(|source| cache.volume_of(namespace, source));
     let restores = match &snapshot.metadata.deletion_timestamp {
-        Some(deleted) => made_of(world, namespace, &Origin::Snapshot(name.to_owned()), deleted),
+        Some(deleted) => made_of(cache, namespace, &Origin::Snapshot(name.to_owned()), deleted),
         None => Vec::new(),
     };
-    let classes = world.snapshot_classes.state();
-    let facts = decide::Facts {
+    let classes = cache.snapshot_classes.state();
+    let inputs = decide::Inputs {
         snapshot: &snapshot,
         content: content.as_deref(),
         classes: &classes,
@@ -39,5 +39,5 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
         volume: volume.as_deref(),
         restores: &restores,
     };
-    act::take(context, &snapshot, content.as_deref(), decide::decide(&facts)).await
+    act::take(context, &snapshot, content.as_deref(), decide::decide(&inputs)).await
 }

@@ -1,7 +1,7 @@
-//! Carries out what a Deployment asks for, one step at a time: a ReplicaSet for its template, then the sizes of all its sets.
+//! Reconciles a Deployment one step at a time: creates a ReplicaSet for its template, then scales all its sets.
 //!
-//! Every write names the version that it was decided from, and a set is named by its template: a step that was taken before
-//! comes to nothing.
+//! Every write carries the resource version that it was based on, and a set is named after its template, so repeating a step
+//! has no effect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,26 +17,26 @@ use serde_json::json;
 use super::progress;
 use super::revision::{self, DESIRED, REVISION};
 use super::rollout::{self, Limits, Set};
+use crate::base::cache::has_ended;
 use crate::base::owned;
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle, patch, patch_status};
-use crate::base::world::has_ended;
+use crate::base::reconcile::{Context, ReconcileError, ReconcileResult, patch, patch_status};
 
-/// What was just written is seen after this.
+/// Requeue delay while the cache catches up with a write.
 const SOON: Duration = Duration::from_millis(20);
 
-/// Looks at a Deployment.
-pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
-    let world = &context.world;
-    let Some(deployment) = world.deployments.get(&ObjectRef::new(name).within(namespace)) else {
+/// Reconciles a Deployment.
+pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> ReconcileResult {
+    let cache = &context.cache;
+    let Some(deployment) = cache.deployments.get(&ObjectRef::new(name).within(namespace)) else {
         return Ok(Verdict::Settled);
     };
     let Some(spec) = deployment.spec.as_ref() else { return Ok(Verdict::Settled) };
     let Some(selector) = owned::selector(&spec.selector) else { return Ok(Verdict::Settled) };
-    if deployment.metadata.deletion_timestamp.is_some() || world.is_ending(namespace) {
+    if deployment.metadata.deletion_timestamp.is_some() || cache.is_namespace_terminating(namespace) {
         return Ok(Verdict::Settled);
     }
-    let mut sets = owned::claim(context, &*deployment, &selector, world.replica_sets.state()).await?;
+    let mut sets = owned::claim(context, &*deployment, &selector, cache.replica_sets.state()).await?;
     sets.sort_by_cached_key(|set| (set.creation_timestamp().map(|time| time.0), set.name_any()));
     let current = revision::current(&deployment, &sets);
     if current.is_none() && spec.paused != Some(true) {
@@ -84,7 +84,7 @@ fn sizes(context: &Context, spec: &DeploymentSpec, sets: &[Arc<ReplicaSet>], cur
             let old =
                 |owner: &str| sets.iter().enumerate().any(|(at, set)| at != new && set.uid().as_deref() == Some(owner));
             let runs =
-                context.world.pods.state().iter().any(|pod| {
+                context.cache.pods.state().iter().any(|pod| {
                     !has_ended(pod) && owned::controller(&pod.metadata).is_some_and(|owner| old(&owner.uid))
                 });
             rollout::recreate(limits, &numbers, new, runs)
@@ -108,7 +108,7 @@ async fn resize(
     deployment: &Deployment,
     set: &mut Arc<ReplicaSet>,
     to: i32,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReconcileError> {
     let replicas = deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
     let from = size(set);
     if from == to && (to == 0 || desired(set) == Some(replicas)) {
@@ -121,20 +121,20 @@ async fn resize(
     if from != to {
         let way = if to > from { "up" } else { "down" };
         let message = format!("Scaled {way} replica set {} from {from} to {to}", set.name_any());
-        context.say(deployment, Severity::Normal, "ScalingReplicaSet", &message).await;
+        context.record_event(deployment, Severity::Normal, "ScalingReplicaSet", &message).await;
     }
     Ok(())
 }
 
-/// Makes the set of the template of now.
-async fn create(context: &Context, deployment: &Deployment) -> Result<(), Obstacle> {
+/// Creates the ReplicaSet for the current template.
+async fn create(context: &Context, deployment: &Deployment) -> Result<(), ReconcileError> {
     let set = revision::new_set(deployment);
     let sets = context.within::<ReplicaSet>(&deployment.namespace().unwrap_or_default());
     match sets.create(&PostParams::default(), &set).await {
         Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => {}
         Err(error) => {
             let message = format!("Failed to create new replica set \"{}\": {error}", set.name_any());
-            context.say(deployment, Severity::Warning, "ReplicaSetCreateError", &message).await;
+            context.record_event(deployment, Severity::Warning, "ReplicaSetCreateError", &message).await;
             return Err(error.into());
         }
         Ok(_) => return Ok(()),
@@ -144,20 +144,20 @@ async fn create(context: &Context, deployment: &Deployment) -> Result<(), Obstac
     if ours && revision::current(deployment, &[Arc::new(there)]).is_some() {
         return Ok(());
     }
-    // Another template, or another owner, has the name: the count makes another one.
+    // The name belongs to another template or owner. Raising the collision count yields a new name.
     let collisions = deployment.status.as_ref().and_then(|status| status.collision_count).unwrap_or(0) + 1;
     let deployments = context.within::<Deployment>(&deployment.namespace().unwrap_or_default());
     patch_status(&deployments, deployment, json!({"status": {"collisionCount": collisions}})).await?;
     Ok(())
 }
 
-/// Gives the set of now its number and what it takes over from the Deployment, and tells the Deployment the number.
+/// Sets the revision and inherited annotations on the current set, and the revision on the Deployment.
 async fn number(
     context: &Context,
     deployment: &Arc<Deployment>,
     sets: &mut [Arc<ReplicaSet>],
     at: usize,
-) -> Result<Arc<Deployment>, Obstacle> {
+) -> Result<Arc<Deployment>, ReconcileError> {
     let namespace = deployment.namespace().unwrap_or_default();
     let set = Arc::clone(&sets[at]);
     let annotations = revision::annotations(deployment, sets, at);
@@ -179,13 +179,13 @@ async fn number(
     Ok(Arc::new(patch(&context.within::<Deployment>(&namespace), &**deployment, change).await?))
 }
 
-/// Writes the status, if it says something else. When time alone changes it.
+/// Writes the status if it changed. Returns when it will next change through time alone.
 async fn report(
     context: &Context,
     deployment: &Deployment,
     sets: &[Arc<ReplicaSet>],
     current: Option<usize>,
-) -> Result<Option<Duration>, Obstacle> {
+) -> Result<Option<Duration>, ReconcileError> {
     let new = current.map(|at| &*sets[at]);
     let (status, again) = progress::status(deployment, sets, new, Timestamp::now());
     if deployment.status.as_ref() != Some(&status) {
@@ -201,7 +201,7 @@ async fn forget(
     deployment: &Deployment,
     sets: &[Arc<ReplicaSet>],
     at: usize,
-) -> Result<(), Obstacle> {
+) -> Result<(), ReconcileError> {
     let api = context.within::<ReplicaSet>(&deployment.namespace().unwrap_or_default());
     for set in revision::forgotten(deployment, sets, at) {
         let exactly = Preconditions { uid: set.uid(), resource_version: set.resource_version() };

@@ -1,8 +1,8 @@
-//! StatefulSets: pods with names and claims of their own, made, updated and removed in their order.
+//! The StatefulSet controller: pods with stable names and their own claims, created, updated and deleted in order.
 //!
-//! `plan` says which pods come and go, `template` what they look like, `history` keeps the templates that were. A claim
-//! outlives its pod; whether it outlives the set, or a smaller number of replicas, its owners say: the garbage collection
-//! removes it with the last of them.
+//! `plan` picks the pods to create and delete, `template` builds them, and `history` stores past templates. A claim outlives
+//! its pod. Its owner references decide whether it also outlives the set or a scale-down: the garbage collector deletes it
+//! with its last owner.
 
 mod plan;
 mod template;
@@ -21,43 +21,43 @@ use kube::{Api, Resource, ResourceExt};
 use serde_json::json;
 
 use crate::base::queue::Verdict;
-use crate::base::reconcile::{Context, Look, Obstacle, patch, patch_status};
+use crate::base::reconcile::{Context, ReconcileError, ReconcileResult, patch, patch_status};
 use crate::base::{children, owned};
 
 use crate::workloads::history::{History, history};
 pub(crate) use template::split;
 
-/// Something of the same name is going and has to be gone first.
+/// Requeue delay while an object of the same name is still terminating.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Looks at a set.
-pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look {
-    let world = &context.world;
-    let Some(set) = world.stateful_sets.get(&ObjectRef::new(name).within(namespace)) else {
+/// Reconciles a StatefulSet.
+pub(crate) async fn reconcile(context: &Context, namespace: &str, name: &str) -> ReconcileResult {
+    let cache = &context.cache;
+    let Some(set) = cache.stateful_sets.get(&ObjectRef::new(name).within(namespace)) else {
         return Ok(Verdict::Settled);
     };
     let Some(spec) = &set.spec else { return Ok(Verdict::Settled) };
     let Some(selector) = owned::selector(&spec.selector) else {
         return Ok(Verdict::Settled);
     };
-    if set.metadata.deletion_timestamp.is_some() || world.is_ending(namespace) {
+    if set.metadata.deletion_timestamp.is_some() || cache.is_namespace_terminating(namespace) {
         return Ok(Verdict::Settled);
     }
-    // A pod of this set has such a name, whoever made it: a set before this one, perhaps, that was deleted without its pods.
-    let mut pods = world.pods.state();
+    // Match pods by name, whatever created them: possibly an earlier set that was deleted without its pods.
+    let mut pods = cache.pods.state();
     pods.retain(|pod| split(&pod.name_any()).is_some_and(|(of, _)| of == name));
     let pods = owned::claim(context, &*set, &selector, pods).await?;
     let said = set.status.as_ref().and_then(|status| status.current_revision.as_deref()).unwrap_or_default();
     let Some(history) = history(context, &*set, &spec.template, said).await? else { return Ok(Verdict::After(PAUSE)) };
-    let facts = plan::Facts {
+    let inputs = plan::Inputs {
         set: &set,
         pods: &pods,
         current: &history.current.name,
         update: &history.update.name,
         now: Timestamp::now(),
     };
-    let plan = plan::plan(&facts);
-    let mut again = plan.look_again;
+    let plan = plan::plan(&inputs);
+    let mut again = plan.requeue_after;
     let numbered = plan::numbered(&pods);
     for (ordinal, pod) in &numbered {
         keep_claims(context, &set, pod, *ordinal).await?;
@@ -70,7 +70,7 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
             again = Some(again.map_or(PAUSE, |other| other.min(PAUSE)));
         }
     }
-    let status = plan::status(&facts);
+    let status = plan::status(&inputs);
     if set.status.as_ref() != Some(&status) {
         patch_status(&context.within::<StatefulSet>(namespace), set.as_ref(), json!({"status": status})).await?;
     }
@@ -80,14 +80,14 @@ pub(crate) async fn look(context: &Context, namespace: &str, name: &str) -> Look
     Ok(again.map_or(Verdict::Settled, Verdict::After))
 }
 
-/// Makes the pod of an ordinal, and before it its claims. False when something of their names is in the way for now.
+/// Creates an ordinal's claims, then its pod. Returns false while one of the names is taken.
 async fn create(
     context: &Context,
     set: &StatefulSet,
     history: &History,
     ordinal: i32,
     newest: bool,
-) -> Result<bool, Obstacle> {
+) -> Result<bool, ReconcileError> {
     if !make_claims(context, set, ordinal).await? {
         return Ok(false);
     }
@@ -96,7 +96,7 @@ async fn create(
     if children::make(context, set, &pod).await? {
         return Ok(true);
     }
-    // Our own, which the watch has not shown yet; or somebody else's.
+    // Either our own pod, not yet in the cache, or an unrelated one.
     let name = pod.name_any();
     let there = context.within::<Pod>(&set.namespace().unwrap_or_default()).get_opt(&name).await?;
     let is_foreign =
@@ -105,17 +105,17 @@ async fn create(
         let message = format!(
             "pod {name} exists and does not belong to this StatefulSet; delete it, or give the set another name"
         );
-        context.say(set, Severity::Warning, "FailedCreate", &message).await;
+        context.record_event(set, Severity::Warning, "FailedCreate", &message).await;
     }
     Ok(false)
 }
 
-/// Makes the claims of an ordinal that are missing. False when one is going, or is about to go with a pod that is gone.
-async fn make_claims(context: &Context, set: &StatefulSet, ordinal: i32) -> Result<bool, Obstacle> {
+/// Creates an ordinal's missing claims. Returns false if one is terminating or about to be garbage collected.
+async fn make_claims(context: &Context, set: &StatefulSet, ordinal: i32) -> Result<bool, ReconcileError> {
     let namespace = set.namespace().unwrap_or_default();
     let mut ready = true;
     for (_, claim) in template::claims(set, ordinal) {
-        match context.world.claim(&namespace, &claim.name_any()) {
+        match context.cache.claim(&namespace, &claim.name_any()) {
             Some(there) => ready &= there.metadata.deletion_timestamp.is_none() && !is_abandoned(context, &there),
             None => {
                 children::make(context, set, &claim).await?;
@@ -125,25 +125,25 @@ async fn make_claims(context: &Context, set: &StatefulSet, ordinal: i32) -> Resu
     Ok(ready)
 }
 
-/// Whether a claim was left to a pod that is gone: it is collected, and another is made.
+/// Whether a claim is owned by a pod that is gone. It will be garbage collected and then recreated.
 fn is_abandoned(context: &Context, claim: &PersistentVolumeClaim) -> bool {
     let namespace = claim.namespace().unwrap_or_default();
     claim.owner_references().iter().filter(|owner| owner.kind == "Pod").any(|owner| {
-        let pod = context.world.pods.get(&ObjectRef::new(&owner.name).within(&namespace));
+        let pod = context.cache.pods.get(&ObjectRef::new(&owner.name).within(&namespace));
         pod.is_none_or(|pod| pod.metadata.uid.as_ref() != Some(&owner.uid))
     })
 }
 
-/// Sees to the claims of a pod that is there: one that was deleted while the pod waits for it is made again, and each has
-/// the owners that the set's retention policy asks for.
-async fn keep_claims(context: &Context, set: &StatefulSet, pod: &Pod, ordinal: i32) -> Result<(), Obstacle> {
+/// Maintains an existing pod's claims: recreates one that was deleted while the pod waits for it, and sets the owners that
+/// the retention policy requires.
+async fn keep_claims(context: &Context, set: &StatefulSet, pod: &Pod, ordinal: i32) -> Result<(), ReconcileError> {
     let waits = pod.status.as_ref().is_none_or(|status| status.phase.as_deref() == Some("Pending"));
     if waits && pod.metadata.deletion_timestamp.is_none() {
         make_claims(context, set, ordinal).await?;
     }
     let namespace = set.namespace().unwrap_or_default();
     for (_, claim) in template::claims(set, ordinal) {
-        let Some(claim) = context.world.claim(&namespace, &claim.name_any()) else { continue };
+        let Some(claim) = context.cache.claim(&namespace, &claim.name_any()) else { continue };
         if let Some(owners) = owners(set, pod, ordinal, claim.owner_references()) {
             let api: Api<PersistentVolumeClaim> = context.within(&namespace);
             patch(&api, claim.as_ref(), json!({"metadata": {"ownerReferences": owners}})).await?;
@@ -152,7 +152,7 @@ async fn keep_claims(context: &Context, set: &StatefulSet, pod: &Pod, ordinal: i
     Ok(())
 }
 
-/// With whom a claim goes, if that differs from what it says: with the set, with a pod that is too many, or with nobody.
+/// The claim's desired owners, if they differ from `has`: the set, a surplus pod, or none.
 fn owners(set: &StatefulSet, pod: &Pod, ordinal: i32, has: &[OwnerReference]) -> Option<Vec<OwnerReference>> {
     let spec = set.spec.clone().unwrap_or_default();
     let policy = spec.persistent_volume_claim_retention_policy.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Stories of sets: a line of pods, and what is done next.
+//! StatefulSet scenarios: a list of pods and the expected next step.
 
 use serde_json::{Value, json};
 
@@ -32,16 +32,16 @@ fn pods(line: &str) -> Vec<Arc<Pod>> {
     line.split(',').filter(|words| !words.is_empty()).map(pod).collect()
 }
 
-fn facts<'a>(set: &'a StatefulSet, pods: &'a [Arc<Pod>]) -> Facts<'a> {
-    Facts { set, pods, current: "old", update: "new", now: "2026-01-01T00:00:05Z".parse().unwrap() }
+fn inputs<'a>(set: &'a StatefulSet, pods: &'a [Arc<Pod>]) -> Inputs<'a> {
+    Inputs { set, pods, current: "old", update: "new", now: "2026-01-01T00:00:05Z".parse().unwrap() }
 }
 
 fn next(spec: &Value, line: &str) -> String {
     let (set, pods) = (set(spec.clone()), pods(line));
-    let plan = plan(&facts(&set, &pods));
+    let plan = plan(&inputs(&set, &pods));
     let made = plan.create.iter().map(|(ordinal, newest)| format!("+{ordinal}{}", if *newest { "" } else { " old" }));
     let gone = plan.delete.iter().map(|ordinal| format!("-{ordinal}"));
-    let wait = plan.look_again.iter().map(|wait| format!("{}s", wait.as_secs()));
+    let wait = plan.requeue_after.iter().map(|wait| format!("{}s", wait.as_secs()));
     made.chain(gone).chain(wait).collect::<Vec<_>>().join(" ")
 }
 
@@ -88,7 +88,7 @@ fn updates_go_from_the_last_to_the_partition() {
     assert_eq!(next(&by_hand, "0 old ready,1 old ready"), "+2");
 }
 
-/// A template that cannot run is mended by the next one, without anybody deleting the pod that it left.
+/// The next template replaces a broken one without a user having to delete its pod.
 #[test]
 fn a_bad_update_does_not_block_the_next() {
     let all = json!({});
@@ -102,7 +102,7 @@ fn the_status_is_what_kubectl_waits_for() {
     let set = set(json!({}));
     let told = |line: &str| {
         let pods = pods(line);
-        let status = status(&facts(&set, &pods));
+        let status = status(&inputs(&set, &pods));
         assert_eq!((status.observed_generation, status.update_revision.as_deref()), (Some(4), Some("new")));
         let counts = [status.replicas, status.ready_replicas.unwrap(), status.updated_replicas.unwrap()];
         (counts, status.current_replicas.unwrap(), status.current_revision.unwrap())

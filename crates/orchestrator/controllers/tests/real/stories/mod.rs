@@ -1,5 +1,5 @@
-//! A story for each controller and for the scheduler: made, changed, deleted with what depends on it. All are told twice:
-//! while every write meets a conflict, and while the controllers die after every write.
+//! One scenario per controller and for the scheduler: create, change, and delete with dependents. Each runs twice: with a
+//! conflict on every write, and with a controller restart after every write.
 
 mod cluster;
 mod stage;
@@ -20,22 +20,22 @@ use tokio_util::sync::CancellationToken;
 use crate::driver::{self, Driver};
 use crate::stand::Stand;
 use stage::Stage;
-use weather::{Between, Weather};
+use weather::{Between, Fault};
 
-/// For so long other stories may come to a write of theirs, so that one death serves many.
+/// How long other scenarios get to reach a write of their own, so that one restart serves many.
 const DYING: Duration = Duration::from_millis(150);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_write_meets_a_conflict() {
-    tell_all(Weather::Conflicts).await;
+    tell_all(Fault::Conflicts).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_follows_every_write() {
-    tell_all(Weather::Restarts).await;
+    tell_all(Fault::Restarts).await;
 }
 
-async fn tell_all(weather: Weather) {
+async fn tell_all(weather: Fault) {
     let stand = Stand::start().await;
     let (driver, socket) = (Arc::new(Driver::default()), stand.dir.path().join("csi.sock"));
     let serving = driver::serve(Arc::clone(&driver), &socket, CancellationToken::new());
@@ -43,13 +43,13 @@ async fn tell_all(weather: Weather) {
     let stage = Stage::set(&stand, driver, &mut tasks).await;
     storage::classes(&stage).await;
 
-    let (kubeconfig, controllers) = door(&stand, weather, &mut tasks).await;
+    let (kubeconfig, controllers) = proxy(&stand, weather, &mut tasks).await;
     let load_balancer_pool = "192.0.2.1".parse().ok();
     let config = cairn_controllers::Config { kubeconfig, csi_socket: Some(socket), load_balancer_pool };
     tasks.spawn(keep(Arc::clone(&controllers), move || {
         cairn_controllers::run(config.clone(), CancellationToken::new())
     }));
-    let (kubeconfig, scheduler) = door(&stand, weather, &mut tasks).await;
+    let (kubeconfig, scheduler) = proxy(&stand, weather, &mut tasks).await;
     let config = cairn_scheduler::Config { kubeconfig };
     tasks.spawn(keep(Arc::clone(&scheduler), move || cairn_scheduler::run(config.clone(), CancellationToken::new())));
 
@@ -70,15 +70,15 @@ async fn tell_all(weather: Weather) {
     storage::nothing_is_left(&stage).await;
     let troubled = [controllers, scheduler].map(|between| between.troubled.load(Ordering::Relaxed));
     println!("{weather:?}: {troubled:?} writes of controllers and scheduler");
-    assert!(troubled[0] > 200 && troubled[1] > 20, "the weather was there");
+    assert!(troubled[0] > 200 && troubled[1] > 20, "faults were injected");
     assert!(tasks.try_join_next().is_none(), "nobody has ended");
     tasks.shutdown().await;
     serving.abort();
     stand.stop().await;
 }
 
-/// Credentials that lead through the weather.
-async fn door(stand: &Stand, weather: Weather, tasks: &mut JoinSet<()>) -> (PathBuf, Arc<Between>) {
+/// A kubeconfig that routes through the fault-injecting proxy.
+async fn proxy(stand: &Stand, weather: Fault, tasks: &mut JoinSet<()>) -> (PathBuf, Arc<Between>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let direct = std::fs::read_to_string(stand.kubeconfig()).unwrap();
@@ -91,7 +91,7 @@ async fn door(stand: &Stand, weather: Weather, tasks: &mut JoinSet<()>) -> (Path
 }
 
 /// Runs a part; drops it where it stands, with all that it remembers, whenever an answer was withheld.
-async fn keep<Life: Future<Output: std::fmt::Debug>>(between: Arc<Between>, start: impl Fn() -> Life) {
+async fn keep<Run: Future<Output: std::fmt::Debug>>(between: Arc<Between>, start: impl Fn() -> Run) {
     loop {
         tokio::select! {
             ended = start() => panic!("it ended by itself: {ended:?}"),

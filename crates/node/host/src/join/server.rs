@@ -1,0 +1,181 @@
+//! The join endpoint: a TLS listener on the first host, which has the CA key. It sends the metadata members to a host with a
+//! valid token, and the reason for the refusal to any other. It changes only the list of hosts.
+//!
+//! A readdressed host asks here for new certificates. It has no token, and presents a client certificate instead.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{RootCertStore, ServerConfig};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+
+use super::invitations::{InvitationError, Invitations, Moment};
+use super::protocol::{self, Admission, FORMAT, JoinReply, JoinRequest, JoiningHost, NodeAssignment};
+use super::renewal;
+use crate::cluster::Network;
+use crate::orchestrator::Orchestrator;
+use crate::pki::Credentials;
+use crate::{Cluster, Layout};
+
+/// Timeout for one connection.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of concurrent connections.
+const MAX_CONNECTIONS: usize = 16;
+
+/// Why the join endpoint cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum JoinServerError {
+    /// It cannot listen.
+    #[error("no host can join: cannot listen on {0}: {1}")]
+    Listen(std::net::SocketAddr, std::io::Error),
+    /// Its certificate or key cannot be used.
+    #[error("no host can join: the join endpoint's certificate cannot be used: {0}")]
+    Tls(String),
+}
+
+/// Serves until `shutdown`.
+///
+/// # Errors
+/// When it cannot listen or load its certificate.
+pub async fn serve(layout: Layout, network: Network, shutdown: CancellationToken) -> Result<(), JoinServerError> {
+    let acceptor = TlsAcceptor::from(Arc::new(server_config(&layout)?));
+    let address = network.join_address();
+    let listener = TcpListener::bind(address).await.map_err(|error| JoinServerError::Listen(address, error))?;
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    // Serializes updates of the host list.
+    let desk = Arc::new(tokio::sync::Mutex::new(layout));
+    loop {
+        // At the connection limit, further clients wait in the listen queue.
+        let next = async {
+            let seat = Arc::clone(&permits).acquire_owned().await;
+            (listener.accept().await, seat)
+        };
+        let accepted = tokio::select! {
+            accepted = next => accepted,
+            () = shutdown.cancelled() => return Ok(()),
+        };
+        let (Ok((stream, peer)), Ok(seat)) = accepted else {
+            // Most likely out of file descriptors, which is transient.
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            continue;
+        };
+        let (acceptor, desk) = (acceptor.clone(), Arc::clone(&desk));
+        tokio::spawn(async move {
+            let visit = tokio::time::timeout(REQUEST_TIMEOUT, receive(acceptor, stream, &desk)).await;
+            match visit {
+                Ok(Ok(result)) => tracing::info!(%peer, result, "join request handled"),
+                Ok(Err(error)) => tracing::warn!(%peer, %error, "join request failed"),
+                Err(_) => tracing::warn!(%peer, "join request timed out"),
+            }
+            drop(seat);
+        });
+    }
+}
+
+async fn receive(
+    acceptor: TlsAcceptor,
+    stream: TcpStream,
+    desk: &tokio::sync::Mutex<Layout>,
+) -> std::io::Result<String> {
+    let mut stream = acceptor.accept(stream).await?;
+    let request: JoinRequest = match protocol::read(&mut stream, "the join request").await? {
+        Ok(request) => request,
+        Err(unsupported) => {
+            let refused =
+                format!("on the first host: {unsupported}; or join with the release that the first host runs");
+            protocol::write(&mut stream, &JoinReply { format: FORMAT, welcome: None, refused }).await?;
+            return Err(std::io::Error::other(unsupported));
+        }
+    };
+    let who = request.newcomer.clone();
+    let user = stream.get_ref().1.peer_certificates().and_then(|chain| renewal::user_of(chain.first()?));
+    let outcome = answer(&*desk.lock().await, &request, user.as_deref()).await;
+    let result = match &outcome {
+        Ok(_) => format!("`{}` at {} was admitted", who.node, who.address),
+        Err(why) => format!("a host at {} was refused: {why}", who.address),
+    };
+    let (welcome, refused) = match outcome {
+        Ok(welcome) => (Some(welcome), String::new()),
+        Err(why) => (None, why),
+    };
+    protocol::write(&mut stream, &JoinReply { format: FORMAT, welcome, refused }).await?;
+    Ok(result)
+}
+
+/// `user`: the name in the client's certificate, if it has presented one.
+async fn answer(layout: &Layout, request: &JoinRequest, user: Option<&str>) -> Result<Admission, String> {
+    let cluster = Cluster::load(layout).map_err(|error| error.to_string())?.ok_or("the cluster is being removed")?;
+    let host = &request.newcomer;
+    let registered = match Invitations::load(layout).map_err(words)?.conflicts_with(host) {
+        true => renewal::registered_addresses(&cluster).await,
+        false => [].into(),
+    };
+    let admit = |list: &mut Invitations| {
+        list.follow_moves(host, &registered);
+        if let Some(user) = user {
+            return renewal::issue(layout, &cluster, list, host, user).map(Some);
+        }
+        list.admit(&request.secret, host, &Moment::now())?;
+        seat(layout, &cluster, list, host).map_err(InvitationError::NotAssignable)
+    };
+    let seat = Invitations::change(layout, admit).map_err(words)?;
+    let authority = std::fs::read_to_string(layout.pki().join("ca.crt")).map_err(|error| error.to_string())?;
+    Ok(Admission { members: cluster.members, authority, seat })
+}
+
+/// Assigns the host its part of the orchestrator. The metadata members' hosts run the control plane.
+fn seat(
+    layout: &Layout,
+    cluster: &Cluster,
+    list: &mut Invitations,
+    newcomer: &JoiningHost,
+) -> Result<Option<NodeAssignment>, String> {
+    let JoiningHost { node, address, control_plane } = newcomer;
+    let Some(Orchestrator { networks, load_balancer_pool, .. }) = cluster.orchestrator.clone() else {
+        let refusal = "it was created without --orchestrator and has no control plane; join without --control-plane";
+        return if *control_plane { Err(refusal.to_owned()) } else { Ok(None) };
+    };
+    networks.check(node, *address)?;
+    let pods = list.share(node, &networks).ok_or_else(|| {
+        format!(
+            "every /24 of the pod network {} is assigned; free one with `cairn token forget` for a removed host",
+            networks.pods
+        )
+    })?;
+    let mut members = cluster.members.iter().filter_map(|member| member.address.parse::<std::net::SocketAddr>().ok());
+    let control_plane = *control_plane || members.any(|member| member.ip() == *address);
+    let credentials =
+        Credentials::issue(layout, node, *address, &networks, control_plane).map_err(|error| error.to_string())?;
+    Ok(Some(NodeAssignment { control_plane, pods, networks, load_balancer_pool, credentials }))
+}
+
+fn words(error: InvitationError) -> String {
+    error.to_string()
+}
+
+fn server_config(layout: &Layout) -> Result<ServerConfig, JoinServerError> {
+    let wrong = |error: &dyn std::fmt::Display| JoinServerError::Tls(error.to_string());
+    let pki = layout.pki();
+    let mut chain = Vec::new();
+    for file in ["door.crt", "ca.crt"] {
+        chain.push(CertificateDer::from_pem_file(pki.join(file)).map_err(|error| wrong(&error))?);
+    }
+    let key = PrivateKeyDer::from_pem_file(pki.join("door.key")).map_err(|error| wrong(&error))?;
+    let (provider, mut roots) = (Arc::new(rustls::crypto::ring::default_provider()), RootCertStore::empty());
+    roots.add(chain[1].clone()).map_err(|error| wrong(&error))?;
+    let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider));
+    let clients = clients.allow_unauthenticated().build().map_err(|error| wrong(&error))?;
+    ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(|error| wrong(&error))?
+        .with_client_cert_verifier(clients)
+        .with_single_cert(chain, key)
+        .map_err(|error| wrong(&error))
+}
