@@ -88,7 +88,9 @@ fn a_drained_nodes_pods_go_as_allowed_and_come_back() -> Result<()> {
         until(&format!("{pods} to say why they wait"), 20, || {
             let why = capture(&mut cluster.kube(&["get", "pods", "-l", pods, "-o", &format!("jsonpath={path}")]))?;
             ensure!(
-                why.contains("0/1 nodes are available: 1 node(s) were unschedulable; kubectl uncordon"),
+                why.contains(
+                    "0/1 nodes are available: 1 node(s) were unschedulable; uncordon a node with kubectl uncordon"
+                ),
                 "they say: {why}"
             );
             Ok(Some(()))
