@@ -65,6 +65,25 @@ pub fn wrap(name: &str, programs: &[&Path], entrypoint: &[&str], folder: &Path) 
     pack(folder, &root, name, json!({"Env": ["PATH=/usr/bin:/bin"], "Entrypoint": entrypoint}))
 }
 
+/// An image of busybox in which this machine's `programs` replace the tools of the same names. Returns its archive.
+///
+/// # Errors
+/// A program is missing, or `folder` cannot be written.
+pub fn busybox_with(name: &str, programs: &[&str], folder: &Path) -> Result<PathBuf> {
+    let root = skeleton(folder)?;
+    tools(&root)?;
+    let mut copied = BTreeSet::new();
+    for name in programs {
+        let program = shell::find_program(name).with_context(|| format!("{name} is missing"))?;
+        let place = root.join("bin").join(name);
+        std::fs::remove_file(&place).with_context(|| format!("busybox has no {name}"))?;
+        std::fs::copy(&program, place)?;
+        copied.insert(program);
+    }
+    copy_libraries(&copied, &root)?;
+    pack(folder, &root, name, json!({"Env": ["PATH=/usr/bin:/bin"], "Cmd": ["sh"]}))
+}
+
 /// The directories and small files of every image. Returns their root.
 fn skeleton(folder: &Path) -> Result<PathBuf> {
     let _ = std::fs::remove_dir_all(folder);
@@ -95,16 +114,22 @@ pub fn build_as(name: &str, binary: &Path, folder: &Path) -> Result<PathBuf> {
         std::fs::copy(&program, root.join("usr/bin").join(name))?;
         taken.insert(program);
     }
-    for library in libraries(&taken)? {
-        let place = root.join(library.strip_prefix("/").expect("ldd names absolute paths"));
-        std::fs::create_dir_all(place.parent().expect("a library path has a parent"))?;
-        std::fs::copy(&library, place)?;
-        taken.insert(library);
-    }
+    taken.extend(copy_libraries(&taken, &root)?);
     taken.insert(tools(&root)?);
     std::fs::copy("/etc/mke2fs.conf", root.join("etc/mke2fs.conf")).context("cannot copy /etc/mke2fs.conf")?;
     licences(&root, &taken)?;
     pack(folder, &root, name, json!({"Env": ["PATH=/usr/bin:/bin"], "Entrypoint": ["cairn"], "Cmd": ["--help"]}))
+}
+
+/// Copies the libraries of these programs into an image, and returns their paths.
+fn copy_libraries(programs: &BTreeSet<PathBuf>, root: &Path) -> Result<BTreeSet<PathBuf>> {
+    let libraries = libraries(programs)?;
+    for library in &libraries {
+        let place = root.join(library.strip_prefix("/").expect("ldd names absolute paths"));
+        std::fs::create_dir_all(place.parent().expect("a library path has a parent"))?;
+        std::fs::copy(library, place)?;
+    }
+    Ok(libraries)
 }
 
 /// What these programs load, the loader included.

@@ -17,9 +17,9 @@ pub(super) const PROGRAMS: [&str; 3] = ["ginkgo", SUITE, "agnhost"];
 
 /// The images as the suite's version in `go.mod` names them. Of all but the first, it uses only a shell and the usual tools.
 const AGNHOST: &str = "registry.k8s.io/e2e-test-images/agnhost:2.63.0";
-const SHELL_IMAGES: [&str; 4] = [
+const GNU_IMAGE: &str = "registry.k8s.io/e2e-test-images/glibc-dns-testing:2.0.0";
+const SHELL_IMAGES: [&str; 3] = [
     "registry.k8s.io/e2e-test-images/busybox:1.37.0-1",
-    "registry.k8s.io/e2e-test-images/glibc-dns-testing:2.0.0",
     "registry.k8s.io/e2e-test-images/nginx:1.15-4",
     "registry.k8s.io/pause:3.10.2",
 ];
@@ -49,6 +49,8 @@ pub(super) struct Options {
 pub(super) fn run(k: &Kube) -> Result<()> {
     let [ginkgo, suite, agnhost] = k.setup.programs.built(PROGRAMS)?;
     k.load_programs(AGNHOST, &[&agnhost], &["/agnhost"])?;
+    // The specs need GNU's `dd oflag=nocache`, and busybox's shell would run its built-in `dd`.
+    k.load_busybox_with(GNU_IMAGE, &["sh", "dd"])?;
     k.tag(BUSYBOX, &SHELL_IMAGES)?;
     k.enable_snapshots()?;
     // The suite grows the default filesystem while it is mounted, which ext4 allows only with CAP_SYS_RESOURCE.

@@ -96,6 +96,11 @@ impl Kube {
         self.import(&image::wrap(name, programs, entrypoint, folder.path())?)
     }
 
+    pub(super) fn load_busybox_with(&self, name: &str, programs: &[&str]) -> Result<()> {
+        let folder = tempfile::tempdir_in(&self.dir)?;
+        self.import(&image::busybox_with(name, programs, folder.path())?)
+    }
+
     pub(super) fn tag(&self, image: &str, names: &[&str]) -> Result<()> {
         self.in_every_store(&[&["images", "tag", "--force", image], names].concat())
     }
