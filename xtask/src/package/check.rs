@@ -10,6 +10,9 @@ use cairn_tests::{capture, find_program, output, root};
 /// The quick start page, and the heading above its commands.
 const QUICK_START: &str = "docs/operating/quick-start.md";
 const COMMANDS: &str = "## Commands";
+/// The results that the page describes: for each, the words of one line of output. The second list needs kubectl.
+const RESULTS: &[&str] = &["health OK", "POOL_SINGLE_HOST", "osd-2 up", "disk 1 GiB", "copy 1 GiB"];
+const KUBECTL_RESULTS: &[&str] = &["data Bound 1Gi", "/dev/ /data", "/restored created", "/copy created"];
 
 pub(super) fn run(package: &Path) -> Result<()> {
     // Short and on disk: the cluster's unix sockets and OSD files are below it.
@@ -68,12 +71,20 @@ fn quick_start(bin: &Path, folder: &Path) -> Result<()> {
     bash.env("PATH", path).env("CAIRN_DIR", &dir).env("HOME", folder);
     // Ctrl-C ends the shell, and this process lives on to remove the cluster.
     cairn_tests::interrupt::install()?;
+    let printed = folder.join("quick-start.out");
+    bash.stdout(fs::File::create(&printed)?);
     let status = bash.env_remove("HTTPS_PROXY").env_remove("https_proxy").env_remove("CAIRN_META").status();
+    let printed = fs::read_to_string(printed).unwrap_or_default();
+    print!("{printed}");
     let left = dir.exists();
     if left {
         cairn_tests::run(Command::new(bin.join("cairn")).args(["reset", "--yes", "--dir"]).arg(&dir))?;
     }
     ensure!(status.context("cannot start bash")?.success(), "the quick start failed at the last command above");
     ensure!(!left, "the quick start did not remove its cluster");
+    for result in RESULTS.iter().chain(KUBECTL_RESULTS.iter().filter(|_| has_kubectl)) {
+        let shows = |line: &str| result.split(' ').all(|word| line.contains(word));
+        ensure!(printed.lines().any(shows), "the quick start printed no line with `{result}`");
+    }
     Ok(())
 }
