@@ -79,6 +79,14 @@ impl SnapshotParameters {
         }
         Ok(Self { skip_freeze: given.get(FREEZE).map_or(Ok(false), |value| skip_freeze(value))? })
     }
+
+    /// Parses those of a VolumeGroupSnapshotClass. Kubernetes' external storage suite repeats the class's field
+    /// `deletionPolicy` among the parameters, where it has no effect.
+    pub(crate) fn parse_for_group(given: &HashMap<String, String>) -> Result<Self, ParameterError> {
+        let mut given = given.clone();
+        given.remove("deletionPolicy");
+        Self::parse("VolumeGroupSnapshotClass", &given)
+    }
 }
 
 /// A parameter that cannot be used.
@@ -235,6 +243,13 @@ mod tests {
         };
         assert_eq!(parsed, Ok(expected));
         assert_eq!(parse(&[]), Ok(Parameters::default()));
+    }
+
+    #[test]
+    fn only_a_group_snapshot_class_may_repeat_its_deletion_policy() {
+        let given = HashMap::from([("deletionPolicy".to_owned(), "Retain".to_owned())]);
+        assert_eq!(SnapshotParameters::parse_for_group(&given), Ok(SnapshotParameters::default()));
+        assert!(SnapshotParameters::parse("VolumeSnapshotClass", &given).is_err());
     }
 
     #[test]
