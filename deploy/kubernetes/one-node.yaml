@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/instance: cairn
     app.kubernetes.io/version: "0.1.0"
     app.kubernetes.io/managed-by: Helm
-    # The node's half makes and mounts block devices.
+    # The node pods create and mount block devices.
     pod-security.kubernetes.io/enforce: privileged
 ---
 apiVersion: networking.k8s.io/v1
@@ -119,7 +119,7 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
     app.kubernetes.io/managed-by: Helm
 ---
-# What each sidecar needs of the API, and no more: no Secrets, because no call of the driver takes any; no pods.
+# The rights that each sidecar needs. None can read pods or Secrets; no call of the driver takes a Secret.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -146,8 +146,8 @@ data:
   guard.json: '{"metadata":{"annotations":{"cluster-autoscaler.kubernetes.io/safe-to-evict":"true"},"labels":{"app.kubernetes.io/component":"guard","app.kubernetes.io/part-of":"cairn"}},"spec":{"automountServiceAccountToken":false,"containers":[{"args":["osd-guard","--meta=$(CAIRN_META)","--health=0.0.0.0:9808"],"env":[{"name":"CAIRN_META","value":"cairn-meta-0.cairn-meta:7400,cairn-meta-clients:7400"}],"image":"cairn.local/cairn:0.1.0","imagePullPolicy":"IfNotPresent","name":"guard","readinessProbe":{"failureThreshold":1,"httpGet":{"path":"/readyz","port":9808},"periodSeconds":3,"timeoutSeconds":5},"resources":{"requests":{"cpu":"1m","memory":"16Mi"}},"securityContext":{"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"readOnlyRootFilesystem":true,"seccompProfile":{"type":"RuntimeDefault"}}}],"enableServiceLinks":false,"priorityClassName":"system-node-critical","securityContext":{"runAsGroup":65532,"runAsNonRoot":true,"runAsUser":65532},"tolerations":[{"effect":"NoExecute","operator":"Exists"}]}}'
   scan.json: '{"metadata":{"labels":{"app.kubernetes.io/component":"scan","app.kubernetes.io/part-of":"cairn"}},"spec":{"automountServiceAccountToken":false,"containers":[{"args":["meta-scan","/data","--into=/dev/termination-log"],"image":"cairn.local/cairn:0.1.0","imagePullPolicy":"IfNotPresent","name":"scan","resources":{"requests":{"cpu":"1m","memory":"16Mi"}},"securityContext":{"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"readOnlyRootFilesystem":true,"seccompProfile":{"type":"RuntimeDefault"}},"volumeMounts":[{"mountPath":"/data","name":"data","readOnly":true}]}],"enableServiceLinks":false,"priorityClassName":"system-cluster-critical","restartPolicy":"Never","securityContext":{"seLinuxOptions":{"type":"spc_t"}},"tolerations":[{"operator":"Exists"}],"volumes":[{"hostPath":{"path":"/var/lib/cairn/meta","type":"DirectoryOrCreate"},"name":"data"}]}}'
 ---
-# What the Job below says of the cluster once it has begun. While there is that ConfigMap no metadata member begins another
-# one, wherever it comes up. It is not the chart's, and stays when that is removed, as the members' directories do.
+# The Job below creates the ConfigMap cairn-cluster once the cluster has bootstrapped. While it exists, no metadata
+# member bootstraps another cluster. Like the members' directories, it outlives `helm uninstall`.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -165,7 +165,7 @@ data:
     metadata: {name: cairn-cluster, namespace: cairn}
     data:
       CLUSTER: kubectl -n cairn delete configmap cairn-cluster
-  # The pod's own account.
+  # Uses the pod's ServiceAccount.
   kubeconfig: |
     apiVersion: v1
     kind: Config
@@ -247,10 +247,10 @@ rules:
   - {apiGroups: [""], resources: [events], verbs: [list, watch, create, update, patch]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses, volumeattachments], verbs: [get, list, watch]}
   - {apiGroups: [storage.k8s.io], resources: [volumeattributesclasses], verbs: [get]}
-  # The driver reports where its nodes stand. Without both of these the provisioner waits for ever, and makes nothing.
+  # The driver reports topology. Without both of these rights, the provisioner waits forever and creates no volume.
   - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
   - {apiGroups: [storage.k8s.io], resources: [csinodes], verbs: [get, list, watch]}
-  # For claims that begin as a snapshot.
+  # For claims that are restored from a snapshot.
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get, list, watch, update]}
   - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [get, list]}
 ---
@@ -412,7 +412,7 @@ metadata:
     app.kubernetes.io/managed-by: Helm
 rules:
   - {apiGroups: [""], resources: [configmaps], resourceNames: [cairn-cluster], verbs: [get, patch]}
-  # What is not there yet cannot be named.
+  # RBAC cannot limit creation to one name.
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -517,7 +517,8 @@ spec:
   ports:
     - {name: meta, port: 7400}
 ---
-# The metadata service. Each member is known by its pod's name; what a member loses with its directory the others give back.
+# The metadata service. A member is identified by its pod's name. One that loses its directory gets the data from the
+# others.
 apiVersion: v1
 kind: Service
 metadata:
@@ -538,8 +539,8 @@ spec:
   ports:
     - {name: meta, port: 7400}
 ---
-# Volumes as block devices, on every node. The keeper holds the devices' descriptors: while it runs, the attach daemon can be
-# stopped and started at will, and pods only see a pause. In both DaemonSets a new pod starts beside the old one and takes over.
+# Exports volumes as block devices on every node. The keeper holds the devices' descriptors, so a restart of the attach
+# daemon only pauses I/O. In both DaemonSets a new pod starts beside the old one and takes over.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -585,7 +586,7 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 15
             failureThreshold: 1000000
-          # It has devices' descriptors given to it over a socket, and may never be chosen when memory is short.
+          # It receives device descriptors over a socket, and must be exempt from the OOM killer.
           securityContext: {privileged: true}
           resources:
             requests: {cpu: 1m, memory: 16Mi}
@@ -667,7 +668,7 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            # A network fence means the node, and not this pod, whose address is another one after each restart.
+            # A network fence names the node's address; the pod's changes with each restart.
             - name: HOST_IPS
               valueFrom: {fieldRef: {fieldPath: status.hostIPs}}
             - name: CAIRN_META
@@ -680,13 +681,13 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 15
             failureThreshold: 1000000
-          # FUSE, loop devices, and a way to keep its memory.
+          # For FUSE, loop devices and locking its memory.
           securityContext: {privileged: true}
           resources:
             requests: {cpu: 100m, memory: 128Mi}
           volumeMounts:
             - {name: place, mountPath: /place, readOnly: true}
-            # The machine's own: loop devices that are made later appear in no other.
+            # The host's /dev: loop devices that are created later appear only there.
             - {name: dev, mountPath: /dev}
             - {name: run, mountPath: /run/cairn}
             - {name: attach, mountPath: /var/lib/cairn/attach}
@@ -703,7 +704,7 @@ spec:
         - name: attach
           hostPath: {path: /var/lib/cairn/attach, type: DirectoryOrCreate}
 ---
-# The node half of the CSI driver: filesystems and mounts. It holds nothing, and may be restarted at any moment.
+# The CSI node plugin formats and mounts volumes. It holds no devices, and can be restarted at any time.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -784,7 +785,7 @@ spec:
         - name: run
           hostPath: {path: /run/cairn, type: DirectoryOrCreate}
 ---
-# The OSDs of each node, one container for each disk. Who an OSD is stands on its disk: a pod that comes back is the same one.
+# The OSDs of each node, one container per disk. An OSD's identity is on its disk, so a new pod runs the same OSDs.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -800,7 +801,7 @@ spec:
     matchLabels:
       app.kubernetes.io/part-of: cairn
       app.kubernetes.io/component: osd-default
-  # One node after the other, each only once the one before has every write that it missed (the startup probe).
+  # One node at a time. The startup probe passes once the node's OSDs have caught up.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: {maxUnavailable: 1}
@@ -982,7 +983,7 @@ spec:
         - name: dev
           hostPath: {path: /dev, type: Directory}
 ---
-# The controller half of the CSI driver, with the sidecars of the Kubernetes CSI project that turn claims into its calls.
+# The CSI controller, with the stock sidecars that turn claims into CSI calls.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -1011,7 +1012,7 @@ spec:
       enableServiceLinks: false
       serviceAccountName: cairn-csi-controller
       priorityClassName: system-cluster-critical
-      # One user for all, because the socket is open to its owner alone.
+      # All containers run as one user, because only the socket's owner can open it.
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532}
       # Replace a replica on a lost node at once, not after the default 300 s: no volume moves without an attacher.
       tolerations:
@@ -1068,7 +1069,7 @@ spec:
             - --leader-election-retry-period=2s
             - --kube-api-qps=100
             - --kube-api-burst=200
-            # The volume's labels say which claim it is for.
+            # Labels each volume with its claim.
             - --extra-create-metadata
             - --timeout=30s
           securityContext:
@@ -1086,7 +1087,7 @@ spec:
             - --leader-election-retry-period=2s
             - --kube-api-qps=100
             - --kube-api-burst=200
-            # Fencing the node that had the volume before may take as long.
+            # Fencing the volume's previous node can take this long.
             - --timeout=60s
             # Attaching to a node that has returned is refused until its fence is lifted. The default backoff reaches 5 min.
             - --retry-interval-max=10s
@@ -1105,7 +1106,7 @@ spec:
             - --leader-election-retry-period=2s
             - --kube-api-qps=100
             - --kube-api-burst=200
-            # Volumes grow while they are in use, so it need not see pods.
+            # Volumes grow while in use, so the resizer need not watch pods.
             - --handle-volume-inuse-error=false
           securityContext:
             allowPrivilegeEscalation: false
@@ -1210,7 +1211,7 @@ metadata:
 spec:
   serviceName: cairn-meta
   replicas: 1
-  # A cluster begins once all of its members are there.
+  # A new cluster bootstraps once all of its members run.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -1235,10 +1236,10 @@ spec:
         - name: cairn.dev/meta-placement
       tolerations:
         - {key: node-role.kubernetes.io/control-plane, operator: Exists, effect: NoSchedule}
-        # A member waits for its node; a node that is gone for good is deleted, and its member then begins elsewhere.
+        # A member waits for its node. If that node is deleted, the member is replaced on another.
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute}
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute}
-      # One on each node, as long as there are nodes enough.
+      # One member per node, if there are enough nodes.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -1290,10 +1291,10 @@ spec:
               memory: 128Mi
           volumeMounts:
             - {name: data, mountPath: /data}
-            # Beside the directories, where a new member looks for traces of a cluster.
+            # A new member checks here whether a cluster already exists.
             - {name: cluster, mountPath: /data/cluster, readOnly: true}
       volumes:
-        # There once the cluster has begun: the first pool's Job makes it.
+        # Exists once the cluster has bootstrapped: the pool Job creates it.
         - name: cluster
           configMap: {name: cairn-cluster, optional: true}
         - name: data

@@ -94,7 +94,7 @@ spec:
       enableServiceLinks: false
       serviceAccountName: cairn-csi-snapshotter
       priorityClassName: system-cluster-critical
-      # One user for all, because the socket is open to its owner alone.
+      # All containers run as one user, because only the socket's owner can open it.
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532}
       # Replace a replica on a lost node at once, not after the default 300 s: no volume moves without an attacher.
       tolerations:
@@ -159,7 +159,7 @@ spec:
           resources:
             requests: {cpu: 10m, memory: 32Mi}
 ---
-# Snapshots: a controller half of their own, so that it comes and goes with the cluster's snapshot CRDs.
+# Snapshots have their own CSI controller Deployment, which exists only if the cluster has the snapshot CRDs.
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass
 metadata:
