@@ -14,6 +14,7 @@ DriverInfo:
     block: true
     exec: true
     fsGroup: true
+    volumeMountGroup: true
     multipods: true
     RWX: true
     capReadOnlyMany: true
