@@ -196,7 +196,7 @@ fn serve<S: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static>(
     shutdown: CancellationToken,
 ) -> Result<impl Future<Output = Result<(), Error>>, Error> {
     let listener = listen_private(&path).map_err(|source| Error::Listen { path: path.clone(), source })?;
-    tracing::info!(socket = %path.display(), "listening");
+    tracing::info!(socket = %path.display(), "CSI driver listening");
     Ok(async move {
         let stop = shutdown.clone().cancelled_owned();
         let connections = UnixListenerStream::new(listener).map(move |accepted| accepted.map(wrap));

@@ -72,7 +72,7 @@ impl Calls {
         let released = self.release(name, source.as_ref()).await;
         let volume = made?;
         released?;
-        tracing::info!(volume = volume.id, pool = volume.pool_name, size = volume.size, "created");
+        tracing::info!(volume = volume.id, pool = volume.pool_name, size = volume.size, "volume created");
         if volume.parents.len() >= FLATTEN_DEPTH {
             self.flatten_queue.request(VolumeId(volume.id));
         }

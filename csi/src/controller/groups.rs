@@ -103,7 +103,7 @@ impl Calls {
             taken = self.meta.create_snapshot_group_v2(request).await;
         }
         let group = taken?.group.ok_or(CsiError::Unreadable("snapshot group"))?;
-        tracing::info!(group = group.id, snapshots = group.snapshots.len(), "taken");
+        tracing::info!(group = group.id, snapshots = group.snapshots.len(), "group snapshot taken");
         group.snapshots.iter().for_each(consistency::log);
         let group_snapshot = Some(to_csi_group(&self.handles.scope().await?, &group));
         let reason = consistency::group_reason(&group.snapshots);

@@ -121,7 +121,7 @@ impl Calls {
         let volume = self.handles.volume(volume).await?;
         let _guard = self.locks.lock(&format!("snapshot {name}")).await;
         let snapshot = self.take(name, volume, parameters.skip_freeze).await?;
-        tracing::info!(snapshot = snapshot.id, volume = volume.0, "taken");
+        tracing::info!(snapshot = snapshot.id, volume = volume.0, "snapshot taken");
         let reply = csi::CreateSnapshotResponse { snapshot: Some(shown(&self.handles.scope().await?, &snapshot)) };
         Ok(WithConsistency { reply, reason: consistency::reason(&snapshot) })
     }

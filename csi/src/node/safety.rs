@@ -95,7 +95,7 @@ where
     let request = meta::CreateSnapshotV2Request { snapshot: Some(snapshot), ..Default::default() };
     let reply = client.create_snapshot_v2(request).await.map_err(NodeError::NoSafetySnapshot)?;
     let snapshot = reply.snapshot.ok_or(NodeError::Unreadable("snapshot"))?;
-    tracing::info!(snapshot = snapshot.name, "took a safety snapshot");
+    tracing::info!(snapshot = snapshot.name, "took a safety snapshot before resizing or repairing the filesystem");
 
     let done = on_device(&device, |device| work(device).and_then(|()| flush(device))).await;
     if let Err(error) = &done {

@@ -67,7 +67,7 @@ impl NodeService {
         let _lock = self.locks.lock(&reclaim::lock_key(volume)).await;
         match self.calls(&format!("trim-{volume}")).trim_volume(VolumeId(volume), &PathBuf::new()).await {
             Ok(()) => {
-                tracing::info!(volume, "trimmed");
+                tracing::info!(volume, "filesystem trimmed");
                 schedule.finish(volume, now());
                 save(schedule, path).await;
             }

@@ -135,7 +135,7 @@ impl Metrics {
     pub async fn serve(self, listen: Listen, shutdown: CancellationToken) -> Result<(), Error> {
         let failed = |error| Error::Listen(listen.clone(), error);
         let readers = Arc::new(Semaphore::new(MAX_SCRAPES));
-        tracing::info!(at = %listen, "metrics");
+        tracing::info!(at = %listen, "serving metrics");
         match &listen {
             Listen::Tcp(address) => {
                 let listener = TcpListener::bind(address).await.map_err(failed)?;

@@ -29,7 +29,7 @@ impl Notices {
                 name = about.name,
                 reason,
                 detail = message,
-                "event"
+                "recording a Kubernetes event"
             );
             events.record(about, Severity::Warning, reason, message).await;
         }

@@ -470,7 +470,7 @@ impl<A: EventSink> Driver<A> {
     /// member made as the leader are dropped: a lease that seemed expired may have been renewed at the new leader.
     fn notice(&mut self, role: Role) {
         count(&self.counts.leader_changes);
-        tracing::info!(leader = role.leader, term = role.term, leading = role.leading, "leadership");
+        tracing::info!(leader = role.leader, term = role.term, leading = role.leading, "Raft leadership changed");
         let leaders = self.proposals.iter().filter(|(_, waiting)| waiting.leaders);
         for ticket in leaders.map(|(ticket, _)| *ticket).collect::<Vec<_>>() {
             self.give_up(ticket, CallError::Deposed);

@@ -86,7 +86,7 @@ pub(crate) enum CallError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The member is shutting down.
-    #[error("this member is stopping")]
+    #[error("this metadata member is shutting down")]
     Stopping,
 }
 

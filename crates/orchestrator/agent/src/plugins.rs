@@ -154,7 +154,7 @@ impl Registry {
             return Err(PluginError::Version(info.supported_versions.join(", ")));
         }
         let driver = driver(socket, info).await?;
-        tracing::info!(driver = info.name, node_id = driver.info.node_id, "a CSI driver");
+        tracing::info!(driver = info.name, node_id = driver.info.node_id, "CSI driver registered");
         self.label(&driver.info).await?;
         self.drivers.put(&info.name, driver);
         self.write_csi_node().await?;

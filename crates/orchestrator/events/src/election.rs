@@ -64,7 +64,7 @@ impl Election {
     /// If leadership is lost. `work` is then dropped.
     pub async fn lead<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Deposed> {
         let mut renewed = self.until_held().await;
-        tracing::info!(lease = self.name, "leading");
+        tracing::info!(lease = self.name, "acquired the lease; this process is now the leader");
         let mut work = std::pin::pin!(work);
         loop {
             let renewal = async {

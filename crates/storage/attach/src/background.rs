@@ -84,7 +84,7 @@ async fn flatten(volume: VolumeId, device: Arc<dyn AttachedDevice>) -> (VolumeId
     tracing::info!(%volume, parents = device.parents(), "flattening a deep clone");
     let result = device.flatten_slowly(&format!("flatten-{volume}")).await;
     match &result {
-        Ok(()) => tracing::info!(%volume, "flattened"),
+        Ok(()) => tracing::info!(%volume, "clone flattened"),
         Err(error) => tracing::warn!(%volume, %error, "flattening stopped"),
     }
     (volume, result)

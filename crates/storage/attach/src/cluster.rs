@@ -133,7 +133,7 @@ impl VolumeSource for Cluster {
         let (holding, volume) = Holding::attach_volume(&service, &claim).await?;
         tracing::info!(
             volume = %request.volume, generation = %holding.generation, session = %holding.session, epoch = %holding.epoch,
-            "attached"
+            "volume attached"
         );
         let generation = holding.generation;
         let device = ClusterDevice::open(

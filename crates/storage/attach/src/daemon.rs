@@ -290,7 +290,8 @@ impl Daemon {
             return Err(error);
         }
         self.activate(lock, volume, Active::new(device, export, None));
-        tracing::info!(%volume, name = record.name, generation = %record.generation, endpoint = ?record.endpoint, "exported");
+        let generation = record.generation;
+        tracing::info!(%volume, name = record.name, %generation, endpoint = ?record.endpoint, "volume exported");
         Ok(self.status(volume, record))
     }
 
@@ -350,7 +351,7 @@ impl Daemon {
             Ok(()) => {}
         }
         self.write(volume, None).await?;
-        tracing::info!(%volume, "unexported");
+        tracing::info!(%volume, "volume unexported");
         Ok(())
     }
 
@@ -384,7 +385,7 @@ impl Daemon {
         let device = active.device.clone();
         drop((lock, active));
         device.flatten(request_id, progress).await?;
-        tracing::info!(%volume, "flattened");
+        tracing::info!(%volume, "clone flattened");
         Ok(())
     }
 

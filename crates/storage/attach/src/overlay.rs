@@ -114,7 +114,10 @@ impl Overlay {
         let mut index = self.index.write().await;
         let new = blocks.end - blocks.start - index.range(blocks.clone()).count() as u64;
         if index.len() as u64 + new > MAX_BLOCKS {
-            tracing::warn!(limit = MAX_BLOCKS * BLOCK, "overlay is full");
+            tracing::warn!(
+                limit = MAX_BLOCKS * BLOCK,
+                "overlay is full: the local scratch file for journal replay on a read-only volume"
+            );
             return Err(IoError::NoSpace);
         }
         for block in blocks {
@@ -200,7 +203,7 @@ impl AttachedDevice for Overlay {
 }
 
 fn file_error(error: io::Error) -> IoError {
-    tracing::error!(%error, "overlay file I/O failed");
+    tracing::error!(%error, "I/O failed on the local scratch file of a read-only volume");
     if error.kind() == io::ErrorKind::StorageFull { IoError::NoSpace } else { IoError::Corrupt }
 }
 

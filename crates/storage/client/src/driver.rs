@@ -378,7 +378,9 @@ impl Driver {
     fn connect(&mut self, osd: OsdId, addresses: &[String]) {
         let usable: Vec<Address> = addresses
             .iter()
-            .filter_map(|text| text.parse().inspect_err(|error| tracing::warn!(%osd, %error, "ignored")).ok())
+            .filter_map(|text| {
+                text.parse().inspect_err(|error| tracing::warn!(%osd, %error, "ignoring an invalid OSD address")).ok()
+            })
             .collect();
         if let Some(link) = self.links.get_mut(&osd) {
             link.reset(usable);

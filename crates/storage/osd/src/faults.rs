@@ -43,7 +43,7 @@ fn reload(file: &Path, disk: &FaultyDisk, known: &mut String) {
     let text = match std::fs::read_to_string(file) {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-        Err(error) => return tracing::warn!(file = %file.display(), %error, "cannot read disk fault file"),
+        Err(error) => return tracing::warn!(file = %file.display(), %error, "cannot read the fault injection file"),
     };
     if text == *known {
         return;
@@ -54,7 +54,7 @@ fn reload(file: &Path, disk: &FaultyDisk, known: &mut String) {
             disk.set_faults(faults);
         }
         Err(error) => {
-            tracing::warn!(file = %file.display(), %error, "invalid disk fault file; keeping the previous faults")
+            tracing::warn!(file = %file.display(), %error, "invalid fault injection file; keeping the previous faults")
         }
     }
     *known = text;

@@ -196,7 +196,7 @@ fn addresses(config: &Config) -> Result<Vec<Address>, Error> {
         if !config.insecure_listen {
             return Err(Error::Exposed(exposed.clone()));
         }
-        tracing::warn!(address = %exposed, "insecure listener: any host that reaches this address can read and write every volume");
+        tracing::warn!(address = %exposed, "insecure listener: any host that reaches it can read and write every volume");
     }
     Ok(addresses)
 }
@@ -214,7 +214,7 @@ async fn open(config: &Config) -> Result<(Arc<dyn Disk>, Opened), Error> {
         let opened = match cairn_store::open(disk.as_ref(), cairn_store::Config::default()) {
             Err(cairn_store::Error::NotFormatted) if formatted => return Err(Error::Blank(options.path)),
             Err(cairn_store::Error::NotFormatted) => {
-                tracing::info!(device = %options.path.display(), "formatting");
+                tracing::info!(device = %options.path.display(), "formatting the OSD device");
                 let format = FormatOptions { osd_uuid: Uuid::new_v4(), ring_len: None, force: false };
                 cairn_store::format(disk.as_ref(), &format)?;
                 cairn_store::open(disk.as_ref(), cairn_store::Config::default())?
@@ -275,7 +275,7 @@ async fn register(
     let (osd, incarnation) = (OsdId(reply.id), Incarnation(reply.incarnation));
     let identity = Identity { cluster, osd_uuid: identity.osd_uuid, osd: Some(osd), incarnation };
     cairn_store::write_identity(disk, &mut opened.store, identity)?;
-    tracing::info!(%osd, %incarnation, replayed = opened.replayed, "registered");
+    tracing::info!(%osd, %incarnation, replayed = opened.replayed, "OSD registered with the metadata service");
     Ok(Registered { opened, osd, incarnation, cluster, epoch: Epoch(reply.epoch) })
 }
 

@@ -76,7 +76,10 @@ impl Raft for RaftService {
             self.peers.hear(from, &frame);
             if !frame.messages.is_empty() {
                 let input = FromPeer::Messages { from, messages: frame.messages };
-                self.driver.send(input).await.map_err(|_| Status::unavailable("this member is stopping"))?;
+                self.driver
+                    .send(input)
+                    .await
+                    .map_err(|_| Status::unavailable("this metadata member is shutting down"))?;
             }
         }
         Ok(Response::new(SendReply {}))

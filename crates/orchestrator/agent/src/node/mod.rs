@@ -99,7 +99,7 @@ impl Registrar {
         let node = match nodes.get_opt(&self.identity.name).await? {
             Some(node) => self.adopt(&nodes, node).await?,
             None => {
-                tracing::info!(node = self.identity.name, "registering");
+                tracing::info!(node = self.identity.name, "registering the node");
                 nodes.create(&PostParams::default(), &object::node(&self.identity, &self.machine)).await?
             }
         };

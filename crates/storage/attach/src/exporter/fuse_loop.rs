@@ -431,7 +431,7 @@ impl Export for FuseLoopExport {
         self.end_connection().await?;
         self.release().await;
         *removed = true;
-        tracing::info!(volume = %self.names.volume, device = %self.device.path().display(), "removed");
+        tracing::info!(volume = %self.names.volume, device = %self.device.path().display(), "loop device removed");
         Ok(())
     }
 

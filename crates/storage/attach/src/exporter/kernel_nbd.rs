@@ -342,7 +342,7 @@ impl Export for KernelNbdExport {
         free(self, removal).await?;
         self.server.hang_up().await;
         *removed = true;
-        tracing::info!(volume = %self.volume, device = %self.device.path().display(), "removed");
+        tracing::info!(volume = %self.volume, device = %self.device.path().display(), "nbd device removed");
         Ok(())
     }
 

@@ -104,7 +104,7 @@ impl Exporter for NbdSocket {
             tasks: TaskTracker::new(),
         };
         server.tasks.spawn(server.clone().accept(listener));
-        tracing::info!(volume = %spec.volume, socket = %path.display(), "exported");
+        tracing::info!(volume = %spec.volume, socket = %path.display(), "volume exported on an nbd socket");
         Ok(Box::new(NbdExport { path, _abort_on_drop: server.abort.clone().drop_guard(), server }))
     }
 

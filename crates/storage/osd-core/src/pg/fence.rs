@@ -1,8 +1,9 @@
-//! Fencing. A request or entry is accepted only if its generation is in the volume's valid set at this OSD's epoch (I8). An
-//! unknown generation waits for the map. One that left the set is refused by the primary and by every replica.
+//! Fencing. A request or entry is accepted only if its attachment generation is in the volume's valid set at this OSD's epoch
+//! (I8 in `docs/design/replication.md`). An unknown generation waits for the map. One that left the set is refused by the
+//! primary and by every replica.
 //!
 //! A replica's refusal leaves the primary with an entry that can never be committed. Once the primary's own map fences that
-//! entry, the primary stops committing below it, proposes a new configuration, and truncates its log there.
+//! entry, the primary commits only the entries before it, proposes a new configuration, and truncates its log there.
 
 use cairn_types::io::{ClientOp, ClientRequest, Refusal};
 use cairn_types::map::{ClusterMap, SnapPhase};

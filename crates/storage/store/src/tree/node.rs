@@ -99,7 +99,7 @@ pub(crate) struct Header {
     pub(crate) count: usize,
     pub(crate) checkpoint: u64,
     pub(crate) block: u64,
-    /// Makes the checksum unpredictable. Readers ignore it.
+    /// Makes the checksum unpredictable, so that a guest cannot prepare volume data that passes as a node. Readers ignore it.
     pub(crate) salt: u64,
 }
 
@@ -175,17 +175,17 @@ impl Node {
         take_child(&mut Reader::new(self.entries_from(entry))).expect("it was decoded before").1
     }
 
-    /// The first row of a leaf that is not below a key.
+    /// The index of the leaf's first row whose key is at least `key`.
     pub(crate) fn row_of(&self, key: &[u8]) -> usize {
         self.starts[..self.count()].partition_point(|start| self.key_at(*start) < key)
     }
 
-    /// Which child of an inner node holds a key. The first takes everything below the second one's.
+    /// The child of an inner node that covers `key`. Child 0 covers all keys less than that of child 1.
     pub(crate) fn child_of(&self, key: &[u8]) -> usize {
         self.starts[1..self.count()].partition_point(|start| self.key_at(*start) <= key)
     }
 
-    /// Whether its keys rise. For walks over the whole index.
+    /// Whether the keys are strictly ascending. Only full scans of the index check this.
     pub(crate) fn is_in_order(&self) -> bool {
         (0..self.count()).map(|entry| self.key(entry)).is_sorted_by(|key, next| key < next)
     }

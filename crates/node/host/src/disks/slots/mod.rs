@@ -160,7 +160,7 @@ fn slots(records: &BTreeMap<String, Record>) -> impl Iterator<Item = ((&str, usi
 
 fn format(device: &Device) -> Result<Uuid, Error> {
     let path = device.path();
-    tracing::info!(device = %path.display(), model = device.model, serial = device.serial, "formatting");
+    tracing::info!(device = %path.display(), model = device.model, serial = device.serial, "formatting a blank disk as an OSD");
     let options = FormatOptions { osd_uuid: Uuid::new_v4(), ring_len: None, force: false };
     let disk = FileDisk::open(&OpenOptions { path: path.to_owned(), create_len: None, read_only: false });
     let done = disk.map_err(cairn_store::Error::Disk).and_then(|disk| cairn_store::format(&disk, &options));
