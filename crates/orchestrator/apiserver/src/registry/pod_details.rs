@@ -139,7 +139,8 @@ fn security(context: &Value, path: &str, causes: &mut Vec<Cause>) {
     one_of(context, path, "appArmorProfile.type", &["RuntimeDefault"], causes);
     one_of(context, path, "procMount", &["Default"], causes);
     one_of(context, path, "supplementalGroupsPolicy", &["Merge"], causes);
-    if says_something(&context["seLinuxOptions"]) {
+    // The type `spc_t` asks for no confinement, which every node provides. Cairn's own chart sets it.
+    if says_something(&context["seLinuxOptions"]) && context["seLinuxOptions"] != serde_json::json!({"type": "spc_t"}) {
         causes.push(Cause::forbidden(format!("{path}.seLinuxOptions"), UNSUPPORTED));
     }
     if context["privileged"] == true && context["allowPrivilegeEscalation"] == false {
