@@ -461,7 +461,7 @@ async fn the_files_of_a_volume_are_its_mount_groups() {
     assert_eq!(gid(), 2000);
     let other = machine.publish(7, "pod/b", of_group("3000"), false).await.unwrap();
     assert_eq!((gid(), std::fs::metadata(&other).unwrap().gid()), (3000, 3000));
-    refused(machine.publish(7, "pod/c", of_group("staff"), false).await, Code::InvalidArgument, &["staff", "number"]);
+    refused(machine.publish(7, "pod/c", of_group("staff"), false).await, Code::InvalidArgument, &["staff", "numeric"]);
     for path in [&target, &reader, &other] {
         machine.unpublish(7, path).await.unwrap();
     }

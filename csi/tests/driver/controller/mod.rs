@@ -507,7 +507,11 @@ async fn what_is_asked_of_snapshots_must_make_sense() {
     for _ in 0..32 {
         streams.push(allocated(one, 0, 0).await.unwrap());
     }
-    refused(allocated(one, 0, 0).await, Code::ResourceExhausted, &["32 streams", "when one has ended"]);
+    refused(
+        allocated(one, 0, 0).await,
+        Code::ResourceExhausted,
+        &["32 snapshot metadata streams", "when one has ended"],
+    );
     drop(streams.pop());
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     while let Err(status) = allocated(one, 0, 0).await {

@@ -43,7 +43,7 @@ impl Api {
                     Ok(done) => settled &= done,
                     Err(ApiError::NotFound { .. }) => {}
                     Err(error) => {
-                        tracing::warn!(definition = name(definition), %error, "cannot reconcile CustomResourceDefinition; retrying");
+                        tracing::warn!(definition = name(definition), %error, "cannot reconcile CRD; retrying");
                         settled = false;
                     }
                 }

@@ -122,7 +122,7 @@ mod tests {
             {"matchExpressions": [{"key": "zone", "operator": "In", "values": ["b"]}]}]}}});
         for (wants, has, why) in [
             (json!({}), json!({}), None),
-            (json!({}), json!({"capacity": {"storage": "1Gi"}}), Some("it has 1Gi and not 5Gi")),
+            (json!({}), json!({"capacity": {"storage": "1Gi"}}), Some("its capacity is 1Gi, but 5Gi is requested")),
             (json!({}), json!({"storageClassName": ""}), Some("its class is \"\"")),
             (json!({"volumeMode": "Block"}), json!({}), Some("its volume mode is Filesystem")),
             (json!({"accessModes": ["ReadWriteMany"]}), json!({}), Some("it does not offer ReadWriteMany")),

@@ -159,7 +159,7 @@ fn what_cannot_be_made_says_why() {
     );
     starts(
         Case::new().claim("/spec/selector", json!({"matchLabels": {"a": "b"}})),
-        "Warning ProvisioningFailed: a selector",
+        "Warning ProvisioningFailed: no existing volume fits the claim and its selector",
     );
 }
 
