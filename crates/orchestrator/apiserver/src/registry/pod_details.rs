@@ -140,7 +140,7 @@ fn security(context: &Value, path: &str, causes: &mut Vec<Cause>) {
     one_of(context, path, "procMount", &["Default"], causes);
     one_of(context, path, "supplementalGroupsPolicy", &["Merge"], causes);
     // The type `spc_t` asks for no confinement, which every node provides. Cairn's own chart sets it.
-    if says_something(&context["seLinuxOptions"]) && context["seLinuxOptions"] != serde_json::json!({"type": "spc_t"}) {
+    if says_something(&context["seLinuxOptions"]) && context["seLinuxOptions"] != json!({"type": "spc_t"}) {
         causes.push(Cause::forbidden(format!("{path}.seLinuxOptions"), UNSUPPORTED));
     }
     if context["privileged"] == true && context["allowPrivilegeEscalation"] == false {
