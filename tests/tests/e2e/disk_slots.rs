@@ -152,14 +152,14 @@ fn an_osd_waits_for_the_cluster_follows_its_disk_and_is_replaced_only_on_request
     unassigned.wait_for_log("waiting for the metadata service")?;
     assert_eq!(unassigned.stop()?, Some(0));
     let _meta = node.start_meta()?;
-    by_path.wait_for_log("registered osd=osd-0")?;
+    by_path.wait_for_log("registered with the metadata service osd=osd-0")?;
     assert_eq!(by_path.stop()?, Some(0));
 
     // First without a record of the slot, then with one.
     node.name("sdb", &newcomer)?;
     for _ in 0..2 {
         let renamed = Process::start(&mut node.slot(0, &entries)?)?;
-        renamed.wait_for_log("registered osd=osd-0")?;
+        renamed.wait_for_log("registered with the metadata service osd=osd-0")?;
         assert_eq!(renamed.stop()?, Some(0));
     }
     assert!(String::from_utf8(node.add(&node.path("sdb"), "")?.stderr)?.contains("every slot has its disk"));
@@ -169,7 +169,7 @@ fn an_osd_waits_for_the_cluster_follows_its_disk_and_is_replaced_only_on_request
     slot.wait_for_log("is missing")?;
     assert!(node.add(&node.path("sdb"), "--dry-run")?.status.success() && newcomer.is_blank()?);
     assert!(node.add(&node.path("sdb"), "")?.status.success());
-    slot.wait_for_log("registered osd=osd-1")
+    slot.wait_for_log("registered with the metadata service osd=osd-1")
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn a_pattern_takes_the_blank_disks_of_the_first_start_and_no_later_one() -> Resu
     node.name("ssd-first", &first)?;
     let _meta = node.start_meta()?;
     let (zero, one) = (Process::start(&mut node.slot(0, &entries)?)?, Process::start(&mut node.slot(1, &entries)?)?);
-    zero.wait_for_log("registered osd=osd-0")?;
+    zero.wait_for_log("registered with the metadata service osd=osd-0")?;
     one.wait_for_log("holds other data")?;
     assert_eq!(one.stop()?, Some(0));
 
@@ -202,7 +202,7 @@ fn a_pattern_takes_the_blank_disks_of_the_first_start_and_no_later_one() -> Resu
         assert!(String::from_utf8(node.add(&disk.device, "--slot=set-1")?.stderr)?.contains(refusal));
     }
     assert!(node.add(&late.device, "")?.status.success());
-    one.wait_for_log("registered osd=osd-1")
+    one.wait_for_log("registered with the metadata service osd=osd-1")
 }
 
 #[test]
