@@ -114,6 +114,14 @@ pub(super) fn platform(k: &Kube) -> Result<()> {
     );
     plugin.json(&format!("--node {NODE} disk add {}", link.display()))?;
     k.until("the new OSD", TIMEOUT_SECONDS, || Ok((k.cairn_json("osd ls")?[4]["up"] == true).then_some(())))?;
+    // Two OSDs stopped together, so some PGs may wait for the lost one until it is replaced.
+    let lost = k.until("the other OSD of the pod", TIMEOUT_SECONDS, || {
+        let osds = k.cairn_json("osd ls")?;
+        let down: Vec<&Value> = osds.as_array().into_iter().flatten().filter(|osd| osd["up"] == false).collect();
+        Ok((down.len() == 1).then(|| down[0]["id"].clone()))
+    })?;
+    capture(&mut plugin.command(&format!("osd replace {lost} --with 4 --wait --timeout {TIMEOUT_SECONDS}")))?;
+    capture(&mut plugin.command(&format!("osd remove {lost}")))?;
     writer.wait_progress(TIMEOUT_SECONDS)?;
     writer.verify().map(drop)
 }
