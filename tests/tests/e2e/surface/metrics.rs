@@ -6,8 +6,9 @@ use cairn_tests::{Cluster, until};
 use super::cli::Commands;
 use super::list::Items;
 
-/// Roles that `cairn up` does not start. The relay has only the process metrics that all roles share.
-const NOT_STARTED: &[&str] = &["relay"];
+/// Roles that `cairn up` does not start. The relay has only the process metrics that all roles share, and the operator
+/// runs only under the Helm chart.
+const NOT_STARTED: &[&str] = &["operator", "relay"];
 
 /// Metrics that exist only after an event which this cluster has by chance. The `fencing` tests cause refused requests,
 /// and read this counter and its label by name.

@@ -21,6 +21,8 @@ use super::list::Items;
 
 /// Commands with `-o json` that the scenario does not run, each with the reason.
 const NOT_RUN: &[(&str, &str)] = &[
+    ("disk add", "it needs an OSD slot of the chart; the Kubernetes scenario `platform` runs it"),
+    ("disk ls", "it needs an OSD slot of the chart, and lists the machine's own disks; `platform` runs it"),
     ("get", "it prints Kubernetes objects, whose keys the Kubernetes API defines"),
     (
         "meta promote",
