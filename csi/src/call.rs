@@ -49,8 +49,8 @@ where
     let logged = async move {
         let outcome = body.await;
         match &outcome {
-            Ok(_) => tracing::info!("done"),
-            Err(error) => tracing::warn!(code = ?error.code(), %error, "refused"),
+            Ok(_) => tracing::info!("CSI call done"),
+            Err(error) => tracing::warn!(code = ?error.code(), %error, "CSI call refused"),
         }
         outcome
     };

@@ -83,7 +83,7 @@ impl Health {
             .map_err(|status| format!("no answer on {}: {}", self.endpoint.display(), status.message()))
             .and_then(|_| self.registration.as_ref().map_or(Ok(()), Registration::check_socket));
         // The kubelet's event has only the status code.
-        outcome.inspect_err(|cause| tracing::warn!(cause, "health check failed"))
+        outcome.inspect_err(|cause| tracing::warn!(cause, "CSI driver health check failed"))
     }
 
     async fn check_ready(&self) -> Result<(), String> {

@@ -77,10 +77,10 @@ impl registration_server::Registration for Registration {
     ) -> Result<Response<RegistrationStatusResponse>, Status> {
         let RegistrationStatus { plugin_registered, error } = request.into_inner();
         if plugin_registered {
-            tracing::info!("registered with the node's agent");
+            tracing::info!("CSI driver registered with the node's agent (kubelet)");
             self.state.send_replace(State::Accepted);
         } else {
-            tracing::error!(error, "the node's agent refused the driver; it will retry");
+            tracing::error!(error, "the node's agent (kubelet) refused the CSI driver's registration; it will retry");
             self.state.send_replace(State::Refused(error));
         }
         Ok(Response::new(RegistrationStatusResponse {}))

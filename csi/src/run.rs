@@ -95,7 +95,7 @@ pub enum Error {
         source: std::io::Error,
     },
     /// A socket stopped serving.
-    #[error("serving {} ended: {source}", path.display())]
+    #[error("the CSI driver stopped serving its socket {}: {source}", path.display())]
     Serve {
         /// The socket.
         path: PathBuf,

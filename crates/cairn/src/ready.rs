@@ -57,10 +57,10 @@ pub(crate) async fn run(daemon: Ready) -> Outcome {
             let status = Metadata::at(&[address])?.status().await?;
             let votes = status.members.iter().any(|member| member.id == status.member_id && !member.learner);
             if !votes {
-                return not_yet("the member does not vote yet");
+                return not_yet("the metadata member does not vote yet");
             }
             if status.leader_id == 0 {
-                return not_yet("the member knows no leader");
+                return not_yet("the metadata member knows no leader");
             }
         }
         Ready::Osd { listen, meta } => {

@@ -287,7 +287,7 @@ pub(crate) fn runtime(threads: usize) -> Result<tokio::runtime::Runtime, Failure
         builder.worker_threads(threads);
         builder
     };
-    builder.enable_all().build().map_err(Failure::while_("cannot start the runtime"))
+    builder.enable_all().build().map_err(Failure::while_("cannot start the runtime for asynchronous I/O"))
 }
 
 /// Runs a daemon until it ends or receives a stop signal.
@@ -369,7 +369,7 @@ fn serve<F: Future<Output = Result<(), E>>, E: std::fmt::Display>(
 fn allow_open_files() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        tracing::warn!(%error, "cannot raise the limit of open files");
+        tracing::warn!(%error, "cannot raise the limit of open files; this daemon may run out of connections");
     }
 }
 
@@ -382,7 +382,7 @@ pub(crate) fn stop_on_signals(stop: CancellationToken) -> std::io::Result<tokio:
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-        tracing::info!("received stop signal");
+        tracing::info!("received stop signal; shutting down");
         stop.cancel();
     }))
 }

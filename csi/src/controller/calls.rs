@@ -415,7 +415,8 @@ impl Calls {
             match self.meta.change_volume(meta::ChangeVolumeRequest { volume: Some(by_id(id)), ..change }).await {
                 // The volume has the maximum number of labels. Its snapshots then report an inferred size.
                 Err(error) if error.code() == Code::InvalidArgument => {
-                    tracing::warn!(%error, "requested size not recorded")
+                    tracing::warn!(%error, "requested size not recorded in the volume's labels; its \
+                         snapshots report an inferred restore size")
                 }
                 changed => drop(changed?),
             }

@@ -118,10 +118,13 @@ impl Retries {
         retry.not_before = now + SCAN_INTERVAL.saturating_mul(2u32.saturating_pow(retry.attempts)).min(MAX_RETRY_DELAY);
         retry.attempts = retry.attempts.saturating_add(1);
         if matches!(error, FlattenError::Preempted) {
-            tracing::info!(volume = volume.id, "background flatten preempted");
+            tracing::info!(
+                volume = volume.id,
+                "background flatten preempted: another operation needs the clone; it is retried later"
+            );
             return;
         }
-        tracing::warn!(volume = volume.id, %error, "background flatten failed");
+        tracing::warn!(volume = volume.id, %error, "background flatten failed: the clone still depends on its parent snapshots; it is retried later");
         retry.failures = retry.failures.saturating_add(1);
         if retry.failures >= FAILURES_TO_REPORT {
             let detail = format!("it has {} parents: {error}", volume.parents.len());
@@ -195,7 +198,11 @@ impl Flattener {
         self.current = Some(id);
         match self.flatten(&volume).await {
             Ok(()) => {
-                tracing::info!(volume = id.0, parents = volume.parents.len(), "flattened in the background");
+                tracing::info!(
+                    volume = id.0,
+                    parents = volume.parents.len(),
+                    "clone flattened in the background; it no longer depends on its parent snapshots"
+                );
                 self.retries.0.remove(&id);
             }
             Err(error) => {

@@ -188,7 +188,7 @@ pub(super) fn resize(device: &Path, blocks: u64) -> Result<(), NodeError> {
 /// Makes the change that the kernel makes when a mounted filesystem has no reserved descriptor blocks left: the present
 /// descriptors stay where they are, and further ones go into the new block groups. Nothing is moved.
 fn convert_to_meta_bg(device: &Path, superblock: &Superblock) -> Result<(), NodeError> {
-    tracing::info!(device = %device.display(), "converting the filesystem to meta_bg");
+    tracing::info!(device = %device.display(), "converting the filesystem to meta_bg, the ext4 layout that lets it grow further");
     let first_meta_bg = superblock.descriptor_blocks(superblock.blocks());
     let set_first = format!("ssv first_meta_bg {first_meta_bg}");
     let mut output = String::new();

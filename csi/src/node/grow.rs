@@ -22,7 +22,7 @@ impl GrowthFailures {
         let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match failure {
             Some(error) => {
-                tracing::error!(volume, %error, "filesystem keeps its old size");
+                tracing::error!(volume, %error, "growing the filesystem failed; the filesystem keeps its old size");
                 failures.insert(volume, error.to_string())
             }
             None => failures.remove(&volume),

@@ -136,7 +136,7 @@ impl Target {
 
     /// Takes away what an earlier publish left of a device that has since been replaced.
     fn detach_dead(&self) -> Result<(), NodeError> {
-        tracing::warn!(target_path = %self.path.display(), "replacing a dead mount");
+        tracing::warn!(target_path = %self.path.display(), "replacing a dead mount, whose device has been replaced");
         mounts::detach(&self.path).map_err(NodeError::system("unmounting a dead mount", &self.path))
     }
 

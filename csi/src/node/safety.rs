@@ -99,7 +99,7 @@ where
 
     let done = on_device(&device, |device| work(device).and_then(|()| flush(device))).await;
     if let Err(error) = &done {
-        tracing::warn!(%error, snapshot = snapshot.name, "rolling back to the safety snapshot");
+        tracing::warn!(%error, snapshot = snapshot.name, "filesystem repair or resize failed; rolling back to the safety snapshot taken before it");
         roll_back(client, &device, &snapshot).await?;
     }
     delete(client, &snapshot).await?;
@@ -129,7 +129,11 @@ pub(super) async fn recover(client: &MetaClient, exported: &Exported, raw: bool)
                 on_device(&device, move |device| inspect(device, origin, generation, raw)).await?
             }
         };
-        tracing::warn!(snapshot = snapshot.name, ?action, "found the safety snapshot of an interrupted operation");
+        tracing::warn!(
+            snapshot = snapshot.name,
+            ?action,
+            "found the safety snapshot of an interrupted filesystem repair or resize"
+        );
         match action {
             Action::Delete => {}
             Action::RollBack if !exported.read_only => roll_back(client, &device, snapshot).await?,

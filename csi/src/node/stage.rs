@@ -53,7 +53,9 @@ impl Calls {
                 if !self.allows_overlay().await? {
                     return Err(error);
                 }
-                tracing::info!("replaying the journal into an overlay");
+                tracing::info!(
+                    "volume is read-only: replaying the journal into an overlay, a scratch file on this node"
+                );
                 self.attach.unexport(volume, &self.request_id).await?;
                 let exported = self.attach.export_with_overlay(volume, &self.request_id).await?;
                 self.stage_filesystem(&exported, &request).await.map(|()| exported)
@@ -158,7 +160,9 @@ impl Calls {
         if let Some(client) = &self.meta {
             return safety::protect(client, exported, work).await;
         }
-        tracing::warn!("changing the filesystem without a safety snapshot; start the node plugin with --meta");
+        tracing::warn!(
+            "repairing or resizing the filesystem without a safety snapshot; start the node plugin with --meta"
+        );
         let device = device_of(exported)?;
         blocking(move || work(&device)).await
     }

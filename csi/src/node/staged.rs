@@ -56,7 +56,7 @@ impl StagingRecords {
             removed => removed.map_err(NodeError::system("removing the staging record", &path)),
         });
         if let Err(error) = removed.await {
-            tracing::warn!(%error, "leaving a stale staging record");
+            tracing::warn!(%error, "cannot delete the file that records a staged volume's cluster; leaving a stale staging record");
         }
     }
 }
@@ -86,7 +86,9 @@ impl Calls {
         if let Some(cluster) = cluster {
             match self.records.set(volume.0, cluster).await {
                 // A numeric handle is torn down without a record.
-                Err(error) if handle.cluster.is_none() => tracing::warn!(%error, "staging without a record"),
+                Err(error) if handle.cluster.is_none() => {
+                    tracing::warn!(%error, "cannot save which cluster the volume belongs to; staging without a record")
+                }
                 written => written?,
             }
         }
@@ -135,7 +137,7 @@ impl Calls {
             // Not NOT_FOUND, which a caller may take to mean that the path is unmounted.
             return Err(error.with_remedy("nothing was unmounted; use the handle that the volume was staged with"));
         }
-        tracing::warn!(%error, "leaving the attached volume with the same number alone");
+        tracing::warn!(%error, "volume handle is not confirmed as this cluster's; leaving the attached volume with the same number alone");
         Ok(None)
     }
 

@@ -72,7 +72,9 @@ impl NodeService {
                 save(schedule, path).await;
             }
             Err(NodeError::NotStaged(_)) => tracing::debug!(volume, "unstaged during its trim"),
-            Err(error) => tracing::warn!(volume, %error, "scheduled trim failed"),
+            Err(error) => {
+                tracing::warn!(volume, %error, "scheduled trim failed; the filesystem's unused blocks stay allocated")
+            }
         }
     }
 }

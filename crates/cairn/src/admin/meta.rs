@@ -268,8 +268,9 @@ impl Metadata {
         let (mut index, mut last) = (0, false);
         loop {
             let next = tokio::time::timeout(BACKUP_CHUNK_TIMEOUT, pieces.message()).await;
-            let next = next
-                .map_err(|_| Failure::new(Code::Failed, "the backup was interrupted: the member stopped responding"))?;
+            let next = next.map_err(|_| {
+                Failure::new(Code::Failed, "the backup was interrupted: the metadata member stopped responding")
+            })?;
             let Some(piece) = next.map_err(Failure::while_("the backup was interrupted"))? else { break };
             index = piece.head.as_ref().map_or(index, |head| head.index);
             last = writer.take(piece).map_err(failed)?;

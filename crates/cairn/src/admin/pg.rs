@@ -182,7 +182,8 @@ pub(crate) async fn wait(
         }
         let stuck = known.pgs.iter().filter(|pg| pg.primary.is_none() && of_ours_id(pgs, pg)).count();
         if stuck > 0 {
-            let message = format!("{stuck} of the placement groups have no primary; see `cairn health`");
+            let message =
+                format!("the scrub cannot finish: {stuck} of the placement groups have no primary; see `cairn health`");
             return Err(Failure::new(Code::Failed, message));
         }
         tokio::time::sleep(Duration::from_millis(200)).await;

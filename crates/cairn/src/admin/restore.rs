@@ -32,7 +32,7 @@ pub(crate) struct Options {
 pub(crate) async fn run(options: Options, target: &Target) -> Outcome {
     let all = plan(&options, target)?;
     let failed = |error: RestoreError| Failure::new(Code::Failed, error.to_string());
-    let first = all.first().ok_or_else(|| Failure::new(Code::Failed, "there is no member to restore"))?;
+    let first = all.first().ok_or_else(|| Failure::new(Code::Failed, "there is no metadata member to restore"))?;
     let head = rehearse(first).map_err(failed)?;
     if options.data.is_some() {
         first.refuse_if_used().map_err(failed)?;

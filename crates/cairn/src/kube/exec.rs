@@ -62,6 +62,8 @@ fn finish(status: Option<Status>) -> Outcome {
     let code = causes.iter().find(|cause| cause.reason.as_deref() == Some("ExitCode"));
     match code.and_then(|cause| cause.message.as_ref()?.parse().ok()) {
         Some(code) => std::process::exit(code),
-        None => Err(Failure::new(Code::Failed, status.message.unwrap_or_else(|| "the command failed".into()))),
+        None => {
+            Err(Failure::new(Code::Failed, status.message.unwrap_or_else(|| "the command failed in the pod".into())))
+        }
     }
 }

@@ -39,7 +39,7 @@ pub(super) async fn guard(flags: OsdGuard, stop: CancellationToken) -> Result<()
 }
 
 pub(super) fn scan(flags: &MetaScan) -> Outcome {
-    let found = directories(&flags.folder).map_err(Failure::while_("cannot list the members' directories"))?;
+    let found = directories(&flags.folder).map_err(Failure::while_("cannot list the metadata members' directories"))?;
     std::fs::write(&flags.into, serde_json::json!(found).to_string())
         .map_err(Failure::while_("cannot write the report"))
 }

@@ -44,12 +44,12 @@ pub(super) async fn wait_for_disk(flags: &OsdDaemon, name: &str, index: usize) -
         let (node, began) = (flags.host.clone(), Instant::now());
         match blocking(&set, move |set| set.locate(index, &node)).await {
             Ok(device) => {
-                tracing::info!(device = %device.display(), "found the slot's disk");
+                tracing::info!(device = %device.display(), "found the slot's disk; starting the OSD on it");
                 return Ok(device);
             }
             Err(Error::Refused(reason)) if reason == reported => {}
             Err(Error::Refused(reason)) => {
-                tracing::warn!(%reason, "waiting for a disk");
+                tracing::warn!(%reason, "waiting for a disk for this OSD slot");
                 reported = reason;
             }
             Err(error) => return Err(error.into()),

@@ -31,7 +31,7 @@ pub enum ConvertError {
         value: i32,
     },
     /// A required field is absent.
-    #[error("{0} is missing")]
+    #[error("{0} is missing from a protocol message")]
     Missing(&'static str),
     /// An identifier of the wrong length.
     #[error("{what} must have 16 bytes and has {len}")]

@@ -176,13 +176,13 @@ pub enum BlockState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Refusal {
     /// This OSD is not the primary in the PG's present interval: wait for the map at `epoch`, then resend.
-    #[error("not the primary of this PG at {epoch}")]
+    #[error("the OSD is not the primary of this PG at {epoch}")]
     NotPrimary {
         /// The epoch the OSD has.
         epoch: Epoch,
     },
     /// The client's map is older than the primary's interval: wait for the map at `epoch`, then resend.
-    #[error("the request uses a PG interval that is stale at {epoch}")]
+    #[error("the client's cluster map is out of date: the request uses a PG interval that is stale at {epoch}")]
     StaleMap {
         /// The epoch the OSD has.
         epoch: Epoch,
@@ -197,7 +197,10 @@ pub enum Refusal {
     #[error("the volume is attached read-only")]
     ReadOnly,
     /// The volume has a newer snapshot: the map says which.
-    #[error("the snapshot context is older than the volume's newest snapshot")]
+    #[error(
+        "write refused, because the client has missed a snapshot: the snapshot context \
+         is older than the volume's newest snapshot"
+    )]
     StaleSnapContext,
     /// The snapshot that is to be read does not exist, or not any more.
     #[error("there is no such snapshot")]
@@ -209,10 +212,10 @@ pub enum Refusal {
     #[error("the OSDs of this placement group are full; add capacity or delete volumes")]
     NoSpace,
     /// At or below the session's acked-through mark: it was executed, and its reply is forgotten.
-    #[error("the request was already acknowledged")]
+    #[error("duplicate I/O request: the request was already acknowledged")]
     AlreadyAcked,
     /// The request itself is wrong: unaligned, too long, checksums that do not fit the data.
-    #[error("the request is malformed")]
+    #[error("the OSD refused the I/O: the request is malformed")]
     Malformed,
 }
 

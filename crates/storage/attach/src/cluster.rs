@@ -441,7 +441,10 @@ impl ClusterDevice {
         });
         match entering.await {
             Ok(entered) => Ok(entered?),
-            Err(error) => Err(SourceError::Refused { code: Code::Internal, message: format!("a bug: {error}") }),
+            Err(error) => Err(SourceError::Refused {
+                code: Code::Internal,
+                message: format!("a bug in the attach daemon: {error}"),
+            }),
         }
     }
 }

@@ -299,9 +299,9 @@ impl Daemon {
         close(held.device.as_ref()).await;
         let detached = self.source.detach(volume, held.generation, request_id).await;
         if let Err(error) = detached {
-            tracing::warn!(%volume, %error, "could not detach after a failed export");
+            tracing::warn!(%volume, %error, "could not detach after a failed export; the volume may still be listed as attached to this node");
         } else if let Err(error) = self.write(volume, None).await {
-            tracing::warn!(%volume, %error, "could not delete the record of a failed export");
+            tracing::warn!(%volume, %error, "could not delete the record of a failed export from the attach daemon's state file");
         }
     }
 
@@ -316,7 +316,7 @@ impl Daemon {
         if removal == Removal::IfIdle
             && let Err(error) = self.try_resume(&lock, volume, request_id).await
         {
-            tracing::warn!(%volume, %error, "removing an export that could not be taken over");
+            tracing::warn!(%volume, %error, "removing an export that could not be taken over from the previous attach daemon");
         }
         if self.record(volume).await.is_none() {
             return Ok(());
@@ -347,7 +347,9 @@ impl Daemon {
         self.write(volume, Some(record.clone())).await?;
         match self.detach(volume, &record, request_id).await {
             Err(error) if error.is_transient() => return Err(error.into()),
-            Err(error) => tracing::warn!(%volume, %error, "could not detach the volume"),
+            Err(error) => {
+                tracing::warn!(%volume, %error, "could not detach the volume at the metadata service; it is unexported from this node anyway")
+            }
             Ok(()) => {}
         }
         self.write(volume, None).await?;
@@ -490,7 +492,7 @@ pub(crate) fn spec(volume: VolumeId, record: &Record) -> ExportSpec {
 /// Removes an export that could not be recorded and was not reported to the caller. Without a record it would leak.
 pub(crate) async fn remove_unrecorded(volume: VolumeId, export: &dyn Export) {
     if let Err(error) = export.remove(Removal::Force).await {
-        tracing::warn!(%volume, %error, "could not remove an unrecorded export; the next start removes it");
+        tracing::warn!(%volume, %error, "could not remove a device whose export was not saved; the attach daemon's next start removes it");
     }
 }
 
@@ -499,19 +501,20 @@ pub(crate) async fn remove_unrecorded(volume: VolumeId, export: &dyn Export) {
 async fn keep(volume: VolumeId, export: &dyn Export) {
     let kept = async {
         while let Err(error) = export.keep().await {
-            tracing::warn!(%volume, %error, "delaying shutdown until the keeper has the device's descriptor");
+            tracing::warn!(%volume, %error, "delaying shutdown until the keeper has the device's descriptor, to \
+                 hold the device open during a restart");
             tokio::time::sleep(KEEP_PAUSE).await;
         }
     };
     if tokio::time::timeout(KEEP_TIMEOUT, kept).await.is_err() {
-        tracing::error!(%volume, "exiting without a keeper; users of the device may see I/O errors");
+        tracing::error!(%volume, "exiting without a keeper process to hold the device open; users of the device may see I/O errors");
     }
 }
 
 /// Closes a session. If the cluster does not answer in time, the session is dropped; the next attachment fences it.
 pub(crate) async fn close(device: &dyn AttachedDevice) {
     if tokio::time::timeout(CLOSE_TIMEOUT, device.close()).await.is_err() {
-        tracing::warn!("a data session did not end in time and was dropped");
+        tracing::warn!("closing a volume's connections to the OSDs timed out; they were dropped");
     }
 }
 

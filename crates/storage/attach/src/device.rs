@@ -75,10 +75,10 @@ pub enum IoError {
     #[error("the cluster has no space left; add capacity or delete volumes")]
     NoSpace,
     /// The range ends beyond the device.
-    #[error("the range ends beyond the device")]
+    #[error("invalid I/O request: the range ends beyond the device")]
     OutOfRange,
     /// The session was closed while the request was in flight.
-    #[error("the session was closed")]
+    #[error("the volume's I/O session was closed")]
     Closed,
     /// An OSD's reply violates the protocol.
     #[error("an OSD broke the data-path protocol")]

@@ -48,7 +48,7 @@ pub(crate) async fn wrap(
 pub(crate) async fn remove(dir: &Path, volume: VolumeId) {
     match tokio::fs::remove_file(path(dir, volume)).await {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%volume, %error, "cannot delete the overlay file");
+            tracing::warn!(%volume, %error, "cannot delete the overlay file, the local scratch file for journal replay on a read-only volume");
         }
         _ => {}
     }
@@ -116,7 +116,7 @@ impl Overlay {
         if index.len() as u64 + new > MAX_BLOCKS {
             tracing::warn!(
                 limit = MAX_BLOCKS * BLOCK,
-                "overlay is full: the local scratch file for journal replay on a read-only volume"
+                "write refused: the local scratch file (overlay) for journal replay on a read-only volume is full"
             );
             return Err(IoError::NoSpace);
         }

@@ -86,13 +86,13 @@ pub enum Error {
     #[error("another attach daemon is running in {}; stop it first", .0.display())]
     AlreadyRunning(PathBuf),
     /// The state that an earlier run left cannot be read or removed.
-    #[error("cannot start: {0}")]
+    #[error("the attach daemon cannot start: {0}")]
     Start(String),
     /// The metadata members were reinstalled.
     #[error("the metadata members now belong to another cluster, {0}; start the attach daemon again to serve that one")]
     ClusterReplaced(String),
     /// The socket stopped serving.
-    #[error("serving {} ended: {source}", path.display())]
+    #[error("the attach daemon stopped serving its socket {}: {source}", path.display())]
     Serve {
         /// The socket.
         path: PathBuf,
@@ -229,7 +229,7 @@ async fn serve_locked(
     let failed = |source| Error::System { step: "listening", path: config.socket.clone(), source };
     let listener = socket::listen_private(&config.socket).map_err(failed)?;
     readiness.set(Phase::Started(daemon.clone()));
-    tracing::info!(socket = %config.socket.display(), node = %config.node, "attach ready");
+    tracing::info!(socket = %config.socket.display(), node = %config.node, "attach ready: the daemon accepts requests to export volumes");
     let server = tonic::transport::Server::builder()
         .add_service(AttachDaemonServer::new(Service { daemon: daemon.clone(), location: config.location }))
         .serve_with_incoming_shutdown(UnixListenerStream::new(listener), shutdown.clone().cancelled_owned());

@@ -135,7 +135,7 @@ where
             calls.done(call, if outcome.is_ok() { "ok" } else { "refused" }, began.elapsed());
         }
         if let Err(error) = &outcome {
-            tracing::warn!(%error, "request refused");
+            tracing::warn!(%error, "attach daemon request refused");
         }
         outcome.map_err(Into::into)
     };

@@ -208,7 +208,7 @@ impl Default for Timing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum IoError {
     /// The range extends beyond the end of the volume.
-    #[error("{offset}+{len} reaches beyond the end of the volume at {size}")]
+    #[error("the byte range {offset}+{len} reaches beyond the end of the volume at {size}")]
     OutOfRange {
         /// First byte.
         offset: u64,
@@ -218,7 +218,7 @@ pub enum IoError {
         size: u64,
     },
     /// It is longer than one operation may be.
-    #[error("{len} bytes in one operation, at most {limit} are allowed")]
+    #[error("the I/O request is too large: {len} bytes in one operation, at most {limit} are allowed")]
     TooLong {
         /// The requested length in bytes.
         len: u64,

@@ -269,7 +269,7 @@ impl Driver {
             }
             LinkEvent::Message(Message::Reply(reply)) => self.core.handle_reply(now, osd, reply),
             LinkEvent::Message(Message::Request(_) | Message::Peer(_)) => {
-                tracing::warn!(%osd, "received a message that is only valid between OSDs");
+                tracing::warn!(%osd, "volume client received a message that is only valid between OSDs; ignoring it");
             }
             LinkEvent::Down(error) => {
                 if let Some(mismatch) = error.mismatch() {
@@ -277,7 +277,7 @@ impl Driver {
                 }
                 let out_of_files = matches!(&error, LinkError::Connect { source, .. } if is_out_of_files(source));
                 if out_of_files && !self.out_of_files {
-                    tracing::warn!(volume = %self.config.volume, %osd, %error, "I/O waits for a higher limit of open files");
+                    tracing::warn!(volume = %self.config.volume, %osd, %error, "cannot connect to an OSD: volume I/O waits for a higher limit of open files");
                 } else {
                     tracing::debug!(%osd, %error, "not connected to the OSD");
                 }
@@ -328,7 +328,7 @@ impl Driver {
         if let Some(error) = self.core.fatal()
             && self.shared.fatal.set(error).is_ok()
         {
-            tracing::warn!(volume = %self.config.volume, generation = %self.config.generation, %error, "data session failed");
+            tracing::warn!(volume = %self.config.volume, generation = %self.config.generation, %error, "data session failed; all further I/O of this attachment of the volume fails");
         }
     }
 
@@ -351,17 +351,22 @@ impl Driver {
                     let request =
                         meta::ReportFreezeRequest { mutation: None, snapshot, generation, freeze: Some(freeze) };
                     if let Err(error) = meta.report_freeze(request).await {
-                        tracing::warn!(volume, snapshot, %error, "cannot record the outcome of a freeze");
+                        tracing::warn!(volume, snapshot, %error, "cannot record whether the filesystem was frozen for the snapshot");
                     }
                 }
             };
             let snapshot = snapshot.0;
             if tokio::time::timeout(FREEZE_REPORT_TIMEOUT, freezes).await.is_err() {
-                tracing::warn!(volume, snapshot, "recording the outcome of a freeze timed out");
+                tracing::warn!(
+                    volume,
+                    snapshot,
+                    "timed out recording whether the filesystem was frozen for the snapshot"
+                );
             }
             let request = meta::ReportDrainedRequest { mutation: None, volume, generation, snapshot };
             if let Err(error) = meta.report_drained(request).await {
-                tracing::warn!(volume, snapshot, %error, "cannot report drained writes; the snapshot will not be taken");
+                tracing::warn!(volume, snapshot, %error, "cannot tell the metadata service that in-flight writes have \
+                     finished; the snapshot will not be taken");
             }
         }));
     }
@@ -379,7 +384,11 @@ impl Driver {
         let usable: Vec<Address> = addresses
             .iter()
             .filter_map(|text| {
-                text.parse().inspect_err(|error| tracing::warn!(%osd, %error, "ignoring an invalid OSD address")).ok()
+                text.parse()
+                    .inspect_err(
+                        |error| tracing::warn!(%osd, %error, "ignoring an invalid OSD address in the cluster map"),
+                    )
+                    .ok()
             })
             .collect();
         if let Some(link) = self.links.get_mut(&osd) {

@@ -120,7 +120,7 @@ impl Holding {
         let meta::EnterPoolReply { volume, epoch } = loop {
             match meta.enter_pool(request.clone()).await {
                 Err(error) if !error.is_decided() => {
-                    tracing::warn!(%error, "cannot confirm the volume's pool yet; its I/O waits");
+                    tracing::warn!(%error, "cannot confirm the volume's pool yet; its I/O waits for the metadata service");
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
                 answer => break answer?,

@@ -52,7 +52,7 @@ pub enum VolumeError {
     #[error(transparent)]
     Io(#[from] IoError),
     /// The caller's deadline passed. The operation continues, and its outcome is unknown.
-    #[error("the operation did not end within {} ms; it is still running", deadline.as_millis())]
+    #[error("the volume operation did not end within {} ms; it is still running", deadline.as_millis())]
     Deadline {
         /// The deadline that the caller set.
         deadline: Duration,

@@ -56,7 +56,7 @@ pub enum Event {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     /// A magic number is wrong.
-    #[error("{what} begins with {found:#x}")]
+    #[error("wrong magic number: {what} begins with {found:#x}")]
     Magic {
         /// Option or request.
         what: &'static str,
@@ -76,7 +76,7 @@ pub enum Violation {
         name: String,
     },
     /// An option's declared length exceeds the limit.
-    #[error("an option of {len} bytes")]
+    #[error("an option of {len} bytes exceeds the length limit")]
     TooLong {
         /// The declared length in bytes.
         len: u32,

@@ -214,7 +214,10 @@ pub enum Output {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StopReason {
     /// The map marks this incarnation as dead, or has a later one.
-    #[error("this incarnation was declared dead; restart to register a new one")]
+    #[error(
+        "the cluster has recorded this OSD process as ended: this incarnation was \
+         declared dead; restart to register a new one"
+    )]
     DeclaredDead,
     /// The map no longer has this OSD.
     #[error("this OSD was removed from the cluster")]

@@ -87,7 +87,7 @@ impl Inbox {
         events.push(event);
         drop(events);
         if let Err(error) = self.waker.wake() {
-            tracing::error!(%error, "cannot wake the event loop");
+            tracing::error!(%error, "cannot wake the event loop of the OSD; an update from the metadata service may be handled late");
         }
     }
 
@@ -230,7 +230,8 @@ impl Control {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "outcome of PG change proposal is unknown");
+                tracing::warn!(%error, "no reply from the metadata service to a change of a PG's OSDs; \
+                     it may or may not have been applied");
                 CasOutcome::Unknown
             }
         }

@@ -44,7 +44,7 @@ pub(crate) fn core_read(result: Result<store::ReadReply, store::ReadFailure>) ->
     match result {
         Ok(reply) => Ok(ReadData { data: reply.data, blocks: reply.blocks }),
         Err(failure) => {
-            tracing::warn!(%failure, "read failed");
+            tracing::warn!(%failure, "object read failed on this OSD's disk; this copy is treated as corrupt");
             Err(core::ReadFailure::Corrupt { offsets: failure.offsets })
         }
     }

@@ -300,7 +300,7 @@ impl Shared {
             };
             // One wake-up covers everything that completes before the loop collects the results.
             if first && let Err(error) = self.waker.wake() {
-                tracing::error!(%error, "cannot wake the event loop");
+                tracing::error!(%error, "cannot wake the event loop of the OSD; completed disk I/O may be handled late");
             }
         }
     }

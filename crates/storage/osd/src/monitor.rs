@@ -189,7 +189,9 @@ impl Monitor {
         async move {
             match client.grow_osd(request).await {
                 Ok(_) => tracing::info!(capacity, "the OSD has grown with its disk"),
-                Err(error) => tracing::warn!(%error, capacity, "cannot report the new capacity; retrying"),
+                Err(error) => {
+                    tracing::warn!(%error, capacity, "cannot report the OSD's new capacity to the metadata service; retrying")
+                }
             }
         }
     }
@@ -208,8 +210,10 @@ impl Monitor {
                 None => conditions::clear(kind, &subject),
             }
             match (old, new) {
-                (None, Some(detail)) => tracing::warn!(?kind, %detail, "disk condition raised"),
-                (_, None) => tracing::info!(?kind, "disk condition cleared"),
+                (None, Some(detail)) => {
+                    tracing::warn!(?kind, %detail, "disk condition raised: this OSD's disk has a problem")
+                }
+                (_, None) => tracing::info!(?kind, "disk condition cleared: this problem of the OSD's disk has ended"),
                 _ => {}
             }
         }

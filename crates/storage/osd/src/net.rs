@@ -271,7 +271,7 @@ impl Network {
                 // An aborted connection does not affect those queued behind it.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => continue,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept connections");
+                    tracing::warn!(%error, "OSD cannot accept connections; retrying");
                     self.accept_retry_at = Some(now.plus_ms(ACCEPT_RETRY_MS));
                     return;
                 }
@@ -286,7 +286,9 @@ impl Network {
             let connection = Connection::accept(self.local, Limits::default());
             match self.open(socket, connection, Side::Unknown) {
                 Ok(token) => self.handshakes.push_back((now.plus_ms(HANDSHAKE_TIMEOUT_MS), token)),
-                Err(error) => tracing::warn!(%error, "cannot register connection for polling"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot register connection for polling; the incoming connection is dropped")
+                }
             }
         }
     }
@@ -387,7 +389,7 @@ impl Network {
             (Event::Hello(Hello { identity: Identity::Osd { id, incarnation }, .. }), Side::Unknown)
                 if self.peers.get(&id).is_some_and(|peer| incarnation < peer.incarnation) =>
             {
-                tracing::info!(osd = %id, %incarnation, "rejecting connection from stale OSD incarnation");
+                tracing::info!(osd = %id, %incarnation, "rejecting connection from stale OSD incarnation: that OSD has restarted since");
                 self.close_with_reason(token, CloseReason::DeadIncarnation);
             }
             (Event::Hello(Hello { identity: Identity::Client { .. }, .. }), Side::Unknown)

@@ -320,7 +320,11 @@ impl Shard {
                 }
             }
             ControlEvent::Dead => {
-                return Err(Ended::Failed("this incarnation was declared dead; restart to register a new one".into()));
+                return Err(Ended::Failed(
+                    "the cluster has recorded this OSD process as ended: this incarnation was \
+                     declared dead; restart to register a new one"
+                        .into(),
+                ));
             }
             ControlEvent::Shutdown => {
                 self.stopping.get_or_insert_with(Instant::now);
@@ -411,7 +415,9 @@ impl Shard {
             }
             Stored::Rejected { reason, .. } => panic!("the core and the store disagree: {reason}"),
             Stored::Failed { error } => {
-                return Err(Ended::Failed(format!("the store failed; a restart reloads it from the disk: {error}")));
+                return Err(Ended::Failed(format!(
+                    "the OSD's object store failed; a restart reloads it from the disk: {error}"
+                )));
             }
         }
         Ok(())
@@ -521,7 +527,7 @@ fn log_scrub(outcome: &ScrubOutcome) {
     if *damaged_count > 0 {
         tracing::error!(%pg, deep, objects, blocks, found, repaired, damaged = damaged_count, "scrub found lost data");
         for block in &outcome.damaged {
-            tracing::error!(%pg, object = %block.object, offset = block.offset, damage = ?block.damage, "block has no good copy");
+            tracing::error!(%pg, object = %block.object, offset = block.offset, damage = ?block.damage, "data lost: block has no good copy on any OSD");
         }
     } else if found > 0 {
         tracing::warn!(%pg, deep, objects, blocks, found, repaired, "scrub found bad copies");

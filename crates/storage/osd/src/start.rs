@@ -353,7 +353,7 @@ async fn serve(
         tracing::error!(%pg, %error, "invalid PG records on disk; the PG will be backfilled");
     }
     for (object, offset) in opened.lost {
-        tracing::error!(%object, offset, "corrupt block in the log; it will be repaired from a peer");
+        tracing::error!(%object, offset, "corrupt block in the write-ahead log; it will be repaired from a peer");
     }
     let (ask, control_requests) = mpsc::channel(MAX_CONTROL_REQUESTS);
     let control = Control { client: client.clone(), osd, incarnation, inbox: Arc::clone(&inbox) };

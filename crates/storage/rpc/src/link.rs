@@ -92,7 +92,7 @@ pub enum LinkError {
     #[error("closed the connection to reconnect")]
     Reset,
     /// There is no address to dial.
-    #[error("no address is known")]
+    #[error("no address is known for the OSD")]
     NoAddress,
 }
 

@@ -101,7 +101,7 @@ pub enum Error {
         witness: u64,
     },
     /// No space is left for index nodes. The reserve was used up, which is a bug.
-    #[error("no space left for the index")]
+    #[error("no space left for the index of objects on the OSD's device")]
     NoIndexSpace,
 }
 

@@ -143,7 +143,7 @@ pub enum Rejection {
         end: u64,
     },
     /// Offsets, lengths or checksums are inconsistent, or a limit is exceeded. A bug of the caller.
-    #[error("the transaction is malformed: {0}")]
+    #[error("the OSD's store refused a write: the transaction is malformed: {0}")]
     Malformed(&'static str),
 }
 

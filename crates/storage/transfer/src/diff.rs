@@ -148,8 +148,9 @@ impl<R: AsyncRead + Unpin> DiffReader<R> {
                 b't' => to.replace(self.name(tag).await?).is_some(),
                 b's' => size.replace(self.size(tag).await?).is_some(),
                 _ => {
-                    self.size =
-                        size.ok_or_else(|| wrong(tag.at, "a diff names the volume's size before its content"))?;
+                    self.size = size.ok_or_else(|| {
+                        wrong(tag.at, "a valid diff names the volume's size before its content, and this one does not")
+                    })?;
                     self.next = Some(tag);
                     return Ok(Header { from, to, size: self.size });
                 }

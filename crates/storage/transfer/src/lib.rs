@@ -63,7 +63,7 @@ pub enum TransferError {
     #[error("cannot write the export: {0}")]
     Output(std::io::Error),
     /// The input stream is malformed or truncated.
-    #[error("at byte {at} of the stream: {what}")]
+    #[error("invalid rbd export at byte {at} of the stream: {what}")]
     Stream {
         /// Byte offset in the stream.
         at: u64,

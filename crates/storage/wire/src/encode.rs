@@ -57,7 +57,7 @@ impl EncodedFrame {
 
 /// The message does not fit in this frame. Finish the frame and start another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the frame is full")]
+#[error("the data-path frame has no space for another message")]
 pub struct FrameFull;
 
 /// Builds frames of operations, reusing its memory for each.

@@ -56,7 +56,7 @@ pub enum WireError {
         what: &'static str,
     },
     /// Fields that contradict each other.
-    #[error("malformed {what}")]
+    #[error("malformed {what} in a data-path message")]
     Malformed {
         /// The structure that is malformed.
         what: &'static str,

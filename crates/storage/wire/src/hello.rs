@@ -113,7 +113,7 @@ pub enum CloseReason {
         found: OsdId,
     },
     /// The dialler's incarnation is proven dead.
-    #[error("this OSD incarnation is known to be dead")]
+    #[error("the other side knows a newer process of this OSD: this OSD incarnation is known to be dead")]
     DeadIncarnation,
     /// The closing side has reached its connection limit.
     #[error("the other side has too many connections")]

@@ -129,8 +129,14 @@ impl FuseLoop {
         let nothing = |reason: String| ExportError::NothingToResume { volume: spec.volume, reason };
         let names = self.names(spec.volume);
         let fetched = present(self.keeper.fetch(&names.kept))?.flatten();
-        let (kept, descriptor) = fetched.ok_or_else(|| nothing("no keeper holds a descriptor of it".into()))?;
-        let note = Note::decode(spec.volume, &kept)?.ok_or_else(|| nothing("the keeper's note is damaged".into()))?;
+        let (kept, descriptor) = fetched.ok_or_else(|| {
+            nothing("no keeper holds a descriptor of it, so the device was not held open during the restart".into())
+        })?;
+        let note = Note::decode(spec.volume, &kept)?.ok_or_else(|| {
+            nothing(
+                "the keeper's note is damaged (the description of the device that the keeper process stores)".into(),
+            )
+        })?;
         let device = note.loop_number.map(|number| LoopDevice { number });
         let device = device.ok_or_else(|| nothing("its export was never finished".into()))?;
         if *endpoint != Endpoint::Device(device.path()) || note.read_only != spec.read_only {
@@ -250,7 +256,7 @@ impl Exporter for FuseLoop {
             for (device, file) in this.loops_of(volume)? {
                 drop(loop_device::clear_views(&device.path())?);
                 if !device.clear(&file, CLOSE_TIMEOUT)? {
-                    tracing::warn!(%volume, device = %device.path().display(), "dead loop device is unbound at its last close");
+                    tracing::warn!(%volume, device = %device.path().display(), "leftover loop device is still open; the kernel unbinds it at its last close");
                 }
             }
             Ok(())
@@ -353,7 +359,8 @@ impl FuseLoopExport {
     async fn release(&self) {
         let (keeper, name) = (self.keeper.clone(), self.names.kept.clone());
         if let Err(error) = blocking(move || Ok(present(keeper.release(&name))?)).await {
-            tracing::warn!(volume = %self.names.volume, %error, "export removed, but the keeper did not release its descriptor");
+            tracing::warn!(volume = %self.names.volume, %error, "export removed, but the keeper process still holds its FUSE descriptor \
+                 until the attach daemon's next start");
         }
     }
 }
@@ -397,7 +404,7 @@ impl KernelDevice for FuseLoopExport {
             device.clear(&file, FORCE_TIMEOUT)
         });
         if !freed.await? {
-            tracing::warn!(device = %device.path().display(), "connection aborted; the loop device is unbound at its last close");
+            tracing::warn!(device = %device.path().display(), "export removed by force: FUSE connection aborted; the loop device is unbound at its last close");
         }
         Ok(())
     }
@@ -444,7 +451,11 @@ impl Export for FuseLoopExport {
         let kept = Kept { name: self.names.kept.clone(), metadata: self.note.encode() };
         blocking(move || {
             if keeper.fetch(&kept.name)?.is_none_or(|(held, _)| held != kept) {
-                tracing::warn!(name = kept.name, "the keeper had lost a descriptor; it holds it again");
+                tracing::warn!(
+                    name = kept.name,
+                    "the keeper had lost a descriptor; it holds it again, so the device \
+                     survives a restart of the attach daemon"
+                );
                 keeper.put(kept, descriptor)?;
             }
             Ok(())

@@ -238,7 +238,7 @@ pub enum ExportError {
         reason: String,
     },
     /// The process that holds descriptors does not answer.
-    #[error("the keeper cannot be used: {}{}", .0, keeper_hint(.0))]
+    #[error("the keeper cannot be used to hold the device open across restarts: {}{}", .0, keeper_hint(.0))]
     Keeper(#[from] KeeperError),
     /// A predecessor of another release left the device. It is intact, and is left to a build that can take it over.
     #[error(transparent)]

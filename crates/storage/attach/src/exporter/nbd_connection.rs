@@ -47,9 +47,9 @@ impl Health {
 /// Why the server closed a connection.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectionEnd {
-    #[error("the client broke the protocol: {0}")]
+    #[error("the NBD client broke the protocol: {0}")]
     Violation(#[from] Violation),
-    #[error("the socket failed: {0}")]
+    #[error("the NBD socket failed: {0}")]
     Io(#[from] io::Error),
 }
 

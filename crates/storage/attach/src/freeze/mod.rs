@@ -83,7 +83,7 @@ impl Freezer {
         let (snapshots, elapsed) = (&batch.snapshots, began.elapsed());
         let frozen = freeze.as_ref().is_some_and(|freeze| freeze.outcome() == FreezeOutcome::Frozen);
         if let Some(Freeze { error, .. }) = freeze.as_ref().filter(|freeze| !freeze.error.is_empty()) {
-            tracing::warn!(%volume, ?snapshots, error, "cannot freeze; the snapshot is crash-consistent");
+            tracing::warn!(%volume, ?snapshots, error, "cannot freeze the volume's filesystem; the snapshot is crash-consistent");
         }
         gate.release(batch, freeze);
         let Some(worker) = worker else { return };
@@ -157,7 +157,7 @@ impl Freezer {
                 if left.is_empty() {
                     return blocking(move || journal.remove(&dir, volume)).await.map(|()| true);
                 }
-                tracing::warn!(%volume, devices = ?left, "thawing filesystems that a freeze worker left frozen");
+                tracing::warn!(%volume, devices = ?left, "thawing filesystems that a freeze worker left frozen after a snapshot");
                 self.start_worker(journal, Request::Thaw).await?.finish().await;
                 Ok(false)
             };
@@ -165,7 +165,8 @@ impl Freezer {
                 Ok(true) => return,
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::error!(%volume, %error, "cannot thaw yet");
+                    tracing::error!(%volume, %error, "filesystem may still be frozen after a snapshot, which blocks \
+                         writes: cannot thaw yet; retrying");
                     pause = pause.min(KEEPER_RETRY);
                 }
             }

@@ -68,7 +68,9 @@ pub(crate) fn spawn(socket: OwnedFd) -> io::Result<()> {
 pub(crate) fn wait_for_children() {
     let running = || Ok(CHILDREN.load(Ordering::Relaxed) > 0);
     if !crate::numbered::ends_within(EXIT_TIMEOUT, running).unwrap_or(false) {
-        tracing::warn!("exiting while a freeze worker runs; the attach daemon thaws what it leaves frozen");
+        tracing::warn!(
+            "exiting while a freeze worker runs for a snapshot; the attach daemon thaws any filesystem left frozen"
+        );
     }
 }
 
@@ -89,7 +91,10 @@ pub fn run_freeze_worker() -> io::Result<()> {
     }
     let socket = io::stdin().as_fd().try_clone_to_owned()?;
     let Some((request, journal)) = crate::keeper::receive(&socket).map_err(io::Error::other)? else { return Ok(()) };
-    let journal = Journal::from(journal.ok_or_else(|| io::Error::other("the request came without a journal"))?);
+    let journal =
+        Journal::from(journal.ok_or_else(|| {
+            io::Error::other("the freeze request came without the file that records frozen filesystems")
+        })?);
     let (request, socket) = (serde_json::from_slice(&request)?, UnixStream::from(socket));
     thaw_recorded(&journal)?;
     let Request::Freeze { disk } = request else { return Ok(()) };

@@ -92,7 +92,7 @@ pub(super) enum Op<'a> {
 
 /// Bytes from the kernel that are not a request of this protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the kernel's request is malformed: {0}")]
+#[error("the kernel's FUSE request is malformed: {0}")]
 pub(super) struct Malformed(&'static str);
 
 impl<'a> Request<'a> {
@@ -110,7 +110,9 @@ impl<'a> Request<'a> {
 impl<'a> Op<'a> {
     fn decode(opcode: u32, mut args: Fields<'a>) -> Result<Self, Malformed> {
         Ok(match opcode {
-            1 => Self::Lookup { name: args.0.strip_suffix(b"\0").ok_or(Malformed("a name without its end"))? },
+            1 => Self::Lookup {
+                name: args.0.strip_suffix(b"\0").ok_or(Malformed("a file name has no terminating NUL"))?,
+            },
             2 | 36 | 42 => Self::Silent, // FORGET, INTERRUPT, BATCH_FORGET
             3 => Self::Attributes,
             14 => Self::Open { directory: false },
@@ -122,7 +124,8 @@ impl<'a> Op<'a> {
                 args.u64()?;
                 let (offset, len) = (args.u64()?, args.u32()?);
                 args.skip(20)?;
-                let data = args.0.get(..len as usize).ok_or(Malformed("a write shorter than it says"))?;
+                let data =
+                    args.0.get(..len as usize).ok_or(Malformed("a write has less data than its stated length"))?;
                 Self::Write { offset, data }
             }
             17 => Self::Statfs,

@@ -178,7 +178,7 @@ impl Session {
         if !drained {
             tracing::warn!(
                 file = self.server.file,
-                "stopping with requests in flight; the kernel resends them to the successor"
+                "stopping with requests in flight; the kernel resends them to the next attach daemon"
             );
         }
     }
@@ -245,14 +245,16 @@ impl Server {
         if Errno::from_io_error(error) == Some(Errno::NODEV) {
             tracing::debug!(file = self.file, "the kernel ended the FUSE connection");
         } else {
-            tracing::error!(file = self.file, %error, "reading from the FUSE connection failed");
+            tracing::error!(file = self.file, %error, "reading from the FUSE connection failed; the volume's device is no longer served");
         }
     }
 
     /// Answers the received request at once, or returns its id and the work to do.
     fn accept(&self, buffer: &mut RequestBuffer, len: usize, greet: &watch::Sender<Handshake>) -> Option<(u64, Work)> {
         let request = Request::decode(&buffer.0[..len])
-            .inspect_err(|error| tracing::error!(file = self.file, %error, "ignored a FUSE request"))
+            .inspect_err(
+                |error| tracing::error!(file = self.file, %error, "ignored a FUSE request that could not be decoded"),
+            )
             .ok()?;
         let unique = request.unique;
         match request.op {
@@ -289,7 +291,7 @@ impl Server {
             self.answer(unique, Ok(&abi::init_reply(flags, KERNEL_BACKGROUND)));
             greet.send_replace(Handshake::Done);
         } else {
-            tracing::error!(?version, "the kernel's FUSE is too old");
+            tracing::error!(?version, "the kernel's FUSE is too old to export a volume; Linux 6.9 or later is needed");
             self.answer(unique, Err(libc::EPROTO));
             greet.send_replace(Handshake::Refused);
         }
@@ -322,7 +324,7 @@ impl Server {
                 if error == IoError::Fenced {
                     self.fence();
                 } else {
-                    tracing::error!(file = self.file, %error, ?work, "a request failed");
+                    tracing::error!(file = self.file, %error, ?work, "volume I/O request failed; the device returns an error to its user");
                 }
                 self.answer(unique, Err(error.errno()));
             }
@@ -346,7 +348,9 @@ impl Server {
             Ok(_) => {}
             // The request was aborted or interrupted meanwhile.
             Err(Errno::NOENT | Errno::NODEV) => {}
-            Err(error) => tracing::error!(file = self.file, %error, "a reply was refused by the kernel"),
+            Err(error) => {
+                tracing::error!(file = self.file, %error, "the kernel refused the FUSE reply to a volume I/O request")
+            }
         }
     }
 }

@@ -67,7 +67,7 @@ impl KeeperClient {
         match self.ask(&Request::Put(kept), Some(descriptor.as_fd()))? {
             (Reply::Done, _) => Ok(()),
             (Reply::Full, _) => Err(KeeperError::Full),
-            _ => Err(KeeperError::Corrupt("not an answer to put")),
+            _ => Err(KeeperError::Corrupt("unexpected reply to a put request")),
         }
     }
 
@@ -79,7 +79,7 @@ impl KeeperClient {
         match self.ask(&Request::Fetch(name.to_owned()), None)? {
             (Reply::Entry(kept), Some(descriptor)) => Ok(Some((kept, descriptor))),
             (Reply::Absent, _) => Ok(None),
-            _ => Err(KeeperError::Corrupt("not an answer to fetch")),
+            _ => Err(KeeperError::Corrupt("unexpected reply to a fetch request")),
         }
     }
 
@@ -90,7 +90,7 @@ impl KeeperClient {
     pub fn release(&self, name: &str) -> Result<(), KeeperError> {
         match self.ask(&Request::Release(name.to_owned()), None)? {
             (Reply::Done, _) => Ok(()),
-            _ => Err(KeeperError::Corrupt("not an answer to release")),
+            _ => Err(KeeperError::Corrupt("unexpected reply to a release request")),
         }
     }
 
@@ -101,7 +101,7 @@ impl KeeperClient {
     pub fn list(&self) -> Result<Vec<Kept>, KeeperError> {
         match self.ask(&Request::List, None)? {
             (Reply::Entries(entries), _) => Ok(entries),
-            _ => Err(KeeperError::Corrupt("not an answer to list")),
+            _ => Err(KeeperError::Corrupt("unexpected reply to a list request")),
         }
     }
 
@@ -120,7 +120,8 @@ impl KeeperClient {
     ) -> Result<(Reply, Option<OwnedFd>), KeeperError> {
         let peer = self.dial()?;
         send(&peer, &request.encode()?, descriptor)?;
-        let (packet, descriptor) = receive(&peer)?.ok_or(KeeperError::Corrupt("closed without an answer"))?;
+        let (packet, descriptor) =
+            receive(&peer)?.ok_or(KeeperError::Corrupt("the connection was closed without an answer"))?;
         Ok((Reply::decode(&packet)?, descriptor))
     }
 

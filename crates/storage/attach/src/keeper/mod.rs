@@ -47,7 +47,7 @@ pub enum KeeperError {
         source: std::io::Error,
     },
     /// A packet is malformed, or is not a valid reply to the request.
-    #[error("the keeper's packet is corrupt: {0}")]
+    #[error("a message to or from the keeper process is corrupt: {0}")]
     Corrupt(&'static str),
     /// The other side speaks another version. Restarting the keeper alone would fail every device that it holds.
     #[error(
@@ -64,13 +64,13 @@ pub enum KeeperError {
     #[error("the keeper holds {MAX_ENTRIES} descriptors already; unexport a volume first")]
     Full,
     /// The keeper is of release 0.1.0, or cannot start a process.
-    #[error("the keeper is too old to start a freeze worker, or failed to")]
+    #[error("cannot freeze or thaw a filesystem: the keeper is too old to start a freeze worker, or failed to")]
     NoWorker,
     /// The running keeper's descriptors could not be copied. It keeps them, and its socket.
     #[error("cannot take over from the running keeper, which stays in charge: {0}")]
     Takeover(Box<Self>),
     /// Name or metadata exceed their bounds.
-    #[error("name or metadata exceed the keeper's length limit")]
+    #[error("cannot store a device's descriptor: its name or metadata exceed the keeper's length limit")]
     TooLong,
     /// A system call failed.
     #[error("{step}: {source}")]

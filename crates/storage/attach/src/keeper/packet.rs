@@ -150,7 +150,8 @@ impl<'a> Reader<'a> {
     }
 
     fn take(&mut self, len: usize) -> Result<&'a [u8], KeeperError> {
-        let (taken, rest) = self.0.split_at_checked(len).ok_or(KeeperError::Corrupt("shorter than it says"))?;
+        let (taken, rest) =
+            self.0.split_at_checked(len).ok_or(KeeperError::Corrupt("it is shorter than its stated length"))?;
         self.0 = rest;
         Ok(taken)
     }
@@ -178,7 +179,7 @@ impl<'a> Reader<'a> {
     }
 
     fn end(&self) -> Result<(), KeeperError> {
-        if self.0.is_empty() { Ok(()) } else { Err(KeeperError::Corrupt("longer than it says")) }
+        if self.0.is_empty() { Ok(()) } else { Err(KeeperError::Corrupt("it is longer than its stated length")) }
     }
 }
 

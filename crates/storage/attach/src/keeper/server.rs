@@ -36,15 +36,18 @@ pub fn run_keeper(config: KeeperConfig) -> Result<(), KeeperError> {
     crate::process::protect("keeper");
     let mut entries = Entries::new();
     let (instance, listener) = Instance::take_over(&config.socket, &mut entries)?;
-    tracing::info!(socket = %config.socket.display(), taken_over = entries.len(), "keeper ready");
+    tracing::info!(socket = %config.socket.display(), taken_over = entries.len(), "keeper ready: it holds volume devices open while the attach daemon restarts");
     serve_until(config.stop.as_ref(), &listener, &instance, &mut entries)?;
 
-    tracing::info!(descriptors = entries.len(), "keeper: asked to stop");
+    tracing::info!(
+        descriptors = entries.len(),
+        "keeper: asked to stop; it holds these device descriptors until it exits"
+    );
     let (retired, retiring) = std::io::pipe().map_err(KeeperError::system("making a pipe"))?;
     std::thread::scope(|scope| {
         scope.spawn(|| {
             if let Err(error) = instance.retire(config.handover_timeout) {
-                tracing::warn!(%error, "keeper: cannot give up the socket");
+                tracing::warn!(%error, "keeper: cannot give up the socket that it listens on; stopping anyway");
             }
             drop(retiring);
         });
@@ -66,10 +69,13 @@ fn serve_until(
         match accept_with(listener, SocketFlags::CLOEXEC) {
             Ok(peer) => {
                 if let Err(error) = serve(&peer, instance, entries) {
-                    tracing::warn!(%error, "keeper: a request failed");
+                    tracing::warn!(%error, "keeper: cannot answer a request from the attach daemon or \
+                         another keeper; held devices stay open");
                 }
             }
-            Err(error) => tracing::warn!(%error, "keeper: accept failed"),
+            Err(error) => {
+                tracing::warn!(%error, "keeper: cannot accept a connection on its socket; held devices stay open")
+            }
         }
     }
     Ok(())
@@ -99,7 +105,7 @@ fn serve(peer: &OwnedFd, instance: &Instance, entries: &mut Entries) -> Result<(
     let (reply, descriptor) = match Request::decode(&packet) {
         Ok(request) => answer(request, descriptor, instance, entries),
         Err(error) => {
-            tracing::warn!(%error, "keeper: refused a packet");
+            tracing::warn!(%error, "keeper: refused a packet that it cannot decode; held devices stay open");
             (Reply::Refused, None)
         }
     };
@@ -124,7 +130,8 @@ fn answer<'a>(
         (Request::StartFreezeWorker, Some(socket)) => match crate::freeze::worker::spawn(socket) {
             Ok(()) => (Reply::Done, None),
             Err(error) => {
-                tracing::warn!(%error, "keeper: cannot start a freeze worker");
+                tracing::warn!(%error, "keeper: cannot start a freeze worker, the process that freezes \
+                     and thaws filesystems for snapshots");
                 (Reply::Refused, None)
             }
         },

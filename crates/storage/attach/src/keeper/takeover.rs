@@ -63,7 +63,10 @@ impl Instance {
                     entries.retain(|name, _| after.contains(name) || !before.contains(name));
                 }
                 (Ok(_), _) => {}
-                (Err(error), _) => tracing::warn!(%error, "keeper: an earlier keeper does not answer"),
+                (Err(error), _) => {
+                    tracing::warn!(%error, "keeper: an earlier keeper does not answer; device descriptors \
+                     that only it holds are not taken over")
+                }
             }
         }
         let predecessors = predecessors.into_iter().map(|client| client.with_timeout(MIRROR_TIMEOUT)).collect();
@@ -75,7 +78,7 @@ impl Instance {
     pub(super) fn mirror(&self, change: impl Fn(&KeeperClient) -> Result<(), KeeperError>) {
         for error in self.predecessors.iter().filter_map(|predecessor| change(predecessor).err()) {
             if !error.is_not_running() {
-                tracing::warn!(%error, "keeper: cannot repeat a change at an earlier keeper");
+                tracing::warn!(%error, "keeper: cannot update the backup copy of a device descriptor in the previous keeper process");
             }
         }
     }
@@ -86,7 +89,11 @@ impl Instance {
         let began = Instant::now();
         while !timeout.is_zero() && !self.is_dispensable().unwrap_or(false) {
             if began.elapsed() >= timeout {
-                tracing::warn!(?timeout, "keeper: no successor has started; exiting with descriptors");
+                tracing::warn!(
+                    ?timeout,
+                    "keeper: no successor has started; exiting with descriptors, so devices \
+                     fail if the attach daemon also stops"
+                );
                 break;
             }
             std::thread::sleep(POLL_INTERVAL);

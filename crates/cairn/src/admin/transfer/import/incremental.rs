@@ -127,6 +127,8 @@ pub(super) async fn check_equal(job: &Job<'_>, volume: &meta::Volume, existing: 
     held.release(Completed::Nothing).await?;
     match equal?.map_err(failed)? {
         true => Ok(()),
-        false => Err(Failure::new(Code::Failed, format!("`{}` exists already, with other content", existing.name))),
+        false => {
+            Err(Failure::new(Code::Failed, format!("snapshot `{}` exists already, with other content", existing.name)))
+        }
     }
 }
