@@ -124,7 +124,10 @@ impl Retries {
             );
             return;
         }
-        tracing::warn!(volume = volume.id, %error, "background flatten failed: the clone still depends on its parent snapshots; it is retried later");
+        tracing::warn!(
+            volume = volume.id, %error,
+            "background flatten failed: the clone still depends on its parent snapshots; it is retried later"
+        );
         retry.failures = retry.failures.saturating_add(1);
         if retry.failures >= FAILURES_TO_REPORT {
             let detail = format!("it has {} parents: {error}", volume.parents.len());

@@ -99,7 +99,10 @@ where
 
     let done = on_device(&device, |device| work(device).and_then(|()| flush(device))).await;
     if let Err(error) = &done {
-        tracing::warn!(%error, snapshot = snapshot.name, "filesystem repair or resize failed; rolling back to the safety snapshot taken before it");
+        tracing::warn!(
+            %error, snapshot = snapshot.name,
+            "filesystem repair or resize failed; rolling back to the safety snapshot taken before it"
+        );
         roll_back(client, &device, &snapshot).await?;
     }
     delete(client, &snapshot).await?;

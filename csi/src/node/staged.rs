@@ -56,7 +56,10 @@ impl StagingRecords {
             removed => removed.map_err(NodeError::system("removing the staging record", &path)),
         });
         if let Err(error) = removed.await {
-            tracing::warn!(%error, "cannot delete the file that records a staged volume's cluster; leaving a stale staging record");
+            tracing::warn!(
+                %error,
+                "cannot delete the file that records a staged volume's cluster; leaving a stale staging record"
+            );
         }
     }
 }
@@ -137,7 +140,10 @@ impl Calls {
             // Not NOT_FOUND, which a caller may take to mean that the path is unmounted.
             return Err(error.with_remedy("nothing was unmounted; use the handle that the volume was staged with"));
         }
-        tracing::warn!(%error, "volume handle is not confirmed as this cluster's; leaving the attached volume with the same number alone");
+        tracing::warn!(
+            %error,
+            "volume handle is not confirmed as this cluster's; leaving the attached volume with the same number alone"
+        );
         Ok(None)
     }
 

@@ -299,7 +299,10 @@ impl Daemon {
         close(held.device.as_ref()).await;
         let detached = self.source.detach(volume, held.generation, request_id).await;
         if let Err(error) = detached {
-            tracing::warn!(%volume, %error, "could not detach after a failed export; the volume may still be listed as attached to this node");
+            tracing::warn!(
+                %volume, %error,
+                "could not detach after a failed export; the volume may still be listed as attached to this node"
+            );
         } else if let Err(error) = self.write(volume, None).await {
             tracing::warn!(%volume, %error, "could not delete the record of a failed export from the attach daemon's state file");
         }
@@ -348,7 +351,10 @@ impl Daemon {
         match self.detach(volume, &record, request_id).await {
             Err(error) if error.is_transient() => return Err(error.into()),
             Err(error) => {
-                tracing::warn!(%volume, %error, "could not detach the volume at the metadata service; it is unexported from this node anyway")
+                tracing::warn!(
+                    %volume, %error,
+                    "could not detach the volume at the metadata service; it is unexported from this node anyway"
+                )
             }
             Ok(()) => {}
         }
@@ -492,7 +498,10 @@ pub(crate) fn spec(volume: VolumeId, record: &Record) -> ExportSpec {
 /// Removes an export that could not be recorded and was not reported to the caller. Without a record it would leak.
 pub(crate) async fn remove_unrecorded(volume: VolumeId, export: &dyn Export) {
     if let Err(error) = export.remove(Removal::Force).await {
-        tracing::warn!(%volume, %error, "could not remove a device whose export was not saved; the attach daemon's next start removes it");
+        tracing::warn!(
+            %volume, %error,
+            "could not remove a device whose export was not saved; the attach daemon's next start removes it"
+        );
     }
 }
 
@@ -507,7 +516,10 @@ async fn keep(volume: VolumeId, export: &dyn Export) {
         }
     };
     if tokio::time::timeout(KEEP_TIMEOUT, kept).await.is_err() {
-        tracing::error!(%volume, "exiting without a keeper process to hold the device open; users of the device may see I/O errors");
+        tracing::error!(
+            %volume,
+            "exiting without a keeper process to hold the device open; users of the device may see I/O errors"
+        );
     }
 }
 

@@ -48,7 +48,10 @@ pub(crate) async fn wrap(
 pub(crate) async fn remove(dir: &Path, volume: VolumeId) {
     match tokio::fs::remove_file(path(dir, volume)).await {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%volume, %error, "cannot delete the overlay file, the local scratch file for journal replay on a read-only volume");
+            tracing::warn!(
+                %volume, %error,
+                "cannot delete the overlay file, the local scratch file for journal replay on a read-only volume"
+            );
         }
         _ => {}
     }

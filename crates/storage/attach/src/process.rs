@@ -28,7 +28,10 @@ pub fn protect(role: &str) {
     mark_io_thread();
     // On fault only: reserved address space (stacks, arenas) would otherwise all become resident.
     if let Err(error) = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT) {
-        tracing::warn!(%error, role, "cannot lock memory (needs CAP_IPC_LOCK or a higher memlock limit); memory pressure may stall volume I/O");
+        tracing::warn!(
+            %error, role,
+            "cannot lock memory (needs CAP_IPC_LOCK or a higher memlock limit); memory pressure may stall volume I/O"
+        );
     }
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "-999") {
         tracing::warn!(%error, role, "cannot lower the OOM score (needs CAP_SYS_RESOURCE); the kernel may \

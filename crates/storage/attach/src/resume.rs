@@ -158,7 +158,10 @@ impl Daemon {
             return Err(error);
         }
         self.activate(lock, volume, Active::new(held.device, export, lost));
-        tracing::info!(%volume, generation = %record.generation, endpoint = ?record.endpoint, "volume exported again after the attach daemon's restart");
+        tracing::info!(
+            %volume, generation = %record.generation, endpoint = ?record.endpoint,
+            "volume exported again after the attach daemon's restart"
+        );
         Ok(())
     }
 

@@ -229,7 +229,10 @@ async fn serve_locked(
     let failed = |source| Error::System { step: "listening", path: config.socket.clone(), source };
     let listener = socket::listen_private(&config.socket).map_err(failed)?;
     readiness.set(Phase::Started(daemon.clone()));
-    tracing::info!(socket = %config.socket.display(), node = %config.node, "attach ready: the daemon accepts requests to export volumes");
+    tracing::info!(
+        socket = %config.socket.display(), node = %config.node,
+        "attach ready: the daemon accepts requests to export volumes"
+    );
     let server = tonic::transport::Server::builder()
         .add_service(AttachDaemonServer::new(Service { daemon: daemon.clone(), location: config.location }))
         .serve_with_incoming_shutdown(UnixListenerStream::new(listener), shutdown.clone().cancelled_owned());

@@ -277,7 +277,10 @@ impl Driver {
                 }
                 let out_of_files = matches!(&error, LinkError::Connect { source, .. } if is_out_of_files(source));
                 if out_of_files && !self.out_of_files {
-                    tracing::warn!(volume = %self.config.volume, %osd, %error, "cannot connect to an OSD: volume I/O waits for a higher limit of open files");
+                    tracing::warn!(
+                        volume = %self.config.volume, %osd, %error,
+                        "cannot connect to an OSD: volume I/O waits for a higher limit of open files"
+                    );
                 } else {
                     tracing::debug!(%osd, %error, "not connected to the OSD");
                 }
@@ -328,7 +331,10 @@ impl Driver {
         if let Some(error) = self.core.fatal()
             && self.shared.fatal.set(error).is_ok()
         {
-            tracing::warn!(volume = %self.config.volume, generation = %self.config.generation, %error, "data session failed; all further I/O of this attachment of the volume fails");
+            tracing::warn!(
+                volume = %self.config.volume, generation = %self.config.generation, %error,
+                "data session failed; all further I/O of this attachment of the volume fails"
+            );
         }
     }
 
@@ -351,7 +357,10 @@ impl Driver {
                     let request =
                         meta::ReportFreezeRequest { mutation: None, snapshot, generation, freeze: Some(freeze) };
                     if let Err(error) = meta.report_freeze(request).await {
-                        tracing::warn!(volume, snapshot, %error, "cannot record whether the filesystem was frozen for the snapshot");
+                        tracing::warn!(
+                            volume, snapshot, %error,
+                            "cannot record whether the filesystem was frozen for the snapshot"
+                        );
                     }
                 }
             };

@@ -87,7 +87,10 @@ impl Inbox {
         events.push(event);
         drop(events);
         if let Err(error) = self.waker.wake() {
-            tracing::error!(%error, "cannot wake the event loop of the OSD; an update from the metadata service may be handled late");
+            tracing::error!(
+                %error,
+                "cannot wake the event loop of the OSD; an update from the metadata service may be handled late"
+            );
         }
     }
 

@@ -389,7 +389,10 @@ impl Network {
             (Event::Hello(Hello { identity: Identity::Osd { id, incarnation }, .. }), Side::Unknown)
                 if self.peers.get(&id).is_some_and(|peer| incarnation < peer.incarnation) =>
             {
-                tracing::info!(osd = %id, %incarnation, "rejecting connection from stale OSD incarnation: that OSD has restarted since");
+                tracing::info!(
+                    osd = %id, %incarnation,
+                    "rejecting connection from stale OSD incarnation: that OSD has restarted since"
+                );
                 self.close_with_reason(token, CloseReason::DeadIncarnation);
             }
             (Event::Hello(Hello { identity: Identity::Client { .. }, .. }), Side::Unknown)

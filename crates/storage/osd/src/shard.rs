@@ -527,7 +527,10 @@ fn log_scrub(outcome: &ScrubOutcome) {
     if *damaged_count > 0 {
         tracing::error!(%pg, deep, objects, blocks, found, repaired, damaged = damaged_count, "scrub found lost data");
         for block in &outcome.damaged {
-            tracing::error!(%pg, object = %block.object, offset = block.offset, damage = ?block.damage, "data lost: block has no good copy on any OSD");
+            tracing::error!(
+                %pg, object = %block.object, offset = block.offset, damage = ?block.damage,
+                "data lost: block has no good copy on any OSD"
+            );
         }
     } else if found > 0 {
         tracing::warn!(%pg, deep, objects, blocks, found, repaired, "scrub found bad copies");

@@ -256,7 +256,10 @@ impl Exporter for FuseLoop {
             for (device, file) in this.loops_of(volume)? {
                 drop(loop_device::clear_views(&device.path())?);
                 if !device.clear(&file, CLOSE_TIMEOUT)? {
-                    tracing::warn!(%volume, device = %device.path().display(), "leftover loop device is still open; the kernel unbinds it at its last close");
+                    tracing::warn!(
+                        %volume, device = %device.path().display(),
+                        "leftover loop device is still open; the kernel unbinds it at its last close"
+                    );
                 }
             }
             Ok(())
@@ -404,7 +407,10 @@ impl KernelDevice for FuseLoopExport {
             device.clear(&file, FORCE_TIMEOUT)
         });
         if !freed.await? {
-            tracing::warn!(device = %device.path().display(), "export removed by force: FUSE connection aborted; the loop device is unbound at its last close");
+            tracing::warn!(
+                device = %device.path().display(),
+                "export removed by force: FUSE connection aborted; the loop device is unbound at its last close"
+            );
         }
         Ok(())
     }

@@ -156,7 +156,10 @@ impl Exporter for KernelNbd {
         let server = Server::start(spec, ours, Arc::clone(&device))?;
         let export = self.new_export(spec.volume, left, server, device);
         if let Err(error) = export.resize().await {
-            tracing::warn!(volume = %spec.volume, %error, "resize failed: the nbd device keeps its old size until the volume grows again");
+            tracing::warn!(
+                volume = %spec.volume, %error,
+                "resize failed: the nbd device keeps its old size until the volume grows again"
+            );
         }
         Ok(Box::new(export))
     }
@@ -244,7 +247,10 @@ impl Server {
             };
             match ended {
                 Ok(()) => tracing::debug!(%volume, "the kernel's connection has ended"),
-                Err(error) => tracing::error!(%volume, %error, "nbd device is no longer served: the kernel's connection has failed"),
+                Err(error) => tracing::error!(
+                    %volume, %error,
+                    "nbd device is no longer served: the kernel's connection has failed"
+                ),
             }
         });
         task.close();
@@ -354,7 +360,10 @@ impl Export for KernelNbdExport {
     async fn leave(&self) {
         self.server.stop.cancel();
         if tokio::time::timeout(LEAVE_TIMEOUT, self.server.task.wait()).await.is_err() {
-            tracing::warn!(volume = %self.volume, "stopping with requests in flight; the kernel resends them to the next attach daemon");
+            tracing::warn!(
+                volume = %self.volume,
+                "stopping with requests in flight; the kernel resends them to the next attach daemon"
+            );
         }
         self.server.hang_up().await;
     }

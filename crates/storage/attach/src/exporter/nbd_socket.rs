@@ -283,7 +283,10 @@ impl Export for NbdExport {
     async fn leave(&self) {
         self.server.stop.cancel();
         if tokio::time::timeout(LEAVE_TIMEOUT, self.server.ended()).await.is_err() {
-            tracing::warn!(volume = %self.server.spec.volume, "stopping with requests in flight on an nbd socket; the client gets no reply to them");
+            tracing::warn!(
+                volume = %self.server.spec.volume,
+                "stopping with requests in flight on an nbd socket; the client gets no reply to them"
+            );
         }
     }
 }

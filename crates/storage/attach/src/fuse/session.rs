@@ -245,7 +245,10 @@ impl Server {
         if Errno::from_io_error(error) == Some(Errno::NODEV) {
             tracing::debug!(file = self.file, "the kernel ended the FUSE connection");
         } else {
-            tracing::error!(file = self.file, %error, "reading from the FUSE connection failed; the volume's device is no longer served");
+            tracing::error!(
+                file = self.file, %error,
+                "reading from the FUSE connection failed; the volume's device is no longer served"
+            );
         }
     }
 
@@ -324,7 +327,10 @@ impl Server {
                 if error == IoError::Fenced {
                     self.fence();
                 } else {
-                    tracing::error!(file = self.file, %error, ?work, "volume I/O request failed; the device returns an error to its user");
+                    tracing::error!(
+                        file = self.file, %error, ?work,
+                        "volume I/O request failed; the device returns an error to its user"
+                    );
                 }
                 self.answer(unique, Err(error.errno()));
             }

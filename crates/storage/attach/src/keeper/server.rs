@@ -36,7 +36,10 @@ pub fn run_keeper(config: KeeperConfig) -> Result<(), KeeperError> {
     crate::process::protect("keeper");
     let mut entries = Entries::new();
     let (instance, listener) = Instance::take_over(&config.socket, &mut entries)?;
-    tracing::info!(socket = %config.socket.display(), taken_over = entries.len(), "keeper ready: it holds volume devices open while the attach daemon restarts");
+    tracing::info!(
+        socket = %config.socket.display(), taken_over = entries.len(),
+        "keeper ready: it holds volume devices open while the attach daemon restarts"
+    );
     serve_until(config.stop.as_ref(), &listener, &instance, &mut entries)?;
 
     tracing::info!(

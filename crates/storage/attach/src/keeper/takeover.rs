@@ -78,7 +78,10 @@ impl Instance {
     pub(super) fn mirror(&self, change: impl Fn(&KeeperClient) -> Result<(), KeeperError>) {
         for error in self.predecessors.iter().filter_map(|predecessor| change(predecessor).err()) {
             if !error.is_not_running() {
-                tracing::warn!(%error, "keeper: cannot update the backup copy of a device descriptor in the previous keeper process");
+                tracing::warn!(
+                    %error,
+                    "keeper: cannot update the backup copy of a device descriptor in the previous keeper process"
+                );
             }
         }
     }

@@ -66,7 +66,10 @@ impl Queue {
             };
             drop(ready.send(Ok(())));
             if let Err(error) = server.run(served.as_ref(), &signals) {
-                tracing::error!(device = %device.path().display(), %error, "ublk device server failed; the device's I/O is no longer served");
+                tracing::error!(
+                    device = %device.path().display(), %error,
+                    "ublk device server failed; the device's I/O is no longer served"
+                );
             }
         })?;
         is_ready.recv().map_err(io::Error::other)??;
