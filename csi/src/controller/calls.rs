@@ -415,8 +415,10 @@ impl Calls {
             match self.meta.change_volume(meta::ChangeVolumeRequest { volume: Some(by_id(id)), ..change }).await {
                 // The volume has the maximum number of labels. Its snapshots then report an inferred size.
                 Err(error) if error.code() == Code::InvalidArgument => {
-                    tracing::warn!(%error, "requested size not recorded in the volume's labels; its \
-                         snapshots report an inferred restore size")
+                    tracing::warn!(
+                        %error,
+                        "requested size not recorded in the volume's labels; its snapshots report an inferred restore size"
+                    )
                 }
                 changed => drop(changed?),
             }

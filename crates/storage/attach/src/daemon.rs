@@ -510,8 +510,10 @@ pub(crate) async fn remove_unrecorded(volume: VolumeId, export: &dyn Export) {
 async fn keep(volume: VolumeId, export: &dyn Export) {
     let kept = async {
         while let Err(error) = export.keep().await {
-            tracing::warn!(%volume, %error, "delaying shutdown until the keeper has the device's descriptor, to \
-                 hold the device open during a restart");
+            tracing::warn!(
+                %volume, %error,
+                "delaying shutdown until the keeper has the device's descriptor, to hold the device open during a restart"
+            );
             tokio::time::sleep(KEEP_PAUSE).await;
         }
     };

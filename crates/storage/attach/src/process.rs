@@ -34,8 +34,10 @@ pub fn protect(role: &str) {
         );
     }
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "-999") {
-        tracing::warn!(%error, role, "cannot lower the OOM score (needs CAP_SYS_RESOURCE); the kernel may \
-             kill this process when memory runs out");
+        tracing::warn!(
+            %error, role,
+            "cannot lower the OOM score (needs CAP_SYS_RESOURCE); the kernel may kill this process when memory runs out"
+        );
     }
 }
 

@@ -31,8 +31,10 @@ impl Daemon {
     pub(crate) async fn start(self: &Arc<Self>) -> Result<(), DaemonError> {
         for (volume, record) in self.records().await {
             if let Some(original) = record.directory.filter(|original| is_in_use(Path::new(original), &self.dir)) {
-                tracing::warn!(%volume, original, "dropping an export that was copied from a running daemon's \
-                     directory; that daemon keeps the device");
+                tracing::warn!(
+                    %volume, original,
+                    "dropping an export that was copied from a running daemon's directory; that daemon keeps the device"
+                );
                 self.write(volume, None).await?;
             }
         }
@@ -40,8 +42,11 @@ impl Daemon {
         for exporter in &self.exporters.0 {
             for volume in exporter.remains().await? {
                 if records.get(&volume).is_none_or(|record| record.endpoint.is_none()) {
-                    tracing::warn!(%volume, exporter = exporter.name(), "removing leftovers of an unrecorded export: a device or socket that the \
-                         attach daemon's state file does not list");
+                    tracing::warn!(
+                        %volume, exporter = exporter.name(),
+                        "removing leftovers of an unrecorded export: a device or socket that the attach daemon's \
+                         state file does not list"
+                    );
                     exporter.sweep(volume).await?;
                 }
             }
@@ -145,8 +150,10 @@ impl Daemon {
         }
         let (export, lost) = match self.export_again(volume, &mut record, exporter.as_ref(), &held).await {
             Err(DaemonError::Choice(why)) => {
-                tracing::error!(%volume, %why, "volume is no longer exported: its kind of device is not available \
-                     after the attach daemon's restart");
+                tracing::error!(
+                    %volume, %why,
+                    "volume is no longer exported: its kind of device is not available after the attach daemon's restart"
+                );
                 crate::daemon::close(held.device.as_ref()).await;
                 return self.finish(volume, &record, request_id).await;
             }
@@ -203,8 +210,10 @@ impl Daemon {
         exporter: &dyn Exporter,
         why: &SourceError,
     ) -> Result<(), DaemonError> {
-        tracing::error!(%volume, %why, "volume was fenced while this daemon was down; I/O fails now, because \
-             its attachment to this node has ended");
+        tracing::error!(
+            %volume, %why,
+            "volume was fenced while this daemon was down; I/O fails now, because its attachment to this node has ended"
+        );
         let device: Arc<dyn AttachedDevice> = Arc::new(Fenced { size: record.size });
         let endpoint = record.endpoint.as_ref().expect("only exports with an endpoint are resumed").into();
         match exporter.resume(&spec(volume, record), &endpoint, device.clone()).await {
@@ -238,8 +247,10 @@ impl Daemon {
                 }
             }
             if let Some((volume, error)) = failure.as_ref().filter(|_| well) {
-                tracing::error!(%volume, %error, "the keeper process does not hold this device open; a restart of the \
-                     attach daemon would cause I/O errors");
+                tracing::error!(
+                    %volume, %error,
+                    "the keeper process does not hold this device open; a restart of the attach daemon would cause I/O errors"
+                );
             }
             well = failure.is_none();
         }

@@ -374,8 +374,10 @@ impl Driver {
             }
             let request = meta::ReportDrainedRequest { mutation: None, volume, generation, snapshot };
             if let Err(error) = meta.report_drained(request).await {
-                tracing::warn!(volume, snapshot, %error, "cannot tell the metadata service that in-flight writes have \
-                     finished; the snapshot will not be taken");
+                tracing::warn!(
+                    volume, snapshot, %error,
+                    "cannot tell the metadata service that in-flight writes have finished; the snapshot will not be taken"
+                );
             }
         }));
     }

@@ -233,8 +233,10 @@ impl Control {
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "no reply from the metadata service to a change of a PG's OSDs; \
-                     it may or may not have been applied");
+                tracing::warn!(
+                    %error,
+                    "no reply from the metadata service to a change of a PG's OSDs; it may or may not have been applied"
+                );
                 CasOutcome::Unknown
             }
         }

@@ -362,8 +362,10 @@ impl FuseLoopExport {
     async fn release(&self) {
         let (keeper, name) = (self.keeper.clone(), self.names.kept.clone());
         if let Err(error) = blocking(move || Ok(present(keeper.release(&name))?)).await {
-            tracing::warn!(volume = %self.names.volume, %error, "export removed, but the keeper process still holds its FUSE descriptor \
-                 until the attach daemon's next start");
+            tracing::warn!(
+                volume = %self.names.volume, %error,
+                "export removed, but the keeper process still holds its FUSE descriptor until the attach daemon's next start"
+            );
         }
     }
 }

@@ -165,8 +165,10 @@ impl Freezer {
                 Ok(true) => return,
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::error!(%volume, %error, "filesystem may still be frozen after a snapshot, which blocks \
-                         writes: cannot thaw yet; retrying");
+                    tracing::error!(
+                        %volume, %error,
+                        "filesystem may still be frozen after a snapshot, which blocks writes: cannot thaw yet; retrying"
+                    );
                     pause = pause.min(KEEPER_RETRY);
                 }
             }

@@ -72,8 +72,10 @@ fn serve_until(
         match accept_with(listener, SocketFlags::CLOEXEC) {
             Ok(peer) => {
                 if let Err(error) = serve(&peer, instance, entries) {
-                    tracing::warn!(%error, "keeper: cannot answer a request from the attach daemon or \
-                         another keeper; held devices stay open");
+                    tracing::warn!(
+                        %error,
+                        "keeper: cannot answer a request from the attach daemon or another keeper; held devices stay open"
+                    );
                 }
             }
             Err(error) => {
@@ -133,8 +135,10 @@ fn answer<'a>(
         (Request::StartFreezeWorker, Some(socket)) => match crate::freeze::worker::spawn(socket) {
             Ok(()) => (Reply::Done, None),
             Err(error) => {
-                tracing::warn!(%error, "keeper: cannot start a freeze worker, the process that freezes \
-                     and thaws filesystems for snapshots");
+                tracing::warn!(
+                    %error,
+                    "keeper: cannot start a freeze worker, the process that freezes and thaws filesystems for snapshots"
+                );
                 (Reply::Refused, None)
             }
         },

@@ -64,8 +64,10 @@ impl Instance {
                 }
                 (Ok(_), _) => {}
                 (Err(error), _) => {
-                    tracing::warn!(%error, "keeper: an earlier keeper does not answer; device descriptors \
-                     that only it holds are not taken over")
+                    tracing::warn!(
+                        %error,
+                        "keeper: an earlier keeper does not answer; device descriptors that only it holds are not taken over"
+                    )
                 }
             }
         }
