@@ -15,6 +15,7 @@ const MAX_DELAY: Duration = Duration::from_secs(4);
 /// The longest delay in phase `Halting` while members of release 0.1.0 may run, which give the snapshot up after 3 s.
 const MAX_DELAY_BEFORE_UPGRADE: Duration = Duration::from_secs(2);
 
+/// The new snapshots that the session does not react to yet.
 #[derive(Debug, Default)]
 pub(crate) struct Gate {
     /// This snapshot and all earlier ones are released.

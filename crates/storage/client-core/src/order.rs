@@ -30,9 +30,11 @@ impl Access {
     }
 }
 
+/// One pending operation.
 #[derive(Debug)]
 struct Entry {
     access: Access,
+    /// Number of earlier operations that must finish first.
     waits_for: usize,
     waited_for_by: Vec<OpId>,
 }

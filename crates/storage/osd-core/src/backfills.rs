@@ -11,10 +11,15 @@ use cairn_types::map::ClusterMap;
 /// Backfill slots in use, and their limits.
 #[derive(Debug, Default)]
 pub(crate) struct BackfillSlots {
+    /// Number of PGs being backfilled to each OSD.
     at: BTreeMap<OsdId, u32>,
+    /// Number of PGs that this OSD backfills as their primary.
     led_pgs: u32,
+    /// The slot limit for backfills of PGs that lack a copy.
     urgent: u32,
+    /// The slot limit for all other backfills, which only move data.
     moving: u32,
+    /// The cluster flag of this name: only urgent backfills may start.
     norebalance: bool,
 }
 

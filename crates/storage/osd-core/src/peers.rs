@@ -40,13 +40,17 @@ struct Peer {
     dead: bool,
     /// The newest epoch seen in its messages.
     epoch: Epoch,
+    /// When its last message arrived. Silence is measured from here.
     heard: Time,
     /// Send time of the newest heartbeat that it has answered.
     answered: Time,
     /// Silence before this time does not count, because no heartbeat was sent.
     excused: Time,
+    /// When the connection to it broke, unless it was heard from since.
     lost: Option<Time>,
+    /// It refused a connection, and was not heard from since.
     refused: bool,
+    /// When this OSD last reported it as down.
     reported: Option<Time>,
     oldest_io_ms: u32,
     room: Room,

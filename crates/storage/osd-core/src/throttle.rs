@@ -34,10 +34,13 @@ pub(crate) struct Throttle {
     slow_growth_from: u64,
     /// Bytes that may be copied now. Negative after a piece larger than the budget.
     budget: i64,
+    /// When `budget` was last topped up.
     filled_at: Time,
+    /// The start of the current measurement window.
     window: Time,
     /// Latency of the slowest request in this window, if any completed.
     slowest_ms: Option<u64>,
+    /// The time of the last client activity.
     heard: Option<Time>,
     /// The earliest time at which a throttled caller may retry.
     waits: Option<Time>,

@@ -163,6 +163,7 @@ pub(crate) struct Piece {
     pub(crate) to: PieceTo,
 }
 
+/// What the blocks of a piece become.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PieceTo {
     Absent,

@@ -14,7 +14,9 @@ use crate::request::{ResendBackoff, State};
 struct Target {
     primary: OsdId,
     pg: PgId,
+    /// The version of the PG's configuration.
     c: ConfVersion,
+    /// The configuration version at which this primary took over.
     interval: ConfVersion,
 }
 

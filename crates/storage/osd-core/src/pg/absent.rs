@@ -26,6 +26,7 @@ pub(crate) struct Absent {
 #[derive(Debug, Default)]
 pub(crate) struct Absents {
     members: BTreeMap<OsdId, Absent>,
+    /// Attribute updates that the next transaction must persist.
     changes: Vec<Attribute>,
 }
 

@@ -85,7 +85,7 @@ impl Pg {
         let mut transaction = self.transaction();
         transaction.restart = Some(at);
         transaction.attributes.push(record::base(at));
-        let rows = self.dups.snapshot(at.seq());
+        let rows = self.duplicates.snapshot(at.seq());
         transaction.attributes.extend(rows.iter().map(|row| record::session(row.session, Some(row))));
         Some(transaction)
     }
@@ -104,7 +104,7 @@ impl Pg {
         let of_use = |osd: &&OsdId| !whole || config.up.contains(osd);
         let left = old.isr.iter().filter(|osd| **osd != self.me && !config.isr.contains(osd));
         for osd in left.filter(of_use) {
-            let open = self.log.after(self.log.commit()).map(|kept| &kept.entry);
+            let open = self.log.after(self.log.commit()).map(|retained| &retained.entry);
             let open = open.filter(|_| !planted(Bug::ForgetOpenEntries));
             self.absents.depart(*osd, anchor.clone(), open, self.object_size);
         }

@@ -19,21 +19,24 @@ pub(crate) enum Seen {
     Forgotten,
 }
 
+/// The executed requests of one client session.
 #[derive(Debug, Clone)]
 struct Session {
     volume: VolumeId,
     generation: Generation,
+    /// The client has the replies to all requests up to this number.
     acked_through: u64,
+    /// The log position of each executed request, by request number.
     executed: BTreeMap<u64, u64>,
 }
 
 /// The duplicate request table of one PG.
 #[derive(Debug, Default)]
-pub(crate) struct Dups {
+pub(crate) struct DuplicateTable {
     sessions: BTreeMap<SessionId, Session>,
 }
 
-impl Dups {
+impl DuplicateTable {
     /// Looks up a request.
     pub(crate) fn seen(&self, id: RequestId) -> Seen {
         let Some(session) = self.sessions.get(&id.session) else { return Seen::New };
@@ -154,7 +157,7 @@ mod tests {
 
     #[test]
     fn a_request_is_new_then_executed_then_forgotten() {
-        let mut dups = Dups::default();
+        let mut dups = DuplicateTable::default();
         assert_eq!(dups.seen(id(1)), Seen::New);
         dups.record(&entry(1, 10, 0));
         dups.record(&entry(3, 11, 0));
@@ -168,7 +171,7 @@ mod tests {
 
     #[test]
     fn a_cut_entry_was_never_executed() {
-        let mut dups = Dups::default();
+        let mut dups = DuplicateTable::default();
         dups.record(&entry(1, 10, 0));
         dups.forget(&entry(1, 10, 0));
         assert_eq!(dups.seen(id(1)), Seen::New);
@@ -179,7 +182,7 @@ mod tests {
 
     #[test]
     fn a_session_goes_only_with_its_generation() {
-        let mut dups = Dups::default();
+        let mut dups = DuplicateTable::default();
         dups.record(&entry(1, 10, 0));
         let mut map = ClusterMap::default();
         let fence = VolumeFence { generations: [Generation(2)].into(), ..VolumeFence::default() };
@@ -191,7 +194,7 @@ mod tests {
 
     #[test]
     fn only_what_is_committed_is_kept_for_later() {
-        let mut dups = Dups::default();
+        let mut dups = DuplicateTable::default();
         dups.record(&entry(1, 10, 0));
         dups.record(&entry(2, 11, 0));
         assert_eq!(dups.session(SessionId(9), 10).unwrap().executed, vec![(1, 10)]);

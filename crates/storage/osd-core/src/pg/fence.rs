@@ -1,16 +1,21 @@
-//! Fencing. A request or entry is accepted only if its attachment generation is in the volume's valid set at this OSD's epoch
-//! (I8 in `docs/design/replication.md`). An unknown generation waits for the map. One that left the set is refused by the
-//! primary and by every replica.
+//! Fencing: refuses the I/O of a client whose attachment has ended. Each attachment of a volume has a generation number, and
+//! the cluster map lists the valid ones.
+//!
+//! A request or entry is accepted only if its attachment generation is in the volume's valid set at this OSD's epoch (I8 in
+//! `docs/design/replication.md`). An unknown generation waits for the map. One that left the set is refused by the primary
+//! and by every replica.
 //!
 //! A replica's refusal leaves the primary with an entry that can never be committed. Once the primary's own map fences that
 //! entry, the primary commits only the entries before it, proposes a new configuration, and truncates its log there.
+//!
+//! `planted(Bug::..)` is true only in test builds that inject that bug, to prove that the simulation detects it.
 
 use cairn_types::io::{ClientOp, ClientRequest, Refusal};
 use cairn_types::map::{ClusterMap, SnapPhase};
 use cairn_types::peer::{EntryOp, LogEntry, Logged};
-use cairn_types::{Epoch, OsdId, SnapId};
+use cairn_types::{ConfVersion, Epoch, OsdId, PgId, SnapId};
 
-use super::log::Kept;
+use super::log::RetainedEntry;
 use super::record;
 use super::{Ctx, Pg};
 use crate::output::Output;
@@ -67,17 +72,17 @@ pub(super) fn is_fenced(map: &ClusterMap, entry: &LogEntry) -> bool {
 impl Pg {
     /// Reacts to changes of the valid generations in a newer map.
     pub(super) fn follow_fences(&mut self, ctx: &mut Ctx<'_>) {
-        for session in self.dups.drop_fenced(ctx.map) {
+        for session in self.duplicates.drop_fenced(ctx.map) {
             self.dropped.push(record::session(session, None));
         }
         let commit = self.log.commit();
-        let fenced = self.log.after(commit).find(|kept| is_fenced(ctx.map, &kept.entry));
-        let fenced = fenced.map(|kept| kept.entry.version.seq);
+        let fenced = self.log.after(commit).find(|retained| is_fenced(ctx.map, &retained.entry));
+        let fenced = fenced.map(|retained| retained.entry.version.seq);
         if let (Some(primary), Some(seq)) = (&mut self.primary, fenced)
             && primary.is_active()
             && primary.knows_commit
         {
-            primary.cut_above = Some(primary.cut_above.map_or(seq - 1, |at| at.min(seq - 1)));
+            primary.cut_above = Some(primary.cut_above.map_or(seq - 1, |earlier| earlier.min(seq - 1)));
         }
     }
 
@@ -98,23 +103,23 @@ impl Pg {
     /// Truncates the log before the first fenced entry above `floor`. Requests of valid generations whose entries are
     /// truncated are queued again.
     pub(super) fn cut_fenced(&mut self, ctx: &mut Ctx<'_>, floor: u64) {
-        let fenced = self.log.after(floor).find(|kept| is_fenced(ctx.map, &kept.entry));
-        if let Some(seq) = fenced.map(|kept| kept.entry.version.seq) {
+        let fenced = self.log.after(floor).find(|retained| is_fenced(ctx.map, &retained.entry));
+        if let Some(seq) = fenced.map(|retained| retained.entry.version.seq) {
             self.cut_back(ctx, seq - 1);
         }
     }
 
     /// Truncates the primary's own log and handles the clients that wait for the removed entries.
-    pub(super) fn cut_back(&mut self, ctx: &mut Ctx<'_>, to: u64) {
-        let cut = self.rewind(ctx, to);
+    pub(super) fn cut_back(&mut self, ctx: &mut Ctx<'_>, keep_through: u64) {
+        let removed = self.rewind(ctx, keep_through);
         let Some(primary) = &mut self.primary else { return };
         primary.join = primary.join.carry_over();
-        primary.release_bytes_above(ctx.out, to);
-        let mut waiting = primary.waiting.split_off(&(to + 1));
-        for kept in cut {
-            for (conn, id) in waiting.remove(&kept.entry.version.seq).unwrap_or_default() {
-                match as_request(&kept, self.id, self.config.c, ctx.map.epoch) {
-                    Some(request) if !is_fenced(ctx.map, &kept.entry) => {
+        primary.release_bytes_above(ctx.out, keep_through);
+        let mut waiting = primary.waiting.split_off(&(keep_through + 1));
+        for retained in removed {
+            for (conn, id) in waiting.remove(&retained.entry.version.seq).unwrap_or_default() {
+                match as_request(&retained, self.id, self.config.c, ctx.map.epoch) {
+                    Some(request) if !is_fenced(ctx.map, &retained.entry) => {
                         primary.queue.push_back((conn, request, ctx.now));
                     }
                     _ => ctx.out.reply(conn, id, Err(Refusal::Fenced)),
@@ -125,8 +130,8 @@ impl Pg {
 }
 
 /// The request that an entry was made from.
-fn as_request(kept: &Kept, pg: cairn_types::PgId, c: cairn_types::ConfVersion, epoch: Epoch) -> Option<ClientRequest> {
-    let Logged { entry, data } = kept.logged()?;
+fn as_request(retained: &RetainedEntry, pg: PgId, config_version: ConfVersion, epoch: Epoch) -> Option<ClientRequest> {
+    let Logged { entry, data } = retained.logged()?;
     let volume = entry.volume();
     let op = match entry.op {
         // The primary's internal entries have no request.
@@ -144,7 +149,7 @@ fn as_request(kept: &Kept, pg: cairn_types::PgId, c: cairn_types::ConfVersion, e
         acked_through: entry.acked_through,
         trace: cairn_types::TraceId(0),
         pg,
-        c,
+        c: config_version,
         epoch,
         volume,
         generation: entry.generation,

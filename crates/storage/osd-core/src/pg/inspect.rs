@@ -32,11 +32,13 @@ pub(super) struct Inspection {
     from: OsdId,
     attempt: u64,
     ask: ScrubAsk,
+    /// The log's end when the inspection began.
     at: u64,
     todo: VecDeque<ObjectId>,
     /// The blocks of the current object inspected so far.
     blocks: Vec<BlockCopy>,
     done: Vec<(ObjectId, Vec<BlockCopy>)>,
+    /// The listing reached the PG's last object.
     end: bool,
 }
 
@@ -133,7 +135,8 @@ impl Pg {
         }
         let offset = |i: usize| first + i as u32 * BLOCK_SIZE;
         let bad = copies.iter().enumerate().filter(|(_, copy)| !copy.is_good()).map(|(i, _)| offset(i));
-        let written = |at: &u32| self.log.after(since).any(|kept| kept.entry.op.touches(object, *at, BLOCK_SIZE));
+        let written =
+            |at: &u32| self.log.after(since).any(|retained| retained.entry.op.touches(object, *at, BLOCK_SIZE));
         let bad = bad.filter(|at| !written(at)).collect::<Vec<_>>();
         if !bad.is_empty() {
             self.note_rotten(object, &bad);
@@ -202,8 +205,8 @@ impl Pg {
 
     /// A block's state according to the retained entries up to `through`.
     pub(super) fn state_through(&self, object: ObjectId, at: u32, through: u64) -> Option<BlockState> {
-        let kept = self.log.through(through).rev().map(|kept| &kept.entry);
-        let entry = kept.into_iter().find(|entry| entry.op.touches(object, at, BLOCK_SIZE))?;
+        let retained = self.log.through(through).rev().map(|retained| &retained.entry);
+        let entry = retained.into_iter().find(|entry| entry.op.touches(object, at, BLOCK_SIZE))?;
         Some(match &entry.op {
             EntryOp::Write { offset, checksums, .. } => {
                 BlockState::Data { checksum: checksums[((at - offset) / BLOCK_SIZE) as usize] }

@@ -37,6 +37,7 @@ const MAX_SKIPPED: usize = 1024;
 /// The report is repeated if the map does not reflect it within this time.
 const REPORT_MS: u64 = 15_000;
 
+/// How far a scan has come.
 #[derive(Debug)]
 enum Stage {
     /// Waiting for the listing with this number. `limit` grows until a page holds all layers of an object. Layers written in
@@ -60,6 +61,7 @@ struct Moving {
     reading: Option<u64>,
 }
 
+/// One scan of the PG, which joins the layers of one volume's deleted snapshots.
 #[derive(Debug)]
 struct Walk {
     volume: VolumeId,
@@ -80,7 +82,9 @@ pub(super) struct Join {
     walk: Option<Walk>,
     /// Snapshots whose layers a scan of this primary has removed from the PG.
     joined: BTreeMap<VolumeId, BTreeSet<SnapId>>,
+    /// When each volume was last reported as joined.
     reported: BTreeMap<VolumeId, Time>,
+    /// Counter that numbers the slice reads.
     reads: u64,
     /// Earliest start of the next scan, after one that skipped objects.
     not_before: Time,

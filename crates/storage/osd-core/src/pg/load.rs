@@ -62,7 +62,7 @@ impl Pg {
                     epoch = member.epoch;
                 }
                 Record::Base(point) => base = point,
-                Record::Session(row) => pg.dups.restore(row),
+                Record::Session(row) => pg.duplicates.restore(row),
                 Record::Anchor(osd, points) => pg.absents.restore_anchor(osd, points),
                 Record::Dirty(osd, object, blocks) => pg.absents.restore_dirty(osd, object, blocks),
                 Record::Missing(object, blocks) => pg.missing.restore_blocks(object, blocks),
@@ -73,10 +73,10 @@ impl Pg {
         }
         pg.log = Log::load(base, loaded.commit, loaded.log, loaded.pending)?;
         pg.stored_commit = pg.log.commit();
-        for kept in pg.log.after(0) {
-            pg.dups.record(&kept.entry);
+        for retained in pg.log.after(0) {
+            pg.duplicates.record(&retained.entry);
             // Rows for entries still in the log are rebuilt from it. An extra row only costs a copy.
-            pg.absents.fold(&kept.entry, pg.object_size);
+            pg.absents.fold(&retained.entry, pg.object_size);
         }
         Ok((pg, epoch))
     }

@@ -12,7 +12,7 @@ use cairn_types::peer::{EntryOp, LogEntry, LogPoint, Logged};
 
 /// A retained log entry.
 #[derive(Debug)]
-pub(crate) struct Kept {
+pub(crate) struct RetainedEntry {
     /// The entry without its data.
     pub(crate) entry: LogEntry,
     /// The chain hash including this entry.
@@ -21,7 +21,7 @@ pub(crate) struct Kept {
     data: Option<Bytes>,
 }
 
-impl Kept {
+impl RetainedEntry {
     fn point(&self) -> LogPoint {
         LogPoint { version: self.entry.version, hash: self.hash }
     }
@@ -37,8 +37,10 @@ impl Kept {
 pub(crate) struct Log {
     /// The point before the first kept entry.
     base: LogPoint,
-    kept: VecDeque<Kept>,
+    retained: VecDeque<RetainedEntry>,
+    /// Entries up to this position are committed.
     commit: u64,
+    /// Entries up to this position are durable on this OSD.
     persisted: u64,
     /// Changes whenever positions may be reused, so that a late persist completion is not applied to the wrong entry.
     lineage: u64,
@@ -80,7 +82,7 @@ impl Log {
                 return Err(BrokenLog { after: end.seq() });
             }
             log.data_bytes += data.as_ref().map_or(0, Bytes::len);
-            log.kept.push_back(Kept { hash: entry.hash(), entry, data });
+            log.retained.push_back(RetainedEntry { hash: entry.hash(), entry, data });
         }
         if commit > log.end().seq() {
             return Err(BrokenLog { after: log.end().seq() });
@@ -98,7 +100,7 @@ impl Log {
 
     /// The point of the last entry.
     pub(crate) fn end(&self) -> LogPoint {
-        self.kept.back().map_or(self.base, Kept::point)
+        self.retained.back().map_or(self.base, RetainedEntry::point)
     }
 
     /// The commit point's position.
@@ -141,18 +143,19 @@ impl Log {
         if self.commit < self.end().seq() {
             return 0;
         }
-        let writes = self.after(after).map(|kept| &kept.entry.op).filter(|op| matches!(op, EntryOp::Write { .. }));
+        let writes =
+            self.after(after).map(|retained| &retained.entry.op).filter(|op| matches!(op, EntryOp::Write { .. }));
         writes.map(|op| op.range().1 as usize).sum()
     }
 
     /// The kept entry at a position.
-    pub(crate) fn at(&self, seq: u64) -> Option<&Kept> {
-        self.kept.get(seq.checked_sub(self.base.seq() + 1)? as usize)
+    pub(crate) fn at(&self, seq: u64) -> Option<&RetainedEntry> {
+        self.retained.get(seq.checked_sub(self.base.seq() + 1)? as usize)
     }
 
     /// The point at a position that is kept, or the base.
     pub(crate) fn point_at(&self, seq: u64) -> Option<LogPoint> {
-        if seq == self.base.seq() { Some(self.base) } else { self.at(seq).map(Kept::point) }
+        if seq == self.base.seq() { Some(self.base) } else { self.at(seq).map(RetainedEntry::point) }
     }
 
     /// Whether this point lies on this log's chain, as far as is kept.
@@ -160,39 +163,41 @@ impl Log {
         self.point_at(point.seq()) == Some(point)
     }
 
-    /// Kept entries after a position, in order.
-    pub(crate) fn after(&self, seq: u64) -> impl Iterator<Item = &Kept> {
-        self.kept.iter().skip(seq.saturating_sub(self.base.seq()) as usize)
+    /// Retained entries after a position, in order.
+    pub(crate) fn after(&self, seq: u64) -> impl Iterator<Item = &RetainedEntry> {
+        self.retained.iter().skip(seq.saturating_sub(self.base.seq()) as usize)
     }
 
-    /// Kept entries up to a position, in order.
-    pub(crate) fn through(&self, seq: u64) -> impl DoubleEndedIterator<Item = &Kept> {
-        self.kept.iter().take(seq.saturating_sub(self.base.seq()) as usize)
+    /// Retained entries up to a position, in order.
+    pub(crate) fn through(&self, seq: u64) -> impl DoubleEndedIterator<Item = &RetainedEntry> {
+        self.retained.iter().take(seq.saturating_sub(self.base.seq()) as usize)
     }
 
     /// The points after a position, in order.
     pub(crate) fn points_after(&self, seq: u64) -> Vec<LogPoint> {
-        self.after(seq).map(Kept::point).collect()
+        self.after(seq).map(RetainedEntry::point).collect()
     }
 
     /// The highest uncommitted position that touches this range.
     pub(crate) fn touched_by(&self, object: ObjectId, offset: u32, len: u32) -> Option<u64> {
         let start = (self.commit - self.base.seq()) as usize;
-        let open = self.kept.iter().skip(start).rev();
-        open.map(|kept| &kept.entry).find(|entry| entry.op.touches(object, offset, len)).map(|entry| entry.version.seq)
+        let open = self.retained.iter().skip(start).rev();
+        open.map(|retained| &retained.entry)
+            .find(|entry| entry.op.touches(object, offset, len))
+            .map(|entry| entry.version.seq)
     }
 
     /// Like `touched_by`, over all layers of the object.
     pub(crate) fn touched_beside(&self, object: ObjectId, offset: u32, len: u32) -> Option<u64> {
         let start = (self.commit - self.base.seq()) as usize;
-        let open = self.kept.iter().skip(start).rev().map(|kept| &kept.entry);
+        let open = self.retained.iter().skip(start).rev().map(|retained| &retained.entry);
         open.into_iter().find(|entry| entry.op.touches_beside(object, offset, len)).map(|entry| entry.version.seq)
     }
 
     /// Reserves capacity for this many entries in total once the log is in use. Gradual growth would copy it repeatedly.
     pub(crate) fn reserve(&mut self, entries: usize) {
-        if self.kept.len() > entries / 32 {
-            self.kept.reserve_exact(entries.saturating_sub(self.kept.len()));
+        if self.retained.len() > entries / 32 {
+            self.retained.reserve_exact(entries.saturating_sub(self.retained.len()));
         }
     }
 
@@ -203,11 +208,15 @@ impl Log {
         assert!(logged.entry.version >= end.version, "versions rise");
         assert_eq!(logged.entry.prev, end.hash, "the chain holds");
         self.data_bytes += logged.data.len();
-        if self.kept.len() == self.kept.capacity() {
+        if self.retained.len() == self.retained.capacity() {
             // A ring buffer touches all its capacity, so doubling would double the resident memory.
-            self.kept.reserve_exact(self.kept.len() / 4 + 8);
+            self.retained.reserve_exact(self.retained.len() / 4 + 8);
         }
-        self.kept.push_back(Kept { hash: logged.entry.hash(), entry: logged.entry, data: Some(logged.data) });
+        self.retained.push_back(RetainedEntry {
+            hash: logged.entry.hash(),
+            entry: logged.entry,
+            data: Some(logged.data),
+        });
     }
 
     /// Everything that was appended in this lineage through `seq` is durable.
@@ -220,14 +229,14 @@ impl Log {
     }
 
     /// Truncates the log and returns the removed entries in order.
-    pub(crate) fn rewind(&mut self, to: u64) -> Vec<Kept> {
+    pub(crate) fn rewind(&mut self, to: u64) -> Vec<RetainedEntry> {
         assert!(to >= self.commit, "a log is never rewound below a known commit point (I5)");
         let keep = (to - self.base.seq()) as usize;
-        let cut = self.kept.drain(keep.min(self.kept.len())..).collect::<Vec<_>>();
+        let cut = self.retained.drain(keep.min(self.retained.len())..).collect::<Vec<_>>();
         if !cut.is_empty() {
             self.lineage += 1;
             self.persisted = self.persisted.min(to);
-            self.data_bytes -= cut.iter().filter_map(|kept| kept.data.as_ref()).map(Bytes::len).sum::<usize>();
+            self.data_bytes -= cut.iter().filter_map(|retained| retained.data.as_ref()).map(Bytes::len).sum::<usize>();
         }
         cut
     }
@@ -235,7 +244,7 @@ impl Log {
     /// Drops all entries and restarts the log after a committed point.
     pub(crate) fn restart(&mut self, base: LogPoint) {
         assert!(base.seq() >= self.commit, "the commit point never moves back (I4)");
-        self.kept.clear();
+        self.retained.clear();
         self.base = base;
         self.commit = base.seq();
         self.persisted = base.seq();
@@ -257,7 +266,7 @@ impl Log {
         let start = self.data_from.max(self.base.seq());
         for seq in start + 1..=through {
             let index = (seq - self.base.seq() - 1) as usize;
-            if let Some(data) = self.kept.get_mut(index).and_then(|kept| kept.data.take()) {
+            if let Some(data) = self.retained.get_mut(index).and_then(|retained| retained.data.take()) {
                 self.data_bytes -= data.len();
             }
         }
@@ -265,11 +274,11 @@ impl Log {
     }
 
     /// Removes and returns the committed entries at or below a position.
-    pub(crate) fn trim(&mut self, through: u64) -> Vec<Kept> {
+    pub(crate) fn trim(&mut self, through: u64) -> Vec<RetainedEntry> {
         assert!(through <= self.commit, "only committed entries are forgotten");
         self.drop_data(through);
         let base = self.point_at(through).expect("what is trimmed is kept");
-        let gone = self.kept.drain(..(through - self.base.seq()) as usize).collect();
+        let gone = self.retained.drain(..(through - self.base.seq()) as usize).collect();
         self.base = base;
         gone
     }
@@ -354,7 +363,7 @@ pub(crate) mod tests {
     #[test]
     fn a_log_from_disk_with_a_hole_is_an_error_and_no_panic() {
         let log = filled(3);
-        let mut entries = log.after(0).map(|kept| kept.entry.clone()).collect::<Vec<_>>();
+        let mut entries = log.after(0).map(|retained| retained.entry.clone()).collect::<Vec<_>>();
         let whole = Log::load(LogPoint::default(), 2, entries.clone(), vec![(3, Bytes::from(vec![7; 4096]))]).unwrap();
         assert_eq!((whole.end(), whole.commit(), whole.data_bytes()), (log.end(), 2, 4096));
         entries.remove(1);

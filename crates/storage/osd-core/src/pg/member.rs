@@ -40,15 +40,18 @@ pub(super) enum Step {
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) incarnation: Incarnation,
+    /// Numbers the primary's current exchange with this member, so that replies to an earlier one are ignored.
     pub(super) attempt: u64,
     pub(super) step: Step,
     /// The highest position that it has acknowledged as persisted, in this attempt or an earlier one.
     pub(super) acked: u64,
     /// The highest position sent.
     sent: u64,
+    /// When the last query or resend went to it. The resend timer runs from here.
     said_at: Time,
     /// When it began to owe a reply, or last made progress.
     owes_since: Option<Time>,
+    /// When sending last restarted from an earlier position, because it reported a gap.
     went_back_at: Time,
     /// The commit point last sent to it.
     told_commit: u64,
@@ -208,8 +211,8 @@ impl Pg {
             while member.sent < end {
                 let mut entries = Vec::with_capacity(1);
                 let mut bytes = 0;
-                for kept in self.log.after(member.sent) {
-                    let Some(logged) = kept.logged() else { break };
+                for retained in self.log.after(member.sent) {
+                    let Some(logged) = retained.logged() else { break };
                     bytes += logged.data.len();
                     entries.push(logged);
                     if bytes >= MESSAGE_BYTES || entries.len() >= cairn_types::peer::MAX_ENTRIES {

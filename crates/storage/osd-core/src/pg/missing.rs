@@ -16,9 +16,11 @@ use crate::planted::{Bug, planted};
 pub(crate) struct Missing {
     blocks: BTreeMap<ObjectId, BlockSet>,
     fill: Option<BackfillState>,
+    /// Attribute updates that the next transaction must persist.
     changes: Vec<Attribute>,
 }
 
+/// The progress of a backfill to this OSD.
 #[derive(Debug, Default)]
 struct BackfillState {
     through: Option<ObjectKey>,

@@ -53,6 +53,7 @@ const MAX_PARKED: usize = 128;
 /// The OSD-wide state that a PG borrows for one event.
 pub(crate) struct Ctx<'a> {
     pub(crate) now: Time,
+    /// This OSD's settings.
     pub(crate) own: &'a Config,
     pub(crate) map: &'a ClusterMap,
     pub(crate) peers: &'a Peers,
@@ -145,9 +146,12 @@ pub(crate) struct Pg {
     /// `config.c` is on this disk (I1).
     durable_c: ConfVersion,
     log: log::Log,
-    dups: dups::Dups,
+    /// The requests that were already executed, so that a resent one is not executed twice.
+    duplicates: dups::DuplicateTable,
+    /// What each member that left the in-sync set has missed.
     absents: absent::Absents,
     changed: changed::Changed,
+    /// The blocks that this OSD's own copy lacks.
     missing: missing::Missing,
     /// The content up to the commit point is complete, except for what `missing` names.
     usable: bool,
@@ -167,8 +171,9 @@ pub(crate) struct Pg {
     inspection: Option<inspect::Inspection>,
     inspections: u64,
     scrub: scrub::Scrub,
+    /// Peer messages for a newer configuration, held until the map brings it.
     parked: VecDeque<(OsdId, Incarnation, PeerMessage)>,
-    /// Records to delete with the next transaction, mostly rows of the dup table.
+    /// Records to delete with the next transaction, mostly rows of the duplicate request table.
     dropped: Vec<record::Attribute>,
     /// Something happened since the last `advance`.
     touched: bool,
@@ -190,7 +195,7 @@ impl Pg {
             steady_since: Time(0),
             durable_c: ConfVersion(0),
             log: log::Log::default(),
-            dups: dups::Dups::default(),
+            duplicates: dups::DuplicateTable::default(),
             absents: absent::Absents::default(),
             changed: changed::Changed::default(),
             missing: missing::Missing::default(),

@@ -189,7 +189,7 @@ impl Pg {
             primary.queue.push_back((conn, request, came));
             return Ok(());
         }
-        match self.dups.seen(request.id) {
+        match self.duplicates.seen(request.id) {
             Seen::Forgotten | Seen::Executed(_) if planted(Bug::ExecuteTwice) => self.execute(ctx, conn, request, came),
             Seen::Forgotten => Err(Refusal::AlreadyAcked),
             Seen::Executed(at) if at <= self.log.commit() => {
@@ -231,7 +231,7 @@ impl Pg {
             ClientOp::Read { .. } | ClientOp::Status { .. } => unreachable!("reads are not ordered"),
         };
         let over = ctx.out.bytes_in_flight + data.len() > ctx.own.bytes_in_flight && ctx.out.bytes_in_flight > 0;
-        if over || self.dups.kept(request.id.session) >= MAX_KEPT_REPLIES {
+        if over || self.duplicates.kept(request.id.session) >= MAX_KEPT_REPLIES {
             return Err(Refusal::Busy);
         }
         let entry = LogEntry {

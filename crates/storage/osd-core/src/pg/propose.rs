@@ -23,6 +23,7 @@ const REFUSED_SHORT_MS: u64 = 10_000;
 /// Retry delay after an unknown outcome.
 const UNKNOWN_MS: u64 = 100;
 
+/// How far a proposal has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// To be sent with the next command.

@@ -17,6 +17,7 @@ const REPORT_MS: u64 = 5000;
 /// A removal changes only index rows. For the throttle, this many count as much as copying one object.
 const REMOVALS_PER_COPY: u32 = 64;
 
+/// How far the scan for one deleted volume's objects has come.
 #[derive(Debug)]
 enum Walk {
     /// Waits for the listing of this number.

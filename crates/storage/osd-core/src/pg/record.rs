@@ -2,9 +2,9 @@
 //! Each value starts with a format version, and an OSD that finds an unknown one does not start. A new kind of key needs a
 //! new version too, because under the current version it counts as damage.
 //!
-//! Keys: `c` membership, `l` the point before the first retained log entry, `s`+session one row of the dup table, `a`+osd the
-//! anchor of an absent member, `d`+osd+object one row of its dirty map, `m`+object blocks missing here, `b` the backfill
-//! cursor, `f`+object blocks written ahead of that cursor, `h` the PG that this one was split from.
+//! Keys: `c` membership, `l` the point before the first retained log entry, `s`+session one row of the duplicate request
+//! table, `a`+osd the anchor of an absent member, `d`+osd+object one row of its dirty map, `m`+object blocks missing here,
+//! `b` the backfill cursor, `f`+object blocks written ahead of that cursor, `h` the PG that this one was split from.
 
 use bytes::Bytes;
 use cairn_types::map::Born;

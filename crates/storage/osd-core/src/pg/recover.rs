@@ -45,6 +45,7 @@ impl Piece {
     }
 }
 
+/// How far one push has come.
 #[derive(Debug)]
 enum Stage {
     /// To be read, not before this instant.
@@ -58,6 +59,7 @@ enum Stage {
     Sent(Box<Push>, Time),
 }
 
+/// How far the listing of objects for a backfill has come.
 #[derive(Debug)]
 enum Backfill {
     /// The next listing begins here.
@@ -69,6 +71,7 @@ enum Backfill {
 #[derive(Debug)]
 pub(super) struct Recovery {
     todo: VecDeque<Piece>,
+    /// `None` if no objects remain to be listed, as in a delta recovery.
     fill: Option<Backfill>,
     /// Objects after the cursor that changed since the backfill was interrupted. The member must drop its copy even if the
     /// object no longer exists here and appears in no listing.
@@ -150,7 +153,7 @@ impl Pg {
             // would not be recorded for resuming an interrupted backfill.
             self.absents.forget(osd);
         }
-        let dups = self.dups.snapshot(base.seq());
+        let dups = self.duplicates.snapshot(base.seq());
         let absent = self.absents.snapshot(osd);
         let start = StartRecovery { rewind_to, base, missing, dups, absent };
         self.start_member(ctx, osd, base, PgMessage::StartRecovery(Box::new(start)));
@@ -190,8 +193,8 @@ impl Pg {
                 lacking.entry(*object).or_default().merge(blocks);
             }
         }
-        let since = self.log.after(report.commit.seq()).take_while(|kept| kept.entry.version.seq <= base.seq());
-        since.for_each(|kept| mark(&mut lacking, &kept.entry, self.object_size));
+        let since = self.log.after(report.commit.seq()).take_while(|retained| retained.entry.version.seq <= base.seq());
+        since.for_each(|retained| mark(&mut lacking, &retained.entry, self.object_size));
         (lacking.len() <= MAX_DIRTY_OBJECTS).then(|| lacking.into_iter().collect())
     }
 

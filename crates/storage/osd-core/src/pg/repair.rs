@@ -33,6 +33,7 @@ const MAX_SERVING: usize = 64;
 /// The expected state of each block of a job; `None` if neither the log nor the index knows it.
 type Expected = Vec<Option<BlockState>>;
 
+/// The repair of one range of an object.
 #[derive(Debug, Default)]
 struct Job {
     len: u32,
@@ -43,7 +44,9 @@ struct Job {
     tried: BTreeSet<OsdId>,
     /// Members that replied that they do not have it.
     refused: BTreeSet<OsdId>,
+    /// The member whose reply is awaited, and the id of that request.
     asked: Option<(OsdId, u64)>,
+    /// The time of the next attempt, or at which the current one times out.
     wake: Time,
     /// Every in-sync member refused.
     unrepairable: bool,
@@ -63,6 +66,7 @@ struct Serving {
 #[derive(Debug, Default)]
 pub(super) struct Repair {
     jobs: BTreeMap<(ObjectId, u32), Job>,
+    /// Client reads that wait for a repair.
     waiting: VecDeque<ClientRead>,
     serving: VecDeque<Serving>,
     /// Blocks that are missing only because this incarnation could not read them. If they become readable again, they are

@@ -21,7 +21,9 @@ pub(super) struct Replica {
     attempt: u64,
     /// The log was aligned in that attempt.
     aligned: bool,
+    /// An acknowledgement must be sent to the primary.
     ack_due: bool,
+    /// A received entry did not continue the log. The next acknowledgement reports that.
     gap: bool,
     /// Entries that wait for a newer map.
     early: Option<(u64, Vec<Logged>)>,
@@ -68,7 +70,7 @@ impl Pg {
         if attempt > self.replica.attempt {
             self.replica = Replica { attempt, ..Replica::default() };
         }
-        let open = self.log.after(self.log.commit()).map(|kept| &kept.entry);
+        let open = self.log.after(self.log.commit()).map(|retained| &retained.entry);
         let report = LogReport {
             commit: self.log.commit_point(),
             tail: self.log.points_after(self.log.commit()),
@@ -88,8 +90,8 @@ impl Pg {
         }
         let mut entries = Vec::new();
         let mut bytes = 0;
-        for kept in self.log.after(after).take_while(|kept| kept.entry.version.seq <= through) {
-            let Some(logged) = kept.logged() else { break };
+        for retained in self.log.after(after).take_while(|retained| retained.entry.version.seq <= through) {
+            let Some(logged) = retained.logged() else { break };
             bytes += logged.data.len();
             entries.push(logged);
             if bytes >= MESSAGE_BYTES || entries.len() >= cairn_types::peer::MAX_ENTRIES {
@@ -299,7 +301,7 @@ impl Pg {
     fn begin_recovery(&mut self, ctx: &mut Ctx<'_>, start: StartRecovery) {
         let rewind = self.log.end().seq() > start.rewind_to.seq();
         let mut attributes = Vec::new();
-        let known = self.dups.replace(if planted(Bug::LoseDups) { Vec::new() } else { start.dups.clone() });
+        let known = self.duplicates.replace(if planted(Bug::LoseDups) { Vec::new() } else { start.dups.clone() });
         attributes.extend(known.into_iter().map(|session| record::session(session, None)));
         attributes.extend(start.dups.iter().map(|row| record::session(row.session, Some(row))));
         self.absents.replace(start.absent);

@@ -42,6 +42,7 @@ const REPORT_MS: u64 = 10_000;
 /// One copy of one block.
 type Copy = (OsdId, ObjectId, u32);
 
+/// A scrub in progress.
 #[derive(Debug)]
 struct Run {
     /// Members that every step so far has compared.
@@ -55,6 +56,7 @@ struct Run {
     /// Bad copies found in the last round.
     still_bad: BTreeSet<Copy>,
     rounds: u32,
+    /// When the number of bad copies last fell. Repairs time out from here.
     better_at: Time,
     outcome: ScrubOutcome,
 }
@@ -64,6 +66,7 @@ struct Run {
 struct Step {
     ask: ScrubAsk,
     c: ConfVersion,
+    /// The members that were asked, each with its attempt number at that time.
     asked: BTreeMap<OsdId, u64>,
     asked_at: Time,
     found: BTreeMap<OsdId, ScrubFound>,
@@ -72,10 +75,13 @@ struct Step {
 /// The scrub state of one PG on its primary.
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
+    /// A requested scrub that has not started: whether it is deep, and the request's number.
     ordered: Option<(bool, u64)>,
     run: Option<Box<Run>>,
+    /// A result that the metadata service has not confirmed, and when to send it next.
     unreported: Option<(ScrubOutcome, Time)>,
     next_id: u64,
+    /// Number of blocks without a good copy, as earlier scrubs found.
     damaged: u64,
 }
 
@@ -102,6 +108,7 @@ struct Verdict {
     objects: u64,
     blocks: u64,
     bad: BTreeSet<Copy>,
+    /// For each member and object, the offsets at which its copy is wrong, with the expected state.
     mends: BTreeMap<(OsdId, ObjectId), Vec<(u32, BlockState)>>,
     damaged: Vec<DamagedBlock>,
     orphans: BTreeMap<VolumeId, u64>,
@@ -319,12 +326,12 @@ impl Pg {
     /// object removed since the members described it is not an orphan.
     fn is_orphan(&self, ctx: &Ctx<'_>, object: ObjectId, floor: u64) -> bool {
         !ctx.map.volumes.contains_key(&object.volume)
-            && !self.log.after(floor).any(|kept| kept.entry.op.object() == object)
+            && !self.log.after(floor).any(|retained| retained.entry.op.object() == object)
     }
 
     /// Classifies a block whose copies are not all equal and intact.
     fn judge_block(&self, verdict: &mut Verdict, object: ObjectId, at: u32, row: &[(OsdId, BlockCopy)], floor: u64) {
-        if self.log.after(floor).any(|kept| kept.entry.op.touches(object, at, BLOCK_SIZE)) {
+        if self.log.after(floor).any(|retained| retained.entry.op.touches(object, at, BLOCK_SIZE)) {
             return;
         }
         let first = row.iter().find_map(|(_, copy)| copy.state());

@@ -3,8 +3,8 @@
 //!
 //! The primary quiesces: it appends nothing more, waits until its log is committed, and proposes the split at the log's end.
 //! So every in-sync member has everything up to that point and nothing after it. Each member, however late it learns of the
-//! split, commits its log up to that point and drops it; parent and child both continue from there. Both get the dup table,
-//! so that the child does not execute a request again (I6).
+//! split, commits its log up to that point and drops it; parent and child both continue from there. Both get the duplicate
+//! request table, so that the child does not execute a request again (I6).
 //!
 //! A member whose log does not end at that point was not in sync. Its copy is useless to both PGs and is deleted.
 
@@ -222,7 +222,7 @@ impl Pg {
         if !gone.is_empty() {
             transaction.trim = Some(self.log.base().seq());
             transaction.attributes.push(record::base(self.log.base()));
-            let rows = self.dups.snapshot(self.log.commit());
+            let rows = self.duplicates.snapshot(self.log.commit());
             transaction.attributes.extend(rows.iter().map(|row| record::session(row.session, Some(row))));
         }
         transaction.attributes.push(self.membership(ctx.map.epoch));
@@ -252,9 +252,9 @@ impl Pg {
             half.missing.begin_blocks(self.missing.of(|object| object.hash() % parts == u64::from(id.index)));
             attributes.push(record::base(half.log.base()));
             if !planted(Bug::SplitWithoutDups) {
-                let rows = self.dups.snapshot(self.log.commit());
+                let rows = self.duplicates.snapshot(self.log.commit());
                 attributes.extend(rows.iter().map(|row| record::session(row.session, Some(row))));
-                half.dups.replace(rows);
+                half.duplicates.replace(rows);
             }
         }
         attributes.push(half.membership(ctx.map.epoch));

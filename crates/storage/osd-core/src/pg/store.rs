@@ -7,7 +7,7 @@ use cairn_types::peer::{EntryOp, LogPoint, Logged, Run, RunContent};
 use cairn_types::{BLOCK_SIZE, Epoch, block_checksum};
 
 use super::changed::Changed;
-use super::log::Kept;
+use super::log::RetainedEntry;
 use super::record::{self, Membership};
 use super::{Ctx, Durable, Pg};
 use crate::output::Transaction;
@@ -48,7 +48,7 @@ impl Pg {
         self.log.reserve(ctx.own.log_entries + 2 * TRIM_STEP);
         for logged in &entries {
             self.log.append(logged.clone());
-            self.dups.record(&logged.entry);
+            self.duplicates.record(&logged.entry);
             self.absents.fold(&logged.entry, self.object_size);
         }
         let mut transaction = self.transaction();
@@ -59,16 +59,16 @@ impl Pg {
     }
 
     /// Truncates the log, here and in the store, and returns the removed entries.
-    pub(super) fn rewind(&mut self, ctx: &mut Ctx<'_>, to: u64) -> Vec<Kept> {
+    pub(super) fn rewind(&mut self, ctx: &mut Ctx<'_>, to: u64) -> Vec<RetainedEntry> {
         let cut = self.log.rewind(to);
         if !cut.is_empty() {
-            for kept in &cut {
-                self.dups.forget(&kept.entry);
+            for retained in &cut {
+                self.duplicates.forget(&retained.entry);
             }
             // Absent members may still have these entries, and after a restart the log no longer shows them. Without the
             // dirty marks, a member could return with a fenced entry that all others had truncated.
             if !planted(Bug::ForgetCutEntries) {
-                self.absents.keep(&cut.iter().map(|kept| kept.entry.op.object()).collect());
+                self.absents.keep(&cut.iter().map(|retained| retained.entry.op.object()).collect());
             }
             let mut transaction = self.transaction();
             transaction.rewind = Some(to);
@@ -83,8 +83,8 @@ impl Pg {
         let before = self.log.commit();
         self.log.commit_through(seq);
         if !self.missing.is_empty() {
-            for kept in self.log.after(before).take((seq - before) as usize) {
-                self.missing.written(&kept.entry.op, self.object_size);
+            for retained in self.log.after(before).take((seq - before) as usize) {
+                self.missing.written(&retained.entry.op, self.object_size);
             }
         }
         if self.primary.is_none() {
@@ -125,15 +125,15 @@ impl Pg {
         let before = self.log.base();
         let gone = self.log.trim(through);
         if self.may_backfill() {
-            let entries = gone.iter().map(|kept| &kept.entry);
+            let entries = gone.iter().map(|retained| &retained.entry);
             self.changed.fold(before, entries, self.log.base(), self.object_size);
         } else {
             self.changed = Changed::default();
         }
-        let sessions = gone.iter().map(|kept| kept.entry.request.session).collect::<BTreeSet<_>>();
-        let objects = gone.iter().map(|kept| kept.entry.op.object()).collect::<BTreeSet<_>>();
+        let sessions = gone.iter().map(|retained| retained.entry.request.session).collect::<BTreeSet<_>>();
+        let objects = gone.iter().map(|retained| retained.entry.op.object()).collect::<BTreeSet<_>>();
         for session in sessions.into_iter().filter(|_| !planted(Bug::TrimDups)) {
-            let row = self.dups.session(session, self.log.commit());
+            let row = self.duplicates.session(session, self.log.commit());
             transaction.attributes.push(record::session(session, row.as_ref()));
         }
         if !planted(Bug::TrimDirty) {

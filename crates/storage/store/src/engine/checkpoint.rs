@@ -70,7 +70,9 @@ pub(super) struct Run {
     rewrite: Option<Rewrite>,
     finished: Option<(Option<NodeRef>, Vec<u64>)>,
     node_writes: u32,
+    /// Number of transactions that log pending entries again and are not durable yet.
     relogs: usize,
+    /// Freed blocks that may be reused only after this checkpoint is durable.
     quarantine: BTreeSet<u64>,
     syncing: bool,
     superblock: Option<Superblock>,

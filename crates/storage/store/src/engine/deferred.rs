@@ -22,6 +22,7 @@ const BYTES_PER_WRITE: usize = 16 << 10;
 /// Size in blocks of a region. Blocks in one region count as neighbours.
 const REGION: u64 = 16;
 
+/// A committed block that is not at its final location yet.
 #[derive(Debug)]
 struct Waiting {
     data: Bytes,
@@ -39,6 +40,7 @@ pub(super) struct Deferred {
     /// Number of writes in flight, and of their blocks.
     in_flight: usize,
     leaving: usize,
+    /// The device block at which the search for the next write starts.
     cursor: u64,
     /// Recently written regions, direct-mapped by region number. Empty during replay, when all blocks must wait.
     recent_regions: Vec<u64>,

@@ -79,6 +79,7 @@ impl View {
 pub(super) struct Scratch {
     pub(super) tip: View,
     pub(super) bottom: View,
+    /// Number of new blocks that the steps so far need.
     pub(super) fresh: u64,
     /// Number of previously absent segments that now contain zeros. Each is a new index row.
     pub(super) grown: u64,

@@ -197,6 +197,7 @@ impl Default for PgRow {
     }
 }
 
+/// A request in a PG's queue.
 #[derive(Debug)]
 enum Item {
     Write { number: u64, token: Token, transaction: Transaction },
@@ -223,6 +224,7 @@ struct Planned {
     id: u64,
     token: Option<Token>,
     scope: Option<PgId>,
+    /// Set if this only logs pending entries again: where they were first logged.
     relog: Option<Origin>,
     rewind: Option<u64>,
     commit: u64,
@@ -258,6 +260,7 @@ enum Purpose {
     Discard { start: u64, count: u64 },
 }
 
+/// What waits for a disk sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Waiter {
     Group,

@@ -9,7 +9,9 @@ pub(super) fn is_due(used: u64, len: u64) -> bool {
 /// A checkpoint's schedule, measured in bytes written to the log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
+    /// The count of written log bytes at which the checkpoint must be complete.
     done_at: u64,
+    /// The log bytes from the checkpoint's start to `done_at`.
     span: u64,
 }
 

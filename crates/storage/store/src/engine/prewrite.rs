@@ -23,6 +23,7 @@ const ALLOCATION: u64 = 8 * CHUNK;
 /// Below this many free blocks, prewriting does not wait for a pause in foreground writes.
 const URGENT: u64 = 2048;
 
+/// The state of writing ahead into a sparse file.
 #[derive(Debug)]
 pub(super) struct Prewrite {
     in_flight: bool,

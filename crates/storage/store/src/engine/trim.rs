@@ -26,6 +26,7 @@ const QUARANTINE_MIN: usize = 1024;
 /// Free runs that one step of the sweep examines at most.
 const SWEEP_RUNS: usize = 4096;
 
+/// The state of returning free space to the host.
 #[derive(Debug, Default)]
 pub(super) struct Trim {
     /// The low-water mark of the allocator in each of the last rounds.

@@ -17,6 +17,7 @@ use crate::codec::Writer;
 /// Leaves smaller than this are joined with a neighbour that is being rewritten anyway.
 const JOIN_BELOW: usize = ENTRY_SPACE * 3 / 4;
 
+/// A subtree during a rewrite: unchanged on the disk, or a changed leaf or inner node (with its level) in memory.
 #[derive(Debug)]
 enum Child {
     Clean(NodeRef),
@@ -142,6 +143,7 @@ impl Rewrite {
     }
 }
 
+/// Receives finished nodes: it chooses their blocks, caches them and collects their writes.
 struct Sink<'a, P> {
     cache: &'a mut NodeCache,
     place: &'a mut P,
