@@ -33,7 +33,9 @@ where
                     writer.apply_watcher_event(event);
                     changed.send_replace(());
                 }
-                Err(error) if !failing => tracing::warn!(%error, kind = %K::kind(&()), "watch failed; retrying"),
+                Err(error) if !failing => {
+                    tracing::warn!(%error, kind = %K::kind(&()), "Kubernetes API watch failed; retrying")
+                }
                 Err(_) => {}
             }
             // `Init` precedes every attempt to list, also one that fails.

@@ -71,7 +71,7 @@ impl Context {
             }
             let error = error.map(|error| error.to_string());
             if let Some(error) = error.as_ref().filter(|_| error != last_error) {
-                tracing::warn!(controller, error, "reconcile failed; retrying");
+                tracing::warn!(controller, error, "operator reconcile failed; retrying");
             }
             last_error = error;
             sleep(min_pause).await;

@@ -21,7 +21,9 @@ pub enum Error {
     #[error("{0} in the ConfigMap cairn-maintenance is not a pod: {1}; restore it with `helm upgrade`")]
     Template(String, serde_json::Error),
     /// A reconcile was cancelled.
-    #[error("not finished within {0} s; check that the API server and the metadata service answer")]
+    #[error(
+        "the operator's reconcile was not finished within {0} s; check that the API server and the metadata service answer"
+    )]
     Timeout(u64),
 }
 

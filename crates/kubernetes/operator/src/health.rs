@@ -36,7 +36,10 @@ pub(crate) async fn serve(listener: TcpListener, ready: watch::Receiver<bool>) {
 
 fn respond(path: &str, ready: bool) -> Response<String> {
     let (status, text) = match path {
-        "/readyz" if !ready => (StatusCode::SERVICE_UNAVAILABLE, "the caches are not filled yet; see the log\n"),
+        "/readyz" if !ready => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the operator has not read the Kubernetes objects: the caches are not filled yet; see the log\n",
+        ),
         "/readyz" | "/healthz" => (StatusCode::OK, "ok\n"),
         _ => (StatusCode::NOT_FOUND, "use /healthz or /readyz\n"),
     };

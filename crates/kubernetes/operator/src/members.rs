@@ -42,6 +42,7 @@ const PERIOD: Duration = Duration::from_secs(5);
 /// After this long without a majority of ready members, the record is checked against the nodes, and cordons are ignored.
 const STALL_TIMEOUT: Duration = Duration::from_secs(45);
 
+/// What this controller keeps in memory between reconciles.
 #[derive(Default)]
 struct Memory {
     no_quorum_since: Option<Instant>,

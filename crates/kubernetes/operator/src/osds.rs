@@ -48,6 +48,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// The pause after the metadata service has refused a change of placement.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
+/// What this controller keeps in memory between reconciles.
 struct Memory {
     map: MapWatch,
     drained_since: BTreeMap<String, Instant>,

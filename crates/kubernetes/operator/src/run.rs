@@ -71,10 +71,10 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
             context.attachments.wait_until_ready()
         );
         ready.send_replace(true);
-        tracing::info!("caches filled; waiting for leadership");
+        tracing::info!("Kubernetes object caches filled; waiting for leadership among the operator's replicas");
         // Exiting instead would put every replica into CrashLoopBackOff during an outage of the API server.
         while election.lead(lead(&context, &config)).await.is_err() {
-            tracing::warn!("lease not renewed in time; standing by");
+            tracing::warn!("operator's leader lease not renewed in time; standing by until it is elected again");
         }
     };
     shutdown.run_until_cancelled(work).await;

@@ -328,7 +328,8 @@ impl MetaClient {
                 |mut stub, request| async move {
                     let mut stream = stub.watch_map(request).await?.into_inner();
                     let update = stream.message().await?;
-                    let update = update.ok_or_else(|| Status::unavailable("the stream ended before the map"))?;
+                    let update =
+                        update.ok_or_else(|| Status::unavailable("the stream ended before the cluster map arrived"))?;
                     Ok(tonic::Response::new(update))
                 },
             )

@@ -32,7 +32,7 @@ pub enum MetaError {
         reason: String,
     },
     /// An endpoint is not of the form host:port.
-    #[error("`{0}` is not an endpoint; write host:port")]
+    #[error("`{0}` is not an endpoint of the metadata service; write host:port")]
     BadEndpoint(String),
     /// A member sent a response that cannot be decoded.
     #[error("a metadata member sent an unreadable answer: {0}")]

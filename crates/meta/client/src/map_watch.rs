@@ -98,7 +98,7 @@ async fn one_stream(mut stub: Stub<Channel>, sender: &watch::Sender<Arc<ClusterM
             Ok(None) => {}
             Err(error) => {
                 // A delta that does not fit: the next stream starts from the whole map.
-                tracing::warn!(%error, "cannot apply map update");
+                tracing::warn!(%error, "cannot apply map update from the metadata service; fetching the whole cluster map again");
                 return error.to_string();
             }
         }

@@ -19,6 +19,7 @@ pub const SESSIONS: usize = 10_000;
 /// The most unacknowledged replies of one session.
 pub const REPLIES: usize = 1024;
 
+/// The cached state of one client session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Known {
     acked_through: u64,

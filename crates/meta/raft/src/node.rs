@@ -84,15 +84,15 @@ pub enum NodeError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// raft-rs rejected the stored state or the configuration.
-    #[error("raft: {0}")]
+    #[error("the Raft library rejected the stored state or the configuration: {0}")]
     Raft(String),
     /// The state on disk cannot be understood.
     #[error(transparent)]
     State(#[from] cairn_meta_core::Corrupt),
     /// The leader knows of entries that this member once acknowledged and no longer has.
     #[error(
-        "the leader ({leader}) recorded that this member acknowledged the log through {acknowledged}, but its log ends \
-         at {have}: its directory was wiped, or restored from an older copy; it must not vote again"
+        "the Raft leader (member {leader}) recorded that this member acknowledged the log through {acknowledged}, \
+         but its log ends at {have}: its directory was wiped, or restored from an older copy; it must not vote again"
     )]
     LostLog {
         /// The leader's id.
@@ -104,7 +104,7 @@ pub enum NodeError {
     },
     /// The member was removed from the cluster.
     #[error(
-        "member {id} was removed from the cluster: its id is never used again, and its directory can be deleted; \
+        "metadata member {id} was removed from the cluster: its id is never used again, and its directory can be deleted; \
          to have a member here again, start one with a new directory and --join"
     )]
     Removed {
@@ -113,7 +113,7 @@ pub enum NodeError {
     },
     /// The others know this member by another directory, or by a newer state of it.
     #[error(
-        "member {id} has a new directory or an older copy, and its peers remember another directory or a later state: \
+        "metadata member {id} has a new directory or an older copy, and its peers remember another directory or a later state: \
          it lacks votes and log entries, so its vote could lose acknowledged writes; start a replacement member on \
          an empty directory: --join MEMBERS --replace {id}"
     )]
@@ -123,7 +123,7 @@ pub enum NodeError {
     },
     /// raft and the state machine disagree about who the members are.
     #[error(
-        "log entry {index} would leave raft with the voters {raft}, and the member list with {written}; this is a bug, \
+        "Raft log entry {index} would leave raft with the voters {raft}, and the member list with {written}; this is a bug, \
          and this member stops before it applies the entry"
     )]
     Members {
@@ -148,7 +148,7 @@ pub enum NodeError {
         supported: ClusterVersion,
     },
     /// The log holds an entry of a kind that this version does not write.
-    #[error("log entry {index} is of a kind this version does not know; start this member with a newer version")]
+    #[error("Raft log entry {index} is of a kind this version does not know; start this member with a newer version")]
     UnknownEntry {
         /// The index of the log entry.
         index: u64,
@@ -201,7 +201,7 @@ pub struct Role {
 
 /// The proposal was rejected: there is no leader, or too much is uncommitted. Nothing was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the proposal was rejected: no leader is known, or too many proposals are uncommitted")]
+#[error("the Raft proposal was rejected: no leader is known, or too many proposals are uncommitted")]
 pub struct NotTaken;
 
 /// How far the processing of a `Ready` has come.
@@ -333,11 +333,11 @@ impl<S: Store> Node<S> {
                 Ok(message)
                     if message.get_msg_type() == MessageType::MsgPropose && !self.may_forward(&message.entries) => {}
                 Ok(message) if message.from == from => self.handle_raft(message)?,
-                _ => slog::warn!(self.logger, "dropping unreadable message"; "from" => from),
+                _ => slog::warn!(self.logger, "dropping unreadable message from a Raft peer"; "from" => from),
             },
             Some(Body::Fetch(fetch)) => self.handle_fetch(from, &fetch)?,
             Some(Body::Chunk(chunk)) => self.handle_chunk(from, &chunk)?,
-            None => slog::warn!(self.logger, "dropping empty message"; "from" => from),
+            None => slog::warn!(self.logger, "dropping empty message from a Raft peer"; "from" => from),
         }
         self.settle_timeout();
         Ok(())

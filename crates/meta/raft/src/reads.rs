@@ -14,6 +14,7 @@ const MAX_ROUNDS: usize = 4;
 /// Ticks after which an unanswered round is asked again.
 const RETRY_TICKS: u32 = 3;
 
+/// A batch of reads that share one read index request.
 #[derive(Debug)]
 struct Round {
     tickets: Vec<Ticket>,

@@ -66,7 +66,9 @@ pub enum StoreError {
         required: ClusterVersion,
     },
     /// A truncation would remove entries that no checkpoint covers.
-    #[error("the log cannot be truncated through {asked}: the newest verified checkpoint is at index {checkpoint}")]
+    #[error(
+        "the Raft log cannot be truncated through {asked}: the newest verified checkpoint is at index {checkpoint}"
+    )]
     NotCheckpointed {
         /// The index asked for.
         asked: u64,

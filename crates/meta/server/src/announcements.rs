@@ -37,8 +37,8 @@ impl Announcements {
         let too_long = [&daemon.host, &daemon.address, &daemon.build].into_iter().chain(conditions).any(unfit);
         if too_long || daemon.conditions.len() > MAX_CONDITIONS {
             let message = format!(
-                "an announcement may have {MAX_CONDITIONS} conditions, and each text at most {MAX_ANNOUNCED_TEXT} bytes \
-                 without control characters"
+                "a daemon's status announcement may have {MAX_CONDITIONS} conditions, and each text at most \
+                 {MAX_ANNOUNCED_TEXT} bytes without control characters"
             );
             return Err(Refusal::new(ErrorCode::InvalidArgument, message));
         }
@@ -46,7 +46,9 @@ impl Announcements {
         if table.daemons.len() >= MAX_ANNOUNCEMENTS {
             return Err(Refusal::new(
                 ErrorCode::QuotaExceeded,
-                format!("{MAX_ANNOUNCEMENTS} daemons are announced already"),
+                format!(
+                    "{MAX_ANNOUNCEMENTS} daemons are announced already to this metadata member, which is its limit"
+                ),
             ));
         }
         table.next += 1;

@@ -37,7 +37,7 @@ const TAIL: u8 = b'T';
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// The file system failed.
-    #[error("{}: {cause}", file.display())]
+    #[error("cannot use the metadata backup file {}: {cause}", file.display())]
     Io {
         /// Path of the file.
         file: PathBuf,

@@ -118,10 +118,12 @@ pub enum ConfigError {
     #[error("0 is not a valid member id; number the members from 1")]
     ZeroId,
     /// Two members have the same id.
-    #[error("member {0} is listed twice; give each member its own id")]
+    #[error("metadata member {0} is listed twice; give each member its own id")]
     Twice(u64),
     /// The member is not one of its own cluster.
-    #[error("member {id} is not among the members {members:?}; list every member of the cluster, itself included")]
+    #[error(
+        "metadata member {id} is not among the members {members:?}; list every member of the cluster, itself included"
+    )]
     NotListed {
         /// This member's id.
         id: u64,
@@ -129,7 +131,9 @@ pub enum ConfigError {
         members: Vec<u64>,
     },
     /// The member is missing from its own peer list, so it would wait for itself.
-    #[error("this member's address {own} is not among the peers {peers}; pass its name in that list with --advertise")]
+    #[error(
+        "this metadata member's address {own} is not among the peers {peers}; pass its name in that list with --advertise"
+    )]
     NotAPeer {
         /// This member's address.
         own: String,
@@ -138,12 +142,12 @@ pub enum ConfigError {
     },
     /// The directory is new, and the configuration names no cluster to bootstrap or join.
     #[error(
-        "this directory holds no member: either bootstrap a cluster (--members with every member) or join one \
+        "this directory holds no metadata member: either bootstrap a cluster (--members with every member) or join one \
          (--join HOST:PORT); if this is a member whose directory was lost, replace it: cairn meta replace ID"
     )]
     NoBeginning,
     /// Elections would start between two heartbeats.
-    #[error("the election timeout {election:?} must be at least four heartbeats of {heartbeat:?}")]
+    #[error("the Raft election timeout {election:?} must be at least four heartbeats of {heartbeat:?}")]
     Timing {
         /// The configured heartbeat interval.
         heartbeat: Duration,

@@ -104,10 +104,12 @@ async fn decide(dir: &Path, own: &str, is_first: bool, others: &[String]) -> Sta
 
 fn log_waiting(silent: &[&String], trace: Option<&str>) {
     match trace {
-        Some(trace) => tracing::warn!(?silent, reason = %trace, "new member is waiting for an existing cluster"),
+        Some(trace) => {
+            tracing::warn!(?silent, reason = %trace, "new metadata member is waiting for an existing cluster")
+        }
         None => tracing::info!(
             ?silent,
-            "new member is waiting for a quorum of an existing cluster, or for all peers to report that they are new"
+            "new metadata member is waiting for a quorum of an existing cluster, or for all peers to report that they are new"
         ),
     }
 }

@@ -33,13 +33,13 @@ pub(crate) type Node = cairn_meta_raft::Node<RocksStore>;
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub(crate) enum CallError {
     /// Too many calls are pending.
-    #[error("this member is busy: {waiting} calls are waiting")]
+    #[error("this metadata member is busy: {waiting} calls are waiting")]
     Busy {
         /// Number of pending calls.
         waiting: usize,
     },
     /// There is no leader.
-    #[error("no leader; {reachable} of {members} members reachable")]
+    #[error("the metadata service has no leader; {reachable} of {members} members reachable")]
     NoLeader {
         /// Members heard from recently, including this one.
         reachable: usize,
@@ -47,37 +47,37 @@ pub(crate) enum CallError {
         members: usize,
     },
     /// Others follow a leader that this member does not hear.
-    #[error("this member is cut off from the leader, member {leader}")]
+    #[error("this metadata member is cut off from the leader, member {leader}")]
     CutOff {
         /// The leader that the other members report.
         leader: u64,
     },
     /// A proposal was neither seen committed nor refused.
-    #[error("the command was proposed but not committed within {waited_s} s; it may still be applied")]
+    #[error("the metadata command was proposed but not committed within {waited_s} s; it may still be applied")]
     Unknown {
         /// How long it waited.
         waited_s: u64,
     },
     /// A read was not confirmed by a quorum.
-    #[error("the read was not confirmed by a quorum within {waited_s} s")]
+    #[error("the metadata read was not confirmed by a quorum within {waited_s} s")]
     Unconfirmed {
         /// How long it waited.
         waited_s: u64,
     },
     /// The member's own driver did not respond.
-    #[error("this member did not answer within {waited_s} s: its disk is very slow or stuck")]
+    #[error("this metadata member did not answer within {waited_s} s: its disk is very slow or stuck")]
     Stalled {
         /// How long it was waited for.
         waited_s: u64,
     },
     /// The command exceeds the size limit.
-    #[error("the request has {bytes} bytes, and the limit is {MAX_COMMAND_BYTES}")]
+    #[error("the metadata request has {bytes} bytes, and the limit is {MAX_COMMAND_BYTES}")]
     TooLarge {
         /// Size of the command.
         bytes: usize,
     },
     /// This member proposed the command as the leader, and has since lost leadership.
-    #[error("this member is no longer the leader")]
+    #[error("this metadata member is no longer the leader")]
     Deposed,
     /// The state machine refused the command.
     #[error("{}", .0.message)]

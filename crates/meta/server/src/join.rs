@@ -30,11 +30,11 @@ const PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The cluster refused the request.
-    #[error("the cluster rejected this member: {0}")]
+    #[error("the cluster rejected this metadata member: {0}")]
     Refused(String),
     /// No member answered.
     #[error(
-        "no member answered at {asked} within {waited_s} s ({last}); check --join, and that the cluster has a leader"
+        "no metadata member answered at {asked} within {waited_s} s ({last}); check --join, and that the cluster has a leader"
     )]
     Unreachable {
         /// The addresses that were tried.
@@ -72,7 +72,7 @@ pub(crate) async fn join(config: &Config) -> Result<(u64, Beginning), JoinError>
     if config.id != 0 && config.id != id {
         return Err(JoinError::OtherId { found: id, wanted: config.id });
     }
-    tracing::info!(member = id, address, reply = %reply.words, "joining the cluster");
+    tracing::info!(member = id, address, reply = %reply.words, "joining the cluster as a new metadata member");
     let addresses = reply.members.iter().map(|m| (m.id, m.address.clone())).collect();
     let cluster = Uuid::from_slice(&reply.cluster).unwrap_or_default();
     Ok((id, Beginning { genesis: reply.genesis, addresses, cluster, directory: Some(directory) }))

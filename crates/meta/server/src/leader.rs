@@ -165,7 +165,10 @@ impl Leader {
                         return Err(CallError::Refused(errors::refused(&status).unwrap_or_default()));
                     }
                     Ok(Err(status)) if status.code() == Code::DataLoss => {
-                        tracing::warn!(leader, error = %status.message(), "call to the leader failed");
+                        tracing::warn!(
+                            leader, error = %status.message(),
+                            "call to the leader failed: the metadata leader has a storage error"
+                        );
                     }
                     Ok(Err(_)) | Err(_) => {}
                 }
@@ -366,7 +369,7 @@ impl Leader {
             up.iter().copied().filter(|(id, incarnation)| liveness.is_silent(*id, *incarnation, limit, now)).collect()
         };
         for (osd, incarnation) in silent {
-            tracing::warn!(osd, incarnation, timeout = ?limit, "no report from OSD; marking it down");
+            tracing::warn!(osd, incarnation, timeout = ?limit, "no report from OSD within the timeout; marking it down");
             let evidence = DownEvidence::Silent.into();
             let request = ReportDownRequest { mutation: None, reporter: None, osd, incarnation, evidence };
             self.propose_decision("declare an OSD down", Payload::ReportDown(request)).await;

@@ -28,7 +28,9 @@ pub(crate) struct OsdMapState {
     pub(crate) capacity: u64,
 }
 
+/// The newest report of one OSD.
 struct LastReport {
+    /// When the leader last heard from the OSD.
     heard: Instant,
     incarnation: u64,
     latest: ReportOsdRequest,

@@ -182,7 +182,7 @@ impl Peers {
         let endpoint = match Endpoint::from_shared(format!("http://{address}")) {
             Ok(endpoint) => endpoint,
             Err(error) => {
-                tracing::warn!(member = to, address, %error, "cannot create link to member");
+                tracing::warn!(member = to, address, %error, "cannot connect to another metadata member: its address is invalid");
                 return;
             }
         };
@@ -390,7 +390,9 @@ impl Peers {
             Verdict::Met { peer, directory } => {
                 let unknown = self.state().unknown_peers();
                 if unknown.len() >= MAX_UNKNOWN_PEERS && !self.state().is_member(peer) {
-                    return Err(transient("too many peers that are not known here have connected"));
+                    return Err(transient(
+                        "too many peers that are not known here have connected to this metadata member",
+                    ));
                 }
                 let gone = self.state().removed_peers();
                 let saved = gateway.update_member(move |file| {
@@ -405,8 +407,8 @@ impl Peers {
             }
         }
         let mut state = self.state();
-        let (from, room) = (hello.from, state.links.len() < MAX_UNKNOWN_PEERS + crate::gateway::MAX_MEMBERS);
-        if room && !state.links.contains_key(&from) && !hello.address.is_empty() {
+        let (from, below_limit) = (hello.from, state.links.len() < MAX_UNKNOWN_PEERS + crate::gateway::MAX_MEMBERS);
+        if below_limit && !state.links.contains_key(&from) && !hello.address.is_empty() {
             self.open(&mut state, from, hello.address.clone());
         }
         if let Some(link) = state.links.get_mut(&from) {
@@ -487,7 +489,10 @@ async fn run(peers: Arc<Peers>, mut link: NewLink, gateway: Gateway, driver: mps
         let streamed = stream(&peers, to, &mut client, &mut link.queue, &gateway, &mut pause).await;
         let refused = streamed.err().unwrap_or_else(|| transient(""));
         if refused.words != complained {
-            tracing::warn!(member = to, address = %link.address, error = %refused.words, "no stream to member");
+            tracing::warn!(
+                member = to, address = %link.address, error = %refused.words,
+                "no Raft connection to another metadata member; retrying"
+            );
             complained = refused.words;
         }
         if let Some(end) = refused.end {

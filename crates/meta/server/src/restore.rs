@@ -50,7 +50,7 @@ pub enum RestoreError {
     #[error(transparent)]
     Backup(#[from] BackupError),
     /// The state in the backup is inconsistent.
-    #[error("the backup is inconsistent: {0}; use another backup")]
+    #[error("the metadata backup is inconsistent: {0}; use another backup")]
     Nonsense(#[from] Corrupt),
     /// The directory is in use.
     #[error("{} is not empty; give a new member a new directory", .0.display())]
@@ -59,7 +59,7 @@ pub enum RestoreError {
     #[error("{0}")]
     Members(String),
     /// The directory cannot be written.
-    #[error("{}: {cause}", dir.display())]
+    #[error("cannot restore the metadata backup into {}: {cause}", dir.display())]
     Directory {
         /// Path of the directory.
         dir: PathBuf,

@@ -67,7 +67,7 @@ pub enum Error {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The directory cannot be used.
-    #[error("{}: {cause}{}", dir.display(), remedy_of_opening(cause))]
+    #[error("cannot use the metadata directory {}: {cause}{}", dir.display(), remedy_of_opening(cause))]
     Directory {
         /// Path of the directory.
         dir: std::path::PathBuf,
@@ -75,7 +75,7 @@ pub enum Error {
         cause: OpenError,
     },
     /// Joining the cluster failed.
-    #[error("{}: {cause}", dir.display())]
+    #[error("cannot join the metadata service with the directory {}: {cause}", dir.display())]
     Join {
         /// The member's directory.
         dir: std::path::PathBuf,
@@ -93,13 +93,13 @@ pub enum Error {
         cause: std::io::Error,
     },
     /// A new member cannot serve its peers during discovery.
-    #[error("cannot answer the other new members: {0}")]
+    #[error("cannot answer the other new metadata members during cluster discovery: {0}")]
     Gather(std::io::Error),
     /// The listener or a member's address failed.
-    #[error("the network failed: {0}")]
+    #[error("the metadata member's gRPC transport failed: {0}")]
     Transport(#[from] tonic::transport::Error),
     /// The Raft node failed.
-    #[error("member {id} stops: {cause}{}", remedy(*id, cause))]
+    #[error("metadata member {id} stops: {cause}{}", remedy(*id, cause))]
     Node {
         /// This member's id.
         id: u64,
@@ -107,7 +107,7 @@ pub enum Error {
         cause: NodeError,
     },
     /// The driver thread could not be started, or died.
-    #[error("member {id} stops: its driver {what}")]
+    #[error("metadata member {id} stops: its Raft driver thread {what}")]
     Driver {
         /// This member's id.
         id: u64,
@@ -182,7 +182,9 @@ async fn start_and_serve(config: Config, listener: TcpListener, shutdown: Cancel
         if !config.insecure_listen {
             return Err(ConfigError::Exposed(address).into());
         }
-        tracing::warn!(%address, "listening without authentication on an address that other machines can reach");
+        tracing::warn!(
+            %address, "metadata member is listening without authentication on an address that other machines can reach"
+        );
     }
     let mut config = config;
     let beginning = tokio::select! {
@@ -225,7 +227,10 @@ async fn begin(config: &mut Config, listener: &TcpListener) -> Result<Beginning,
     // With a fixed peer list, a member is wanted at this address even after the previous one was removed.
     if let Some(gone) = known.take_if(|file| file.is_over() && !config.peers.is_empty()) {
         let aside = disk::move_aside(&dir).map_err(unusable)?;
-        tracing::warn!(member = gone.member, aside = %aside.display(), "member was removed; starting a new one in its place");
+        tracing::warn!(
+            member = gone.member, aside = %aside.display(),
+            "metadata member was removed; its directory was moved aside, and a new member starts in its place"
+        );
     }
     if let Some(file) = known {
         if config.id == 0 {

@@ -1,5 +1,9 @@
 //! Carries out `cairn upgrade finalize` and its abort. Any member can; `meta-core::upgrade` makes the decisions.
 //!
+//! Each member's directory records the cluster version that a build must support to open it. Finalize first sets this
+//! required version to the target on every member, and then commits the new cluster version through Raft. An abort sets the
+//! required version back to the current cluster version, so that the older build can be started again.
+//!
 //! Safety does not depend on this sequence: see `meta-raft`'s `node/version.rs`. The sequence makes sure that no member
 //! is left behind, because after the first step none of them can be started with an older build.
 
@@ -33,6 +37,7 @@ const RETRY_OR_ABORT: &str = "run `cairn upgrade finalize` again when every memb
 /// One member's side of an upgrade; cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Upgrader {
+    /// This member's id.
     pub(crate) me: u64,
     /// The newest version that this build supports.
     pub(crate) supported: ClusterVersion,
@@ -47,7 +52,8 @@ impl Upgrader {
         Reports { members: self.peers.builds(), daemons: self.announcements.all() }
     }
 
-    /// Just after this member's start, a daemon may be silent only because it has not dialled again yet.
+    /// The upgrade status. Just after this member's start it waits briefly for silent daemons, which may still be
+    /// reconnecting.
     pub(crate) async fn status(&self) -> Result<UpgradeStatusReply, CallError> {
         loop {
             let status = self.status_now().await?;
@@ -78,7 +84,8 @@ impl Upgrader {
         if request.dry_run || previous_version == reply.cluster_version {
             return Ok(reply);
         }
-        // Again until the list is stable: a member may have joined before the one that admitted it was prepared.
+        // The member list is read again after each step: a member that did not require the target yet may have admitted a
+        // new one meanwhile.
         let mut prepared = Vec::new();
         while let Some(member) = self.participants().await?.into_iter().find(|member| !prepared.contains(member)) {
             self.require(member, target).await?;
@@ -97,23 +104,27 @@ impl Upgrader {
             return Err(Refusal::new(ErrorCode::FailedPrecondition, message).into());
         }
         let builds = self.peers.builds();
-        // A member that runs an older build has opened its directory, so that directory was not raised.
+        // A member that runs an older build has opened its directory, so that directory does not require the new version.
         let older = |member: &u64| builds.get(member).is_some_and(|build| build.supported <= version);
         let members: Vec<u64> = self.participants().await?.into_iter().filter(|member| !older(member)).collect();
-        // Twice: a leader that was lowered last may have sent the new version to a member that was lowered before it.
+        // Two rounds: until the leader's own required version is reset, it may send the new version to a member that was
+        // already reset, which then requires it again.
         for _ in 0..2 {
             let results = futures::future::join_all(members.iter().map(|member| self.require(*member, version))).await;
             for (member, result) in members.iter().zip(results) {
                 let required = result?;
                 if required > version {
-                    let message = format!("member {member} has the entry for cluster version {required} in its log");
+                    let message = format!(
+                        "cannot abort the finalize: metadata member {member} has the entry for cluster version \
+                         {required} in its log"
+                    );
                     let remedy =
                         "run `cairn upgrade status` to see whether the upgrade is finalized; if not, try again";
                     return Err(Refusal::new(ErrorCode::FailedPrecondition, message).remedy(remedy).into());
                 }
             }
         }
-        tracing::info!(cluster_version = version.0, "finalize aborted");
+        tracing::info!(cluster_version = version.0, "upgrade finalize aborted; the cluster version is unchanged");
         Ok(AbortFinalizeReply { cluster_version: version.0 })
     }
 
@@ -141,7 +152,7 @@ impl Upgrader {
         let answer =
             tokio::time::timeout(MEMBER_TIMEOUT, ask).await.unwrap_or_else(|_| Err("it does not answer".to_owned()));
         answer.map_err(|cause| {
-            let message = format!("member {member} did not record cluster version {version}: {cause}");
+            let message = format!("metadata member {member} did not record cluster version {version}: {cause}");
             Refusal::new(ErrorCode::FailedPrecondition, message).remedy(RETRY_OR_ABORT).into()
         })
     }

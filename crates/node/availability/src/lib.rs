@@ -95,7 +95,9 @@ pub async fn current_map(client: &MetaClient) -> Result<ClusterMap, MetaError> {
             return Ok(map);
         }
     }
-    Err(MetaError::Unreadable("the members keep answering with an outdated map; see `cairn meta ls`".to_owned()))
+    Err(MetaError::Unreadable(
+        "the metadata members keep answering with an outdated cluster map; see `cairn meta ls`".to_owned(),
+    ))
 }
 
 #[cfg(test)]

@@ -27,14 +27,22 @@ impl ExitReporter {
     /// detect the failure later.
     pub(crate) async fn report_exit(&self, address: &str) {
         if !has_no_listener(address).await {
-            tracing::warn!(address, "another process still serves this OSD");
+            tracing::warn!(
+                address,
+                "an OSD process exited, but another process still serves this OSD; not reporting it dead"
+            );
             return;
         }
         let Ok(client) = MetaClient::new(&self.endpoints) else { return };
         let Some((osd, incarnation)) = registered_at(&client, address).await else { return };
         match client.osd_is_down(None, osd, incarnation, DownEvidence::Exited).await {
             Ok(_) => tracing::info!(%osd, %incarnation, "OSD reported dead: its process exited"),
-            Err(error) => tracing::warn!(%osd, %error, "cannot report OSD exit"),
+            Err(error) => {
+                tracing::warn!(
+                    %osd, %error,
+                    "cannot report OSD exit to the metadata service; the OSD's peers will detect the failure later"
+                )
+            }
         }
     }
 }

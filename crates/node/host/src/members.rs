@@ -69,7 +69,7 @@ async fn poll_members(layout: &Layout, kept: &mut Option<MetaClient>) -> Option<
         let change = Some(Change::Update(UpdateMember { id: member.id, address: member.address.clone() }));
         let update = client.change_member(ChangeMemberRequest { mutation: None, dry_run: false, change });
         if let Ok(Err(error)) = tokio::time::timeout(CALL_TIMEOUT, update).await {
-            tracing::error!(member = member.id, %error, "cannot update the member's address");
+            tracing::error!(member = member.id, %error, "cannot update the member's address in the metadata service; retrying");
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -80,9 +80,12 @@ async fn poll_members(layout: &Layout, kept: &mut Option<MetaClient>) -> Option<
     }
     match cluster.save(layout) {
         Ok(()) => {
-            tracing::info!(members = ?cluster.meta_endpoints(), own = ?cluster.own_members, "metadata members updated")
+            tracing::info!(
+                members = ?cluster.meta_endpoints(), own = ?cluster.own_members,
+                "metadata members updated in this host's cluster.json"
+            )
         }
-        Err(error) => tracing::error!(%error, "cannot update cluster.json"),
+        Err(error) => tracing::error!(%error, "cannot update cluster.json with the current metadata members"),
     }
     Some(PollResult::Changed)
 }

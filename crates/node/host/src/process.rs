@@ -67,7 +67,7 @@ impl ProcessId {
     pub async fn stop(self, grace_period: Duration) {
         self.signal(Signal::TERM);
         if !self.gone_within(grace_period).await {
-            tracing::warn!(pid = self.pid, "process did not stop in time; killing it");
+            tracing::warn!(pid = self.pid, "process did not stop in time after SIGTERM; killing it");
             self.signal(Signal::KILL);
             self.gone_within(Duration::from_secs(5)).await;
         }

@@ -39,7 +39,7 @@ pub enum RelayError {
     #[error("cannot use the node's credentials: {0}")]
     Credentials(#[from] kube::config::KubeconfigError),
     /// The port is taken.
-    #[error("cannot listen on {0}: {1}; stop what listens there")]
+    #[error("the relay to the Kubernetes API servers cannot listen on {0}: {1}; stop what listens there")]
     Listen(SocketAddr, std::io::Error),
 }
 
@@ -140,7 +140,7 @@ impl Upstream {
                 missed = missed.saturating_add(1);
                 for server in servers().into_iter().filter(|server| Some(*server) != present) {
                     if answers(server).await {
-                        tracing::info!(%server, "forwarding to API server");
+                        tracing::info!(%server, "forwarding this host's Kubernetes API connections to a responding API server");
                         self.server.send_replace(Some(server));
                         missed = 0;
                         break;

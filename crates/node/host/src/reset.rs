@@ -28,7 +28,7 @@ pub enum ResetError {
     )]
     StillRunning(u32, String),
     /// Daemons outlived SIGKILL.
-    #[error("still running after SIGKILL, probably blocked in I/O (see `dmesg`): {0}")]
+    #[error("daemons are still running after SIGKILL, probably blocked in I/O (see `dmesg`): {0}")]
     Unkillable(String),
     /// It is not known what runs.
     #[error(transparent)]

@@ -90,7 +90,10 @@ impl Config {
         match (self.listen.ip().is_loopback(), self.insecure_listen) {
             (true, _) => Ok(()),
             (false, true) => {
-                tracing::warn!(listen = %self.listen, "listening on a non-loopback address");
+                tracing::warn!(
+                    listen = %self.listen,
+                    "node agent is listening on a non-loopback address, as --insecure-listen allows"
+                );
                 Ok(())
             }
             (false, false) => Err(Error::NotLoopback(self.listen)),

@@ -47,7 +47,7 @@ pub enum CriError {
         message: String,
     },
     /// The deadline passed.
-    #[error("{call} timed out after {limit:?}")]
+    #[error("the container runtime call {call} timed out after {limit:?}")]
     Late {
         /// The CRI method.
         call: &'static str,
@@ -55,7 +55,7 @@ pub enum CriError {
         limit: Duration,
     },
     /// The response lacks a required field.
-    #[error("the response to {call} lacks {missing}")]
+    #[error("the container runtime's response to {call} lacks {missing}")]
     Incomplete {
         /// The CRI method.
         call: &'static str,

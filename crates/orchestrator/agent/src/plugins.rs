@@ -36,15 +36,15 @@ const CALL_LIMIT: Duration = Duration::from_secs(5);
 /// Why plugin registration failed.
 #[derive(Debug, thiserror::Error)]
 enum PluginError {
-    #[error("{socket} does not answer: {message}")]
+    #[error("the plugin socket {socket} does not answer: {message}")]
     StartTimeout { socket: PathBuf, message: String },
     #[error("unsupported plugin type {0}; only CSIPlugin is supported")]
     Kind(String),
     #[error("the plugin supports CSI versions {0}, but 1.x is required")]
     Version(String),
-    #[error("the driver's node service failed: {0}")]
+    #[error("the CSI driver's node service failed: {0}")]
     Driver(#[from] CsiError),
-    #[error("cannot register the driver with the API server: {0}")]
+    #[error("cannot register the CSI driver with the API server: {0}")]
     Api(#[from] kube::Error),
 }
 
@@ -79,7 +79,10 @@ impl Registry {
             return;
         }
         if let Err(error) = std::fs::create_dir_all(&self.directory) {
-            tracing::error!(%error, directory = %self.directory.display(), "cannot create the plugin registry directory");
+            tracing::error!(
+                %error, directory = %self.directory.display(),
+                "cannot create the plugin registry directory; CSI drivers cannot register on this node"
+            );
         }
         let messages = subscribe(&self.directory);
         self.node_uid.mark_unchanged();
@@ -117,7 +120,7 @@ impl Registry {
             match self.register(&path).await {
                 Ok(driver) => drop(known.insert(path, Known { inode, driver })),
                 Err(error) => {
-                    tracing::warn!(socket = %path.display(), %error, "plugin registration failed");
+                    tracing::warn!(socket = %path.display(), %error, "CSI plugin registration failed; retrying");
                     settled = false;
                 }
             }

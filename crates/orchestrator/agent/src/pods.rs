@@ -31,6 +31,7 @@ const LOGS_EVERY: u32 = 10;
 /// An API server that is away is asked again after this (at the next list of the runtime).
 const WATCH_RETRY: Duration = Duration::from_millis(500);
 
+/// Controls one pod's worker task.
 struct Handle {
     key: PodKey,
     desired: watch::Sender<Desired>,
@@ -220,7 +221,7 @@ impl Pods {
         if self.workers.contains_key(uid) {
             return;
         }
-        tracing::info!(uid, namespace, name, "cleaning up orphaned pod");
+        tracing::info!(uid, namespace, name, "cleaning up orphaned pod that the API server no longer has");
         let metadata = ObjectMeta {
             name: Some(name.to_owned()),
             namespace: Some(namespace.to_owned()),

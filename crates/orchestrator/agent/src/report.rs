@@ -41,7 +41,11 @@ impl Events {
     fn put(&self, entry: Entry) {
         if let Err(error) = self.0.try_send(entry) {
             let (mpsc::error::TrySendError::Full(entry) | mpsc::error::TrySendError::Closed(entry)) = error;
-            tracing::warn!(reason = entry.reason, message = entry.message, "an event was dropped");
+            tracing::warn!(
+                reason = entry.reason,
+                message = entry.message,
+                "a Kubernetes event was dropped: the queue to the API server is full or closed"
+            );
         }
     }
 }

@@ -22,7 +22,7 @@ pub(crate) async fn rotate_large(runtime: &Runtime, log_root: &Path, containers:
                 Err(error) => Err(error),
             };
             if let Err(error) = reopened {
-                tracing::warn!(path = %path.display(), error, "log rotation failed");
+                tracing::warn!(path = %path.display(), error, "container log rotation failed; the log keeps growing");
                 // The runtime still writes to the file: it keeps its name, if the new one was not made.
                 if !path.exists() {
                     let _ = std::fs::rename(&old, &path);

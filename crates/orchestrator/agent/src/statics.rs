@@ -29,7 +29,7 @@ pub(crate) fn original(pod: &Pod) -> Option<&String> {
 enum ManifestError {
     #[error("the file is not a single Pod in YAML or JSON: {0}")]
     Syntax(#[from] serde_yaml_ng::Error),
-    #[error("the pod needs containers, and names that consist of lower-case letters, digits and '-'")]
+    #[error("the static pod needs containers, and names that consist of lower-case letters, digits and '-'")]
     Incomplete,
     #[error("volume {0:?} needs the API server; a static pod supports only emptyDir, hostPath and downwardAPI volumes")]
     Volume(String),

@@ -34,6 +34,7 @@ pub(crate) fn conform(message: &Message, value: &mut Value) -> Result<Vec<String
     Ok(walk.unknown)
 }
 
+/// One pass over a request body, which collects the fields that the schema does not know.
 struct Walk {
     unknown: Vec<String>,
 }

@@ -88,7 +88,7 @@ pub enum Error {
         error: std::io::Error,
     },
     /// A certificate or key cannot be read.
-    #[error("{}: {error}", path.display())]
+    #[error("cannot read the certificate or key {}: {error}", path.display())]
     Pem {
         /// The file.
         path: PathBuf,
@@ -102,10 +102,10 @@ pub enum Error {
     )]
     TokenKey(PathBuf),
     /// Certificates that do not fit together.
-    #[error("TLS: {0}")]
+    #[error("the API server's TLS configuration is invalid: {0}")]
     Tls(rustls::Error),
     /// No store, or an endpoint that is no URL.
-    #[error("object store endpoints: {0}")]
+    #[error("invalid object store endpoints: {0}")]
     Endpoint(String),
 }
 
@@ -121,7 +121,7 @@ pub async fn bind(config: &Config) -> Result<TcpListener, Error> {
         if !config.insecure_listen {
             return Err(Error::NotLoopback(config.listen));
         }
-        tracing::warn!(listen = %config.listen, "listening on a non-loopback address");
+        tracing::warn!(listen = %config.listen, "API server is listening on a non-loopback address, as --insecure-listen allows");
     }
     TcpListener::bind(config.listen).await.map_err(|error| Error::Listen { listen: config.listen, error })
 }

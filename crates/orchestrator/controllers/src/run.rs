@@ -60,7 +60,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<(), Erro
     if !context.csi.is_external() {
         watches.spawn(crate::storage::group::run(Arc::clone(&context)));
     }
-    tracing::info!("controller caches synced");
+    tracing::info!("controller caches synced with the API server; starting to reconcile");
     let mut reconciles: JoinSet<()> = JoinSet::new();
     loop {
         let key = tokio::select! {

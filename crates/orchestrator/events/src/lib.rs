@@ -68,7 +68,7 @@ impl Recorder {
             other => other.map(|_| ()),
         };
         if let Err(error) = outcome {
-            tracing::warn!(%error, reason, message, "cannot write event");
+            tracing::warn!(%error, reason, message, "cannot write a Kubernetes event; it is dropped");
         }
     }
 

@@ -28,6 +28,7 @@ pub(crate) struct Clones {
     grown: bool,
 }
 
+/// A clone that was created, with its origin.
 struct Made {
     volume: VolumeId,
     parent: VolumeId,

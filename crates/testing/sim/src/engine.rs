@@ -22,6 +22,7 @@ const DISK: u64 = 10 << 20;
 pub(crate) const RING: u64 = 1 << 20;
 const OBJECT_SIZE: u32 = 64 << 10;
 
+/// The kind of a request that was submitted to the store engine.
 #[derive(Clone, Copy, Debug)]
 enum Asked {
     Persist(u64),

@@ -19,6 +19,7 @@ const TICK: Nanos = 100 * MS;
 /// The leader considers an OSD silent if it has not reported for this long.
 const OSD_SILENCE_TIMEOUT: Nanos = 5 * SECOND;
 
+/// A call that this member has not answered yet.
 enum Waiting {
     Ask { from: Node, session: u128, seq: u64 },
     Fence { from: Node, pool: PoolId, epoch: Epoch, ask: u64 },

@@ -112,7 +112,12 @@ async fn restart(context: &Context, pod: &Pod, volume: &str) -> Result<(), Error
     let api = Api::<Pod>::namespaced(context.client.clone(), &pod.namespace().unwrap_or_default());
     let same_pod = DeleteParams::default().preconditions(Preconditions { uid: pod.uid(), resource_version: None });
     if unless_gone(api.delete(&pod.name_any(), &same_pod).await)?.is_some() {
-        tracing::warn!(namespace = pod.namespace(), pod = pod.name_any(), volume, "restarting pod with a dead volume");
+        tracing::warn!(
+            namespace = pod.namespace(),
+            pod = pod.name_any(),
+            volume,
+            "restarting pod with a dead volume (its mount has lost its block device)"
+        );
         let message = format!("Deleted the pod so that its replacement gets a working mount of volume {volume}");
         context.events.record(&reference(pod), Severity::Warning, "PodRestarted", &message).await;
     }

@@ -25,6 +25,7 @@ pub(super) struct Affected {
     since: Instant,
 }
 
+/// Remembers between reconciles which pods a reported volume problem affects.
 #[derive(Default)]
 pub(super) struct Tracker {
     /// For each current report, the UIDs of the pods that used the volume on that node when it began.

@@ -36,7 +36,11 @@ pub async fn run_guard(meta: &[String], address: SocketAddr, shutdown: Cancellat
             let map = confirmed_map(&client, &mut maps).await;
             let now = map.as_deref().is_some_and(keeps_spare_copies);
             if ready.send_replace(now) != now {
-                tracing::info!(ready = now, quorum = map.is_some(), "readiness changed");
+                tracing::info!(
+                    ready = now,
+                    quorum = map.is_some(),
+                    "guard pod readiness changed; guard pods that are not ready block node drains"
+                );
             }
             sleep(PERIOD).await;
         }

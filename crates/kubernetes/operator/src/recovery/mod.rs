@@ -214,7 +214,7 @@ impl Controller<'_> {
             return Err(error.into());
         }
         if existing == 0 {
-            tracing::warn!(node = name, ?networks, "node fenced");
+            tracing::warn!(node = name, ?networks, "lost node fenced; its I/O to Cairn volumes is refused");
             let message =
                 format!("Cairn refuses I/O from {}; releasing the pods that use Cairn volumes", networks.join(", "));
             self.context.events.record(&self.reference(name), Severity::Warning, "NodeFenced", &message).await;
@@ -246,7 +246,7 @@ impl Controller<'_> {
     async fn lift(&self, name: &str, lift: Vec<String>, reason: &str) -> Result<(), Error> {
         let message = format!("Lifted the fence of {}: {reason}", lift.join(", "));
         self.meta.change_network_fences(meta::ChangeNetworkFencesRequest { lift, ..Default::default() }).await?;
-        tracing::info!(node = name, reason, "fence lifted");
+        tracing::info!(node = name, reason, "node fence lifted; the node may attach volumes again");
         self.context.events.record(&self.reference(name), Severity::Normal, "NodeUnfenced", &message).await;
         Ok(())
     }

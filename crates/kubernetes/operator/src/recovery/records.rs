@@ -61,8 +61,12 @@ impl Records {
     fn decode(data: &BTreeMap<String, String>) -> Self {
         let decode = |(node, text): (&String, &String)| {
             let record = serde_json::from_str(text);
-            let record =
-                record.inspect_err(|error| tracing::warn!(node, %error, "ignoring an unreadable fence record"));
+            let record = record.inspect_err(|error| {
+                tracing::warn!(
+                    node, %error,
+                    "ignoring an unreadable fence record in the operator's ConfigMap; the operator will not lift this fence"
+                );
+            });
             Some((node.clone(), record.ok()?))
         };
         Self(data.iter().filter_map(decode).collect())

@@ -41,7 +41,12 @@ async fn delete_pod(context: &Context, node: &str, pod: &Pod) -> Result<(), Erro
     let same_pod = Preconditions { uid: pod.uid(), resource_version: None };
     let force = DeleteParams::default().grace_period(0).preconditions(same_pod);
     if unless_gone(api.delete(&pod.name_any(), &force).await)?.is_some() {
-        tracing::warn!(node, namespace = pod.namespace(), pod = pod.name_any(), "pod released");
+        tracing::warn!(
+            node,
+            namespace = pod.namespace(),
+            pod = pod.name_any(),
+            "pod released: force-deleted from its fenced node, so that its volumes can be used elsewhere"
+        );
         context.events.record(&reference(pod), Severity::Warning, "PodReleased", &message).await;
     }
     Ok(())
@@ -67,7 +72,11 @@ pub(super) async fn detach(
         for attachment in attachments.iter().filter(|one| one.metadata.deletion_timestamp.is_none()) {
             let same = Preconditions { uid: attachment.uid(), resource_version: None };
             unless_gone(api.delete(&attachment.name_any(), &DeleteParams::default().preconditions(same)).await)?;
-            tracing::info!(node = name, volume = attached_volume(attachment), "volume attachment deleted");
+            tracing::info!(
+                node = name,
+                volume = attached_volume(attachment),
+                "volume attachment deleted, so that Kubernetes detaches the volume from the deleted node"
+            );
         }
         return Ok(());
     };
@@ -81,6 +90,10 @@ pub(super) async fn detach(
     let change =
         json!({"metadata": {"resourceVersion": node.resource_version()}, "status": {"volumesInUse": remaining}});
     nodes.patch_status(name, &PatchParams::default(), &Patch::Merge(change)).await?;
-    tracing::info!(node = name, ?removed, "volumes marked as no longer in use");
+    tracing::info!(
+        node = name,
+        ?removed,
+        "volumes marked as no longer in use, so that Kubernetes detaches them from the lost node"
+    );
     Ok(())
 }

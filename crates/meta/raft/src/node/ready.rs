@@ -93,7 +93,7 @@ impl<S: Store> Node<S> {
             let conf_state = self.raw.apply_conf_change(&change).map_err(|e| NodeError::Raft(e.to_string()))?;
             let conf_state = membership::ordered(conf_state);
             self.check_members(at, &conf_state)?;
-            slog::info!(self.logger, "membership changed"; "index" => at.index, "now" => ?conf_state);
+            slog::info!(self.logger, "Raft membership changed"; "index" => at.index, "now" => ?conf_state);
             self.raw.mut_store().store_mut().apply_change(at, batch, &conf_state)?;
             self.notice_members();
         } else {

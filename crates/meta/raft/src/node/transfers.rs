@@ -44,7 +44,8 @@ impl<S: Store> Node<S> {
             if through > self.store().truncated().index {
                 self.raw.mut_store().store_mut().truncate(through)?;
             }
-            slog::info!(self.logger, "checkpoint"; "index" => manifest.index, "truncated" => through);
+            slog::info!(self.logger, "checkpoint of the metadata state completed";
+                "index" => manifest.index, "truncated" => through);
         }
         Ok(())
     }
@@ -78,7 +79,7 @@ impl<S: Store> Node<S> {
             return Ok(());
         }
         let Ok(manifest) = SnapshotManifest::decode(&message.get_snapshot().data[..]) else {
-            slog::warn!(self.logger, "dropping unreadable snapshot offer"; "from" => message.from);
+            slog::warn!(self.logger, "dropping unreadable Raft snapshot offer"; "from" => message.from);
             return Ok(());
         };
         if manifest.format != SNAPSHOT_FORMAT {
@@ -97,7 +98,8 @@ impl<S: Store> Node<S> {
             return Ok(());
         }
         let cursor = self.raw.mut_store().store_mut().begin_install(&manifest)?;
-        slog::info!(self.logger, "fetching a snapshot"; "from" => message.from, "index" => manifest.index,
+        slog::info!(self.logger, "fetching a snapshot of the metadata state to catch up with the leader";
+            "from" => message.from, "index" => manifest.index,
             "records" => manifest.records, "resumed" => cursor.is_some());
         self.incoming = Some(Incoming::new(message, manifest, cursor));
         self.fetch_next();
@@ -154,7 +156,7 @@ impl<S: Store> Node<S> {
         if self.raw.mut_store().store_mut().verify_install()? {
             self.step(incoming.message);
         } else {
-            slog::warn!(self.logger, "received snapshot does not match its digest; fetching it again";
+            slog::warn!(self.logger, "received Raft snapshot does not match its digest; fetching it again";
                 "from" => incoming.message.from);
         }
         Ok(())

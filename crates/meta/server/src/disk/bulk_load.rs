@@ -24,7 +24,7 @@ pub(crate) struct BulkLoader {
 
 impl BulkLoader {
     pub(crate) fn create(dir: &Path, member: u64, beginning: &Beginning) -> Result<Self, OpenError> {
-        std::fs::create_dir_all(dir).map_err(super::io("cannot make the directory"))?;
+        std::fs::create_dir_all(dir).map_err(super::io("cannot make the directory for the restored metadata"))?;
         let file = lay_out(dir, member, beginning)?;
         let path = state_dir(dir, 1);
         let db = database::open(&path)?;

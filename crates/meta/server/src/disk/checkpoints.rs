@@ -37,14 +37,14 @@ impl Checkpoints {
     /// installation left.
     pub(crate) fn open(dir: &Path, applied: Position) -> Result<Self, StoreError> {
         let mut kept = Vec::new();
-        for entry in std::fs::read_dir(dir).map_err(io("cannot list the directory"))? {
-            let entry = entry.map_err(io("cannot list the directory"))?;
+        for entry in std::fs::read_dir(dir).map_err(io("cannot list the directory of the metadata member"))? {
+            let entry = entry.map_err(io("cannot list the directory of the metadata member"))?;
             if !entry.file_name().to_string_lossy().starts_with(PREFIX) {
                 continue;
             }
             let manifest = match load_manifest(&entry.path()) {
                 Err(damage @ StoreError::Corrupt { .. }) => {
-                    tracing::warn!(%damage, "checkpoint is damaged; recreating it from the state");
+                    tracing::warn!(%damage, "metadata checkpoint is damaged; recreating it from the live database");
                     None
                 }
                 manifest => manifest?,

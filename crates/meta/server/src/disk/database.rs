@@ -65,7 +65,9 @@ pub(crate) fn recover(dir: &Path, synced_batch: u64) -> Result<DB, StoreError> {
     if trial.and_then(|db| batch_number(&db).ok()).is_none_or(|batch| batch < synced_batch) {
         return Err(damage);
     }
-    tracing::warn!(dir = %dir.display(), synced_batch, "discarding a torn, unsynced end of the database's log");
+    tracing::warn!(
+        dir = %dir.display(), synced_batch, "discarding a torn, unsynced end of the metadata database's write-ahead log"
+    );
     DB::open_cf_descriptors(&options, dir, families()).map_err(|e| damaged(dir, &e))
 }
 
@@ -127,7 +129,7 @@ pub(crate) fn damaged(dir: &Path, error: &rocksdb::Error) -> StoreError {
         _ if error.as_ref().contains("/LOCK") => {
             StoreError::Io { what: "another process has this directory; stop it first", cause: error.to_string() }
         }
-        _ => StoreError::Io { what: "the database failed", cause: error.to_string() },
+        _ => StoreError::Io { what: "the metadata database (RocksDB) failed", cause: error.to_string() },
     }
 }
 
@@ -343,6 +345,7 @@ impl StateRead for StateView {
     }
 }
 
+/// The state as of one RocksDB snapshot, unaffected by later writes.
 struct Frozen<'a> {
     view: &'a StateView,
     snapshot: &'a rocksdb::Snapshot<'a>,

@@ -202,7 +202,7 @@ pub(crate) fn move_aside(dir: &Path) -> Result<PathBuf, StoreError> {
 
 /// The id under which a directory asks to join a cluster. It is saved, so a retry uses the same id.
 pub(crate) fn announced(dir: &Path) -> Result<Uuid, StoreError> {
-    std::fs::create_dir_all(dir).map_err(io("cannot make the directory"))?;
+    std::fs::create_dir_all(dir).map_err(io("cannot make the directory of the metadata member"))?;
     match std::fs::read_to_string(dir.join(JOINING)) {
         Ok(text) => text.trim().parse().map_err(|_| StoreError::Corrupt {
             place: dir.join(JOINING).display().to_string(),
@@ -214,7 +214,7 @@ pub(crate) fn announced(dir: &Path) -> Result<Uuid, StoreError> {
             replace_file(dir, JOINING, directory.to_string().as_bytes())?;
             Ok(directory)
         }
-        Err(error) => Err(io("cannot read the directory")(error)),
+        Err(error) => Err(io("cannot read the directory of the metadata member")(error)),
     }
 }
 

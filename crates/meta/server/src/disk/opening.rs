@@ -103,8 +103,8 @@ pub(super) fn create(dir: &Path, member: u64, beginning: &Beginning) -> Result<M
 /// Anything else is a member that lost its MEMBER file, and clearing it would lose its votes and its log.
 fn refuse_lost_member_file(dir: &Path) -> Result<(), StoreError> {
     let mut databases = Vec::new();
-    for entry in std::fs::read_dir(dir).map_err(io("cannot list the directory"))? {
-        let path = entry.map_err(io("cannot list the directory"))?.path();
+    for entry in std::fs::read_dir(dir).map_err(io("cannot list the directory of the metadata member"))? {
+        let path = entry.map_err(io("cannot list the directory of the metadata member"))?.path();
         let number = path.file_name().and_then(|name| name.to_str()?.strip_prefix("state-")?.parse::<u64>().ok());
         databases.extend(number.filter(|_| path.join("CURRENT").exists()));
     }

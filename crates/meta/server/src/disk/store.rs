@@ -66,7 +66,7 @@ impl RocksStore {
     /// # Errors
     /// When the directory is another member's, was written by a newer program, lost synced writes, or the disk fails.
     pub fn open(dir: &Path, member: u64, beginning: &Beginning) -> Result<Self, OpenError> {
-        std::fs::create_dir_all(dir).map_err(io("cannot make the directory"))?;
+        std::fs::create_dir_all(dir).map_err(io("cannot make the directory of the metadata member"))?;
         let file = match MemberFile::load(dir)? {
             Some(file) if file.removed => {
                 return Err(OpenError::Removed { dir: dir.to_owned(), member: file.member });
@@ -231,8 +231,8 @@ impl RocksStore {
 
     /// Removes the directories of earlier and abandoned databases. The next number may hold a partly received snapshot.
     fn remove_old_states(&self) -> Result<(), StoreError> {
-        for entry in std::fs::read_dir(&self.dir).map_err(io("cannot list the directory"))? {
-            let entry = entry.map_err(io("cannot list the directory"))?;
+        for entry in std::fs::read_dir(&self.dir).map_err(io("cannot list the directory of the metadata member"))? {
+            let entry = entry.map_err(io("cannot list the directory of the metadata member"))?;
             let name = entry.file_name();
             let number = name.to_str().and_then(|n| n.strip_prefix("state-")).and_then(|n| n.parse::<u64>().ok());
             if number.is_some_and(|n| n != self.member.state && n != self.member.state + 1) {
@@ -245,7 +245,7 @@ impl RocksStore {
     /// Replaces a damaged checkpoint synchronously, because the log before it may be truncated. Fails if the state itself is
     /// damaged too.
     fn drop_checkpoint(&mut self, at: Position, damage: &StoreError) -> Result<(), StoreError> {
-        tracing::warn!(%damage, "checkpoint is damaged; recreating it from the state");
+        tracing::warn!(%damage, "metadata checkpoint is damaged; recreating it from the live database");
         self.checkpoints.cancel();
         self.checkpoints.drop_damaged(at)?;
         self.view.write_out()?;
@@ -454,7 +454,7 @@ impl Store for RocksStore {
         let resumed = match self.resume_install(manifest) {
             // Nothing depends on it yet, so drop it and receive it again. A failed disk is reported then.
             Err(damage) => {
-                tracing::warn!(%damage, "partly received snapshot is damaged; restarting the transfer");
+                tracing::warn!(%damage, "partly received Raft snapshot is damaged; restarting the transfer");
                 None
             }
             Ok(resumed) => resumed,
@@ -489,7 +489,7 @@ impl Store for RocksStore {
         db.flush_cf(family(db, STATE)).map_err(|e| damaged(db.path(), &e))?;
         let matches = match checkpoints::describe(db) {
             Err(damage @ StoreError::Corrupt { .. }) => {
-                tracing::warn!(%damage, "received snapshot is damaged; restarting the transfer");
+                tracing::warn!(%damage, "received Raft snapshot is damaged; restarting the transfer");
                 false
             }
             described => described? == install.manifest,

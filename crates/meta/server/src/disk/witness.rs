@@ -36,10 +36,14 @@ pub(crate) struct Witness {
 impl Witness {
     pub(crate) fn create(dir: &Path) -> Result<Self, StoreError> {
         let file = OpenOptions::new().read(true).write(true).create_new(true).open(dir.join(NAME));
-        let witness = Self { file: file.map_err(io("cannot create the log's witness"))? };
-        witness.file.set_len(2 * SLOT_BYTES).map_err(io("cannot create the log's witness"))?;
+        let witness =
+            Self { file: file.map_err(io("cannot create the WITNESS file, which records the Raft log's last sync"))? };
+        witness
+            .file
+            .set_len(2 * SLOT_BYTES)
+            .map_err(io("cannot create the WITNESS file, which records the Raft log's last sync"))?;
         witness.record(SyncedBatch::default())?;
-        witness.file.sync_all().map_err(io("cannot sync the log's witness"))?;
+        witness.file.sync_all().map_err(io("cannot sync the WITNESS file, which records the Raft log's last sync"))?;
         sync_dir(dir)?;
         Ok(witness)
     }
@@ -47,7 +51,8 @@ impl Witness {
     pub(crate) fn open(dir: &Path) -> Result<(Self, SyncedBatch), StoreError> {
         let path = dir.join(NAME);
         let file = OpenOptions::new().read(true).write(true).open(&path);
-        let witness = Self { file: file.map_err(|e| corrupt(&path, "the log's witness", e))? };
+        let witness =
+            Self { file: file.map_err(|e| corrupt(&path, "the log's witness (the record of its last sync)", e))? };
         let slots = [witness.read(0), witness.read(1)];
         if let Some(found) = slots.iter().find_map(|s| s.as_ref().err()) {
             return Err(StoreError::NewerFormat { place: path.display().to_string(), found: *found, known: FORMAT });
@@ -66,7 +71,9 @@ impl Witness {
         let crc = crc32c::crc32c(&record[..36]);
         record[36..].copy_from_slice(&crc.to_le_bytes());
         let slot = last_synced.batch % 2;
-        self.file.write_all_at(&record, slot * SLOT_BYTES).map_err(io("cannot write the log's witness"))
+        self.file
+            .write_all_at(&record, slot * SLOT_BYTES)
+            .map_err(io("cannot write the WITNESS file, which records the Raft log's last sync"))
     }
 
     /// `Ok(None)`: the slot is empty or torn. `Err`: it is intact but has a newer format.

@@ -55,7 +55,9 @@ impl Leader {
             return Ok(None);
         }
         let change = request.change.clone();
-        let change = change.ok_or_else(|| Refusal::new(ErrorCode::InvalidArgument, "the request names no change"))?;
+        let change = change.ok_or_else(|| {
+            Refusal::new(ErrorCode::InvalidArgument, "the request names no change of the metadata members")
+        })?;
         let Some(judged) = self.judge(&change).await? else { return Ok(None) };
         let step = match judged? {
             Step::Transfer { .. } if request.dry_run => Step::Change(change),
@@ -63,7 +65,7 @@ impl Leader {
         };
         match step {
             Step::Transfer { to } => {
-                tracing::info!(to, "transferring leadership because this member is being removed");
+                tracing::info!(to, "transferring Raft leadership because this metadata member is being removed");
                 self.gateway.transfer_leader(to).await?;
                 Ok(None)
             }
@@ -106,7 +108,7 @@ impl Leader {
         };
         match answer {
             Answer::ChangeMember(reply) => {
-                tracing::info!("members: {}", reply.words);
+                tracing::info!("change of the metadata members: {}", reply.words);
                 Ok(reply)
             }
             _ => Err(CallError::Stopping),
@@ -149,7 +151,7 @@ impl Leader {
         let Ok(Some(view)) = self.view().await else { return };
         match view.next_step() {
             Some(Step::Transfer { to }) => {
-                tracing::info!(to, "transferring leadership because this member is being replaced");
+                tracing::info!(to, "transferring Raft leadership because this metadata member is being replaced");
                 let _ = self.gateway.transfer_leader(to).await;
             }
             Some(Step::Change(change)) => {

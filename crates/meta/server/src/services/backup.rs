@@ -31,7 +31,11 @@ impl MetaService {
     pub(super) async fn start_backup(&self) -> Result<mpsc::Receiver<Result<BackupPiece, Status>>, Status> {
         let busy = || {
             let remedy = "try again when one of the running backups or large reads has finished";
-            explained(Code::ResourceExhausted, "this member is serving too many backups and large reads", remedy)
+            explained(
+                Code::ResourceExhausted,
+                "this metadata member is serving too many backups and large reads",
+                remedy,
+            )
         };
         let permit = self.gateway.aside().ok_or_else(busy)?;
         let view = self.gateway.read_node(|node| node.store().view()).await.map_err(status)?;

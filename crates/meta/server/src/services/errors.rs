@@ -122,7 +122,11 @@ mod tests {
     fn what_an_admin_reads_says_what_failed_and_what_to_do() {
         let status = status(CallError::NoLeader { reachable: 1, members: 3 });
         assert_eq!(status.code(), Code::Unavailable);
-        assert!(status.message().starts_with("no leader; 1 of 3 members reachable; start the missing"));
+        assert!(
+            status
+                .message()
+                .starts_with("the metadata service has no leader; 1 of 3 members reachable; start the missing")
+        );
         assert!(status.metadata().contains_key(REMEDY));
     }
 

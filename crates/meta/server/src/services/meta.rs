@@ -115,7 +115,7 @@ impl MetaService {
         };
         match &answer {
             Ok(_) => tracing::debug!(request_id, command = name, "command applied"),
-            Err(error) => tracing::info!(request_id, command = name, %error, "command failed"),
+            Err(error) => tracing::info!(request_id, command = name, %error, "metadata command failed"),
         }
         answer.map_err(status)
     }
@@ -281,7 +281,7 @@ impl Meta for MetaService {
                     () = updates.closed() => return,
                     () = stop.cancelled() => return,
                     () = &mut lost => {
-                        let words = "this member has no leader, or its disk hangs, so its map may be stale";
+                        let words = "this metadata member has no leader, or its disk hangs, so its cluster map may be stale";
                         let lost = explained(Code::Unavailable, words, "use another member");
                         let _ = updates.send(Err(lost)).await;
                         return;

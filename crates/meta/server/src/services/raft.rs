@@ -36,7 +36,7 @@ impl RaftService {
     async fn admit(&self, hello: &Hello) -> Result<(), Refused> {
         let admitted = self.peers.admit_caller(hello, &self.gateway).await;
         if let Err(refused) = &admitted {
-            tracing::warn!(member = hello.from, reason = %refused.words, "rejecting connection from member");
+            tracing::warn!(member = hello.from, reason = %refused.words, "rejecting connection from another metadata member");
         }
         admitted
     }
@@ -64,8 +64,10 @@ impl Raft for RaftService {
     async fn send(&self, request: Request<Streaming<PeerFrame>>) -> Result<Response<SendReply>, Status> {
         let mut frames = request.into_inner();
         let first = frames.message().await?.unwrap_or_default();
-        let hello =
-            first.hello.clone().ok_or_else(|| Status::invalid_argument("the first frame must identify the caller"))?;
+        let hello = first
+            .hello
+            .clone()
+            .ok_or_else(|| Status::invalid_argument("the first frame of a Raft stream must identify the caller"))?;
         self.admit(&hello).await.map_err(|refused| Status::failed_precondition(refused.words))?;
         let from = hello.from;
         self.peers.hear(from, &first);
@@ -120,5 +122,5 @@ impl Raft for RaftService {
 }
 
 fn not_leading() -> Status {
-    Status::failed_precondition("this member is not the leader")
+    Status::failed_precondition("this metadata member is not the leader")
 }

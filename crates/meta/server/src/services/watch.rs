@@ -100,7 +100,7 @@ impl Session {
         let mut clock = tokio::time::interval(PROGRESS);
         clock.reset();
         loop {
-            let going = tokio::select! {
+            let outcome = tokio::select! {
                 request = requests.message() => match request {
                     Ok(Some(WatchRequest { request_union: Some(request) })) => self.handle(request).await,
                     Ok(Some(_)) => Ok(()),
@@ -119,7 +119,7 @@ impl Session {
                 }
                 () = self.responses.closed() => Err(Ended),
             };
-            if going.is_err() {
+            if outcome.is_err() {
                 return;
             }
         }

@@ -109,7 +109,10 @@ fn rename_image(layout: &Layout, disks: &mut [OsdDisk], index: usize, is_stopped
         _ => RenameFlags::NOREPLACE,
     };
     if let Err(error) = renameat_with(CWD, &old, CWD, &new, flags) {
-        return tracing::warn!(file = %old.display(), %error, "cannot rename an OSD file after its number");
+        return tracing::warn!(
+            file = %old.display(), %error,
+            "cannot rename an OSD's backing file to match the OSD's number; it keeps its old name"
+        );
     }
     disks[index].device = new;
     if let Some(other) = occupant {

@@ -42,7 +42,7 @@ pub enum JoinError {
     #[error(transparent)]
     Unsupported(#[from] cairn_types::UnsupportedFormat),
     /// The cluster refused the request.
-    #[error("the cluster refused: {0}")]
+    #[error("this host's request was refused by the cluster: {0}")]
     Refused(String),
 }
 
@@ -50,8 +50,8 @@ pub enum JoinError {
 ///
 /// # Errors
 /// [`JoinError`].
-pub async fn request_join(token: &Token, newcomer: &JoiningHost) -> Result<Admission, JoinError> {
-    ask(token.endpoint, client_config(token.authority).with_no_client_auth(), &token.secret, newcomer).await
+pub async fn request_join(token: &Token, host: &JoiningHost) -> Result<Admission, JoinError> {
+    ask(token.endpoint, client_config(token.authority).with_no_client_auth(), &token.secret, host).await
 }
 
 /// One request to the first host.
@@ -59,21 +59,21 @@ pub(super) async fn ask(
     endpoint: std::net::SocketAddr,
     tls: ClientConfig,
     secret: &[u8],
-    newcomer: &JoiningHost,
+    host: &JoiningHost,
 ) -> Result<Admission, JoinError> {
     let unreachable = move |cause: String| JoinError::Unreachable { endpoint, cause };
-    let visit = async {
+    let exchange = async {
         let stream = TcpStream::connect(endpoint).await.map_err(|error| unreachable(error.to_string()))?;
         let name = ServerName::try_from(SERVER_NAME).expect("a constant that is a name");
         let connector = TlsConnector::from(Arc::new(tls));
         let mut stream = connector.connect(name, stream).await.map_err(|error| tls_failed(endpoint, &error))?;
-        let question = JoinRequest { format: FORMAT, secret: secret.to_vec(), newcomer: newcomer.clone() };
+        let request = JoinRequest { format: FORMAT, secret: secret.to_vec(), newcomer: host.clone() };
         let failed = |error: std::io::Error| unreachable(error.to_string());
-        protocol::write(&mut stream, &question).await.map_err(failed)?;
+        protocol::write(&mut stream, &request).await.map_err(failed)?;
         let answer: JoinReply = protocol::read(&mut stream, "the first host's join reply").await.map_err(failed)??;
         answer.welcome.ok_or(JoinError::Refused(answer.refused))
     };
-    match tokio::time::timeout(REQUEST_TIMEOUT, visit).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, exchange).await {
         Ok(outcome) => outcome,
         Err(_) => Err(unreachable(format!("no answer within {} s", REQUEST_TIMEOUT.as_secs()))),
     }
@@ -181,7 +181,7 @@ mod tests {
         (layout, token, stop)
     }
 
-    fn newcomer() -> JoiningHost {
+    fn joining_host() -> JoiningHost {
         JoiningHost { node: "b".into(), address: Ipv4Addr::new(127, 0, 0, 2).into(), control_plane: false }
     }
 
@@ -189,10 +189,10 @@ mod tests {
     async fn the_invited_are_let_in_and_strangers_told_why_not() {
         let folder = tempfile::tempdir().unwrap();
         let (layout, token, stop) = first_host(&folder, "a").await;
-        let welcome = request_join(&token, &newcomer()).await.unwrap();
-        assert_eq!(welcome.members, Cluster::load(&layout).unwrap().unwrap().members);
+        let admission = request_join(&token, &joining_host()).await.unwrap();
+        assert_eq!(admission.members, Cluster::load(&layout).unwrap().unwrap().members);
         let guessed = Token { secret: [6; 16], ..token.clone() };
-        let error = request_join(&guessed, &newcomer()).await.unwrap_err();
+        let error = request_join(&guessed, &joining_host()).await.unwrap_err();
         assert!(matches!(&error, JoinError::Refused(why) if why.contains("token create")), "{error}");
         stop.cancel();
     }
@@ -203,7 +203,7 @@ mod tests {
         let (_, token, stop) = first_host(&folder, "a").await;
         let (_, other, other_stop) = first_host(&folder, "b").await;
         let misled = Token { endpoint: other.endpoint, ..token };
-        let error = request_join(&misled, &newcomer()).await.unwrap_err();
+        let error = request_join(&misled, &joining_host()).await.unwrap_err();
         assert!(matches!(error, JoinError::WrongCluster(_)), "{error}");
         stop.cancel();
         other_stop.cancel();
@@ -213,7 +213,7 @@ mod tests {
     async fn a_door_that_is_not_there_is_named() {
         let endpoint = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
         let error =
-            request_join(&Token { endpoint, authority: [0; 32], secret: [0; 16] }, &newcomer()).await.unwrap_err();
+            request_join(&Token { endpoint, authority: [0; 32], secret: [0; 16] }, &joining_host()).await.unwrap_err();
         assert!(error.to_string().contains(&endpoint.to_string()), "{error}");
     }
 

@@ -36,6 +36,7 @@ pub struct Invitations {
     pods: BTreeMap<String, Ipv4Net>,
 }
 
+/// When a join token was issued, and for how many seconds it is valid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Issued {
     at: Moment,
@@ -74,11 +75,11 @@ pub enum InvitationError {
     /// The secret was never issued, or has been dropped from the list.
     #[error(
         "this cluster did not make that token, or has forgotten it; `cairn token create` on the first host prints a \
-         new one"
+         new join token"
     )]
     Unknown,
     /// The token's lifetime is over.
-    #[error("the token has expired; `cairn token create` on the first host prints a new one")]
+    #[error("the join token has expired; `cairn token create` on the first host prints a new one")]
     Expired,
     /// Two hosts with one name would share a failure domain, and take over each other's attachments.
     #[error(
@@ -191,8 +192,8 @@ impl Invitations {
     ///
     /// # Errors
     /// When the token is unknown or expired, or the name or address is invalid or taken.
-    pub fn admit(&mut self, secret: &[u8], newcomer: &JoiningHost, now: &Moment) -> Result<(), InvitationError> {
-        newcomer.check()?;
+    pub fn admit(&mut self, secret: &[u8], host: &JoiningHost, now: &Moment) -> Result<(), InvitationError> {
+        host.check()?;
         let hash = hashed(secret);
         if !self.open.contains_key(&hash) {
             return Err(InvitationError::Unknown);
@@ -200,10 +201,10 @@ impl Invitations {
         if !self.is_valid(&hash, now) {
             return Err(InvitationError::Expired);
         }
-        if let Some(theirs) = self.hosts.get(&newcomer.node).filter(|theirs| **theirs != newcomer.address) {
-            return Err(InvitationError::NameTaken { name: newcomer.node.clone(), address: *theirs });
+        if let Some(theirs) = self.hosts.get(&host.node).filter(|theirs| **theirs != host.address) {
+            return Err(InvitationError::NameTaken { name: host.node.clone(), address: *theirs });
         }
-        self.move_host(newcomer)
+        self.move_host(host)
     }
 
     /// Records a host's address, unless another host has it.
@@ -281,7 +282,7 @@ fn hashed(secret: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn newcomer(node: &str, last: u8) -> JoiningHost {
+    fn joining_host(node: &str, last: u8) -> JoiningHost {
         JoiningHost { node: node.into(), address: [10, 0, 0, last].into(), control_plane: false }
     }
 
@@ -295,7 +296,7 @@ mod tests {
         for wrong in [0, 2 * RIGHT] {
             let mut list = Invitations::default();
             list.invite(b"secret", 100, &Moment { wall_s: wrong, ..at(5) });
-            let mut admits = |now: Moment| list.admit(b"secret", &newcomer("b", 2), &now).is_ok();
+            let mut admits = |now: Moment| list.admit(b"secret", &joining_host("b", 2), &now).is_ok();
             assert!(admits(Moment { wall_s: RIGHT, ..at(104) }));
             assert!(!admits(Moment { wall_s: RIGHT, ..at(105) }));
             assert!(!admits(Moment { wall_s: RIGHT, boot: "second".into(), uptime_s: 6 }));
@@ -306,12 +307,12 @@ mod tests {
     fn the_old_address_of_a_readdressed_host_can_join() {
         let mut list = Invitations::default();
         list.invite(b"secret", 100, &at(0));
-        list.admit(b"secret", &newcomer("b", 2), &at(1)).unwrap();
+        list.admit(b"secret", &joining_host("b", 2), &at(1)).unwrap();
         for (now_at, admitted) in [(2, false), (9, true)] {
-            list.follow_moves(&newcomer("c", 2), &[("b".to_owned(), vec![[10, 0, 0, now_at].into()])].into());
-            assert_eq!(list.admit(b"secret", &newcomer("c", 2), &at(1)).is_ok(), admitted);
+            list.follow_moves(&joining_host("c", 2), &[("b".to_owned(), vec![[10, 0, 0, now_at].into()])].into());
+            assert_eq!(list.admit(b"secret", &joining_host("c", 2), &at(1)).is_ok(), admitted);
         }
-        assert!(!list.conflicts_with(&newcomer("b", 9)));
+        assert!(!list.conflicts_with(&joining_host("b", 9)));
     }
 
     #[test]
@@ -319,19 +320,19 @@ mod tests {
         let mut list = Invitations::default();
         list.add_first_host("a", [10, 0, 0, 1].into());
         list.invite(b"secret", 100, &at(0));
-        list.admit(b"secret", &newcomer("b", 2), &at(50)).unwrap();
-        list.admit(b"secret", &newcomer("b", 2), &at(60)).unwrap();
+        list.admit(b"secret", &joining_host("b", 2), &at(50)).unwrap();
+        list.admit(b"secret", &joining_host("b", 2), &at(60)).unwrap();
         let refused = |list: &mut Invitations, secret: &[u8], who: JoiningHost, now: u64| {
             list.admit(secret, &who, &at(now)).unwrap_err().to_string()
         };
-        assert!(refused(&mut list, b"guess", newcomer("c", 3), 50).contains("did not make that token"));
-        assert!(refused(&mut list, b"secret", newcomer("c", 3), 100).contains("expired"));
-        assert!(refused(&mut list, b"secret", newcomer("b", 3), 50).contains("--node"));
-        assert!(refused(&mut list, b"secret", newcomer("c", 1), 50).contains("the host `a` has joined"));
-        assert!(refused(&mut list, b"secret", newcomer("two\nlines", 4), 50).contains("two\\nlines"));
-        assert!(refused(&mut list, b"secret", newcomer("", 4), 50).contains("--node"));
+        assert!(refused(&mut list, b"guess", joining_host("c", 3), 50).contains("did not make that token"));
+        assert!(refused(&mut list, b"secret", joining_host("c", 3), 100).contains("expired"));
+        assert!(refused(&mut list, b"secret", joining_host("b", 3), 50).contains("--node"));
+        assert!(refused(&mut list, b"secret", joining_host("c", 1), 50).contains("the host `a` has joined"));
+        assert!(refused(&mut list, b"secret", joining_host("two\nlines", 4), 50).contains("two\\nlines"));
+        assert!(refused(&mut list, b"secret", joining_host("", 4), 50).contains("--node"));
         assert!(list.forget("b") && !list.forget("b"));
-        list.admit(b"secret", &newcomer("b", 3), &at(50)).unwrap();
+        list.admit(b"secret", &joining_host("b", 3), &at(50)).unwrap();
     }
 
     #[test]

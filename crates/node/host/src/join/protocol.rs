@@ -40,6 +40,7 @@ pub struct JoiningHost {
 pub(super) struct JoinRequest {
     pub(super) format: u32,
     pub(super) secret: Vec<u8>,
+    /// The host that asks to join.
     pub(super) newcomer: JoiningHost,
 }
 
@@ -50,7 +51,7 @@ pub struct Admission {
     pub members: Vec<Member>,
     /// The CA certificate (PEM).
     pub authority: String,
-    /// Present if the cluster runs pods.
+    /// The host's part of the orchestrator. Present if the cluster runs pods.
     pub seat: Option<NodeAssignment>,
 }
 
@@ -77,6 +78,7 @@ impl NodeAssignment {
 #[derive(Serialize, Deserialize)]
 pub(super) struct JoinReply {
     pub(super) format: u32,
+    /// Present if the host is admitted.
     pub(super) welcome: Option<Admission>,
     /// The reason for the refusal, if `welcome` is absent.
     pub(super) refused: String,
@@ -97,7 +99,7 @@ pub(super) async fn read<T: DeserializeOwned>(
     let len = stream.read_u32_le().await? as usize;
     if len > MAX_MESSAGE_LEN {
         return Err(std::io::Error::other(format!(
-            "the message has {len} bytes; at most {MAX_MESSAGE_LEN} are allowed"
+            "the join message has {len} bytes; at most {MAX_MESSAGE_LEN} are allowed"
         )));
     }
     let mut text = vec![0; len];

@@ -87,9 +87,10 @@ async fn ask_all(
     }
     while let Some(reply) = requests.join_next().await {
         return Some(match reply.ok()? {
-            Ok(welcome) => {
-                welcome.seat.map(|seat| seat.credentials).ok_or("the first host sent no certificates".into())
-            }
+            Ok(admission) => admission
+                .seat
+                .map(|assignment| assignment.credentials)
+                .ok_or("the first host sent no certificates".into()),
             Err(JoinError::Unreachable { .. } | JoinError::WrongCluster(_)) => continue,
             // Release 0.1.0 ignores the client certificate, and finds no token.
             Err(JoinError::Refused(why)) if why.contains("did not make that token") => {
@@ -156,8 +157,8 @@ mod tests {
         list.add_first_host("b", [192, 0, 2, 2].into());
         let mut request = |node: &str, last: u8, control_plane, user: &str| {
             let host = JoiningHost { node: node.into(), address: [192, 0, 2, last].into(), control_plane };
-            let seat = issue(&layout, &cluster, &mut list, &host, user);
-            seat.map_or_else(|error| error.to_string(), |seat| format!("{:?}", seat.credentials))
+            let issued = issue(&layout, &cluster, &mut list, &host, user);
+            issued.map_or_else(|error| error.to_string(), |assignment| format!("{:?}", assignment.credentials))
         };
         assert_eq!(request("b", 9, false, "system:node:b"), r#"{"agent.crt", "agent.key"}"#);
         assert!(request("b", 9, true, "system:node:b").contains("does not allow"));

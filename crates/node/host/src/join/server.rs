@@ -50,31 +50,31 @@ pub async fn serve(layout: Layout, network: Network, shutdown: CancellationToken
     let listener = TcpListener::bind(address).await.map_err(|error| JoinServerError::Listen(address, error))?;
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     // Serializes updates of the host list.
-    let desk = Arc::new(tokio::sync::Mutex::new(layout));
+    let locked_layout = Arc::new(tokio::sync::Mutex::new(layout));
     loop {
         // At the connection limit, further clients wait in the listen queue.
         let next = async {
-            let seat = Arc::clone(&permits).acquire_owned().await;
-            (listener.accept().await, seat)
+            let permit = Arc::clone(&permits).acquire_owned().await;
+            (listener.accept().await, permit)
         };
         let accepted = tokio::select! {
             accepted = next => accepted,
             () = shutdown.cancelled() => return Ok(()),
         };
-        let (Ok((stream, peer)), Ok(seat)) = accepted else {
+        let (Ok((stream, peer)), Ok(permit)) = accepted else {
             // Most likely out of file descriptors, which is transient.
             tokio::time::sleep(Duration::from_millis(100)).await;
             continue;
         };
-        let (acceptor, desk) = (acceptor.clone(), Arc::clone(&desk));
+        let (acceptor, locked_layout) = (acceptor.clone(), Arc::clone(&locked_layout));
         tokio::spawn(async move {
-            let visit = tokio::time::timeout(REQUEST_TIMEOUT, receive(acceptor, stream, &desk)).await;
-            match visit {
-                Ok(Ok(result)) => tracing::info!(%peer, result, "join request handled"),
-                Ok(Err(error)) => tracing::warn!(%peer, %error, "join request failed"),
-                Err(_) => tracing::warn!(%peer, "join request timed out"),
+            let outcome = tokio::time::timeout(REQUEST_TIMEOUT, receive(acceptor, stream, &locked_layout)).await;
+            match outcome {
+                Ok(Ok(result)) => tracing::info!(%peer, result, "host join request handled"),
+                Ok(Err(error)) => tracing::warn!(%peer, %error, "host join request failed"),
+                Err(_) => tracing::warn!(%peer, "host join request timed out"),
             }
-            drop(seat);
+            drop(permit);
         });
     }
 }
@@ -82,7 +82,7 @@ pub async fn serve(layout: Layout, network: Network, shutdown: CancellationToken
 async fn receive(
     acceptor: TlsAcceptor,
     stream: TcpStream,
-    desk: &tokio::sync::Mutex<Layout>,
+    locked_layout: &tokio::sync::Mutex<Layout>,
 ) -> std::io::Result<String> {
     let mut stream = acceptor.accept(stream).await?;
     let request: JoinRequest = match protocol::read(&mut stream, "the join request").await? {
@@ -94,18 +94,18 @@ async fn receive(
             return Err(std::io::Error::other(unsupported));
         }
     };
-    let who = request.newcomer.clone();
+    let host = request.newcomer.clone();
     let user = stream.get_ref().1.peer_certificates().and_then(|chain| renewal::user_of(chain.first()?));
-    let outcome = answer(&*desk.lock().await, &request, user.as_deref()).await;
+    let outcome = answer(&*locked_layout.lock().await, &request, user.as_deref()).await;
     let result = match &outcome {
-        Ok(_) => format!("`{}` at {} was admitted", who.node, who.address),
-        Err(why) => format!("a host at {} was refused: {why}", who.address),
+        Ok(_) => format!("`{}` at {} was admitted", host.node, host.address),
+        Err(why) => format!("a host at {} was refused: {why}", host.address),
     };
-    let (welcome, refused) = match outcome {
-        Ok(welcome) => (Some(welcome), String::new()),
+    let (admission, refused) = match outcome {
+        Ok(admission) => (Some(admission), String::new()),
         Err(why) => (None, why),
     };
-    protocol::write(&mut stream, &JoinReply { format: FORMAT, welcome, refused }).await?;
+    protocol::write(&mut stream, &JoinReply { format: FORMAT, welcome: admission, refused }).await?;
     Ok(result)
 }
 
@@ -113,7 +113,7 @@ async fn receive(
 async fn answer(layout: &Layout, request: &JoinRequest, user: Option<&str>) -> Result<Admission, String> {
     let cluster = Cluster::load(layout).map_err(|error| error.to_string())?.ok_or("the cluster is being removed")?;
     let host = &request.newcomer;
-    let registered = match Invitations::load(layout).map_err(words)?.conflicts_with(host) {
+    let registered = match Invitations::load(layout).map_err(refusal_text)?.conflicts_with(host) {
         true => renewal::registered_addresses(&cluster).await,
         false => [].into(),
     };
@@ -123,21 +123,21 @@ async fn answer(layout: &Layout, request: &JoinRequest, user: Option<&str>) -> R
             return renewal::issue(layout, &cluster, list, host, user).map(Some);
         }
         list.admit(&request.secret, host, &Moment::now())?;
-        seat(layout, &cluster, list, host).map_err(InvitationError::NotAssignable)
+        assign_node(layout, &cluster, list, host).map_err(InvitationError::NotAssignable)
     };
-    let seat = Invitations::change(layout, admit).map_err(words)?;
+    let seat = Invitations::change(layout, admit).map_err(refusal_text)?;
     let authority = std::fs::read_to_string(layout.pki().join("ca.crt")).map_err(|error| error.to_string())?;
     Ok(Admission { members: cluster.members, authority, seat })
 }
 
 /// Assigns the host its part of the orchestrator. The metadata members' hosts run the control plane.
-fn seat(
+fn assign_node(
     layout: &Layout,
     cluster: &Cluster,
     list: &mut Invitations,
-    newcomer: &JoiningHost,
+    host: &JoiningHost,
 ) -> Result<Option<NodeAssignment>, String> {
-    let JoiningHost { node, address, control_plane } = newcomer;
+    let JoiningHost { node, address, control_plane } = host;
     let Some(Orchestrator { networks, load_balancer_pool, .. }) = cluster.orchestrator.clone() else {
         let refusal = "it was created without --orchestrator and has no control plane; join without --control-plane";
         return if *control_plane { Err(refusal.to_owned()) } else { Ok(None) };
@@ -156,7 +156,7 @@ fn seat(
     Ok(Some(NodeAssignment { control_plane, pods, networks, load_balancer_pool, credentials }))
 }
 
-fn words(error: InvitationError) -> String {
+fn refusal_text(error: InvitationError) -> String {
     error.to_string()
 }
 

@@ -105,7 +105,10 @@ impl Daemon {
     async fn format_ahead(&self) {
         let Some(search) = self.role.borrow().disk.clone() else { return };
         if let Ok(Err(error)) = spawn_blocking(move || search.format_if_new()).await {
-            tracing::warn!(role = self.name, %error, "cannot format the file; the OSD will try");
+            tracing::warn!(
+                role = self.name, %error,
+                "cannot format a new OSD's backing file in advance; the OSD will try when it starts"
+            );
         }
     }
 
@@ -120,7 +123,11 @@ impl Daemon {
     }
 
     async fn watch_adopted(&self, process: ProcessId, running: &mut Running) {
-        tracing::info!(role = self.name, pid = process.pid, "adopting running daemon");
+        tracing::info!(
+            role = self.name,
+            pid = process.pid,
+            "adopting running daemon that an earlier supervisor started"
+        );
         let ended = async {
             while process.is_alive() {
                 sleep(ADOPTED_POLL).await;
@@ -202,7 +209,11 @@ impl Daemon {
             let _ = std::fs::rename(&file, file.with_extension("old.log"));
         }
         let opened = File::options().create(true).append(true).open(&file);
-        opened.inspect_err(|error| tracing::warn!(role = self.name, %error, "cannot open the daemon's log")).ok()
+        opened
+            .inspect_err(
+                |error| tracing::warn!(role = self.name, %error, "cannot open the daemon's log; it runs without one"),
+            )
+            .ok()
     }
 }
 

@@ -49,7 +49,7 @@ pub enum SuperviseError {
     #[error("cannot write {0}: {1}")]
     State(PathBuf, std::io::Error),
     /// A signal handler cannot be installed.
-    #[error("cannot listen for signals: {0}")]
+    #[error("the supervisor cannot listen for signals: {0}")]
     Signal(std::io::Error),
 }
 
@@ -90,7 +90,7 @@ pub async fn supervise(
     if let Some(_lock) = Cluster::try_lock(&layout)
         && let Err(error) = prepare(&layout, &mut cluster, &left)
     {
-        tracing::error!(%error, "cannot update cluster.json");
+        tracing::error!(%error, "cannot update cluster.json, this host's configuration file");
     }
     // Storage does not depend on containerd, and on a full disk it starts without it.
     if let Some(Err(error)) = cluster.orchestrator.as_ref().map(|part| runtime::settings(&layout, part).write()) {
@@ -227,7 +227,7 @@ impl Supervisor {
         let renamed: Vec<&String> = (0..names.len()).filter(is_renamed).map(|index| &names[index]).collect();
         self.stop_where(|task| renamed.contains(&&task.name)).await;
         if let Err(error) = numbering::apply(&self.layout, &mut cluster, &slots, false) {
-            tracing::error!(%error, "cannot update cluster.json");
+            tracing::error!(%error, "cannot update cluster.json, this host's configuration file");
         }
         drop(lock);
         // While another new OSD has no number, it may still vacate the slot that one of these needs.
@@ -313,7 +313,7 @@ async fn stop_group(group: Vec<Task>) {
     }
     for task in group {
         if task.handle.await.is_err() {
-            tracing::error!(role = task.name, "supervision task panicked");
+            tracing::error!(role = task.name, "a daemon's supervision task panicked");
         }
     }
 }

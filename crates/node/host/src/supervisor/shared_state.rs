@@ -46,7 +46,7 @@ impl SharedState {
     pub(super) fn change(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.state());
         if let Err(error) = self.write() {
-            tracing::error!(%error, "cannot update the state file");
+            tracing::error!(%error, "cannot update the state file run/state.json; its list of running daemons is out of date");
         }
     }
 

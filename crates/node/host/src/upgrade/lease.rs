@@ -128,7 +128,10 @@ impl Lease {
     async fn renew(&self, channel: Channel) -> Result<bool, Status> {
         let request = tokio_stream::once(LeaseKeepAliveRequest { id: self.id });
         let mut replies = LeaseClient::new(channel).lease_keep_alive(request).await?.into_inner();
-        let reply = replies.message().await?.ok_or_else(|| Status::unavailable("no reply to the renewal"))?;
+        let reply = replies
+            .message()
+            .await?
+            .ok_or_else(|| Status::unavailable("no reply to the renewal of the upgrade lease"))?;
         Ok(reply.ttl > 0)
     }
 

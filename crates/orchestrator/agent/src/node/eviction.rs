@@ -150,7 +150,7 @@ impl Evictor {
         let patch = Patch::Merge(json!({"metadata": meta, "status": status}));
         match pods.patch_status(&pod.name_any(), &PatchParams::default(), &patch).await {
             Ok(_) => {
-                tracing::warn!(pod = pod.name_any(), "evicted: {message}");
+                tracing::warn!(pod = pod.name_any(), "pod evicted: {message}");
                 self.context.events.warning(about(pod, None), EVICTED, message);
                 Ok(())
             }

@@ -76,7 +76,10 @@ impl Registrar {
             let pause = match result {
                 Ok(()) => lease_due.saturating_duration_since(Instant::now()),
                 Err(error) => {
-                    tracing::warn!(%error, node = self.identity.name, "cannot update the Node");
+                    tracing::warn!(
+                        %error, node = self.identity.name,
+                        "cannot update the Node object or its Lease in the API server; retrying"
+                    );
                     RETRY
                 }
             };
@@ -99,7 +102,7 @@ impl Registrar {
         let node = match nodes.get_opt(&self.identity.name).await? {
             Some(node) => self.adopt(&nodes, node).await?,
             None => {
-                tracing::info!(node = self.identity.name, "registering the node");
+                tracing::info!(node = self.identity.name, "registering the node with the API server");
                 nodes.create(&PostParams::default(), &object::node(&self.identity, &self.machine)).await?
             }
         };

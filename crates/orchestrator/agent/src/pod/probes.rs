@@ -38,6 +38,7 @@ pub(crate) struct Probes {
     watched: BTreeMap<String, Watched>,
 }
 
+/// A container whose probes run: their results, and the task that runs them.
 struct Watched {
     health: Arc<Mutex<Health>>,
     task: AbortHandle,

@@ -291,6 +291,7 @@ fn is_sidecar(pod_spec: &PodSpec, name: &str) -> bool {
     matches!(spec::container(pod_spec, name), Some((Role::Sidecar, _)))
 }
 
+/// Whether a pod condition is true, with its reason and message.
 #[derive(Clone, Debug)]
 struct Verdict {
     holds: bool,

@@ -110,7 +110,7 @@ impl Worker {
             let observed = match self.context.observe(&self.key).await {
                 Ok(observed) => observed,
                 Err(error) => {
-                    tracing::warn!(pod = %self.key, %error, "cannot query the container runtime");
+                    tracing::warn!(pod = %self.key, %error, "cannot query the container runtime for a pod's state; retrying");
                     self.wait(Some(RETRY)).await;
                     continue;
                 }
@@ -256,7 +256,7 @@ impl Worker {
             // Gone, or newer than what we saw: the watch brings it.
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => status.code == 404,
             Err(error) => {
-                tracing::warn!(pod = %self.key, %error, "cannot write the pod status");
+                tracing::warn!(pod = %self.key, %error, "cannot write the pod status to the API server");
                 false
             }
         }
@@ -275,7 +275,10 @@ impl Worker {
         if failure.reason == Failure::INTERRUPTED {
             return false;
         }
-        tracing::warn!(pod = %self.key, reason = failure.reason, message = failure.message, "pod sync step failed");
+        tracing::warn!(
+            pod = %self.key, reason = failure.reason, message = failure.message,
+            "a step in starting or stopping a pod failed"
+        );
         let container = if let Gate::Container(name) = &gate { Some(name.as_str()) } else { None };
         let whom = crate::report::about(pod, container);
         self.context.events.warning(whom, failure.event, failure.message.clone());

@@ -100,7 +100,7 @@ pub(crate) async fn serve(
             accepted = listener.accept() => match accepted {
                 Ok((socket, _)) => socket,
                 Err(error) => {
-                    tracing::warn!(%error, "accepting a connection failed");
+                    tracing::warn!(%error, "accepting a connection failed on the node agent's HTTPS endpoint; retrying");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 }

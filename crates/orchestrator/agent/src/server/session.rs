@@ -26,11 +26,11 @@ pub(crate) struct Streams {
 /// Why a session failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SessionError {
-    #[error("the runtime's streaming address {0} cannot be used: only http is supported")]
+    #[error("the container runtime's streaming address {0} cannot be used: only http is supported")]
     Address(String),
-    #[error("the runtime's streaming server does not answer: {0}")]
+    #[error("the container runtime's streaming server does not answer: {0}")]
     Io(#[from] std::io::Error),
-    #[error("the runtime's streaming server refused the session: {0}")]
+    #[error("the container runtime's streaming server refused the session: {0}")]
     Refused(String),
     #[error(transparent)]
     Corrupt(#[from] spdy::Corrupt),

@@ -40,7 +40,7 @@ pub(crate) enum Frame {
 
 /// A peer that does not speak SPDY/3.1.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the runtime's streaming server sent a frame that is not SPDY/3.1 ({0})")]
+#[error("the container runtime's streaming server sent a frame that is not SPDY/3.1 ({0})")]
 pub(crate) struct Corrupt(&'static str);
 
 /// Writes what a client sends; streams are numbered 1, 3, 5 ..

@@ -109,6 +109,6 @@ fn failure(error: &SessionError) -> serde_json::Value {
 }
 
 fn lost() -> String {
-    let message = "the runtime closed the session without reporting the command's exit status";
+    let message = "the container runtime closed the session without reporting the command's exit status";
     json!({"metadata": {}, "status": "Failure", "reason": "InternalError", "message": message, "code": 500}).to_string()
 }

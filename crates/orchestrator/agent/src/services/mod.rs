@@ -176,7 +176,7 @@ impl Syncer {
                 Ok(()) => complained = false,
                 Err(error) => {
                     if !complained {
-                        tracing::error!(error, "cannot configure Service and pod routing");
+                        tracing::error!(error, "cannot configure Service and pod routing on this node; retrying");
                     }
                     (complained, pause) = (true, RETRY);
                 }

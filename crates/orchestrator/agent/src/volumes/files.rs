@@ -93,6 +93,7 @@ fn mode(given: Option<i32>, otherwise: u32) -> u32 {
     given.and_then(|mode| u32::try_from(mode).ok()).unwrap_or(otherwise) & 0o7777
 }
 
+/// Collects the files of one volume in `out`, with the inputs that they are computed from.
 struct Sink<'a> {
     pod: &'a Pod,
     referents: &'a Referents,

@@ -84,7 +84,7 @@ impl VolumeState {
     /// Unstages what an earlier agent left staged and no pod has any more; tried until it is done once.
     pub(crate) async fn tidy(&self, shutdown: CancellationToken) {
         while let Err(error) = self.csi.unstage_orphans().await {
-            tracing::warn!(%error, "cannot unstage orphaned volume; retrying");
+            tracing::warn!(%error, "cannot unstage a CSI volume that no pod on this node uses any more; retrying");
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(TIDY_RETRY) => {}

@@ -104,7 +104,9 @@ impl CsiVolumes {
         if source.pod_info {
             args.volume_context.extend(pod_info(pod));
         }
-        tracing::info!(request_id, volume = source.name, pod = %pod.name, "publishing a volume");
+        tracing::info!(
+            request_id, volume = source.name, pod = %pod.name, "publishing a volume into a pod (CSI NodePublishVolume)"
+        );
         let read_only = pod.read_only || source.read_only;
         let failed = |error| VolumeError::Driver { volume: source.name.clone(), error };
         driver.node.publish(args, &target, read_only, &request_id).await.map_err(failed)?;
@@ -158,7 +160,7 @@ impl CsiVolumes {
         std::fs::create_dir_all(&target).map_err(VolumeError::io("creating the staging directory"))?;
         let mut args = arguments(source, driver, context, Some(&target));
         args.secrets = collected(claims.secret(&source.name, source.stage_secret.as_ref()).await?);
-        tracing::info!(request_id, volume = source.name, "staging a volume");
+        tracing::info!(request_id, volume = source.name, "staging a volume on this node (CSI NodeStageVolume)");
         let failed = |error| VolumeError::Driver { volume: source.name.clone(), error };
         driver.node.stage(args, request_id).await.map_err(failed)?;
         record.done = true;
@@ -195,7 +197,12 @@ impl CsiVolumes {
             let name = dir.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
             let driver = self.driver_of(&record)?;
             let target = dir.join("mount");
-            tracing::info!(request_id, volume = name, pod_uid = uid, "unpublishing a volume");
+            tracing::info!(
+                request_id,
+                volume = name,
+                pod_uid = uid,
+                "unpublishing a volume from a pod (CSI NodeUnpublishVolume)"
+            );
             let failed = |error| VolumeError::Driver { volume: name.clone(), error };
             driver.node.unpublish(&record.volume.handle, &target, &request_id).await.map_err(failed)?;
             if mounts::is_mounted(&target).map_err(VolumeError::io("reading the mount table"))? {
@@ -233,7 +240,7 @@ impl CsiVolumes {
             return Ok(());
         }
         let target = dir.join("globalmount");
-        tracing::info!(request_id, volume = volume.handle, "unstaging a volume");
+        tracing::info!(request_id, volume = volume.handle, "unstaging a volume from this node (CSI NodeUnstageVolume)");
         let failed = |error| VolumeError::Driver { volume: volume.handle.clone(), error };
         driver.node.unstage(&volume.handle, &target, request_id).await.map_err(failed)?;
         mounts::remove_tree(&dir).map_err(VolumeError::io("removing a staging directory"))

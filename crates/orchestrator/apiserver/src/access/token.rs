@@ -96,13 +96,13 @@ impl Claims {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TokenError {
     /// Malformed, or signed by another cluster.
-    #[error("the token was not issued by this cluster")]
+    #[error("the service account token was not issued by this cluster")]
     Foreign,
     /// Past its expiry time.
-    #[error("the token has expired")]
+    #[error("the service account token has expired")]
     Expired,
     /// Issued for a different audience.
-    #[error("the token was issued for other audiences")]
+    #[error("the service account token was issued for other audiences")]
     Elsewhere,
     /// Its service account or pod was deleted.
     #[error("the service account or the pod that the token was issued to no longer exists")]

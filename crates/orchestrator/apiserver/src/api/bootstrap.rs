@@ -70,7 +70,10 @@ impl Api {
             let served = self.rights(plural);
             for wanted in &objects {
                 while let Err(error) = self.ensure_default(served, wanted).await {
-                    tracing::warn!(plural, name = object::name(wanted), %error, "cannot create default object; retrying");
+                    tracing::warn!(
+                        plural, name = object::name(wanted), %error,
+                        "cannot create a built-in Kubernetes object; retrying"
+                    );
                     tokio::time::sleep(RETRY).await;
                 }
             }
@@ -125,7 +128,7 @@ impl Api {
 
     async fn make_first(&self, served: &Served, object: Value) {
         while let Err(error) = self.ensure(served, &object).await {
-            tracing::warn!(name = object::name(&object), %error, "cannot create default object; retrying");
+            tracing::warn!(name = object::name(&object), %error, "cannot create a built-in Kubernetes object; retrying");
             tokio::time::sleep(RETRY).await;
         }
     }

@@ -43,7 +43,10 @@ impl Api {
                     Ok(done) => settled &= done,
                     Err(ApiError::NotFound { .. }) => {}
                     Err(error) => {
-                        tracing::warn!(definition = name(definition), %error, "cannot reconcile CRD; retrying");
+                        tracing::warn!(
+                            definition = name(definition), %error,
+                            "cannot reconcile a CustomResourceDefinition; retrying"
+                        );
                         settled = false;
                     }
                 }

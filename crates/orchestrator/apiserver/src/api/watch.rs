@@ -153,7 +153,9 @@ fn expired(why: String) -> Response<Body> {
     respond::json_stream(futures::stream::once(async move { event }))
 }
 
+/// Why a waiting watch woke up.
 enum Woken {
+    /// The cache has changed.
     Moved,
     Bookmark,
     End,

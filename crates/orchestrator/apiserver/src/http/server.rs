@@ -93,7 +93,7 @@ pub(crate) async fn serve<H: Handler>(
                 Ok((stream, _)) => stream,
                 Err(error) => {
                     // Out of descriptors, most likely: wait for some to come back.
-                    tracing::warn!(%error, "accept failed");
+                    tracing::warn!(%error, "API server cannot accept a connection; retrying");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 }
@@ -119,7 +119,7 @@ pub(crate) async fn serve<H: Handler>(
         connections.wait().await;
     };
     if tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_err() {
-        tracing::info!("connections left open at shutdown");
+        tracing::info!("API server stops with client connections left open at shutdown");
     }
 }
 

@@ -33,6 +33,7 @@ fn build<'de>(parser: impl Deserializer<'de>) -> Result<Value, ParseError> {
     built.map_err(|error| used.exceeded.map_or_else(|| ParseError::Syntax(error.to_string()), ParseError::Exceeded))
 }
 
+/// How much of the limits the document has used so far.
 #[derive(Default)]
 struct Used {
     values: usize,

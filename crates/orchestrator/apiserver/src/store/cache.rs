@@ -184,7 +184,10 @@ impl Cache {
                 Ok(()) => {}
                 Err(StoreError::Compacted | StoreError::Future) => reload = true,
                 Err(error) => {
-                    tracing::warn!(resource = self.resource.plural, %error, "store watch failed; resuming")
+                    tracing::warn!(
+                        resource = self.resource.plural, %error,
+                        "API server's watch on its object store (the metadata service) failed; resuming"
+                    )
                 }
             }
             if begun.elapsed() > MAX_PAUSE {
@@ -205,7 +208,7 @@ impl Cache {
             for kv in &page.kvs {
                 match Stored::new(self.resource, self.relative(&kv.key), kv.mod_revision, &kv.value) {
                     Ok(object) => drop(objects.insert(object.key.clone(), Arc::new(object))),
-                    Err(error) => tracing::error!(%error, "skipping stored object that cannot be decoded"),
+                    Err(error) => tracing::error!(%error, "skipping stored Kubernetes object that cannot be decoded"),
                 }
             }
             match page.kvs.last() {
@@ -270,7 +273,9 @@ impl Cache {
                     state.objects.insert(key, object.clone());
                     Some(object)
                 }
-                Err(error) => return tracing::error!(%error, "skipping stored object that cannot be decoded"),
+                Err(error) => {
+                    return tracing::error!(%error, "skipping stored Kubernetes object that cannot be decoded");
+                }
             }
         };
         if before.is_none() && after.is_none() {

@@ -25,12 +25,16 @@ pub(crate) enum Verdict {
     Failed,
 }
 
+/// The keys of the queue, by stage.
 #[derive(Debug)]
 struct State<K> {
     ready: VecDeque<K>,
     queued: BTreeSet<K>,
+    /// Being processed by a worker.
     in_hand: BTreeSet<K>,
+    /// Added while being processed; queued again when the worker is done.
     again: BTreeSet<K>,
+    /// To be queued at a later time.
     later: BTreeSet<(Instant, K)>,
     failures: BTreeMap<K, u32>,
 }

@@ -29,7 +29,7 @@ const MAX_DESCRIBED: usize = 8;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The directory of the records cannot be used.
-    #[error("cannot use {0}: {1}")]
+    #[error("cannot use {0} for the records of the OSDs' disks: {1}")]
     File(PathBuf, std::io::Error),
     /// A record is damaged, or of a newer release.
     #[error("cannot read {0}: {1}; if it is damaged, delete it, and the OSDs are found again by their disks")]
@@ -93,7 +93,9 @@ impl Set {
             let osd = match choice {
                 Choice::Osd(uuid) => Some(uuid),
                 // One bad disk does not keep the node's other OSDs from starting.
-                Choice::Format(at) => format(&devices[at]).inspect_err(|error| tracing::error!("{error}")).ok(),
+                Choice::Format(at) => format(&devices[at])
+                    .inspect_err(|error| tracing::error!("an OSD is left without a disk: {error}"))
+                    .ok(),
                 Choice::Empty => None,
             };
             Some(Slot { selector, osd })
@@ -111,7 +113,7 @@ impl Set {
         let found =
             records.get(&self.name).and_then(|record| Some((record.cluster, record.slots.get(index)?.as_ref()?)));
         let Some((cluster, slot)) = found else {
-            return Err(Error::Refused("the record of this set's disks was removed; restart the pod".to_owned()));
+            return Err(Error::Refused("the record of this OSD set's disks was removed; restart the pod".to_owned()));
         };
         let mut devices = inventory::list(self.selectors());
         let holding = |devices: &[Device]| -> Vec<PathBuf> {

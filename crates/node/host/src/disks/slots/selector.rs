@@ -64,7 +64,7 @@ impl Request {
     pub fn parse_all(json: &str, node: &str) -> Result<Vec<Option<Self>>, String> {
         let entries: Vec<Option<Entry>> = serde_json::from_str(json).map_err(|error| error.to_string())?;
         if entries.len() > MAX_SLOTS {
-            return Err(format!("a set has at most {MAX_SLOTS} disks"));
+            return Err(format!("an OSD set has at most {MAX_SLOTS} disks"));
         }
         entries.into_iter().map(|entry| entry.map(|entry| entry.on(node)).transpose()).collect()
     }

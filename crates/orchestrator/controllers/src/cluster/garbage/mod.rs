@@ -58,7 +58,9 @@ pub(crate) async fn with_kinds<Work: Future<Output = ()>>(client: &Client, work:
         let definitions = definitions.map(|kind| kind.resource.clone());
         tokio::select! {
             () = work(client.clone(), kinds) => {}
-            () = others(client, definitions, &known) => tracing::info!("set of API kinds changed"),
+            () = others(client, definitions, &known) => {
+                tracing::info!("set of API kinds changed; restarting the garbage collector's watches");
+            }
         }
     }
 }
@@ -158,7 +160,7 @@ async fn work(collector: Arc<Collector>, queue: Arc<Queue<String>>) {
             Err(kube::Error::Api(status)) if is_gone(&status) => Verdict::Settled,
             Err(kube::Error::Api(status)) if status.code == 409 => Verdict::After(Duration::from_millis(20)),
             Err(error) => {
-                tracing::info!(%error, uid, "garbage collection failed; retrying");
+                tracing::info!(%error, uid, "garbage collection of a Kubernetes object failed; retrying");
                 Verdict::Failed
             }
         };
@@ -228,7 +230,7 @@ impl Collector {
                 tracing::info!(
                     name = entry.name,
                     kind = self.kinds[entry.kind].resource.kind,
-                    "deleting object with no remaining owner"
+                    "garbage collector is deleting object with no remaining owner"
                 );
                 api.delete(&entry.name, &params.preconditions(exactly)).await?;
             }

@@ -100,6 +100,7 @@ pub(super) fn plan(set: &DaemonSet, nodes: &[Arc<Node>], pods: &[Arc<Pod>], now:
     Some(plan)
 }
 
+/// The plan under construction, with the counts that limit a rolling update.
 struct Counting<'a> {
     spec: &'a DaemonSetSpec,
     revision: String,
