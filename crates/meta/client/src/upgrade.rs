@@ -26,8 +26,12 @@ const FINALIZE_ATTEMPT: Duration = Duration::from_secs(20);
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Finds a member whose host vanished. The stream itself is silent, so it costs an idle daemon nothing.
-const TCP_KEEPALIVE: Duration = Duration::from_secs(10);
+/// How long a member may take to accept an announcement, including the time to connect.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The members use the same values, so both ends give up a stream within 15 s of a partition. TCP keepalive would not do:
+/// it sends no probes while data is unacknowledged.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl MetaClient {
     /// Which build each daemon runs.
@@ -99,7 +103,10 @@ pub async fn announce(seeds: Vec<String>, daemon: AnnounceRequest) -> Infallible
 async fn announce_to(address: String, daemon: AnnounceRequest, learn: watch::Sender<Vec<String>>) {
     // A malformed address is reported by the daemon's own client.
     let Ok(endpoint) = Endpoint::from_shared(format!("http://{address}")) else { return };
-    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).tcp_keepalive(Some(TCP_KEEPALIVE));
+    let endpoint = endpoint
+        .connect_timeout(CONNECT_TIMEOUT)
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT);
     let mut client = UpgradeClient::new(endpoint.connect_lazy());
     let mut changes = conditions::changes();
     let mut pause = FIRST_PAUSE;
@@ -108,7 +115,7 @@ async fn announce_to(address: String, daemon: AnnounceRequest, learn: watch::Sen
     loop {
         changes.mark_unchanged();
         let request = AnnounceRequest { conditions: conditions::current(), ..daemon.clone() };
-        if let Ok(reply) = client.announce(request).await {
+        if let Ok(Ok(reply)) = tokio::time::timeout(ANNOUNCE_TIMEOUT, client.announce(request)).await {
             let replies = stream.insert(reply.into_inner());
             loop {
                 let reply = tokio::select! {
@@ -119,8 +126,54 @@ async fn announce_to(address: String, daemon: AnnounceRequest, learn: watch::Sen
                 pause = FIRST_PAUSE;
                 learn.send_replace(reply.members);
             }
+        } else {
+            // The connection may be half-open, and a call on it would wait for TCP's retransmissions.
+            client = UpgradeClient::new(endpoint.connect_lazy());
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(LONGEST_PAUSE);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    const HOST: &[u8] = b"announcing-host";
+    /// HTTP/2 frames that open the reply stream: SETTINGS, HEADERS with status 200, and DATA with an empty message.
+    const OPEN_STREAM: &[u8] = b"\0\0\0\x04\0\0\0\0\0\0\0\x01\x01\x04\0\0\0\x01\x88\0\0\x05\0\0\0\0\0\x01\0\0\0\0\0";
+
+    /// Plays a member that reads one announcement, accepts it or not, and is then silent with its connection open.
+    async fn dials_again(accept: bool, silence: Duration) -> bool {
+        let member = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (learn, mut learnt) = watch::channel(Vec::new());
+        let daemon = AnnounceRequest { host: String::from_utf8_lossy(HOST).into_owned(), ..AnnounceRequest::default() };
+        tokio::spawn(announce_to(member.local_addr().unwrap().to_string(), daemon, learn));
+        let (mut connection, _) = member.accept().await.unwrap();
+        let mut received = Vec::new();
+        while !received.ends_with(HOST) {
+            received.push(connection.read_u8().await.unwrap());
+        }
+        if accept {
+            connection.write_all(OPEN_STREAM).await.unwrap();
+            learnt.changed().await.unwrap();
+        }
+        tokio::time::pause();
+        tokio::time::sleep(silence).await;
+        tokio::time::resume();
+        tokio::time::timeout(Duration::from_secs(5), member.accept()).await.is_ok()
+    }
+
+    #[tokio::test]
+    async fn an_unanswered_announcement_is_repeated_on_a_new_connection() {
+        assert!(dials_again(false, ANNOUNCE_TIMEOUT).await);
+    }
+
+    #[tokio::test]
+    async fn a_half_open_stream_is_replaced() {
+        assert!(dials_again(true, PING_INTERVAL + PING_TIMEOUT).await);
     }
 }
