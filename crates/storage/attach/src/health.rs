@@ -15,6 +15,8 @@ use crate::numbered;
 
 /// A request that has waited this long is reported. A failover takes less.
 const STALL_THRESHOLD: Duration = Duration::from_secs(10);
+/// How long a volume's session may take to say whether it is stalled. The reports of all other volumes wait meanwhile.
+const STALL_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Begins the detail of a failure that lasts as long as the mount. `cairn operator` parses it and the subject, and restarts the
 /// pods that use the volume on this node.
 const NEEDS_REMOUNT: &str = "needs a new mount: ";
@@ -102,7 +104,8 @@ fn is_mounted(active: &Active) -> bool {
 }
 
 async fn stall(active: &Active) -> Option<String> {
-    let stall = active.device.stall().await.filter(|stall| stall.waited >= STALL_THRESHOLD)?;
+    let stall = tokio::time::timeout(STALL_QUERY_TIMEOUT, active.device.stall()).await.ok()?;
+    let stall = stall.filter(|stall| stall.waited >= STALL_THRESHOLD)?;
     Some(format!("I/O has waited for more than {} s: {}", STALL_THRESHOLD.as_secs(), stall.cause))
 }
 
