@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use cairn_tests::output;
 
 use super::host::retry;
 
@@ -12,14 +13,19 @@ pub(super) const ATTACH_DIR: &str = "/var/lib/cairn/attach";
 /// Detaches those of one node, or all of them.
 pub(super) fn detach(node: Option<&str>) -> Result<()> {
     retry(|| {
-        let devices = list(node);
-        if !devices.is_empty() {
-            cairn_tests::output(Command::new("losetup").arg("--detach").args(&devices))?;
-        }
+        list(node).iter().try_for_each(|device| detach_stack(device))?;
         let left = list(node);
-        ensure!(left.is_empty(), "{} cannot be detached", left.join(", "));
+        ensure!(left.is_empty(), "{} cannot be detached: still open or mounted", left.join(", "));
         Ok(())
     })
+}
+
+/// A loop device on top of another keeps it open. The kubelet makes one for each raw block volume, and the CSI driver for
+/// each read-only one.
+fn detach_stack(device: &str) -> Result<()> {
+    let above = output(Command::new("losetup").args(["--noheadings", "--output=NAME", "--associated", device]))?;
+    String::from_utf8_lossy(&above.stdout).split_whitespace().try_for_each(detach_stack)?;
+    output(Command::new("losetup").args(["--detach", device])).map(drop)
 }
 
 fn list(node: Option<&str>) -> Vec<String> {
