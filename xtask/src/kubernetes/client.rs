@@ -63,6 +63,14 @@ impl Kube {
         serde_json::from_str(&self.cairn(&format!("{line} -o json"))?).context("cairn printed no JSON")
     }
 
+    /// The address of each metadata member, known after the first call of [`Self::cairn`].
+    pub(crate) fn meta_addresses(&self) -> Result<Vec<String>> {
+        let addresses = std::fs::read_to_string(self.dir.join("members"))?;
+        // The control plane has no kube-proxy, so it cannot reach the members' Service.
+        let members = addresses.split_terminator(',').filter(|address| !address.starts_with("cairn-meta-clients:"));
+        Ok(members.map(str::to_owned).collect())
+    }
+
     /// `kubectl get`, as JSON.
     pub(crate) fn get(&self, line: &str) -> Result<Value> {
         serde_json::from_str(&self.kubectl(&format!("get {line} -o json"))?).context("kubectl printed no JSON")

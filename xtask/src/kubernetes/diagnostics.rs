@@ -34,8 +34,7 @@ impl Kube {
         let _ = std::fs::remove_dir_all(&folder);
         std::fs::create_dir_all(&folder)?;
         for (program, line, file, printed) in QUERIES {
-            let answer = output(Command::new(self.dir.join(program)).args(line.split(' ')).env("LIMIT", TIMEOUT))?;
-            let text = String::from_utf8_lossy(&[answer.stdout, answer.stderr].concat()).into_owned();
+            let text = self.query(program, line)?;
             std::fs::write(folder.join(file), &text)?;
             if *printed {
                 println!("\n$ {program} {line}");
@@ -43,6 +42,7 @@ impl Kube {
                 text.lines().skip(skipped).for_each(|line| println!("{line:.300}"));
             }
         }
+        std::fs::write(folder.join("members.txt"), self.member_views()?)?;
         let hosts = self.nodes().into_iter().chain([CONTROL_PLANE.to_owned()]);
         let logs = hosts.map(|host| (self.dir.join(&host).join("log"), host));
         for (from, name) in logs.chain([(self.dir.join("writers"), "writers".to_owned())]) {
@@ -51,5 +51,22 @@ impl Kube {
         }
         println!("\nThe logs of all pods, nodes and the control plane are in {}", folder.display());
         Ok(())
+    }
+
+    /// Daemons announce themselves and their conditions to each metadata member separately, so the members can disagree.
+    fn member_views(&self) -> Result<String> {
+        let mut views = Vec::new();
+        for member in self.meta_addresses().unwrap_or_default() {
+            for command in ["health detail", "upgrade status"] {
+                let line = format!("{command} --meta={member}");
+                views.push(format!("$ cairn {line}\n{}", self.query("cairn", &line)?));
+            }
+        }
+        Ok(views.join("\n"))
+    }
+
+    fn query(&self, program: &str, line: &str) -> Result<String> {
+        let answer = output(Command::new(self.dir.join(program)).args(line.split(' ')).env("LIMIT", TIMEOUT))?;
+        Ok(String::from_utf8_lossy(&[answer.stdout, answer.stderr].concat()).into_owned())
     }
 }

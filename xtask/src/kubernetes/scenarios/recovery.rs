@@ -11,6 +11,8 @@ use crate::kubernetes::{Kube, Writer};
 /// From NotReady to the first write on another node.
 const MOVE_TARGET: Duration = Duration::from_secs(30);
 const TIMEOUT_SECONDS: u64 = 180;
+/// Far less than TCP takes to give up a connection to the old address of a restarted member.
+const ANNOUNCE_TIMEOUT_SECONDS: u64 = 60;
 
 /// One cluster serves all three, because starting it takes as long as each.
 pub(super) fn node_failures(k: &Kube) -> Result<()> {
@@ -52,6 +54,7 @@ fn power_cut(k: &Kube) -> Result<()> {
     mixed.verify()?;
     moving.verify()?;
     k.cairn("node unfence 192.0.2.1")?;
+    wait_announced(k)?;
     k.wait_healthy(TIMEOUT_SECONDS)
 }
 
@@ -77,6 +80,7 @@ fn partition(k: &Kube) -> Result<()> {
     k.heal(&node)?;
     wait_event(k, "NodeUnfenced", &node)?;
     ensure!(fences(k)? == json!([]), "a fence is left: {}", fences(k)?);
+    wait_announced(k)?;
     // The fence took its volume too.
     mixed.wait_restarted(healed, TIMEOUT_SECONDS)?;
     for writer in [&files, &raw, &mixed] {
@@ -134,6 +138,20 @@ fn dead_volume(k: &Kube) -> Result<()> {
     k.holds("no further pod is restarted", 12, || Ok(pods()? == before))?;
     k.kubectl(&format!("delete pod {}", bare.pod()))?;
     k.wait_healthy(TIMEOUT_SECONDS)
+}
+
+/// Every metadata member hears from every daemon again. The operator learns of dead volumes from only one member.
+fn wait_announced(k: &Kube) -> Result<()> {
+    let members = k.meta_addresses()?;
+    k.until("every member to hear from every daemon", ANNOUNCE_TIMEOUT_SECONDS, || {
+        for member in &members {
+            let status = k.cairn_json(&format!("upgrade status --meta={member}"))?;
+            for daemon in status["daemons"].as_array().context("no daemons")? {
+                ensure!(daemon["state"] == "current", "{member} lists {daemon}");
+            }
+        }
+        Ok(Some(()))
+    })
 }
 
 fn expect_move(k: &Kube, writers: &[&Writer<'_>], from: &str, fault: &str) -> Result<()> {
