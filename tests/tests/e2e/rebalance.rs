@@ -100,7 +100,7 @@ fn placement_groups_split_while_a_client_writes() -> Result<()> {
     let (code, words) = refused(&cluster, &["pool", "set", "default", "--pgs", "3"])?;
     assert!(code == Some(1) && words.contains("power of two"), "{words}");
     let (code, words) = refused(&cluster, &["pool", "set", "default", "--pgs", "1"])?;
-    assert!(code == Some(1) && words.contains("never joined again"), "{words}");
+    assert!(code == Some(1) && words.contains("cannot be merged"), "{words}");
     let (code, words) = refused(&cluster, &["pool", "set", "default", "--pgs", &(before * 4).to_string()])?;
     assert!(code == Some(1) && words.contains("or add OSDs"), "{words}");
     let pgs = wanted.to_string();

@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn what_every_machine_has_names_none() {
+    fn addresses_that_every_machine_has_are_not_used() {
         let service = [("10.96.0.50", "10.96.0.50")];
         assert_eq!(chosen(&service, &["10.0.0.7"]), ["10.0.0.7"]);
         assert_eq!(chosen(&[("127.0.0.2", "127.0.0.1")], &["10.0.0.7"]), ["10.0.0.7"]);
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn not_every_address_of_the_machine_is_told() {
+    async fn not_every_local_address_is_registered() {
         let here = source_addresses(&["127.0.0.1:7400".to_owned()]).await;
         assert!((1..=2).contains(&here.len()), "at most one of each family: {here:?}");
         assert_eq!(source_addresses(&["nowhere".to_owned()]).await, [] as [IpAddr; 0], "asked again later");

@@ -7,6 +7,7 @@ use cairn_proto::meta::{CommandError, ErrorCode};
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
+use super::wording::shown;
 use crate::gateway::CallError;
 
 /// The trailer that carries the remedy.
@@ -60,7 +61,7 @@ pub(crate) fn refused(status: &Status) -> Option<CommandError> {
 }
 
 fn refusal(error: &CommandError) -> Status {
-    let mut status = explained(code_of(error.code()), &error.message, &error.remedy);
+    let mut status = explained(code_of(error.code()), &shown(&error.message), &shown(&error.remedy));
     if let Ok(value) = MetadataValue::try_from(error.code().as_str_name()) {
         status.metadata_mut().insert(REASON, value);
     }

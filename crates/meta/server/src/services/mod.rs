@@ -15,6 +15,7 @@ mod snapshots;
 mod trash;
 pub(crate) mod upgrade;
 pub(crate) mod watch;
+mod wording;
 
 use cairn_proto::etcdserverpb::ResponseHeader;
 use tokio::sync::watch::Receiver;

@@ -101,7 +101,7 @@ async fn a_program_in_a_fenced_network_attaches_nothing() {
         ..Default::default()
     };
     let refused = setting.meta.attach(request).await.unwrap_err();
-    assert!(refused.message().contains("it asks from 127.0.0.1"), "{refused}");
+    assert!(refused.message().contains("its request comes from 127.0.0.1"), "{refused}");
     setting.cluster.stop_all().await;
 }
 

@@ -144,7 +144,7 @@ async fn a_cluster_grows_from_one_to_five_and_shrinks_again_under_load() {
     assert_eq!(last.members.len(), 1);
     cluster.ended(3).await;
     let refused = change(&cluster, 4, Change::Remove(5)).await.unwrap_err();
-    assert!(refused.message().contains("the last one that votes"), "{}", refused.message());
+    assert!(refused.message().contains("the last voting member"), "{}", refused.message());
     cluster.stop_all().await;
 }
 

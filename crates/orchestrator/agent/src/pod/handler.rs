@@ -79,7 +79,7 @@ impl Action {
                 tokio::time::sleep(*time).await;
                 return Ok(());
             }
-            Action::Unknown(what) => return Err(format!("{what} is not supported by this agent")),
+            Action::Unknown(what) => return Err(format!("{what} is not supported by Cairn's node agent")),
         };
         outcome.unwrap_or_else(|_| Err(format!("timed out after {} s", limit.as_secs_f64())))
     }

@@ -78,7 +78,7 @@ impl Worker {
         let reason = "FailedCreatePodSandBox";
         let failed = |message: String| Failure { reason, event: reason, message, longest: MAX_SANDBOX_BACKOFF };
         if let Some(class) = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_ref()) {
-            let message = format!("runtimeClassName {class:?} is not supported by this agent; leave it out");
+            let message = format!("runtimeClassName {class:?} is not supported by Cairn's node agent; leave it out");
             return Err(failed(message));
         }
         let node = &self.context.node;

@@ -40,7 +40,7 @@ pub(crate) enum VolumeError {
     NoSecret { volume: String, namespace: String, secret: String },
     #[error("volume \"{volume}\": {error}")]
     Driver { volume: String, error: CsiError },
-    #[error("volume \"{volume}\": {what} is not supported by this agent{remedy}")]
+    #[error("volume \"{volume}\": {what} is not supported by Cairn's node agent{remedy}")]
     Unsupported { volume: String, what: &'static str, remedy: &'static str },
     #[error("volume \"{volume}\": {path} {problem}")]
     HostPath { volume: String, path: PathBuf, problem: &'static str },

@@ -26,7 +26,7 @@ pub(crate) enum FileError {
     Config(#[from] ConfigError),
     #[error("path \"{0}\" leaves the volume; use a relative path without \"..\"")]
     Escapes(String),
-    #[error("{0} is not supported by this agent")]
+    #[error("{0} is not supported by Cairn's node agent")]
     Unsupported(&'static str),
 }
 
